@@ -29,11 +29,11 @@ def cut(operator: Operator) -> float:
     each(lambda host: host.run("sync", timeout=120), operator.hosts)  # kubeadm's own files are not all fsynced
     operator.lab.cut_power()
     with Probe(operator.vip, timeout=1.0) as probe:
-        begin = time.monotonic()
+        begin, back = time.monotonic(), time.time()
         operator.lab.restore_power()
         took = probe.wait_answer(begin, PATIENCE) - begin
     say(f"/readyz through {operator.vip} {took:.1f} s after the power's return")
-    blackout.heartbeats(operator)
+    blackout.heartbeats(operator, back)
     checks.nodes_ready(operator, PATIENCE)
     checks.etcd_whole(operator, PATIENCE)
     checks.api_servers_ready(operator, PATIENCE)

@@ -62,9 +62,7 @@ def is_new(operator: Operator, name: str) -> bool:
 def ours(mode: str) -> Found:
     with Lab("bench-upgrade") as lab:
         operator = Operator.with_hosts(lab, "trixie", OLD, 3, 2)
-        operator.build_from_file()
-        if mode != modes.MODES[0]:
-            modes.convert(operator, mode)
+        modes.build(operator, mode)
         with operator.steps.step("binaries and images to every host"):
             each(lambda host: give(host, f"/opt/kubefort/bin/{NEW}", NEW), operator.hosts)
             operator.first.put(bundle.ensure(NEW), f"{BUNDLE}-new")

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from typing import Any
+from datetime import datetime, timezone
 
 from tests.cluster import checks
 from tests.cluster.operator import Operator
@@ -19,11 +19,11 @@ def survive(operator: Operator) -> None:
     with operator.steps.step("cut the power of all hosts"):
         operator.lab.cut_power()
     with operator.steps.step("power back to every node Ready"):
-        start = time.monotonic()
+        start, back = time.monotonic(), time.time()
         operator.lab.restore_power()
         operator.retry("the API answers", lambda: operator.kubectl("get", "--raw=/readyz").strip() == "ok", 180)
         operator.steps.figure("power back to /readyz", f"{time.monotonic() - start:.1f} s")
-        heartbeats(operator)
+        heartbeats(operator, back)
         checks.nodes_ready(operator)
     with operator.steps.step("check the cluster after the power cut"):
         found = operator.get("configmap", WITNESS)["data"]["stamp"]
@@ -33,17 +33,16 @@ def survive(operator: Operator) -> None:
         operator.kubectl("delete", "configmap", WITNESS)
 
 
-def heartbeats(operator: Operator) -> None:
-    """Every kubelet renews its node's lease: a node's Ready from before the cut proves nothing."""
+def heartbeats(operator: Operator, since: float | None = None) -> None:
+    """Every kubelet renews its node's lease: a node's Ready from before the cut proves nothing.
 
-    def renewals() -> dict[str, Any]:
-        leases = operator.get("leases", "--namespace=kube-node-lease")["items"]
-        return {lease["metadata"]["name"]: lease["spec"]["renewTime"] for lease in leases}
-
-    before = renewals()
+    since   seconds since 1970, by the clock that all hosts of a lab have in common; None: now
+    """
+    mark = f"{datetime.fromtimestamp(since or time.time(), timezone.utc):%Y-%m-%dT%H:%M:%S.%fZ}"
 
     def renewed() -> bool:
-        now = renewals()
-        return all(now.get(host.name, "") > before.get(host.name, "") for host in operator.hosts)
+        leases = operator.get("leases", "--namespace=kube-node-lease")["items"]
+        fresh = {lease["metadata"]["name"] for lease in leases if lease["spec"]["renewTime"] > mark}
+        return fresh >= {host.name for host in operator.hosts}
 
     operator.retry("every kubelet renews its lease", renewed, 180)

@@ -75,7 +75,10 @@ def system_pods_ready(operator: Operator, timeout: float = 400.0) -> None:
     def ready() -> bool:
         pods = operator.get("pods", "--namespace=kube-system", *chosen)["items"]
         proxies = {pod["spec"].get("nodeName") for pod in pods if pod["metadata"]["name"].startswith("kube-proxy-")}
-        return proxies == {host.name for host in operator.hosts} and all(condition(pod, "Ready") for pod in pods)
+        if late := [pod["metadata"]["name"] for pod in pods if not condition(pod, "Ready")]:
+            raise LabError(f"not Ready: {', '.join(late)}")
+        # The others run it themselves.
+        return all(host.name in proxies or host.run("pgrep", "-x", "kube-proxy") for host in operator.hosts)
 
     operator.retry("all pods of kube-system Ready", ready, timeout)
 
@@ -142,6 +145,7 @@ def get(address: str, port: int) -> str:
 def pods_talk(operator: Operator, timeout: float = 90.0) -> None:
     """From a pod on each node: every pod by its address, the Service by its address, and DNS for its name."""
     nodes = echo_pods(operator)
+    service = operator.get("service", ECHO)["spec"]["clusterIP"]
     for node, (pod, _) in nodes.items():
 
         def everybody(pod: str = pod) -> bool:
@@ -149,14 +153,13 @@ def pods_talk(operator: Operator, timeout: float = 90.0) -> None:
             return set(operator.kubectl("exec", pod, "--", "/bin/sh", "-c", fetch).split()) == set(nodes)
 
         operator.retry(f"the pod on {node} reaches every pod", everybody, timeout)
-        service = operator.get("service", ECHO)["spec"]["clusterIP"]
 
-        def by_service(pod: str = pod, service: str = service) -> bool:
+        def by_service(pod: str = pod) -> bool:
             return operator.kubectl("exec", pod, "--", "/bin/sh", "-c", get(service, 80)).strip() in nodes
 
         operator.retry(f"the pod on {node} reaches the Service", by_service, timeout)
 
-        def by_name(pod: str = pod, service: str = service) -> bool:
+        def by_name(pod: str = pod) -> bool:
             name = f"{ECHO}.default.svc.cluster.local"
             return service in operator.kubectl("exec", pod, "--", "nslookup", name)
 

@@ -16,6 +16,15 @@ MIXED = "mixed"
 PROCESSES = ("ps", "-ww", "-eo", "pid=,ppid=,rss=,args=")
 
 
+def build(operator: Operator, mode: str, dice: random.Random | None = None) -> None:
+    """From bare hosts to a cluster whose control plane runs in that mode."""
+    if mode != MIXED:
+        operator.settings["components"] = {name: {"runMode": mode} for name in COMPONENTS}
+    operator.build_from_file()
+    if mode == MIXED:
+        convert(operator, mode, dice)
+
+
 def convert(operator: Operator, mode: str, dice: random.Random | None = None) -> None:
     """Bring all components of all control planes into a run mode; "mixed": each on each host into one of chance."""
     checks.nothing_to_change(operator, 240)  # after a power cut every agent is there again, too

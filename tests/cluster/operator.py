@@ -34,7 +34,8 @@ def packages(kind: str = "deb") -> list[Path]:
 class Operator:
     """An operator with a lab: `control_planes` and `workers` are made as hosts, then made into a cluster.
 
-    version: Kubernetes' version, of which the lab makes a bundle; vip: the cluster's virtual IP or "".
+    version: Kubernetes' version, of which the lab makes a bundle; vip: the cluster's virtual IP or "";
+    settings: what else its cluster.yaml says.
     """
 
     lab: Lab
@@ -44,6 +45,7 @@ class Operator:
     workers: list[Host]
     vip: str = ""
     steps: Steps = field(default_factory=Steps)
+    settings: dict[str, Any] = field(default_factory=dict)
 
     @property
     def hosts(self) -> list[Host]:
@@ -124,6 +126,7 @@ class Operator:
             "kubernetesVersion": self.version,
             **({"vip": {"address": self.vip}} if self.vip else {}),
             "hosts": [{"name": host.name, "role": self.role(host), "address": host.address} for host in self.hosts],
+            **self.settings,
         }
         return json.dumps(document, indent=1)
 

@@ -30,14 +30,15 @@ def cut(operator: Operator, victims: list[Host], dice: random.Random, number: in
     names = "all hosts" if victims == operator.hosts else victims[0].name
     with operator.steps.step(f"{number}. power cut of {names}"):
         with Load(operator, watches=0, timeout=2.0, name=f"cut-{number}") as load:
-            time.sleep(dice.uniform(1, 5))
+            time.sleep(dice.uniform(1, 3))
             operator.lab.cut_power(*victims)
-            time.sleep(dice.uniform(0, 5))
+            time.sleep(dice.uniform(0, 3))
+            back = time.time()
             operator.lab.restore_power(*victims)
             operator.retry("the API answers", lambda: operator.kubectl("get", "--raw=/readyz").strip() == "ok", 180)
         if not load.created:
             raise LabError("the writer was never answered: this cut would prove nothing")
-        blackout.heartbeats(operator)
+        blackout.heartbeats(operator, back)
         checks.whole(operator)
         if lost := load.lost():
             raise LabError(f"{len(lost)} of {len(load.created)} acknowledged writes are lost, first {lost[0]}")
@@ -65,9 +66,7 @@ def main() -> int:
     with Lab("soak") as lab:
         operator = Operator.with_hosts(lab, "trixie", os.environ.get("VERSION") or "v1.36.2", 3, 1)
         try:
-            operator.build()
-            if mode != modes.MODES[0]:
-                modes.convert(operator, mode, dice)
+            modes.build(operator, mode, dice)
             checks.deploy_echo(operator)
             checks.whole(operator)
             for number, victims in enumerate(series(operator.hosts, cuts, dice), 1):

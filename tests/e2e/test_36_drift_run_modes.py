@@ -74,7 +74,7 @@ CASES = (
 @pytest.fixture(scope="module")
 def operator(lab: Lab) -> Iterator[Operator]:
     operator = Operator.with_hosts(lab, "trixie", "v1.36.2", 1, 1)
-    operator.build()
+    operator.build_from_file()
     checks.nodes_ready(operator, 180)
     for component, mode in (("kube-scheduler", "docker"), ("kube-controller-manager", "systemd")):
         operator.first.run("kfctl", "convert", f"--component={component}", f"--to={mode}", timeout=600)

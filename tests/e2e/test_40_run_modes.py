@@ -21,11 +21,11 @@ pytestmark = [pytest.mark.timeout(3000), pytest.mark.slow]
 @pytest.fixture(scope="module")
 def operator(lab: Lab) -> Operator:
     operator = Operator.with_hosts(lab, "trixie", "v1.36.2", 3, 0)
-    operator.build()
+    operator.build_from_file()
     checks.deploy_echo(operator)
     checks.whole(operator)
-    for number in range(100):
-        operator.kubectl("create", "configmap", f"kept-{number}", f"--from-literal=n={number}")
+    kept = [{"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": f"kept-{number}"}} for number in range(100)]
+    operator.kubectl("create", "-f", "-", stdin=json.dumps({"apiVersion": "v1", "kind": "List", "items": kept}).encode())
     return operator
 
 
@@ -43,33 +43,22 @@ def all_run(operator: Operator, components: tuple[str, ...], mode: str) -> None:
 @pytest.mark.parametrize("mode", ["systemd", "docker", "static-pod"])
 def test_all_components_are_converted_under_load(operator: Operator, mode: str) -> None:
     before = members(operator)
-    with Load(operator, watches=50, timeout=5.0, patience=10.0, name=f"load-{mode}") as load:
+    with Load(operator, watches=50, name=f"load-{mode}") as load:
         with operator.steps.step(f"convert everything to {mode} under load"):
-            operator.first.run("kfctl", "convert", "--component=all", f"--to={mode}", timeout=1500)
+            print(operator.first.run("kfctl", "convert", "--component=all,kube-proxy", f"--to={mode}", timeout=1500))
         load.settle()
     operator.steps.figure(f"load while converting to {mode}", load.summary())
     print(operator.steps.table(), load.reasons(), sep="\n")
     all_run(operator, COMPONENTS, mode)
+    pods = operator.get("pods", "--namespace=kube-system", "--selector=k8s-app=kube-proxy")["items"]
+    own = [] if mode == "static-pod" else [mode]
+    assert [ways(host, "kube-proxy") for host in operator.hosts] == [own] * len(operator.hosts)
+    assert len(pods) == (0 if own else len(operator.hosts))
     assert members(operator) == before
     assert (load.failed, load.missed(), load.lost()) == ([], 0, [])
     kept = {item["metadata"]["name"] for item in operator.get("configmaps")["items"]}
     assert {f"kept-{number}" for number in range(100)} <= kept
     checks.whole(operator)
-    checks.nothing_to_change(operator)
-
-
-@pytest.mark.parametrize("mode", ["systemd", "docker", "static-pod"])
-def test_kube_proxy_is_converted_and_services_go_on(operator: Operator, mode: str) -> None:
-    with Load(operator, watches=5, timeout=5.0, patience=10.0, name=f"proxy-{mode}") as load:
-        with operator.steps.step(f"convert kube-proxy to {mode} under load"):
-            operator.first.run("kfctl", "convert", "--component=kube-proxy", f"--to={mode}", timeout=900)
-        load.settle()
-    assert (load.failed, load.missed(), load.lost()) == ([], 0, [])
-    pods = operator.get("pods", "--namespace=kube-system", "--selector=k8s-app=kube-proxy")["items"]
-    own = [] if mode == "static-pod" else [mode]
-    assert [ways(host, "kube-proxy") for host in operator.hosts] == [own] * len(operator.hosts)
-    assert len(pods) == (len(operator.hosts) if mode == "static-pod" else 0)
-    checks.pods_talk(operator)  # through Services, too
     checks.nothing_to_change(operator)
 
 

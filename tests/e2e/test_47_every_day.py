@@ -25,7 +25,7 @@ STARTED = "Starting Kubernetes Scheduler"
 @pytest.fixture(scope="module")
 def operator(lab: Lab) -> Operator:
     operator = Operator.with_hosts(lab, "trixie", "v1.36.2", 3, 0)
-    operator.build()
+    operator.build_from_file()
     checks.deploy_echo(operator)
     checks.whole(operator)
     for name, mode in MODES.items():

@@ -21,7 +21,7 @@ NEW_BUNDLE = "/root/bundle-new"
 @pytest.fixture(scope="module")
 def operator(lab: Lab) -> Operator:
     operator = Operator.with_hosts(lab, "trixie", OLD, 3, 1)
-    operator.build()
+    operator.build_from_file()
     checks.deploy_echo(operator)
     web.deploy(operator)
     checks.whole(operator)

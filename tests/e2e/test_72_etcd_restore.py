@@ -20,7 +20,7 @@ COPY = f"/var/lib/kubefort/snapshots/{SNAPSHOT}.db.gz.age"
 def operator(lab: Lab) -> Operator:
     version = artifacts.best()
     operator = Operator.with_hosts(lab, artifacts.RELEASES[version].suite, version, 3, 1)
-    operator.build()
+    operator.build_from_file()
     checks.deploy_echo(operator)
     checks.whole(operator)
     return operator

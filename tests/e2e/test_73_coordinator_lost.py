@@ -23,7 +23,7 @@ BACKUP, SNAPSHOT = "/root/coordinator.age", "/root/etcd.db.gz.age"
 def operator(lab: Lab) -> Operator:
     version = artifacts.best()
     operator = Operator.with_hosts(lab, artifacts.RELEASES[version].suite, version, 3, 1)
-    operator.build()
+    operator.build_from_file()
     checks.deploy_echo(operator)
     checks.whole(operator)
     return operator

@@ -40,7 +40,7 @@ PATIENCE = 300.0
 def operator(lab: Lab) -> Operator:
     say(f"KUBEFORT_CELLS={CELLS} KUBEFORT_SEED={SEED}")
     operator = Operator.with_hosts(lab, "trixie", OLD, 3, 1)
-    operator.build()
+    operator.build_from_file()
     checks.deploy_echo(operator)
     checks.whole(operator)
     operator.first.put(bundle.ensure(NEW), f"{BUNDLE}-new")
