@@ -83,6 +83,17 @@ async def _with_client(work: Callable[[DockerClient], T]) -> T:
     return await asyncio.to_thread(call)
 
 
+async def _durably(work: Callable[[DockerClient], None]) -> None:
+    """Docker syncs neither what it unpacks nor what it removes: after a power cut a new container would not start, and
+    one that was removed would, beside what has taken its place."""
+
+    def call(client: DockerClient) -> str:
+        work(client)
+        return str(client.info().get("DockerRootDir") or "/var/lib/docker")
+
+    await run_program("sync", "-f", await _with_client(call), check=False, timeout=300)
+
+
 def trace(root: Path) -> object:
     """Another one whenever a container of Docker's has started or ended; None where that cannot be told."""
     found = tuple(fingerprint(root / str(folder).lstrip("/")) for folder in TASKS)
@@ -105,14 +116,16 @@ async def difference(name: str, digest: str) -> tuple[str, ...]:
 
 async def run(name: str, digest: str, image: str, command: tuple[str, ...], **options: Any) -> None:
     """Make and start the container, with options of the SDK's; one of that name is removed first, or only started again
-    where it was made with that digest."""
+    where it was made with that digest, and can be."""
+    from docker.errors import APIError
     from docker.types import LogConfig
 
     def work(client: DockerClient) -> None:
         found = _container(client, name)
         if found is not None and found.labels.get(LABEL) == digest and found.status == "exited":
-            found.start()
-            return
+            with contextlib.suppress(APIError):  # a power cut has emptied the files of its layer
+                found.start()
+                return
         _remove(found)
         client.containers.run(
             image,
@@ -128,12 +141,12 @@ async def run(name: str, digest: str, image: str, command: tuple[str, ...], **op
             **options,
         )
 
-    await _with_client(work)
+    await _durably(work)
 
 
 async def remove(name: str) -> None:
     """Stop and remove a container; without a daemon on this host there is none."""
-    await _with_client(lambda client: _remove(_container(client, name)))
+    await _durably(lambda client: _remove(_container(client, name)))
 
 
 def _remove(container: Container | None) -> None:
@@ -197,7 +210,7 @@ async def has_image(ref: str) -> bool:
 async def load(archive: Path, ref: str) -> None:
     """Load an archive, check that it brought `ref`, and make it durable."""
 
-    def work(client: DockerClient) -> str:
+    def work(client: DockerClient) -> None:
         if _image(client, ref) is not None:
             client.images.remove(ref, force=True)
         with archive.open("rb") as file:
@@ -207,11 +220,8 @@ async def load(archive: Path, ref: str) -> None:
                 f"the archive {archive} should bring the image {ref}, and did not",
                 "The bundle's manifest.json names the wrong image: check it with `kfctl bundle verify`.",
             )
-        return str(client.info().get("DockerRootDir") or "/var/lib/docker")
 
-    folder = await _with_client(work)
-    # Docker makes its own records durable, not what it unpacks.
-    await run_program("sync", "-f", folder, check=False, timeout=300)
+    await _durably(work)
 
 
 async def remove_image(ref: str) -> None:

@@ -27,6 +27,7 @@ class FakeContainer:
         self.daemon, self.name, self.options = daemon, name, options
         self.labels: dict[str, str] = options["labels"]
         self.status = "running"
+        self.torn = False
 
     def stop(self, timeout: int) -> None:
         self.daemon.log.append(f"stop {self.name}")
@@ -34,6 +35,8 @@ class FakeContainer:
 
     def start(self) -> None:
         self.daemon.log.append(f"start {self.name}")
+        if self.torn:
+            raise sdk.errors.APIError("error creating overlay mount: invalid argument")
         self.status = "running"
 
     def remove(self, force: bool = False) -> None:
@@ -165,6 +168,15 @@ async def test_a_container_that_somebody_stopped_is_started_again(host: Host, da
     daemon.log.clear()
     await ETCD.apply(host)
     assert daemon.log == ["start kubefort-etcd"]
+
+
+async def test_a_container_that_a_power_cut_tore_is_made_anew(host: Host, daemon: Daemon, programs: Programs) -> None:
+    await ETCD.apply(host)
+    assert programs.calls("sync") == [["-f", "/srv/docker"]]
+    daemon.made["kubefort-etcd"].status, daemon.made["kubefort-etcd"].torn = "exited", True
+    await ETCD.apply(host)
+    assert daemon.log[-2:] == ["remove kubefort-etcd", "run kubefort-etcd"]
+    assert await ETCD.diff(host) == ()
 
 
 async def test_undo_removes_the_container_where_docker_is(host: Host, daemon: Daemon) -> None:
