@@ -1,6 +1,8 @@
 """Run mode systemd: a unit per component; its program comes from the bundle, below a path that names the version.
 
 At boot nothing is waited for but the local network setup: an address that is not there yet only means another restart.
+One that ends again and again backs off (systemd 254 and newer; older ones pass over these settings), but to no more
+than kubelet's first pause: systemd never forgets a unit's restarts, however long it has run well since.
 """
 
 from __future__ import annotations
@@ -20,6 +22,8 @@ SERVICE = """\
 Type=exec
 Restart=always
 RestartSec=1
+RestartSteps=8
+RestartMaxDelaySec=10
 TimeoutStopSec=30
 LimitNOFILE=1048576
 MemoryAccounting=yes
