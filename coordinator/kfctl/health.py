@@ -187,7 +187,7 @@ def _host(host: HostOverview, overview: Overview) -> Iterator[Finding]:
         why, _, command = host.refused.partition("\n")
         yield Finding("a machine that shows its identity is refused", why, command, name)
     if host.identity != "good":
-        command = f"kfctl token create --role {host.role}\non {name}, as root: what that prints; it keeps its place"
+        command = f"kfctl node readmit {name}\non {name}, as root: what that prints; it keeps its place"
         yield Finding(f"its identity {'has ended' if host.identity == 'ended' else 'was revoked'}", "", command, name)
     elif not host.connected:
         ago = f"last seen {duration(overview.time - host.seen)} ago" if host.seen else "it was never seen"

@@ -106,7 +106,7 @@ async def follow(member: Member, ticket: Ticket) -> Member:
 def check_valid(who: Identity) -> None:
     """Raises Refused where this host's identity has ended."""
     if who.life_left <= 0:
-        raise Refused(f"this host's identity ended at {who.expires:%Y-%m-%d %H:%M} UTC", readmission())
+        raise Refused(f"this host's identity ended at {who.expires:%Y-%m-%d %H:%M} UTC", readmission(who.common_name))
 
 
 def _key(folder: Path) -> str:

@@ -8,12 +8,9 @@ from pathlib import Path
 from kubefort import files, paths
 
 
-def readmission(role: str = "") -> str:
+def readmission(host: str) -> str:
     """What to type where a host's identity has ended or was revoked."""
-    return (
-        f"on the coordinator's host, `kfctl token create --role {role or 'control-plane|worker'}` prints a command: "
-        "type that on this host"
-    )
+    return f"on the coordinator's host, `kfctl node readmit {host}` prints a command: type that on this host"
 
 
 def forget(root: Path = Path("/")) -> None:

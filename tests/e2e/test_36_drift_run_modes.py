@@ -26,6 +26,12 @@ CASES = (
         SCHEDULER,
         "container kubefort-kube-scheduler: is missing",
     ),
+    Case(
+        "removed container and image",
+        "docker rm -f kubefort-kube-scheduler && docker rmi $(docker images -q '*/kube-scheduler')",
+        SCHEDULER,
+        "docker image",
+    ),
     Case("Docker restarted", "systemctl restart docker", SCHEDULER),
     Case(
         "Docker stopped and disabled",

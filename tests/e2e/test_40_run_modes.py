@@ -25,7 +25,9 @@ def operator(lab: Lab) -> Operator:
     checks.deploy_echo(operator)
     checks.whole(operator)
     kept = [{"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": f"kept-{number}"}} for number in range(100)]
-    operator.kubectl("create", "-f", "-", stdin=json.dumps({"apiVersion": "v1", "kind": "List", "items": kept}).encode())
+    operator.kubectl(
+        "create", "-f", "-", stdin=json.dumps({"apiVersion": "v1", "kind": "List", "items": kept}).encode()
+    )
     return operator
 
 

@@ -79,8 +79,7 @@ class Agent:
 
     def _sentence(self) -> str:
         """For people who look at the service."""
-        spec = self._specs.spec
-        return ended(self._identity / "tls.crt", spec.node.role if spec else "") or self._report.sentence()
+        return ended(self._identity / "tls.crt") or self._report.sentence()
 
     async def run(self) -> None:
         """Until SIGTERM or SIGINT, or until the host was removed from its fleet. Components go on running."""

@@ -38,14 +38,14 @@ def common_name(certificate: Path) -> str:
     return next((value for rdn in subject for name, value in rdn if name == "commonName"), "")
 
 
-def ended(certificate: Path, role: str = "") -> str:
+def ended(certificate: Path) -> str:
     """ "" while the certificate is good; else that it has ended (or is none), and what to type."""
     try:
         if life_left(certificate) > 0:
             return ""
     except InvalidInput as error:
         return str(error)
-    return f"this host's identity ended at {_decode(certificate)['notAfter']}: {readmission(role)}"
+    return f"this host's identity ended at {_decode(certificate)['notAfter']}: {readmission(common_name(certificate))}"
 
 
 def life_left(certificate: Path) -> float:

@@ -179,7 +179,7 @@ def replace(
 def revoke(context: click.Context, host: str, yes: bool, dry_run: bool, output: Output) -> None:
     """Make the identity worthless that HOST's agent has. Its components run on, and nobody can change them.
 
-    `kfctl join` with a new token admits HOST again, with a new key. Certificates of Kubernetes cannot be revoked: where
+    `kfctl node readmit` admits HOST again, with a new key. Certificates of Kubernetes cannot be revoked: where
     these are in strange hands, `kfctl reset HOST` is the better way.
     """
     from kfctl.client import ask
@@ -196,6 +196,21 @@ def revoke(context: click.Context, host: str, yes: bool, dry_run: bool, output: 
         conclude(output, f"would revoke the identity of {host}", "dry-run", host=host)
     else:
         raise Refused(f"there is no host {host}", "see `kfctl nodes`")
+
+
+@command.command(epilog=example("kfctl node readmit w1"))
+@click.argument("host")
+@dry_run_option
+@output_option
+@click.pass_context
+def readmit(context: click.Context, host: str, dry_run: bool, output: Output) -> None:
+    """Admit HOST again, whose identity has ended or was revoked: prints what to type there.
+
+    It makes a new key, and keeps its name, role, labels and place in etcd.
+    """
+    from kfctl.replacing import readmit
+
+    run(readmit(config_of(context), host, dry_run, output))
 
 
 @command.command(epilog=example("kfctl node pause cp1 --for 2h"))

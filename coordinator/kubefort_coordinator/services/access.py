@@ -88,7 +88,7 @@ def check_key(caller: Caller, records: Records) -> None:
         known = operator.identities if operator else None
     else:
         host = records.host(caller.name)
-        again = readmission(host.role if host else "")
+        again = readmission(caller.name) if host else "let it join anew: `kfctl token create` prints the command"
         known = host.identities if host else None
     if known is None:
         raise Refused(f"{caller.name} is not known (any more)", again)

@@ -90,7 +90,7 @@ async def test_an_agent_whose_identity_ended_says_what_to_type_and_goes_on_with_
     agent = Agent(NOTHING, no_checks, tmp_path)
     running = asyncio.create_task(agent.run())
     assert "this host's identity ended at " in agent._sentence()
-    assert "`kfctl token create --role worker`" in agent._sentence()
+    assert "`kfctl node readmit " in agent._sentence()
     await host.enrol(await world.token("worker"))
     host.identity.save(place)
     await world.until(lambda: coordinator.unsettled("w-1") == "")

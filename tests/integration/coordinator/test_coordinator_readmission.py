@@ -89,7 +89,7 @@ async def test_a_token_of_another_role_does_not_admit_it(world: World) -> None:
     host = await node(world)
     with pytest.raises(grpc.aio.AioRpcError, match="w-1 is a worker already") as caught:
         await host.enrol(await world.token("control-plane"))
-    assert "`kfctl token create --role worker`" in identity.as_error(caught.value).hint
+    assert "`kfctl node readmit " in identity.as_error(caught.value).hint
 
 
 async def test_a_token_does_not_take_the_place_of_a_host_that_is_there(
@@ -129,7 +129,7 @@ async def test_a_revoked_host_loses_its_stream_at_once_and_comes_back_with_a_tok
     await world.until(lambda: world.coordinator.observer.sight("w-1").connections == 0)
     error = await refusal(host)
     assert "replaced or revoked" in error.message
-    assert "`kfctl token create --role worker`" in error.hint
+    assert "`kfctl node readmit " in error.hint
     assert (await seen(world)).hosts[0].identity == "revoked"
     assert (await host.enrol(await world.token("worker"))).member
     await world.until(lambda: world.coordinator.observer.sight("w-1").connections == 1)

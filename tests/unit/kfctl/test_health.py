@@ -106,7 +106,7 @@ def test_a_host_that_must_be_admitted_again_says_how(state: str, what: str) -> N
     gone = msgspec.structs.replace(host("w1", role="worker"), connected=False, identity=state)
     (found,) = findings(overview(gone, vip=False))
     assert (found.host, found.what) == ("w1", f"its identity {what}")
-    assert found.command.startswith("kfctl token create --role worker\non w1, as root: ")
+    assert found.command.startswith("kfctl node readmit w1\non w1, as root: ")
 
 
 def test_a_failure_that_was_mended_by_a_later_operation_is_no_finding() -> None:

@@ -42,6 +42,7 @@ COMMANDS = {
     "node remove": "w1 --yes",
     "node replace": "cp1 --with cp4 --yes",
     "node revoke": "cp1 --yes",
+    "node readmit": "cp1",
     "node pause": "cp1 --for 2h",
     "node unpause": "cp1",
     "events": "",
