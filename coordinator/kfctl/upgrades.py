@@ -41,6 +41,7 @@ class Wish:
     gate: GateSettings = field(default_factory=GateSettings)
     groups: tuple[tuple[str, ...], ...] = ()
     skip_unreachable: bool = False
+    bandwidth: int = 0
 
     def arguments(self, overview: Overview, version: str, *, back: bool = False) -> UpgradeArguments:
         """The document that begins an upgrade of all hosts."""
@@ -55,6 +56,7 @@ class Wish:
             grouped([host.name for host in hosts if host.role == "worker"], self.groups),
             tuple(away) if self.skip_unreachable else (),
             back,
+            self.bandwidth,
         )
 
 

@@ -5,9 +5,11 @@ A condition is one function, a line in CONDITIONS, and its name in kubefort.mode
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 
 from kubefort.model.operation import GateName
+from kubefort.paths import KUBERNETES
+from kubefort.run import CommandFailed, run
 
 from kubefort_coordinator.coordinator import Coordinator
 from kubefort_coordinator.kubernetes import metrics, workloads
@@ -18,6 +20,7 @@ from kubefort_coordinator.records import Before, HostRecord
 
 MOST_FAILED = 0.01
 """Part of the requests that may fail more than before."""
+COMMAND_S = 60.0
 ENOUGH = 3
 """So many failed requests say something, however few there were."""
 
@@ -59,6 +62,16 @@ CONDITIONS: Mapping[GateName, Callable[[Coordinator, Before], Awaitable[str]]] =
     "etcd": etcd,
     "pods": pods,
 }
+
+
+async def command(argv: Sequence[str], hosts: Sequence[str]) -> str:
+    """An operator's own program ends with 0. KUBEFORT_HOSTS tells it whose turn is next, with commas between."""
+    environment = {"KUBECONFIG": str(KUBERNETES / "admin.conf"), "KUBEFORT_HOSTS": ",".join(hosts)}
+    try:
+        await run(*argv, timeout=COMMAND_S, env=environment)
+    except CommandFailed as error:
+        return f"the gate's command to succeed ({' '.join(error.message.split())[:300]})"
+    return ""
 
 
 async def requests(coordinator: Coordinator) -> dict[str, Requests]:

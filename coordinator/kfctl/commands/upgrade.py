@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import shlex
 from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar, get_args
@@ -59,6 +60,13 @@ def gate_options(function: F) -> F:
             help="Pause when the cluster is not well after that.",
         ),
         click.option("--ignore-gates", type=Names(), default="", metavar="NAME,...", help=ignored),
+        click.option(
+            "--gate-command",
+            type=shlex.split,
+            default="",
+            metavar="COMMAND",
+            help="Must succeed between hosts, too; run on the coordinator's host, without a shell.",
+        ),
     )
     for option in reversed(options):
         function = option(function)
@@ -91,6 +99,9 @@ def turn_options(function: Callable[..., Any]) -> Callable[..., Any]:
         show_default=True,
         help="Workers whose agent does not answer: wait for them at the beginning, or leave them as they are.",
     )
+    @click.option(
+        "--bandwidth", type=click.IntRange(0), default=0, metavar="MB/S", help="How fast each host fetches, at most."
+    )
     @gate_options
     @drain_options
     @functools.wraps(function)
@@ -106,9 +117,11 @@ def turn_options(function: Callable[..., Any]) -> Callable[..., Any]:
             timeout_s=take("gate_timeout"),
             ignored=_gates(take("ignore_gates")),
             windows=take("windows", ()),
+            command=tuple(take("gate_command")),
         )
         groups = tuple(group for group in (take("canary", ()), *take("groups", ())) if group)
-        wish = Wish(take("max_unavailable"), drain, gate, groups, skip_unreachable=take("unreachable") == "skip")
+        skip = take("unreachable") == "skip"
+        wish = Wish(take("max_unavailable"), drain, gate, groups, skip, take("bandwidth") * 1_000_000)
         return function(*args, wish=wish, **given)
 
     return with_wish

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 from collections.abc import Iterator
 from itertools import pairwise
 
@@ -96,3 +97,8 @@ def check(arguments: UpgradeArguments, coordinator: Coordinator) -> None:
         raise InvalidInput(f"{', '.join(dict.fromkeys(wrong))}: not a worker, or named twice", "see `kfctl nodes`")
     for text in arguments.gate.windows:
         windows.parse(text)
+    if arguments.gate.command and shutil.which(arguments.gate.command[0]) is None:
+        raise InvalidInput(
+            f"{arguments.gate.command[0]} is no program on the coordinator's host",
+            "give --gate-command its whole path there, and make it executable",
+        )

@@ -91,6 +91,9 @@ class Gate(Phase):
             if name not in ignored and (wait := await condition(coordinator, before)):
                 watch.well = None
                 return wait
+        if self.settings.command and (wait := await conditions.command(self.settings.command, self.hosts)):
+            watch.well = None
+            return wait
         counted = "errors" not in ignored
         if watch.well is None:
             if counted:

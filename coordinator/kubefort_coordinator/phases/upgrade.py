@@ -61,7 +61,7 @@ class BringArtifacts(Phase):
 
     version: str = ""
     name: ClassVar[str] = "bring-artifacts"
-    deadline: ClassVar[float] = 1800.0
+    deadline: ClassVar[float] = 7200.0
 
     @property
     def title(self) -> str:

@@ -19,7 +19,7 @@ from kubefort.model.status import Event, NodeStatus
 from kubefort.v1 import fleet_pb2 as wire
 from kubefort.v1.fleet_pb2_grpc import FleetServiceServicer
 
-from kubefort_coordinator import snapshots
+from kubefort_coordinator import bandwidth, snapshots
 from kubefort_coordinator.bundles import CHUNK
 from kubefort_coordinator.coordinator import Coordinator
 from kubefort_coordinator.operations.runner import Runner
@@ -41,6 +41,7 @@ class Fleet(FleetServiceServicer):
         self._coordinator = coordinator
         self._runner = runner
         self._strangers: set[str] = set()
+        self._paces: dict[str, bandwidth.Pace] = {}
 
     async def Connect(
         self, request_iterator: AsyncIterator[wire.ConnectRequest], context: Any
@@ -195,8 +196,12 @@ class Fleet(FleetServiceServicer):
     async def FetchArtifact(
         self, request: wire.FetchArtifactRequest, context: Any
     ) -> AsyncIterator[wire.FetchArtifactResponse]:
+        rate = bandwidth.limit(self._coordinator.records)
+        pace = self._paces.setdefault(CALLER.get().name, bandwidth.Pace())
         async with self._file(request.sha256) as path:
             async for chunk in _chunks(path, request.offset):
+                if rate:
+                    await asyncio.sleep(pace.pause(len(chunk), rate, self._coordinator.monotonic()))
                 yield wire.FetchArtifactResponse(chunk=chunk)
 
     @contextlib.asynccontextmanager

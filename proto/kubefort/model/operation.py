@@ -166,6 +166,7 @@ class GateSettings(Document, frozen=True):
     timeout_s   after so long without that, the operation pauses
     ignored     what does not count
     windows     when turns may begin, like "Sat,Sun 22:00-04:00" by the clock of the coordinator's host; (): always
+    command     a program on the coordinator's host, and its arguments, that must end with 0; (): none
     """
 
     settle_s: float = 2.0
@@ -173,6 +174,7 @@ class GateSettings(Document, frozen=True):
     timeout_s: float = 600.0
     ignored: tuple[GateName, ...] = ()
     windows: tuple[str, ...] = ()
+    command: tuple[str, ...] = ()
 
 
 class ResetArguments(Document, frozen=True):
@@ -197,6 +199,7 @@ class UpgradeArguments(Document, frozen=True):
     groups            workers in the order of their turn, those of one group before any of the next; last, all others
     skipped           workers that stay as they are
     back              the version is the one that the last upgrade came from
+    bandwidth         bytes a second at which each host fetches artifacts; 0: as fast as it can
     """
 
     version: str
@@ -207,6 +210,7 @@ class UpgradeArguments(Document, frozen=True):
     groups: tuple[tuple[str, ...], ...] = ()
     skipped: tuple[str, ...] = ()
     back: bool = False
+    bandwidth: int = 0
 
 
 class NodeArguments(Document, frozen=True):

@@ -118,3 +118,13 @@ def test_every_condition_can_be_ignored_by_name() -> None:
     from kubefort.model.operation import GateName
 
     assert {*get_args(GateName)} == {*conditions.CONDITIONS, "errors"}
+
+
+async def test_an_operator_s_command_keeps_it_shut_until_it_succeeds(fleet: Fleet, api: Api, tmp_path: Path) -> None:
+    script = 'test -e "$0.good" || { echo "not before $KUBEFORT_HOSTS"; exit 7; }'
+    (tmp_path / "check").write_text(script)
+    gate = Gate("w1", ("w1",), "v9", GateSettings(settle_s=0.0, command=("sh", str(tmp_path / "check"))))
+    assert "exit code 7: not before w1" in waits(await gate.run(fleet.coordinator))
+    (tmp_path / "check.good").touch()
+    fleet.passed += 3
+    assert await gate.run(fleet.coordinator) is DONE

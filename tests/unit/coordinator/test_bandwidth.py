@@ -1,0 +1,26 @@
+"""How fast hosts fetch."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import msgspec
+import pytest
+from kubefort.model.operation import OperationState, OperationStatus, UpgradeArguments
+from kubefort_coordinator.bandwidth import Pace, limit
+from kubefort_coordinator.records import OperationRecord, Records
+from kubefort_coordinator.store.sqlite import SqliteStore
+
+
+def test_streams_of_a_host_share_its_rate_and_save_nothing_up() -> None:
+    pace = Pace()
+    assert [pace.pause(500, 1000, now) for now in (10.0, 10.0, 10.5, 100.0, 100.0)] == [0.0, 0.5, 0.5, 0.0, 0.5]
+
+
+@pytest.mark.parametrize(("status", "found"), [("running", 5000), ("succeeded", 0), ("aborted", 0)])
+def test_a_limit_holds_while_its_upgrade_runs(tmp_path: Path, status: OperationStatus, found: int) -> None:
+    records = Records(SqliteStore(tmp_path / "db"))
+    arguments = msgspec.to_builtins(UpgradeArguments("v1.36.2", (), bandwidth=5000))
+    records.put_operation(OperationRecord(OperationState("upgrade-1", "upgrade", "", status, ()), arguments))
+    assert limit(records) == found
+    records.store.close()
