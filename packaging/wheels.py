@@ -25,7 +25,7 @@ REQUIREMENTS = HERE / "requirements.txt"
 PYTHONS = ("3.10", "3.11", "3.12", "3.13")
 # manylinux_2_28 is the glibc of Debian 10, Ubuntu 20.04 and EL 8; the older names are those some wheels carry.
 PLATFORMS = ("manylinux_2_28", "manylinux_2_17", "manylinux2014")
-LEFT_OUT_FOLDERS = frozenset({"tests", "__pycache__"})
+LEFT_OUT_FOLDERS = frozenset({"tests", "SelfTest", "__pycache__"})
 LEFT_OUT_SUFFIXES = (".pyi", ".pxd", ".pyx", ".pxi", ".c", ".h", ".dist-info/RECORD", ".dist-info/WHEEL")
 
 

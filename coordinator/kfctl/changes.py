@@ -27,7 +27,7 @@ from kubefort.model.operation import (
 from kfctl.converting import run_mode
 from kfctl.virtualip import holders
 
-CHANGEABLE = {"components", "cert_sans", "load_balancer"}
+CHANGEABLE = {"components", "cert_sans", "etcd_snapshots", "load_balancer"}
 """Settings of a cluster that can change while it lives."""
 
 INSTEAD = {
@@ -139,12 +139,14 @@ def _configure(found: Changes, overview: Overview, file: ClusterFile, named: Nam
     names = tuple(name for name in file.cert_sans if name not in overview.cluster.cert_sans)
     found.differences += [f"certSans: {name} comes to it" for name in names]
     nodes = dict(_nodes(found, members, file, named))
-    if components or modes or names or nodes:
+    before, after = overview.cluster.etcd_snapshots, file.etcd_snapshots
+    snapshots = after if "etcdSnapshots" in named and found.note("etcdSnapshots", before, after) else None
+    if components or modes or names or nodes or snapshots:
         # What stopped half way first; then who has the virtual IP last, so that it moves only once; then workers.
         held = holders(overview)
         turns = sorted(members, key=lambda host: (host.role != CONTROL_PLANE, not host.unfinished, host.name in held))
         hosts = tuple(host.name for host in turns)
-        found.operations.append(("configure", ConfigureArguments(hosts, components, modes, names, nodes)))
+        found.operations.append(("configure", ConfigureArguments(hosts, components, modes, names, nodes, snapshots)))
 
 
 def _nodes(

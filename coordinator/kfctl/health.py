@@ -126,6 +126,9 @@ def _snapshots(overview: Overview) -> Iterator[Finding]:
         why = f"one is due every {duration(every)}"
         what = f"the newest checked snapshot of etcd is {duration(overview.time - newest.taken)} old"
         yield Finding(what, why, command, severity="warning")
+    elif overview.cluster.etcd_snapshots.s3 is not None and not newest.uploaded:
+        why = "where it was tried, `kfctl events` says why (EtcdNotUploaded)"
+        yield Finding("the newest snapshot of etcd is not in the S3 store", why, command, severity="warning")
 
 
 def _vip(overview: Overview) -> Iterator[Finding]:

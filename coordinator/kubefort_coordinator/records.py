@@ -18,6 +18,8 @@ from kubefort_coordinator.store import Store
 
 D = TypeVar("D", bound=Document)
 
+SNAPSHOT_SUFFIX = ".db.gz.age"
+
 
 class Settings(Document, frozen=True):
     """Where agents find the coordinator; made by `setup`."""
@@ -231,7 +233,7 @@ class SnapshotRecord(SnapshotOverview, frozen=True, kw_only=True):
     @property
     def artifact(self) -> Artifact:
         """What hosts are told of it."""
-        return Artifact(kind="snapshot", name=f"{self.name}.db.gz.age", sha256=self.sha256, size=self.size)
+        return Artifact(kind="snapshot", name=f"{self.name}{SNAPSHOT_SUFFIX}", sha256=self.sha256, size=self.size)
 
 
 class OperationRecord(Document, frozen=True):

@@ -54,22 +54,25 @@ async def take(coordinator: Coordinator, name: str = "") -> SnapshotRecord:
     async with coordinator.etcd() as etcd:
         source = await _healthy(etcd)
         need_room_for(coordinator, (await etcd.status(source)).db_size)
-        async with _workspace(coordinator) as work:
+        async with workspace(coordinator) as work:
             plain = work / "snapshot.db"
             await save(etcd.snapshot(source), plain)
             return await keep(coordinator, plain, name)
 
 
-async def add(coordinator: Coordinator, file: Path, name: str = "") -> SnapshotRecord:
-    """Take a snapshot from this host's disk: one of ours, or one that `etcdctl snapshot save` made."""
+async def add(coordinator: Coordinator, file: Path, name: str = "", *, sealed_only: bool = False) -> SnapshotRecord:
+    """Take a snapshot from this host's disk: one of ours, or one that `etcdctl snapshot save` made.
+
+    sealed_only   not the latter: whoever can write to where it came from could have made that up
+    """
     try:
         size, taken = file.stat().st_size, file.stat().st_mtime
         with file.open("rb") as reader:
-            ours = reader.read(len(sealing.MAGIC)) == sealing.MAGIC
+            ours = sealed_only or reader.read(len(sealing.MAGIC)) == sealing.MAGIC
     except OSError as error:
         raise InvalidInput(f"{file}: {error.strerror}", "name a file on the coordinator's host") from error
     need_room_for(coordinator, size * (PACKED if ours else 1))
-    async with _workspace(coordinator) as work:
+    async with workspace(coordinator) as work:
         plain = work / "snapshot.db"
         if ours:
             await asyncio.to_thread(sealing.unseal, file, plain, coordinator.pki.snapshot_key)
@@ -129,7 +132,7 @@ async def opened(coordinator: Coordinator, record: SnapshotRecord) -> AsyncItera
             f"{source} is missing",
             f"put it back from /var/lib/kubefort/snapshots/{source.name} of a control-plane host, or take another copy",
         )
-    async with _workspace(coordinator) as work:
+    async with workspace(coordinator) as work:
         await asyncio.to_thread(sealing.unseal, source, work / "snapshot.db", coordinator.pki.snapshot_key)
         yield work / "snapshot.db"
 
@@ -140,7 +143,7 @@ def need_room_for(coordinator: Coordinator, size: int) -> None:
 
 
 @contextlib.asynccontextmanager
-async def _workspace(coordinator: Coordinator) -> AsyncIterator[Path]:
+async def workspace(coordinator: Coordinator) -> AsyncIterator[Path]:
     """A folder for what is not encrypted, gone after its use; see `clear`."""
     files.make_folder(folder(coordinator) / WORK, 0o700)
     work = Path(tempfile.mkdtemp(dir=folder(coordinator) / WORK))

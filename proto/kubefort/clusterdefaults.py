@@ -47,7 +47,9 @@ encryptionAtRest: false
 
 # Copies of etcd's data, each restored in a test before it counts: one every so many hours (0: only when you ask for
 # it); so many are kept, encrypted, by the coordinator and by each control-plane host.
-etcdSnapshots: {intervalHours: 6, retention: 12}
+etcdSnapshots: {intervalHours: 6, retention: 12, s3: null}
+# etcdSnapshots:
+#   s3: {bucket: backups, endpoint: "https://s3.amazonaws.com", region: "", prefix: ""}   # and there as well
 
 # More names and addresses for the API servers' certificates.
 certSans: []

@@ -150,6 +150,12 @@ def _snapshots(settings: EtcdSnapshots) -> Iterator[Problem]:
         yield Problem("etcdSnapshots.intervalHours", f"{settings.interval_hours} is not within 0 (never) to 720")
     if not 1 <= settings.retention <= 100:
         yield Problem("etcdSnapshots.retention", f"{settings.retention} is not within 1 to 100")
+    if (s3 := settings.s3) is None:
+        return
+    if not (is_name(s3.bucket) and 3 <= len(s3.bucket) <= 63):
+        yield Problem("etcdSnapshots.s3.bucket", f'"{s3.bucket}" must be 3 to 63 lower-case letters, digits, "-", dots')
+    if not re.fullmatch(r"https?://[^/@?#\s]+/?", s3.endpoint):
+        yield Problem("etcdSnapshots.s3.endpoint", "must be like https://s3.example:9000, without a path or a password")
 
 
 def _load_balancer(cluster: Cluster) -> Iterator[Problem]:

@@ -50,7 +50,7 @@ def defragment(context: click.Context, timeout: float, dry_run: bool, output: Ou
 
 @command.group()
 def snapshot() -> None:
-    """Copies of etcd's data: save, add, list, verify. The coordinator saves one every few hours by itself."""
+    """Copies of etcd's data: save, add, fetch, list, verify. The coordinator saves one every few hours by itself."""
 
 
 @snapshot.command(epilog=example("kfctl etcd snapshot save before-the-big-change"))
@@ -83,6 +83,20 @@ def add(context: click.Context, file: Path, name: str, timeout: float, dry_run: 
     run(perform(config_of(context), "etcd-snapshot", arguments, timeout, dry_run, output))
 
 
+@snapshot.command(epilog=example("kfctl etcd snapshot fetch etcd-20261222T060000Z"))
+@click.argument("name", required=False, default="")
+@timeout_option("60m")
+@dry_run_option
+@output_option
+@click.pass_context
+def fetch(context: click.Context, name: str, timeout: float, dry_run: bool, output: Output) -> None:
+    """Take the snapshot NAME, or the newest, back from the S3 store. --dry-run lists what is there."""
+    from kfctl.watching import perform
+    from kubefort.model.operation import FetchSnapshotArguments
+
+    run(perform(config_of(context), "etcd-snapshot-fetch", FetchSnapshotArguments(name), timeout, dry_run, output))
+
+
 @snapshot.command("list", epilog=example("kfctl etcd snapshot list"))
 @output_option
 @click.pass_context
@@ -95,11 +109,13 @@ def list_snapshots(context: click.Context, output: Output) -> None:
     if output == "json":
         echo_json(overview.snapshots)
         return
-    rows = [("SNAPSHOT", "TAKEN", "RESTORED IN A TEST", "KUBERNETES", "KEYS", "REVISION", "SIZE")]
+    rows = [("SNAPSHOT", "TAKEN", "RESTORED IN A TEST", "KUBERNETES", "KEYS", "REVISION", "SIZE", "IN S3")]
     for each in overview.snapshots:
         checked = clock(each.checked) if each.checked else "no: worthless"
         numbers = (str(each.keys), str(each.revision), size(each.size))
-        rows.append((each.name, clock(each.taken), checked, each.kubernetes_version, *numbers))
+        rows.append(
+            (each.name, clock(each.taken), checked, each.kubernetes_version, *numbers, "yes" if each.uploaded else "no")
+        )
     click.echo(columns(rows))
 
 

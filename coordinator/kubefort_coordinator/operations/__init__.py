@@ -39,7 +39,7 @@ GROUPS: Mapping[str, tuple[Kind, ...]] = {
     "drain": (nodes.DRAIN,),
     "cordon": (nodes.CORDON, nodes.UNCORDON),
     "mark": (mark.KIND, overrule.KIND),
-    "snapshot": (etcd_snapshot.SAVE, etcd_snapshot.VERIFY, defragment_etcd.KIND),
+    "snapshot": (etcd_snapshot.SAVE, etcd_snapshot.VERIFY, etcd_snapshot.FETCH, defragment_etcd.KIND),
     "restore": (etcd_restore.KIND,),
 }
 KINDS: Mapping[str, Kind] = {kind.name: kind for kinds in GROUPS.values() for kind in kinds}

@@ -51,7 +51,8 @@ def _restarts(arguments: ConfigureArguments, coordinator: Coordinator, host: str
 
 def _changed(arguments: ConfigureArguments, cluster: Cluster) -> Cluster:
     changed = with_run_modes(with_settings(cluster, arguments.components), arguments.run_modes)
-    return msgspec.structs.replace(changed, cert_sans=(*cluster.cert_sans, *arguments.cert_sans))
+    names, snapshots = (*cluster.cert_sans, *arguments.cert_sans), arguments.snapshots or cluster.etcd_snapshots
+    return msgspec.structs.replace(changed, cert_sans=names, etcd_snapshots=snapshots)
 
 
 def check(arguments: ConfigureArguments, coordinator: Coordinator) -> None:
@@ -72,10 +73,14 @@ def check(arguments: ConfigureArguments, coordinator: Coordinator) -> None:
 
 def begin(arguments: ConfigureArguments, coordinator: Coordinator) -> None:
     restart.ask(coordinator, *arguments.components)
+    if arguments.snapshots is not None:
+        cluster = coordinator.records.need_cluster().cluster
+        coordinator.update_cluster(cluster=msgspec.structs.replace(cluster, etcd_snapshots=arguments.snapshots))
 
 
 def title(arguments: ConfigureArguments) -> str:
     what = [*dict.fromkeys((*arguments.components, *arguments.run_modes)), *arguments.nodes]
+    what += ["etcd's snapshots"] if arguments.snapshots else []
     return f"Change settings of {', '.join(what) or 'the API servers'}"
 
 

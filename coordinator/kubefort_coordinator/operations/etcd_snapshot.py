@@ -1,13 +1,13 @@
-"""Copies of etcd's data: one more, or whether one is good."""
+"""Copies of etcd's data: one more, one from the S3 store, or whether one is good."""
 
 from __future__ import annotations
 
-from kubefort.model.operation import SnapshotArguments, VerifySnapshotArguments
+from kubefort.model.operation import FetchSnapshotArguments, SnapshotArguments, VerifySnapshotArguments
 
-from kubefort_coordinator import snapshots
+from kubefort_coordinator import offsite, snapshots
 from kubefort_coordinator.coordinator import Coordinator
 from kubefort_coordinator.operations.kind import Kind
-from kubefort_coordinator.phases.snapshots import CopySnapshots, SaveSnapshot, VerifySnapshot
+from kubefort_coordinator.phases.snapshots import FetchSnapshot, SaveSnapshot, VerifySnapshot, spread
 
 
 def check(arguments: SnapshotArguments, coordinator: Coordinator) -> None:
@@ -23,7 +23,10 @@ SAVE = Kind(
     arguments=SnapshotArguments,
     title=lambda arguments: f"Snapshot of etcd {arguments.name}".strip(),
     hosts=lambda arguments: (),
-    phases=lambda arguments, _: (SaveSnapshot(snapshot=arguments.name, file=arguments.file), CopySnapshots()),
+    phases=lambda arguments, coordinator: (
+        SaveSnapshot(snapshot=arguments.name, file=arguments.file),
+        *spread(coordinator),
+    ),
     check=check,
 )
 
@@ -34,6 +37,21 @@ VERIFY = Kind(
     hosts=lambda arguments: (),
     phases=lambda arguments, _: (VerifySnapshot(snapshot=arguments.name),),
     check=lambda arguments, coordinator: _exists(arguments.name, coordinator),
+)
+
+
+async def _stored(arguments: FetchSnapshotArguments, coordinator: Coordinator) -> tuple[str, ...]:
+    return (f"{offsite.bucket(coordinator)} has {', '.join(await offsite.stored(coordinator)) or 'no snapshot'}",)
+
+
+FETCH = Kind(
+    name="etcd-snapshot-fetch",
+    arguments=FetchSnapshotArguments,
+    title=lambda arguments: f"Snapshot from the S3 store {arguments.name}".strip(),
+    hosts=lambda arguments: (),
+    phases=lambda arguments, _: (FetchSnapshot(snapshot=arguments.name),),
+    check=lambda arguments, coordinator: check(SnapshotArguments(), coordinator),
+    survey=_stored,
 )
 
 

@@ -21,7 +21,7 @@ from kubefort_coordinator.phases import Phase
 from kubefort_coordinator.phases.gate import Gate
 from kubefort_coordinator.phases.handover import make_way, who_notices
 from kubefort_coordinator.phases.objects import ApplyAddons, ApplyObjects
-from kubefort_coordinator.phases.snapshots import CopySnapshots
+from kubefort_coordinator.phases.snapshots import spread
 from kubefort_coordinator.phases.upgrade import (
     AdoptVersion,
     AllowNewVersion,
@@ -45,7 +45,7 @@ def phases(arguments: UpgradeArguments, coordinator: Coordinator) -> tuple[Phase
         CheckCluster(version=version),
         BringArtifacts(version=version),
         SaveEtcd(),
-        CopySnapshots(),
+        *spread(coordinator),
         AllowNewVersion(version=version),
         *(
             phase

@@ -6,7 +6,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import ClassVar
 
-from kubefort_coordinator import snapshots
+from kubefort.errors import KubefortError
+from kubefort.waiting import within
+
+from kubefort_coordinator import offsite, snapshots
 from kubefort_coordinator.coordinator import Coordinator
 from kubefort_coordinator.phases import DONE, Done, Outcome, Phase, Wait
 
@@ -61,6 +64,55 @@ class CopySnapshots(Phase):
                 return Wait(wait, 1.0)
             late += [f"{host.name} may not have them yet: {wait}"] if wait else []
         return Done("\n".join(late))
+
+
+def spread(coordinator: Coordinator) -> tuple[Phase, ...]:
+    """The phases that bring copies to wherever else they are kept."""
+    s3 = coordinator.records.need_cluster().cluster.etcd_snapshots.s3
+    return (CopySnapshots(), *((UploadSnapshots(),) if s3 else ()))
+
+
+@dataclass(frozen=True)
+class UploadSnapshots(Phase):
+    """A store that fails is told of, and stops neither further copies nor an upgrade; the next time makes up for it."""
+
+    name: ClassVar[str] = "upload-snapshots"
+    deadline: ClassVar[float] = 3600.0
+
+    @property
+    def title(self) -> str:
+        return "Bring the copies to the S3 store"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        try:
+            await within(self.deadline / 2, offsite.upload(coordinator))
+        except KubefortError as error:
+            why = f"{error.message}; {error.hint}"
+        except TimeoutError:
+            why = f"it took longer than {self.deadline / 2:.0f} s"
+        else:
+            return DONE
+        message = f"the S3 store is not up to date: {why}"
+        coordinator.event("", "EtcdNotUploaded", message, warning=True)
+        return Done(message)
+
+
+@dataclass(frozen=True)
+class FetchSnapshot(Phase):
+    """A copy comes back from the S3 store."""
+
+    snapshot: str = ""
+    name: ClassVar[str] = "fetch-snapshot"
+    deadline: ClassVar[float] = 3600.0
+    alone: ClassVar[bool] = True
+
+    @property
+    def title(self) -> str:
+        return f"Fetch {self.snapshot or 'the newest copy'} from the S3 store, and restore it in a test"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        record = await offsite.fetch(coordinator, self.snapshot)
+        return DONE if self.snapshot else Done(f"the newest copy is {record.name}")
 
 
 @dataclass(frozen=True)

@@ -65,11 +65,21 @@ class VirtualIP(Document, frozen=True):
     transport: Literal["unicast", "multicast"] = "unicast"
 
 
+class S3(Document, frozen=True):
+    """A bucket of an S3-compatible store. `endpoint`: its URL; `region`: "" for the one that the store names."""
+
+    bucket: str
+    endpoint: str = "https://s3.amazonaws.com"
+    region: str = ""
+    prefix: str = ""
+
+
 class EtcdSnapshots(Document, frozen=True):
-    """Copies of etcd's data that are made by themselves: how often (0: never), and how many are kept."""
+    """Copies of etcd's data that are made by themselves: how often (0: never), how many are kept, where else."""
 
     interval_hours: int = 6
     retention: int = 12
+    s3: S3 | None = None
 
 
 class Cluster(Document, frozen=True):

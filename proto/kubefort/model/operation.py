@@ -6,7 +6,7 @@ from typing import Literal
 
 from kubefort.document import Document
 from kubefort.kubeadm.keys import Key, KeyStep
-from kubefort.model.cluster import Cluster, ComponentSettings, HostEntry, LoadBalancer, RunMode, Taint
+from kubefort.model.cluster import Cluster, ComponentSettings, EtcdSnapshots, HostEntry, LoadBalancer, RunMode, Taint
 from kubefort.model.spec import Stage
 from kubefort.model.status import NodeStatus
 
@@ -67,6 +67,7 @@ class ConfigureArguments(Document, frozen=True):
     run_modes    component's name → how hosts run it that join later
     cert_sans    further names for the API servers' certificates
     nodes        host's name → what changes about its labels and taints
+    snapshots    how copies of etcd's data are made from now on; None: as before
     """
 
     hosts: tuple[str, ...]
@@ -74,6 +75,7 @@ class ConfigureArguments(Document, frozen=True):
     run_modes: dict[str, RunMode] = {}
     cert_sans: tuple[str, ...] = ()
     nodes: dict[str, NodeChange] = {}
+    snapshots: EtcdSnapshots | None = None
 
 
 class RebuildEtcdArguments(Document, frozen=True):
@@ -119,6 +121,12 @@ class VerifySnapshotArguments(Document, frozen=True):
     """A copy of etcd's data is restored in a test once more."""
 
     name: str
+
+
+class FetchSnapshotArguments(Document, frozen=True):
+    """A copy of etcd's data comes back from the S3 store; `name`: "" for the newest."""
+
+    name: str = ""
 
 
 class RestoreArguments(Document, frozen=True):
@@ -308,7 +316,7 @@ class HostOverview(Document, frozen=True):
 
 class SnapshotOverview(Document, frozen=True):
     """A copy of etcd's data. `taken` and `checked`, when a restore of it last succeeded (0: it does not count), in
-    seconds since 1970; `size` in bytes, packed and encrypted; `revision` and `keys` of etcd's."""
+    seconds since 1970; `size` in bytes, packed and encrypted; `revision` and `keys` of etcd's; `uploaded`: to S3."""
 
     name: str
     taken: float
@@ -317,6 +325,7 @@ class SnapshotOverview(Document, frozen=True):
     revision: int
     keys: int
     kubernetes_version: str
+    uploaded: bool = False
 
 
 class Overview(Document, frozen=True):

@@ -79,6 +79,7 @@ COMMANDS = {
     "bundle list": "",
     "etcd snapshot save": "",
     "etcd snapshot add": "snapshot.db",
+    "etcd snapshot fetch": "",
     "etcd snapshot list": "",
     "etcd snapshot verify": "before",
     "etcd restore": "before --yes",

@@ -1,0 +1,99 @@
+"""A folder in a bucket of an S3-compatible store; the only file that imports minio, when it is first needed."""
+
+from __future__ import annotations
+
+import asyncio
+import configparser
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, TypeVar
+from urllib.parse import urlsplit
+
+from kubefort.errors import KubefortError
+from kubefort.model.cluster import S3
+
+if TYPE_CHECKING:
+    from minio import Minio
+
+T = TypeVar("T")
+
+CONNECT_S, READ_S = 10.0, 60.0
+
+
+@dataclass(frozen=True)
+class Stored:
+    """An object: its name within the folder, bytes, and when it came, seconds since 1970."""
+
+    name: str
+    size: int
+    time: float
+
+
+@dataclass(frozen=True)
+class Bucket:
+    """`folder` lies below the prefix; `credentials` is a file like ~/.aws/credentials. Methods raise KubefortError."""
+
+    settings: S3
+    folder: str
+    credentials: Path
+
+    def __str__(self) -> str:
+        return f"s3://{self.settings.bucket}/{self._key('')}"
+
+    async def contents(self) -> list[Stored]:
+        """The oldest first."""
+        found = await self._call(lambda client: [*client.list_objects(self.settings.bucket, self._key(""))])
+        stored = (
+            Stored(each.object_name.rpartition("/")[2], each.size or 0, each.last_modified.timestamp())
+            for each in found
+            if each.object_name and each.last_modified
+        )
+        return sorted(stored, key=lambda each: each.time)
+
+    async def put(self, file: Path) -> None:
+        """Under its own name, whole or not at all."""
+        await self._call(lambda client: client.fput_object(self.settings.bucket, self._key(file.name), str(file)))
+
+    async def get(self, name: str, file: Path) -> None:
+        await self._call(lambda client: client.fget_object(self.settings.bucket, self._key(name), str(file)))
+
+    async def remove(self, name: str) -> None:
+        await self._call(lambda client: client.remove_object(self.settings.bucket, self._key(name)))
+
+    def _key(self, name: str) -> str:
+        return f"{self.settings.prefix.strip('/')}/{self.folder}/{name}".lstrip("/")
+
+    def _keys(self) -> tuple[str, str]:
+        """What is wrong with the file is never quoted: it may be a secret."""
+        file = configparser.ConfigParser(interpolation=None)
+        try:
+            file.read(self.credentials)
+            return file.get("default", "aws_access_key_id"), file.get("default", "aws_secret_access_key")
+        except (configparser.Error, UnicodeError):
+            raise KubefortError(
+                f"{self.credentials} is missing, or has no keys for {self}",
+                "write three lines there, mode 0600: [default], aws_access_key_id = ..., aws_secret_access_key = ...",
+            ) from None
+
+    async def _call(self, work: Callable[[Minio], T]) -> T:
+        return await asyncio.to_thread(self._blocking, work)
+
+    def _blocking(self, work: Callable[[Minio], T]) -> T:
+        import urllib3
+        from minio import Minio
+        from minio.error import MinioException, S3Error
+
+        url, (access, secret) = urlsplit(self.settings.endpoint), self._keys()
+        again = urllib3.Retry(total=2, backoff_factor=0.2, status_forcelist=(500, 502, 503, 504))
+        # A pool of our own trusts the host's authorities, a company's among them; minio's only the public ones.
+        with urllib3.PoolManager(timeout=urllib3.Timeout(connect=CONNECT_S, read=READ_S), retries=again) as pool:
+            secure, region = url.scheme == "https", self.settings.region or None
+            try:
+                return work(Minio(url.netloc, access, secret, secure=secure, region=region, http_client=pool))
+            except (MinioException, urllib3.exceptions.HTTPError, OSError, ValueError, SyntaxError) as error:
+                why = f"{error.code}: {error.message}" if isinstance(error, S3Error) else str(error)[:300]
+                raise KubefortError(
+                    f"{self} at {self.settings.endpoint}: {why}",
+                    f"see etcdSnapshots.s3 in cluster.yaml, and {self.credentials}",
+                ) from error
