@@ -121,7 +121,21 @@ def _etcd(context: Context) -> Iterator[Resource]:
     yield EtcdData()
     yield from kubelet(context.at("node"))
     if context.spec.etcd is not None:
-        yield from _run("etcd", context.at("etcd"))
+        yield from _member(context)
+
+
+def _member(context: Context) -> Iterator[Resource]:
+    """An API server that changes its run mode as well stops before etcd, and starts after it.
+
+    One that ran meanwhile would let its clients hang, kubelet among them, which then starts no new etcd for half a
+    minute (kubernetes#139502); and its connections would keep the old etcd from ending.
+    """
+    former: tuple[str, ...] = ()
+    if context.spec.reaches("control-plane"):
+        *needed, api_server = _run("kube-apiserver", context.at("api-server"))
+        yield from needed
+        former = api_server.replaces
+    yield from _run("etcd", context.at("etcd"), former)
 
 
 def _origin(context: Context) -> Iterator[Resource]:
@@ -163,8 +177,8 @@ def _balancer(context: Context) -> tuple[Resource, ...]:
     return _run(context.spec.balancer.program, context) if context.spec.balancer else ()
 
 
-def _run(name: str, context: Context) -> tuple[Resource, ...]:
-    return run(component(name, context), context.spec.cluster.component(name).run_mode, context)
+def _run(name: str, context: Context, after: tuple[str, ...] = ()) -> tuple[Resource, ...]:
+    return run(component(name, context), context.spec.cluster.component(name).run_mode, context, after)
 
 
 def _node(context: Context) -> Iterator[Resource]:

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from kubefort.errors import KubefortError
 from kubefort.kubeadm.addresses import host_port
 
+from kubefort_coordinator import virtualip
 from kubefort_coordinator.coordinator import Coordinator
 from kubefort_coordinator.etcd.client import EtcdClient, Member
 from kubefort_coordinator.etcd.quorum import View, may_stop
@@ -52,13 +53,19 @@ async def spare(coordinator: Coordinator, host: HostRecord) -> str:
         obstacle = may_stop(seen, own.id)
         if obstacle:
             return f"etcd to spare a member ({obstacle})"
-        await stop_leading(etcd, own, seen)
+        await stop_leading(coordinator, etcd, own, seen)
     return ""
 
 
-async def stop_leading(etcd: EtcdClient, own: Member, seen: Sequence[View]) -> None:
-    """Where a member leads, another one does from now on: so nobody waits for an election when it stops."""
+async def stop_leading(coordinator: Coordinator, etcd: EtcdClient, own: Member, seen: Sequence[View]) -> None:
+    """Where a member leads, another one does from now on: so nobody waits for an election when it stops.
+
+    Raft drops the writes that are on their way to a leader which hands over, and their clients get a time-out. The heir
+    is the first to know, and holds its own back: so it is the member behind the virtual IP, where most writes come in.
+    """
     well = [view.id for view in seen if view.healthy and not view.learner]
-    heir = next((id for id in well if id != own.id), None)
+    held = virtualip.holders(coordinator)
+    heirs = [view.id for view in sorted(seen, key=lambda view: view.name not in held) if view.id in well]
+    heir = next((id for id in heirs if id != own.id), None)
     if heir is not None and own.id in well and (await etcd.status(own.client_urls[0])).leader == own.id:
         await etcd.move_leader(heir)

@@ -39,13 +39,16 @@ RUN_MODES: Mapping[Name, RunMode] = {
 }
 
 
-def run(component: Component, mode: Name, context: Context) -> tuple[Resource, ...]:
-    """The component in a run mode, in the place of what ran it, or one that it comes in the place of, in any other."""
+def run(component: Component, mode: Name, context: Context, after: tuple[str, ...] = ()) -> tuple[Resource, ...]:
+    """The component in a run mode, in the place of what ran it, or one that it comes in the place of, in any other.
+
+    after   keys of resources that are undone even before these
+    """
     own = RUN_MODES[mode]
     names = (component.name, *component.in_place_of)
     keys = [each.key(name) for name in names for each in RUN_MODES.values()]
     others = tuple(key for key in keys if key != own.key(component.name))
-    return (*component.settings, *own.resources(component, context, others))
+    return (*component.settings, *own.resources(component, context, (*after, *others)))
 
 
 def log(spec: NodeSpec, query: LogQuery, root: Path) -> Log:

@@ -39,9 +39,11 @@ def _one(arguments: ConvertArguments, coordinator: Coordinator, host: str) -> tu
     """The phases of one host."""
     there = components_of(coordinator.records.need_host(host).role)
     chosen = [name for name in _ordered(arguments) if name in there]
+    serving = tuple(name for name in chosen if name in SERVING)
+    controllers = tuple(name for name in chosen if name not in (*SERVING, PROXY))
     return (
-        *(make_way(coordinator, host) if SERVING & {*chosen} else ()),
-        *(Convert(host, name, arguments.to) for name in chosen if name != PROXY),
+        *(make_way(coordinator, host) if serving else ()),
+        *(Convert(host, together, arguments.to) for together in (serving, controllers) if together),
         *((ConvertProxy(host, arguments.to),) if PROXY in chosen else ()),
     )
 

@@ -86,7 +86,7 @@ class LeaveEtcd(Phase):
                 outcome = await LeaveVirtualIP(self.host).run(coordinator)
                 if isinstance(outcome, Wait) and not self.force:
                     return outcome
-                await stop_leading(etcd, own, seen)
+                await stop_leading(coordinator, etcd, own, seen)
                 await etcd.remove(own.id)
                 seen = await views(etcd, [member for member in await etcd.members() if member.id != own.id])
         lost = without_quorum(seen)

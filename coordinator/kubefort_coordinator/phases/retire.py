@@ -64,5 +64,5 @@ class RetireEtcd(Phase):
             obstacle = may_remove(seen, own.id, forced=self.force)
             if obstacle:
                 return f"the other etcd members ({obstacle})"
-            await stop_leading(etcd, own, seen)
+            await stop_leading(coordinator, etcd, own, seen)
         return None

@@ -18,9 +18,9 @@ from kubefort_coordinator.specs import run_modes, with_run_modes
 
 @dataclass(frozen=True)
 class Convert(Phase):
-    """One component of one host runs in another mode, and is healthy in it. etcd keeps its data and its member id."""
+    """Components of one host run in another mode, and are healthy in it. etcd keeps its data and its member id."""
 
-    component: str = ""
+    components: tuple[str, ...] = ()
     to: RunMode = "static-pod"
     name: ClassVar[str] = "convert"
     deadline: ClassVar[float] = 600.0
@@ -28,16 +28,17 @@ class Convert(Phase):
 
     @property
     def title(self) -> str:
-        return f"Run {self.component} of {self.host} as {self.to}"
+        return f"Run {' and '.join(self.components)} of {self.host} as {self.to}"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         host = coordinator.records.need_host(self.host)
-        if run_modes(coordinator.records.need_cluster().cluster, host)[self.component] != self.to:
-            obstacle = await gates.may_stop(coordinator, self.host, self.component)
-            if obstacle:
+        now = run_modes(coordinator.records.need_cluster().cluster, host)
+        changing = {name: self.to for name in self.components if now[name] != self.to}
+        for name in changing:
+            if obstacle := await gates.may_stop(coordinator, self.host, name):
                 return Wait(obstacle, POLL_S * 3)
-            coordinator.update_host(self.host, run_modes={**host.run_modes, self.component: self.to})
-        return wait_for_all([await gates.started(coordinator, self.host, self.component)], POLL_S * 3)
+        coordinator.update_host(self.host, run_modes={**host.run_modes, **changing})
+        return wait_for_all([await gates.started(coordinator, self.host, name) for name in self.components], POLL_S * 3)
 
 
 @dataclass(frozen=True)

@@ -34,7 +34,7 @@ async def test_hosts_are_converted_one_after_another_and_the_leader_hands_over(r
 
     def noted(name: str, **changes: object) -> None:
         if "run_modes" in changes:
-            order.append((name, next(reversed(dict(changes["run_modes"])))))  # type: ignore[call-overload]
+            order.extend((name, each) for each in dict(changes["run_modes"]))  # type: ignore[call-overload]
         update(name, **changes)
 
     coordinator.update_host = noted  # type: ignore[method-assign]
@@ -42,7 +42,7 @@ async def test_hosts_are_converted_one_after_another_and_the_leader_hands_over(r
     state = await running.start("convert", convert("kube-apiserver", "etcd"))
     ended = await running.end(state.id)
     assert (ended.status, ended.error) == ("succeeded", "")
-    assert order == [(name, component) for name in CONTROL_PLANES for component in ("kube-apiserver", "etcd")]
+    assert [*dict.fromkeys(order)] == [(name, each) for name in CONTROL_PLANES for each in ("kube-apiserver", "etcd")]
     assert running.fakes.etcd.log[0] == "https://192.0.2.2:2380 leads"
     cluster = coordinator.records.need_cluster().cluster
     assert (cluster.component("etcd").run_mode, cluster.component("kube-scheduler").run_mode) == (

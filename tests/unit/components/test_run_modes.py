@@ -207,9 +207,9 @@ def test_modes_are_mixed_at_will() -> None:
     order = [
         "binary etcd v1.36.2",
         "unit kubelet.service",
-        "unit etcd.service",
         "unit docker.service",
         "docker image registry.k8s.io/kube-apiserver:tag",
+        "unit etcd.service",
         "container kubefort-kube-apiserver",
         "static-pod kube-controller-manager",
         "docker image registry.k8s.io/kube-scheduler:tag",
@@ -218,6 +218,9 @@ def test_modes_are_mixed_at_will() -> None:
     assert [key for key in keys if key in order] == order
     assert len(set(keys)) == len(keys)
     assert not {"static-pod etcd", "static-pod kube-apiserver"} & set(keys)
+    stopped = found[keys.index("unit etcd.service")].replaces
+    assert stopped.index("static-pod kube-apiserver") < stopped.index("static-pod etcd")
+    assert "container kubefort-kube-apiserver" not in stopped
 
 
 def test_docker_is_started_only_where_something_needs_it() -> None:

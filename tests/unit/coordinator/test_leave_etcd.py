@@ -6,6 +6,8 @@ import dataclasses
 from pathlib import Path
 from typing import Any
 
+import pytest
+from kubefort_coordinator import membership, virtualip
 from kubefort.model.spec import EtcdMembership
 from kubefort_coordinator.etcd.client import Member
 from kubefort_coordinator.phases import DONE
@@ -39,5 +41,19 @@ async def test_a_join_that_ended_right_after_it_added_the_learner_leaves_none_be
             coordinator.update_host(name, etcd=EtcdMembership(((name, "https://192.0.2.1:2380"),), "new"))
         assert await LeaveEtcd("cp3").run(coordinator) is DONE
         assert etcd.removed == [3]
+    finally:
+        await fleet.close()
+
+
+async def test_the_member_behind_the_virtual_ip_is_the_leader_s_heir(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    fleet, etcd = Fleet(tmp_path), Etcd(leader=1)
+    monkeypatch.setattr(virtualip, "holders", lambda _: ["cp3"])
+    try:
+        coordinator: Any = fleet.coordinator
+        coordinator.etcd = lambda *_: etcd
+        assert await membership.spare(coordinator, coordinator.records.need_host("cp1")) == ""
+        assert etcd.moves == [3]
     finally:
         await fleet.close()
