@@ -1,4 +1,4 @@
-"""Builds every package: `python packaging/build.py` → dist/*.deb, dist/*.rpm.
+"""Builds every package: `python packaging/build.py` → dist/*.deb, dist/*.rpm, dist/SHA256SUMS.
 
     build/packages/<package>/   our modules and launchers, each stage made anew
     packaging/nfpm/*.yaml       what goes where, what it depends on; one file for .deb and .rpm
@@ -19,7 +19,7 @@ from pathlib import Path
 
 from click.testing import CliRunner
 from kfctl.main import cli
-from kubefort import __version__
+from kubefort import __version__, files
 from kubefort.errors import KubefortError
 from kubefort.run import run
 
@@ -115,9 +115,9 @@ async def build() -> list[Path]:
         "SOURCE_DATE_EPOCH": str(epoch),
     }
     configs = sorted((HERE / "nfpm").glob("*.yaml"))
-    return list(
-        await asyncio.gather(*(pack(config, kind, environment) for config in configs for kind in ("deb", "rpm")))
-    )
+    made = await asyncio.gather(*(pack(config, kind, environment) for config in configs for kind in ("deb", "rpm")))
+    files.write(DIST / "SHA256SUMS", "".join(f"{files.sha256(package)}  {package.name}\n" for package in made))
+    return made
 
 
 def main() -> None:

@@ -30,6 +30,7 @@ COMMANDS = {
     "operation": "Operations: list, watch, pause, abort, resume.",
     "certs": "Certificates and keys: list, renew, rotate-ca and more.",
     "upgrade": "Upgrades of Kubernetes: plan, apply, status.",
+    "self-upgrade": "Another version of Kubefort itself, host by host.",
     "config": "cluster.yaml: defaults, check, schema.",
     "bundle": "Kubernetes' binaries and images for hosts without internet.",
     "kubeconfig": "A kubeconfig for the cluster's administrator.",

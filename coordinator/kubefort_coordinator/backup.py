@@ -1,6 +1,6 @@
 """A backup of the coordinator: its record, authorities and secrets, which nobody can make again.
 
-Not in it: bundles, and the copies of etcd's data, which control-plane hosts have as well; the key of those is.
+Not in it: bundles, packages, and the copies of etcd's data, which control-plane hosts have too; the key of those is.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from kubefort_coordinator.coordinator import Coordinator
 from kubefort_coordinator.records import Settings
 
 RECORD = "kubefort.db"
-_LEFT_OUT = {"bundles", "snapshots", RECORD, f"{RECORD}-wal", f"{RECORD}-shm"}
+_LEFT_OUT = {"bundles", "packages", "snapshots", RECORD, f"{RECORD}-wal", f"{RECORD}-shm"}
 
 
 def pack(folder: Path) -> bytes:

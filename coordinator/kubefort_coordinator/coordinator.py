@@ -27,6 +27,7 @@ from kubefort_coordinator.etcd.client import EtcdClient
 from kubefort_coordinator.kubernetes.client import KubernetesClient
 from kubefort_coordinator.logs import Logs
 from kubefort_coordinator.observer import Observer
+from kubefort_coordinator.packages import Packages
 from kubefort_coordinator.pki import Pki, may_fetch
 from kubefort_coordinator.records import ClusterRecord, HostRecord, Records
 from kubefort_coordinator.signals import Changed
@@ -43,7 +44,7 @@ LEFT_S = 10.0
 PRIVATE = frozenset(
     {
         *("cordon", "identities", "identity_ends", "ignored_checks", "key_step", "moving", "reached", "renew_before"),
-        *("restarts", "snapshots", "version"),
+        *("restarts", "snapshots", "trial", "trial_failed", "version"),
     }
 )
 """Fields of a host's record that no other host's spec shows."""
@@ -69,6 +70,7 @@ class Coordinator:
         self.records = Records(SqliteStore(folder / "kubefort.db"), self._noted)
         self.pki = Pki(folder)
         self.bundles = Bundles(folder / "bundles")
+        self.packages = Packages(folder / "packages")
         self.tokens = Tokens(self.records, clock)
         self.observer = Observer(self.changed, clock)
         self.logs = Logs(self.about)

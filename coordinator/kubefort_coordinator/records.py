@@ -11,7 +11,7 @@ from kubefort.errors import KubefortError, Refused
 from kubefort.kubeadm.keys import Key, KeyStep
 from kubefort.model.cluster import Cluster, ComponentSettings, HostEntry, Role, RunMode, Taint
 from kubefort.model.operation import IdentityState, OperationState, SnapshotOverview
-from kubefort.model.spec import Artifact, EtcdMembership, NodeSpec, Stage, UpgradeStep, VipAuthMode, VipKey
+from kubefort.model.spec import Artifact, EtcdMembership, NodeSpec, Stage, Trial, UpgradeStep, VipAuthMode, VipKey
 from kubefort.model.status import Event, Facts
 
 from kubefort_coordinator.store import Store
@@ -161,6 +161,7 @@ class HostRecord(Document, frozen=True):
     identity_ends   of its newest certificate, seconds since 1970; 0: not known
     reached     the newest generation of its spec that it said it has, on its disk then
     snapshots   copies of etcd's data that it keeps
+    trial       of another version of Kubefort, while it lasts; `trial_failed`: why the last one did
     """
 
     name: str
@@ -189,6 +190,8 @@ class HostRecord(Document, frozen=True):
     renew_before: float = 0.0
     reached: int = 0
     snapshots: tuple[Artifact, ...] = ()
+    trial: Trial | None = None
+    trial_failed: str = ""
 
     def identity(self, now: float) -> IdentityState:
         """Whether the host may still show the identity that it was given."""

@@ -169,6 +169,7 @@ def render(
         upgrade=_upgrade(record.cluster, host, artifacts, tuple(upcoming)),
         snapshots=host.snapshots,
         term=record.term,
+        trial=host.trial,
         **(_virtual_ip(record) if host.role == CONTROL_PLANE else {}),
     )
 

@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 
 from tests.cluster import checks
-from tests.cluster.operator import PACKAGES, Operator, packages
+from tests.cluster.operator import PACKAGES, Operator
+from tests.cluster.releases import release
 from tests.lab import Host, Lab
-from tests.lab.shell import run
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
 NEWER = "0.1.0+newer"
@@ -38,19 +38,7 @@ def before(operator: Operator) -> set[str]:
 @pytest.fixture(scope="module")
 def newer(tmp_path_factory: pytest.TempPathFactory) -> list[Path]:
     """The same packages under a higher version."""
-    made = []
-    for package in packages():
-        root = tmp_path_factory.mktemp("newer") / "root"
-        run("dpkg-deb", "--raw-extract", package, root, timeout=120)
-        control = root / "DEBIAN" / "control"
-        control.write_text(control.read_text().replace("0.1.0", NEWER))
-        (root / "DEBIAN" / "md5sums").unlink(missing_ok=True)
-        version = root / "usr/lib/kubefort/kubefort/__init__.py"
-        if version.exists():
-            version.write_text(version.read_text().replace("0.1.0", NEWER))
-        made.append(root.parent / package.name)
-        run("dpkg-deb", "--build", "-Zgzip", "-z1", root, made[-1], timeout=120)
-    return made
+    return release(tmp_path_factory.mktemp("newer"), NEWER)
 
 
 def files(host: Host) -> set[str]:

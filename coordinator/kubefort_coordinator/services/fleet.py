@@ -19,7 +19,7 @@ from kubefort.model.status import Event, NodeStatus
 from kubefort.v1 import fleet_pb2 as wire
 from kubefort.v1.fleet_pb2_grpc import FleetServiceServicer
 
-from kubefort_coordinator import bandwidth, snapshots
+from kubefort_coordinator import bandwidth, snapshots, trials
 from kubefort_coordinator.bundles import CHUNK
 from kubefort_coordinator.coordinator import Coordinator
 from kubefort_coordinator.operations.runner import Runner
@@ -166,6 +166,7 @@ class Fleet(FleetServiceServicer):
                 status = document.decode(message.status, NodeStatus, f"status of {host}")
                 self._coordinator.observer.status(host, status)
                 self._reached(host, status)
+                trials.judge(self._coordinator, host, status)
             elif what == "event":
                 event = document.decode(message.event, Event, f"event of {host}")
                 self._coordinator.hear(msgspec.structs.replace(event, host=host))
@@ -217,7 +218,7 @@ class Fleet(FleetServiceServicer):
                 async with snapshots.opened(coordinator, record) as plain:
                     yield plain
                 return
-        yield coordinator.bundles.find(sha256)
+        yield coordinator.packages.find(sha256) or coordinator.bundles.find(sha256)
 
     async def SendLog(self, request_iterator: AsyncIterator[wire.SendLogRequest], context: Any) -> wire.SendLogResponse:
         await self._coordinator.logs.take(CALLER.get().name, request_iterator)

@@ -221,6 +221,21 @@ class UpgradeArguments(Document, frozen=True):
     bandwidth: int = 0
 
 
+class SelfUpgradeArguments(Document, frozen=True):
+    """Kubefort itself goes to another version on `hosts`.
+
+    folders           on the coordinator's host, each with a version's packages and their SHA256SUMS
+    patience_s        how long a new agent has to report that its host is well
+    max_unavailable   how many workers at once: "2", "25%"
+    """
+
+    version: str
+    hosts: tuple[str, ...]
+    folders: tuple[str, ...] = ()
+    patience_s: int = 120
+    max_unavailable: str = "1"
+
+
 class NodeArguments(Document, frozen=True):
     """Cordon, uncordon or drain a host's node."""
 

@@ -42,9 +42,9 @@ STAGES: tuple[Stage, ...] = ("absent", "enrolled", "prepared", "etcd", "control-
 
 
 class Artifact(Document, frozen=True):
-    """A file of a bundle, or a copy of etcd's data. `ref`: an image's full reference, else ""; `size` in bytes."""
+    """A file of a bundle, a copy of etcd's data, or a package. `ref`: an image's full reference; `size` in bytes."""
 
-    kind: Literal["binary", "image", "snapshot"]
+    kind: Literal["binary", "image", "snapshot", "package"]
     name: str
     sha256: str
     size: int
@@ -127,6 +127,24 @@ class Upgrade(Document, frozen=True):
     etcd_changes: bool = False
 
 
+WENT_BACK = "went back to its former packages"
+"""In the status of a host whose Trial has failed."""
+
+
+class Trial(Document, frozen=True):
+    """Another version of Kubefort itself, on trial: the host installs `packages`, and `former` again unless this has
+    left its spec within `patience_s` seconds. For that both the new agent and the coordinator must work.
+
+    id   tells it from an earlier trial
+    """
+
+    id: int
+    version: str
+    packages: tuple[Artifact, ...]
+    former: tuple[Artifact, ...]
+    patience_s: int
+
+
 class NodeSpec(Document, frozen=True):
     """Desired state of the host `node`. `peers`: all other members. Generations only grow.
 
@@ -167,6 +185,7 @@ class NodeSpec(Document, frozen=True):
     renew_before: float = 0.0
     snapshots: tuple[Artifact, ...] = ()
     term: int = 0
+    trial: Trial | None = None
 
     def reaches(self, stage: Stage) -> bool:
         """Whether the host shall be at least at `stage`."""

@@ -7,7 +7,11 @@ from typing import Literal
 from kubefort.document import Document
 
 
-class Facts(Document, frozen=True):
+class Told(Document, frozen=True, forbid_unknown_fields=False):
+    """What an agent tells. A newer one may tell more than its coordinator knows of: that is passed over."""
+
+
+class Facts(Told, frozen=True):
     """What a host is. `time` in seconds since 1970 by its own clock; memory in bytes."""
 
     hostname: str
@@ -24,7 +28,7 @@ class Facts(Document, frozen=True):
     time: float = 0.0
 
 
-class Check(Document, frozen=True):
+class Check(Told, frozen=True):
     """A preflight check that did not pass: kubeadm's name, what was found and needed, and the command that mends it."""
 
     name: str
@@ -33,7 +37,7 @@ class Check(Document, frozen=True):
     hint: str = ""
 
 
-class Condition(Document, frozen=True):
+class Condition(Told, frozen=True):
     """One thing that is or is not as it should be, in words; named like the component. `since` when it is not ok,
     seconds since 1970; `log` the lines that say why its program ended, where it did (see kubefort.causes)."""
 
@@ -44,7 +48,7 @@ class Condition(Document, frozen=True):
     log: tuple[str, ...] = ()
 
 
-class CertificateState(Document, frozen=True):
+class CertificateState(Told, frozen=True):
     """A certificate on a host, named like its file or kubeconfig; times in seconds since 1970.
 
     authority     who signed it, by common name; `signer` begins that one's key id, which tells two of a name apart
@@ -61,7 +65,7 @@ class CertificateState(Document, frozen=True):
     served_ends: float = 0.0
 
 
-class NodeStatus(Document, frozen=True):
+class NodeStatus(Told, frozen=True):
     """State of a host for generation `observed_generation`.
 
     converged   everything the spec asks for was observed to be so
@@ -90,7 +94,7 @@ class NodeStatus(Document, frozen=True):
         return self.converged and all(c.ok for c in self.conditions)
 
 
-class Event(Document, frozen=True):
+class Event(Told, frozen=True):
     """Something happened. `time` in seconds since 1970; reason is one CamelCase word, like Kubernetes' events."""
 
     time: float

@@ -7,8 +7,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from kubefort_coordinator import membership, virtualip
 from kubefort.model.spec import EtcdMembership
+from kubefort_coordinator import membership, virtualip
 from kubefort_coordinator.etcd.client import Member
 from kubefort_coordinator.phases import DONE
 from kubefort_coordinator.phases.leave import LeaveEtcd

@@ -72,6 +72,7 @@ COMMANDS = {
     "upgrade abort": "",
     "upgrade resume": "",
     "upgrade rollback": "",
+    "self-upgrade": "0.2.0",
     "config validate": "cluster.yaml",
     "bundle create": "v1.36.2 --dry-run",
     "bundle add": "bundle",

@@ -1,0 +1,67 @@
+"""Kubefort's own packages: laid ready for a trial, and what has become of that."""
+
+from __future__ import annotations
+
+import os
+from dataclasses import dataclass
+from pathlib import Path
+
+from kubefort import files
+from kubefort.model.spec import WENT_BACK, Artifact
+
+from kubefort_agent.host import Host
+from kubefort_agent.resources.base import Resource
+from kubefort_agent.resources.undo import RemoveFolder, RestoreFile, Undo
+
+
+@dataclass(frozen=True)
+class Packages(Resource):
+    """They lie in `folder`, each with the checksum that the spec names."""
+
+    folder: Path
+    packages: tuple[Artifact, ...]
+
+    @property
+    def key(self) -> str:
+        return f"packages in {self.folder}"
+
+    def _missing(self, host: Host) -> list[Artifact]:
+        return [each for each in self.packages if not host.path(self.folder / each.name).exists()]
+
+    async def diff(self, host: Host) -> tuple[str, ...]:
+        return tuple(f"{self.folder / each.name}: is missing" for each in self._missing(host))
+
+    async def apply(self, host: Host) -> None:
+        folder = host.path(self.folder)
+        files.make_folder(folder, 0o700)
+        for each in self._missing(host):
+            os.replace(await host.supplies.artifact(each), folder / each.name)
+        files.sync_folder(folder)
+
+    async def undo(self, host: Host) -> tuple[Undo, ...]:
+        return (RemoveFolder(str(self.folder), everything=True),)
+
+
+@dataclass(frozen=True)
+class Installed(Resource):
+    """The installer says so in the file `state`: a word, and after it why."""
+
+    state: Path
+
+    @property
+    def key(self) -> str:
+        return f"installation {self.state}"
+
+    async def diff(self, host: Host) -> tuple[str, ...]:
+        place = host.path(self.state)
+        word, _, why = (place.read_text().strip() if place.exists() else "").partition(" ")
+        if word == "installed":
+            return ()
+        told = {"returning": f"goes back to its former packages: {why}", "returned": f"{WENT_BACK}: {why}"}
+        return (told.get(word, "the new packages are being installed"),)
+
+    async def apply(self, host: Host) -> None:
+        """The installer's work, which outlives this agent."""
+
+    async def undo(self, host: Host) -> tuple[Undo, ...]:
+        return (RestoreFile(str(self.state)),)

@@ -1,0 +1,53 @@
+"""kfctl self-upgrade: another version of Kubefort itself."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import click
+from kfctl.options import DURATION, Output, config_of, dry_run_option, example, output_option, run, timeout_option
+
+
+@click.command(epilog=example("kfctl self-upgrade 0.2.0 --packages /root/0.2.0 --packages /root/0.1.0"))
+@click.argument("version")
+@click.option(
+    "--packages",
+    "folders",
+    type=click.Path(path_type=Path),
+    multiple=True,
+    metavar="FOLDER",
+    help="A release's packages and SHA256SUMS, on the coordinator's host. The first time also those installed now.",
+)
+@click.option("--host", "hosts", multiple=True, help="Only on this host; may be repeated.")
+@click.option("--patience", type=DURATION, default="2m", show_default=True, help="Until a host goes back by itself.")
+@click.option("--max-unavailable", default="1", show_default=True, metavar="N|P%", help="Workers at once.")
+@timeout_option("4h")
+@dry_run_option
+@output_option
+@click.pass_context
+def command(
+    context: click.Context,
+    version: str,
+    folders: tuple[Path, ...],
+    hosts: tuple[str, ...],
+    patience: float,
+    max_unavailable: str,
+    timeout: float,
+    dry_run: bool,
+    output: Output,
+) -> None:
+    """Install VERSION of Kubefort's packages, host by host, the coordinator's first. Kubernetes runs on.
+
+    A host whose new agent does not report in time that all is well installs the former packages again, by itself, and
+    the others keep theirs.
+    """
+    from kfctl.client import ask
+    from kfctl.upgrades import members
+    from kfctl.watching import perform
+    from kubefort.model.operation import SelfUpgradeArguments
+
+    config = config_of(context)
+    chosen = dict.fromkeys(hosts) or [host.name for host in members(ask(config, lambda client: client.overview()))]
+    places = tuple(str(folder.absolute()) for folder in folders)
+    arguments = SelfUpgradeArguments(version.removeprefix("v"), tuple(chosen), places, int(patience), max_unavailable)
+    run(perform(config, "self-upgrade", arguments, timeout, dry_run, output))

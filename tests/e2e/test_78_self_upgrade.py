@@ -1,0 +1,60 @@
+"""Kubefort replaces its own packages, and takes back those that do not work. In order."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+from kubefort import __version__
+
+from tests.cluster import checks
+from tests.cluster.operator import PACKAGES, REPOSITORY, Operator
+from tests.cluster.releases import release
+from tests.cluster.typed import Typed
+from tests.lab import Host, Lab
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
+
+BAD, GOOD = f"{__version__}+bad", f"{__version__}+good"
+
+
+@pytest.fixture(scope="module")
+def operator(lab: Lab) -> Operator:
+    operator = Operator.with_hosts(lab, "trixie", "v1.36.2", 1, 1)
+    operator.build_from_file()
+    operator.first.put(REPOSITORY / "dist", "/root/former")
+    return operator
+
+
+def installed(host: Host) -> set[str]:
+    return {*host.run("dpkg-query", "--show", "--showformat=${db:Status-Abbrev}${Version}\n", *PACKAGES).splitlines()}
+
+
+def test_a_coordinator_that_does_not_start_is_taken_back(operator: Operator, tmp_path: Path) -> None:
+    release(tmp_path, BAD, broken="kubefort-coordinator")
+    operator.first.put(tmp_path, "/root/bad")
+    command = ("kfctl", "self-upgrade", BAD, "--packages=/root/bad", "--patience=10s")
+    assert f"no packages of Kubefort {__version__}" in operator.first.run(*command, check=False)
+    code, said = operator.first.run_coded(*command, "--packages=/root/former", check=False, timeout=400)
+    assert (code, "cp1 went back to its former packages: agent and" in said) == (1, True), said
+    assert [installed(host) for host in operator.hosts] == [{f"ii {__version__}"}] * 2
+    checks.nothing_to_change(operator)
+
+
+def test_all_get_a_good_one_also_through_a_power_cut(operator: Operator, lab: Lab, tmp_path: Path) -> None:
+    first, worker = operator.hosts
+    release(tmp_path, GOOD)
+    first.put(tmp_path, "/root/good")
+    programs = ("pgrep", "-x", "etcd|kubelet|kube-apiserver")
+    before = first.run(*programs)
+    with Typed(first, "kfctl", "self-upgrade", GOOD, "--packages=/root/good") as upgrade:
+        operator.retry("dpkg is at work on w1", lambda: worker.run("pgrep", "-x", "dpkg"), 200)
+        assert installed(first) == {f"ii {GOOD}"}
+        lab.cut_power(worker)
+        lab.restore_power(worker)
+        upgrade.succeed()
+    assert installed(worker) == {f"ii {GOOD}"}
+    assert first.run(*programs) == before
+    checks.nothing_to_change(operator)
+    for host in operator.hosts:
+        assert "trial" not in host.run("ls", "/var/lib/kubefort", "/etc/systemd/system")

@@ -1,0 +1,53 @@
+"""The installer of a trial, run by a real shell with package managers that only note what they are asked."""
+
+from __future__ import annotations
+
+import subprocess
+from pathlib import Path
+
+import pytest
+from kubefort.model.spec import WENT_BACK
+from kubefort_agent.components.trial import INSTALLER
+from kubefort_agent.host import Host
+from kubefort_agent.resources import Installed
+
+from tests.unit.agent.conftest import Programs
+
+HAS = ("kubefort-common", "kubefort-agent")
+
+
+@pytest.mark.parametrize("kind", ["deb", "rpm"])
+@pytest.mark.parametrize(
+    ("state", "fault", "installs", "why"),
+    [
+        ("", "", ["new", "former"], "did not agree within 0 s"),
+        ("", "fails", ["new", "former"], "could not be installed"),
+        ("", "missing", [], "was not given"),
+        ("installing", "", ["new", "former"], "did not agree"),
+        ("installed", "", ["former"], "did not agree"),
+        ("returning for a reason", "", ["former"], "for a reason"),
+        ("returned for a reason", "", [], "for a reason"),
+    ],
+)
+async def test_from_wherever_it_was_it_goes_back_when_nobody_stops_it(
+    host: Host, programs: Programs, kind: str, state: str, fault: str, installs: list[str], why: str
+) -> None:
+    result = f"sys.exit({fault == 'fails'} and argv[-1].startswith('new'))"
+    programs.add("dpkg-query", f"print('install ok installed' * (argv[-1] in {HAS}))")
+    programs.add("dpkg", result)
+    programs.add("rpm", f"'--query' in argv and sys.exit(argv[-1] not in {HAS})\n{result}")
+    ending = "_1_all.deb" if kind == "deb" else "-1-1.noarch.rpm"
+    for folder in ("new", "former"):
+        (host.root / folder).mkdir()
+        for name in (*HAS, "kfctl"):
+            (host.root / folder / f"{name}{ending}").touch()
+    if fault == "missing":
+        (host.root / f"former/kubefort-agent{ending}").unlink()
+    (host.root / "state").write_text(state)
+    path = {"PATH": f"{programs.folder}:/usr/bin:/bin"}
+    subprocess.run(["/bin/sh", "-c", INSTALLER, "install", kind, "0"], cwd=host.root, env=path, check=True)
+    calls = [call for call in (*programs.calls("dpkg"), *programs.calls("rpm")) if "--query" not in call]
+    found = [[word for word in call if not word.startswith("-")] for call in calls]
+    assert found == [[f"{folder}/{name}{ending}" for name in HAS] for folder in installs]
+    (told,) = await Installed(Path("/state")).diff(host)
+    assert (WENT_BACK in told, why in told) == (True, True)

@@ -1,0 +1,107 @@
+"""Packages are checked, hosts try them in their order, and a trial ends by what its host says."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import msgspec
+import pytest
+from kubefort import document, files
+from kubefort.errors import InvalidInput, KubefortError, Refused
+from kubefort.model.cluster import Cluster
+from kubefort.model.operation import SelfUpgradeArguments
+from kubefort.model.spec import WENT_BACK
+from kubefort.model.status import Condition, Facts, NodeStatus
+from kubefort_coordinator import trials
+from kubefort_coordinator.coordinator import Coordinator
+from kubefort_coordinator.operations import self_upgrade
+from kubefort_coordinator.phases import DONE
+from kubefort_coordinator.phases.packages import InstallPackages
+from kubefort_coordinator.records import ClusterRecord, HostRecord, Settings
+
+HOSTS = ("w1", "cp1", "cp2", "w2")
+FACTS = Facts("", "", "", architecture="x86_64")
+INSTALL = InstallPackages("w1", ("w1",), "2.0", 60)
+
+
+def release(folder: Path, version: str) -> Path:
+    names = [f"kubefort-common_{version}_{machine}.deb" for machine in ("amd64", "arm64")]
+    for name in names:
+        files.write(folder / name, name)
+    files.write(folder / "SHA256SUMS", "".join(f"{files.sha256(folder / name)}  {name}\n" for name in names))
+    return folder
+
+
+def says(coordinator: Coordinator, version: str, *pending: str, well: bool = True) -> None:
+    generation, conditions = coordinator.spec("w1").generation, (Condition("kubelet", well),)
+    status = NodeStatus(generation, not pending, FACTS, conditions, pending, version=version)
+    coordinator.observer.status("w1", status)
+    trials.judge(coordinator, "w1", status)
+
+
+@pytest.fixture
+def coordinator(tmp_path: Path) -> Iterator[Coordinator]:
+    coordinator = Coordinator(tmp_path / "state")
+    coordinator.records.put_settings(Settings("192.0.2.2"))
+    coordinator.records.put_cluster(ClusterRecord(Cluster("v1.36.2"), "cp1", bootstrapped=True))
+    for index, name in enumerate(HOSTS):
+        host = HostRecord(name, "worker" if "w" in name else "control-plane", f"192.0.2.{index}", FACTS, index, "node")
+        coordinator.records.put_host(msgspec.structs.replace(host, joined=True))
+    for version in ("1.0", "2.0"):
+        coordinator.packages.add(release(tmp_path / version, version))
+    coordinator.observer.connected("w1")
+    says(coordinator, "1.0")
+    yield coordinator
+    coordinator.close()
+
+
+def test_the_coordinator_goes_first_and_never_stays_behind(coordinator: Coordinator) -> None:
+    phases = self_upgrade.phases(SelfUpgradeArguments("2.0", HOSTS, max_unavailable="2"), coordinator)
+    assert [each.hosts for each in phases if isinstance(each, InstallPackages)] == [("cp2",), ("cp1",), ("w1", "w2")]
+    with pytest.raises(Refused, match="goes first"):
+        self_upgrade.check(SelfUpgradeArguments("2.0", ("w1",)), coordinator)
+
+
+def test_nothing_begins_without_a_way_back(coordinator: Coordinator) -> None:
+    coordinator.packages.keep({"2.0"})
+    with pytest.raises(Refused, match=r"no packages of Kubefort 1\.0"):
+        self_upgrade.check(SelfUpgradeArguments("2.0", HOSTS), coordinator)
+
+
+def test_a_damaged_release_does_not_count(coordinator: Coordinator, tmp_path: Path) -> None:
+    (release(tmp_path / "3.0", "3.0") / "kubefort-common_3.0_arm64.deb").write_text("other")
+    with pytest.raises(InvalidInput, match="has not the checksum"):
+        coordinator.packages.add(tmp_path / "3.0")
+    assert coordinator.packages.versions() == {"1.0", "2.0"}
+
+
+async def test_a_trial_lasts_until_the_new_agent_is_well(coordinator: Coordinator) -> None:
+    await INSTALL.run(coordinator)
+    says(coordinator, "1.0")
+    says(coordinator, "2.0", "being installed")
+    says(coordinator, "2.0", well=False)
+    trial = coordinator.spec("w1").trial
+    assert trial is not None
+    assert [each.name for each in trial.former] == ["kubefort-common_1.0_amd64.deb"]
+    says(coordinator, "2.0")
+    assert await INSTALL.run(coordinator) is not DONE, "the host has not heard of it, and could still go back"
+    says(coordinator, "2.0")
+    assert await INSTALL.run(coordinator) is DONE
+
+
+async def test_a_host_that_went_back_stops_it_and_may_try_again(coordinator: Coordinator) -> None:
+    await INSTALL.run(coordinator)
+    first = coordinator.spec("w1").trial
+    says(coordinator, "1.0", f"{WENT_BACK}: why")
+    with pytest.raises(KubefortError, match=f"w1 {WENT_BACK}: why"):
+        await INSTALL.run(coordinator)
+    self_upgrade.ended(coordinator)
+    says(coordinator, "1.0")
+    await INSTALL.run(coordinator)
+    assert coordinator.spec("w1").trial not in (None, first)
+
+
+def test_what_only_a_newer_agent_knows_is_passed_over() -> None:
+    status = NodeStatus(1, True, FACTS)
+    assert document.decode(document.encode(status).replace(b"{", b'{"new":1,'), NodeStatus, "status") == status
