@@ -1,0 +1,37 @@
+"""The coordinator's record: its documents, and typed access to them."""
+
+from kubefort_coordinator.records.access import Records
+from kubefort_coordinator.records.documents import (
+    SNAPSHOT_SUFFIX,
+    Before,
+    ClusterRecord,
+    Cordon,
+    HostRecord,
+    Marks,
+    Moving,
+    OperationRecord,
+    OperatorRecord,
+    Rotation,
+    Settings,
+    SnapshotRecord,
+    TokenRecord,
+    UpgradeRecord,
+)
+
+__all__ = [
+    "SNAPSHOT_SUFFIX",
+    "Before",
+    "ClusterRecord",
+    "Cordon",
+    "HostRecord",
+    "Marks",
+    "Moving",
+    "OperationRecord",
+    "OperatorRecord",
+    "Records",
+    "Rotation",
+    "Settings",
+    "SnapshotRecord",
+    "TokenRecord",
+    "UpgradeRecord",
+]
