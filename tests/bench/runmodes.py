@@ -26,7 +26,7 @@ from tests.lab import Host, Lab
 from tests.lab.shell import say
 
 VERSION = "v1.36.2"
-SETTLE = 60.0
+SETTLE = 20.0
 PATIENCE = 240.0
 
 Figures = dict[str, dict[str, float]]

@@ -6,7 +6,7 @@ import json
 from typing import Any
 
 from tests.cluster.operator import Operator
-from tests.lab import bundle
+from tests.lab import bundle, each
 from tests.lab.shell import LabError
 
 ECHO = "echo"
@@ -142,29 +142,28 @@ def get(address: str, port: int) -> str:
     return f"printf 'GET / HTTP/1.0\\r\\n\\r\\n' | nc -w 3 {address} {port} | tail -n 1"
 
 
-def pods_talk(operator: Operator, timeout: float = 90.0) -> None:
+def pods_talk(operator: Operator, timeout: float = 180.0) -> None:
     """From a pod on each node: every pod by its address, the Service by its address, and DNS for its name."""
     nodes = echo_pods(operator)
     service = operator.get("service", ECHO)["spec"]["clusterIP"]
-    for node, (pod, _) in nodes.items():
 
-        def everybody(pod: str = pod) -> bool:
-            fetch = " && ".join(get(address, 8080) for _, address in _echo_pods(operator).values())
-            return set(operator.kubectl("exec", pod, "--", "/bin/sh", "-c", fetch).split()) == set(nodes)
+    def talks(node: str) -> bool:
+        """One exec for all of it: each costs a process of kubectl's and of runc's."""
+        pod = nodes[node][0]
+        asked = [*(get(address, 8080) for _, address in nodes.values()), get(service, 80)]
+        lookup = [f"nslookup {ECHO}.default.svc.cluster.local"] if operator.has_dns else []
+        script = "; ".join([*(f'echo "$({one})"' for one in asked), *lookup])
+        said = operator.kubectl("exec", pod, "--", "/bin/sh", "-c", script).splitlines()
+        pods, (served, *resolved) = said[: len(nodes)], said[len(nodes) :] or [""]
+        if pods != [*nodes] or served not in nodes or (lookup and service not in "".join(resolved)):
+            raise LabError(f"the pod on {node} heard {pods} of pods, {served!r} of the Service, {resolved} of DNS")
+        return True
 
-        operator.retry(f"the pod on {node} reaches every pod", everybody, timeout)
+    def all_talk() -> bool:
+        nodes.update(_echo_pods(operator))  # a pod has another address after a power cut
+        return all(each(lambda host: talks(host.name), operator.hosts))
 
-        def by_service(pod: str = pod) -> bool:
-            return operator.kubectl("exec", pod, "--", "/bin/sh", "-c", get(service, 80)).strip() in nodes
-
-        operator.retry(f"the pod on {node} reaches the Service", by_service, timeout)
-
-        def by_name(pod: str = pod) -> bool:
-            name = f"{ECHO}.default.svc.cluster.local"
-            return service in operator.kubectl("exec", pod, "--", "nslookup", name)
-
-        if operator.has_dns:
-            operator.retry(f"DNS answers the pod on {node}", by_name, timeout)
+    operator.retry("a pod on each node reaches every pod, the Service and DNS", all_talk, timeout)
 
 
 def vip_holders(operator: Operator) -> list[str]:

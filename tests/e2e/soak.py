@@ -25,25 +25,31 @@ from tests.lab.shell import LabError
 LOGS = REPOSITORY / "build" / "logs" / "soak"
 
 
-def cut(operator: Operator, victims: list[Host], dice: random.Random, number: int) -> None:
+def cut(operator: Operator, victims: list[Host], dice: random.Random, number: int) -> Load:
     """A writer is at work when it happens."""
     names = "all hosts" if victims == operator.hosts else victims[0].name
     with operator.steps.step(f"{number}. power cut of {names}"):
-        with Load(operator, watches=0, timeout=2.0, name=f"cut-{number}") as load:
+        with Load(operator, reads=1, watches=0, timeout=2.0, name=f"cut-{number}") as load:
             time.sleep(dice.uniform(1, 3))
             operator.lab.cut_power(*victims)
             time.sleep(dice.uniform(0, 3))
             back = time.time()
-            operator.lab.restore_power(*victims)
+            for host in dice.sample(victims, len(victims)):  # no two machines take as long to boot
+                operator.lab.restore_power(host)
+                time.sleep(dice.uniform(0, 2) if len(victims) > 1 else 0)
             operator.retry("the API answers", lambda: operator.kubectl("get", "--raw=/readyz").strip() == "ok", 180)
         if not load.created:
             raise LabError("the writer was never answered: this cut would prove nothing")
         blackout.heartbeats(operator, back)
         checks.whole(operator)
-        if lost := load.lost():
-            raise LabError(f"{len(lost)} of {len(load.created)} acknowledged writes are lost, first {lost[0]}")
+        nothing_lost(load)
     operator.steps.figure("  writes acknowledged, all there", str(len(load.created)))
-    operator.kubectl("delete", "namespace", load.name, "--wait=false")
+    return load
+
+
+def nothing_lost(load: Load) -> None:
+    if lost := load.lost():
+        raise LabError(f"{load.name}: {len(lost)} of {len(load.created)} acknowledged writes are lost, first {lost[0]}")
 
 
 def series(hosts: list[Host], cuts: int, dice: random.Random) -> list[list[Host]]:
@@ -69,8 +75,10 @@ def main() -> int:
             modes.build(operator, mode, dice)
             checks.deploy_echo(operator)
             checks.whole(operator)
-            for number, victims in enumerate(series(operator.hosts, cuts, dice), 1):
-                cut(operator, victims, dice, number)
+            planned = enumerate(series(operator.hosts, cuts, dice), 1)
+            loads = [cut(operator, victims, dice, number) for number, victims in planned]
+            for load in loads:  # nor by a later cut
+                nothing_lost(load)
             checks.nothing_to_change(operator)
         except LabError as error:
             print(f"error: {error}", file=sys.stderr)

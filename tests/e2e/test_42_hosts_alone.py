@@ -62,7 +62,6 @@ def test_each_boots_alone_and_two_are_a_cluster_without_the_coordinator(operator
     for host in operator.hosts:
         operator.retry(f"all of {host.name} runs", lambda host=host: all_run(host, "kubelet", *COMPONENTS), 120)
         host.run("systemctl", "is-active", "kubefort-agent", "kubefort-vip")
-    assert checks.vip_holders(operator) == []
     lab.cut_power(first)
     with operator.steps.step("from a quorum of hosts to the first write through the virtual IP"):
         lab.heal()

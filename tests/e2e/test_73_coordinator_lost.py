@@ -38,6 +38,12 @@ def restore(operator: Operator, host: Host, backup: Path) -> None:
     host.run("kfctl", "bundle", "add", BUNDLE, timeout=300)
 
 
+def carry(host: Host, remote: str, local: Path) -> None:
+    """Keep a file of a host elsewhere."""
+    host.get(remote, local.parent)
+    (local.parent / remote.lstrip("/")).rename(local)
+
+
 def connected(host: Host) -> set[str]:
     """Names of the hosts that the coordinator on that host hears."""
     return {each["name"] for each in json.loads(host.run("kfctl", "nodes", "-o", "json")) if each["connected"]}
@@ -47,7 +53,7 @@ def test_another_control_plane_host_becomes_the_coordinators(operator: Operator,
     lost, next_ = operator.control_planes[:2]
     lost.run("kfctl", "coordinator", "backup", BACKUP, env=SECRET, timeout=120)
     assert lost.run("stat", "--format=%a", BACKUP).strip() == "600"
-    lost.get(BACKUP, tmp_path / "backup")
+    carry(lost, BACKUP, tmp_path / "backup")
     lab.cut_power(lost)
     restore(operator, next_, tmp_path / "backup")
     others = {host.name for host in operator.hosts if host is not lost}
@@ -65,8 +71,8 @@ def test_new_hosts_get_the_cluster_back_when_all_control_planes_are_gone(
     operator.kubectl("create", "configmap", "saved")
     coordinator.run("kfctl", "etcd", "snapshot", "save", "last", timeout=300)
     coordinator.run("kfctl", "coordinator", "backup", BACKUP, env=SECRET, timeout=120)
-    coordinator.get("/var/lib/kubefort/coordinator/snapshots/last.db.gz.age", tmp_path / "snapshot")
-    coordinator.get(BACKUP, tmp_path / "backup")
+    carry(coordinator, "/var/lib/kubefort/coordinator/snapshots/last.db.gz.age", tmp_path / "snapshot")
+    carry(coordinator, BACKUP, tmp_path / "backup")
     pods = checks.echo_pods(operator)
     gone = list(operator.control_planes)
     lab.cut_power(*gone)
