@@ -21,6 +21,7 @@ from kubefort_agent.components.kube_apiserver import ENCRYPTION_CONFIG
 from kubefort_agent.components.kubelet import api_server, kubelet
 from kubefort_agent.components.probes import Probe, probes
 from kubefort_agent.components.runtime import pod_network, runtime
+from kubefort_agent.components.stagger import stagger
 from kubefort_agent.components.trial import on_trial
 from kubefort_agent.components.vip import VipConfig
 from kubefort_agent.host.facts import HostFacts
@@ -199,6 +200,7 @@ def _node(context: Context) -> Iterator[Resource]:
         yield VipConfig(spec, spec.cluster.vip)
         yield Unit(VIP_UNIT, "", restart_on=context.restarted("kubefort-vip"))
     if spec.is_control_plane:
+        yield from stagger(spec)
         yield from map(Snapshot, spec.snapshots)
     if spec.trial is not None:
         yield from on_trial(spec.trial, context.facts.os_family)

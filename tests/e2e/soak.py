@@ -34,9 +34,7 @@ def cut(operator: Operator, victims: list[Host], dice: random.Random, number: in
             operator.lab.cut_power(*victims)
             time.sleep(dice.uniform(0, 3))
             back = time.time()
-            for host in dice.sample(victims, len(victims)):  # no two machines take as long to boot
-                operator.lab.restore_power(host)
-                time.sleep(dice.uniform(0, 2) if len(victims) > 1 else 0)
+            operator.lab.restore_power(*victims)
             operator.retry("the API answers", lambda: operator.kubectl("get", "--raw=/readyz").strip() == "ok", 180)
         if not load.created:
             raise LabError("the writer was never answered: this cut would prove nothing")

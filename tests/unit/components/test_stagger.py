@@ -1,0 +1,20 @@
+"""No two control-plane hosts start etcd at the same moment of their boot."""
+
+from __future__ import annotations
+
+import msgspec
+from kubefort.model.spec import Node
+from kubefort_agent.components.stagger import stagger
+from kubefort_agent.resources import File
+
+from tests.unit.components.specs import make_cluster, make_spec
+
+
+def test_each_waits_longer_than_the_one_before_and_workers_do_not_count() -> None:
+    nodes = [Node("a", "10.0.0.9", "worker"), *(Node(f"cp{n}", f"10.0.0.{n}", "control-plane") for n in (1, 2, 3))]
+    pauses = []
+    for node in nodes[1:]:
+        peers = tuple(each for each in reversed(nodes) if each != node)
+        spec = msgspec.structs.replace(make_spec(make_cluster()), node=node, peers=peers)
+        pauses.append([each.content.split()[-1] for each in stagger(spec) if isinstance(each, File)])
+    assert pauses == [[], [b"2"], [b"4"]]
