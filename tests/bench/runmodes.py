@@ -1,6 +1,7 @@
 """make bench-runmodes: what it costs to run the control plane as static pods, as units, or as Docker's containers.
 
-One cluster, converted twice. In each run mode, on one control-plane host, for each component:
+A cluster in each run mode is upgraded by a minor (upgrade: s of `kfctl upgrade apply`). Then, on one of its hosts,
+for each component:
 
 memory    resident MB, with what is there only to run it (a container's shim, pause, Docker's daemon)
 restart   s without a good answer of its health check while `kfctl restart` starts it anew
@@ -19,13 +20,13 @@ import sys
 import time
 
 from tests.cluster import checks
-from tests.cluster.modes import COMPONENTS, MODES, convert, resident
-from tests.cluster.operator import Operator
+from tests.cluster.modes import COMPONENTS, MODES, build, resident
+from tests.cluster.operator import BUNDLE, Operator
 from tests.cluster.probe import Health
-from tests.lab import Host, Lab
+from tests.lab import Host, Lab, bundle
 from tests.lab.shell import say
 
-VERSION = "v1.36.2"
+OLD, VERSION = "v1.35.6", "v1.36.2"
 SETTLE = 20.0
 PATIENCE = 240.0
 
@@ -55,15 +56,25 @@ def start(operator: Operator, host: Host) -> dict[str, float]:
     return took
 
 
+def upgrade(operator: Operator) -> float:
+    """Seconds, with the way of the new version from the coordinator to the hosts."""
+    operator.first.put(bundle.ensure(VERSION), f"{BUNDLE}-new")
+    operator.first.run("kfctl", "bundle", "add", f"{BUNDLE}-new", timeout=600)
+    begin = time.monotonic()
+    say(operator.first.run("kfctl", "upgrade", "apply", VERSION, timeout=3000))
+    return time.monotonic() - begin
+
+
 def measure(operator: Operator, rounds: int) -> Figures:
     """The last host's, which is the coordinator's only where there is no other."""
-    host = operator.control_planes[-1]
+    host, upgraded = operator.control_planes[-1], upgrade(operator)
     say(f"{SETTLE:.0f} s to settle")
     time.sleep(SETTLE)
     memory = resident(host)
     restarts = {name: [restart(operator, host, name) for _ in range(rounds)] for name in COMPONENTS}
     starts = [start(operator, host) for _ in range(rounds)]
     return {
+        "upgrade": {"all": upgraded},
         "memory": memory,
         "restart": {name: statistics.median(found) for name, found in restarts.items()},
         "start": {name: statistics.median(each[name] for each in starts) for name in COMPONENTS},
@@ -83,6 +94,7 @@ def table(found: dict[str, Figures]) -> str:
             f"a restart of {name} is noticed for": [f"{each['restart'][name]:.1f} s" for each in found.values()]
             for name in ("etcd", "kube-apiserver")
         },
+        "an upgrade by a minor takes": [f"{each['upgrade']['all']:.0f} s" for each in found.values()],
     }
     return "\n".join(f"| {title} | {' | '.join(cells)} |" for title, cells in rows.items())
 
@@ -101,16 +113,12 @@ def details(found: dict[str, Figures]) -> str:
 def main() -> int:
     rounds, planes = int(os.environ.get("BENCH_ROUNDS", "3")), int(os.environ.get("BENCH_CONTROL_PLANES", "3"))
     found: dict[str, Figures] = {}
-    with Lab("bench-runmodes") as lab:
-        operator = Operator.with_hosts(lab, "trixie", VERSION, planes, 0, with_vip=planes > 1)
-        operator.build_from_file()
-        checks.nodes_ready(operator)
-        for mode in MODES:
-            if mode != MODES[0]:
-                convert(operator, mode)
+    for mode in MODES:
+        with Lab("bench-runmodes") as lab:
+            operator = Operator.with_hosts(lab, "trixie", OLD, planes, 0, with_vip=planes > 1)
+            build(operator, mode)
             found[mode] = measure(operator, rounds)
-            print(f"{details(found)}\n", file=sys.stderr)
-        print(operator.steps.table(), file=sys.stderr)
+        print(f"{details(found)}\n", file=sys.stderr)
     print(f"{details(found)}\n\n{table(found)}\n")
     rounded = {
         mode: {what: {name: round(value, 1) for name, value in values.items()} for what, values in figures.items()}

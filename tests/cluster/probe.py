@@ -37,7 +37,7 @@ class Answers:
         """The first answer at or after `since`; raises TimeoutError."""
         deadline = time.monotonic() + timeout
         while time.monotonic() < deadline:
-            late = [t for t in self.answers[-100:] if t >= since]
+            late = [t for t in self.answers if t >= since]
             if late:
                 return late[0]
             time.sleep(0.05)
