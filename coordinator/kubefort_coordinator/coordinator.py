@@ -31,7 +31,16 @@ from kubefort_coordinator.packages import Packages
 from kubefort_coordinator.pki import Pki, may_fetch
 from kubefort_coordinator.records import ClusterRecord, HostRecord, Records
 from kubefort_coordinator.signals import Changed
-from kubefort_coordinator.specs import HELD, changed_since, next_spec, reaches, render, running_version, version_of
+from kubefort_coordinator.specs import (
+    HELD,
+    changed_since,
+    known_to_all,
+    next_spec,
+    reaches,
+    render,
+    running_version,
+    version_of,
+)
 from kubefort_coordinator.store.sqlite import SqliteStore
 from kubefort_coordinator.tokens import Tokens
 
@@ -122,6 +131,7 @@ class Coordinator:
         if record is None:
             return
         hosts, forced = self.records.hosts(), set(force)
+        known = known_to_all(record.cluster, hosts)
         with self.records.transaction():
             for host in hosts:
                 if only and host.name not in only:
@@ -131,7 +141,7 @@ class Coordinator:
                 if not artifacts and published is not None and published.cluster.kubernetes_version == version:
                     artifacts = published.artifacts  # a host without any can mend nothing any more
                 upcoming = self.artifacts(host.moving.version) if host.moving else ()
-                rendered = render(record, hosts, host, artifacts, upcoming, self._digests(record, host))
+                rendered = render(record, known, host, artifacts, upcoming, self._digests(record, host))
                 spec = next_spec(published, rendered, force=host.name in forced)
                 if spec is not None:
                     self.records.put_spec(spec)

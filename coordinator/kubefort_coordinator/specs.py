@@ -134,6 +134,11 @@ def running_version(record: ClusterRecord, host: HostRecord) -> str:
     return host.moving.version if host.moving is not None and host.moving.done else version_of(record, host)
 
 
+def known_to_all(cluster: Cluster, hosts: Iterable[HostRecord]) -> tuple[HostRecord, ...]:
+    """Those of whom every host is told. Workers only for the routes to their pods: n hosts have n² of these."""
+    return tuple(host for host in hosts if host.role == CONTROL_PLANE or cluster.pod_network == "routed")
+
+
 def render(
     record: ClusterRecord,
     hosts: Iterable[HostRecord],

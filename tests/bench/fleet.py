@@ -73,6 +73,8 @@ async def coordinate(folder: Path, count: int) -> None:
         "processor_ms_per_host": round((processor_s() - used) * 1000 / count, 1),
     }
     print(json.dumps(result), flush=True)
+    while coordinator.observer.present:  # gRPC prints a traceback for each stream that it has to end itself
+        await asyncio.sleep(0.5)
     await server.stop()
     coordinator.close()
 

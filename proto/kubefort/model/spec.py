@@ -146,8 +146,9 @@ class Trial(Document, frozen=True):
 
 
 class NodeSpec(Document, frozen=True):
-    """Desired state of the host `node`. `peers`: all other members. Generations only grow.
+    """Desired state of the host `node`. Generations only grow.
 
+    peers         the other control planes, and the workers where there are routes to their pods
     vip_keys      every key that adverts may carry; `vip_send_key` the id of the one that ours do (0: the last)
     vip_auth      as in kubefort.vipfile.VipAuth; off where there are no keys
     vip_holder    the host that shall take the virtual IP now; "": whoever has it keeps it
