@@ -12,12 +12,13 @@ from kubefort.model.spec import NodeSpec
 from kubefort_agent.host.systemd import UNITS
 from kubefort_agent.resources import File, Link, Resource
 
-APART_S = 2
+APART_S = 3
 NAME = "kubefort-stagger.service"
 
 _UNIT = """\
 [Unit]
 Description=Let the etcd members of other hosts start first (Kubefort)
+After={after}
 Before=etcd.service kubelet.service docker.service
 
 [Service]
@@ -31,7 +32,9 @@ def stagger(spec: NodeSpec) -> tuple[Resource, ...]:
     rank = spec.control_planes().index(spec.node)
     if rank == 0:
         return ()
+    # A pause that passes while containerd starts would be none.
+    after = "network.target" if spec.cluster.component("etcd").run_mode == "systemd" else "containerd.service"
     return (
-        File(UNITS / NAME, _UNIT.format(seconds=rank * APART_S).encode()),
+        File(UNITS / NAME, _UNIT.format(after=after, seconds=rank * APART_S).encode()),
         Link(UNITS / "multi-user.target.wants" / NAME, str(UNITS / NAME)),
     )

@@ -17,4 +17,4 @@ def test_each_waits_longer_than_the_one_before_and_workers_do_not_count() -> Non
         peers = tuple(each for each in reversed(nodes) if each != node)
         spec = msgspec.structs.replace(make_spec(make_cluster()), node=node, peers=peers)
         pauses.append([each.content.split()[-1] for each in stagger(spec) if isinstance(each, File)])
-    assert pauses == [[], [b"2"], [b"4"]]
+    assert pauses == [[], [b"3"], [b"6"]]
