@@ -8,7 +8,7 @@ import msgspec
 import pytest
 from kubefort.errors import InvalidInput
 from kubefort.model.cluster import Cluster, ComponentSettings, Role
-from kubefort.model.spec import UPGRADE_STEPS, Artifact, EtcdMembership, Stage, Upgrade, VipKey
+from kubefort.model.spec import UPGRADE_STEPS, Artifact, EtcdMembership, Stage, Trial, Upgrade, VipKey
 from kubefort.model.status import Facts
 from kubefort_coordinator.coordinator import PRIVATE
 from kubefort_coordinator.records import ClusterRecord, Cordon, HostRecord, Moving
@@ -154,6 +154,8 @@ def test_whether_etcd_restarts(target: str, etcd: str, changes: bool) -> None:
 
 
 PRIVATE_VALUES: dict[str, object] = {
+    "trial": Trial(1, "2.0", (), (), 60),
+    "trial_failed": "why",
     "cordon": Cordon(),
     "identities": ("sha256:1",),
     "identity_ends": 1.0,
