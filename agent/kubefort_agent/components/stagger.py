@@ -28,8 +28,11 @@ ExecStart=/bin/sleep {seconds}
 
 
 def stagger(spec: NodeSpec) -> tuple[Resource, ...]:
-    """A pause before whatever starts etcd on a control-plane host, at boot only; the first by name has none."""
-    rank = spec.control_planes().index(spec.node)
+    """A pause before whatever starts etcd on a control-plane host, at boot only.
+
+    The first by name has the longest: it is mostly the coordinator's host, and late already with more to start.
+    """
+    rank = spec.control_planes()[::-1].index(spec.node)
     if rank == 0:
         return ()
     # A pause that passes while containerd starts would be none.

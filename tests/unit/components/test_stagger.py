@@ -10,11 +10,11 @@ from kubefort_agent.resources import File
 from tests.unit.components.specs import make_cluster, make_spec
 
 
-def test_each_waits_longer_than_the_one_before_and_workers_do_not_count() -> None:
+def test_each_waits_longer_than_the_next_and_workers_do_not_count() -> None:
     nodes = [Node("a", "10.0.0.9", "worker"), *(Node(f"cp{n}", f"10.0.0.{n}", "control-plane") for n in (1, 2, 3))]
     pauses = []
     for node in nodes[1:]:
         peers = tuple(each for each in reversed(nodes) if each != node)
         spec = msgspec.structs.replace(make_spec(make_cluster()), node=node, peers=peers)
         pauses.append([each.content.split()[-1] for each in stagger(spec) if isinstance(each, File)])
-    assert pauses == [[], [b"3"], [b"6"]]
+    assert pauses == [[b"6"], [b"3"], []]
