@@ -6,6 +6,7 @@ Under 20 writes a second and 50 watches through the virtual IP. In order.
 from __future__ import annotations
 
 import json
+from collections.abc import Callable
 
 import pytest
 
@@ -42,12 +43,30 @@ def all_run(operator: Operator, components: tuple[str, ...], mode: str) -> None:
     assert found == {each: [mode] for each in found}
 
 
-@pytest.mark.parametrize("mode", ["systemd", "docker", "static-pod"])
-def test_all_components_are_converted_under_load(operator: Operator, mode: str) -> None:
+def by_command(operator: Operator, mode: str) -> str:
+    return operator.first.run("kfctl", "convert", "--component=all,kube-proxy", f"--to={mode}", timeout=1500)
+
+
+def by_file(operator: Operator, mode: str) -> str:
+    components = {name: {"runMode": mode} for name in (*COMPONENTS, "kube-proxy")}
+    settings = {"apiVersion": "kubefort.dev/v1", "kind": "Cluster", "components": components}
+    operator.first.write("/root/changed.yaml", json.dumps(settings))
+    (before,) = ways(operator.first, "etcd")
+    code, said = operator.first.run_coded("kfctl", "plan", "-f", "/root/changed.yaml", check=False)
+    assert (code, f"etcd of cp1: {before} becomes {mode}" in said) == (3, True), said
+    return operator.first.run("kfctl", "apply", "-f", "/root/changed.yaml", timeout=1500)
+
+
+@pytest.mark.parametrize(
+    ("mode", "convert"), [("systemd", by_command), ("docker", by_file), ("static-pod", by_command)]
+)
+def test_all_components_are_converted_under_load(
+    operator: Operator, mode: str, convert: Callable[[Operator, str], str]
+) -> None:
     before = members(operator)
     with Load(operator, watches=50, name=f"load-{mode}") as load:
         with operator.steps.step(f"convert everything to {mode} under load"):
-            print(operator.first.run("kfctl", "convert", "--component=all,kube-proxy", f"--to={mode}", timeout=1500))
+            print(convert(operator, mode))
         load.settle()
     operator.steps.figure(f"load while converting to {mode}", load.summary())
     print(operator.steps.table(), load.reasons(), sep="\n")
