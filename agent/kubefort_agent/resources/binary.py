@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 import shutil
 from dataclasses import dataclass
@@ -13,7 +14,7 @@ from kubefort.files import sha256
 from kubefort.model.spec import Artifact
 from kubefort.paths import ARTIFACTS
 
-from kubefort_agent.host import Host
+from kubefort_agent.host import Host, processes
 from kubefort_agent.host.digest import fingerprint
 from kubefort_agent.resources.base import Resource
 from kubefort_agent.resources.link import Link
@@ -25,6 +26,10 @@ LINKS = Path("/usr/local/bin")
 TOOLS = ("crictl", "etcdctl", "etcdutl", "kubeadm", "kubectl")
 """Nothing on the host runs by itself with these: when one is damaged, the coordinator can be waited for. Of every other
 program the artifact stays (60 MB for kubelet), so that it is mended while nobody answers."""
+
+BOOTING_S = 60.0
+"""So long after a boot a tool of the right size is not read (200 MB in all): the control plane needs the disk,
+and the pods their routes, which come later in the same pass."""
 
 
 @dataclass(frozen=True)
@@ -52,8 +57,17 @@ class Binary(Resource):
         return (self.path,)
 
     async def diff(self, host: Host) -> tuple[str, ...]:
+        if self._can_wait(host):
+            return ()
         mark = (fingerprint(host.path(self.path)), self.artifact.sha256)
         return await host.verdict(self.key, mark, lambda: self._look(host.path(self.path)))
+
+    def _can_wait(self, host: Host) -> bool:
+        with contextlib.suppress(OSError):
+            if self.artifact.name in TOOLS and self.key not in host.verdicts:
+                booting = processes.age(1, host.root) < BOOTING_S
+                return booting and host.path(self.path).stat().st_size == self.artifact.size
+        return False
 
     async def _look(self, place: Path) -> tuple[str, ...]:
         if not place.exists():

@@ -285,3 +285,17 @@ async def test_systemd_is_asked_when_a_file_says_that_something_changed(
     link.unlink()
     assert await asks()
     assert await asks()
+
+
+@pytest.mark.parametrize(
+    ("name", "size", "uptime", "found"),
+    [("kubeadm", 5, 10, False), ("kubeadm", 5, 70, True), ("kubeadm", 6, 10, True), ("kubelet", 5, 10, True)],
+)
+async def test_only_tools_of_the_right_size_are_not_read_while_the_host_boots(
+    host: Host, place: Callable[[str, str], Path], name: str, size: int, uptime: int, found: bool
+) -> None:
+    binary = Binary(Artifact("binary", name, "0" * 64, size), "v1.36.2")
+    place(str(binary.path), "wrong")
+    place("/proc/1/stat", "1 (systemd)" + " 0" * 20)
+    place("/proc/uptime", f"{uptime} 0")
+    assert bool(await binary.diff(host)) == found
