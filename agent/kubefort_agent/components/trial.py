@@ -8,7 +8,7 @@ from __future__ import annotations
 from kubefort.model.spec import Trial
 from kubefort.paths import STATE
 
-from kubefort_agent.resources import File, Folder, Installed, Packages, Resource, Unit
+from kubefort_agent.resources import File, Installed, Packages, Resource, Unit
 
 # A shell's, for it must work while our Python modules are half replaced. After a power cut it goes on from `state`.
 INSTALLER = """\
@@ -86,9 +86,8 @@ def on_trial(trial: Trial, os_family: str) -> tuple[Resource, ...]:
     folder, kind = STATE / f"trial-{trial.id}", "deb" if os_family == "debian" else "rpm"
     unit = _UNIT.format(version=trial.version, folder=folder, kind=kind, patience=trial.patience_s)
     return (
-        Folder(folder, 0o700),
-        Packages(folder / "former", tuple(each for each in trial.former if each.name.endswith(kind))),
-        Packages(folder / "new", tuple(each for each in trial.packages if each.name.endswith(kind))),
+        Packages(folder, "former", tuple(each for each in trial.former if each.name.endswith(kind))),
+        Packages(folder, "new", tuple(each for each in trial.packages if each.name.endswith(kind))),
         File(folder / "install", INSTALLER.encode(), 0o600),
         Unit("kubefort-trial.service", unit),
         Installed(folder / "state"),

@@ -11,15 +11,23 @@ from kubefort.model.spec import WENT_BACK, Artifact
 
 from kubefort_agent.host import Host
 from kubefort_agent.resources.base import Resource
-from kubefort_agent.resources.undo import RemoveFolder, RestoreFile, Undo
+from kubefort_agent.resources.undo import RemoveFolder, Undo
 
 
 @dataclass(frozen=True)
 class Packages(Resource):
-    """They lie in `folder`, each with the checksum that the spec names."""
+    """They lie below the folder `trial`, each with the checksum that the spec names.
 
-    folder: Path
+    All of that folder goes with them, and so after the installer: one that found its state gone would begin anew.
+    """
+
+    trial: Path
+    name: str
     packages: tuple[Artifact, ...]
+
+    @property
+    def folder(self) -> Path:
+        return self.trial / self.name
 
     @property
     def key(self) -> str:
@@ -39,7 +47,7 @@ class Packages(Resource):
         files.sync_folder(folder)
 
     async def undo(self, host: Host) -> tuple[Undo, ...]:
-        return (RemoveFolder(str(self.folder), everything=True),)
+        return (RemoveFolder(str(self.trial), everything=True),)
 
 
 @dataclass(frozen=True)
@@ -62,6 +70,3 @@ class Installed(Resource):
 
     async def apply(self, host: Host) -> None:
         """The installer's work, which outlives this agent."""
-
-    async def undo(self, host: Host) -> tuple[Undo, ...]:
-        return (RestoreFile(str(self.state)),)
