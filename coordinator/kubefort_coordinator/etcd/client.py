@@ -283,7 +283,7 @@ def _member(message: rpc_pb2.Member) -> Member:
 
 def _translated(endpoint: str, error: grpc.aio.AioRpcError) -> KubefortError:
     details = (error.details() or error.code().name).removeprefix("etcdserver: ")
-    if error.code() in _TRANSIENT:
+    if error.code() in _TRANSIENT or "not supported for learner" in details:  # another member answers, or this one soon
         return Unavailable(f"etcd at {endpoint} does not answer: {details}")
     hint = ""
     if _NOT_ENOUGH_STARTED in details:

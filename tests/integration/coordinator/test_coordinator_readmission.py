@@ -89,7 +89,7 @@ async def test_a_token_of_another_role_does_not_admit_it(world: World) -> None:
     host = await node(world)
     with pytest.raises(grpc.aio.AioRpcError, match="w-1 is a worker already") as caught:
         await host.enrol(await world.token("control-plane"))
-    assert "`kfctl node readmit " in identity.as_error(caught.value).hint
+    assert "`kfctl token create --role worker`" in identity.as_error(caught.value).hint
 
 
 async def test_a_token_does_not_take_the_place_of_a_host_that_is_there(
