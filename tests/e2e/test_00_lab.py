@@ -7,6 +7,7 @@ from collections.abc import Iterator
 import pytest
 
 from tests.lab import CommandError, Host, HostOff, Lab
+from tests.lab.shell import until
 
 
 @pytest.fixture(scope="module")
@@ -97,7 +98,7 @@ def test_a_pulled_cable_and_a_partition_stop_the_traffic(lab: Lab, one: Host, tw
     assert not reaches(one, two)
     one.plug_cable()
     assert one.read("/sys/class/net/eth0/carrier").strip() == "1"
-    assert reaches(one, two)
+    until("the bridge forwards again", lambda: reaches(one, two), 30)  # the kernel tells it up to a second later
     lab.partition([one], [two])
     assert not reaches(one, two)
     assert not reaches(two, one)
