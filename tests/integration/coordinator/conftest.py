@@ -49,6 +49,7 @@ class Host:
     protocol: int = 1
     generation: int = 0
     remembers: bool = False
+    reports: bool = True
     specs: list[NodeSpec] = field(default_factory=list)
     task: asyncio.Task[None] | None = None
 
@@ -149,6 +150,8 @@ class Host:
             if self.remembers and self.specs and spec.generation < self.specs[-1].generation:
                 spec = self.specs[-1]  # an agent takes no older one
             self.specs.append(spec)
+            if not self.reports:
+                continue
             try:
                 certificates = self.certificates()
             except (KubefortError, sqlite3.Error):  # the coordinator has just stopped: this stream breaks, too

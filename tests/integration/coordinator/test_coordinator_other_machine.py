@@ -46,15 +46,13 @@ async def test_an_older_disk_is_told_once(world: World) -> None:
     host = await node(world)
     host.start()
     await world.until(lambda: world.coordinator.records.need_host("w-1").reached > 1)
+    await host.stop()
     reached = world.coordinator.records.need_host("w-1").reached
-    assert host.task is not None
-    host.task.cancel()
-    await asyncio.wait({host.task})
+    host.reports = False  # one that catches up and falls back again is told of again
     for host.generation in (reached, reached - 1, reached - 1):
-        world.coordinator.records.put_host(world.coordinator.records.need_host("w-1"))
+        host.specs.clear()
         host.start()
-        await world.until(lambda: world.coordinator.observer.sight("w-1").connections == 1)
-        host.task.cancel()
-        await world.until(lambda: world.coordinator.observer.sight("w-1").connections == 0)
+        await world.until(lambda: bool(host.specs))
+        await host.stop()
     (event,) = told(world, "HostOlder")
     assert f"it has generation {reached - 1}, and had {reached}" in event.message
