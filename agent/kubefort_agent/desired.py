@@ -2,23 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
 
+from kubefort.document import encode
 from kubefort.etcd.restore import TOOLS
 from kubefort.kubeadm.addresses import local_api
 from kubefort.kubeadm.certificates import certificates
 from kubefort.kubeadm.keys import SIGNING
 from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS, PROXY
-from kubefort.model.spec import NodeSpec, Stage
+from kubefort.model.spec import NodeSpec, Stage, minor_of
 from kubefort.paths import ETCD_DATA, KUBERNETES, PKI
-from kubefort.runmodes import runs_proxy
+from kubefort.runmodes import run_modes, runs_proxy
 
 from kubefort_agent.components import Context, component
 from kubefort_agent.components.etcd import peer_url
 from kubefort_agent.components.kube_apiserver import ENCRYPTION_CONFIG
-from kubefort_agent.components.kubelet import api_server, kubelet
+from kubefort_agent.components.kubelet import api_server, digest, kubelet
 from kubefort_agent.components.probes import Probe, probes
 from kubefort_agent.components.runtime import pod_network, runtime
 from kubefort_agent.components.stagger import stagger
@@ -28,6 +29,7 @@ from kubefort_agent.host.facts import HostFacts
 from kubefort_agent.resources import (
     Binary,
     CertificateFiles,
+    DockerImage,
     EtcdData,
     EtcdOrigin,
     Folder,
@@ -40,6 +42,7 @@ from kubefort_agent.resources import (
     Route,
     Secret,
     Snapshot,
+    Standstill,
     Sysctl,
     Unit,
 )
@@ -66,28 +69,27 @@ CONTROL_PLANE_SECRETS = (
 
 def resources(spec: NodeSpec, facts: HostFacts) -> tuple[Resource, ...]:
     """All resources of the host at the spec's stage. Raises InvalidInput where the spec is not complete."""
-    context = Context(spec, facts)
+    context = Context(spec.running, facts)
+    # Also the version that is to come, so that nothing is waited for when its turn comes; and the one to go back to.
+    versions = [Context(each, facts) for each in ((spec, spec.upgraded) if spec.upgrade else (spec,))]
     stages: tuple[tuple[Stage, Callable[[Context], Iterator[Resource]]], ...] = (
-        ("prepared", _prepared),
+        ("prepared", lambda context: _prepared(context, versions)),
         ("etcd", _etcd),
         ("control-plane", _control_plane),
         ("node", _node),
+        ("node", lambda _: _docker_images(versions)),
     )
     made = (resource for stage, make in stages if spec.reaches(stage) for resource in make(context))
     return tuple({resource.key: resource for resource in made}.values())  # Docker and images may be needed twice
 
 
-def _prepared(context: Context) -> Iterator[Resource]:
+def _prepared(context: Context, versions: Sequence[Context]) -> Iterator[Resource]:
     spec = context.spec
-    context = context.at("node")
     yield NoSwap()
     yield from (Module(name) for name in MODULES)
     yield from _sysctls(spec)
     yield from runtime(context)
-    # Also of the version that is to come, so that none is waited for when its turn comes.
-    releases = [(spec.cluster.kubernetes_version, spec.artifacts)]
-    if spec.upgrade is not None:
-        releases.append((spec.upgrade.version, spec.upgrade.artifacts))
+    releases = [(each.spec.cluster.kubernetes_version, each.spec.artifacts) for each in versions]
     yield from (Image(each) for _, artifacts in releases for each in artifacts if each.kind == "image")
     binaries = [Binary(each, version) for version, artifacts in releases for each in artifacts if each.kind == "binary"]
     yield from binaries
@@ -95,6 +97,12 @@ def _prepared(context: Context) -> Iterator[Resource]:
     yield from pod_network(context)
     if spec.cluster.pod_network == "routed":
         yield Masquerade(spec.cluster.pod_subnets, spec.cluster.service_subnets)
+
+
+def _docker_images(versions: Sequence[Context]) -> Iterator[Resource]:
+    for context in versions:
+        names = [name for name, mode in run_modes(context.spec).items() if mode == "docker"]
+        yield from (DockerImage(context.artifact("image", name)) for name in names)
 
 
 def _sysctls(spec: NodeSpec) -> Iterator[Sysctl]:
@@ -117,27 +125,43 @@ def _etcd(context: Context) -> Iterator[Resource]:
         yield Secret(KUBERNETES / SIGNING, SIGNING, 0o644, replaced.get(SIGNING, ""))
     if context.spec.cluster.encryption_at_rest:
         yield Secret(ENCRYPTION_CONFIG, "encryption-config", 0o600, replaced.get("encryption-config", ""))
-    yield from _identities(context.at("api-server"))
+    yield from _identities(context)
     yield Folder(ETCD_DATA, 0o700)
     yield from _origin(context)
     yield EtcdData()
-    yield from kubelet(context.at("node"))
+    yield from _changeover(context)
+    yield from kubelet(context)
     if context.spec.etcd is not None:
         yield from _member(context)
 
 
+def _changeover(context: Context) -> Iterator[Resource]:
+    """The control plane stops before the kubelet of another version starts, and starts after it, as at a boot.
+
+    So no kubelet talks to an older API server, and nothing starts twice: one of another minor may start all its pods
+    anew. Only for that does etcd stop here.
+    """
+    if context.spec.etcd is not None and context.spec.reaches("control-plane"):
+        version = context.spec.cluster.kubernetes_version
+        etcd, *others = (_run(name, context)[-1] for name in CONTROL_PLANE_COMPONENTS)
+        yield Standstill("version", version, tuple(others))
+        yield Standstill("minor-version", minor_of(version), (etcd,))
+
+
 def _member(context: Context) -> Iterator[Resource]:
-    """An API server that changes its run mode as well stops before etcd, and starts after it.
+    """The API server stops before its etcd does, and starts after it; also one that changes its run mode as well.
 
     One that ran meanwhile would let its clients hang, kubelet among them, which then starts no new etcd for half a
     minute (kubernetes#139502); and its connections would keep the old etcd from ending.
     """
-    former: tuple[str, ...] = ()
-    if context.spec.reaches("control-plane"):
-        *needed, api_server = _run("kube-apiserver", context.at("api-server"))
-        yield from needed
-        former = api_server.replaces
-    yield from _run("etcd", context.at("etcd"), former)
+    if not context.spec.reaches("control-plane"):
+        yield from _run("etcd", context)
+        return
+    *needed, api_server = _run("kube-apiserver", context)
+    *needed_too, member = _run("etcd", context, api_server.replaces)
+    etcd = component("etcd", context)
+    settings = encode((etcd.image, etcd.command, etcd.restarted, context.spec.cluster.component("etcd")))
+    yield from (*needed, *needed_too, Standstill("etcd", digest(settings)[:12], (api_server,)), member)
 
 
 def _origin(context: Context) -> Iterator[Resource]:
@@ -171,7 +195,7 @@ def _identities(context: Context) -> Iterator[Resource]:
 def _control_plane(context: Context) -> Iterator[Resource]:
     if context.spec.is_control_plane:
         for name in CONTROL_PLANE_COMPONENTS[1:] if context.spec.etcd is not None else ():
-            yield from _run(name, context.at("api-server" if name == "kube-apiserver" else "controllers"))
+            yield from _run(name, context)
         yield from _balancer(context)
 
 
@@ -187,11 +211,11 @@ def _node(context: Context) -> Iterator[Resource]:
     spec = context.spec
     if not spec.is_control_plane:
         yield Secret(PKI / "ca.crt", "pki/ca.crt", 0o644, spec.secrets.get("pki/ca.crt", ""))
-        yield from kubelet(context.at("node"))
-        yield from _identities(context.at("node"))
+        yield from kubelet(context)
+        yield from _identities(context)
         yield from _balancer(context)
     if runs_proxy(spec):
-        yield from _run(PROXY, context.at("node"))
+        yield from _run(PROXY, context)
     if spec.cluster.pod_network == "routed":
         for peer in spec.peers:
             yield from (Route(cidr, via) for cidr in peer.pod_cidrs if (via := peer.towards(cidr)))

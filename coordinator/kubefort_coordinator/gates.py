@@ -5,10 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 from kubefort.kubeadm.certificates import AUTHORITY_COMMON_NAMES, AUTHORITY_FILES, AUTHORITY_NAMES
-from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS, RESTARTED_AT
+from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS
 from kubefort.model.cluster import CONTROL_PLANE
-from kubefort.model.spec import NodeSpec, UpgradeStep, minor_of
-from kubefort.runmodes import run_modes
 from kubefort.signing import key_id, made_before
 
 from kubefort_coordinator.coordinator import Coordinator
@@ -86,19 +84,6 @@ async def started(coordinator: Coordinator, host: str, component: str) -> str:
     return "" if ready else f"the API server of {host} to be ready ({why})"
 
 
-async def renewed(coordinator: Coordinator, host: str, name: str) -> str:
-    """Where kubelet runs the component, it has started the pod of the newest restart: it does so after the agent was
-    done."""
-    spec = coordinator.spec(host)
-    asked = spec.restarts.get(name)
-    if asked is None or run_modes(spec).get(name) != "static-pod":
-        return ""
-    pod = await coordinator.kubernetes().get("Pod", f"{name}-{host}", "kube-system")
-    if pod is None or (pod["metadata"].get("annotations") or {}).get(RESTARTED_AT) != asked:
-        return f"kubelet of {host} to start {name} anew"
-    return "" if pod_ready(pod) else f"{name} on {host} to be ready"
-
-
 async def api_server(coordinator: Coordinator, host: str, version: str) -> str:
     """The host's own API server is ready, in this version."""
     kubernetes = coordinator.kubernetes(host)
@@ -108,25 +93,6 @@ async def api_server(coordinator: Coordinator, host: str, version: str) -> str:
     found = await kubernetes.version()
     if found != version:
         return f"the API server of {host} to be {version} (it is {found})"
-    return ""
-
-
-async def component(coordinator: Coordinator, host: str, name: str, version: str) -> str:
-    """The component runs from the image of `version`, and is well."""
-    spec = coordinator.spec(host)
-    if is_pod(spec, name):
-        pod = await coordinator.kubernetes().get("Pod", f"{name}-{host}", "kube-system")
-        wanted = [each.ref for each in coordinator.artifacts(version) if (each.kind, each.name) == ("image", name)]
-        if pod is None:
-            return f"the pod {name}-{host}"
-        if pod["spec"]["containers"][0]["image"] not in wanted:
-            return f"kubelet of {host} to start the new {name}"
-        if not pod_ready(pod):
-            return f"{name} on {host} to be ready"
-    status = coordinator.observer.sight(host).status
-    condition = status.condition(name) if status else None
-    if condition is not None and not condition.ok:
-        return f"{name} on {host} to be well ({condition.message})"
     return ""
 
 
@@ -162,44 +128,17 @@ async def kubelet(coordinator: Coordinator, host: str, version: str) -> str:
 
 
 async def node(coordinator: Coordinator, host: str, version: str) -> str:
-    """The same, and a control plane works."""
-    wait = await kubelet(coordinator, host, version)
-    if wait or coordinator.records.need_host(host).role != CONTROL_PLANE:
-        return wait
-    wait = await api_server(coordinator, host, version)
-    for name in ("etcd", "kube-controller-manager", "kube-scheduler"):
-        wait = wait or await component(coordinator, host, name, version)
-    return wait or await etcd(coordinator, host)
+    """The same, all of the host is healthy, and a control plane works."""
+    wait = settled(coordinator, host)
+    if not wait and coordinator.records.need_host(host).role == CONTROL_PLANE:
+        wait = await api_server(coordinator, host, version) or await etcd(coordinator, host)
+    return wait or await kubelet(coordinator, host, version)
 
 
 async def with_keys(coordinator: Coordinator, host: str) -> str:
     """The host is well, and all of it runs with the keys and certificates that count there."""
     version = running_version(coordinator.records.need_cluster(), coordinator.records.need_host(host))
-    wait = await node(coordinator, host, version)
-    for name in coordinator.spec(host).restarts:
-        wait = wait or await renewed(coordinator, host, name)
-    return wait or certificates(coordinator, host)
-
-
-async def containers(coordinator: Coordinator, host: str, step: UpgradeStep) -> dict[str, str]:
-    """Component → id of its container, of those that a step restarts: a newer minor of kubelet does so with all static
-    pods of its host, and last the API server forgets the other etcd members."""
-    spec = coordinator.spec(host)
-    if not spec.is_control_plane or spec.upgrade is None:
-        return {}
-    newer = minor_of(spec.cluster.kubernetes_version) != minor_of(spec.upgrade.version)
-    names = ("kube-apiserver",) if step == "own-etcd" else CONTROL_PLANE_COMPONENTS if newer else ()
-    found = {}
-    for name in names:
-        if is_pod(spec, name):
-            pod = await coordinator.kubernetes().get("Pod", f"{name}-{host}", "kube-system")
-            states = ((pod or {}).get("status") or {}).get("containerStatuses") or [{}]
-            found[name] = str(states[0].get("containerID", ""))
-    return found
-
-
-def is_pod(spec: NodeSpec, name: str) -> bool:
-    return spec.cluster.component(name).run_mode == "static-pod"
+    return await node(coordinator, host, version) or certificates(coordinator, host)
 
 
 def pod_ready(pod: Object) -> bool:

@@ -11,7 +11,7 @@ from kubefort.errors import InvalidInput
 from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS, OWN_PROXY, PROXY, components_of
 from kubefort.kubeadm.removed import in_version
 from kubefort.model.cluster import CONTROL_PLANE, Cluster, ComponentSettings, RunMode
-from kubefort.model.spec import STAGES, Artifact, Node, NodeSpec, Stage, Upgrade, minor_of
+from kubefort.model.spec import STAGES, Artifact, Node, NodeSpec, Stage, Upgrade
 
 from kubefort_coordinator.balancers import balancer_mode, balancer_of
 from kubefort_coordinator.keys import two_keys
@@ -151,7 +151,7 @@ def render(
     `secrets` as in NodeSpec."""
     cluster = with_settings(record.cluster, host.settings)
     record = msgspec.structs.replace(record, cluster=in_version(cluster, version_of(record, host)))
-    artifacts, hosts = tuple(artifacts), tuple(hosts)
+    hosts, moving = tuple(hosts), host.moving
     peers = sorted(
         (other for other in hosts if other.name != host.name and reaches(other, "prepared")),
         key=lambda other: other.name,
@@ -171,24 +171,12 @@ def render(
         secrets=dict(secrets or {}),
         two_keys=two_keys(record, host),
         renew_before=host.renew_before,
-        upgrade=_upgrade(record.cluster, host, artifacts, tuple(upcoming)),
+        upgrade=Upgrade(moving.version, artifacts_for(cluster, host, upcoming), moving.step) if moving else None,
         snapshots=host.snapshots,
         term=record.term,
         trial=host.trial,
         **(_virtual_ip(record) if host.role == CONTROL_PLANE else {}),
     )
-
-
-def _upgrade(
-    cluster: Cluster, host: HostRecord, artifacts: tuple[Artifact, ...], upcoming: tuple[Artifact, ...]
-) -> Upgrade | None:
-    """What the host moves to; `cluster` is in the version it leaves."""
-    moving = host.moving
-    if moving is None:
-        return None
-    old, new = ({each.ref for each in some if each.name == "etcd"} for some in (artifacts, upcoming))
-    changes = old != new or minor_of(cluster.kubernetes_version) != minor_of(moving.version)
-    return Upgrade(moving.version, artifacts_for(cluster, host, upcoming), moving.step, changes)
 
 
 def _virtual_ip(record: ClusterRecord) -> dict[str, Any]:

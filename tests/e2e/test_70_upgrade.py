@@ -34,7 +34,7 @@ def test_nobody_notices_the_upgrade(operator: Operator) -> None:
         with Available(load, web.NAME) as available:
             begin = time.monotonic()
             with operator.steps.step(f"kfctl upgrade apply {NEW} under load"):
-                operator.first.run("kfctl", "upgrade", "apply", NEW, f"--bundle={NEW_BUNDLE}", timeout=1500)
+                print(operator.first.run("kfctl", "upgrade", "apply", NEW, f"--bundle={NEW_BUNDLE}", timeout=1500))
             took = time.monotonic() - begin
             time.sleep(2)
         load.settle()
@@ -74,7 +74,7 @@ def test_a_rollback_is_planned_first(operator: Operator) -> None:
 def test_nobody_notices_the_way_back(operator: Operator) -> None:
     with Load(operator) as load:
         with Available(load, web.NAME) as available, operator.steps.step(f"kfctl upgrade rollback to {OLD} under load"):
-            operator.first.run("kfctl", "upgrade", "rollback", timeout=1500)
+            print(operator.first.run("kfctl", "upgrade", "rollback", timeout=1500))
         load.settle()
         operator.steps.figure("load on the way back", load.summary())
         print(f"{operator.steps.table()}\n{load.reasons()}")

@@ -71,7 +71,7 @@ class MadeUpHost:
         )
 
     def resources(self, spec: NodeSpec, facts: HostFacts) -> tuple[Resource, ...]:
-        return (Kubelet(spec.at("node").cluster.kubernetes_version, self),)
+        return (Kubelet(spec.running.cluster.kubernetes_version, self),)
 
     def probes(self, spec: NodeSpec) -> Sequence[Probe]:
         return ()

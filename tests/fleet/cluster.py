@@ -26,7 +26,7 @@ class QuickKubernetes(FakeKubernetes):
     async def _node(self, name: str) -> dict[str, Any]:
         node = self.nodes.setdefault(name, {"metadata": {"name": name}, "spec": {}})
         host = self.coordinators[-1].records.need_host(name)
-        moved = host.moving is not None and host.moving.step in ("node", "own-etcd")
+        moved = host.moving is not None and host.moving.step == "node"
         version = host.moving.version if moved and host.moving else host.version or OLD
         node["status"] = {
             "nodeInfo": {"kubeletVersion": version},

@@ -10,7 +10,7 @@ from typing import Literal
 from kubefort.errors import InvalidInput
 from kubefort.kubeadm.versions import Rules, parse, rules
 from kubefort.model.cluster import ComponentSettings
-from kubefort.model.spec import Artifact, NodeSpec, UpgradeStep
+from kubefort.model.spec import Artifact, NodeSpec
 
 from kubefort_agent.host.facts import HostFacts
 from kubefort_agent.resources import Resource
@@ -103,10 +103,6 @@ class Context:
 
     spec: NodeSpec
     facts: HostFacts
-
-    def at(self, step: UpgradeStep) -> Context:
-        """The context for what belongs to a step of an upgrade: in the old version, or already in the new one."""
-        return replace(self, spec=self.spec.at(step))
 
     def restarted(self, service: str) -> tuple[str, ...]:
         """For Unit.restart_on: when a service's restart was asked for; nothing where it never was."""

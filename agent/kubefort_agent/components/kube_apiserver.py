@@ -15,22 +15,6 @@ ENCRYPTION_CONFIG: Path = KUBERNETES / "encryption/config.yaml"
 """In a folder of its own, so that the mount sees the file that replaces it."""
 
 
-def etcd_servers(context: Context) -> tuple[str, ...]:
-    """The host's own member; while that is upgraded (and restarted once more by the newer kubelet), the others too.
-
-    Without them kubelet, before it starts the new etcd, would wait for an answer of this API server, which would wait
-    for etcd (kubernetes#139502).
-    """
-    spec = context.spec
-    own = f"https://{host_port(loopback_of(spec.node), CLIENT_PORT)}"
-    upgrading = spec.upgrade is not None and spec.upgrade.etcd_changes
-    upgrading = upgrading and spec.upgraded("api-server") and not spec.upgraded("own-etcd")
-    if not upgrading:
-        return (own,)
-    others = (node.address for node in spec.control_planes() if node.name != spec.node.name)
-    return (own, *(f"https://{host_port(address, CLIENT_PORT)}" for address in others))
-
-
 def component(context: Context) -> Component:
     """The host's API server."""
     cluster, node, table = context.spec.cluster, context.spec.node, context.rules
@@ -44,7 +28,7 @@ def component(context: Context) -> Component:
         "etcd-cafile": f"{PKI}/etcd/ca.crt",
         "etcd-certfile": f"{PKI}/apiserver-etcd-client.crt",
         "etcd-keyfile": f"{PKI}/apiserver-etcd-client.key",
-        "etcd-servers": ",".join(etcd_servers(context)),
+        "etcd-servers": f"https://{host_port(loopback_of(node), CLIENT_PORT)}",
         "kubelet-client-certificate": f"{PKI}/apiserver-kubelet-client.crt",
         "kubelet-client-key": f"{PKI}/apiserver-kubelet-client.key",
         "kubelet-preferred-address-types": "InternalIP,ExternalIP,Hostname",

@@ -23,6 +23,7 @@ from kubefort_agent.resources.program import Program
 from kubefort_agent.resources.route import Route
 from kubefort_agent.resources.secret import Secret
 from kubefort_agent.resources.snapshot import Snapshot
+from kubefort_agent.resources.standstill import Standstill
 from kubefort_agent.resources.static_pod import StaticPod
 from kubefort_agent.resources.swap import NoSwap
 from kubefort_agent.resources.sysctl import Sysctl
@@ -52,6 +53,7 @@ __all__ = [
     "Route",
     "Secret",
     "Snapshot",
+    "Standstill",
     "StaticPod",
     "Sysctl",
     "Unit",

@@ -43,6 +43,10 @@ class Resource(ABC):
     async def apply(self, host: Host) -> None:
         """Put it right. May be cut off anywhere and run again. Raises KubefortError or OSError."""
 
+    async def stop(self, host: Host) -> None:
+        """End the program that it runs, until it is applied again. Raises KubefortError where that does not end."""
+        raise AssertionError(f"{self.key} runs no program")
+
     async def undo(self, host: Host) -> tuple[Undo, ...]:
         """What takes it away again and brings back what was there; asked before the first apply."""
         return ()

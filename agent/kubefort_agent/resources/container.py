@@ -68,5 +68,8 @@ class Container(Resource):
             cap_add=list(self.capabilities),
         )
 
+    async def stop(self, host: Host) -> None:
+        await docker.remove(self.name)
+
     async def undo(self, host: Host) -> tuple[Undo, ...]:
         return (RemoveContainer(self.name),)

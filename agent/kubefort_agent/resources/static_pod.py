@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 from dataclasses import dataclass
 from pathlib import Path
 from typing import ClassVar
@@ -12,7 +13,7 @@ from kubefort.paths import MANIFESTS
 from kubefort_agent.host import Host
 from kubefort_agent.resources.base import Resource
 from kubefort_agent.resources.file import difference
-from kubefort_agent.resources.starts import digest_of
+from kubefort_agent.resources.starts import digest_of, record_start, started_with
 from kubefort_agent.resources.undo import StopStaticPod, Undo
 
 
@@ -49,7 +50,18 @@ class StaticPod(Resource):
         return difference(host.path(self.path), self.path, self._stamped(host), 0o600)
 
     async def apply(self, host: Host) -> None:
-        files.write(host.path(self.path), self._stamped(host), 0o600)
+        """A pod that we replace has ended before, so that whatever answers at its ports afterwards is the new one:
+        kubelet tells the API of that up to a minute later. A manifest that is only put back waits for nothing."""
+        manifest = self._stamped(host)
+        digest = hashlib.sha256(manifest).hexdigest()
+        if started_with(host, self.path.name) != digest:
+            await self.stop(host)
+            record_start(host, self.path.name, digest)
+        files.write(host.path(self.path), manifest, 0o600)
+
+    async def stop(self, host: Host) -> None:
+        if host.path(self.path).exists():
+            await StopStaticPod(self.name, self.ports, self.data).run(host)
 
     def _stamped(self, host: Host) -> bytes:
         if not self.read_at_start:

@@ -194,6 +194,7 @@ class StopStaticPod(_Undo, frozen=True):
         if manifest.parent.is_dir():
             files.remove(manifest)
         await processes.gone(self.name, self.ports, self.data, host.root)
+        forget_start(host, manifest.name)
 
 
 class RemoveContainer(_Undo, frozen=True):

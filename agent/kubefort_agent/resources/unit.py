@@ -104,6 +104,10 @@ class Unit(Resource):
         elif not state.running:
             await systemd.start(self.name)
 
+    async def stop(self, host: Host) -> None:
+        if (await host.systemd.show(self.name)).exists:
+            await host.systemd.stop(self.name)
+
     async def undo(self, host: Host) -> tuple[Undo, ...]:
         state = await host.systemd.show(self.name)
         if self.content:

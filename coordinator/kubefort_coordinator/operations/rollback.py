@@ -19,7 +19,7 @@ from kubefort_coordinator.phases import Phase
 from kubefort_coordinator.phases.gate import Gate
 from kubefort_coordinator.phases.handover import make_way
 from kubefort_coordinator.phases.objects import ApplyAddons, ApplyObjects
-from kubefort_coordinator.phases.rollback import BringFormerArtifacts, ReturnControlPlane, ReturnEtcd, ReturnNodes
+from kubefort_coordinator.phases.rollback import BringFormerArtifacts, ReturnNodes
 from kubefort_coordinator.phases.upgrade import AdoptVersion, CompleteUpgrade
 from kubefort_coordinator.records import HostRecord, UpgradeRecord
 from kubefort_coordinator.specs import version_of
@@ -31,15 +31,7 @@ def phases(arguments: UpgradeArguments, coordinator: Coordinator) -> tuple[Phase
     version, drain = plan.old, arguments.drain
     steps: list[tuple[Phase, ...]] = [
         *((ReturnNodes(turns.only(batch), version, batch, drain),) for batch in plan.workers),
-        *(
-            (
-                *make_way(coordinator, host),
-                ReturnNodes(host, version, (host,), drain),
-                ReturnEtcd(host, version),
-                ReturnControlPlane(host, version),
-            )
-            for host in plan.control_planes
-        ),
+        *((*make_way(coordinator, host), ReturnNodes(host, version, (host,), drain)) for host in plan.control_planes),
     ]
     return (
         BringFormerArtifacts(version=version),
@@ -78,7 +70,7 @@ def need_upgrade(coordinator: Coordinator) -> UpgradeRecord:
 
 def has_left(coordinator: Coordinator, host: HostRecord, upgrade: UpgradeRecord) -> bool:
     """Whether anything runs on a host in the version that the upgrade went to."""
-    return coordinator.spec(host.name).at("api-server").cluster.kubernetes_version == upgrade.new
+    return coordinator.spec(host.name).running.cluster.kubernetes_version == upgrade.new
 
 
 def check(arguments: UpgradeArguments, coordinator: Coordinator) -> None:
@@ -96,9 +88,7 @@ def check(arguments: UpgradeArguments, coordinator: Coordinator) -> None:
         )
     coordinator.bundles.artifacts(upgrade.old)
     old, new = (coordinator.bundles.get(version).etcd_version for version in (upgrade.old, upgrade.new))
-    versions = {
-        coordinator.spec(host.name).at("etcd").cluster.kubernetes_version for host in coordinator.control_planes()
-    }
+    versions = {coordinator.spec(host.name).running.cluster.kubernetes_version for host in coordinator.control_planes()}
     if minor_of(old) != minor_of(new) and versions == {upgrade.new}:
         restore = f"`kfctl etcd restore {upgrade.snapshot} --discard-current-data`"
         raise Refused(

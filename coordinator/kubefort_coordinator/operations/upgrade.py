@@ -30,7 +30,7 @@ from kubefort_coordinator.phases.upgrade import (
     CompleteUpgrade,
     SaveEtcd,
 )
-from kubefort_coordinator.phases.upgradehosts import UpgradeControlPlane, UpgradeEtcd, UpgradeNodes
+from kubefort_coordinator.phases.upgradehosts import UpgradeNodes
 from kubefort_coordinator.specs import run_modes, version_of
 from kubefort_coordinator.survey import survey
 
@@ -53,8 +53,6 @@ def phases(arguments: UpgradeArguments, coordinator: Coordinator) -> tuple[Phase
             for phase in (
                 Gate(host, (host,), version, arguments.gate),
                 *make_way(coordinator, host, version),
-                UpgradeControlPlane(host, version),
-                UpgradeEtcd(host, version),
                 UpgradeNodes(host, version, (host,), drain),
             )
         ),

@@ -50,8 +50,7 @@ class Restart(Phase):
             if self.settings is not None:
                 changes["settings"] = {**host.settings, self.component: self.settings}
             coordinator.update_host(self.host, **changes)
-        wait = await gates.started(coordinator, self.host, self.component)
-        return wait_for_all([wait or await gates.renewed(coordinator, self.host, self.component)], POLL_S)
+        return wait_for_all([await gates.started(coordinator, self.host, self.component)], POLL_S)
 
     def _has_settings(self, coordinator: Coordinator, host: HostRecord) -> bool:
         """Whether the component has the new settings already: then it is left alone."""

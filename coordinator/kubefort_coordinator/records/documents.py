@@ -55,14 +55,12 @@ class UpgradeRecord(Document, frozen=True):
 class Moving(Document, frozen=True, forbid_unknown_fields=False):
     """A host on its way to another version.
 
-    done         all of it is there; the old version's artifacts stay until every host is so far, for pods move around
-    containers   component → id of its container before the step
+    done   all of it is there; the old version's artifacts stay until every host is so far, for pods move around
     """
 
     version: str
     step: UpgradeStep = "artifacts"
     done: bool = False
-    containers: dict[str, str] = {}
 
 
 class Cordon(Document, frozen=True, forbid_unknown_fields=False):

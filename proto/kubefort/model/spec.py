@@ -25,18 +25,12 @@ node           (control plane) kubelet talks to its own API server; (worker) kub
 VipAuthMode = Literal["receive-only", "permissive", "enforce"]
 BalancerProgram = Literal["haproxy", "nginx"]
 
-UpgradeStep = Literal["artifacts", "api-server", "controllers", "etcd", "node", "own-etcd"]
-"""How much of another version shall be on a host. Each includes the ones before it:
+UpgradeStep = Literal["artifacts", "node"]
+"""How much of another version shall be on a host:
 
 artifacts    binaries and images lie ready, nothing is started from them
-api-server   API server, and the certificates of the control plane
-controllers  controller manager, scheduler
-etcd         the member
-node         container runtime's settings, kubelet, the programs that people type
-own-etcd     the API server, which knew all etcd members while its own restarted, knows only its own again
+node         everything runs from them; those of the former version still lie ready
 """
-
-UPGRADE_STEPS: tuple[UpgradeStep, ...] = ("artifacts", "api-server", "controllers", "etcd", "node", "own-etcd")
 
 STAGES: tuple[Stage, ...] = ("absent", "enrolled", "prepared", "etcd", "control-plane", "node")
 
@@ -116,15 +110,11 @@ def minor_of(version: str) -> str:
 
 
 class Upgrade(Document, frozen=True):
-    """Another version on its way onto a host, and how far it shall be there by now.
-
-    etcd_changes   whether etcd is restarted: its image is another one, or its pod is written in another way
-    """
+    """Another version on its way onto a host, and how far it shall be there by now."""
 
     version: str
     artifacts: tuple[Artifact, ...]
     step: UpgradeStep
-    etcd_changes: bool = False
 
 
 WENT_BACK = "went back to its former packages"
@@ -192,13 +182,15 @@ class NodeSpec(Document, frozen=True):
         """Whether the host shall be at least at `stage`."""
         return STAGES.index(self.stage) >= STAGES.index(stage)
 
-    def upgraded(self, step: UpgradeStep) -> bool:
-        """Whether what belongs to `step` shall be there in the new version."""
-        return self.upgrade is not None and UPGRADE_STEPS.index(self.upgrade.step) >= UPGRADE_STEPS.index(step)
+    @property
+    def running(self) -> NodeSpec:
+        """The spec with the version and artifacts that shall run now."""
+        return self.upgraded if self.upgrade is not None and self.upgrade.step == "node" else self
 
-    def at(self, step: UpgradeStep) -> NodeSpec:
-        """The spec with the version and artifacts in which what belongs to `step` shall be."""
-        if self.upgrade is None or not self.upgraded(step):
+    @property
+    def upgraded(self) -> NodeSpec:
+        """The spec with the version and artifacts that are to come; the same, where none are."""
+        if self.upgrade is None:
             return self
         cluster = in_version(self.cluster, self.upgrade.version)
         return msgspec.structs.replace(self, cluster=cluster, artifacts=self.upgrade.artifacts)

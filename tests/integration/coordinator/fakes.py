@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from kubefort import files
-from kubefort.kubeadm.names import OWN_PROXY, RESTARTED_AT
+from kubefort.kubeadm.names import OWN_PROXY
 from kubefort_coordinator.coordinator import Coordinator
 from kubefort_coordinator.etcd.client import Member, MemberStatus, NotInSync
 from kubefort_coordinator.records import HostRecord
@@ -131,7 +131,7 @@ class FakeKubernetes:
         return one
 
     async def version(self) -> str:
-        return self.coordinators[-1].spec(self.hosts[0]).at("api-server").cluster.kubernetes_version
+        return self.coordinators[-1].spec(self.hosts[0]).running.cluster.kubernetes_version
 
     async def list(
         self, kind: str, namespace: str = "", api_version: str = "v1", labels: str = "", fields: str = ""
@@ -167,21 +167,6 @@ class FakeKubernetes:
         self.pods[:] = [pod for pod in self.pods if pod["metadata"]["name"] != name]
         return True
 
-    def _component(self, pod: str) -> dict[str, Any] | None:
-        spec = next((s for s in map(self.coordinators[-1].spec, self.nodes) if pod.endswith(f"-{s.node.name}")), None)
-        if spec is None:
-            return None
-        name = pod.removesuffix(f"-{spec.node.name}")
-        release = spec.at("etcd" if name == "etcd" else "api-server" if name == "kube-apiserver" else "controllers")
-        image = next(artifact.ref for artifact in release.artifacts if artifact.name == name)
-        container = f"{image} by {spec.at('node').cluster.kubernetes_version}, {spec.upgraded('own-etcd')}"
-        status = {
-            "conditions": [{"type": "Ready", "status": "True"}],
-            "containerStatuses": [{"containerID": container}],
-        }
-        annotations = {RESTARTED_AT: spec.restarts[name]} if name in spec.restarts else {}
-        return {"metadata": {"annotations": annotations}, "spec": {"containers": [{"image": image}]}, "status": status}
-
     async def ready(self) -> tuple[bool, str]:
         workers = [name for name in self.hosts if self.coordinators[-1].records.need_host(name).role == "worker"]
         return not workers, f"no API server on {', '.join(workers)}" if workers else ""
@@ -191,13 +176,11 @@ class FakeKubernetes:
         return wanted
 
     async def get(self, kind: str, name: str, namespace: str = "", api_version: str = "v1") -> dict[str, Any] | None:
-        if kind == "Pod":
-            return self._component(name)
         return await self._node(name) if kind == "Node" else None
 
     async def _node(self, name: str) -> dict[str, Any]:
         node = self.nodes.setdefault(name, {"metadata": {"name": name}, "spec": {}})
-        version = self.coordinators[-1].spec(name).at("node").cluster.kubernetes_version
+        version = self.coordinators[-1].spec(name).running.cluster.kubernetes_version
         node["status"] = {
             "nodeInfo": {"kubeletVersion": version},
             "capacity": {"ephemeral-storage": "40Gi"},

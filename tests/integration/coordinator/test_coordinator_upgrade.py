@@ -11,7 +11,6 @@ import pytest
 from kubefort.errors import Refused
 from kubefort.model.cluster import ComponentSettings, HostEntry
 from kubefort.model.operation import DrainSettings, GateSettings, NodeArguments, OperationState, UpgradeArguments
-from kubefort.model.spec import UPGRADE_STEPS
 from kubefort.v1 import control_pb2
 from kubefort_coordinator import snapshots
 from kubefort_coordinator.phases import upgradehosts
@@ -103,7 +102,7 @@ async def test_every_host_goes_step_by_step_and_ends_in_the_new_version(running:
     state = await upgrade(running, wish())
     assert (state.status, state.error) == ("succeeded", "")
     for name in PLANES:
-        way = [f"{OLD} {step}" for step in UPGRADE_STEPS]
+        way = [f"{OLD} artifacts", f"{OLD} node"]
         assert steps(running, name) == [OLD, *way, NEW]
     assert steps(running, "w-1") == [OLD, f"{OLD} artifacts", f"{OLD} node", NEW]
     coordinator = running.world.coordinator
@@ -119,7 +118,7 @@ async def test_a_control_plane_moves_only_when_the_one_before_has_ended(running:
     await upgrade(running, wish())
     phases = running.world.coordinator.records.operations()[-1].state.phases
     hosts = [(phase.name, phase.host) for phase in phases if phase.host]
-    order = ["gate", "upgrade-control-plane", "upgrade-etcd", "upgrade-nodes"]
+    order = ["gate", "upgrade-nodes"]
     planes = [(name, host) for host in PLANES for name in order]
     assert hosts == [*planes, *((name, host) for host in ("w-1", "w-2") for name in ("gate", "upgrade-nodes"))]
     ends = [phase.ended for phase in phases]
@@ -189,8 +188,8 @@ async def test_a_budget_is_waited_for_by_name_and_abort_puts_the_node_back(runni
         await stub.AbortOperation(control_pb2.AbortOperationRequest(id=id), timeout=LONG)
     await running.world.until(lambda: kubernetes.log[-1] == "uncordon w-1")
     coordinator = running.world.coordinator
-    assert coordinator.spec("cp-1").at("node").cluster.kubernetes_version == NEW
-    assert coordinator.spec("w-1").at("node").cluster.kubernetes_version == OLD
+    assert coordinator.spec("cp-1").running.cluster.kubernetes_version == NEW
+    assert coordinator.spec("w-1").running.cluster.kubernetes_version == OLD
     kubernetes.budgets.clear()
     again = await running.start("upgrade", wish())
     assert again.id == id
@@ -295,7 +294,7 @@ async def test_a_gate_that_stays_shut_pauses_with_the_reason_and_resume_goes_on(
     state = await upgrade(running, wanted)
     assert (state.status, state.phases[-1].status) == ("paused", "pending")
     assert "waiting for the pods of Deployment default/web to be ready again (2 of 3 are)" in state.error
-    assert steps(running, "cp-2")[-1] == f"{OLD} own-etcd"
+    assert steps(running, "cp-2")[-1] == f"{OLD} node"
     assert steps(running, "cp-3")[-1] == f"{OLD} artifacts"
     web["status"]["readyReplicas"] = 3
     assert (await upgrade(running, wanted)).status == "succeeded", "what was not ready before is not waited for"
@@ -313,7 +312,7 @@ async def test_pause_ends_after_the_phase_and_resume_goes_on(running: Running) -
     assert runner.state(id).status == "running"
     kubernetes.budgets.clear()
     assert (await running.end(id)).status == "paused"
-    assert steps(running, "cp-2")[-1] == f"{OLD} own-etcd"
+    assert steps(running, "cp-2")[-1] == f"{OLD} node"
     assert steps(running, "cp-3")[-1] == f"{OLD} artifacts"
     runner.resume(id)
     assert (await running.end(id)).status == "succeeded"
@@ -355,10 +354,10 @@ async def test_the_cluster_goes_back_the_way_it_came(running: Running) -> None:
     running.fakes.kubernetes.pods.append(pod("web", "w-1"))
     state = await upgrade(running, wish(version=OLD, back=True))
     assert (state.status, state.error, state.title) == ("succeeded", "", f"Return to {OLD}")
-    back = [f"{OLD} {step}" for step in reversed(UPGRADE_STEPS)]
+    back = [f"{OLD} node", f"{OLD} artifacts"]
     for name in PLANES:
         assert steps_since(running, name, NEW) == [NEW, *back, OLD]
-    assert steps_since(running, "w-1", NEW) == [NEW, f"{OLD} own-etcd", f"{OLD} etcd", OLD]
+    assert steps_since(running, "w-1", NEW) == [NEW, f"{OLD} node", f"{OLD} artifacts", OLD]
     turns = [phase.host for phase in state.phases if phase.name == "return-nodes"]
     assert turns == ["w-2", "w-1", "cp-3", "cp-2", "cp-1"]
     coordinator = running.world.coordinator

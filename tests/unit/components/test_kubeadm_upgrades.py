@@ -99,8 +99,8 @@ def test_feature_gates_and_admission_plugins_that_are_gone_are_left_out_of_their
     }
     cluster = Cluster("v1.24.0", components={"kube-apiserver": ComponentSettings(extra_args=given)})
     spec = NodeSpec(1, cluster, Node("a", "192.0.2.1", "control-plane"), "node", upgrade=Upgrade("v1.27.0", (), "node"))
-    assert spec.at("own-etcd").cluster.component("kube-apiserver").extra_args == given
-    assert spec.at("api-server").cluster.component("kube-apiserver").extra_args == {
+    assert spec.cluster.component("kube-apiserver").extra_args == given
+    assert spec.running.cluster.component("kube-apiserver").extra_args == {
         "enable-admission-plugins": "NodeRestriction",
         "feature-gates": "NodeSwap=false",
         "audit-log-path": "",

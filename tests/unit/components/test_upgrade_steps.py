@@ -7,12 +7,13 @@ from typing import Any
 import msgspec
 import pytest
 import yaml
+from kubefort.model.cluster import ComponentSettings
 from kubefort.model.spec import NodeSpec, Upgrade, UpgradeStep
 from kubefort_agent.desired import resources
 from kubefort_agent.host.facts import HostFacts
-from kubefort_agent.resources import Binary, File, Image, Link, Resource, StaticPod, Unit
+from kubefort_agent.resources import Binary, DockerImage, File, Image, Link, Resource, Standstill, StaticPod, Unit
 
-from tests.unit.components.specs import CP2, W1, make_cluster, make_spec
+from tests.unit.components.specs import W1, make_cluster, make_spec
 
 OLD, NEW = "v1.35.6", "v1.36.2"
 FACTS = HostFacts(containerd_version="1.7.24")
@@ -23,7 +24,7 @@ def moving(step: UpgradeStep | None, **changes: Any) -> NodeSpec:
     spec = make_spec(make_cluster(OLD), **changes)
     old = tuple(msgspec.structs.replace(a, ref=a.ref.replace("tag", "old"), sha256="a" * 64) for a in spec.artifacts)
     new = tuple(msgspec.structs.replace(a, ref=a.ref.replace("tag", "new"), sha256="b" * 64) for a in spec.artifacts)
-    return msgspec.structs.replace(spec, artifacts=old, upgrade=Upgrade(NEW, new, step, True) if step else None)
+    return msgspec.structs.replace(spec, artifacts=old, upgrade=Upgrade(NEW, new, step) if step else None)
 
 
 def images(found: tuple[Resource, ...]) -> dict[str, str]:
@@ -38,28 +39,14 @@ def container(pod: StaticPod) -> dict[str, Any]:
     return only
 
 
-def etcd_servers(found: tuple[Resource, ...]) -> list[str]:
-    (pod,) = (each for each in found if isinstance(each, StaticPod) and each.name == "kube-apiserver")
-    (flag,) = (each for each in container(pod)["command"] if each.startswith("--etcd-servers="))
-    return str(flag).partition("=")[2].split(",")
-
-
 @pytest.mark.parametrize(
-    ("step", "etcd", "server", "controllers"),
-    [
-        (None, "old", "old", "old"),
-        ("artifacts", "old", "old", "old"),
-        ("api-server", "old", "new", "old"),
-        ("controllers", "old", "new", "new"),
-        ("etcd", "new", "new", "new"),
-    ],
+    ("step", "tag", "version"), [(None, "old", OLD), ("artifacts", "old", OLD), ("node", "new", NEW)]
 )
-def test_components_follow_their_step(step: UpgradeStep | None, etcd: str, server: str, controllers: str) -> None:
+def test_all_of_a_host_changes_in_one_step(step: UpgradeStep | None, tag: str, version: str) -> None:
     found = resources(moving(step), FACTS)
-    others = dict.fromkeys(("kube-controller-manager", "kube-scheduler"), controllers)
-    assert images(found) == {"etcd": etcd, "kube-apiserver": server, **others}
+    assert [*images(found).values()] == [tag] * 4
     (link,) = (each for each in found if isinstance(each, Link) and each.path.name == "kubelet")
-    assert link.target == f"/opt/kubefort/bin/{OLD}/kubelet"
+    assert link.target == f"/opt/kubefort/bin/{version}/kubelet"
 
 
 def test_both_versions_lie_ready_while_one_is_on_its_way() -> None:
@@ -77,7 +64,7 @@ def test_artifacts_alone_change_nothing_that_runs() -> None:
 
 
 def test_the_last_step_is_the_new_version_but_for_the_old_artifacts() -> None:
-    spec = moving("own-etcd")
+    spec = moving("node")
     assert spec.upgrade is not None
     cluster = msgspec.structs.replace(spec.cluster, kubernetes_version=NEW)
     done = msgspec.structs.replace(spec, cluster=cluster, artifacts=spec.upgrade.artifacts, upgrade=None)
@@ -91,22 +78,38 @@ def test_a_workers_kubelet_changes_at_the_last_step_only() -> None:
         found = resources(moving(step, node=W1, etcd=None), FACTS)
         return [each for each in found if isinstance(each, (Unit, File, Link))]
 
-    assert kubelet("artifacts") == kubelet("api-server") == kubelet("controllers") == kubelet("etcd")
-    changed = [each for each in kubelet("node") if each not in kubelet("etcd")]
+    changed = [each for each in kubelet("node") if each not in kubelet("artifacts")]
     assert {each.key for each in changed} >= {"unit kubelet.service", "link /usr/local/bin/kubelet"}
 
 
-def test_the_api_server_knows_all_members_while_its_own_restarts() -> None:
-    own = "https://127.0.0.1:2379"
-    assert etcd_servers(resources(moving("artifacts"), FACTS)) == [own]
-    for step in ("api-server", "controllers", "etcd", "node"):
-        found = resources(moving(step), FACTS)
-        assert etcd_servers(found) == [own, f"https://{CP2.address}:2379"]
-    assert etcd_servers(resources(moving("own-etcd"), FACTS)) == [own]
+def happens(before: NodeSpec, after: NodeSpec) -> list[str]:
+    """What stops and what starts, in order."""
+    old = {each.key: each for each in resources(before, FACTS)}
+    found: list[str] = []
+    for each in resources(after, FACTS):
+        was = old.get(each.key)
+        if isinstance(each, Standstill) and isinstance(was, Standstill) and was.value != each.value:
+            found += [f"stop {stopped.key}" for stopped in each.stopped]
+        elif isinstance(each, (Unit, StaticPod)) and (each != was or f"stop {each.key}" in found):
+            found.append(f"start {each.key}")
+    return [line.replace("static-pod ", "") for line in dict.fromkeys(found) if "containerd" not in line]
 
 
-def test_where_etcd_stays_the_api_server_is_not_told_of_others() -> None:
-    spec = moving("api-server")
-    assert spec.upgrade is not None
-    patch = msgspec.structs.replace(spec, upgrade=msgspec.structs.replace(spec.upgrade, etcd_changes=False))
-    assert etcd_servers(resources(patch, FACTS)) == ["https://127.0.0.1:2379"]
+def test_the_control_plane_stands_still_while_kubelet_changes() -> None:
+    others = ("kube-apiserver", "kube-controller-manager", "kube-scheduler")
+    stops, starts = ([f"{verb} {name}" for name in others] for verb in ("stop", "start"))
+    order = [*stops, "stop etcd", "start unit kubelet.service", "start etcd", *starts]
+    assert happens(moving("artifacts"), moving("node")) == order
+    assert happens(moving("node"), moving("artifacts")) == order
+
+
+def test_an_api_server_never_runs_beside_an_etcd_that_restarts() -> None:
+    asked = moving(None, restarts={"etcd": "now"})
+    assert happens(moving(None), asked) == ["stop kube-apiserver", "start etcd", "start kube-apiserver"]
+    assert happens(moving(None), moving(None, restarts={"kubelet": "now"})) == ["start unit kubelet.service"]
+
+
+def test_docker_has_the_next_image_before_the_turn() -> None:
+    cluster = make_cluster(OLD, components={"etcd": ComponentSettings("docker")})
+    found = resources(msgspec.structs.replace(moving("artifacts"), cluster=cluster), FACTS)
+    assert [each.artifact.ref.rpartition(":")[2] for each in found if isinstance(each, DockerImage)] == ["old", "new"]

@@ -16,9 +16,9 @@ from kubefort_coordinator import membership
 from kubefort_coordinator.etcd.client import Member, MemberStatus
 from kubefort_coordinator.operations import rollback
 from kubefort_coordinator.operations.turns import gates, make_plan
-from kubefort_coordinator.phases import DONE, Phase, Wait
-from kubefort_coordinator.phases.rollback import ReturnControlPlane, ReturnEtcd, ReturnNodes
-from kubefort_coordinator.phases.upgradehosts import UpgradeEtcd, UpgradeNodes
+from kubefort_coordinator.phases import Wait
+from kubefort_coordinator.phases.rollback import ReturnNodes
+from kubefort_coordinator.phases.upgradehosts import UpgradeNodes
 from kubefort_coordinator.records import Moving, UpgradeRecord
 
 from tests.unit.coordinator.test_virtual_ip import HOSTS, Fleet
@@ -85,19 +85,15 @@ async def test_only_a_leader_hands_its_leadership_over(fleet: Fleet, leader: int
     assert etcd.moves == moves
 
 
-@pytest.mark.parametrize(
-    ("step", "phase"),
-    [("controllers", UpgradeEtcd("cp1", NEW)), ("etcd", UpgradeNodes("cp1", NEW, ("cp1",)))],
-)
-async def test_no_member_restarts_while_another_is_sick(fleet: Fleet, step: UpgradeStep, phase: Phase) -> None:
+async def test_no_member_restarts_while_another_is_sick(fleet: Fleet) -> None:
     coordinator: Any = fleet.coordinator
     coordinator.etcd, coordinator.kubernetes = lambda *_: Etcd(sick=(3,)), lambda *_: Empty()
     membership = EtcdMembership((("cp1", "https://192.0.2.1:2380"),), "new")
-    coordinator.update_host("cp1", etcd=membership, moving=Moving(NEW, step))
-    outcome = await phase.run(coordinator)
+    coordinator.update_host("cp1", etcd=membership, moving=Moving(NEW))
+    outcome = await UpgradeNodes("cp1", NEW, ("cp1",)).run(coordinator)
     assert isinstance(outcome, Wait)
     assert "of the other etcd members 1 are healthy, and 2 are needed" in outcome.what
-    assert coordinator.records.need_host("cp1").moving.step == step
+    assert coordinator.records.need_host("cp1").moving.step == "artifacts"
 
 
 async def test_a_host_stays_well_for_a_moment_whatever_its_clock_is_set_to(
@@ -159,12 +155,12 @@ async def test_there_is_no_way_back_once_all_of_etcd_has_the_next_minor(fleet: F
     wanted = UpgradeArguments("v1.36.2", (*HOSTS, "w1"), back=True)
     coordinator.update_cluster(upgrade=UpgradeRecord("v1.36.2", NEW, HOSTS, (("w1",),), "before.db"))
     membership = EtcdMembership((("cp1", "https://192.0.2.1:2380"),), "new")
-    steps: tuple[UpgradeStep, ...] = ("own-etcd", "etcd", "controllers")
+    steps: tuple[UpgradeStep, ...] = ("node", "node", "artifacts")
     for name, step in zip(HOSTS, steps, strict=True):
         coordinator.update_host(name, etcd=membership, joined=True, moving=Moving(NEW, step))
     rollback.check(wanted, coordinator)
-    assert rollback.make_plan(wanted, coordinator).control_planes == ("cp3", "cp2", "cp1")
-    coordinator.update_host("cp3", moving=Moving(NEW, "etcd"))
+    assert rollback.make_plan(wanted, coordinator).control_planes == ("cp2", "cp1")
+    coordinator.update_host("cp3", moving=Moving(NEW, "node"))
     with pytest.raises(Refused, match=r"all etcd members went from 3\.5\.9 to 3\.6\.13") as refused:
         rollback.check(wanted, coordinator)
     assert "kfctl etcd restore before.db" in refused.value.hint
@@ -173,18 +169,20 @@ async def test_there_is_no_way_back_once_all_of_etcd_has_the_next_minor(fleet: F
 async def test_a_host_whose_new_api_server_never_started_goes_back(fleet: Fleet) -> None:
     coordinator: Any = fleet.coordinator
     membership = EtcdMembership((("cp1", "https://192.0.2.1:2380"),), "new")
-    coordinator.update_host("cp1", etcd=membership, joined=True, moving=Moving(NEW, "api-server"))
+    coordinator.update_host("cp1", etcd=membership, joined=True, moving=Moving(NEW, "node"))
     while coordinator.unsettled("cp1"):
         await coordinator.changed.wait(coordinator.changed.count)
 
     class Dead:
+        async def ready(self) -> tuple[bool, str]:
+            return False, "connection refused"
+
         async def get(self, *_: str) -> None:
             raise Unavailable("no API server answers")
 
     coordinator.etcd, coordinator.kubernetes = lambda *_: Etcd(), lambda *_: Dead()
-    assert await ReturnNodes("cp1", "v1.36.2", ("cp1",)).run(coordinator) is DONE
-    assert await ReturnEtcd("cp1", "v1.36.2").run(coordinator) is DONE
-    assert isinstance(await ReturnControlPlane("cp1", "v1.36.2").run(coordinator), Wait)
+    coordinator.update_cluster(upgrade=UpgradeRecord("v1.36.2", NEW, HOSTS))
+    assert isinstance(await ReturnNodes("cp1", "v1.36.2", ("cp1",)).run(coordinator), Wait)
     assert coordinator.records.need_host("cp1").moving.step == "artifacts"
 
 
