@@ -9,7 +9,7 @@ from pathlib import Path
 from kubefort.document import encode
 from kubefort.etcd.restore import TOOLS
 from kubefort.kubeadm.addresses import local_api
-from kubefort.kubeadm.certificates import certificates
+from kubefort.kubeadm.certificates import AUTHORITY_FILES, certificates
 from kubefort.kubeadm.keys import SIGNING
 from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS, PROXY
 from kubefort.model.spec import NodeSpec, Stage, minor_of
@@ -38,6 +38,7 @@ from kubefort_agent.resources import (
     Masquerade,
     Module,
     NoSwap,
+    PackageVersion,
     Resource,
     Route,
     Secret,
@@ -120,15 +121,18 @@ def _etcd(context: Context) -> Iterator[Resource]:
         return
     yield Folder(PKI, 0o755)
     replaced = context.spec.secrets
-    yield from (Secret(KUBERNETES / name, name, mode, replaced.get(name, "")) for name, mode in CONTROL_PLANE_SECRETS)
+    outside = [AUTHORITY_FILES[name].with_suffix(".key") for name in context.spec.cluster.external_authorities]
+    secrets = (Secret(KUBERNETES / name, name, mode, replaced.get(name, "")) for name, mode in CONTROL_PLANE_SECRETS)
+    yield from (secret for secret in secrets if secret.path not in outside)
     if "kubernetes" in context.spec.two_keys:
         yield Secret(KUBERNETES / SIGNING, SIGNING, 0o644, replaced.get(SIGNING, ""))
     if context.spec.cluster.encryption_at_rest:
         yield Secret(ENCRYPTION_CONFIG, "encryption-config", 0o600, replaced.get("encryption-config", ""))
     yield from _identities(context)
-    yield Folder(ETCD_DATA, 0o700)
-    yield from _origin(context)
-    yield EtcdData()
+    if outside:  # asked for beside the others, so that all are signed in one go
+        yield from (each for each in kubelet(context) if isinstance(each, CertificateFiles))
+    if not context.spec.cluster.external_etcd:
+        yield from (Folder(ETCD_DATA, 0o700), *_origin(context), EtcdData())
     yield from _changeover(context)
     yield from kubelet(context)
     if context.spec.etcd is not None:
@@ -141,11 +145,11 @@ def _changeover(context: Context) -> Iterator[Resource]:
     So no kubelet talks to an older API server, and nothing starts twice: one of another minor may start all its pods
     anew. Only for that does etcd stop here.
     """
-    if context.spec.etcd is not None and context.spec.reaches("control-plane"):
+    if context.spec.serves_api:
         version = context.spec.cluster.kubernetes_version
-        etcd, *others = (_run(name, context)[-1] for name in CONTROL_PLANE_COMPONENTS)
-        yield Standstill("version", version, tuple(others))
-        yield Standstill("minor-version", minor_of(version), (etcd,))
+        yield Standstill("version", version, tuple(_run(name, context)[-1] for name in CONTROL_PLANE_COMPONENTS[1:]))
+        if context.spec.etcd is not None:
+            yield Standstill("minor-version", minor_of(version), _run("etcd", context)[-1:])
 
 
 def _member(context: Context) -> Iterator[Resource]:
@@ -194,7 +198,7 @@ def _identities(context: Context) -> Iterator[Resource]:
 
 def _control_plane(context: Context) -> Iterator[Resource]:
     if context.spec.is_control_plane:
-        for name in CONTROL_PLANE_COMPONENTS[1:] if context.spec.etcd is not None else ():
+        for name in CONTROL_PLANE_COMPONENTS[1:] if context.spec.serves_api else ():
             yield from _run(name, context)
         yield from _balancer(context)
 
@@ -226,5 +230,7 @@ def _node(context: Context) -> Iterator[Resource]:
     if spec.is_control_plane:
         yield from stagger(spec)
         yield from map(Snapshot, spec.snapshots)
+    if spec.containerd:
+        yield PackageVersion(("containerd", "containerd.io"), spec.containerd, context.facts.os_family)
     if spec.trial is not None:
         yield from on_trial(spec.trial, context.facts.os_family)

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
-from kubefort.errors import Refused
+import re
+from pathlib import Path
+
+from kubefort.errors import InvalidInput, Refused
 from kubefort.model.cluster import CONTROL_PLANE
 from kubefort.model.operation import Overview
 from kubefort.model.status import CertificateState
@@ -46,3 +49,15 @@ def renewable(overview: Overview, hosts: tuple[str, ...]) -> tuple[str, ...]:
     """The hosts to renew: those named, or all control planes."""
     planes = tuple(host.name for host in overview.hosts if host.role == CONTROL_PLANE and host.stage == "node")
     return hosts or planes
+
+
+def read(path: Path) -> str:
+    """The first certificate in a file, and no key that lies beside it. Raises InvalidInput."""
+    try:
+        text = path.read_text(errors="replace")
+    except OSError as error:
+        raise InvalidInput(f"{path}: {error.strerror}", "name the files that the CA gave you") from error
+    found = re.search(r"-----BEGIN CERTIFICATE-----.+?-----END CERTIFICATE-----", text, re.DOTALL)
+    if found is None:
+        raise InvalidInput(f"{path} has no certificate in PEM", f"of DER: openssl x509 -inform der -in {path}")
+    return found[0]

@@ -8,13 +8,15 @@ from kubefort.errors import Refused
 from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS, PROXY, components_of
 from kubefort.model.cluster import CONTROL_PLANE, RunMode
 from kubefort.model.operation import ConvertArguments, HostOverview, Overview
+from kubefort.runmodes import control_plane_of
 
 
 def arguments(overview: Overview, components: tuple[str, ...], to: str, hosts: tuple[str, ...]) -> ConvertArguments:
     """`all` stands for the control plane; no hosts for every one that runs any of it. Raises Refused without any."""
     if not any(host.role == CONTROL_PLANE for host in overview.hosts):
         raise Refused("the cluster has no control plane yet", "wait for `kfctl init` to end")
-    named = (*(CONTROL_PLANE_COMPONENTS if "all" in components else ()), *components)
+    plane = control_plane_of(overview.cluster) if overview.cluster else CONTROL_PLANE_COMPONENTS
+    named = (*(plane if "all" in components else ()), *components)
     chosen = tuple(dict.fromkeys(name for name in named if name != "all"))
     able = (host for host in overview.hosts if host.role == CONTROL_PLANE or host.stage == "node")
     everybody = tuple(host.name for host in able if not {*chosen}.isdisjoint(components_of(host.role)))

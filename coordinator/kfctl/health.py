@@ -77,6 +77,7 @@ def _findings(overview: Overview) -> Iterator[Finding]:
     for host in overview.hosts:
         yield from _host(host, overview)
     yield from _quorum(overview)
+    yield from _requests(overview)
     yield from _vip(overview)
     yield from _snapshots(overview)
     planes = sum(host.role == CONTROL_PLANE and host.stage == "node" for host in overview.hosts)
@@ -84,6 +85,12 @@ def _findings(overview: Overview) -> Iterator[Finding]:
         why = f"etcd with {planes} members survives no more failures than with {planes - 1}"
         command = "kfctl token create --role control-plane"
         yield Finding(f"the cluster has {planes} control-plane hosts", why, command, severity="warning")
+
+
+def _requests(overview: Overview) -> Iterator[Finding]:
+    if overview.requests:
+        what = f"{len(overview.requests)} certificate(s) wait to be signed by the external CA"
+        yield Finding(what, "nothing renews them by itself", "kfctl certs requests --out FOLDER", severity="warning")
 
 
 def _quorum(overview: Overview) -> Iterator[Finding]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from pathlib import Path
 
 from kubefort import clusterfile, identity, manifests, paths
@@ -9,7 +10,7 @@ from kubefort.bundle import read_manifest
 from kubefort.clusterfile import ClusterFile
 from kubefort.errors import InvalidInput, Refused
 from kubefort.kubeadm.addresses import host_port
-from kubefort.model.cluster import CONTROL_PLANE, WORKER, Cluster, Role
+from kubefort.model.cluster import CONTROL_PLANE, WORKER, Cluster, HostEntry, Role
 from kubefort.model.operation import BootstrapArguments, OperationState, Overview
 
 from kfctl import operator, setup, thishost
@@ -53,23 +54,27 @@ async def _init(
                 "to make it one, type here what this prints: `kfctl token create --role control-plane`",
             )
         if member.identity.life_left <= 0:
-            await _join_first(client, host, address, wish.ignored, report)
+            await join_first(client, host, address, wish.ignored, report)
             report.result(f"{host} is admitted again, with its place in the cluster.", host=host, status="readmitted")
             return
         report.result(f"The cluster is made already, nothing was changed.\n{_next_steps()}", status="unchanged")
         return
     operation = await _operation(wish, file, host, client, overview, report)
-    await _join_first(client, host, address, wish.ignored, report)
-    others = [entry.name for entry in file.hosts if entry.name != host]
-    if others:
-        report.note(f"the bootstrap needs these hosts as well: {', '.join(others)}; type there what their role needs:")
-        roles = [entry.role for entry in file.hosts if entry.name != host]
-        for role in dict.fromkeys(roles):
-            report.note(f"{role}: {await join_command(client, role, roles.count(role))}")
+    await join_first(client, host, address, wish.ignored, report)
+    await call_others(client, [entry for entry in file.hosts if entry.name != host], "bootstrap", report)
     last = await follow(lambda: client.states(operation.id), report, timeout)
     demand(last)
     commands = {role: await join_command(client, role) for role in (CONTROL_PLANE, WORKER)}
     report.result(_finished(commands), status="made", host=host, joinCommands=commands)
+
+
+async def call_others(client: Client, others: Sequence[HostEntry], what: str, report: Report) -> None:
+    """Say what is to be typed on the hosts that an operation waits for."""
+    if others:
+        names, roles = ", ".join(entry.name for entry in others), [entry.role for entry in others]
+        report.note(f"the {what} needs these hosts as well: {names}; type there what their role needs:")
+        for role in dict.fromkeys(roles):
+            report.note(f"{role}: {await join_command(client, role, roles.count(role))}")
 
 
 def _read(wish: Wish, report: Report) -> tuple[ClusterFile, str]:
@@ -105,8 +110,8 @@ async def _own_address(wish: Wish, file: ClusterFile, host: str) -> str:
 
 
 def _bootstrap(overview: Overview) -> OperationState | None:
-    """The newest bootstrap of the cluster that there is."""
-    found = [operation for operation in overview.operations if operation.kind == "bootstrap" and overview.cluster]
+    """The newest bootstrap, or adoption, of the cluster that there is."""
+    found = [each for each in overview.operations if each.kind in ("bootstrap", "adopt") and overview.cluster]
     return max(found, key=lambda operation: operation.created, default=None)
 
 
@@ -155,7 +160,7 @@ async def _add_bundles(wish: Wish, client: Client, report: Report) -> None:
         report.note(f"the coordinator has the bundle of {version}")
 
 
-async def _join_first(client: Client, host: str, address: str, ignored: tuple[str, ...], report: Report) -> None:
+async def join_first(client: Client, host: str, address: str, ignored: tuple[str, ...], report: Report) -> None:
     """This host becomes a member the way every other does, with a token for one use."""
     member = enrolled()
     if member is not None:

@@ -16,7 +16,7 @@ from kfctl.options import Output
 from kfctl.progress import Report, demand, follow, reporter
 from kfctl.text import conclude
 
-_JOINING = ("bootstrap", "join")
+_JOINING = ("bootstrap", "adopt", "join")
 
 
 @dataclass(frozen=True)
@@ -49,7 +49,9 @@ async def join(wish: Wish, timeout: float, output: Output) -> None:
         if state is not None and (state.status == "succeeded" or state.kind not in _JOINING):
             report.result(f"{name} is a member of the cluster already.", host=name, status="unchanged")
             return
-        await watch_own(member, wish.ignored, timeout, report)
+        if (await watch_own(member, wish.ignored, timeout, report)).kind == "adopt":
+            report.result(f"{name} is enrolled; `kfctl adopt` says how it goes on.", host=name, status="enrolled")
+            return
         report.result(f"{name} is a member of the cluster and Ready.", host=name, status="joined")
     finally:
         report.close()
@@ -73,7 +75,7 @@ async def become_member(wish: Wish, name: str, report: Report) -> tuple[Member, 
     return member, None
 
 
-async def watch_own(member: Member, ignored: tuple[str, ...], timeout: float, report: Report) -> None:
+async def watch_own(member: Member, ignored: tuple[str, ...], timeout: float, report: Report) -> OperationState:
     """Follow the operation that changes this host, taken up again where it failed; raises what stopped it."""
     resume = member.earlier
 
@@ -83,7 +85,9 @@ async def watch_own(member: Member, ignored: tuple[str, ...], timeout: float, re
         return own_states(member, once, ignored)
 
     beginning = "the coordinator to begin this host's operation (`kfctl init` runs, or another operation is first)"
-    demand(await follow(states, report, timeout, beginning))
+    last = await follow(states, report, timeout, beginning)
+    demand(last)
+    return last
 
 
 async def dry_join(wish: Wish, output: Output) -> None:

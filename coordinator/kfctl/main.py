@@ -15,6 +15,7 @@ from kfctl.lazy import Program
 COMMANDS = {
     "init": "Make a cluster; run on its first control-plane host.",
     "join": "Make this host a member of a cluster.",
+    "adopt": "Take over a cluster that kubeadm made.",
     "token": "Tokens that let hosts join.",
     "status": "The cluster, its hosts, and what is being done.",
     "nodes": "The hosts, one per line.",
@@ -36,7 +37,7 @@ COMMANDS = {
     "kubeconfig": "A kubeconfig for the cluster's administrator.",
     "convert": "Change how components run: static-pod, systemd, docker.",
     "restart": "Start a component anew, host by host.",
-    "coordinator": "The coordinator itself: backup, restore, overrule.",
+    "coordinator": "The coordinator itself: backup, restore, store, overrule.",
     "operator": "Operators: list, revoke.",
     "reset": "Remove a host from the cluster and clean it.",
     "completion": "A script that completes kfctl's commands in a shell.",

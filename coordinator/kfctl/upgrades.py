@@ -7,15 +7,18 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 import click
+import msgspec
 from kubefort.errors import InvalidInput, Refused
 from kubefort.kubeadm import upgrades as rules
 from kubefort.kubeadm.versions import Version, parse
 from kubefort.model.operation import (
+    ComponentUpgradeArguments,
     DrainSettings,
     GateSettings,
     HostOverview,
     OperationState,
     Overview,
+    Upgradable,
     UpgradeArguments,
 )
 
@@ -24,6 +27,7 @@ from kfctl.options import Output
 from kfctl.progress import demand, follow, reporter
 from kfctl.text import clock, columns, duration, echo_json, taken
 
+KINDS = ("upgrade", "upgrade-component")
 SIGNS = {"pending": "·", "running": "▶", "done": "✔", "failed": "✘"}
 
 
@@ -48,7 +52,7 @@ class Wish:
         hosts = members(overview)
         away = [host.name for host in hosts if host.role == "worker" and not host.connected]
         return UpgradeArguments(
-            normal(version),
+            version,
             tuple(host.name for host in hosts),
             self.max_unavailable,
             self.drain,
@@ -75,7 +79,7 @@ def grouped(workers: list[str], groups: tuple[tuple[str, ...], ...]) -> tuple[tu
 
 def newest(overview: Overview) -> OperationState:
     """The newest upgrade; raises Refused where there was none."""
-    upgrades = [operation for operation in overview.operations if operation.kind == "upgrade"]
+    upgrades = [operation for operation in overview.operations if operation.kind in KINDS]
     if not upgrades:
         raise Refused("there is no upgrade", "begin one with `kfctl upgrade apply VERSION`")
     return max(upgrades, key=lambda operation: operation.created)
@@ -128,7 +132,7 @@ async def show_plan(config: Path, version: str, wish: Wish, output: Output) -> b
             else:
                 click.echo(f"The cluster has {current} already: nothing is to be done.")
             return False
-        wanted = wish.arguments(overview, version)
+        wanted = wish.arguments(overview, normal(version))
         operation = await client.start("upgrade", wanted, dry_run=True)
     print_plan(overview, wanted, operation, output)
     return True
@@ -178,6 +182,17 @@ async def apply(
             await _to_the_end(client, wish.arguments(await client.overview(), leg), timeout, output)
 
 
+async def of_component(
+    config: Path, component: Upgradable, version: str, wish: Wish, folders: tuple[Path, ...]
+) -> ComponentUpgradeArguments:
+    """What begins the upgrade of one component; the bundles in `folders` are added."""
+    async with connect(config) as client:
+        for folder in folders:
+            await client.add_bundle(str(folder.absolute()))
+        turns = wish.arguments(await client.overview(), version if component == "containerd" else normal(version))
+    return ComponentUpgradeArguments(**msgspec.structs.asdict(turns), component=component)
+
+
 async def rollback(config: Path, wish: Wish, timeout: float, dry_run: bool, output: Output) -> None:
     """Return to the version that the newest upgrade came from."""
     async with connect(config) as client:
@@ -209,7 +224,7 @@ async def show_status(config: Path, output: Output) -> None:
     """Print the newest upgrade and the hosts' versions."""
     async with connect(config) as client:
         overview = await client.overview()
-    last = max((o for o in overview.operations if o.kind == "upgrade"), key=lambda o: o.created, default=None)
+    last = max((o for o in overview.operations if o.kind in KINDS), key=lambda o: o.created, default=None)
     hosts = members(overview)
     if output == "json":
         versions = {h.name: {"version": h.kubernetes_version, "upgradingTo": h.upgrading_to} for h in hosts}

@@ -15,13 +15,14 @@ from kubefort import identity, log
 from kubefort.errors import KubefortError, Refused
 from kubefort.kubeadm.addresses import host_port
 from kubefort.kubeadm.certificates import Authority as AuthorityName
+from kubefort.kubeadm.certificates import Certificate
 from kubefort.model.cluster import CONTROL_PLANE
 from kubefort.model.spec import Artifact, NodeSpec, Stage
 from kubefort.model.status import Event
 from kubefort.paths import ENROLMENT_PORT, FLEET_PORT
-from kubefort.signing import Authority
+from kubefort.signing import Authority, request_for
 
-from kubefort_coordinator import keys
+from kubefort_coordinator import authorities, borrowing, keys
 from kubefort_coordinator.bundles import Bundles
 from kubefort_coordinator.etcd.client import EtcdClient
 from kubefort_coordinator.kubernetes.client import KubernetesClient
@@ -53,7 +54,7 @@ LEFT_S = 10.0
 PRIVATE = frozenset(
     {
         *("cordon", "identities", "identity_ends", "ignored_checks", "key_step", "moving", "reached", "renew_before"),
-        *("restarts", "snapshots", "trial", "trial_failed", "version"),
+        *("borrowed", "containerd", "restarts", "snapshots", "trial", "trial_failed", "version"),
     }
 )
 """Fields of a host's record that no other host's spec shows."""
@@ -101,12 +102,19 @@ class Coordinator:
                 self._about[name].notify()
         self.changed.notify()
 
-    def artifacts(self, version: str = "") -> tuple[Artifact, ...]:
-        """The artifacts of a version, "" for the cluster's; none where no bundle was added for it."""
+    def artifacts(self, version: str = "", host: HostRecord | None = None) -> tuple[Artifact, ...]:
+        """The artifacts of a version, "" for the cluster's, with what a host borrows; none without a bundle of it."""
         try:
-            return self.bundles.artifacts(version or self.records.need_cluster().cluster.kubernetes_version)
+            version = version or self.records.need_cluster().cluster.kubernetes_version
+            return borrowing.artifacts(self.bundles, version, host.borrowed if host else {})
         except KubefortError:
             return ()
+
+    def restore_tool(self) -> Path:
+        """The program that restores copies of this cluster's etcd; raises Refused where no bundle has it."""
+        record = self.records.need_cluster()
+        version = borrowing.source(self.bundles, record.cluster.kubernetes_version, record.borrowed, "etcd")
+        return self.bundles.restore_tool(version)
 
     @contextlib.contextmanager
     def transaction(self, *only: str) -> Iterator[None]:
@@ -137,10 +145,10 @@ class Coordinator:
                 if only and host.name not in only:
                     continue
                 published, version = self.records.spec(host.name), version_of(record, host)
-                artifacts = self.artifacts(version)
+                artifacts = self.artifacts(version, host)
                 if not artifacts and published is not None and published.cluster.kubernetes_version == version:
                     artifacts = published.artifacts  # a host without any can mend nothing any more
-                upcoming = self.artifacts(host.moving.version) if host.moving else ()
+                upcoming = self.artifacts(host.moving.version, host) if host.moving else ()
                 rendered = render(record, known, host, artifacts, upcoming, self._digests(record, host))
                 spec = next_spec(published, rendered, force=host.name in forced)
                 if spec is not None:
@@ -320,8 +328,16 @@ class Coordinator:
         return [each for each in found if each.etcd is not None] if stage == "etcd" else found
 
     def _own(self, name: AuthorityName, *organizations: str) -> tuple[bytes, bytes, bytes]:
-        """Authority, certificate and key (PEM) of the coordinator as a client; a new one every day."""
+        """Authority, certificate and key (PEM) of the coordinator as a client; a new one every day.
+
+        Raises Unavailable until an external authority has signed.
+        """
         authority, common_name = self.authority(name), "kubefort-coordinator"
+        if not authority.key:
+            key = self.pki.client_key(name, self.records.need_cluster().cluster.key_algorithm)
+            own = Certificate(f"coordinator-{name}", name, common_name, organizations)
+            signed = authorities.ask(self.records, "", own, request_for(key, own))
+            return authority.certificate.encode(), signed.encode(), key.encode()
         wanted = (authority.certificate, int(self.clock() // 86400))
         kept = self._clients.get(name)
         if kept is None or kept[0] != wanted:
@@ -338,9 +354,9 @@ class Coordinator:
         return KubernetesClient(servers, *self._own("kubernetes", "system:masters"))
 
     def etcd(self, *hosts: HostRecord) -> EtcdClient:
-        """A client of the etcd members of those hosts, or of all that have one."""
+        """A client of the etcd members of those hosts, or of all that have one; or of the external etcd."""
         endpoints = [f"https://{host_port(host.address, 2379)}" for host in hosts or self.control_planes("etcd")]
-        return EtcdClient(endpoints, *self._own("etcd"))
+        return EtcdClient(self.records.need_cluster().cluster.external_etcd or endpoints, *self._own("etcd"))
 
     @property
     def fleet_address(self) -> str:

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from typing import Any
 
-from kubefort.kubeadm.certificates import AUTHORITY_COMMON_NAMES, AUTHORITY_FILES, AUTHORITY_NAMES
+from kubefort.kubeadm.certificates import AUTHORITY_FILES, AUTHORITY_NAMES
 from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS
 from kubefort.model.cluster import CONTROL_PLANE
 from kubefort.signing import key_id, made_before
 
+from kubefort_coordinator import borrowing
 from kubefort_coordinator.coordinator import Coordinator
 from kubefort_coordinator.kubernetes.client import readiness
 from kubefort_coordinator.membership import member_of, spare, views
@@ -37,14 +38,13 @@ def settled(coordinator: Coordinator, host: str) -> str:
 def certificates(coordinator: Coordinator, host: str) -> str:
     """All certificates of the host are of the authorities in use, young enough, and those that are served."""
     record, status = coordinator.records.need_host(host), coordinator.observer.sight(host).status
-    signers = {
-        AUTHORITY_COMMON_NAMES[name]: key_id(coordinator.authority(name, host).certificate) for name in AUTHORITY_FILES
-    }
-    found = [each for each in (status.certificates if status else ()) if each.authority in signers]
-    found = [each for each in found if each.name.partition(" ")[0] not in AUTHORITY_NAMES]
+    # An external CA need not name its key in what it signs.
+    signers = {"", *(key_id(coordinator.authority(name, host).certificate) for name in AUTHORITY_FILES)}
+    reported = status.certificates if status else ()
+    found = [each for each in reported if each.name.partition(" ")[0] not in AUTHORITY_NAMES]
     for each in found:
         too_old = each.name != "kubelet" and made_before(each.begins, record.renew_before)
-        if each.signer != signers[each.authority] or too_old:
+        if each.signer not in signers or too_old:
             return f"{host} to renew its certificate {each.name}"
         if each.served == "another":
             return f"{host} to serve its new certificate {each.name}"
@@ -106,7 +106,8 @@ async def etcd(coordinator: Coordinator, host: str) -> str:
             return f"etcd on {', '.join(sick)} to be well"
         own = member_of(members, record)
         if own is None:
-            return f"etcd to list the member of {host}"
+            external = coordinator.records.need_cluster().cluster.external_etcd
+            return "" if external else f"etcd to list the member of {host}"
         status = await client.status(own.client_urls[0])
         leader = next((member for member in members if member.id == status.leader), own)
         ahead = (await client.status(leader.client_urls[0])).raft_index
@@ -116,10 +117,11 @@ async def etcd(coordinator: Coordinator, host: str) -> str:
 
 
 async def kubelet(coordinator: Coordinator, host: str, version: str) -> str:
-    """The node is Ready with a kubelet of `version`, the host as its spec wants it."""
+    """The node is Ready with the kubelet that it has at `version`, the host as its spec wants it."""
     wait = coordinator.unsettled(host)
     if wait:
         return wait
+    version = borrowing.source(coordinator.bundles, version, coordinator.records.need_host(host).borrowed, "kubelet")
     found = await coordinator.kubernetes().get("Node", host)
     reported = ((found or {}).get("status") or {}).get("nodeInfo", {}).get("kubeletVersion", "none")
     if found is None or reported != version:

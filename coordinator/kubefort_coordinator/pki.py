@@ -8,7 +8,7 @@ import os
 import re
 import secrets
 import socket
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import cached_property
 from pathlib import Path
 from typing import Any
@@ -63,10 +63,29 @@ class Pki:
         """The authority of agents', operators' and the coordinator's own identities, made where there is none."""
         return self._make_authority(_FLEET, "kubefort-fleet-ca")
 
-    def make_cluster(self, algorithm: KeyAlgorithm) -> None:
+    def make_cluster(self, algorithm: KeyAlgorithm, given: Mapping[AuthorityName, Authority] | None = None) -> None:
         """A cluster's authorities and secrets, made where they are missing; only while no host has any of them."""
+        for name, stem in _CLUSTER.items():
+            key_file = self._folder / _place(f"pki/{stem}.key", 1)
+            if given and name in given:
+                self.take(f"pki/{stem}.key", given[name].key)
+                self.take(f"pki/{stem}.crt", given[name].certificate)
+            elif key_file.exists() and not key_file.read_bytes():  # an earlier try named an external one
+                files.remove(key_file.with_suffix(".crt"))
+                files.remove(key_file)
         for key in SECRETS:
             self.make_key(key, 1, algorithm)
+
+    def take(self, name: str, content: str) -> None:
+        """A secret that was made elsewhere, in the place of whatever an earlier try left."""
+        files.remove(self._folder / _place(name, 1))
+        self._make(_place(name, 1), lambda: content)
+
+    def client_key(self, name: AuthorityName, algorithm: KeyAlgorithm) -> str:
+        """The key of the coordinator's own certificate from an external authority."""
+        place = f"pki/cluster/coordinator-{name}.key"
+        self._make(place, lambda: identity.new_key(algorithm))
+        return self._read(place).decode()
 
     def make_key(self, key: Key, version: int, algorithm: KeyAlgorithm) -> None:
         """A version of one of the cluster's keys, where it is missing. Those before stay: nothing is overwritten."""

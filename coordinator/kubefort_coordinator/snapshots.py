@@ -84,7 +84,7 @@ async def add(coordinator: Coordinator, file: Path, name: str = "", *, sealed_on
 async def keep(coordinator: Coordinator, plain: Path, name: str = "", taken: float = 0.0) -> SnapshotRecord:
     """Check a snapshot that lies in the workspace, encrypt and record it; `taken`: not now."""
     cluster, now = coordinator.records.need_cluster().cluster, coordinator.clock()
-    found = await check(coordinator.bundles.restore_tool(cluster.kubernetes_version), plain)
+    found = await check(coordinator.restore_tool(), plain)
     if not coordinator.records.snapshots():
         coordinator.pki.make_snapshot_key()
     sealed = plain.with_suffix(".sealed")
@@ -112,7 +112,7 @@ async def keep(coordinator: Coordinator, plain: Path, name: str = "", taken: flo
 
 async def verify(coordinator: Coordinator, record: SnapshotRecord) -> None:
     """Restore a copy in a test; one that cannot be counts no more, and KubefortError says why."""
-    tool = coordinator.bundles.restore_tool(coordinator.records.need_cluster().cluster.kubernetes_version)
+    tool = coordinator.restore_tool()
     need_room_for(coordinator, record.data_size)
     try:
         async with opened(coordinator, record) as plain:

@@ -174,7 +174,9 @@ def render(
         upgrade=Upgrade(moving.version, artifacts_for(cluster, host, upcoming), moving.step) if moving else None,
         snapshots=host.snapshots,
         term=record.term,
+        adopted=host.adopted,
         trial=host.trial,
+        containerd=host.containerd,
         **(_virtual_ip(record) if host.role == CONTROL_PLANE else {}),
     )
 

@@ -36,11 +36,22 @@ podSubnets: [10.244.0.0/16]
 serviceSubnets: [10.96.0.0/12]
 
 # routed: routes between the hosts, which must be in one network. manifest: podNetworkManifests are applied in order.
+# external: you install one yourself; no node is Ready before that.
 podNetwork: routed
 podNetworkManifests: []
 
 # ECDSA-P256 or RSA-2048, for every key.
 keyAlgorithm: ECDSA-P256
+
+# Certificate authorities of your own (kubernetes, etcd, front-proxy): files on the coordinator's host. One without
+# keyFile is an external CA: you sign what `kfctl certs requests` gives you.
+authorities: {}
+# authorities:
+#   kubernetes: {certFile: /root/ca.crt}
+
+# An etcd that you run yourself, in the place of ours; its authority must be named above.
+externalEtcd: []
+# externalEtcd: ["https://10.0.0.21:2379", "https://10.0.0.22:2379", "https://10.0.0.23:2379"]
 
 # Secrets are encrypted before they are written to etcd.
 encryptionAtRest: false

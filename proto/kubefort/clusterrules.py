@@ -101,6 +101,7 @@ def validate(cluster: Cluster, hosts: Iterable[HostEntry] = ()) -> list[Problem]
         found += _vip(cluster.vip, hosts)
     found += _load_balancer(cluster)
     found += _snapshots(cluster.etcd_snapshots)
+    found += _external(cluster)
     found += pod_problems + service_problems
     found += _sizes(pods, services, len(hosts))
     found += _overlaps(pods, services)
@@ -113,6 +114,19 @@ def validate(cluster: Cluster, hosts: Iterable[HostEntry] = ()) -> list[Problem]
         found += _component(name, settings)
     found += _hosts(hosts)
     return found
+
+
+def _external(cluster: Cluster) -> Iterator[Problem]:
+    for name, given in cluster.authorities.items():
+        if not all(path.startswith("/") for path in (given.cert_file, given.key_file or "/")):
+            yield Problem(f"authorities.{name}", "needs absolute paths, of files on the coordinator's host")
+    for number, url in enumerate(cluster.external_etcd):
+        if not re.fullmatch(r"https://[-\w.:\[\]]+:\d+", url):
+            yield Problem(f"externalEtcd[{number}]", f'"{url}" is not like https://10.0.0.21:2379')
+    if cluster.external_etcd and "etcd" not in cluster.authorities:
+        yield Problem("externalEtcd", "needs the authority of its certificates: authorities.etcd.certFile")
+    if cluster.external_etcd and "etcd" in cluster.components:
+        yield Problem("components.etcd", "says nothing with externalEtcd: leave it out", at_key=True)
 
 
 def _version(text: str) -> Iterator[Problem]:
@@ -255,8 +269,8 @@ def _outside(cluster: Cluster, hosts: Sequence[HostEntry], networks: dict[str, N
 def _pod_network(cluster: Cluster) -> Iterator[Problem]:
     if cluster.pod_network == "manifest" and not cluster.pod_network_manifests:
         yield Problem("podNetwork", "manifest needs podNetworkManifests: files that are applied in order")
-    if cluster.pod_network == "routed" and cluster.pod_network_manifests:
-        yield Problem("podNetworkManifests", "not used: podNetwork is routed", "warning")
+    if cluster.pod_network != "manifest" and cluster.pod_network_manifests:
+        yield Problem("podNetworkManifests", f"not used: podNetwork is {cluster.pod_network}", "warning")
 
 
 def _sans(sans: Sequence[str]) -> Iterator[Problem]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from kubefort.errors import InvalidInput
 from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS, PROXY
-from kubefort.model.cluster import RunMode
+from kubefort.model.cluster import Cluster, RunMode
 from kubefort.model.spec import NodeSpec
 
 SERVICES = ("containerd", "kubelet", "kubefort-agent")
@@ -15,12 +15,17 @@ VIP = "kubefort-vip"
 
 def run_modes(spec: NodeSpec) -> dict[str, RunMode]:
     """Component's name → run mode, of everything that a host runs and that is not an ordinary pod."""
-    chosen = [*(CONTROL_PLANE_COMPONENTS if spec.is_control_plane else ())]
+    chosen = [*(control_plane_of(spec.cluster) if spec.is_control_plane else ())]
     chosen += [PROXY] if runs_proxy(spec) else []
     chosen += [spec.balancer.program] if spec.balancer else []
     services = [*SERVICES, *([VIP] if spec.is_control_plane and spec.cluster.vip else [])]
     modes = {name: spec.cluster.component(name).run_mode for name in chosen}
     return {**modes, **dict.fromkeys(services, "systemd")}
+
+
+def control_plane_of(cluster: Cluster) -> tuple[str, ...]:
+    """The components that only control-plane hosts run."""
+    return tuple(name for name in CONTROL_PLANE_COMPONENTS if name != "etcd" or not cluster.external_etcd)
 
 
 def runs_proxy(spec: NodeSpec) -> bool:

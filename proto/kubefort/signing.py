@@ -17,7 +17,8 @@ from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from kubefort.errors import InvalidInput
+from kubefort.errors import InvalidInput, Refused
+from kubefort.kubeadm.certificates import Certificate
 
 AUTHORITY_LIFE = datetime.timedelta(days=3650)
 LIFE = datetime.timedelta(days=365)
@@ -29,7 +30,7 @@ _USAGES = {"server": ExtendedKeyUsageOID.SERVER_AUTH, "client": ExtendedKeyUsage
 
 @dataclass(frozen=True)
 class Authority:
-    """A certificate authority: certificate and key, PEM."""
+    """A certificate authority: certificate and key, PEM. The key of an external one is ""."""
 
     certificate: str
     key: str
@@ -56,19 +57,23 @@ class Authority:
         ip_addresses: Iterable[str] = (),
         lifetime: datetime.timedelta = LIFE,
     ) -> str:
-        """A certificate (PEM) for the public key of `request`; nothing else of the request is taken."""
+        """A certificate (PEM) for the public key of `request`; nothing else of the request is taken.
+
+        Raises Refused where the authority is an external one.
+        """
+        if not self.key:
+            raise Refused(
+                "this authority is an external one: nothing is signed with it here",
+                "have a certificate signed there; each control-plane host has /etc/kubernetes/admin.conf",
+            )
         public: Any = load_request(request).public_key()
         issuer = x509.load_pem_x509_certificate(self.certificate.encode())
-        identifier = issuer.extensions.get_extension_for_class(x509.SubjectKeyIdentifier).value
-        builder = (
-            _builder(subject(common_name, organizations), issuer.subject, public, lifetime, signs=False)
-            .add_extension(x509.ExtendedKeyUsage([_USAGES[usage] for usage in usages]), critical=False)
-            .add_extension(x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(identifier), critical=False)
-        )
-        names: list[x509.GeneralName] = [x509.DNSName(name) for name in dns_names]
-        names += [x509.IPAddress(ipaddress.ip_address(address)) for address in ip_addresses]
-        if names:
-            builder = builder.add_extension(x509.SubjectAlternativeName(names), critical=False)
+        identifier = _identifier(issuer)
+        builder = _builder(
+            subject(common_name, organizations), issuer.subject, public, lifetime, signs=False
+        ).add_extension(x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(identifier), critical=False)
+        for extension in _purposes(usages, dns_names, ip_addresses):
+            builder = builder.add_extension(extension, critical=False)
         return _signed(builder, serialization.load_pem_private_key(self.key.encode(), None))
 
 
@@ -79,8 +84,38 @@ def made_before(begins: float, time: float) -> bool:
 
 def key_id(certificate: str) -> str:
     """The first 8 digits of the key id of an authority: it stands in what it signs. The first of several counts."""
-    loaded = x509.load_pem_x509_certificate(certificate.encode())
-    return loaded.extensions.get_extension_for_class(x509.SubjectKeyIdentifier).value.digest.hex()[:8]
+    return _identifier(x509.load_pem_x509_certificate(certificate.encode())).digest.hex()[:8]
+
+
+def _identifier(authority: x509.Certificate) -> x509.SubjectKeyIdentifier:
+    try:
+        return authority.extensions.get_extension_for_class(x509.SubjectKeyIdentifier).value
+    except x509.ExtensionNotFound:  # kubeadm's before v1.19
+        return x509.SubjectKeyIdentifier.from_public_key(authority.public_key())
+
+
+def _purposes(usages: Iterable[str], dns_names: Iterable[str], ip_addresses: Iterable[str]) -> list[x509.ExtensionType]:
+    names: list[x509.GeneralName] = [x509.DNSName(name) for name in dns_names]
+    names += [x509.IPAddress(ipaddress.ip_address(address)) for address in ip_addresses]
+    usage = x509.ExtendedKeyUsage([_USAGES[usage] for usage in usages])
+    return [usage, x509.SubjectAlternativeName(names)] if names else [usage]
+
+
+def request_for(key: str, wanted: Certificate) -> str:
+    """A request (PEM) that says all that somebody outside must know to sign it."""
+    private: Any = serialization.load_pem_private_key(key.encode(), None)
+    builder = x509.CertificateSigningRequestBuilder().subject_name(subject(wanted.common_name, wanted.organizations))
+    for extension in _purposes(wanted.usages, wanted.dns_names, wanted.ip_addresses):
+        builder = builder.add_extension(extension, critical=False)
+    return builder.sign(private, hashes.SHA256()).public_bytes(serialization.Encoding.PEM).decode()
+
+
+def asks_for(request: str, wanted: Certificate) -> bool:
+    """Whether a request asks for just that, and nothing more. Raises InvalidInput where it is none."""
+    found = load_request(request)
+    purposes = _purposes(wanted.usages, wanted.dns_names, wanted.ip_addresses)
+    named = found.subject == subject(wanted.common_name, wanted.organizations)
+    return named and [each.value for each in found.extensions] == purposes
 
 
 def subject(common_name: str, organizations: Iterable[str] = ()) -> x509.Name:

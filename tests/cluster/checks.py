@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from typing import Any
 
 from tests.cluster.operator import Operator
@@ -41,6 +42,19 @@ def etcdctl(operator: Operator, *arguments: str) -> str:
         *arguments,
         env={"ETCDCTL_API": "3"},
     )
+
+
+def kubelets(operator: Operator) -> set[str]:
+    """Their versions; no node may be cordoned."""
+    nodes = operator.get("nodes")["items"]
+    assert not any(node["spec"].get("unschedulable") for node in nodes)
+    return {node["status"]["nodeInfo"]["kubeletVersion"] for node in nodes}
+
+
+def etcd_minors(operator: Operator) -> set[str]:
+    """Like 3.6, as the members say."""
+    said = (host.run("curl", "-s", "http://127.0.0.1:2381/metrics") for host in operator.control_planes)
+    return {re.findall(r'etcd_server_version{server_version="(\d+\.\d+)', each)[0] for each in said}
 
 
 def etcd_whole(operator: Operator, timeout: float = 90.0) -> None:

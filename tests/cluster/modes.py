@@ -25,6 +25,14 @@ def build(operator: Operator, mode: str, dice: random.Random | None = None) -> N
         convert(operator, mode, dice)
 
 
+def one_in_each(operator: Operator) -> None:
+    """Let cluster.yaml give each of three control planes another run mode."""
+    operator.settings["hosts"] = [
+        {"name": host.name, "role": "control-plane", "runModes": dict.fromkeys(COMPONENTS, mode)}
+        for host, mode in zip(operator.hosts, MODES, strict=True)
+    ]
+
+
 def convert(operator: Operator, mode: str, dice: random.Random | None = None) -> None:
     """Bring all components of all control planes into a run mode; "mixed": each on each host into one of chance."""
     checks.nothing_to_change(operator, 240)  # after a power cut every agent is there again, too

@@ -144,12 +144,23 @@ class Operator:
             each(join, self.hosts[1:])
             init.succeed()
 
-    def build_from_file(self) -> None:
-        """Everything from bare hosts to the whole cluster, in one bootstrap."""
+    def build_from_file(self, folder: Path | None = None) -> None:
+        """Everything from bare hosts to the whole cluster, in one bootstrap; `folder`: another bundle."""
         self.install()
         with self.steps.step("copy the bundle to cp1"):
-            self.first.put(bundle.ensure(self.version), BUNDLE)
+            self.first.put(folder or bundle.ensure(self.version), BUNDLE)
         self.bootstrap(f"--bundle={BUNDLE}")
+
+    def kfctl(self, *arguments: str, timeout: float = 600.0) -> str:
+        """kfctl on the first host; what it said is printed, too."""
+        said = self.first.run("kfctl", *arguments, timeout=timeout)
+        print(said)
+        return said
+
+    def add_bundle(self, folder: Path) -> None:
+        self.first.put(folder, f"{BUNDLE}-new")
+        self.kfctl("bundle", "add", f"{BUNDLE}-new")
+        self.first.run("rm", "-r", f"{BUNDLE}-new")
 
     def kubectl(self, *arguments: str, timeout: float = 60.0, stdin: bytes | None = None) -> str:
         """kubectl as the administrator, on the first control-plane host that is on."""

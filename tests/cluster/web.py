@@ -2,21 +2,41 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
+import time
+from collections.abc import Iterator
 
+from tests.cluster.load import Available, Load
 from tests.cluster.operator import Operator
 from tests.lab import bundle
 
 NAME = "web"
+ROLES = ("control-plane", "master")
 
 
 def deploy(operator: Operator) -> None:
     """Returns when its pods are available."""
-    operator.kubectl("apply", "-f", "-", stdin=manifest(), timeout=60)
+    if not operator.has_dns:  # an upgrade would wait for it
+        operator.kubectl("scale", "--namespace=kube-system", "deployment/coredns", "--replicas=0")
+    operator.kubectl("apply", "-f", "-", stdin=manifest(operator.version), timeout=60)
     operator.kubectl("rollout", "status", f"deployment/{NAME}", "--timeout=180s", timeout=200)
 
 
-def manifest() -> bytes:
+@contextlib.contextmanager
+def unnoticed(operator: Operator, what: str) -> Iterator[None]:
+    """While this lasts no request fails, no event is missed, and the budget is kept."""
+    with Load(operator, name=f"load-{time.time():.0f}") as load:
+        with Available(load, NAME) as available, operator.steps.step(f"{what} under load"):
+            yield
+        load.settle()
+        print(f"{what}: {load.summary()}\n{load.reasons()}")
+        assert (load.failed, load.missed()) == ([], 0), load.reasons()
+        assert load.done > 0
+        assert 2 <= available.fewest <= 3
+
+
+def manifest(version: str) -> bytes:
     """Three pods that may run anywhere, of which two must always be available."""
     labels = {"app": NAME}
     container = {
@@ -39,7 +59,7 @@ def manifest() -> bytes:
     pod = {
         "terminationGracePeriodSeconds": 1,
         # Not every taint: a cordoned node has one as well, and pods that bear it come back for ever.
-        "tolerations": [{"key": "node-role.kubernetes.io/control-plane", "operator": "Exists"}],
+        "tolerations": [{"key": f"node-role.kubernetes.io/{role}", "operator": "Exists"} for role in ROLES],
         "topologySpreadConstraints": [spread],
         "containers": [container],
     }
@@ -54,7 +74,7 @@ def manifest() -> bytes:
         },
     }
     budget = {
-        "apiVersion": "policy/v1",
+        "apiVersion": "policy/v1beta1" if version.startswith("v1.20.") else "policy/v1",
         "kind": "PodDisruptionBudget",
         "metadata": {"name": NAME, "namespace": "default"},
         "spec": {"minAvailable": 2, "selector": {"matchLabels": labels}},

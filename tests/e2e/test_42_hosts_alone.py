@@ -11,7 +11,7 @@ import time
 import pytest
 
 from tests.cluster import blackout, checks
-from tests.cluster.modes import COMPONENTS, MODES, PROCESSES, running, ways
+from tests.cluster.modes import COMPONENTS, MODES, PROCESSES, one_in_each, running, ways
 from tests.cluster.operator import ADMIN, JOIN, Operator
 from tests.lab import Host, Lab, each
 from tests.lab.shell import run
@@ -22,10 +22,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
 @pytest.fixture(scope="module")
 def operator(lab: Lab) -> Operator:
     operator = Operator.with_hosts(lab, "trixie", "v1.36.2", 3, 0)
-    operator.settings["hosts"] = [
-        {"name": host.name, "role": "control-plane", "runModes": dict.fromkeys(COMPONENTS, mode)}
-        for host, mode in zip(operator.hosts, MODES, strict=True)
-    ]
+    one_in_each(operator)
     operator.build_from_file()
     checks.deploy_echo(operator)
     checks.whole(operator)

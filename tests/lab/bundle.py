@@ -14,7 +14,7 @@ from pathlib import Path
 from tests.lab import artifacts, image, machine, rootfs
 from tests.lab.archive import Image, sha256, write
 from tests.lab.paths import cache, locked
-from tests.lab.shell import LabError, run, step
+from tests.lab.shell import run, step
 
 CONTROL_PLANE = ("kube-apiserver", "kube-controller-manager", "kube-scheduler")
 BINARIES = ("kubelet", "kubectl", "kubeadm", "crictl", "kube-proxy", *CONTROL_PLANE)
@@ -36,10 +36,8 @@ FORMAT = 6
 
 def ensure(version: str) -> Path:
     """The bundle folder of `version`, made when missing (half a minute once the programs are there)."""
-    if version not in artifacts.RELEASES:
-        raise LabError(f"the lab knows Kubernetes {', '.join(artifacts.RELEASES)}, not {version}")
     target = cache() / f"bundles-{FORMAT}" / version
-    recipe = f"{FORMAT} {artifacts.RELEASES[version]}"
+    recipe = f"{FORMAT} {artifacts.release(version)}"
     with locked(f"bundle-{version}"):
         mark = target / ".recipe"
         if not (mark.exists() and mark.read_text() == recipe):
@@ -54,8 +52,25 @@ def ensure(version: str) -> Path:
     return target
 
 
+def with_etcd(version: str, of: str) -> Path:
+    """The bundle of `version` with the etcd of another one."""
+    own, other = ensure(version), ensure(of)
+    target = own.with_name(f"{version}-with-etcd-of-{of}")
+    shutil.rmtree(target, ignore_errors=True)
+    lines = []
+    for folder in (own, other):
+        manifest = json.loads((folder / "manifest.json").read_text())
+        for line in manifest["artifacts"]:
+            if line["name"].startswith("etcd") == (folder == other):
+                (target / line["file"]).parent.mkdir(parents=True, exist_ok=True)
+                (target / line["file"]).hardlink_to(folder / line["file"])
+                lines.append(line)
+    (target / "manifest.json").write_text(json.dumps({**manifest, "kubernetesVersion": version, "artifacts": lines}))
+    return target
+
+
 def _make(version: str, target: Path) -> None:
-    release = artifacts.RELEASES[version]
+    release = artifacts.release(version)
     programs = artifacts.programs(version)
     for folder in ("bin", "images", "work"):
         (target / folder).mkdir(parents=True)
@@ -79,7 +94,7 @@ def _make(version: str, target: Path) -> None:
 
 
 def _images(version: str, programs: Path, etcd: dict[str, Path], work: Path) -> dict[str, Image]:
-    release = artifacts.RELEASES[version]
+    release = artifacts.release(version)
 
     def plain(name: str, *aside: dict[str, Path], links: dict[str, str] | None = None) -> Image:
         path = f"usr/local/bin/{name}"

@@ -5,6 +5,7 @@ from __future__ import annotations
 from kubefort.errors import InvalidInput
 from kubefort.kubeadm.addresses import host_port
 from kubefort.kubeadm.names import PORTS
+from kubefort.kubeadm.versions import etcd_flags
 from kubefort.model.spec import Node
 from kubefort.paths import ETCD_DATA, PKI
 
@@ -46,7 +47,7 @@ def component(context: Context) -> Component:
         "peer-trusted-ca-file": f"{pki}/ca.crt",
         "trusted-ca-file": f"{pki}/ca.crt",
         **_membership(context),
-        **dict(table.etcd_flags),
+        **dict(etcd_flags(table, context.image("etcd"))),
     }
     requests = [("cpu", "100m"), ("memory", "100Mi")]
     if table.etcd_ephemeral_storage:

@@ -28,7 +28,7 @@ def component(context: Context) -> Component:
         "etcd-cafile": f"{PKI}/etcd/ca.crt",
         "etcd-certfile": f"{PKI}/apiserver-etcd-client.crt",
         "etcd-keyfile": f"{PKI}/apiserver-etcd-client.key",
-        "etcd-servers": f"https://{host_port(loopback_of(node), CLIENT_PORT)}",
+        "etcd-servers": ",".join(cluster.external_etcd) or f"https://{host_port(loopback_of(node), CLIENT_PORT)}",
         "kubelet-client-certificate": f"{PKI}/apiserver-kubelet-client.crt",
         "kubelet-client-key": f"{PKI}/apiserver-kubelet-client.key",
         "kubelet-preferred-address-types": "InternalIP,ExternalIP,Hostname",

@@ -39,6 +39,8 @@ def component(context: Context) -> Component:
         "service-cluster-ip-range": ",".join(cluster.service_subnets),
         "use-service-account-credentials": "true",
     }
+    if "kubernetes" in cluster.external_authorities:
+        flags |= {"cluster-signing-cert-file": "", "cluster-signing-key-file": ""}
     if table.scheduler_port:
         flags["port"] = "0"
     mounts = [

@@ -73,7 +73,7 @@ def configuration(context: Context) -> dict[str, object]:
         "healthzBindAddress": "127.0.0.1",
         "healthzPort": 10248,
         "resolvConf": facts.resolv_conf or str(RESOLV_CONF),
-        "rotateCertificates": True,
+        "rotateCertificates": "kubernetes" not in cluster.external_authorities,
         "staticPodPath": str(MANIFESTS),
     }
     if table.runtime_endpoint_in_config:
@@ -111,7 +111,7 @@ def api_server(context: Context) -> str:
     That of a control plane which joins registers through the endpoint, before there is an API server of its own.
     """
     spec = context.spec
-    founder = spec.etcd is not None and spec.etcd.initial_cluster_state == "new"
+    founder = spec.etcd.initial_cluster_state == "new" if spec.etcd is not None else spec.serves_api
     if spec.is_control_plane and (founder or spec.reaches("node")):
         return local_api(spec.node)
     public = endpoint(spec.cluster, spec.node, spec.peers)

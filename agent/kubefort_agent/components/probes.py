@@ -40,7 +40,7 @@ def probes(spec: NodeSpec) -> tuple[Probe, ...]:
         return tuple(result)
     if spec.reaches("etcd") and spec.etcd is not None:
         result.append(Probe("etcd", f"http://{host_port(loopback_of(spec.node), METRICS_PORT)}/health"))
-    if spec.reaches("control-plane") and spec.etcd is not None:
+    if spec.serves_api:
         result.append(Probe("kube-apiserver", f"{local_api(spec.node)}/readyz", authority=PKI / "ca.crt"))
         others = {name: ports for name, ports in PORTS.items() if name not in ("etcd", "kube-apiserver")}
         result += [Probe(name, f"https://127.0.0.1:{ports[0]}/healthz") for name, ports in others.items()]

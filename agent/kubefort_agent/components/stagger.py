@@ -33,7 +33,7 @@ def stagger(spec: NodeSpec) -> tuple[Resource, ...]:
     The first by name has the longest: it is mostly the coordinator's host, and late already with more to start.
     """
     rank = spec.control_planes()[::-1].index(spec.node)
-    if rank == 0:
+    if rank == 0 or spec.cluster.external_etcd:
         return ()
     # A pause that passes while containerd starts would be none.
     after = "network.target" if spec.cluster.component("etcd").run_mode == "systemd" else "containerd.service"

@@ -23,7 +23,7 @@ def key_and_request(wanted: Certificate, algorithm: str) -> tuple[str, str]:
     pem = serialization.load_pem_private_key(key.encode(), None).private_bytes(
         serialization.Encoding.PEM, serialization.PrivateFormat.TraditionalOpenSSL, serialization.NoEncryption()
     )
-    return pem.decode(), identity.certificate_request(key, wanted.common_name)
+    return pem.decode(), signing.request_for(key, wanted)
 
 
 def sign(request: str, authority: str, key: str, wanted: Certificate) -> str:

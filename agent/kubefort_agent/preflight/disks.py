@@ -12,6 +12,7 @@ from pathlib import Path
 
 from kubefort.model.spec import NodeSpec
 from kubefort.model.status import Check
+from kubefort.runmodes import run_modes
 
 from kubefort_agent.host import Host
 
@@ -23,7 +24,7 @@ SLOW_FSYNC = 0.010
 
 async def empty_folders(host: Host, spec: NodeSpec) -> list[Check]:
     """kubeadm's DirAvailable: another cluster's manifests or data are not ours to overwrite."""
-    wanted = ["/etc/kubernetes/manifests", *(["/var/lib/etcd"] if spec.is_control_plane else [])]
+    wanted = ["/etc/kubernetes/manifests", *(["/var/lib/etcd"] if "etcd" in run_modes(spec) else [])]
     found = []
     for folder in wanted:
         place = host.path(folder)

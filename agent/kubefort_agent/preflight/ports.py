@@ -8,18 +8,18 @@ from kubefort.kubeadm.names import PORTS
 from kubefort.model.spec import NodeSpec
 from kubefort.model.status import Check
 from kubefort.run import CommandFailed, run
+from kubefort.runmodes import run_modes
 
 from kubefort_agent.host import Host
 from kubefort_agent.host.processes import listening
 
-CONTROL_PLANE = tuple(port for ports in PORTS.values() for port in ports)
 EVERYWHERE = (10248, 10249, 10250, 10256)
 
 
 async def free(host: Host, spec: NodeSpec) -> list[Check]:
     """kubeadm's Port-NUMBER."""
     taken = listening(host.root)
-    wanted = (*CONTROL_PLANE, *EVERYWHERE) if spec.is_control_plane else EVERYWHERE
+    wanted = (*(port for name in run_modes(spec) for port in PORTS.get(name, ())), *EVERYWHERE)
     if spec.balancer is not None:
         wanted = (*wanted, spec.balancer.port)
     return [

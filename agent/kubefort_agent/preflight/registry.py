@@ -16,6 +16,7 @@ Checker = Callable[[Host, NodeSpec], Awaitable[Iterable[Check]]]
 
 
 MODULES = ("machine", "names", "programs", "runtime", "ports", "disks", "network", "firewall", "virtualip")
+OF_BARE_HOSTS = ("DirAvailable", "FileAvailable", "Port", "SubnetOverlap")
 
 
 def checkers() -> dict[str, Checker]:
@@ -26,7 +27,8 @@ def checkers() -> dict[str, Checker]:
 
 async def preflight(host: Host, spec: NodeSpec) -> tuple[Check, ...]:
     """Run all checks at once; errors that the operator ignores become warnings. Changes nothing."""
-    results = await asyncio.gather(*(_run(name, checker, host, spec) for name, checker in checkers().items()))
+    chosen = {name: checker for name, checker in checkers().items() if not (spec.adopted and name in OF_BARE_HOSTS)}
+    results = await asyncio.gather(*(_run(name, checker, host, spec) for name, checker in chosen.items()))
     found = [_weighed(check, spec.ignored_checks) for checks in results for check in checks]
     return tuple(sorted(found, key=lambda check: (check.severity, check.name)))
 

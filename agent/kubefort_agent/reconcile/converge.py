@@ -13,11 +13,12 @@ from dataclasses import dataclass, field
 from kubefort import log
 from kubefort.errors import KubefortError, Unavailable
 from kubefort.kubeadm.names import BALANCERS
+from kubefort.paths import ETCD_DATA, KUBELET, KUBERNETES
 from kubefort.vipfile import SOCKET_PATH, VipRequest
 
 from kubefort_agent.host import Host, cleanup
 from kubefort_agent.reconcile.ledger import Entry, Ledger
-from kubefort_agent.resources import Binary, CertificateFiles, Image, Kubeconfig, Resource, Route
+from kubefort_agent.resources import Binary, CertificateFiles, EtcdData, Image, Kubeconfig, Resource, Route
 from kubefort_agent.resources.undo import WipeCluster
 from kubefort_agent.runmodes import RUN_MODES
 from kubefort_agent.vip.client import ask
@@ -125,11 +126,19 @@ async def converge(
     return outcome
 
 
-async def own(host: Host, resources: Sequence[Resource], ledger: Ledger) -> None:
+async def own(host: Host, resources: Sequence[Resource], ledger: Ledger, *, adopted: bool = False) -> None:
     """Write down how to undo the resources that are new, before any of them is applied."""
-    entries = [] if CLUSTER in ledger else [Entry(CLUSTER, (WipeCluster(cleanup.unused_folders(host)),))]
+    entries = []
+    if CLUSTER not in ledger:
+        folders = (*cleanup.unused_folders(host), *(_kubeadms(resources) if adopted else ()))
+        entries.append(Entry(CLUSTER, (WipeCluster(tuple(dict.fromkeys(folders))),)))
     fresh = [resource for resource in resources if resource.key not in ledger]
     ledger.add([*entries, *[Entry(each.key, await each.undo(host), each.late) for each in fresh]])
+
+
+def _kubeadms(resources: Sequence[Resource]) -> tuple[str, ...]:
+    """The folders that `kubeadm reset` would empty."""
+    return tuple(map(str, (KUBERNETES, KUBELET, *((ETCD_DATA,) if EtcdData() in resources else ()))))
 
 
 async def remove_unwanted(host: Host, wanted: set[str], ledger: Ledger, *, late: bool) -> list[str]:

@@ -137,7 +137,7 @@ class Reconciler:
         self._checked = None
         resources = await self._resources(spec)
         self._signs.begin(resources)
-        await own(self._host, resources, self._ledger)
+        await own(self._host, resources, self._ledger, adopted=spec.adopted)
         wanted = {CLUSTER, *(resource.key for resource in resources)}
         in_place = {key for resource in resources for key in resource.replaces}
         removed, stuck = await self._remove(wanted | in_place, late=False)

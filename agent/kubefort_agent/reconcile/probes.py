@@ -87,6 +87,7 @@ class Prober:
             return http.client.HTTPConnection(host, url.port, timeout=TIMEOUT)
         if probe.authority:
             context = ssl.create_default_context(cafile=str(self._place(probe.authority)))
+            context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # of Python 3.13: more than Kubernetes asks of a CA
         else:
             context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
             context.check_hostname = False

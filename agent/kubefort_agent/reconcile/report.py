@@ -13,14 +13,14 @@ from typing import Literal
 import msgspec
 from kubefort import __version__, log
 from kubefort.causes import explain
-from kubefort.model.spec import NodeSpec
+from kubefort.model.spec import LOOKING, NodeSpec
 from kubefort.model.status import CertificateState, Check, Condition, Event, NodeStatus
 
 from kubefort_agent.host import facts
 from kubefort_agent.reconcile.converge import Outcome
 
 MOST_EVENTS = 500
-MOST_LINES = 200
+MOST_LINES = 400
 SLOW_S = 60.0
 TOLD_S = 3600.0
 """The same reason is told again after so long."""
@@ -58,7 +58,7 @@ class Report:
         if self._spec is not None and self._spec.generation == spec.generation:
             return
         self._spec, self._checks = spec, None
-        self._outcome = self._looking = Outcome(pending=[f"looking what differs from generation {spec.generation}"])
+        self._outcome = self._looking = Outcome(pending=[f"{LOOKING} {spec.generation}"])
         self.changed.set()
 
     @contextlib.asynccontextmanager

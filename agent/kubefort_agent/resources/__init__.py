@@ -18,6 +18,7 @@ from kubefort_agent.resources.link import Link
 from kubefort_agent.resources.live_file import LiveFile
 from kubefort_agent.resources.masquerade import Masquerade
 from kubefort_agent.resources.module import Module
+from kubefort_agent.resources.package_version import PackageVersion
 from kubefort_agent.resources.packages import Installed, Packages
 from kubefort_agent.resources.program import Program
 from kubefort_agent.resources.route import Route
@@ -47,6 +48,7 @@ __all__ = [
     "Masquerade",
     "Module",
     "NoSwap",
+    "PackageVersion",
     "Packages",
     "Program",
     "Resource",

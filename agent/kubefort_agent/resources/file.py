@@ -57,13 +57,14 @@ def difference(place: Path, name: Path, content: bytes, mode: int, *, secret: bo
         return (f"{name}: is missing",)
     lines: list[str] = []
     if found != content:
-        lines += _text_difference(name, found, content) if not secret else [f"{name}: content differs"]
+        lines += text_difference(name, found, content) if not secret else [f"{name}: content differs"]
     if found_mode != mode:
         lines.append(f"{name}: mode is {found_mode:04o}, wanted {mode:04o}")
     return tuple(lines)
 
 
-def _text_difference(name: Path, found: bytes, wanted: bytes) -> list[str]:
+def text_difference(name: Path, found: bytes, wanted: bytes) -> list[str]:
+    """Lines of a unified diff, each after the file's name."""
     try:
         old, new = found.decode(), wanted.decode()
     except UnicodeDecodeError:

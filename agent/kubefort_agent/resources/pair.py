@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import hashlib
 import time
 from pathlib import Path
 
 from kubefort import files, log
+from kubefort.document import decode, encode
 from kubefort.errors import KubefortError, Unavailable
 from kubefort.kubeadm.certificates import AUTHORITY_FILES, Certificate
 
@@ -40,23 +42,34 @@ async def good_pair(host: Host, wanted: Certificate, algorithm: str, authority: 
     if pem and not await host.pki.faults(pem, pem, authority, wanted):
         middle = pem.rfind(b"-----BEGIN ")
         return pem[:middle], pem[middle:]
-    key, request = await host.pki.key_and_request(wanted, algorithm)
+    # A request that is signed outside may wait for days, and must stay the same one.
+    asked = kept.with_suffix(f".{hashlib.sha256(repr(wanted).encode()).hexdigest()[:8]}.request")
+    if asked.exists():
+        key, request = decode(asked.read_bytes(), tuple[bytes, str], str(asked))
+    else:
+        key, request = await host.pki.key_and_request(wanted, algorithm)
     try:
         signed = (await host.supplies.sign(wanted.name, request)).encode()
     except Unavailable as error:
         own = host.path(AUTHORITY_FILES[wanted.authority].with_suffix(".key"))
         if not own.exists() or (pem and not await host.pki.faults(pem, pem, authority, wanted, share=LAST)):
+            if not asked.exists():
+                files.make_folder(host.path(KEPT), 0o700)
+                files.write(asked, encode((key, request)), 0o600)
             raise
         _log.warning("signed on this host", certificate=wanted.name, because=error.message)
         signed = (await host.pki.sign(request, authority, own.read_bytes(), wanted)).encode()
     faults = await host.pki.faults(signed, key, authority, wanted)
     if faults:
+        files.remove(asked)  # the next try asks anew
         raise KubefortError(
             f"the certificate {wanted.name} was signed, but it {'; '.join(faults)}",
             "Compare this host's clock with the coordinator's: `timedatectl`.",
         )
     files.make_folder(host.path(KEPT), 0o700)
     files.write(kept, signed + key, 0o600)
+    for answered in kept.parent.glob(f"{kept.stem}.*.request"):
+        files.remove(answered)
     return signed, key
 
 

@@ -8,11 +8,13 @@ from pathlib import Path
 from typing import ClassVar
 
 from kubefort import files
+from kubefort.model.spec import REPLACED
 from kubefort.paths import MANIFESTS
 
 from kubefort_agent.host import Host
 from kubefort_agent.resources.base import Resource
-from kubefort_agent.resources.file import difference
+from kubefort_agent.resources.file import difference, text_difference
+from kubefort_agent.resources.kubeadm_pod import essence
 from kubefort_agent.resources.starts import digest_of, record_start, started_with
 from kubefort_agent.resources.undo import StopStaticPod, Undo
 
@@ -23,6 +25,7 @@ class StaticPod(Resource):
 
     ports  what the pod listens on: taken away means that they are free again
     data   and that no process of its name has this argument any more
+    adopts a manifest of kubeadm's that says the same stays, and its pod runs on, until either of the two changes
     """
 
     name: str
@@ -31,6 +34,7 @@ class StaticPod(Resource):
     ports: tuple[int, ...] = ()
     data: str = ""
     replaces: tuple[str, ...] = ()
+    adopts: bool = False
 
     STAMP: ClassVar[str] = "sha256-of-what-is-read-at-start"
 
@@ -47,12 +51,30 @@ class StaticPod(Resource):
         return (self.path,)
 
     async def diff(self, host: Host) -> tuple[str, ...]:
-        return difference(host.path(self.path), self.path, self._stamped(host), 0o600)
+        manifest = self._stamped(host)
+        if theirs := self._theirs(host):
+            if essence(theirs) == essence(manifest):
+                return (f"{self.path}: matches, and will be kept as it is",)
+            return (f"{self.path}: {REPLACED}", *text_difference(self.path, essence(theirs), essence(manifest)))
+        if self.adopts and started_with(host, self.path.name) == self._both(host):
+            return ()
+        return difference(host.path(self.path), self.path, manifest, 0o600)
+
+    def _theirs(self, host: Host) -> bytes:
+        """The manifest that was there before us, until it is kept or replaced."""
+        place = host.path(self.path)
+        return place.read_bytes() if self.adopts and place.exists() and not started_with(host, place.name) else b""
+
+    def _both(self, host: Host) -> str:
+        return f"{hashlib.sha256(self._stamped(host)).hexdigest()} {digest_of(host, [self.path])}"
 
     async def apply(self, host: Host) -> None:
         """A pod that we replace has ended before, so that whatever answers at its ports afterwards is the new one:
         kubelet tells the API of that up to a minute later. A manifest that is only put back waits for nothing."""
         manifest = self._stamped(host)
+        if (theirs := self._theirs(host)) and essence(theirs) == essence(manifest):
+            record_start(host, self.path.name, self._both(host))
+            return
         digest = hashlib.sha256(manifest).hexdigest()
         if started_with(host, self.path.name) != digest:
             await self.stop(host)

@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any
 
 import yaml
-from kubefort.kubeadm.names import RESTARTED_AT
+from kubefort.kubeadm.names import READ_AT_START, RESTARTED_AT
 from kubefort.model.log import LogQuery
 
 from kubefort_agent.components import NOBODY, Component, Context, HttpCheck, Mount
@@ -18,9 +18,6 @@ from kubefort_agent.resources import Resource, StaticPod
 PROBE_PORT = "probe-port"
 PRIORITY = 2_000_001_000
 """The value of the priority class system-node-critical."""
-
-READ_AT_START = "kubefort.io/read-at-start"
-"""Annotation with the digest of what the component reads only at its start: kubelet makes the pod anew for another."""
 
 STARTUP_SECONDS = 240
 """As patient as kubeadm (24 looks, 10 s apart), but looking each second: a pod is not ready before it has started."""
@@ -45,6 +42,7 @@ def resources(component: Component, context: Context, replaces: tuple[str, ...])
             ports=component.ports,
             data=component.data,
             replaces=replaces,
+            adopts=context.spec.adopted,
         ),
     )
 

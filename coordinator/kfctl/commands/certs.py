@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any, TypeVar
 
 import click
@@ -60,6 +61,44 @@ def renew(context: click.Context, hosts: tuple[str, ...], timeout: float, dry_ru
     config = config_of(context)
     arguments = RenewArguments(renewable(ask(config, lambda client: client.overview()), hosts))
     run(perform(config, "renew", arguments, timeout, dry_run, output))
+
+
+@command.command(epilog=example("kfctl certs requests --out /root/requests"))
+@click.option("--out", type=click.Path(path_type=Path, file_okay=False), help="Write them as AUTHORITY/NAME.csr there.")
+@output_option
+@click.pass_context
+def requests(context: click.Context, out: Path | None, output: Output) -> None:
+    """What waits to be signed by an external CA. Each asks for just what its host may have: that was checked."""
+    from kfctl.client import ask
+    from kfctl.text import columns, echo_json
+    from kubefort import files
+
+    found = ask(config_of(context), lambda client: client.overview()).requests
+    if out is not None:
+        for each in found:
+            files.write(out.absolute() / each.authority / f"{each.name}.csr", each.request)
+    if output == "json":
+        echo_json(found)
+    elif found:
+        click.echo(columns([("NAME", "AUTHORITY"), *((each.name, each.authority) for each in found)]))
+        click.echo("\nHave them signed with their extensions, then: kfctl certs import FILE...")
+    else:
+        click.echo("Nothing waits to be signed.")
+
+
+@command.command("import", epilog=example("kfctl certs import /root/signed/cp1.apiserver.crt"))
+@click.argument("paths", metavar="FILE...", nargs=-1, required=True, type=click.Path(path_type=Path))
+@dry_run_option
+@output_option
+@click.pass_context
+def import_(context: click.Context, paths: tuple[Path, ...], dry_run: bool, output: Output) -> None:
+    """Take certificates (PEM) that an external CA has signed; all of them, or none. Hosts go on by themselves."""
+    from kfctl.certificates import read
+    from kfctl.watching import perform
+    from kubefort.model.operation import ImportArguments
+
+    arguments = ImportArguments({str(path): read(path) for path in paths})
+    run(perform(config_of(context), "import-certificates", arguments, 60.0, dry_run, output))
 
 
 @command.command("rotate-ca", epilog=example("kfctl certs rotate-ca --until accept"))

@@ -23,6 +23,7 @@ from kfctl.options import (
 
 if TYPE_CHECKING:
     from kfctl.upgrades import Wish
+    from kubefort.model.operation import Upgradable
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -146,7 +147,7 @@ def bundle_option(function: F) -> F:
 
 @click.group()
 def command() -> None:
-    """Upgrades of Kubernetes: plan, apply, status, pause, resume, abort, rollback."""
+    """Upgrades of Kubernetes: plan, apply, status, pause, resume, abort, rollback, component."""
 
 
 @command.command(epilog=example("kfctl upgrade plan v1.36.2"))
@@ -195,6 +196,39 @@ def apply(
         run(show_plan(config, version, wish, output))
         return
     run(apply(config, version, wish, folders, timeout, output, through=through))
+
+
+@command.command(epilog=example("kfctl upgrade component etcd v1.36.2 --bundle /root/bundle"))
+@click.argument("name", type=click.Choice(["etcd", "kubelet", "containerd"]))
+@click.argument("version")
+@order_options
+@turn_options
+@bundle_option
+@timeout_option("4h")
+@dry_run_option
+@output_option
+@click.pass_context
+def component(
+    context: click.Context,
+    name: Upgradable,
+    version: str,
+    wish: Wish,
+    folders: tuple[Path, ...],
+    timeout: float,
+    dry_run: bool,
+    output: Output,
+) -> None:
+    """Upgrade one component alone, one host after the other.
+
+    etcd and kubelet become those of the bundle VERSION: etcd one minor at a time, kubelet within the cluster's minor.
+    containerd becomes the package VERSION, which each host installs from its own sources.
+    """
+    from kfctl.upgrades import of_component
+    from kfctl.watching import perform
+
+    config = config_of(context)
+    arguments = run(of_component(config, name, version, wish, () if dry_run else folders))
+    run(perform(config, "upgrade-component", arguments, timeout, dry_run, output))
 
 
 @command.command(epilog=example("kfctl upgrade rollback --dry-run"))

@@ -5,12 +5,14 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from kubefort_coordinator.operations import (
+    adopt,
     bootstrap,
     configure,
     convert,
     defragment_etcd,
     etcd_restore,
     etcd_snapshot,
+    import_certificates,
     join,
     load_balancer,
     mark,
@@ -23,6 +25,7 @@ from kubefort_coordinator.operations import (
     rotate,
     self_upgrade,
     upgrade,
+    upgrade_component,
     vip_move,
     vip_rotate_key,
 )
@@ -31,10 +34,10 @@ from kubefort_coordinator.operations.kind import Kind
 
 GROUPS: Mapping[str, tuple[Kind, ...]] = {
     # row and column of `interruptions.TABLE` → the kinds for which it speaks
-    "bootstrap": (bootstrap.KIND,),
+    "bootstrap": (bootstrap.KIND, adopt.KIND),
     "join": (join.KIND, rebuild_etcd.KIND),
     "reset": (reset.KIND,),
-    "upgrade": (upgrade.KIND,),
+    "upgrade": (upgrade.KIND, upgrade_component.KIND),
     "rolling": (
         convert.KIND,
         restart.KIND,
@@ -48,7 +51,13 @@ GROUPS: Mapping[str, tuple[Kind, ...]] = {
     "drain": (nodes.DRAIN,),
     "cordon": (nodes.CORDON, nodes.UNCORDON),
     "mark": (mark.KIND, overrule.KIND),
-    "snapshot": (etcd_snapshot.SAVE, etcd_snapshot.VERIFY, etcd_snapshot.FETCH, defragment_etcd.KIND),
+    "snapshot": (
+        etcd_snapshot.SAVE,
+        etcd_snapshot.VERIFY,
+        etcd_snapshot.FETCH,
+        defragment_etcd.KIND,
+        import_certificates.KIND,
+    ),
     "restore": (etcd_restore.KIND,),
 }
 KINDS: Mapping[str, Kind] = {kind.name: kind for kinds in GROUPS.values() for kind in kinds}

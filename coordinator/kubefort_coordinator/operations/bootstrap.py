@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import contextlib
+
 import msgspec
 from kubefort.clusterrules import validate
-from kubefort.errors import InvalidInput, Refused
+from kubefort.errors import InvalidInput, Refused, Unavailable
 from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS, components_of
 from kubefort.kubeadm.removed import unknown
 from kubefort.model.cluster import CONTROL_PLANE, WORKER, HostEntry
 from kubefort.model.operation import BootstrapArguments
 from kubefort.model.spec import VipKey
 
+from kubefort_coordinator import authorities
 from kubefort_coordinator.balancers import need_image
 from kubefort_coordinator.coordinator import Coordinator
 from kubefort_coordinator.operations.kind import Kind
@@ -59,6 +62,17 @@ def phases(arguments: BootstrapArguments, _: Coordinator) -> tuple[Phase, ...]:
 
 def check(arguments: BootstrapArguments, coordinator: Coordinator) -> None:
     """Raises Refused where hosts already run a cluster, or no bundle has its version."""
+    used = [each.name for each in coordinator.records.hosts() if reaches(each, "etcd")]
+    if used:
+        raise Refused(
+            f"there is a cluster already on {', '.join(used)}",
+            "go on with `kfctl operation resume`, or remove it with `kfctl reset` on each host",
+        )
+    check_settings(arguments, coordinator)
+
+
+def check_settings(arguments: BootstrapArguments, coordinator: Coordinator) -> None:
+    """Raises where they make no sense, or the bundle lacks something for them."""
     if entries(arguments)[0].role != CONTROL_PLANE:
         raise Refused(
             f"{arguments.first} is the first host and must be a control plane", "change its role in cluster.yaml"
@@ -68,12 +82,8 @@ def check(arguments: BootstrapArguments, coordinator: Coordinator) -> None:
         raise InvalidInput("; ".join(map(str, problems)), "mend cluster.yaml and check it: `kfctl config validate`")
     if len(arguments.manifests) != len(arguments.cluster.pod_network_manifests):
         raise InvalidInput("the manifests of the pod network did not come along", "type `kfctl init` again")
-    used = [each.name for each in coordinator.records.hosts() if reaches(each, "etcd")]
-    if used:
-        raise Refused(
-            f"there is a cluster already on {', '.join(used)}",
-            "go on with `kfctl operation resume`, or remove it with `kfctl reset` on each host",
-        )
+    for given in arguments.cluster.authorities.values():
+        authorities.read(given)
     version = arguments.cluster.kubernetes_version
     if gone := unknown(arguments.cluster, version):
         raise InvalidInput(f"{version} does not know {', '.join(gone)}", "take it out of cluster.yaml")
@@ -90,7 +100,8 @@ def check(arguments: BootstrapArguments, coordinator: Coordinator) -> None:
 
 
 def begin(arguments: BootstrapArguments, coordinator: Coordinator) -> None:
-    coordinator.pki.make_cluster(arguments.cluster.key_algorithm)
+    given = {name: authorities.read(each) for name, each in arguments.cluster.authorities.items()}
+    coordinator.pki.make_cluster(arguments.cluster.key_algorithm, given)
     keys = (VipKey(1, coordinator.pki.ensure_vip_key(1)),) if arguments.cluster.vip else ()
     coordinator.records.put_cluster(
         ClusterRecord(
@@ -102,6 +113,10 @@ def begin(arguments: BootstrapArguments, coordinator: Coordinator) -> None:
             vip_rotated=coordinator.clock(),
         )
     )
+    if arguments.cluster.external_authorities:
+        for client in (coordinator.kubernetes, coordinator.etcd):
+            with contextlib.suppress(Unavailable):  # its own requests are among the first
+                client()
     for host in coordinator.records.hosts():
         entry = next((each for each in entries(arguments) if each.name == host.name), None)
         if entry is not None:

@@ -64,6 +64,8 @@ def check(arguments: ConvertArguments, coordinator: Coordinator) -> None:
     if not arguments.components or not arguments.hosts:
         raise InvalidInput("nothing is named that could be converted", "name a component and a host")
     record = coordinator.records.need_whole_cluster()
+    if "etcd" in arguments.components:
+        coordinator.records.need_own_etcd()
     running = [host.name for host in coordinator.members() if {*arguments.components} & {*components_of(host.role)}]
     strangers = [name for name in arguments.hosts if name not in running]
     if strangers:

@@ -11,7 +11,7 @@ from kubefort_coordinator.phases.space import ClearAlarm, CompactEtcd, Defragmen
 
 def check(_: DefragmentEtcdArguments, coordinator: Coordinator) -> None:
     """Raises Refused before there is a cluster."""
-    coordinator.records.need_whole_cluster()
+    coordinator.records.need_own_etcd()
 
 
 KIND = Kind(

@@ -42,8 +42,8 @@ def _planes(arguments: RestoreArguments, coordinator: Coordinator) -> list[str]:
 
 def check(arguments: RestoreArguments, coordinator: Coordinator) -> None:
     """Raises where there is nothing to restore from, or nobody to restore it on."""
-    record = coordinator.records.need_whole_cluster()
-    coordinator.bundles.restore_tool(record.cluster.kubernetes_version)
+    coordinator.records.need_own_etcd()
+    coordinator.restore_tool()
     if arguments.host not in _planes(arguments, coordinator):
         raise InvalidInput(f"{arguments.host} is no control-plane host among those that take part", "see `kfctl nodes`")
     away = [name for name in arguments.hosts if coordinator.observer.sight(name).connections <= 0]

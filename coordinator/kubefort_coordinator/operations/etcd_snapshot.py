@@ -12,8 +12,8 @@ from kubefort_coordinator.phases.snapshots import FetchSnapshot, SaveSnapshot, V
 
 def check(arguments: SnapshotArguments, coordinator: Coordinator) -> None:
     """Raises where there is nothing to copy, nothing to check a copy with, or the name is no good."""
-    record = coordinator.records.need_whole_cluster()
-    coordinator.bundles.restore_tool(record.cluster.kubernetes_version)
+    coordinator.records.need_whole_cluster()
+    coordinator.restore_tool()
     if arguments.name:
         snapshots.check_name(arguments.name, coordinator)
 

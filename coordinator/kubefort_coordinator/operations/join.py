@@ -17,7 +17,8 @@ from kubefort_coordinator.phases.objects import ApplyObjects
 def phases(arguments: JoinArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
     host = arguments.host
     if coordinator.records.need_host(host).role == CONTROL_PLANE:
-        start: tuple[Phase, ...] = (RegisterNode(host), JoinEtcd(host), StartControlPlane(host))
+        member = () if coordinator.records.need_cluster().cluster.external_etcd else (JoinEtcd(host),)
+        start: tuple[Phase, ...] = (RegisterNode(host), *member, StartControlPlane(host))
         finish: tuple[Phase, ...] = (ApplyObjects(),)
     else:
         start, finish = (), ()

@@ -22,7 +22,7 @@ def phases(arguments: RebuildEtcdArguments, _: Coordinator) -> tuple[Phase, ...]
 
 def check(arguments: RebuildEtcdArguments, coordinator: Coordinator) -> None:
     """Raises Refused where the host has no member, the only one, or a healthy one."""
-    coordinator.records.need_whole_cluster()
+    coordinator.records.need_own_etcd()
     host = coordinator.records.need_host(arguments.host)
     if host.role != CONTROL_PLANE or not host.joined:
         raise Refused(

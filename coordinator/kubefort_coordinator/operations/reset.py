@@ -45,6 +45,11 @@ def check(arguments: ResetArguments, coordinator: Coordinator) -> None:
     """Raises Refused where there is no such host, where the others reach the API by its address, where etcd would
     survive no other loss, or where the host is the last of its kind."""
     host = coordinator.records.need_host(arguments.host)
+    if host.adopted and not host.joined and not arguments.force:
+        raise Refused(
+            f"{host.name} is still kubeadm's, and a reset would take it out of that cluster",
+            "to give up adopting, on each host: `systemctl disable --now kubefort-agent kubefort-coordinator`",
+        )
     if arguments.successor:
         _check_successor(host, arguments.successor, coordinator)
     if arguments.drain is not None:

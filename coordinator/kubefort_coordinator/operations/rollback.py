@@ -13,6 +13,7 @@ from kubefort.model.cluster import CONTROL_PLANE
 from kubefort.model.operation import UpgradeArguments
 from kubefort.model.spec import minor_of
 
+from kubefort_coordinator.borrowing import etcd_version
 from kubefort_coordinator.coordinator import Coordinator
 from kubefort_coordinator.operations import turns
 from kubefort_coordinator.phases import Phase
@@ -87,9 +88,9 @@ def check(arguments: UpgradeArguments, coordinator: Coordinator) -> None:
             "switch it on again, or let it go with `kfctl reset HOST --force`",
         )
     coordinator.bundles.artifacts(upgrade.old)
-    old, new = (coordinator.bundles.get(version).etcd_version for version in (upgrade.old, upgrade.new))
+    old, new = (etcd_version(coordinator.bundles, each, record.borrowed) for each in (upgrade.old, upgrade.new))
     versions = {coordinator.spec(host.name).running.cluster.kubernetes_version for host in coordinator.control_planes()}
-    if minor_of(old) != minor_of(new) and versions == {upgrade.new}:
+    if minor_of(old) != minor_of(new) and versions == {upgrade.new} and not record.cluster.external_etcd:
         restore = f"`kfctl etcd restore {upgrade.snapshot} --discard-current-data`"
         raise Refused(
             f"all etcd members went from {old} to {new}, and the former version does not read what they store",

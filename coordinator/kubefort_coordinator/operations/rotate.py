@@ -79,6 +79,11 @@ def check(arguments: RotateArguments, coordinator: Coordinator) -> None:
     record = coordinator.records.need_whole_cluster()
     if not arguments.keys or len({*arguments.keys}) != len(arguments.keys):
         raise InvalidInput("no key is named, or one twice", f"there are {', '.join(SECRETS)}")
+    theirs = {*record.cluster.external_authorities, *(("etcd",) if record.cluster.external_etcd else ())}
+    if named := sorted(theirs.intersection(arguments.keys)):
+        raise Refused(
+            f"{', '.join(named)}: an external authority is not replaced from here", "name others: --authority"
+        )
     if "encryption" in arguments.keys and not record.cluster.encryption_at_rest:
         raise Refused("Secrets are not encrypted at rest in this cluster", "`encryptionAtRest` in cluster.yaml says so")
     if "service-account" in arguments.keys and parse(record.cluster.kubernetes_version).minor < PROJECTED_TOKENS:

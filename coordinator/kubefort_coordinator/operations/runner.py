@@ -308,7 +308,7 @@ class Runner:
         """Forget what ended long ago, but not what says how the cluster and each host came to be."""
         operations = self._records.operations()
         ended = [each.state.id for each in operations if each.state.status != "running"]
-        origins = [each.state.id for each in operations if each.state.kind == "bootstrap"][-1:]
+        origins = [each.state.id for each in operations if each.state.kind in ("bootstrap", "adopt")][-1:]
         newest = [self._records.operation_of(host.name) for host in self._records.hosts()]
         kept = {*origins, *(each.state.id for each in newest if each is not None)}
         for id in ended[:-ENDED_KEPT]:

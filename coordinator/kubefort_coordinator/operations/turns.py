@@ -56,7 +56,7 @@ def make_plan(arguments: UpgradeArguments, coordinator: Coordinator) -> UpgradeR
     plan = msgspec.structs.replace(plan, old=former.old, adopted=former.adopted)
     if former.done:  # hosts were left out then, or the cluster went back since
         return plan
-    return msgspec.structs.replace(plan, snapshot=former.snapshot, before=former.before)
+    return msgspec.structs.replace(plan, snapshot=former.snapshot)
 
 
 def only(batch: tuple[str, ...]) -> str:

@@ -11,7 +11,7 @@ from kubefort.kubeadm.versions import parse
 from kubefort.model.cluster import CONTROL_PLANE
 from kubefort.model.operation import UpgradeArguments
 
-from kubefort_coordinator import virtualip
+from kubefort_coordinator import borrowing, virtualip
 from kubefort_coordinator.balancers import need_image
 from kubefort_coordinator.coordinator import Coordinator
 from kubefort_coordinator.operations import rollback, turns
@@ -94,7 +94,9 @@ def check(arguments: UpgradeArguments, coordinator: Coordinator) -> None:
         back = record.upgrade is not None and record.upgrade.old == arguments.version
         hint = "`kfctl upgrade rollback` goes back there" if back else "see `kfctl upgrade plan`"
         raise Refused(f"the cluster cannot go to {arguments.version}: {obstacle}", hint)
-    coordinator.bundles.restore_tool(record.cluster.kubernetes_version)
+    coordinator.restore_tool()
+    if obstacle := borrowing.etcd_obstacle(*_etcd(arguments, coordinator)):
+        raise Refused(f"the cluster cannot go to {arguments.version}: {obstacle}", "see `kfctl upgrade component -h`")
     artifacts = coordinator.bundles.artifacts(arguments.version)
     found = {artifact.name for artifact in artifacts}
     missing = [name for name in NEEDED if name not in found]
@@ -106,12 +108,21 @@ def check(arguments: UpgradeArguments, coordinator: Coordinator) -> None:
     need_image(in_version(record.cluster, arguments.version), artifacts)
 
 
+def _etcd(arguments: UpgradeArguments, coordinator: Coordinator) -> tuple[str, ...]:
+    """etcd's version before and after; an external one stays."""
+    record = coordinator.records.need_cluster()
+    now = record.cluster.kubernetes_version
+    both = (now, now if record.cluster.external_etcd else arguments.version)
+    return tuple(borrowing.etcd_version(coordinator.bundles, each, record.borrowed) for each in both)
+
+
 def warnings(arguments: UpgradeArguments, coordinator: Coordinator) -> tuple[str, ...]:
     """What the operator should know before."""
     if arguments.back:
         return rollback.warnings(arguments, coordinator)
     record = coordinator.records.need_cluster()
     found = [upgrades.beyond_table(parse(arguments.version)), *_absent(arguments, coordinator)]
+    found.append(borrowing.etcd_warning(*_etcd(arguments, coordinator)))
     if gone := unknown(record.cluster, arguments.version):
         found.append(f"{arguments.version} does not know {', '.join(gone)}: that is left out from then on")
     return tuple(filter(None, [*found, *who_notices(coordinator)]))
@@ -134,7 +145,8 @@ def begin(arguments: UpgradeArguments, coordinator: Coordinator) -> None:
         rollback.begin(arguments, coordinator)
         return
     record = coordinator.records.need_cluster()
-    coordinator.update_cluster(upgrade=turns.make_plan(arguments, coordinator))
+    before = record.before if record.upgrade and not record.upgrade.done else None
+    coordinator.update_cluster(upgrade=turns.make_plan(arguments, coordinator), before=before)
     for host in coordinator.members():
         # The cluster's version becomes the new one while workers still have the old.
         coordinator.update_host(host.name, version=version_of(record, host))

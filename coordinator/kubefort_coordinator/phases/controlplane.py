@@ -47,7 +47,7 @@ class StartFirstControlPlane(Phase):
             address = endpoint(cluster, node_of(cluster, first))
             coordinator.update_cluster(cluster=msgspec.structs.replace(cluster, endpoint=address))
             for host in hosts:
-                if host.etcd is None:
+                if host.etcd is None and not cluster.external_etcd:
                     coordinator.update_host(host.name, etcd=membership)
             for host in others:
                 coordinator.raise_stage(host.name, "etcd")

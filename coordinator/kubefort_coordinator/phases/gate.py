@@ -86,7 +86,7 @@ class Gate(Phase):
 
     async def _waits(self, coordinator: Coordinator) -> str:
         record, watch, ignored = coordinator.records.need_cluster(), self.watch, self.settings.ignored
-        before = (record.upgrade.before if record.upgrade else None) or Before()
+        before = record.before or Before()
         for name, condition in conditions.CONDITIONS.items():
             if name not in ignored and (wait := await condition(coordinator, before)):
                 watch.well = None

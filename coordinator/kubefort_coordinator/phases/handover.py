@@ -27,7 +27,7 @@ def who_notices(coordinator: Coordinator) -> list[str]:
     if len(planes) == 1:
         return [f"{planes[0].name} is the only control plane: the API is away while it restarts, a minute or two"]
     found = []
-    if len(planes) == 2:
+    if len(planes) == 2 and not record.cluster.external_etcd:
         found.append("etcd has two members: no write is answered while one of them restarts, some seconds each")
     if record.cluster.vip is None:
         found.append(f"there is no virtual IP: who uses {record.cluster.endpoint} notices when its host restarts")

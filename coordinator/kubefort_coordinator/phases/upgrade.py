@@ -43,13 +43,11 @@ class CheckCluster(Phase):
     async def run(self, coordinator: Coordinator) -> Outcome:
         waits = [gates.well(coordinator, host.name) for host in conditions.participants(coordinator)]
         waits += [await check(coordinator, Before()) for check in (conditions.nodes, conditions.etcd)]
-        plan = plan_of(coordinator)
         if any(waits):
             return wait_for_all(waits, 2.0)
-        if plan.before is None:
-            before = await conditions.as_it_is(coordinator)
-            coordinator.update_cluster(upgrade=msgspec.structs.replace(plan, before=before))
-        return Done("\n".join(await survey(coordinator, self.version)))
+        if coordinator.records.need_cluster().before is None:
+            coordinator.update_cluster(before=await conditions.as_it_is(coordinator))
+        return Done("\n".join(await survey(coordinator, self.version))) if self.version else DONE
 
 
 @dataclass(frozen=True)

@@ -16,6 +16,7 @@ from kubefort_coordinator.records.documents import (
     HostRecord,
     OperationRecord,
     OperatorRecord,
+    RequestRecord,
     Settings,
     SnapshotRecord,
     TokenRecord,
@@ -85,6 +86,13 @@ class Records:
             )
         return record
 
+    def need_own_etcd(self) -> ClusterRecord:
+        """As need_whole_cluster, and raises Refused where others run etcd."""
+        record = self.need_whole_cluster()
+        if record.cluster.external_etcd:
+            raise Refused("this cluster's etcd is an external one, which Kubefort never changes", "do it with etcdctl")
+        return record
+
     def put_cluster(self, record: ClusterRecord) -> None:
         self._put("cluster", "cluster", record)
 
@@ -93,6 +101,7 @@ class Records:
         with self.transaction():
             for snapshot in self.snapshots():
                 self.delete_snapshot(snapshot.name)
+            self.delete_requests("")
             self._delete("cluster", "cluster")
 
     def hosts(self) -> list[HostRecord]:
@@ -124,6 +133,7 @@ class Records:
         with self.transaction():
             self._delete("host", name)
             self._delete("spec", name)
+            self.delete_requests(name)
             self._hosts.pop(name, None)
 
     def spec(self, host: str) -> NodeSpec | None:
@@ -193,6 +203,20 @@ class Records:
 
     def delete_snapshot(self, name: str) -> bool:
         return self._delete("snapshot", name)
+
+    def requests(self) -> list[RequestRecord]:
+        return self._all("request", RequestRecord)
+
+    def request(self, name: str) -> RequestRecord | None:
+        return self._get("request", name, RequestRecord)
+
+    def put_request(self, record: RequestRecord) -> None:
+        self._put("request", record.asked.name, record)
+
+    def delete_requests(self, host: str) -> None:
+        for record in self.requests():
+            if record.host == host:
+                self._delete("request", record.asked.name)
 
     def operation_of(self, host: str) -> OperationRecord | None:
         """The newest operation that changes a host."""

@@ -7,7 +7,7 @@ from typing import Literal
 from kubefort.document import Document
 from kubefort.kubeadm.keys import Key, KeyStep
 from kubefort.model.cluster import Cluster, ComponentSettings, HostEntry, Role, RunMode, Taint
-from kubefort.model.operation import IdentityState, OperationState, SnapshotOverview
+from kubefort.model.operation import IdentityState, OperationState, SigningRequest, SnapshotOverview
 from kubefort.model.spec import Artifact, EtcdMembership, Stage, Trial, UpgradeStep, VipAuthMode, VipKey
 from kubefort.model.status import Facts
 
@@ -31,7 +31,7 @@ class Before(Document, frozen=True):
     failing: float = 0.0
 
 
-class UpgradeRecord(Document, frozen=True):
+class UpgradeRecord(Document, frozen=True, forbid_unknown_fields=False):
     """An upgrade that was begun and has not ended well by now.
 
     control_planes   in the order of their turn; workers: in batches; skipped: without a turn
@@ -46,7 +46,6 @@ class UpgradeRecord(Document, frozen=True):
     workers: tuple[tuple[str, ...], ...] = ()
     snapshot: str = ""
     done: bool = False
-    before: Before | None = None
     skipped: tuple[str, ...] = ()
     adopted: bool = False
     back: bool = False
@@ -105,6 +104,7 @@ class ClusterRecord(Document, frozen=True):
     marks         name → what the node of a host shall have that left, or takes the place of one, when it joins
     vip_rotated   when the virtual IP's key was last changed, seconds since 1970; the other vip_* as in NodeSpec
     revision      etcd's at the time `noted`: it only grows, unless older data are put back
+    borrowed      see kubefort_coordinator.borrowing; for hosts that join
     """
 
     cluster: Cluster
@@ -129,6 +129,8 @@ class ClusterRecord(Document, frozen=True):
     renew_before: float = 0.0
     revision: int = 0
     noted: float = 0.0
+    before: Before | None = None
+    borrowed: dict[str, str] = {}
 
     def marks_of(self, name: str) -> Marks:
         """What the node of a host gets when it joins."""
@@ -147,7 +149,8 @@ class HostRecord(Document, frozen=True):
     settings    component's name → its settings on this host, while the cluster's change
     balancer    load balancer on this host while the cluster's kind changes; "": what follows from that
     version   of Kubernetes, "" for the cluster's
-    restarts, paused_until, renew_before    as in NodeSpec
+    restarts, paused_until, renew_before, containerd, adopted    as in NodeSpec
+    borrowed    see kubefort_coordinator.borrowing
     key_step    how far it is with the keys of the cluster's rotation
     identity_ends   of its newest certificate, seconds since 1970; 0: not known
     reached     the newest generation of its spec that it said it has, on its disk then
@@ -183,6 +186,9 @@ class HostRecord(Document, frozen=True):
     snapshots: tuple[Artifact, ...] = ()
     trial: Trial | None = None
     trial_failed: str = ""
+    borrowed: dict[str, str] = {}
+    containerd: str = ""
+    adopted: bool = False
 
     def identity(self, now: float) -> IdentityState:
         """Whether the host may still show the identity that it was given."""
@@ -228,6 +234,14 @@ class SnapshotRecord(SnapshotOverview, frozen=True, kw_only=True):
     def artifact(self) -> Artifact:
         """What hosts are told of it."""
         return Artifact(kind="snapshot", name=f"{self.name}{SNAPSHOT_SUFFIX}", sha256=self.sha256, size=self.size)
+
+
+class RequestRecord(Document, frozen=True):
+    """A request to an external CA, of a host or ("") of the coordinator, and its answer (PEM) once there is one."""
+
+    host: str
+    asked: SigningRequest
+    certificate: str = ""
 
 
 class OperationRecord(Document, frozen=True):

@@ -92,7 +92,7 @@ class Enrolment(EnrolmentServiceServicer):
             check_families(cluster.cluster, host)
             anew = request.bare and not again and self._lost(cluster, host)
             if anew:
-                host = msgspec.structs.replace(host, stage="enrolled", joined=False, etcd=None)
+                host = msgspec.structs.replace(host, stage="enrolled", joined=False, etcd=None, adopted=False)
             coordinator.records.put_host(host)
             operation = self._operation(cluster, host, anew=anew)
         self._tell(host, known, again=again)
@@ -183,6 +183,7 @@ class Enrolment(EnrolmentServiceServicer):
             taints=marks.taints,
             run_modes=entry.run_modes if entry else {},
             key_step=cluster.rotation.done if cluster.rotation else "",
+            borrowed=cluster.borrowed,
             ignored_checks=ignored,
             enrolled=self._coordinator.clock(),
         )

@@ -19,7 +19,7 @@ from kubefort.model.status import Event, NodeStatus
 from kubefort.v1 import fleet_pb2 as wire
 from kubefort.v1.fleet_pb2_grpc import FleetServiceServicer
 
-from kubefort_coordinator import bandwidth, snapshots, trials
+from kubefort_coordinator import authorities, bandwidth, snapshots, trials
 from kubefort_coordinator.bundles import CHUNK
 from kubefort_coordinator.coordinator import Coordinator
 from kubefort_coordinator.operations.runner import Runner
@@ -178,6 +178,9 @@ class Fleet(FleetServiceServicer):
         wanted = certificate(request.name, spec.cluster, spec.node, spec.peers)
         if wanted is None:
             raise Refused(f"{spec.node.name} has no certificate named {request.name}")
+        if wanted.authority in spec.cluster.external_authorities:
+            signed = authorities.ask(self._coordinator.records, spec.node.name, wanted, request.certificate_request)
+            return wire.SignCertificateResponse(certificate=signed)
         signed = self._coordinator.authority(wanted.authority, spec.node.name).sign(
             request.certificate_request,
             wanted.common_name,

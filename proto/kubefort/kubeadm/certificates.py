@@ -14,11 +14,11 @@ from typing import Literal
 from kubefort.kubeadm.addresses import LOOPBACK, endpoint, service_address, split_endpoint
 from kubefort.kubeadm.names import PROXY
 from kubefort.kubeadm.versions import Rules, parse, rules
-from kubefort.model.cluster import CONTROL_PLANE, Cluster
+from kubefort.model.cluster import CONTROL_PLANE, AuthorityName, Cluster
 from kubefort.model.spec import Node
 from kubefort.paths import KUBELET, KUBERNETES, PKI
 
-Authority = Literal["kubernetes", "etcd", "front-proxy"]
+Authority = AuthorityName
 Usage = Literal["server", "client"]
 
 AUTHORITY_FILES: dict[Authority, Path] = {
@@ -73,7 +73,8 @@ def certificates(cluster: Cluster, node: Node, peers: tuple[Node, ...] = ()) -> 
     if node.role != CONTROL_PLANE:
         return (*others, kubelet)
     table = rules(parse(cluster.kubernetes_version))
-    return (*_api(cluster, node, peers, table), *_etcd(node, table), *_kubeconfigs(table), *others, kubelet)
+    etcd = (each for each in _etcd(node, table) if not (cluster.external_etcd and each.name.startswith("etcd/")))
+    return (*_api(cluster, node, peers, table), *etcd, *_kubeconfigs(table), *others, kubelet)
 
 
 def certificate(name: str, cluster: Cluster, node: Node, peers: tuple[Node, ...] = ()) -> Certificate | None:

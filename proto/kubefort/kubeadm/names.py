@@ -32,6 +32,9 @@ BALANCER_IMAGES: dict[BalancerProgram, str] = {
 }
 """Their makers' images, which a bundle has where they shall run as containers."""
 
+READ_AT_START = "kubefort.io/read-at-start"
+"""Annotation with the digest of what the component reads only at its start: kubelet makes the pod anew for another."""
+
 RESTARTED_AT = "kubefort.io/restarted-at"
 """Annotation of a static pod, as `kubectl rollout restart` has one: another value makes another pod."""
 

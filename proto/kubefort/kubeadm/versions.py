@@ -207,3 +207,11 @@ def rules(version: Version) -> Rules:
         if since <= (version.minor, version.patch):
             result = replace(result, **changes)  # type: ignore[arg-type]
     return result
+
+
+def etcd_flags(table: Rules, image: str) -> tuple[tuple[str, str], ...]:
+    """The table's, unless the image's tag tells of an etcd that knows others: 3.6 (of 1.34) ended --experimental-*."""
+    tag = re.search(r":v?3\.(\d+)\.", image)
+    if tag is None or (int(tag[1]) >= 6) == (table.minor >= 34):
+        return table.etcd_flags
+    return rules(Version(33 if table.minor >= 34 else 34, 0)).etcd_flags

@@ -10,6 +10,7 @@ Role = Literal["control-plane", "worker"]
 RunMode = Literal["static-pod", "systemd", "docker"]
 KeyAlgorithm = Literal["ECDSA-P256", "RSA-2048"]
 LoadBalancer = Literal["none", "haproxy", "nginx", "local", "external"]
+AuthorityName = Literal["kubernetes", "etcd", "front-proxy"]
 
 CONTROL_PLANE: Role = "control-plane"
 WORKER: Role = "worker"
@@ -82,6 +83,16 @@ class EtcdSnapshots(Document, frozen=True):
     s3: S3 | None = None
 
 
+class GivenAuthority(Document, frozen=True):
+    """A certificate authority that is there already: PEM files on the coordinator's host, read once.
+
+    Without its key it is an external CA: requests are signed outside (`kfctl certs requests`).
+    """
+
+    cert_file: str
+    key_file: str = ""
+
+
 class Cluster(Document, frozen=True):
     """A cluster's settings, complete: what `kfctl init` was given, with defaults filled in.
 
@@ -89,8 +100,11 @@ class Cluster(Document, frozen=True):
     endpoint             host:port of the API for everybody outside the control plane; "" until it is known
     load_balancer        what stands before the API servers: nothing; a program on each control-plane host, on
                          `load_balancer_port`; one on each worker's loopback; or an address that others balance
-    pod_network          routed: host routes of our own; manifest: `pod_network_manifests` are applied in order
+    pod_network          routed: host routes of our own; manifest: `pod_network_manifests` are applied in order;
+                         external: somebody else installs one
     components           component's name → settings; a component that is missing has the defaults
+    authorities          those that Kubefort does not make itself
+    external_etcd        client URLs of an etcd that others run; (): a member on each control-plane host
     """
 
     kubernetes_version: str
@@ -102,13 +116,20 @@ class Cluster(Document, frozen=True):
     load_balancer_port: int = 8443
     pod_subnets: tuple[str, ...] = ("10.244.0.0/16",)
     service_subnets: tuple[str, ...] = ("10.96.0.0/12",)
-    pod_network: Literal["routed", "manifest"] = "routed"
+    pod_network: Literal["routed", "manifest", "external"] = "routed"
     pod_network_manifests: tuple[str, ...] = ()
     key_algorithm: KeyAlgorithm = "ECDSA-P256"
     encryption_at_rest: bool = False
     cert_sans: tuple[str, ...] = ()
     components: dict[str, ComponentSettings] = {}
     etcd_snapshots: EtcdSnapshots = EtcdSnapshots()
+    authorities: dict[AuthorityName, GivenAuthority] = {}
+    external_etcd: tuple[str, ...] = ()
+
+    @property
+    def external_authorities(self) -> tuple[AuthorityName, ...]:
+        """Those whose key nobody in the cluster has."""
+        return tuple(name for name, given in self.authorities.items() if not given.key_file)
 
     def component(self, name: str) -> ComponentSettings:
         """Settings of a component, defaults where none are given."""

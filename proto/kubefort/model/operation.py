@@ -6,7 +6,16 @@ from typing import Literal
 
 from kubefort.document import Document
 from kubefort.kubeadm.keys import Key, KeyStep
-from kubefort.model.cluster import Cluster, ComponentSettings, EtcdSnapshots, HostEntry, LoadBalancer, RunMode, Taint
+from kubefort.model.cluster import (
+    AuthorityName,
+    Cluster,
+    ComponentSettings,
+    EtcdSnapshots,
+    HostEntry,
+    LoadBalancer,
+    RunMode,
+    Taint,
+)
 from kubefort.model.spec import Stage
 from kubefort.model.status import NodeStatus
 
@@ -24,6 +33,13 @@ class BootstrapArguments(Document, frozen=True):
     hosts: tuple[HostEntry, ...] = ()
     ignored_checks: tuple[str, ...] = ()
     manifests: tuple[str, ...] = ()
+
+
+class AdoptArguments(BootstrapArguments, frozen=True):
+    """`kfctl adopt`. `cgroup_driver`: that of its kubelets; without `proceed`, hosts only say what would change."""
+
+    cgroup_driver: str = "systemd"
+    proceed: bool = False
 
 
 class JoinArguments(Document, frozen=True):
@@ -221,6 +237,15 @@ class UpgradeArguments(Document, frozen=True):
     bandwidth: int = 0
 
 
+Upgradable = Literal["etcd", "kubelet", "containerd"]
+
+
+class ComponentUpgradeArguments(UpgradeArguments, frozen=True, kw_only=True):
+    """One component alone. `version`: of the bundle that has it; of containerd, as the package manager names it."""
+
+    component: Upgradable
+
+
 class SelfUpgradeArguments(Document, frozen=True):
     """Kubefort itself goes to another version on `hosts`.
 
@@ -263,6 +288,20 @@ class RotateArguments(Document, frozen=True):
     keys: tuple[Key, ...]
     until: KeyStep = "drop"
     pods: Literal["restart", "leave"] = "restart"
+
+
+class ImportArguments(Document, frozen=True):
+    """Certificates that an external CA has signed: file's name → PEM."""
+
+    certificates: dict[str, str]
+
+
+class SigningRequest(Document, frozen=True):
+    """What waits to be signed by an external CA. `name` is like cp1.apiserver; `request` is PEM."""
+
+    name: str
+    authority: AuthorityName
+    request: str
 
 
 class PhaseState(Document, frozen=True):
@@ -353,3 +392,4 @@ class Overview(Document, frozen=True):
     operations: tuple[OperationState, ...] = ()
     former_version: str = ""
     snapshots: tuple[SnapshotOverview, ...] = ()
+    requests: tuple[SigningRequest, ...] = ()

@@ -117,6 +117,15 @@ class Upgrade(Document, frozen=True):
     step: UpgradeStep
 
 
+LOOKING = "looking what differs from generation"
+"""In the status of a host that has just got a spec."""
+
+REPLACED = "is not as Kubefort would write it, and will be restarted"
+"""In the status of a host with a static pod of kubeadm's."""
+
+NOT_INSTALLED = "could not be installed"
+"""In the status of a host whose package manager has failed."""
+
 WENT_BACK = "went back to its former packages"
 """In the status of a host whose Trial has failed."""
 
@@ -152,6 +161,8 @@ class NodeSpec(Document, frozen=True):
     renew_before  certificates that were made before are renewed; seconds since 1970
     snapshots     encrypted copies of etcd's data that this host keeps for the coordinator
     etcd          None on a control plane that is further than "etcd": it stands still, for its member begins anew
+    containerd    the version of its package that is to be installed now; "": whichever the host has
+    adopted       kubeadm made this host a node: what it left there is ours, and in nobody's way
     term          of the coordinator: one that is restored from a backup has a later one than the one before
     """
 
@@ -177,6 +188,8 @@ class NodeSpec(Document, frozen=True):
     snapshots: tuple[Artifact, ...] = ()
     term: int = 0
     trial: Trial | None = None
+    containerd: str = ""
+    adopted: bool = False
 
     def reaches(self, stage: Stage) -> bool:
         """Whether the host shall be at least at `stage`."""
@@ -198,6 +211,12 @@ class NodeSpec(Document, frozen=True):
     @property
     def is_control_plane(self) -> bool:
         return self.node.role == CONTROL_PLANE
+
+    @property
+    def serves_api(self) -> bool:
+        """Whether API server, controller manager and scheduler shall run: not without an etcd."""
+        stored = self.etcd is not None or bool(self.cluster.external_etcd)
+        return self.is_control_plane and self.reaches("control-plane") and stored
 
     @property
     def is_first(self) -> bool:

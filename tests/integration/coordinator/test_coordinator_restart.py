@@ -53,18 +53,6 @@ async def test_no_member_stops_that_etcd_cannot_spare(running: Running) -> None:
     assert (await running.end(id)).status == "succeeded"
 
 
-async def test_it_is_not_over_before_kubelet_has_started_the_new_pod(running: Running) -> None:
-    await running.bootstrap()
-    kubernetes, runner = running.fakes.kubernetes, running.world.server.runner
-    pod_of = kubernetes._component
-    kubernetes._component = lambda pod: {**(pod_of(pod) or {}), "metadata": {}}  # type: ignore[method-assign]
-    id = (await running.start("restart", RestartArguments("kube-scheduler", ("cp-2",)))).id
-    waits = "kubelet of cp-2 to start kube-scheduler anew"
-    await running.world.until(lambda: runner.state(id).phases[0].waiting_for == waits)
-    kubernetes._component = pod_of  # type: ignore[method-assign]
-    assert (await running.end(id)).status == "succeeded"
-
-
 @pytest.mark.parametrize(
     ("wanted", "words"),
     [

@@ -84,7 +84,9 @@ def test_a_control_plane_stands_still_while_etcd_is_restored_and_the_rest_stays(
     cluster = make_cluster(vip=VIP)
     running, still = make_spec(cluster), make_spec(cluster, etcd=None)
     gone = set(keys(running)) - set(keys(still))
-    assert {key for key in gone if key.startswith(("static-pod", "standstill"))} == gone - {"kubeconfig super-admin.conf"}
+    assert {key for key in gone if key.startswith(("static-pod", "standstill"))} == gone - {
+        "kubeconfig super-admin.conf"
+    }
     assert [probe.component for probe in probes(still)] == ["kubelet"]
     assert keys(make_spec(cluster, etcd=EXISTING)) == keys(running)  # the first host is it with another member, too
 

@@ -144,6 +144,8 @@ def test_a_host_keeps_its_version_and_is_told_of_the_next() -> None:
 
 PRIVATE_VALUES: dict[str, object] = {
     "trial": Trial(1, "2.0", (), (), 60),
+    "borrowed": {"etcd": "v1.37.0"},
+    "containerd": "2.1.4-1",
     "trial_failed": "why",
     "cordon": Cordon(),
     "identities": ("sha256:1",),

@@ -63,6 +63,10 @@ def cluster_configuration(cluster: Cluster, rules: Rules, artifacts: Sequence[Ar
         "networking": networking,
         **{key: _settings(cluster, component, rules) for key, component in _COMPONENTS.items()},
     }
+    if cluster.external_etcd:
+        client = {"certFile": f"{PKI}/apiserver-etcd-client.crt", "keyFile": f"{PKI}/apiserver-etcd-client.key"}
+        external = {"endpoints": [*cluster.external_etcd], "caFile": f"{PKI}/etcd/ca.crt", **client}
+        document["etcd"] = {"external": external}
     api_server = document["apiServer"]
     if cluster.cert_sans:
         api_server["certSANs"] = list(cluster.cert_sans)

@@ -1,0 +1,113 @@
+"""etcd, kubelet or containerd alone go to another version, with the turns and gates of an upgrade."""
+
+from __future__ import annotations
+
+import re
+
+from kubefort.errors import InvalidInput, Refused
+from kubefort.kubeadm.versions import parse
+from kubefort.model.operation import ComponentUpgradeArguments, GateSettings
+
+from kubefort_coordinator import borrowing, virtualip
+from kubefort_coordinator.coordinator import Coordinator
+from kubefort_coordinator.operations import restart, turns
+from kubefort_coordinator.operations.kind import Kind
+from kubefort_coordinator.phases import Phase
+from kubefort_coordinator.phases.component import RecordComponent, UpgradeComponent
+from kubefort_coordinator.phases.gate import Gate
+from kubefort_coordinator.phases.handover import who_notices
+from kubefort_coordinator.phases.snapshots import SaveSnapshot, spread
+from kubefort_coordinator.phases.upgrade import CheckCluster
+from kubefort_coordinator.specs import run_modes
+
+
+def phases(arguments: ComponentUpgradeArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
+    component, version, plan = arguments.component, arguments.version, turns.make_plan(arguments, coordinator)
+    asked = coordinator.records.need_cluster().restarts.get(component, "")
+    *gates, last = turns.gates(arguments, plan)
+    workers = () if component == "etcd" else zip(plan.workers, gates, strict=True)
+
+    def turn(hosts: tuple[str, ...], gate: GateSettings) -> tuple[Phase, ...]:
+        return (
+            Gate(turns.only(hosts), hosts, settings=gate),
+            *restart.leave(coordinator, hosts[0], [component]),
+            UpgradeComponent(turns.only(hosts), hosts, component, version, asked, arguments.drain),
+        )
+
+    return (
+        CheckCluster(),
+        *((SaveSnapshot(), *spread(coordinator)) if component == "etcd" else ()),
+        *(phase for host in sorted(plan.control_planes) for phase in turn((host,), arguments.gate)),
+        *(phase for batch, gate in workers for phase in turn(batch, gate)),
+        *((RecordComponent(component=component, version=version),) if component in borrowing.PARTS else ()),
+        Gate(settings=last),
+    )
+
+
+def check(arguments: ComponentUpgradeArguments, coordinator: Coordinator) -> None:
+    """Raises Refused where the component may not go there, InvalidInput where the arguments make no sense."""
+    record, version = coordinator.records.need_whole_cluster(), arguments.version
+    turns.check(arguments, coordinator)
+    if arguments.skipped:
+        raise Refused(f"{', '.join(arguments.skipped)} cannot be left out here", "switch it on again, or remove it")
+    coordinator.need_agents(*arguments.hosts)
+    if record.upgrade is not None and not record.upgrade.done:
+        raise Refused(f"the upgrade to {record.upgrade.new} is not finished", "see `kfctl upgrade status`")
+    if arguments.component == "containerd":
+        if not re.fullmatch(r"[0-9][0-9A-Za-z.+~:_-]*", version):
+            raise InvalidInput(f"{version!r} is no version of a package", "write it like 1.7.27-1")
+        return
+    own, component = record.cluster.kubernetes_version, arguments.component
+    coordinator.bundles.get(str(parse(version)))
+    if borrowing.source(coordinator.bundles, own, {component: version}, component) != version:
+        rule = "a newer one" if component == "etcd" else "a newer patch release of the API servers' minor"
+        raise Refused(
+            f"the {component} of {version} cannot follow that of {own}: only {rule} can", "see `kfctl bundle list`"
+        )
+    if component == "etcd":
+        coordinator.records.need_own_etcd()
+        for old, new in _etcd(arguments, coordinator):
+            if obstacle := borrowing.etcd_obstacle(old, new):
+                raise Refused(obstacle, "`kfctl bundle list` says which etcd each bundle has")
+        coordinator.bundles.restore_tool(version)
+        if any(run_modes(record.cluster, host)["etcd"] == "systemd" for host in coordinator.control_planes()):
+            coordinator.bundles.need_programs(version, ["etcd"])
+
+
+def _etcd(arguments: ComponentUpgradeArguments, coordinator: Coordinator) -> set[tuple[str, str]]:
+    """From which version to which etcd's members go."""
+    bundles, own = coordinator.bundles, coordinator.records.need_cluster().cluster.kubernetes_version
+    new = bundles.get(arguments.version).etcd_version
+    return {(borrowing.etcd_version(bundles, own, host.borrowed), new) for host in coordinator.control_planes()}
+
+
+def warnings(arguments: ComponentUpgradeArguments, coordinator: Coordinator) -> tuple[str, ...]:
+    if arguments.component != "etcd":
+        return ()
+    found = [borrowing.etcd_warning(old, new) for old, new in sorted(_etcd(arguments, coordinator))]
+    return (*filter(None, found), *who_notices(coordinator))
+
+
+def begin(arguments: ComponentUpgradeArguments, coordinator: Coordinator) -> None:
+    coordinator.update_cluster(before=None)
+    restart.ask(coordinator, arguments.component)
+
+
+def ended(coordinator: Coordinator) -> None:
+    """No host goes on trying to install a package."""
+    virtualip.let_go(coordinator)
+    for host in coordinator.members():
+        coordinator.update_host(host.name, containerd="")
+
+
+KIND = Kind(
+    name="upgrade-component",
+    arguments=ComponentUpgradeArguments,
+    title=lambda said: f"Upgrade {said.component} to {'that of ' if said.component == 'etcd' else ''}{said.version}",
+    hosts=lambda arguments: arguments.hosts,
+    phases=phases,
+    check=check,
+    begin=begin,
+    ended=ended,
+    warnings=warnings,
+)

@@ -1,0 +1,110 @@
+"""A cluster whose etcd others run, and whose certificates others sign. In order."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import threading
+from collections.abc import Iterator
+
+import pytest
+from kubefort import identity, signing
+from kubefort.kubeadm.certificates import Certificate
+
+from tests.cluster import checks
+from tests.cluster.operator import Operator
+from tests.cluster.outside import Outside
+from tests.lab import Host, Lab, bundle
+from tests.lab.shell import LabError
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
+
+OLD, NEW = "v1.35.6", "v1.36.2"
+
+
+def start_etcd(host: Host, authority: Outside) -> str:
+    """Its URL."""
+    key, url = identity.new_key(), f"https://{host.address}:2379"
+    wanted = Certificate("etcd", "etcd", "etcd", (), ("server", "client"), (), (host.address,))
+    pems = {"key": key, "cert": authority.sign(signing.request_for(key, wanted)), "trusted-ca": authority.chain}
+    for name, pem in pems.items():
+        host.write(f"/root/{name}", pem)
+    host.put(bundle.ensure(OLD) / "bin/etcd", "/usr/local/bin/etcd", 0o755)
+    flags = (*(f"--{name}-file=/root/{name}" for name in pems), "--client-cert-auth", "--data-dir=/var/lib/etcd")
+    host.run("systemd-run", "etcd", *flags, f"--listen-client-urls={url}", f"--advertise-client-urls={url}")
+    return url
+
+
+def clerk(host: Host, authorities: dict[str, Outside], stop: threading.Event) -> None:
+    """Carries requests out and certificates in."""
+    while not stop.wait(4):
+        with contextlib.suppress(LabError):  # there is no coordinator yet
+            asked = json.loads(host.run("kfctl", "certs", "requests", "--output=json"))
+            for each in asked:
+                host.write(f"/root/{each['name']}.crt", authorities[each["authority"]].sign(each["request"]))
+            if asked:
+                print(
+                    host.run_coded(
+                        "kfctl", "certs", "import", *(f"/root/{each['name']}.crt" for each in asked), check=False
+                    )
+                )
+
+
+@pytest.fixture(scope="module")
+def operator(lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Operator]:
+    folder = tmp_path_factory.mktemp("outside")
+    authorities = {name: Outside(folder, name) for name in ("etcd", "front-proxy")}
+    authorities["kubernetes"] = Outside(folder, "kubernetes", Outside(folder, "root"))
+    operator = Operator.with_hosts(lab, "trixie", OLD, 1, 1)
+    for name, each in authorities.items():
+        operator.first.write(f"/root/{name}.pem", each.chain)
+    operator.settings["authorities"] = {name: {"certFile": f"/root/{name}.pem"} for name in authorities}
+    operator.settings["externalEtcd"] = [start_etcd(lab.create("db", "trixie"), authorities["etcd"])]
+    stop = threading.Event()
+    thread = threading.Thread(target=clerk, args=(operator.first, authorities, stop))
+    thread.start()
+    try:
+        operator.build_from_file()
+        yield operator
+    finally:
+        stop.set()
+        thread.join()
+
+
+def test_another_control_plane_joins_and_none_has_etcd_or_an_authoritys_key(operator: Operator, lab: Lab) -> None:
+    operator.control_planes.append(second := lab.create("cp2", "trixie"))
+    operator.install_on(second)
+    operator.join(second)
+    checks.deploy_echo(operator)
+    checks.pods_talk(operator)
+    for host in operator.hosts:
+        assert (
+            host.run(
+                "find",
+                "/etc/kubernetes",
+                "/var/lib/kubefort",
+                "-name",
+                "*ca.key",
+                "-size",
+                "+0",
+                "!",
+                "-name",
+                "fleet-*",
+            )
+            == ""
+        )
+        assert host.run_coded("pgrep", "-x", "etcd", check=False)[0] == 1
+
+
+def test_it_is_upgraded_with_a_copy_of_that_etcd_before(operator: Operator) -> None:
+    operator.add_bundle(bundle.ensure(NEW))
+    operator.kfctl("upgrade", "apply", NEW)
+    assert checks.kubelets(operator) == {NEW}
+    (copy,) = json.loads(operator.kfctl("etcd", "snapshot", "list", "--output=json"))
+    assert copy["keys"] > 100
+
+
+def test_a_control_plane_leaves(operator: Operator) -> None:
+    operator.kfctl("reset", operator.control_planes.pop().name, "--yes")
+    checks.nodes_ready(operator)
+    checks.nothing_to_change(operator)

@@ -1,0 +1,82 @@
+"""A cluster that the real kubeadm made, behind keepalived, becomes ours while it is used. In order."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.bench.prepared import for_kubeadm
+from tests.cluster import checks, web
+from tests.cluster.operator import BUNDLE, JOIN, Operator
+from tests.cluster.typed import Typed
+from tests.lab import Host, Lab, bundle, each
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(2400)]
+
+OLD, NEW = "v1.35.6", "v1.36.2"
+SCHEDULER = "/etc/kubernetes/manifests/kube-scheduler.yaml"
+
+
+@pytest.fixture(scope="module")
+def operator(lab: Lab) -> Operator:
+    """One scheduler was edited by hand."""
+    operator = Operator.with_hosts(lab, "trixie", OLD, 2, 1)
+    for_kubeadm(operator).build()
+    edited = operator.control_planes[1]
+    edited.run("sed", "-i", r"s/^\( *- \)kube-scheduler$/&\n\1--v=1/", SCHEDULER)
+    operator.install()
+    operator.first.put(bundle.ensure(OLD), BUNDLE)
+    web.deploy(operator)
+    checks.deploy_echo(operator)
+    checks.pods_talk(operator)
+    operator.retry("the edited scheduler", lambda: "--v=1" in edited.run("pgrep", "-a", "kube-scheduler"), 120)
+    return operator
+
+
+def processes(operator: Operator) -> set[tuple[str, ...]]:
+    """(host, program, process id)"""
+    listing = ("pgrep", "-l", "^(etcd|kube-.*|kubelet|containerd|coredns|pause)$")
+    return {(host.name, *line.split()[::-1]) for host in operator.hosts for line in host.run(*listing).splitlines()}
+
+
+def files(host: Host) -> str:
+    return host.run("find", "/etc/kubernetes", "/etc/containerd", "/usr/local/bin", "-printf", "%p %C@\n")
+
+
+def test_the_plan_comes_first_and_changes_nothing(operator: Operator) -> None:
+    before = processes(operator), each(files, operator.hosts)
+    assert f"endpoint: {operator.vip}:6443" in operator.kfctl("adopt", "--dry-run")
+    with Typed(operator.first, "kfctl", "adopt", f"--bundle={BUNDLE}") as adopt:
+
+        def join(host: Host) -> None:
+            host.run(*adopt.wait_for(rf"{operator.role(host)}: ({JOIN.pattern})", 120)[1].split(), timeout=200)
+
+        each(join, operator.hosts[1:])
+        adopt.succeed()
+    code, plan = operator.first.run_coded("kfctl", "plan", check=False)
+    print(plan)
+    assert (code, plan.count("will be kept"), plan.count("will be restarted")) == (3, 7, 1)
+    assert "--v=1" in plan
+    assert (processes(operator), each(files, operator.hosts)) == before
+
+
+def test_what_matches_is_not_restarted(operator: Operator) -> None:
+    before = processes(operator)
+    with web.unnoticed(operator, "adopt"):
+        operator.kfctl("adopt", "--yes")
+    ended = sorted(each[:2] for each in before - processes(operator) if each[1] not in ("kubelet", "containerd"))
+    assert ended == [("cp2", "kube-scheduler"), ("cp2", "pause")]
+    checks.nothing_to_change(operator)
+
+
+def test_it_is_upgraded_like_any_other(operator: Operator) -> None:
+    operator.add_bundle(bundle.ensure(NEW))
+    operator.kfctl("upgrade", "apply", NEW, timeout=900)
+    assert checks.kubelets(operator) == {NEW}
+    checks.whole(operator)
+
+
+def test_a_host_that_leaves_keeps_no_key_of_kubeadms(operator: Operator) -> None:
+    worker = operator.workers.pop()
+    operator.kfctl("reset", worker.name, "--yes")
+    assert not worker.exists("/etc/kubernetes/kubelet.conf")
+    checks.nodes_ready(operator)
