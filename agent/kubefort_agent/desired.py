@@ -17,6 +17,7 @@ from kubefort.paths import ETCD_DATA, KUBERNETES, PKI
 from kubefort.runmodes import run_modes, runs_proxy
 
 from kubefort_agent.components import Context, component
+from kubefort_agent.components.coordinator import coordinator
 from kubefort_agent.components.etcd import peer_url
 from kubefort_agent.components.kube_apiserver import ENCRYPTION_CONFIG
 from kubefort_agent.components.kubelet import api_server, digest, kubelet
@@ -230,6 +231,8 @@ def _node(context: Context) -> Iterator[Resource]:
     if spec.is_control_plane:
         yield from stagger(spec)
         yield from map(Snapshot, spec.snapshots)
+    if spec.is_control_plane and spec.store_epoch:
+        yield from coordinator(spec)
     if spec.containerd:
         yield PackageVersion(("containerd", "containerd.io"), spec.containerd, context.facts.os_family)
     if spec.trial is not None:

@@ -22,12 +22,13 @@ from kubefort.model.operation import (
     LoadBalancerArguments,
     NodeChange,
     Overview,
+    StoreArguments,
 )
 
 from kfctl.converting import run_mode
 from kfctl.virtualip import holders
 
-CHANGEABLE = {"components", "cert_sans", "etcd_snapshots", "load_balancer"}
+CHANGEABLE = {"components", "cert_sans", "etcd_snapshots", "load_balancer", "store"}
 """Settings of a cluster that can change while it lives."""
 
 INSTEAD = {
@@ -62,6 +63,8 @@ def changes(overview: Overview, file: ClusterFile, named: Named) -> Changes:
     modes = _run_modes(found, overview, file, named)
     _configure(found, overview, file, named, modes)
     _load_balancer(found, overview.cluster, file, named)
+    if "store" in named and found.note("store", overview.store, file.store):
+        found.operations.append(("store", StoreArguments(file.store)))
     return found
 
 

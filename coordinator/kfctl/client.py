@@ -40,6 +40,12 @@ def readable(error: grpc.aio.AioRpcError, address: str) -> KubefortError:
             untimely = "has expired" in details or "not yet valid" in details
             clock = "its certificate is not valid at the time of this host's clock: look at `date`"
             why = clock if untimely else "its certificate is not of the expected authority"
+        if "," in address:
+            return Unavailable(
+                f"none of the coordinators at {address} answers",
+                "one leads within 15 s where etcd has a quorum: see `systemctl status kubefort-coordinator` there. "
+                "Where etcd is lost or full: `kfctl coordinator store sqlite --force` on one of their hosts",
+            )
         return Unavailable(
             f"the coordinator at {address} does not answer" + (f" ({why})" if why else ""),
             "see `systemctl status kubefort-coordinator` on its host, and whether a firewall is in between; "

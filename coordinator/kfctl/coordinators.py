@@ -2,15 +2,25 @@
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import os
+import time
 from pathlib import Path
 
 import click
-from kubefort.errors import InvalidInput
+from kubefort import coordinators, paths
+from kubefort.errors import InvalidInput, Refused, Unavailable
+from kubefort.model.cluster import StoreKind
+from kubefort.model.operation import StoreArguments
 
 from kfctl import setup, thishost
+from kfctl.client import connect
 from kfctl.options import Output
 from kfctl.text import conclude
+from kfctl.watching import perform
+
+ELECTION_S = 15.0
 
 
 async def save(file: Path, recipient: str, dry_run: bool, output: Output) -> None:
@@ -42,6 +52,37 @@ async def restore(config: Path, file: Path, identity: Path | None, address: str,
         "type on each host what `kfctl token create` prints. Then give it the bundle again: `kfctl bundle add FOLDER`."
     )
     conclude(output, text, "restored", address=address, file=str(file))
+
+
+async def move(config: Path, to: StoreKind, timeout: float, dry_run: bool, output: Output, *, force: bool) -> None:
+    """Move the record; with `force` also out of an etcd that does not answer."""
+    if force and to != "sqlite":
+        raise InvalidInput("--force takes the record out of etcd, and not into it", "leave it out")
+    if force and not await _answers(config):
+        told = coordinators.load(paths.COORDINATORS)
+        if told is None:
+            raise Refused("this host has none of several coordinators", "type it on a control-plane host")
+        if dry_run:
+            conclude(output, "would go on alone here, with this host's copy of the record", "dry-run")
+            return
+        thishost.require_root("coordinator store")
+        await thishost.stop_service(setup.UNIT)
+        await setup.call("this coordinator cannot go on alone", "seize", "--address", told.address)
+        await thishost.start_service(setup.UNIT)
+        await thishost.wait_for_port(told.address, paths.FLEET_PORT, 60, "the coordinator", setup.UNIT)
+        await _answers(config)
+    await perform(config, "store", StoreArguments(to), timeout, dry_run, output)
+
+
+async def _answers(config: Path) -> bool:
+    """Whether a coordinator leads, or does after the time that an election takes."""
+    end = time.monotonic() + ELECTION_S
+    while time.monotonic() < end:
+        with contextlib.suppress(Unavailable):
+            async with connect(config) as client:
+                return bool(await client.overview())
+        await asyncio.sleep(1.0)
+    return False
 
 
 def _passphrase(*, new: bool) -> str:

@@ -2,19 +2,22 @@
 
 from __future__ import annotations
 
+import contextlib
+import os
 from pathlib import Path
 
 import msgspec
-from kubefort import document, files, identity
+from kubefort import coordinators, document, files, identity, paths
 from kubefort.document import Document
 from kubefort.errors import InvalidInput, Unavailable
 from kubefort.identity import Identity
+from kubefort.kubeadm.addresses import host_port
 
 RENEW_BEFORE_S = 120 * 86400.0
 
 
 class Operator(Document, frozen=True):
-    """kfctl.json: `address` is host:port of ControlService.
+    """kfctl.json: `address` is host:port of ControlService; of several, with commas between.
 
     renew_from   when the certificate is to be renewed, seconds since 1970; before that nobody looks into it, which
                  takes 40 ms
@@ -31,6 +34,24 @@ def admitted(address: str, who: Identity) -> Operator:
 
 
 def load(path: Path) -> Operator:
+    """As `read`. On the host of one of several coordinators root needs no file, and knows where all of them are."""
+    if path != paths.OPERATOR_CONFIG:
+        return read(path)
+    own = paths.COORDINATOR / paths.HOSTS_OPERATOR
+    if not os.path.exists(path) and os.path.exists(own):
+        who = admitted(host_port("127.0.0.1", paths.FLEET_PORT), Identity.load(own))
+    else:
+        who = read(path)
+    told = coordinators.load(paths.COORDINATORS)
+    address = ",".join(host_port(each, paths.FLEET_PORT) for each in told.addresses) if told else who.address
+    if address != who.address:
+        who = msgspec.structs.replace(who, address=address)
+        with contextlib.suppress(OSError):  # for when one of them is left alone, and for copies of the file
+            save(path, who)
+    return who
+
+
+def read(path: Path) -> Operator:
     """Read kfctl.json; raises Unavailable where there is none, InvalidInput where it cannot be read."""
     try:
         return msgspec.json.decode(path.read_bytes(), type=Operator)

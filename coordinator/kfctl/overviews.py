@@ -40,7 +40,10 @@ def _cluster(overview: Overview) -> str:
         ("Virtual IP", f"{cluster.vip.address}, held by {held or 'nobody'}" if cluster.vip else "none"),
         ("Pods, Services", f"{', '.join(cluster.pod_subnets)}; {', '.join(cluster.service_subnets)}"),
         ("Snapshot of etcd", f"{duration(overview.time - newest.taken)} ago, checked" if newest else "none yet"),
-        ("Coordinator", f"Kubefort {overview.version}"),
+        (
+            "Coordinator",
+            f"Kubefort {overview.version}" + (f", {overview.address} leads" if overview.store == "etcd" else ""),
+        ),
     ]
     return columns(rows)
 

@@ -14,23 +14,24 @@ from collections.abc import Iterator
 from pathlib import Path, PurePosixPath
 
 import msgspec
-from kubefort import files
+from kubefort import files, paths
 from kubefort.errors import InvalidInput, KubefortError, Refused
 
 from kubefort_coordinator.coordinator import Coordinator
 from kubefort_coordinator.records import Settings
 
-RECORD = "kubefort.db"
-_LEFT_OUT = {"bundles", "packages", "snapshots", RECORD, f"{RECORD}-wal", f"{RECORD}-shm"}
+RECORD, REPLICA = paths.RECORD.name, paths.REPLICA.name
+_LEFT_OUT = {"bundles", "packages", "snapshots", *(a + b for a in (RECORD, REPLICA) for b in ("", "-wal", "-shm"))}
 
 
 def pack(folder: Path) -> bytes:
     """The backup of a coordinator's folder, also of one that runs; raises KubefortError where there is none."""
-    if not (folder / RECORD).exists():
+    record = next((folder / name for name in (RECORD, REPLICA) if (folder / name).exists()), None)
+    if record is None:
         raise KubefortError(f"there is no coordinator's record in {folder}", "run this on the coordinator's host")
     # Keys come and go with the record: those of before and of after it hold all that it names.
     found = dict(_files(folder))
-    found[RECORD] = _record(folder / RECORD)
+    found[RECORD] = _record(record)
     found |= {name: content for name, content in _files(folder) if name not in found}
     archive = io.BytesIO()
     with tarfile.open(fileobj=archive, mode="w:gz") as tar:
@@ -67,7 +68,7 @@ def _record(path: Path) -> bytes:
 
 def unpack(archive: bytes, folder: Path) -> None:
     """Make a coordinator's folder of a backup; the record comes last, so that half a folder is none."""
-    if (folder / RECORD).exists():
+    if (folder / RECORD).exists() or (folder / REPLICA).exists():
         raise Refused(
             f"{folder} has a coordinator's record already",
             f"where it is worth nothing: `systemctl stop kubefort-coordinator`, `mv {folder} {folder}.old`",

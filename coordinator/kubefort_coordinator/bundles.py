@@ -119,12 +119,21 @@ class Bundles:
             "make it again with `kfctl bundle create`, then `kfctl bundle add` it",
         )
 
+    def copies(self) -> dict[str, tuple[Artifact, ...]]:
+        """Version → all files of its bundle, named by their paths in it, the manifest last."""
+        found = {}
+        for manifest in self.all():
+            index = self._folder / manifest.kubernetes_version / MANIFEST
+            lines = (Artifact("file", line.file, line.sha256, line.size) for line in manifest.artifacts)
+            found[index.parent.name] = (*lines, Artifact("file", MANIFEST, files.sha256(index), index.stat().st_size))
+        return found
+
     def find(self, sha256: str) -> Path:
         """The file with that checksum; raises Refused where no bundle has it."""
-        for manifest in self.all():
-            for line in manifest.artifacts:
+        for version, lines in self.copies().items():
+            for line in lines:
                 if line.sha256 == sha256:
-                    return self._folder / manifest.kubernetes_version / line.file
+                    return self._folder / version / line.name
         raise Refused(f"no bundle has the artifact {sha256}")
 
 

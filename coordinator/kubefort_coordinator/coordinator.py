@@ -16,10 +16,10 @@ from kubefort.errors import KubefortError, Refused
 from kubefort.kubeadm.addresses import host_port
 from kubefort.kubeadm.certificates import Authority as AuthorityName
 from kubefort.kubeadm.certificates import Certificate
-from kubefort.model.cluster import CONTROL_PLANE
+from kubefort.model.cluster import CONTROL_PLANE, StoreKind
 from kubefort.model.spec import Artifact, NodeSpec, Stage
 from kubefort.model.status import Event
-from kubefort.paths import ENROLMENT_PORT, FLEET_PORT
+from kubefort.paths import ENROLMENT_PORT, FLEET_PORT, RECORD
 from kubefort.signing import Authority, request_for
 
 from kubefort_coordinator import authorities, borrowing, keys
@@ -42,6 +42,7 @@ from kubefort_coordinator.specs import (
     running_version,
     version_of,
 )
+from kubefort_coordinator.store import Store
 from kubefort_coordinator.store.sqlite import SqliteStore
 from kubefort_coordinator.tokens import Tokens
 
@@ -61,11 +62,15 @@ PRIVATE = frozenset(
 
 
 class Coordinator:
-    """Records, keys, bundles and observations. Nothing here waits; `changed` tells of every change."""
+    """Records, keys, bundles and observations. Nothing here waits; `changed` tells of every change.
+
+    store   one in etcd; None: a file in its folder. `moves` is set when the record is to go into the other kind
+    """
 
     def __init__(
         self,
         folder: Path,
+        store: Store | None = None,
         *,
         clock: Callable[[], float] = time.time,
         monotonic: Callable[[], float] = time.monotonic,
@@ -77,7 +82,9 @@ class Coordinator:
         self.enrolment_port, self.fleet_port = enrolment_port, fleet_port
         self.changed = Changed()
         self._about: dict[str, Changed] = {}
-        self.records = Records(SqliteStore(folder / "kubefort.db"), self._noted)
+        self.store_kind: StoreKind = "sqlite" if store is None else "etcd"
+        self.moves = asyncio.Event()
+        self.records = Records(store or SqliteStore(folder / RECORD.name), self._noted)
         self.pki = Pki(folder)
         self.bundles = Bundles(folder / "bundles")
         self.packages = Packages(folder / "packages")
@@ -139,6 +146,7 @@ class Coordinator:
         if record is None:
             return
         hosts, forced = self.records.hosts(), set(force)
+        copies = self.bundles.copies() if record.store_epoch else {}
         known = known_to_all(record.cluster, hosts)
         with self.records.transaction():
             for host in hosts:
@@ -149,7 +157,7 @@ class Coordinator:
                 if not artifacts and published is not None and published.cluster.kubernetes_version == version:
                     artifacts = published.artifacts  # a host without any can mend nothing any more
                 upcoming = self.artifacts(host.moving.version, host) if host.moving else ()
-                rendered = render(record, known, host, artifacts, upcoming, self._digests(record, host))
+                rendered = render(record, known, host, artifacts, upcoming, self._digests(record, host), copies)
                 spec = next_spec(published, rendered, force=host.name in forced)
                 if spec is not None:
                     self.records.put_spec(spec)

@@ -10,14 +10,15 @@ import sys
 from pathlib import Path
 
 from kubefort import files, identity, log, paths
-from kubefort.errors import InvalidInput, KubefortError
+from kubefort.errors import InvalidInput, KubefortError, Refused
 from kubefort.notify import notify, watchdog
 from kubefort.signing import load_request
 
 from kubefort_coordinator import backup, sealing
 from kubefort_coordinator.coordinator import Coordinator
 from kubefort_coordinator.records import OperatorRecord, Settings
-from kubefort_coordinator.server import Server
+from kubefort_coordinator.replica import move
+from kubefort_coordinator.tenure import Tenure
 
 
 def parser() -> argparse.ArgumentParser:
@@ -39,6 +40,8 @@ def parser() -> argparse.ArgumentParser:
     restore = commands.add_parser("restore", help="make a coordinator of such a copy, in the place of the former one")
     restore.add_argument("file", type=Path, help="the copy")
     restore.add_argument("--address", required=True, help="where agents reach this host")
+    alone = commands.add_parser("seize", help="go on alone with this host's copy of the record, where etcd is lost")
+    alone.add_argument("--address", required=True, help="where agents reach this host")
     for command in (saving, restore):
         command.epilog = "Standard input: the passphrase, or a key of age's (public for backup, private for restore)."
     return result
@@ -68,6 +71,11 @@ def _secret() -> str:
 
 def setup(folder: Path, address: str, request: Path | None, out: Path | None) -> str:
     """Make what is missing, admit an operator where there is a request; returns the authority's pin."""
+    if (folder / paths.REPLICA.name).exists() and not (folder / paths.RECORD.name).exists():
+        raise Refused(
+            "this host has one of several coordinators of a cluster",
+            f"root needs no {paths.OPERATOR_CONFIG} here: remove one that does not work any more",
+        )
     coordinator = Coordinator(folder)
     try:
         fleet = coordinator.pki.make_fleet()
@@ -87,24 +95,26 @@ def setup(folder: Path, address: str, request: Path | None, out: Path | None) ->
 
 async def run(folder: Path, listen: str, enrolment_port: int, fleet_port: int) -> None:
     """Serve until SIGTERM or SIGINT."""
-    coordinator = Coordinator(folder, enrolment_port=enrolment_port, fleet_port=fleet_port)
-    server = Server(coordinator)
-    stop = asyncio.Event()
+    tenure = Tenure(
+        folder, listen, lambda store: Coordinator(folder, store, enrolment_port=enrolment_port, fleet_port=fleet_port)
+    )
+    work, alive = asyncio.create_task(tenure.run()), asyncio.create_task(watchdog(tenure.sentence))
     for number in (signal.SIGTERM, signal.SIGINT):
-        asyncio.get_running_loop().add_signal_handler(number, stop.set)
-    await server.start(listen)
-    notify("READY=1")
-    alive = asyncio.create_task(watchdog(lambda: f"{coordinator.observer.present} agents are connected"))
-    ended = {asyncio.create_task(stop.wait()), asyncio.create_task(server.wait())}
-    done, _ = await asyncio.wait(ended, return_when=asyncio.FIRST_COMPLETED)
+        asyncio.get_running_loop().add_signal_handler(number, work.cancel)
+    with contextlib.suppress(asyncio.CancelledError):
+        await work
     notify("STOPPING=1")
     alive.cancel()
-    with contextlib.suppress(asyncio.CancelledError):
-        await alive
-    await server.stop()
-    coordinator.close()
-    for task in done:
-        task.result()
+
+
+def seize(folder: Path, address: str) -> None:
+    """Make one of several coordinators, which is stopped, the only one: with the record as it last heard it."""
+    if (folder / paths.RECORD.name).exists():
+        return
+    if not (folder / paths.REPLICA.name).exists():
+        raise Refused(f"there is no coordinator's record in {folder}", "type it on a control-plane host")
+    move(folder, paths.REPLICA, paths.RECORD)
+    backup.take_over(folder, address)
 
 
 def main() -> None:
@@ -118,6 +128,8 @@ def main() -> None:
             write_backup(arguments.folder, arguments.file, _secret())
         elif arguments.command == "restore":
             print(restore_backup(arguments.folder, arguments.file, _secret(), arguments.address))
+        elif arguments.command == "seize":
+            seize(arguments.folder, arguments.address)
         else:
             asyncio.run(run(arguments.folder, arguments.listen, arguments.enrolment_port, arguments.fleet_port))
     except KubefortError as error:

@@ -21,7 +21,8 @@ from kubefort.kubeadm.certificates import AUTHORITY_COMMON_NAMES
 from kubefort.kubeadm.certificates import Authority as AuthorityName
 from kubefort.kubeadm.keys import SECRETS, SIGNING, Key
 from kubefort.model.cluster import CONTROL_PLANE, KeyAlgorithm, Role
-from kubefort.signing import Authority
+from kubefort.paths import HOSTS_OPERATOR
+from kubefort.signing import AUTHORITY_LIFE, Authority
 
 from kubefort_coordinator import sealing
 
@@ -45,7 +46,7 @@ _CONTROL_PLANE = (
 def may_fetch(role: Role, secret: str) -> bool:
     """Whether a host of that role needs the secret of that name."""
     if role == CONTROL_PLANE:
-        return secret in _CONTROL_PLANE or re.fullmatch(r"vip-key-[0-9]+", secret) is not None
+        return secret in _CONTROL_PLANE or re.fullmatch(r"(vip|store)-key-[0-9]+", secret) is not None
     return secret in _EVERYBODY
 
 
@@ -156,6 +157,17 @@ class Pki:
         name = f"vip-key-{id}"
         self._make(f"secrets/{name}", lambda: secrets.token_bytes(32))
         return name
+
+    def make_for_several(self, epoch: int, operator: str) -> str:
+        """What several coordinators need: the key of their record in etcd, and an identity for root on their hosts, who
+        has the fleet's authority anyway. Returns the pin of that."""
+        self._make(f"secrets/store-key-{epoch}", lambda: secrets.token_bytes(32))
+        key = identity.new_key()
+        request = identity.certificate_request(key, operator)
+        certificate = self.fleet.sign(request, operator, (identity.OPERATORS,), lifetime=AUTHORITY_LIFE)
+        if not (self._folder / HOSTS_OPERATOR / "tls.crt").exists():
+            identity.Identity(key, certificate, self.fleet.certificate).save(self._folder / HOSTS_OPERATOR)
+        return identity.pin(identity.Identity.load(self._folder / HOSTS_OPERATOR).certificate)
 
     def keep_vip_key(self, id: int) -> None:
         """Remove every other key of the virtual IP's adverts: an id that comes round again gets a new secret."""

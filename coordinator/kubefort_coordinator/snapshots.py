@@ -15,6 +15,7 @@ from pathlib import Path
 import msgspec
 from kubefort import files
 from kubefort.errors import InvalidInput, KubefortError, Refused, Unavailable
+from kubefort.paths import SNAPSHOTS
 
 from kubefort_coordinator import sealing
 from kubefort_coordinator.coordinator import Coordinator
@@ -37,8 +38,9 @@ def folder(coordinator: Coordinator) -> Path:
 
 
 def path(coordinator: Coordinator, record: SnapshotRecord) -> Path:
-    """The file of a copy, packed and encrypted."""
-    return folder(coordinator) / record.artifact.name
+    """The file of a copy, packed and encrypted; of one that another coordinator made, that of this host's agent."""
+    own, agents = folder(coordinator) / record.artifact.name, SNAPSHOTS / record.artifact.name
+    return agents if not own.exists() and agents.exists() else own
 
 
 def check_name(name: str, coordinator: Coordinator) -> None:
@@ -102,7 +104,7 @@ async def keep(coordinator: Coordinator, plain: Path, name: str = "", taken: flo
         sha256=await asyncio.to_thread(files.sha256, sealed),
         encryption=versions(coordinator.records.need_cluster(), "encryption")[0],
     )
-    os.replace(sealed, path(coordinator, record))
+    os.replace(sealed, folder(coordinator) / record.artifact.name)
     files.sync_folder(folder(coordinator))
     coordinator.records.put_snapshot(record)
     _drop_oldest(coordinator, cluster.etcd_snapshots.retention, record)

@@ -146,10 +146,11 @@ def render(
     artifacts: Iterable[Artifact],
     upcoming: Iterable[Artifact] = (),
     secrets: Mapping[str, str] | None = None,
+    bundles: Mapping[str, tuple[Artifact, ...]] | None = None,
 ) -> NodeSpec:
     """A host's spec, with generation 0. `artifacts` are of the host's version, `upcoming` of the one it moves to;
-    `secrets` as in NodeSpec."""
-    cluster = with_settings(record.cluster, host.settings)
+    `secrets` and `bundles` as in NodeSpec."""
+    cluster = msgspec.structs.replace(with_settings(record.cluster, host.settings), store="sqlite")  # see store_epoch
     record = msgspec.structs.replace(record, cluster=in_version(cluster, version_of(record, host)))
     hosts, moving = tuple(hosts), host.moving
     peers = sorted(
@@ -175,6 +176,8 @@ def render(
         snapshots=host.snapshots,
         term=record.term,
         adopted=host.adopted,
+        store_epoch=record.store_epoch,
+        bundles=dict(bundles or {}) if host.role == CONTROL_PLANE else {},
         trial=host.trial,
         containerd=host.containerd,
         **(_virtual_ip(record) if host.role == CONTROL_PLANE else {}),
@@ -189,10 +192,13 @@ HELD = ("paused_until", "renew_before", "restarts", "snapshots")
 """Fields of a spec that a record may take over from the host where it was restored from a backup."""
 
 
+_STORE = ("store_epoch", "bundles")
+
+
 def changed_since(held: NodeSpec, ours: NodeSpec) -> list[str]:
     """What is another in the spec that a host has than in ours, by the names of its fields; those of HELD, and who told
     it, do not count."""
-    fields = [name for name in NodeSpec.__struct_fields__ if name not in ("generation", "term", *HELD)]
+    fields = [name for name in NodeSpec.__struct_fields__ if name not in ("generation", "term", *_STORE, *HELD)]
     return [name for name in fields if getattr(held, name) != getattr(ours, name)]
 
 

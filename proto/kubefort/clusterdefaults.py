@@ -53,6 +53,10 @@ authorities: {}
 externalEtcd: []
 # externalEtcd: ["https://10.0.0.21:2379", "https://10.0.0.22:2379", "https://10.0.0.23:2379"]
 
+# Where the coordinator keeps its record. sqlite: on its host. etcd: each of three or more control-plane hosts runs a
+# coordinator, and one of them leads.
+store: sqlite
+
 # Secrets are encrypted before they are written to etcd.
 encryptionAtRest: false
 

@@ -75,6 +75,17 @@ def link(path: Path, target: str) -> None:
     sync_folder(path.parent)
 
 
+def share(source: Path, path: Path) -> None:
+    """Give a durable file a second name; on another file system, a copy."""
+    make_folder(path.parent)
+    path.unlink(missing_ok=True)
+    try:
+        os.link(source, path)
+    except OSError:
+        write(path, source.read_bytes(), 0o600)
+    sync_folder(path.parent)
+
+
 def remove(path: Path) -> bool:
     """Remove a file or a link durably; True when there was one."""
     try:

@@ -41,6 +41,14 @@ _OPTIONS: tuple[tuple[str, int], ...] = (
     ("grpc.max_receive_message_length", 16 << 20),
 )
 
+_SEVERAL = {
+    "grpc.keepalive_time_ms": 3_000,
+    "grpc.keepalive_timeout_ms": 4_000,
+    "grpc.http2.ping_timeout_ms": 4_000,
+    "grpc.max_reconnect_backoff_ms": 1_000,
+}
+"""Where another coordinator takes the place of a dead one, that is worth knowing soon."""
+
 
 def new_key(algorithm: str = "ECDSA-P256") -> str:
     """A new private key, PEM (PKCS #8); algorithm ECDSA-P256 or RSA-2048."""
@@ -205,12 +213,15 @@ class Identity:
 def _channel(address: str, credentials: Any) -> grpc.aio.Channel:
     import grpc.aio
 
+    options: tuple[tuple[str, object], ...]
     options = (*_OPTIONS, ("grpc.ssl_target_name_override", SERVER_NAME), ("grpc.enable_http_proxy", 0))
+    if "," in address:  # gRPC takes the first that answers
+        address, options = f"{'ipv6' if '[' in address else 'ipv4'}:{address}", (*(dict(options) | _SEVERAL).items(),)
     return grpc.aio.secure_channel(address, credentials, options=options)
 
 
 def channel(address: str, identity: Identity) -> grpc.aio.Channel:
-    """A channel with mutual TLS to FleetService and ControlService at `address` (host:port)."""
+    """A channel with mutual TLS to FleetService and ControlService at `address`: host:port, or IP:port,IP:port."""
     import grpc
 
     credentials = grpc.ssl_channel_credentials(

@@ -11,9 +11,15 @@ RUN = Path("/run/kubefort")
 AGENT_CONFIG = CONFIG / "agent.yaml"
 AGENT_CONFIG_DEFAULT = Path("/usr/share/kubefort/agent.yaml")
 OPERATOR_CONFIG = CONFIG / "kfctl.json"
+COORDINATORS = CONFIG / "coordinators.json"
 
 IDENTITY = STATE / "identity"
 COORDINATOR = STATE / "coordinator"
+RECORD = COORDINATOR / "kubefort.db"
+"""Only on the host of a coordinator that works alone. One of several has REPLICA."""
+REPLICA = COORDINATOR / "replica.db"
+HOSTS_OPERATOR = "pki/operator"
+"""Below the folder of each of several coordinators: the identity of root on its host."""
 ARTIFACTS = STATE / "artifacts"
 SNAPSHOTS = STATE / "snapshots"
 SPEC = STATE / "spec.json"

@@ -43,9 +43,12 @@ class Containerd:
         self._cut_off: set[str] = set()
         self._clearing = asyncio.Lock()
         self._cleared = False
+        self._forgotten = 0
 
     def forget(self) -> None:
+        """Also what is just being listed: that may be of before."""
         self._images = None
+        self._forgotten += 1
 
     def trace(self, root: Path = Path("/")) -> tuple[int, ...] | None:
         """Changes whenever containerd may know other images; None where that cannot be told."""
@@ -54,8 +57,11 @@ class Containerd:
     async def images(self) -> dict[str, bool]:
         """Every image's reference → whether all of it is on disk, and pinned against garbage collection."""
         async with self._looking:
-            if self._images is None:
+            while self._images is None:
+                asked = self._forgotten
                 rows = [line.split() for line in (await _ctr("images", "ls", timeout=60)).splitlines()[1:]]
+                if asked != self._forgotten:
+                    continue
                 self._images = {row[0]: {PINNED, DURABLE} <= {*row[-1].split(",")} for row in rows if row}
                 self._digests = {row[0]: row[2] for row in rows if len(row) > 2}
             return self._images

@@ -78,7 +78,10 @@ class SpecFile:
 def _refuse_paths(spec: NodeSpec) -> None:
     """What becomes part of a path of this host is a plain name, whoever sent it."""
     artifacts = (*spec.artifacts, *(spec.upgrade.artifacts if spec.upgrade else ()), *spec.snapshots)
+    parts = [part for bundle in spec.bundles.values() for part in bundle]
     names = [
+        *(("version", version) for version in spec.bundles),
+        *(("file", name) for part in parts for name in part.name.split("/")),
         ("version", spec.cluster.kubernetes_version),
         *([("version", spec.upgrade.version)] if spec.upgrade else []),
         *(("artifact", artifact.name) for artifact in artifacts),
@@ -88,7 +91,7 @@ def _refuse_paths(spec: NodeSpec) -> None:
     for what, name in names:
         if not _NAME.fullmatch(name):
             raise Refused(f"the spec names the {what} {name!r}, which cannot be a file's name")
-    for artifact in artifacts:
+    for artifact in (*artifacts, *parts):
         if not _DIGEST.fullmatch(artifact.sha256):
             raise Refused(f"the spec's artifact {artifact.name} has no SHA-256 but {artifact.sha256!r}")
 

@@ -6,6 +6,7 @@ from kubefort_agent.resources.base import Resource
 from kubefort_agent.resources.binary import Binary
 from kubefort_agent.resources.certificate import CertificateFiles
 from kubefort_agent.resources.container import Container
+from kubefort_agent.resources.coordinator import BundleCopy, CoordinatorUnit
 from kubefort_agent.resources.docker_image import DockerImage
 from kubefort_agent.resources.etcd_data import EtcdData
 from kubefort_agent.resources.etcd_origin import EtcdOrigin
@@ -32,8 +33,10 @@ from kubefort_agent.resources.unit import Unit
 
 __all__ = [
     "Binary",
+    "BundleCopy",
     "CertificateFiles",
     "Container",
+    "CoordinatorUnit",
     "DockerImage",
     "EtcdData",
     "EtcdOrigin",

@@ -12,7 +12,7 @@ from typing import Union
 
 import msgspec
 from kubefort import files
-from kubefort.paths import MANIFESTS, STATE
+from kubefort.paths import COORDINATOR, MANIFESTS, RECORD, STATE
 from kubefort.run import CommandFailed
 
 from kubefort_agent.host import Host, cleanup, docker, firewall, kernel, processes, swap
@@ -136,6 +136,18 @@ class RestoreUnit(_Undo, frozen=True):
         forget_start(host, self.name)
 
 
+class DismissCoordinator(_Undo, frozen=True):
+    """One of several coordinators ends, and its keys and its copy of the record go; not so one that is left alone."""
+
+    unit: str
+
+    async def run(self, host: Host) -> None:
+        if not host.path(RECORD).exists():
+            await host.systemd.stop(self.unit)
+        if not host.path(RECORD).exists():
+            shutil.rmtree(host.path(COORDINATOR), ignore_errors=True)
+
+
 class UnmaskUnit(_Undo, frozen=True):
     """A unit that we masked."""
 
@@ -242,6 +254,7 @@ Undo = Union[  # noqa: UP007 - msgspec wants the names at run time
     RestoreSysctl,
     RemoveUnit,
     RestoreUnit,
+    DismissCoordinator,
     UnmaskUnit,
     RemoveImage,
     RemoveRoute,

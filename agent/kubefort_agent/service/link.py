@@ -76,7 +76,13 @@ class Link:
             await self._round()
             if time.monotonic() - began > STEADY:
                 pauses = backoff(0.5, 10.0)
-            await asyncio.sleep(next(pauses))
+            soon = self._several() and time.monotonic() - self._heard < PATIENCE
+            await asyncio.sleep(min(next(pauses), 1.0) if soon else next(pauses))
+
+    def _several(self) -> str:
+        """The addresses of all coordinators as one, where each control plane has one."""
+        spec = self._held()
+        return ",".join(self._elsewhere()) if spec is not None and spec.store_epoch else ""
 
     async def _round(self) -> None:
         """Every address in turn."""
@@ -84,6 +90,9 @@ class Link:
             known = dict.fromkeys(filter(None, (self._last, *self._addresses())))
             if time.monotonic() - self._heard > PATIENCE:
                 known |= dict.fromkeys(self._elsewhere())
+            elif self._several():
+                known = {}
+            known = dict.fromkeys(filter(None, (self._several(), *known)))
         except (KubefortError, OSError) as error:
             _log.error("no address of a coordinator", error=str(error))
             return
@@ -150,7 +159,8 @@ class Link:
                 spec=encode(held) if held else b"",
             )
         )
-        while fingerprint(self._identity / "tls.crt") == identity:
+        alone = not self._several()
+        while fingerprint(self._identity / "tls.crt") == identity and not (alone and self._several()):
             report.changed.clear()
             yield Request(status=encode(report.status()))
             while report.events:
@@ -160,4 +170,4 @@ class Link:
                     report.events.popleft()
             with contextlib.suppress(TimeoutError):
                 await within(STATUS_EVERY, report.changed.wait())
-        _log.info("the identity changed: connecting anew")
+        _log.info("another identity, or more coordinators: connecting anew")

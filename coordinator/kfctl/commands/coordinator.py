@@ -6,11 +6,12 @@ from pathlib import Path
 
 import click
 from kfctl.options import Output, config_of, dry_run_option, example, output_option, run, timeout_option
+from kubefort.model.cluster import StoreKind
 
 
 @click.group()
 def command() -> None:
-    """The coordinator itself: backup, restore, overrule."""
+    """The coordinator itself: backup, restore, store, overrule."""
 
 
 @command.command(epilog=example("kfctl coordinator backup /root/coordinator.age"))
@@ -45,6 +46,24 @@ def restore(
     from kfctl.coordinators import restore
 
     run(restore(config_of(context), file, identity, address, dry_run, output))
+
+
+@command.command(epilog=example("kfctl coordinator store etcd"))
+@click.argument("kind", type=click.Choice(["sqlite", "etcd"]))
+@click.option("--force", is_flag=True, help="With sqlite, where etcd is lost: go on with this host's copy.")
+@timeout_option("30m")
+@dry_run_option
+@output_option
+@click.pass_context
+def store(context: click.Context, kind: StoreKind, force: bool, timeout: float, dry_run: bool, output: Output) -> None:
+    """Move the coordinator's record.
+
+    etcd: every control-plane host runs a coordinator; one leads, and another one goes on when it fails. sqlite: the one
+    that leads goes on alone. After --force, keep hosts that are off that way until `kfctl etcd restore` is done.
+    """
+    from kfctl.coordinators import move
+
+    run(move(config_of(context), kind, timeout, dry_run, output, force=force))
 
 
 @command.command(epilog=example("kfctl coordinator overrule cp2"))

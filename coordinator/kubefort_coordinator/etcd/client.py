@@ -13,7 +13,7 @@ from kubefort.identity import CALLS_ONCE
 
 T = TypeVar("T")
 
-_OPTIONS = (
+OPTIONS = (
     CALLS_ONCE,
     ("grpc.enable_http_proxy", 0),
     ("grpc.use_local_subchannel_pool", 1),
@@ -148,7 +148,7 @@ class EtcdClient:
             stub = rpc_pb2_grpc.MaintenanceStub(self._channel(endpoint))
             answer = await stub.Status(rpc_pb2.StatusRequest(), timeout=self.timeout)
         except grpc.aio.AioRpcError as error:
-            raise _translated(endpoint, error) from error
+            raise translated(endpoint, error) from error
         return MemberStatus(
             endpoint=endpoint,
             member_id=answer.header.member_id,
@@ -194,7 +194,7 @@ class EtcdClient:
         try:
             await _maintenance(self._channel(endpoint)).Defragment(rpc_pb2.DefragmentRequest(), timeout=timeout)
         except grpc.aio.AioRpcError as error:
-            raise _translated(endpoint, error) from error
+            raise translated(endpoint, error) from error
 
     async def count(self, prefix: str) -> int:
         """How many keys begin with that."""
@@ -218,7 +218,7 @@ class EtcdClient:
                 try:
                     await stub.MoveLeader(request, timeout=self.timeout)
                 except grpc.aio.AioRpcError as error:
-                    raise _translated(endpoint, error) from error
+                    raise translated(endpoint, error) from error
                 return
         raise Unavailable("etcd's leader does not answer, or there is none")
 
@@ -241,7 +241,7 @@ class EtcdClient:
             async for answer in stub.Snapshot(rpc_pb2.SnapshotRequest()):
                 yield answer.blob
         except grpc.aio.AioRpcError as error:
-            raise _translated(endpoint, error) from error
+            raise translated(endpoint, error) from error
 
     async def _by_peer_urls(self, peer_urls: Sequence[str]) -> Member | None:
         wanted = set(peer_urls)
@@ -254,7 +254,7 @@ class EtcdClient:
     def _channel(self, endpoint: str) -> grpc.aio.Channel:
         if endpoint not in self._channels:
             target = endpoint.removeprefix("https://").rstrip("/")
-            self._channels[endpoint] = grpc.aio.secure_channel(target, self._credentials, options=_OPTIONS)
+            self._channels[endpoint] = grpc.aio.secure_channel(target, self._credentials, options=OPTIONS)
         return self._channels[endpoint]
 
     async def _anywhere(self, call: Callable[[Any], Awaitable[T]]) -> T:
@@ -263,7 +263,7 @@ class EtcdClient:
             try:
                 return await call(self._channel(endpoint))
             except grpc.aio.AioRpcError as error:
-                failure = _translated(endpoint, error)
+                failure = translated(endpoint, error)
                 if not isinstance(failure, Unavailable):
                     raise failure from error
         raise failure
@@ -281,7 +281,8 @@ def _member(message: rpc_pb2.Member) -> Member:
     return Member(message.ID, message.name, tuple(message.peerURLs), tuple(message.clientURLs), bool(message.isLearner))
 
 
-def _translated(endpoint: str, error: grpc.aio.AioRpcError) -> KubefortError:
+def translated(endpoint: str, error: grpc.RpcError | grpc.aio.AioRpcError) -> KubefortError:
+    """Unavailable where another try, or another member, may do."""
     details = (error.details() or error.code().name).removeprefix("etcdserver: ")
     if error.code() in _TRANSIENT or "not supported for learner" in details:  # another member answers, or this one soon
         return Unavailable(f"etcd at {endpoint} does not answer: {details}")

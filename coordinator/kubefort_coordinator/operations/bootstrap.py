@@ -16,6 +16,7 @@ from kubefort.model.spec import VipKey
 from kubefort_coordinator import authorities
 from kubefort_coordinator.balancers import need_image
 from kubefort_coordinator.coordinator import Coordinator
+from kubefort_coordinator.operations import store
 from kubefort_coordinator.operations.kind import Kind
 from kubefort_coordinator.phases import Phase
 from kubefort_coordinator.phases.controlplane import StartControlPlane, StartFirstControlPlane, WaitForApiServer
@@ -57,6 +58,7 @@ def phases(arguments: BootstrapArguments, _: Coordinator) -> tuple[Phase, ...]:
         RegisterNodes(hosts=everybody),
         *((ApplyObjects(),) if others else ()),
         CompleteBootstrap(),
+        *(store.phases("etcd") if arguments.cluster.store == "etcd" else ()),
     )
 
 
@@ -82,6 +84,8 @@ def check_settings(arguments: BootstrapArguments, coordinator: Coordinator) -> N
         raise InvalidInput("; ".join(map(str, problems)), "mend cluster.yaml and check it: `kfctl config validate`")
     if len(arguments.manifests) != len(arguments.cluster.pod_network_manifests):
         raise InvalidInput("the manifests of the pod network did not come along", "type `kfctl init` again")
+    if arguments.cluster.store == "etcd":
+        store.need_three(sum(each.role == CONTROL_PLANE for each in entries(arguments)))
     for given in arguments.cluster.authorities.values():
         authorities.read(given)
     version = arguments.cluster.kubernetes_version

@@ -11,6 +11,7 @@ from kubefort.model.operation import RestoreArguments
 from kubefort_coordinator.coordinator import Coordinator
 from kubefort_coordinator.keys import versions
 from kubefort_coordinator.operations.kind import Kind
+from kubefort_coordinator.operations.store import need_alone
 from kubefort_coordinator.phases import Phase
 from kubefort_coordinator.phases.controlplane import JoinEtcd, StartControlPlane, WaitForApiServer
 from kubefort_coordinator.phases.nodes import RegisterNodes, StartNodes
@@ -43,6 +44,7 @@ def _planes(arguments: RestoreArguments, coordinator: Coordinator) -> list[str]:
 def check(arguments: RestoreArguments, coordinator: Coordinator) -> None:
     """Raises where there is nothing to restore from, or nobody to restore it on."""
     coordinator.records.need_own_etcd()
+    need_alone(coordinator, "the restore would stop it")
     coordinator.restore_tool()
     if arguments.host not in _planes(arguments, coordinator):
         raise InvalidInput(f"{arguments.host} is no control-plane host among those that take part", "see `kfctl nodes`")

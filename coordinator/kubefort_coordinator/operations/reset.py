@@ -13,6 +13,7 @@ from kubefort_coordinator.balancers import balanced
 from kubefort_coordinator.coordinator import Coordinator
 from kubefort_coordinator.etcd.quorum import quorum, weakened
 from kubefort_coordinator.operations.kind import Kind
+from kubefort_coordinator.operations.store import need_alone
 from kubefort_coordinator.phases import Phase
 from kubefort_coordinator.phases.handover import DrainApiServer
 from kubefort_coordinator.phases.leave import FORCE, ClearHost, DeleteNode, EmptyHost, ForgetHost, LeaveEtcd
@@ -50,6 +51,8 @@ def check(arguments: ResetArguments, coordinator: Coordinator) -> None:
             f"{host.name} is still kubeadm's, and a reset would take it out of that cluster",
             "to give up adopting, on each host: `systemctl disable --now kubefort-agent kubefort-coordinator`",
         )
+    if coordinator.control_planes() == [host]:
+        need_alone(coordinator, f"{host.name} has the last coordinator")
     if arguments.successor:
         _check_successor(host, arguments.successor, coordinator)
     if arguments.drain is not None:

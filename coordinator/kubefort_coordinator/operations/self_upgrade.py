@@ -13,6 +13,7 @@ from kubefort.model.operation import SelfUpgradeArguments
 from kubefort_coordinator import packages, virtualip
 from kubefort_coordinator.coordinator import Coordinator
 from kubefort_coordinator.operations.kind import Kind
+from kubefort_coordinator.operations.store import need_alone
 from kubefort_coordinator.operations.turns import only
 from kubefort_coordinator.phases import Phase
 from kubefort_coordinator.phases.handover import make_way
@@ -44,6 +45,7 @@ def _own(arguments: SelfUpgradeArguments, coordinator: Coordinator) -> list[str]
 def check(arguments: SelfUpgradeArguments, coordinator: Coordinator) -> None:
     """Raises where packages are missing, new ones or those to go back to, or the coordinator would stay behind."""
     coordinator.records.need_whole_cluster()
+    need_alone(coordinator, "an older coordinator may not understand what a newer one has written")
     coordinator.need_agents(*arguments.hosts)
     upgrades.at_once(arguments.max_unavailable, len(arguments.hosts))
     if not 10 <= arguments.patience_s <= 900:

@@ -96,7 +96,7 @@ class ClusterRecord(Document, frozen=True):
     """The cluster and how far it is. `expected`: the hosts that its bootstrap waits for, `first` among them.
 
     etcd_token    names the last restore of etcd, "": there was none; `restored` is the same once it serves those data
-    term          see NodeSpec
+    term          see NodeSpec, also for `store_epoch`
     drained       the host whose API server load balancers leave alone, because it is to stop; "": none
     restarts      component → when its restart was last asked for (RFC 3339)
     key_versions  key → the version that counts, 1 where none is named; `rotation`: those that get the next one
@@ -129,6 +129,7 @@ class ClusterRecord(Document, frozen=True):
     renew_before: float = 0.0
     revision: int = 0
     noted: float = 0.0
+    store_epoch: int = 0
     before: Before | None = None
     borrowed: dict[str, str] = {}
 

@@ -108,6 +108,8 @@ class Control(ControlServiceServicer):
             operations=tuple(self._runner.states()),
             former_version=record.upgrade.old if record and record.upgrade else "",
             snapshots=tuple(map(_seen, coordinator.records.snapshots())),
+            store=coordinator.store_kind,
+            address=coordinator.records.settings().address,
             requests=authorities.waiting(coordinator.records),
         )
 

@@ -1,4 +1,4 @@
-"""Where the coordinator keeps its records: an interface of documents by kind and name, and SQLite behind it."""
+"""Where the coordinator keeps its records: documents by kind and name, and SQLite or etcd behind it."""
 
 from __future__ import annotations
 

@@ -99,5 +99,10 @@ class SqliteStore:
         rows = self._execute("SELECT number, body FROM events WHERE number > ? ORDER BY number", (after,))
         return [(int(number), bytes(body)) for number, body in rows]
 
+    def settle(self) -> None:
+        """Close, with everything in the one file. Raises Unavailable where somebody else has it open."""
+        with contextlib.closing(self):
+            self._execute("PRAGMA journal_mode=DELETE")
+
     def close(self) -> None:
         self._database.close()

@@ -10,6 +10,7 @@ Role = Literal["control-plane", "worker"]
 RunMode = Literal["static-pod", "systemd", "docker"]
 KeyAlgorithm = Literal["ECDSA-P256", "RSA-2048"]
 LoadBalancer = Literal["none", "haproxy", "nginx", "local", "external"]
+StoreKind = Literal["sqlite", "etcd"]
 AuthorityName = Literal["kubernetes", "etcd", "front-proxy"]
 
 CONTROL_PLANE: Role = "control-plane"
@@ -105,6 +106,7 @@ class Cluster(Document, frozen=True):
     components           component's name → settings; a component that is missing has the defaults
     authorities          those that Kubefort does not make itself
     external_etcd        client URLs of an etcd that others run; (): a member on each control-plane host
+    store                of the coordinator's record; with etcd, each control-plane host has a coordinator
     """
 
     kubernetes_version: str
@@ -125,6 +127,7 @@ class Cluster(Document, frozen=True):
     etcd_snapshots: EtcdSnapshots = EtcdSnapshots()
     authorities: dict[AuthorityName, GivenAuthority] = {}
     external_etcd: tuple[str, ...] = ()
+    store: StoreKind = "sqlite"
 
     @property
     def external_authorities(self) -> tuple[AuthorityName, ...]:

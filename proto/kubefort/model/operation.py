@@ -14,6 +14,7 @@ from kubefort.model.cluster import (
     HostEntry,
     LoadBalancer,
     RunMode,
+    StoreKind,
     Taint,
 )
 from kubefort.model.spec import Stage
@@ -156,6 +157,12 @@ class RestoreArguments(Document, frozen=True):
     hosts: tuple[str, ...]
     snapshot: str = ""
     discard: bool = False
+
+
+class StoreArguments(Document, frozen=True):
+    """The coordinator's record moves."""
+
+    to: StoreKind
 
 
 class OverruleArguments(Document, frozen=True):
@@ -383,7 +390,10 @@ class SnapshotOverview(Document, frozen=True):
 
 
 class Overview(Document, frozen=True):
-    """What the coordinator knows. `time` by its clock; `former_version`: where `kfctl upgrade rollback` would go."""
+    """What the coordinator knows. `time` by its clock; `former_version`: where `kfctl upgrade rollback` would go.
+
+    store     where its record lies now, whatever the cluster's settings say; `address`: of the one that answers
+    """
 
     version: str
     time: float
@@ -393,3 +403,5 @@ class Overview(Document, frozen=True):
     former_version: str = ""
     snapshots: tuple[SnapshotOverview, ...] = ()
     requests: tuple[SigningRequest, ...] = ()
+    store: StoreKind = "sqlite"
+    address: str = ""

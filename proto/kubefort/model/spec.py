@@ -38,7 +38,7 @@ STAGES: tuple[Stage, ...] = ("absent", "enrolled", "prepared", "etcd", "control-
 class Artifact(Document, frozen=True):
     """A file of a bundle, a copy of etcd's data, or a package. `ref`: an image's full reference; `size` in bytes."""
 
-    kind: Literal["binary", "image", "snapshot", "package"]
+    kind: Literal["binary", "image", "snapshot", "package", "file"]
     name: str
     sha256: str
     size: int
@@ -163,6 +163,7 @@ class NodeSpec(Document, frozen=True):
     etcd          None on a control plane that is further than "etcd": it stands still, for its member begins anew
     containerd    the version of its package that is to be installed now; "": whichever the host has
     adopted       kubeadm made this host a node: what it left there is ours, and in nobody's way
+    store_epoch   not 0: every control plane runs a coordinator (kubefort.coordinators), and keeps its `bundles`
     term          of the coordinator: one that is restored from a backup has a later one than the one before
     """
 
@@ -190,6 +191,8 @@ class NodeSpec(Document, frozen=True):
     trial: Trial | None = None
     containerd: str = ""
     adopted: bool = False
+    store_epoch: int = 0
+    bundles: dict[str, tuple[Artifact, ...]] = {}
 
     def reaches(self, stage: Stage) -> bool:
         """Whether the host shall be at least at `stage`."""

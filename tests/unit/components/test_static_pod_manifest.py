@@ -5,10 +5,10 @@ from typing import Any
 import pytest
 import yaml
 from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS as COMPONENTS
+from kubefort.kubeadm.names import READ_AT_START
 from kubefort.model.cluster import ComponentSettings
 from kubefort_agent.components import component
 from kubefort_agent.resources import StaticPod
-from kubefort.kubeadm.names import READ_AT_START
 from kubefort_agent.runmodes.static_pod import resources
 
 from tests.unit.components.specs import make_context

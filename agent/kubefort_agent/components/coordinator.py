@@ -1,0 +1,33 @@
+"""One of several coordinators, on a control-plane host. It reaches etcd as the host's API server does."""
+
+from __future__ import annotations
+
+from kubefort.coordinators import Coordinators
+from kubefort.document import encode
+from kubefort.kubeadm.addresses import host_port
+from kubefort.model.spec import NodeSpec
+from kubefort.paths import COORDINATORS, PKI
+
+from kubefort_agent.components.etcd import CLIENT_PORT
+from kubefort_agent.resources import BundleCopy, CoordinatorUnit, File, Resource, Secret
+from kubefort_agent.resources.secret import KEPT
+
+
+def coordinator(spec: NodeSpec) -> tuple[Resource, ...]:
+    """The bundles first: it may lead as soon as it runs."""
+    key, addresses = f"store-key-{spec.store_epoch}", tuple(node.address for node in spec.control_planes())
+    own_first = sorted(addresses, key=lambda address: address != spec.node.address)
+    told = Coordinators(
+        epoch=spec.store_epoch,
+        address=spec.node.address,
+        addresses=addresses,
+        key=str(KEPT / key),
+        etcd=spec.cluster.external_etcd or tuple(f"https://{host_port(each, CLIENT_PORT)}" for each in own_first),
+        etcd_files=(f"{PKI}/etcd/ca.crt", f"{PKI}/apiserver-etcd-client.crt", f"{PKI}/apiserver-etcd-client.key"),
+    )
+    return (
+        *(BundleCopy(version, parts) for version, parts in spec.bundles.items()),
+        Secret(KEPT / key, key),
+        File(COORDINATORS, encode(told)),
+        CoordinatorUnit("kubefort-coordinator.service", ""),
+    )

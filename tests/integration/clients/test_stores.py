@@ -1,0 +1,180 @@
+"""The store's contract, alike in SQLite and in a real etcd; and what only several coordinators must hold to."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from kubefort.errors import KubefortError, Unavailable
+from kubefort_coordinator.etcd import election, keyspace
+from kubefort_coordinator.etcd.election import LEADER, campaign
+from kubefort_coordinator.etcd.keyspace import Keyspace
+from kubefort_coordinator.store import Store, etcd, sqlite
+from kubefort_coordinator.store.etcd import EtcdStore
+from kubefort_coordinator.store.sqlite import SqliteStore
+
+from tests.integration.clients.members import Members
+from tests.lab.shell import until
+
+Next = Callable[[], Store]
+"""The store as the next coordinator finds it: after a restart, or on another host."""
+
+
+@pytest.fixture(scope="module")
+def members(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Members]:
+    members = Members(tmp_path_factory.mktemp("etcd"))
+    process = members.start(0)
+    yield members
+    process.stop()
+
+
+class Hosts:
+    """Each has a file of its own. The first of etcd's endpoints is dead."""
+
+    def __init__(self, members: Members, folder: Path) -> None:
+        pems = members.authority.certificate, members.user.certificate, members.user.key
+        self.keys = Keyspace(lambda: ((members.endpoint(1), members.endpoint(0)), *pems), f"{folder}/")
+        self.folder, self.stores = folder, list[EtcdStore]()
+        until("etcd answers", self._answers, 120)
+
+    def _answers(self) -> bool:
+        with contextlib.suppress(Unavailable):
+            return not self.keys.get(LEADER)
+        return False
+
+    def follower(self, key: bytes = b"k" * 32) -> EtcdStore:
+        self.stores.append(store := EtcdStore(self.folder / f"{len(self.stores)}.db", self.keys, key))
+        store.catch_up()
+        return store
+
+    def leader(self) -> EtcdStore:
+        self.resign()
+        store = self.follower()
+        store.leadership = campaign(self.keys, "a")
+        return store
+
+    def resign(self) -> None:
+        for store in self.stores:
+            if store.leadership is not None:
+                store.leadership.resign()
+
+
+@pytest.fixture
+def hosts(members: Members, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Hosts]:
+    monkeypatch.setattr(keyspace, "TIMEOUT_S", 60.0)  # a busy machine deposes nobody
+    monkeypatch.setattr(election, "LEASE_S", 300)
+    monkeypatch.setattr(etcd, "ENTRIES_KEPT", 4)
+    yield (hosts := Hosts(members, tmp_path))
+    hosts.resign()
+    hosts.keys.close()
+    for each in hosts.stores:
+        each.close()
+
+
+@pytest.fixture(params=["sqlite", "etcd"])
+def opened(request: pytest.FixtureRequest, tmp_path: Path) -> Next:
+    if request.param == "sqlite":
+        return lambda: SqliteStore(tmp_path / "kubefort.db")
+    hosts: Hosts = request.getfixturevalue("hosts")
+    return hosts.leader
+
+
+def test_documents_stay_in_the_order_of_their_first_writing(opened: Next) -> None:
+    store = opened()
+    for number, name in enumerate("cbacba"):
+        store.put("host", name, b"%d" % number)
+    assert (store.delete("host", "c"), store.delete("host", "c")) == (True, False)
+    for each in (store, opened()):
+        assert each.items("host") == [("b", b"4"), ("a", b"5")]
+        assert (each.get("host", "a"), each.get("host", "c"), each.get("token", "a")) == (b"5", None, None)
+
+
+def test_a_failed_transaction_leaves_nothing(opened: Next) -> None:
+    store = opened()
+    store.put("host", "a", b"old")
+    with contextlib.suppress(KeyError), store.transaction():
+        store.put("host", "a", b"new")
+        with store.transaction():
+            store.add_event(b"new")
+        assert store.get("host", "a") == b"new"
+        raise KeyError
+    store.put("token", "later", b"1")
+    for each in (store, opened()):
+        assert (each.items("host"), each.events()) == ([("a", b"old")], [])
+
+
+def test_a_transaction_may_be_larger_than_any_of_etcds(opened: Next) -> None:
+    store, specs = opened(), [(f"w{number}", os.urandom(1000)) for number in range(2000)]
+    with store.transaction():
+        for name, body in specs:
+            store.put("spec", name, body)
+    assert opened().items("spec") == specs
+
+
+def test_old_events_make_room(opened: Next, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sqlite, "EVENTS_KEPT", 3)
+    store = opened()
+    numbers = [store.add_event(b"%d" % number) for number in range(6)]
+    assert store.events(numbers[4]) == [(numbers[5], b"5")]
+    assert [body for _, body in opened().events()] == [b"3", b"4", b"5"]
+
+
+def test_only_one_leads_and_writes(hosts: Hosts) -> None:
+    hosts.leader()
+    assert campaign(hosts.keys, "b") is None
+    with pytest.raises(Unavailable, match="leads no more"):
+        hosts.follower().put("host", "a", b"1")
+
+
+def test_a_deposed_leader_that_does_not_know_it_changes_nothing(hosts: Hosts) -> None:
+    store = hosts.leader()
+    store.put("host", "a", b"1")
+    hosts.keys.write({}, {LEADER: b"another one"})
+    with pytest.raises(Unavailable, match="leads no more"):
+        store.put("host", "a", b"2")
+    assert store.get("host", "a") == hosts.follower().get("host", "a") == b"1"
+
+
+def test_a_write_whose_answer_is_lost_counts_once(hosts: Hosts, monkeypatch: pytest.MonkeyPatch) -> None:
+    store, write = hosts.leader(), hosts.keys.write
+
+    def twice(*arguments: Any) -> bool:
+        write(*arguments)
+        return write(*arguments)
+
+    monkeypatch.setattr(hosts.keys, "write", twice)
+    store.add_event(b"1")
+    store.add_event(b"2")
+    assert [body for _, body in hosts.follower().events()] == [b"1", b"2"]
+
+
+def test_who_was_away_for_longer_than_the_log_begins_anew(hosts: Hosts) -> None:
+    store = hosts.leader()
+    store.put("host", "gone", b"1")
+    late = hosts.follower()
+    store.delete("host", "gone")
+    for number in range(9):
+        store.put("host", "a", b"%d" % number)
+    late.catch_up()
+    assert late.items("host") == [("a", b"8")]
+    assert hosts.keys.get(etcd._name(1, 0)) == b""
+
+
+def test_nobody_follows_an_etcd_with_older_data(hosts: Hosts) -> None:
+    store = hosts.leader()
+    store.put("host", "a", b"1")
+    older = hosts.keys.get(etcd.HEAD)
+    store.put("host", "a", b"2")
+    hosts.keys.write({}, {etcd.HEAD: older})
+    with pytest.raises(KubefortError, match="older record"):
+        store.catch_up()
+
+
+def test_without_the_key_nothing_is_read(hosts: Hosts) -> None:
+    hosts.leader().put("file", "ca.key", b"secret")
+    with pytest.raises(KubefortError, match="not written by a coordinator"):
+        hosts.follower(b"x" * 32)
