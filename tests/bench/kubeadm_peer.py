@@ -5,9 +5,12 @@ from __future__ import annotations
 import secrets
 from dataclasses import dataclass
 
+from kubefort.kubeadm.versions import parse, rules
+
 from tests.bench import keepalived
 from tests.lab import Host, each
 
+SOCKET = "unix:///run/containerd/containerd.sock"
 CONTAINERD = """version = 2
 [plugins."io.containerd.grpc.v1.cri"]
   sandbox_image = "{pause}"
@@ -41,7 +44,7 @@ kind: InitConfiguration
 bootstrapTokens: [{{token: {token}}}]
 certificateKey: {key}
 localAPIEndpoint: {{advertiseAddress: {address}}}
-nodeRegistration: {{ignorePreflightErrors: [SystemVerification]}}
+nodeRegistration: {{criSocket: "{socket}", ignorePreflightErrors: [SystemVerification]}}
 ---
 apiVersion: kubeadm.k8s.io/v1beta4
 kind: ClusterConfiguration
@@ -106,11 +109,16 @@ class Peer:
         endpoint = self.vip or first.address
         if self.vip:
             keepalived.start(first, self.vip, first=True)
-        config = CONFIG.format(token=token, key=key, address=first.address, endpoint=endpoint, version=self.version)
+        config = CONFIG.format(
+            socket=SOCKET, token=token, key=key, address=first.address, endpoint=endpoint, version=self.version
+        )
+        config = config.replace("kubeadm.k8s.io/v1beta4", rules(parse(self.version)).config_api)
+        if not rules(parse(self.version)).fail_cgroup_v1:
+            config = config.replace("failCgroupV1: false\n", "")
         first.write("/root/kubeadm.yaml", config)
         first.run("kubeadm", "init", "--config=/root/kubeadm.yaml", "--upload-certs", timeout=600)
         join = (
-            *("kubeadm", "join", f"{endpoint}:6443", f"--token={token}"),
+            *("kubeadm", "join", f"{endpoint}:6443", f"--token={token}", f"--cri-socket={SOCKET}"),
             *("--discovery-token-unsafe-skip-ca-verification", "--ignore-preflight-errors=SystemVerification"),
         )
 

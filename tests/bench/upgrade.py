@@ -3,7 +3,7 @@
 The load: 20 writes and 10 reads a second, each a connection of its own, and 50 watches through the virtual IP, and a
 Deployment with a PodDisruptionBudget. kubeadm's upgrade is done as its documents say, with a drain of each node, and
 keepalived as these have it. Both find binaries and images of the new version on every host.
-MODE: how our control plane runs (static-pod).
+MODE: how our control plane runs (static-pod). STEP=patch: v1.20.2 → v1.20.3, which the lab makes up, on bookworm.
 """
 
 from __future__ import annotations
@@ -18,10 +18,12 @@ from dataclasses import asdict, dataclass
 from tests.bench.prepared import for_kubeadm, give
 from tests.cluster import checks, modes, web
 from tests.cluster.load import Available, Load
-from tests.cluster.operator import BUNDLE, Operator
+from tests.cluster.operator import Operator
 from tests.lab import Host, Lab, bundle, each
 
-OLD, NEW = "v1.35.6", "v1.36.2"
+STEPS = {"minor": ("trixie", "v1.35.6", "v1.36.2"), "patch": ("bookworm", "v1.20.2", "v1.20.3")}
+SUITE, OLD, NEW = STEPS[os.environ.get("STEP") or "minor"]
+IGNORED = "--ignore-preflight-errors=SystemVerification,CoreDNSUnsupportedPlugins,CoreDNSMigration"
 NEW_BINARIES = "/opt/new"
 PATIENCE = 600.0
 
@@ -61,12 +63,11 @@ def is_new(operator: Operator, name: str) -> bool:
 
 def ours(mode: str) -> Found:
     with Lab("bench-upgrade") as lab:
-        operator = Operator.with_hosts(lab, "trixie", OLD, 3, 2)
+        operator = Operator.with_hosts(lab, SUITE, OLD, 3, 2)
         modes.build(operator, mode)
         with operator.steps.step("binaries and images to every host"):
             each(lambda host: give(host, f"/opt/kubefort/bin/{NEW}", NEW), operator.hosts)
-            operator.first.put(bundle.ensure(NEW), f"{BUNDLE}-new")
-            operator.first.run("kfctl", "bundle", "add", f"{BUNDLE}-new", timeout=600)
+            operator.add_bundle(bundle.ensure(NEW))
         found = measure(operator, lambda: print(operator.first.run("kfctl", "upgrade", "apply", NEW, timeout=3000)))
         assert all(is_new(operator, host.name) for host in operator.hosts)
         return found
@@ -74,7 +75,7 @@ def ours(mode: str) -> Found:
 
 def peer() -> Found:
     with Lab("bench-upgrade") as lab:
-        operator = Operator.with_hosts(lab, "trixie", OLD, 3, 2)
+        operator = Operator.with_hosts(lab, SUITE, OLD, 3, 2)
         kubeadm = for_kubeadm(operator)
         with operator.steps.step("kubeadm init and joins"):
             kubeadm.build()
@@ -89,7 +90,7 @@ def by_kubeadm(operator: Operator) -> None:
         with operator.steps.step(f"  {host.name}"):
             replace(host, "kubeadm")
             words = ("apply", NEW, "--yes") if host == operator.first else ("node",)
-            command = ("kubeadm", "upgrade", *words, "--ignore-preflight-errors=SystemVerification")
+            command = ("kubeadm", "upgrade", *words, IGNORED)
             operator.retry("kubeadm upgrade", lambda h=host, c=command: h.run(*c, timeout=PATIENCE), PATIENCE)
             drain = ("drain", host.name, "--ignore-daemonsets", "--delete-emptydir-data")
             operator.retry("kubectl drain", lambda d=drain: operator.kubectl(*d, timeout=PATIENCE), PATIENCE)

@@ -81,11 +81,12 @@ class Operator:
         with self.steps.step("install the packages"):
             each(self.install_on, self.hosts)
 
-    def install_on(self, host: Host) -> None:
+    def install_on(self, host: Host, others: list[Path] | None = None) -> None:
+        chosen = others or packages()
         host.allow_realtime("kubefort-vip.service")
-        for package in packages():
+        for package in chosen:
             host.put(package, f"/root/{package.name}")
-        host.run("dpkg", "--install", *(f"/root/{package.name}" for package in packages()), timeout=180)
+        host.run("dpkg", "--install", *(f"/root/{package.name}" for package in chosen), timeout=180)
 
     def init(self, *arguments: str) -> str:
         """`kfctl init` on the first host; returns what it printed."""

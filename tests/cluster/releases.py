@@ -1,14 +1,19 @@
-"""Further releases of Kubefort, made of the packages in dist/."""
+"""Further releases of Kubefort, made of the packages in dist/, and the one before."""
 
 from __future__ import annotations
 
+import os
+import sys
 import tempfile
 from pathlib import Path
 
 from kubefort import __version__, files
 
-from tests.cluster.operator import packages
+from tests.cluster.operator import PACKAGES, REPOSITORY, packages
 from tests.lab.shell import run
+
+BEFORE_ANY_RELEASE = "5f14ea3"
+"""The commit that stands in until there is a tag."""
 
 
 def release(folder: Path, version: str, broken: str = "") -> list[Path]:
@@ -29,3 +34,22 @@ def release(folder: Path, version: str, broken: str = "") -> list[Path]:
             run("dpkg-deb", "--build", "-Zgzip", "-z1", root, made[-1], timeout=120)
     (folder / "SHA256SUMS").write_text("".join(f"{files.sha256(each)}  {each.name}\n" for each in made))
     return made
+
+
+def previous(folder: Path) -> list[Path]:
+    """The packages of the release before this commit, built from its sources."""
+    git = ("git", "-C", REPOSITORY)
+    tags = run(*git, "tag", "--list", "v*", "--merged=HEAD", "--no-contains=HEAD", "--sort=version:refname").split()
+    run(*git, "archive", f"--output={folder}/sources.tar", tags[-1] if tags else BEFORE_ANY_RELEASE)
+    run("tar", "-xf", folder / "sources.tar", "-C", folder)
+    path = f"PATH={Path(sys.executable).parent}:{os.environ['PATH']}"
+    run(
+        "env",
+        path,
+        "SOURCE_DATE_EPOCH=1700000000",
+        f"PYTHONPATH={folder}/proto",
+        sys.executable,
+        folder / "packaging/build.py",
+        timeout=900,
+    )
+    return [next((folder / "dist").glob(f"{name}_*.deb")) for name in PACKAGES]

@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 import json
-import time
 
 import pytest
 
 from tests.cluster import checks, web
-from tests.cluster.load import Available, Load
 from tests.cluster.operator import Operator
 from tests.lab import Lab, bundle
 
@@ -30,27 +28,12 @@ def operator(lab: Lab) -> Operator:
 
 
 def test_nobody_notices_the_upgrade(operator: Operator) -> None:
-    with Load(operator) as load:
-        with Available(load, web.NAME) as available:
-            begin = time.monotonic()
-            with operator.steps.step(f"kfctl upgrade apply {NEW} under load"):
-                print(operator.first.run("kfctl", "upgrade", "apply", NEW, f"--bundle={NEW_BUNDLE}", timeout=1500))
-            took = time.monotonic() - begin
-            time.sleep(2)
-        load.settle()
-        operator.steps.figure("upgrade", f"{took:.0f} s")
-        operator.steps.figure("load", load.summary())
-        print(f"{operator.steps.table()}\n{load.reasons()}")
-        assert load.failed == []
-        assert load.missed() == 0
-        assert available.fewest >= 2
-    assert load.done > 5 * took
+    with web.unnoticed(operator, "upgrade"):
+        operator.kfctl("upgrade", "apply", NEW, f"--bundle={NEW_BUNDLE}", timeout=1500)
 
 
 def test_everything_is_new_and_whole(operator: Operator) -> None:
-    nodes = operator.get("nodes")["items"]
-    assert {node["status"]["nodeInfo"]["kubeletVersion"] for node in nodes} == {NEW}
-    assert not any(node["spec"].get("unschedulable") for node in nodes)
+    assert checks.kubelets(operator) == {NEW}
     pods = operator.get("pods", "--namespace=kube-system")["items"]
     images = {c["image"].rpartition("/")[2] for pod in pods for c in pod["spec"]["containers"]}
     assert not any(OLD in image for image in images), images
@@ -72,17 +55,8 @@ def test_a_rollback_is_planned_first(operator: Operator) -> None:
 
 
 def test_nobody_notices_the_way_back(operator: Operator) -> None:
-    with Load(operator) as load:
-        with Available(load, web.NAME) as available, operator.steps.step(f"kfctl upgrade rollback to {OLD} under load"):
-            print(operator.first.run("kfctl", "upgrade", "rollback", timeout=1500))
-        load.settle()
-        operator.steps.figure("load on the way back", load.summary())
-        print(f"{operator.steps.table()}\n{load.reasons()}")
-        assert load.failed == []
-        assert load.missed() == 0
-        assert available.fewest >= 2
-    nodes = operator.get("nodes")["items"]
-    assert {node["status"]["nodeInfo"]["kubeletVersion"] for node in nodes} == {OLD}
-    assert not any(node["spec"].get("unschedulable") for node in nodes)
+    with web.unnoticed(operator, "rollback"):
+        operator.kfctl("upgrade", "rollback", timeout=1500)
+    assert checks.kubelets(operator) == {OLD}
     checks.whole(operator)
     checks.nothing_to_change(operator)

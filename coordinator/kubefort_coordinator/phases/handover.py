@@ -25,7 +25,7 @@ def who_notices(coordinator: Coordinator) -> list[str]:
     """Who is not served when the control planes restart one after the other, in sentences."""
     record, planes = coordinator.records.need_cluster(), coordinator.control_planes()
     if len(planes) == 1:
-        return [f"{planes[0].name} is the only control plane: the API is away while it restarts, a minute or two"]
+        return [f"{planes[0].name} is the only control plane: the API is away while it restarts, up to a minute"]
     found = []
     if len(planes) == 2 and not record.cluster.external_etcd:
         found.append("etcd has two members: no write is answered while one of them restarts, some seconds each")

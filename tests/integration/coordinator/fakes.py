@@ -30,7 +30,7 @@ esac
 """Restores whatever has the word etcd in it."""
 
 
-def bundle(folder: Path, version: str = "v1.36.2", etcdutl: bytes = ETCDUTL) -> Path:
+def bundle(folder: Path, version: str = "v1.36.2", etcdutl: bytes = ETCDUTL, etcd: str = "3.6.13") -> Path:
     """A bundle of tiny files."""
     lines = []
     for kind, names in ARTIFACTS.items():
@@ -41,7 +41,7 @@ def bundle(folder: Path, version: str = "v1.36.2", etcdutl: bytes = ETCDUTL) -> 
             ref = f"registry.k8s.io/{name}:{version}" if kind == "image" else ""
             line = {"kind": kind, "name": name, "file": f"{kind}/{name}", "sha256": digest, "size": len(content)}
             lines.append({**line, "ref": ref} if ref else line)
-    manifest = {"kubernetesVersion": version, "etcdVersion": "3.6.13", "artifacts": lines}
+    manifest = {"kubernetesVersion": version, "etcdVersion": etcd, "artifacts": lines}
     files.write(folder / "manifest.json", json.dumps(manifest))
     return folder
 
@@ -180,7 +180,14 @@ class FakeKubernetes:
 
     async def _node(self, name: str) -> dict[str, Any]:
         node = self.nodes.setdefault(name, {"metadata": {"name": name}, "spec": {}})
-        version = self.coordinators[-1].spec(name).running.cluster.kubernetes_version
+        coordinator = self.coordinators[-1]
+        spec = coordinator.spec(name).running
+        programs = (coordinator.bundles.find(each.sha256) for each in spec.artifacts if each.name == "kubelet")
+        version = (
+            next(programs).parents[1].name
+            if coordinator.records.need_host(name).borrowed
+            else spec.cluster.kubernetes_version
+        )
         node["status"] = {
             "nodeInfo": {"kubeletVersion": version},
             "capacity": {"ephemeral-storage": "40Gi"},

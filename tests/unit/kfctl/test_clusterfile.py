@@ -25,7 +25,7 @@ SHAPES = [
         'c.yaml:3:19: encryptionAtRest: expected true or false, found the text "som',
     ),
     ("certSans: a.example", "c.yaml:3:11: certSans: expected a list"),
-    ("podNetwork: flannel", "c.yaml:3:13: podNetwork: expected one of manifest, routed"),
+    ("podNetwork: flannel", "c.yaml:3:13: podNetwork: expected one of external, manifest, routed"),
     ("vip: {vrid: 5}", "c.yaml:3:6: vip: address is missing"),
     ("vip: {address: 10.0.0.9, vrid: true}", "c.yaml:3:32: vip.vrid: expected a whole number, found true"),
     ("hosts:\n- {name: a, role: master}", "c.yaml:4:19: hosts[0].role: expected one of control-plane, worker"),

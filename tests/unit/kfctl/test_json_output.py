@@ -9,17 +9,26 @@ from pathlib import Path
 import click
 import msgspec
 import pytest
-from kfctl import exits, thishost
+from kfctl import adopting, exits, thishost
+from kfctl.kubeadm_cluster import Found
 from kubefort import identity, paths
 from kubefort.model.cluster import Cluster, EtcdSnapshots, HostEntry, VirtualIP
 from kubefort.model.log import LogLine
-from kubefort.model.operation import HostOverview, OperationState, Overview, PhaseState, SnapshotOverview
+from kubefort.model.operation import (
+    HostOverview,
+    OperationState,
+    Overview,
+    PhaseState,
+    SigningRequest,
+    SnapshotOverview,
+)
 from kubefort.model.status import CertificateState, Check, Condition, Event, Facts, NodeStatus
 from kubefort.vipfile import VipStatus
 
 from tests.unit.kfctl.conftest import Kfctl
 from tests.unit.kfctl.fakes import FakeCoordinator, Running, operation
 from tests.unit.kfctl.test_examples import COMMANDS as ALL
+from tests.unit.kfctl.test_kubeadm_cluster import found as kubeadms
 from tests.unit.vip.said import ACTIVE
 
 PUBLISHED = Path(__file__).parents[3] / "docs" / "json-output.txt"
@@ -29,6 +38,7 @@ OWN_FORM = {"config print-defaults", "config schema", "kubeconfig", "completion"
 COMMANDS = {
     "init": "--dry-run",
     "join": "127.0.0.1:PORT --token abcdef.0123456789abcdef --ca-pin PIN --dry-run",
+    "adopt": "--dry-run",
     "token create": "",
     "token list": "",
     "token delete": "abcdef",
@@ -62,6 +72,8 @@ COMMANDS = {
     "operation resume": "op-1",
     "certs list": "",
     "certs renew": "--host cp1",
+    "certs requests": "",
+    "certs import": "signed.crt",
     "certs rotate-ca": "",
     "certs rotate-sa-key": "",
     "certs rotate-encryption-key": "",
@@ -72,6 +84,7 @@ COMMANDS = {
     "upgrade abort": "",
     "upgrade resume": "",
     "upgrade rollback": "",
+    "upgrade component": "etcd v1.36.3",
     "self-upgrade": "0.2.0",
     "config validate": "cluster.yaml",
     "bundle create": "v1.36.2 --dry-run",
@@ -87,6 +100,7 @@ COMMANDS = {
     "coordinator backup": "coordinator.age --dry-run",
     "coordinator restore": "coordinator.age --dry-run",
     "coordinator overrule": "cp1",
+    "coordinator store": "etcd",
     "convert": "--component etcd --to systemd",
     "restart": "etcd",
     "load-balancer set": "haproxy",
@@ -133,7 +147,13 @@ def world(fake: FakeCoordinator, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     async def here(_: str = "") -> str:
         return "127.0.0.1"
 
+    async def look() -> Found:
+        return kubeadms()
+
     monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(adopting, "_look", look)
+    monkeypatch.setattr(thishost, "require_root", lambda _: None)
+    Path("signed.crt").write_text("-----BEGIN CERTIFICATE-----\n-----END CERTIFICATE-----")
     monkeypatch.setattr(thishost, "hostname", lambda: "cp1")
     monkeypatch.setattr(thishost, "advertise_address", here)
     monkeypatch.setattr(paths, "IDENTITY", tmp_path / "identity")
@@ -154,7 +174,8 @@ def world(fake: FakeCoordinator, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     cluster = Cluster("v1.36.2", vip=VirtualIP("10.0.0.100"))
     upgraded = operation("succeeded", kind="upgrade", warnings=("mind",))
     saved = SnapshotOverview("before", 900.0, 901.0, 4096, 21, 20, "v1.36.2")
-    fake.overview = Overview("9.9.9", 1000.0, cluster, (host,), (upgraded,), "v1.35.6", (saved,))
+    asked = SigningRequest("cp1.kubelet", "kubernetes", "PEM")
+    fake.overview = Overview("9.9.9", 1000.0, cluster, (host,), (upgraded,), "v1.35.6", (saved,), (asked,))
     fake.states = [operation("succeeded", warnings=("mind",))]
     fake.logs = {"cp1": [(LogLine(1000.0, "ready"),)]}
     fake.events = [Event(1000.0, "w1", "Drift", "put back", "Warning", ("- a",))]

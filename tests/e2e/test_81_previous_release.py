@@ -1,0 +1,31 @@
+"""An agent that was built from the previous release joins this coordinator, and the other way round."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from tests.cluster import checks, releases
+from tests.cluster.operator import Operator
+from tests.lab import Lab
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
+
+
+@pytest.fixture(scope="module")
+def previous(tmp_path_factory: pytest.TempPathFactory) -> list[Path]:
+    return releases.previous(tmp_path_factory.mktemp("previous"))
+
+
+@pytest.mark.parametrize("older", ["w1", "cp1"])
+def test_a_worker_joins(previous: list[Path], older: str) -> None:
+    with Lab("previous-release") as lab:
+        operator = Operator.with_hosts(lab, "trixie", "v1.36.2", 1, 1)
+        for host in operator.hosts:
+            operator.install_on(host, previous if host.name == older else None)
+        operator.init()
+        operator.join(operator.workers[0])
+        checks.deploy_echo(operator)
+        checks.pods_talk(operator)
+        checks.nothing_to_change(operator)

@@ -1,0 +1,89 @@
+"""Requests go out, openssl signs them, certificates come in; and everything that is not taken."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+
+import grpc.aio
+import pytest
+from kubefort import identity, signing
+from kubefort.errors import InvalidInput
+from kubefort.kubeadm.certificates import Certificate
+from kubefort.model.cluster import GivenAuthority, HostEntry
+from kubefort.model.operation import ImportArguments, RotateArguments
+from kubefort.v1 import fleet_pb2
+from kubefort_coordinator import authorities
+
+from tests.cluster.outside import Outside
+from tests.integration.coordinator.conftest import LONG
+from tests.integration.coordinator.running import Running, arguments, running
+
+__all__ = ["running"]
+
+KUBELET = Certificate("kubelet", "kubernetes", "system:node:cp-1", ("system:nodes",))
+
+
+@pytest.fixture
+async def outside(running: Running, tmp_path: Path) -> Outside:
+    outside = Outside(tmp_path, "kubernetes")
+    given = {"kubernetes": GivenAuthority(str(outside.certificate))}
+    state = await running.start("bootstrap", arguments((HostEntry("cp-1", "control-plane"),), authorities=given))
+    await running.join("cp-1", "control-plane")
+    assert (await running.end(state.id)).status == "succeeded"
+    return outside
+
+
+async def ask(running: Running, request: str) -> str:
+    """The certificate, or why there is none."""
+    async with running.world.hosts[0].stub() as stub:
+        try:
+            message = fleet_pb2.SignCertificateRequest(name="kubelet", certificate_request=request)
+            return str((await stub.SignCertificate(message, timeout=LONG)).certificate)
+        except grpc.aio.AioRpcError as error:
+            return str(error.details())
+
+
+async def test_a_host_gets_what_was_signed_for_it_and_nothing_else(running: Running, outside: Outside) -> None:
+    records, request = running.world.coordinator.records, signing.request_for(identity.new_key(), KUBELET)
+    assert "external CA is needed for cp-1.kubelet" in await ask(running, request)
+    good = outside.sign(request)
+    wrong = {
+        "is not signed by": Outside(running.world.folder, "stranger").sign(request),
+        "is for CN=admin": outside.sign(request, "-subj", "/CN=admin"),
+        "extendedKeyUsage": outside.sign(request, "-copy_extensions", "none"),
+        "nobody asks for": outside.sign(signing.request_for(identity.new_key(), KUBELET)),
+    }
+    for words, bad in wrong.items():
+        with pytest.raises(grpc.aio.AioRpcError, match=words):
+            await running.start("import-certificates", ImportArguments({"good": good, "bad": bad}))
+    assert [each.request for each in authorities.waiting(records)] == [request]
+    await running.end((await running.start("import-certificates", ImportArguments({"good": good}))).id)
+    assert (await ask(running, request), authorities.waiting(records)) == (good, ())
+    assert "is needed" in await ask(running, signing.request_for(identity.new_key(), KUBELET))
+
+
+async def test_a_request_for_more_than_the_host_may_have_never_goes_out(running: Running, outside: Outside) -> None:
+    for more in (replace(KUBELET, organizations=("system:masters",)), replace(KUBELET, dns_names=("bank.example",))):
+        assert "other names or purposes" in await ask(running, signing.request_for(identity.new_key(), more))
+    assert authorities.waiting(running.world.coordinator.records) == ()
+    with pytest.raises(grpc.aio.AioRpcError, match="an external authority"):
+        await running.start("rotate", RotateArguments(("kubernetes",)))
+
+
+def test_files_that_are_no_authority_are_named(tmp_path: Path) -> None:
+    root = Outside(tmp_path, "root")
+    (tmp_path / "chain").write_text(Outside(tmp_path, "below", root).chain)
+    (tmp_path / "leaf").write_text(root.sign(signing.request_for(identity.new_key(), KUBELET)))
+    cases = {
+        ("missing",): "No such file",
+        ("root.key",): "is no PEM",
+        ("leaf",): "lacks CA:TRUE",
+        ("below.crt",): "chain up to the root",
+        ("root.crt", "below.key"): "is not the key of",
+        ("chain", "below.key"): "is a chain",
+    }
+    for names, words in cases.items():
+        with pytest.raises(InvalidInput, match=words):
+            authorities.read(GivenAuthority(*(str(tmp_path / name) for name in names)))
+    assert authorities.read(GivenAuthority(str(tmp_path / "chain"))).key == ""

@@ -1,0 +1,76 @@
+"""etcd, kubelet and containerd alone: what hosts are told, in which order, and what is refused."""
+
+from __future__ import annotations
+
+import grpc.aio
+import pytest
+from kubefort.model.operation import ComponentUpgradeArguments, GateSettings, Upgradable
+
+from tests.integration.coordinator.fakes import bundle
+from tests.integration.coordinator.running import Running
+from tests.integration.coordinator.test_coordinator_upgrade import EVERYBODY, NEW, OLD, cluster, running, upgrade, wish
+
+__all__ = ["running"]
+
+
+def add(running: Running, version: str, etcd: str = "3.6.13") -> None:
+    running.world.coordinator.bundles.add(bundle(running.world.folder / version, version, etcd=etcd))
+
+
+async def alone(running: Running, component: Upgradable, version: str) -> None:
+    wanted = ComponentUpgradeArguments(version, EVERYBODY, gate=GateSettings(0.0), component=component)
+    state = await running.end((await running.start("upgrade-component", wanted)).id)
+    assert state.status == "succeeded", state.error
+
+
+def source(running: Running, host: str, name: str) -> str:
+    """The bundle from which a host has an artifact."""
+    coordinator = running.world.coordinator
+    (found,) = (each for each in coordinator.spec(host).artifacts if each.name == name)
+    return coordinator.bundles.find(found.sha256).parents[1].name
+
+
+async def test_kubelet_goes_ahead_on_one_drained_host_after_the_other_and_on_new_ones(running: Running) -> None:
+    await cluster(running)
+    add(running, "v1.35.9")
+    await alone(running, "kubelet", "v1.35.9")
+    assert running.fakes.kubernetes.log == [f"{verb} {name}" for name in EVERYBODY for verb in ("cordon", "uncordon")]
+    await running.end((await running.join("w-3", "worker"))[1])
+    assert {source(running, host, "kubelet") for host in (*EVERYBODY, "w-3")} == {"v1.35.9"}
+    assert source(running, "cp-1", "kube-apiserver") == OLD
+    assert (await upgrade(running, wish((*EVERYBODY, "w-3")))).status == "succeeded"
+    assert source(running, "w-3", "kubelet") == NEW
+
+
+async def test_no_upgrade_of_the_cluster_takes_etcd_back(running: Running) -> None:
+    await cluster(running)
+    add(running, "v1.37.0", "3.7.1")
+    await alone(running, "etcd", "v1.37.0")
+    assert (running.fakes.kubernetes.log, len(running.world.coordinator.records.snapshots())) == ([], 1)
+    assert (await upgrade(running, wish())).status == "succeeded"
+    assert (source(running, "cp-2", "etcd"), source(running, "cp-2", "kube-apiserver")) == ("v1.37.0", NEW)
+
+
+async def test_containerd_is_installed_then_restarted_and_not_held_at_that_version(running: Running) -> None:
+    await cluster(running)
+    await alone(running, "containerd", "2.1.4-1")
+    told = [(spec.containerd, "containerd" in spec.restarts) for spec in running.world.host_named("w-2").specs]
+    assert [*dict.fromkeys(told)] == [("", False), ("2.1.4-1", False), ("", True)]
+
+
+async def test_what_would_break_the_cluster_is_refused(running: Running) -> None:
+    await cluster(running)
+    add(running, "v1.35.1", "3.5.21")
+    add(running, "v1.36.9", "3.8.0")
+    cases: tuple[tuple[Upgradable, str, str], ...] = (
+        ("kubelet", NEW, "only a newer patch release"),
+        ("etcd", "v1.35.1", "only a newer one"),
+        ("etcd", "v1.36.9", "one at a time"),
+        ("etcd", "v1.40.0", "there is no bundle"),
+        ("containerd", "--purge", "no version of a package"),
+    )
+    for component, version, words in cases:
+        with pytest.raises(grpc.aio.AioRpcError, match=words):
+            await alone(running, component, version)
+    with pytest.raises(grpc.aio.AioRpcError, match="one at a time"):
+        await upgrade(running, wish(version="v1.36.9"))

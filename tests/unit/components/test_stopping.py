@@ -1,0 +1,75 @@
+"""When a static pod is stopped, and when one of kubeadm's is left to run."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+from kubefort import files
+from kubefort.errors import KubefortError
+from kubefort_agent.host import Host, processes
+from kubefort_agent.resources import Standstill, StaticPod
+
+POD = StaticPod("etcd", b"command: [etcd, --a=1, --b=2]\n")
+KUBEADMS = b"command: [etcd, --b=2, --a=1, --initial-cluster=x]\nstatus: {}\n"
+
+
+@pytest.fixture
+def host(tmp_path: Path) -> Host:
+    return Host(tmp_path)
+
+
+@pytest.fixture
+def stops(host: Host, monkeypatch: pytest.MonkeyPatch) -> list[str]:
+    found = []
+
+    async def gone(name: str, *_: object) -> None:
+        assert not host.path(POD.path).exists()
+        found.append(name)
+
+    monkeypatch.setattr(processes, "gone", gone)
+    return found
+
+
+async def test_a_pod_that_we_replace_ends_first_and_drift_waits_for_nothing(host: Host, stops: list[str]) -> None:
+    await POD.apply(host)
+    files.write(host.path(POD.path), "edited")
+    await POD.apply(host)
+    assert stops == []
+    await replace(POD, manifest=b"new").apply(host)
+    assert (stops, host.path(POD.path).read_bytes()) == (["etcd"], b"new")
+
+
+async def test_a_manifest_of_kubeadms_stays_until_either_changes(host: Host, stops: list[str]) -> None:
+    pod = replace(POD, adopts=True)
+    files.write(host.path(pod.path), KUBEADMS)
+    await pod.apply(host)
+    assert (await pod.diff(host), stops, host.path(pod.path).read_bytes()) == ((), [], KUBEADMS)
+    assert await replace(pod, manifest=pod.manifest + b"kubefort.io/read-at-start: other\n").diff(host)
+    files.write(host.path(pod.path), KUBEADMS + b"edited: 1\n")
+    assert await pod.diff(host)
+
+
+async def test_of_one_that_differs_only_the_difference_is_shown(host: Host) -> None:
+    files.write(host.path(POD.path), KUBEADMS.replace(b"--a=1", b"--a=1, --c=3"))
+    what, line = await replace(POD, adopts=True).diff(host)
+    assert (what.endswith("will be restarted"), line) == (True, f"{POD.path}: -- --c=3")
+
+
+async def test_a_standstill_stops_once_and_only_for_another_value(host: Host, stops: list[str]) -> None:
+    await POD.apply(host)
+    await Standstill("version", "old", (POD,)).apply(host)
+    assert stops == []
+    await (new := Standstill("version", "new", (POD,))).apply(host)
+    assert (stops, await new.diff(host)) == (["etcd"], ())
+
+
+async def test_a_kubelet_that_stops_nothing_can_still_be_replaced(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def stays(*_: object) -> None:
+        raise KubefortError("etcd does not stop")
+
+    monkeypatch.setattr(processes, "gone", stays)
+    for resource in (POD, Standstill("version", "new", (POD,)), Standstill("version", "old", (POD,))):
+        await resource.apply(host)
+        assert await resource.diff(host) == ()

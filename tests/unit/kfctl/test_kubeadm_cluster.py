@@ -1,0 +1,87 @@
+"""What kubeadm keeps in a cluster, as a cluster.yaml."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+import yaml
+from kfctl.kubeadm_cluster import Found, cluster_file
+from kubefort import clusterfile
+from kubefort.clusterfile import ClusterFile
+from kubefort.errors import Refused
+from kubefort.model.cluster import Volume
+
+
+def found(runtime: str = "containerd://1.7.24", port: int = 6443, **changes: Any) -> Found:
+    said = {
+        "kubernetesVersion": "v1.35.6",
+        "clusterName": "shop",
+        "certificatesDir": "/etc/kubernetes/pki",
+        "etcd": {"local": {"dataDir": "/var/lib/etcd"}},
+        "networking": {"dnsDomain": "cluster.local", "serviceSubnet": "10.96.0.0/12", "podSubnet": "10.32.0.0/16"},
+    }
+    maps = {
+        "kubeadm-config": {"ClusterConfiguration": yaml.safe_dump(said | changes)},
+        "kubelet-config": {"kubelet": "{maxPods: 200, failSwapOn: false, syncFrequency: 0s, logging: {verbosity: 0}}"},
+        "kube-proxy": {"config.conf": "{mode: ipvs, conntrack: {maxPerCore: 0, min: null}, portRange: ''}"},
+    }
+    info = {"kubeletVersion": "v1.35.6", "containerRuntimeVersion": runtime}
+    nodes = [
+        {"metadata": {"name": name}, "status": {"nodeInfo": info, "addresses": [{"type": "InternalIP", "address": ip}]}}
+        for name, ip in (("a", "10.0.0.2"), ("cp1", "10.0.0.1"))
+    ]
+    annotations = {"kubeadm.kubernetes.io/kube-apiserver.advertise-address.endpoint": f"10.0.0.1:{port}"}
+    server = {"metadata": {"annotations": annotations}, "spec": {"nodeName": "cp1"}}
+    return Found(maps, nodes, [server], {"/etc/kubernetes/pki/ca.key", "/etc/kubernetes/pki/front-proxy-ca.key"})
+
+
+def read(**changes: Any) -> ClusterFile:
+    file, errors, _ = clusterfile.problems(yaml.safe_dump(cluster_file(found(**changes))), "found")
+    assert file is not None, errors
+    assert errors == []
+    return file
+
+
+def test_only_what_somebody_has_set_is_taken_along() -> None:
+    file = read()
+    assert [(host.name, host.role) for host in file.hosts] == [("cp1", "control-plane"), ("a", "worker")]
+    assert file.component("kubelet").patch == {"maxPods": 200, "failSwapOn": False}
+    assert file.component("kube-proxy").patch == {"mode": "ipvs", "conntrack": {"maxPerCore": 0}}
+
+
+@pytest.mark.parametrize("flags", [{"v": "2"}, [{"name": "v", "value": "2"}]])
+def test_flags_of_either_form_and_volumes_that_are_writable_unless_said(flags: object) -> None:
+    volume = {"name": "audit", "hostPath": "/a", "mountPath": "/b", "pathType": "Directory"}
+    settings = read(apiServer={"extraArgs": flags, "extraVolumes": [volume]}).component("kube-apiserver")
+    assert (settings.extra_args, settings.extra_volumes) == ({"v": "2"}, (Volume("audit", "/a", "/b", False),))
+
+
+@pytest.mark.parametrize(
+    ("said", "endpoint", "balancer"),
+    [("", "10.0.0.1:6443", "none"), ("10.0.0.9", "10.0.0.9:6443", "external"), ("api:443", "api:443", "external")],
+)
+def test_the_endpoint_stays(said: str, endpoint: str, balancer: str) -> None:
+    file = read(controlPlaneEndpoint=said)
+    assert (file.endpoint, file.load_balancer) == (endpoint, balancer)
+
+
+def test_an_external_etcd_has_an_external_authority() -> None:
+    file = read(etcd={"external": {"endpoints": ["https://10.0.0.21:2379"], "caFile": "/etc/etcd/ca.pem"}})
+    assert (file.external_etcd, file.external_authorities) == (("https://10.0.0.21:2379",), ("etcd",))
+
+
+@pytest.mark.parametrize(
+    ("changes", "words"),
+    [
+        ({"runtime": "cri-o://1.35"}, "not with containerd"),
+        ({"port": 443}, "no API server at its node's address"),
+        ({"kubernetesVersion": "v1.36.2"}, "a has v1.35.6, the cluster v1.36.2"),
+        ({"etcd": {"local": {"dataDir": "/data"}}}, "/data is used in the place of /var/lib/etcd"),
+        ({"scheduler": {"extraArgs": [{"name": "v", "value": "2"}] * 2}}, "a flag twice"),
+        ({"apiServer": {"extraEnvs": [{"name": "A"}]}}, "kube-apiserver has extraEnvs"),
+    ],
+)
+def test_what_would_be_lost_is_refused(changes: dict[str, Any], words: str) -> None:
+    with pytest.raises(Refused, match=words):
+        cluster_file(found(**changes))
