@@ -82,7 +82,8 @@ class StaticPod(Resource):
         files.write(host.path(self.path), manifest, 0o600)
 
     async def stop(self, host: Host) -> None:
-        if host.path(self.path).exists():
+        """The note of its start goes last: a stop that failed, or was cut off, is taken up again."""
+        if host.path(self.path).exists() or started_with(host, self.path.name):
             await StopStaticPod(self.name, self.ports, self.data).run(host)
 
     def _stamped(self, host: Host) -> bytes:

@@ -12,10 +12,10 @@ from typing import Union
 
 import msgspec
 from kubefort import files
-from kubefort.paths import COORDINATOR, MANIFESTS, RECORD, STATE
+from kubefort.paths import COORDINATOR, RECORD, STATE
 from kubefort.run import CommandFailed
 
-from kubefort_agent.host import Host, cleanup, docker, firewall, kernel, processes, swap
+from kubefort_agent.host import Host, cleanup, docker, firewall, kernel, staticpods, swap
 from kubefort_agent.resources.starts import forget_start
 
 DOCKER_RECORDS: Path = STATE / "docker-images"
@@ -202,11 +202,8 @@ class StopStaticPod(_Undo, frozen=True):
     data: str = ""
 
     async def run(self, host: Host) -> None:
-        manifest = host.path(MANIFESTS / f"{self.name}.yaml")
-        if manifest.parent.is_dir():
-            files.remove(manifest)
-        await processes.gone(self.name, self.ports, self.data, host.root)
-        forget_start(host, manifest.name)
+        await staticpods.end(host, self.name, self.ports, self.data)
+        forget_start(host, f"{self.name}.yaml")
 
 
 class RemoveContainer(_Undo, frozen=True):

@@ -224,9 +224,8 @@ class Fakes:
 
     def install(self, coordinator: Coordinator) -> None:
         def etcd(*hosts: HostRecord) -> FakeEtcd:
-            first = next(each for each in coordinator.records.hosts() if each.etcd and each.etcd.initial_cluster)
-            assert first.etcd is not None
-            self.etcd.found(first.etcd.initial_cluster)
+            for each in coordinator.records.hosts():
+                self.etcd.found(each.etcd.initial_cluster if each.etcd else ())
             return self.etcd
 
         coordinator.etcd = etcd  # type: ignore[method-assign,assignment]

@@ -103,14 +103,14 @@ async def test_a_reader_who_stops_reading_holds_up_the_log_and_nothing_else(
         before = -1
         while endless.said != before:  # nobody reads on: at some time, all that lies between is full
             before = endless.said
+            assert before < 4000  # gRPC's windows grow with a busy machine's delays; 408 were seen
             for number in range(5):
                 coordinator.update_host("cp-1", labels={"round": f"{before}-{number}"})
                 await world.until(lambda: coordinator.unsettled("cp-1") == "")
-        assert endless.said < 400
         assert not endless.closed.is_set()
-        for _ in range(500):
+        for _ in range(before + 100):
             await anext(portions)
-        assert endless.said > 500
+        assert endless.said > before + 100
     await within(LONG, endless.closed.wait())
     assert coordinator.logs._relays == {}
 

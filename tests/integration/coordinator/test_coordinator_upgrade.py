@@ -235,7 +235,7 @@ async def test_workers_go_in_batches(running: Running) -> None:
     await cluster(running)
     state = await running.start("upgrade", wish(max_unavailable="100%"), dry_run=True)
     assert [phase.title for phase in state.phases if phase.name == "upgrade-nodes"][-1:] == [
-        f"Drain w-1, w-2 and upgrade kubelet to {NEW}"
+        f"Drain and upgrade w-1, w-2 to {NEW}"
     ]
     assert running.world.coordinator.records.need_cluster().upgrade is None
 
@@ -381,7 +381,7 @@ async def test_an_upgrade_that_stopped_goes_back_from_where_it_is(running: Runni
     runner.abort(id)
     state = await upgrade(running, back)
     assert (state.status, state.error) == ("succeeded", "")
-    assert [phase.host for phase in state.phases if phase.name == "return-etcd"] == ["cp-2", "cp-1"]
+    assert [phase.host for phase in state.phases if phase.name == "return-nodes"] == ["cp-2", "cp-1"]
     assert "adopt-version" not in [phase.name for phase in state.phases], "its objects had not changed yet"
     assert steps(running, "cp-3") == steps(running, "w-1") == [OLD, f"{OLD} artifacts"]
     assert not any(host.moving or host.version or host.cordon for host in running.world.coordinator.records.hosts())

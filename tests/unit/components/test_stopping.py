@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import os
+import shutil
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
 from kubefort import files
 from kubefort.errors import KubefortError
-from kubefort_agent.host import Host, processes
+from kubefort_agent.host import Host, processes, staticpods
 from kubefort_agent.resources import Standstill, StaticPod
 
 POD = StaticPod("etcd", b"command: [etcd, --a=1, --b=2]\n")
@@ -73,3 +75,25 @@ async def test_a_kubelet_that_stops_nothing_can_still_be_replaced(host: Host, mo
     for resource in (POD, Standstill("version", "new", (POD,)), Standstill("version", "old", (POD,))):
         await resource.apply(host)
         assert await resource.diff(host) == ()
+
+
+async def test_a_pod_that_kubelet_forgot_is_ended_after_its_restart(
+    host: Host, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    done: list[object] = []
+
+    async def restart(unit: str) -> None:
+        done.append(unit)
+
+    def kill(pid: int, _: int) -> None:
+        done.append(pid)
+        shutil.rmtree(host.path(f"/proc/{pid}"))
+
+    for pid, folder in ((7, "ours"), (8, "theirs")):
+        files.write(host.path(f"/proc/{pid}/cmdline"), f"etcd\0--data-dir={folder}")
+        files.write(host.path(f"/proc/{pid}/cgroup"), "0::/kubepods/burstable")
+    monkeypatch.setattr(staticpods, "USUAL_S", 0.0)
+    monkeypatch.setattr(host.systemd, "restart", restart)
+    monkeypatch.setattr(os, "kill", kill)
+    await staticpods.end(host, "etcd", (), "--data-dir=ours")
+    assert done == ["kubelet.service", 7]

@@ -24,6 +24,7 @@ COMMANDS = {
 }
 ONLY_LOOK = {
     "token list",
+    "certs requests",
     "status",
     "nodes",
     "events",

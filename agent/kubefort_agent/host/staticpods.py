@@ -1,0 +1,56 @@
+"""Ending a static pod, also where kubelet misses that its manifest has gone.
+
+It skips every deletion until it has heard from an API server since its start (pkg/kubelet, deletePod: "sources aren't
+ready yet"). Seen with v1.35.6: such a pod runs on, and keeps the next one of its name from starting.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import signal
+
+from kubefort import files, log
+from kubefort.errors import KubefortError
+from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS
+from kubefort.paths import MANIFESTS
+
+from kubefort_agent.host import processes
+from kubefort_agent.host.host import Host
+
+YOUNG_S = 4.0
+USUAL_S = 35.0
+"""More than a pod's grace period."""
+
+_log = log.get("static-pods")
+
+
+async def end(host: Host, name: str, ports: tuple[int, ...], data: str) -> None:
+    """Remove the manifest, and wait as `processes.gone` does. Raises KubefortError."""
+    manifest = host.path(MANIFESTS / f"{name}.yaml")
+    if manifest.exists():
+        with contextlib.suppress(OSError):
+            for pid in processes.named("kubelet", host.root):
+                await asyncio.sleep(YOUNG_S - processes.age(pid, host.root))
+        files.remove(manifest)
+    try:
+        await processes.gone(name, ports, data, host.root, USUAL_S)
+    except KubefortError:
+        if left := _in_pods(host, name, data):
+            _log.warning("kubelet has not ended a pod", pod=name)
+            await host.systemd.restart("kubelet.service")  # or it would start the container again
+            for pid in left:
+                with contextlib.suppress(ProcessLookupError):
+                    os.kill(pid, signal.SIGTERM)
+        await processes.gone(name, ports, data, host.root, USUAL_S)
+
+
+def _in_pods(host: Host, name: str, data: str) -> list[int]:
+    """A component's processes that kubelet has started. A load balancer of that name may be anybody's."""
+    found = []
+    with contextlib.suppress(OSError):
+        for pid in processes.masters(name, data, host.root) if data else processes.named(name, host.root):
+            if name in CONTROL_PLANE_COMPONENTS and "kubepods" in host.path(f"/proc/{pid}/cgroup").read_text():
+                found.append(pid)
+    return found
