@@ -13,6 +13,7 @@ from tests.lab import Host, Lab, bundle, each
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(2400)]
 
 OLD, NEW = "v1.35.6", "v1.36.2"
+AS_IF_PULLED = "ctr -n k8s.io images ls -q | xargs -I{} ctr -n k8s.io images label {} kubefort.io/import="
 SCHEDULER = "/etc/kubernetes/manifests/kube-scheduler.yaml"
 
 
@@ -23,6 +24,7 @@ def operator(lab: Lab) -> Operator:
     for_kubeadm(operator).build()
     edited = operator.control_planes[1]
     edited.run("sed", "-i", r"s/^\( *- \)kube-scheduler$/&\n\1--v=1/", SCHEDULER)
+    each(lambda host: host.run("sh", "-c", AS_IF_PULLED), operator.hosts)
     operator.install()
     operator.first.put(bundle.ensure(OLD), BUNDLE)
     web.deploy(operator)

@@ -5,6 +5,7 @@ nothing that was acknowledged is lost. The phases are those that `--dry-run` lis
 one cluster, and each is struck at all of its boundaries, by another fault in every round.
 
 KUBEFORT_CELLS (30): how many boundaries are struck; 1000: each by every fault. KUBEFORT_SEED (the day): in which order.
+KUBEFORT_ROUND (0): the first of the nine rounds, to go on with a seed. KUBEFORT_SPARE=rollback: these are not struck.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from tests.cluster import checks, faults
 from tests.cluster.blackout import heartbeats
 from tests.cluster.halting import Halting
 from tests.cluster.load import Load
-from tests.cluster.operator import BUNDLE, Operator
+from tests.cluster.operator import Operator
 from tests.cluster.storm import Strike
 from tests.cluster.typed import Typed
 from tests.lab import Lab, bundle
@@ -31,6 +32,8 @@ from tests.lab.shell import LabError, say
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(12 * 3600)]
 CELLS = int(os.environ.get("KUBEFORT_CELLS") or "30")
 SEED = os.environ.get("KUBEFORT_SEED") or time.strftime("%Y-%m-%d")
+ROUND = int(os.environ.get("KUBEFORT_ROUND") or "0")
+SPARED = os.environ.get("KUBEFORT_SPARE")
 OLD, NEW = "v1.35.6", "v1.36.2"
 UPGRADE, ROLLBACK = ("kfctl", "upgrade", "apply", NEW), ("kfctl", "upgrade", "rollback")
 PATIENCE = 300.0
@@ -43,8 +46,7 @@ def operator(lab: Lab) -> Operator:
     operator.build_from_file()
     checks.deploy_echo(operator)
     checks.whole(operator)
-    operator.first.put(bundle.ensure(NEW), f"{BUNDLE}-new")
-    operator.first.run("kfctl", "bundle", "add", f"{BUNDLE}-new", timeout=600)
+    operator.add_bundle(bundle.ensure(NEW))
     return operator
 
 
@@ -140,9 +142,7 @@ def survive(operator: Operator, command: tuple[str, ...], number: int, most: int
     say(f"{name} survived {struck} faults; {load.summary()}")
     assert not due, f"never reached: {due}"
     checks.whole(operator)
-    nodes = operator.get("nodes")["items"]
-    assert {node["status"]["nodeInfo"]["kubeletVersion"] for node in nodes} == {NEW if command == UPGRADE else OLD}
-    assert not any(node["spec"].get("unschedulable") for node in nodes)
+    assert checks.kubelets(operator) == {NEW if command == UPGRADE else OLD}
     assert load.lost() == []
     checks.nothing_to_change(operator)
     return struck
@@ -150,8 +150,8 @@ def survive(operator: Operator, command: tuple[str, ...], number: int, most: int
 
 def test_an_upgrade_and_the_way_back_end_well(operator: Operator) -> None:
     struck = 0
-    for number in range(len(strikes(operator, ""))):
+    for number in range(ROUND, len(strikes(operator, ""))):
         for command in (UPGRADE, ROLLBACK):
             if struck < CELLS:
-                struck += survive(operator, command, number, CELLS - struck)
+                struck += survive(operator, command, number, 0 if command[2] == SPARED else CELLS - struck)
     say(f"{struck} faults survived")
