@@ -6,7 +6,8 @@ from pathlib import Path
 
 import click
 from kubefort import clusterfile
-from kubefort.model.operation import OperationState, Overview
+from kubefort.model.operation import OperationState
+from kubefort.model.overview import Overview
 
 from kfctl.changes import Changes, changes
 from kfctl.client import connect

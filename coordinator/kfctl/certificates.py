@@ -7,7 +7,7 @@ from pathlib import Path
 
 from kubefort.errors import InvalidInput, Refused
 from kubefort.model.cluster import CONTROL_PLANE
-from kubefort.model.operation import Overview
+from kubefort.model.overview import Overview
 from kubefort.model.status import CertificateState
 
 from kfctl.text import clock, columns, duration

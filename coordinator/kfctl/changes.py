@@ -18,12 +18,11 @@ from kubefort.model.cluster import CONTROL_PLANE, Cluster, ComponentSettings, Ho
 from kubefort.model.operation import (
     ConfigureArguments,
     ConvertArguments,
-    HostOverview,
     LoadBalancerArguments,
     NodeChange,
-    Overview,
     StoreArguments,
 )
+from kubefort.model.overview import HostOverview, Overview
 
 from kfctl.converting import run_mode
 from kfctl.virtualip import holders

@@ -14,7 +14,8 @@ from kubefort import document, identity
 from kubefort.document import Document
 from kubefort.errors import KubefortError, Refused, Unavailable
 from kubefort.model.log import LogLine, LogQuery
-from kubefort.model.operation import OperationState, Overview
+from kubefort.model.operation import OperationState
+from kubefort.model.overview import Overview
 from kubefort.model.status import Event
 from kubefort.v1 import control_pb2 as wire
 from kubefort.v1 import fleet_pb2

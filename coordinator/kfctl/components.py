@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from kubefort.errors import InvalidInput
-from kubefort.model.operation import Overview
+from kubefort.model.overview import Overview
 
 
 def hosts_of(overview: Overview, component: str) -> tuple[str, ...]:

@@ -7,7 +7,8 @@ from typing import cast
 from kubefort.errors import Refused
 from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS, PROXY, components_of
 from kubefort.model.cluster import CONTROL_PLANE, RunMode
-from kubefort.model.operation import ConvertArguments, HostOverview, Overview
+from kubefort.model.operation import ConvertArguments
+from kubefort.model.overview import HostOverview, Overview
 from kubefort.runmodes import control_plane_of
 
 

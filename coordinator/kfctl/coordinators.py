@@ -9,7 +9,7 @@ import time
 from pathlib import Path
 
 import click
-from kubefort import coordinators, paths
+from kubefort import coordinators, files, paths
 from kubefort.errors import InvalidInput, Refused, Unavailable
 from kubefort.model.cluster import StoreKind
 from kubefort.model.operation import StoreArguments
@@ -59,16 +59,17 @@ async def move(config: Path, to: StoreKind, timeout: float, dry_run: bool, outpu
     if force and to != "sqlite":
         raise InvalidInput("--force takes the record out of etcd, and not into it", "leave it out")
     if force and not await _answers(config):
+        thishost.require_root("coordinator store")
         told = coordinators.load(paths.COORDINATORS)
-        if told is None:
-            raise Refused("this host has none of several coordinators", "type it on a control-plane host")
+        if told is None or not (paths.COORDINATOR / paths.HOSTS_OPERATOR).exists():
+            raise Refused(
+                "this host has no copy of the record of several coordinators", "type it on a control-plane host"
+            )
         if dry_run:
             conclude(output, "would go on alone here, with this host's copy of the record", "dry-run")
             return
-        thishost.require_root("coordinator store")
-        await thishost.stop_service(setup.UNIT)
-        await setup.call("this coordinator cannot go on alone", "seize", "--address", told.address)
-        await thishost.start_service(setup.UNIT)
+        files.write(paths.SEIZE, told.address, 0o600)
+        await thishost.start_service(setup.UNIT, restart=True)
         await thishost.wait_for_port(told.address, paths.FLEET_PORT, 60, "the coordinator", setup.UNIT)
         await _answers(config)
     await perform(config, "store", StoreArguments(to), timeout, dry_run, output)

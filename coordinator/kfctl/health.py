@@ -9,7 +9,8 @@ from typing import Literal
 from kubefort.causes import explain
 from kubefort.kubeadm.names import unit_name
 from kubefort.model.cluster import CONTROL_PLANE
-from kubefort.model.operation import HostOverview, OperationState, Overview, SnapshotOverview
+from kubefort.model.operation import OperationState
+from kubefort.model.overview import HostOverview, Overview, SnapshotOverview
 from kubefort.model.status import Condition
 
 from kfctl.text import duration

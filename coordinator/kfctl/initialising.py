@@ -11,7 +11,8 @@ from kubefort.clusterfile import ClusterFile
 from kubefort.errors import InvalidInput, Refused
 from kubefort.kubeadm.addresses import host_port
 from kubefort.model.cluster import CONTROL_PLANE, WORKER, Cluster, HostEntry, Role
-from kubefort.model.operation import BootstrapArguments, OperationState, Overview
+from kubefort.model.operation import BootstrapArguments, OperationState
+from kubefort.model.overview import Overview
 
 from kfctl import operator, setup, thishost
 from kfctl.client import Client

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from kubefort.model.operation import HostOverview, OperationState, Overview
+from kubefort.model.operation import OperationState
+from kubefort.model.overview import HostOverview, Overview
 
 from kfctl.health import findings, newest_snapshot, running
 from kfctl.text import columns, duration

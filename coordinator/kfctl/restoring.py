@@ -7,7 +7,8 @@ from pathlib import Path
 
 from kubefort.errors import Refused
 from kubefort.model.cluster import CONTROL_PLANE
-from kubefort.model.operation import Overview, RestoreArguments
+from kubefort.model.operation import RestoreArguments
+from kubefort.model.overview import Overview
 
 from kfctl.client import connect
 from kfctl.options import Output

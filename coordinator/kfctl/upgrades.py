@@ -15,12 +15,11 @@ from kubefort.model.operation import (
     ComponentUpgradeArguments,
     DrainSettings,
     GateSettings,
-    HostOverview,
     OperationState,
-    Overview,
     Upgradable,
     UpgradeArguments,
 )
+from kubefort.model.overview import HostOverview, Overview
 
 from kfctl.client import Client, connect
 from kfctl.options import Output

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from kubefort.model.cluster import CONTROL_PLANE
-from kubefort.model.operation import HostOverview, Overview
+from kubefort.model.overview import HostOverview, Overview
 from kubefort.vipfile import VipStatus
 from kubefort.vipstatus import status_of
 

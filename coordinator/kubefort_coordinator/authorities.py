@@ -15,7 +15,7 @@ from kubefort import identity
 from kubefort.errors import InvalidInput, Refused, Unavailable
 from kubefort.kubeadm.certificates import Certificate
 from kubefort.model.cluster import GivenAuthority
-from kubefort.model.operation import SigningRequest
+from kubefort.model.overview import SigningRequest
 from kubefort.signing import Authority, asks_for, load_request
 
 from kubefort_coordinator.records import Records, RequestRecord

@@ -102,6 +102,9 @@ def take_over(folder: Path, address: str) -> str:
                     hint = f"where it is still wanted: `kfctl operation resume {operation.state.id}`"
                     state = msgspec.structs.replace(operation.state, status="aborted", ended=now, hint=hint)
                     records.put_operation(msgspec.structs.replace(operation, state=state))
+            for host in records.hosts():
+                if (spec := records.spec(host.name)) is not None:
+                    records.put_host(msgspec.structs.replace(host, inherited=spec.generation))
             if (cluster := records.cluster()) is not None:
                 records.put_cluster(msgspec.structs.replace(cluster, term=max(int(now), cluster.term + 1)))
         coordinator.event("", "CoordinatorRestored", f"this coordinator was restored from a backup at {address}")

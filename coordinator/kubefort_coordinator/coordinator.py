@@ -236,7 +236,7 @@ class Coordinator:
         if spec.stage == "enrolled":
             if spec.generation < generation:
                 self._outnumber(name, generation)
-        elif held is not None and held.term < spec.term:
+        elif held is not None and held.term < spec.term and held.generation > self.records.need_host(name).inherited:
             self._strays[name] = held
             if not self.leads(name):
                 self.event(name, "RecordOutdated", f"waiting for {self.unsettled(name)}", warning=True)

@@ -17,7 +17,6 @@ from kubefort.signing import load_request
 from kubefort_coordinator import backup, sealing
 from kubefort_coordinator.coordinator import Coordinator
 from kubefort_coordinator.records import OperatorRecord, Settings
-from kubefort_coordinator.replica import move
 from kubefort_coordinator.tenure import Tenure
 
 
@@ -40,8 +39,6 @@ def parser() -> argparse.ArgumentParser:
     restore = commands.add_parser("restore", help="make a coordinator of such a copy, in the place of the former one")
     restore.add_argument("file", type=Path, help="the copy")
     restore.add_argument("--address", required=True, help="where agents reach this host")
-    alone = commands.add_parser("seize", help="go on alone with this host's copy of the record, where etcd is lost")
-    alone.add_argument("--address", required=True, help="where agents reach this host")
     for command in (saving, restore):
         command.epilog = "Standard input: the passphrase, or a key of age's (public for backup, private for restore)."
     return result
@@ -107,16 +104,6 @@ async def run(folder: Path, listen: str, enrolment_port: int, fleet_port: int) -
     alive.cancel()
 
 
-def seize(folder: Path, address: str) -> None:
-    """Make one of several coordinators, which is stopped, the only one: with the record as it last heard it."""
-    if (folder / paths.RECORD.name).exists():
-        return
-    if not (folder / paths.REPLICA.name).exists():
-        raise Refused(f"there is no coordinator's record in {folder}", "type it on a control-plane host")
-    move(folder, paths.REPLICA, paths.RECORD)
-    backup.take_over(folder, address)
-
-
 def main() -> None:
     """Entry point of the program."""
     arguments = parser().parse_args()
@@ -128,8 +115,6 @@ def main() -> None:
             write_backup(arguments.folder, arguments.file, _secret())
         elif arguments.command == "restore":
             print(restore_backup(arguments.folder, arguments.file, _secret(), arguments.address))
-        elif arguments.command == "seize":
-            seize(arguments.folder, arguments.address)
         else:
             asyncio.run(run(arguments.folder, arguments.listen, arguments.enrolment_port, arguments.fleet_port))
     except KubefortError as error:

@@ -6,14 +6,17 @@ The keys in its folder travel inside the record; bundles and snapshots are broug
 from __future__ import annotations
 
 import os
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from kubefort import coordinators, files, paths
+from kubefort import coordinators, files, identity, paths
 from kubefort.coordinators import Coordinators
-from kubefort.errors import Unavailable
+from kubefort.errors import KubefortError, Refused, Unavailable
+from kubefort.kubeadm.addresses import host_port
 
-from kubefort_coordinator.etcd.election import campaign
+from kubefort_coordinator.etcd.election import LEADER, campaign
 from kubefort_coordinator.etcd.keyspace import Access, Keyspace
+from kubefort_coordinator.pki import Pki
 from kubefort_coordinator.records import Records
 from kubefort_coordinator.store import Store
 from kubefort_coordinator.store.etcd import EtcdStore
@@ -44,7 +47,8 @@ class Replica:
     def step(self) -> bool:
         """Catch up, and lead where nobody does; True where the record is this host's alone from now on."""
         head = self.store.catch_up()
-        if not head.heir and (head.last or self._founds()):
+        if not head.heir and (head.last or self._founds()) and not self._keys.get(LEADER):
+            self.need_no_rival(0.5)
             self.store.leadership = campaign(self._keys, self.told.address)
             head = self.store.catch_up() if self.leads else head  # the last one's last words
         if head.heir:
@@ -53,6 +57,22 @@ class Replica:
             self._lay()
             self._laid = head.last
         return head.heir == self.told.address
+
+    def need_no_rival(self, timeout: float) -> None:
+        """Raises Refused where another one serves without the lease: it was told that we are dead, and has gone on
+        alone. Our agent finds it, unless we serve too."""
+        with ThreadPoolExecutor() as pool:
+            others = [each for each in self.told.addresses if each != self.told.address]
+            for address, serves in zip(others, pool.map(lambda each: self._serves(each, timeout), others), strict=True):
+                if serves:
+                    raise Refused(f"the coordinator at {address} serves without a lease, and is left to it")
+
+    def _serves(self, address: str, timeout: float) -> bool:
+        try:
+            identity.fetch_authority(host_port(address, paths.ENROLMENT_PORT), Pki(self._folder).pin, timeout)
+        except KubefortError:
+            return False
+        return True
 
     def resign(self) -> None:
         if self.store.leadership is not None:

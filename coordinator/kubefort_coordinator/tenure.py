@@ -13,10 +13,11 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from kubefort import coordinators, log, paths
+from kubefort import coordinators, files, log, paths
 from kubefort.errors import KubefortError
 from kubefort.notify import notify
 
+from kubefort_coordinator.backup import take_over
 from kubefort_coordinator.coordinator import Coordinator
 from kubefort_coordinator.records import Settings
 from kubefort_coordinator.replica import Replica, move
@@ -25,6 +26,7 @@ from kubefort_coordinator.store import Store
 
 LOG = log.get("tenure")
 LOOK_S = 0.5
+RIVAL_S = 5.0
 
 
 @dataclass
@@ -46,6 +48,7 @@ class Tenure:
 
     async def run(self) -> None:
         """Until cancelled. Raises KubefortError where one that works alone cannot go on."""
+        self._seize()
         while True:
             told = coordinators.load(self.config)
             if (self.folder / paths.RECORD.name).exists():
@@ -64,6 +67,15 @@ class Tenure:
                     await asyncio.sleep(LOOK_S)
             else:
                 raise KubefortError("the coordinator is not set up", "run `kfctl init` on this host")
+
+    def _seize(self) -> None:
+        """Where an operator asks for it, go on alone with the record as it was last heard, as after a restore."""
+        wish = self.folder / paths.SEIZE.name
+        if wish.exists():
+            if not (self.folder / paths.RECORD.name).exists():
+                move(self.folder, paths.REPLICA, paths.RECORD)
+            take_over(self.folder, wish.read_text())
+            files.remove(wish)
 
     async def _take_part(self, replica: Replica) -> bool:
         """Follow, and lead once; whether the record was left to this host."""
@@ -96,12 +108,23 @@ class Tenure:
             self.serving = coordinator
             notify("READY=1")
             ends += [asyncio.create_task(server.wait()), asyncio.create_task(coordinator.moves.wait())]
-            while (replica is None or replica.leads) and not any(each.done() for each in ends):
-                await asyncio.wait(ends, timeout=LOOK_S if replica else None, return_when=asyncio.FIRST_COMPLETED)
-            if ends[0].done():
-                ends[0].result()
+            ends += map(asyncio.create_task, (_deposed(replica), _rivalled(replica)) if replica else ())
+            done, _ = await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
+            for each in done:
+                each.result()
         finally:
             self.serving = None
             for each in ends:
                 each.cancel()
             await server.stop()
+
+
+async def _deposed(replica: Replica) -> None:
+    while replica.leads:  # noqa: ASYNC110 - a lease ends by the clock
+        await asyncio.sleep(LOOK_S)
+
+
+async def _rivalled(replica: Replica) -> None:
+    while True:
+        await asyncio.sleep(RIVAL_S)
+        await asyncio.to_thread(replica.need_no_rival, RIVAL_S)

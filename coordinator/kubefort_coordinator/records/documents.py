@@ -7,7 +7,8 @@ from typing import Literal
 from kubefort.document import Document
 from kubefort.kubeadm.keys import Key, KeyStep
 from kubefort.model.cluster import Cluster, ComponentSettings, HostEntry, Role, RunMode, Taint
-from kubefort.model.operation import IdentityState, OperationState, SigningRequest, SnapshotOverview
+from kubefort.model.operation import OperationState
+from kubefort.model.overview import IdentityState, SigningRequest, SnapshotOverview
 from kubefort.model.spec import Artifact, EtcdMembership, Stage, Trial, UpgradeStep, VipAuthMode, VipKey
 from kubefort.model.status import Facts
 
@@ -155,6 +156,7 @@ class HostRecord(Document, frozen=True):
     key_step    how far it is with the keys of the cluster's rotation
     identity_ends   of its newest certificate, seconds since 1970; 0: not known
     reached     the newest generation of its spec that it said it has, on its disk then
+    inherited   the generation of its spec when this record was restored: up to that, it knows nothing that we do not
     snapshots   copies of etcd's data that it keeps
     trial       of another version of Kubefort, while it lasts; `trial_failed`: why the last one did
     """
@@ -190,6 +192,7 @@ class HostRecord(Document, frozen=True):
     borrowed: dict[str, str] = {}
     containerd: str = ""
     adopted: bool = False
+    inherited: int = 0
 
     def identity(self, now: float) -> IdentityState:
         """Whether the host may still show the identity that it was given."""

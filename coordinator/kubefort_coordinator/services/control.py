@@ -15,7 +15,7 @@ from kubefort.errors import InvalidInput, Refused, Unavailable
 from kubefort.kubeadm.certificates import certificate
 from kubefort.model.cluster import Role
 from kubefort.model.log import LogQuery
-from kubefort.model.operation import HostOverview, Overview, SnapshotOverview
+from kubefort.model.overview import HostOverview, Overview, SnapshotOverview
 from kubefort.runmodes import need_run_mode, run_modes
 from kubefort.v1 import control_pb2 as wire
 from kubefort.v1.control_pb2_grpc import ControlServiceServicer

@@ -6,6 +6,7 @@ import asyncio
 
 from kubefort.model.operation import OverruleArguments, SnapshotArguments
 from kubefort_coordinator import sealing
+from kubefort_coordinator.backup import take_over
 from kubefort_coordinator.main import restore_backup, write_backup
 
 from tests.integration.coordinator.running import Running, events, running
@@ -43,3 +44,17 @@ async def test_hosts_follow_the_restored_one_and_keep_what_is_newer(running: Run
     assert any("kfctl coordinator overrule w-1" in event.message for event in await events(running))
     assert (await running.end((await running.start("overrule", OverruleArguments("w-1"))).id)).error == ""
     assert len(world.hosts[3].specs[-1].ignored_checks) == 0
+
+
+async def test_a_host_that_was_away_takes_what_the_restored_one_has_changed_meanwhile(running: Running) -> None:
+    world = running.world
+    await running.bootstrap()
+    away = world.host_named("w-1")
+    away.remembers = True
+    await away.stop()
+    await world.stop()
+    await asyncio.to_thread(take_over, world.folder / "state", "127.0.0.1")
+    await world.start()
+    world.coordinator.update_host("w-1", ignored_checks=("Mem",))
+    away.start()
+    await world.until(lambda: away.specs[-1].ignored_checks == ("Mem",))

@@ -11,7 +11,7 @@ from kubefort import document, identity
 from kubefort.errors import Refused
 from kubefort.identity import Identity
 from kubefort.model.cluster import Cluster
-from kubefort.model.operation import Overview
+from kubefort.model.overview import Overview
 from kubefort.v1 import control_pb2, fleet_pb2
 from kubefort_coordinator.records import ClusterRecord, HostRecord
 from kubefort_coordinator.services import enrolment

@@ -21,7 +21,8 @@ from kubefort import document, identity
 from kubefort.errors import KubefortError
 from kubefort.identity import SERVER_NAME, Identity
 from kubefort.model.log import LogLine
-from kubefort.model.operation import OperationState, Overview, PhaseState
+from kubefort.model.operation import OperationState, PhaseState
+from kubefort.model.overview import Overview
 from kubefort.model.status import Event, Facts
 from kubefort.v1 import control_pb2, fleet_pb2
 from kubefort.v1.control_pb2_grpc import ControlServiceServicer, add_ControlServiceServicer_to_server

@@ -9,7 +9,8 @@ from kfctl.certificates import page, rows
 from kfctl.health import findings
 from kubefort.errors import Refused
 from kubefort.model.cluster import Cluster
-from kubefort.model.operation import HostOverview, Overview, RotateArguments
+from kubefort.model.operation import RotateArguments
+from kubefort.model.overview import HostOverview, Overview
 from kubefort.model.status import CertificateState, Facts, NodeStatus
 
 from tests.unit.kfctl.conftest import Kfctl

@@ -13,14 +13,8 @@ from kubefort import clusterfile
 from kubefort.errors import InvalidInput
 from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS
 from kubefort.model.cluster import Cluster, ComponentSettings, Taint, VirtualIP
-from kubefort.model.operation import (
-    ConfigureArguments,
-    ConvertArguments,
-    HostOverview,
-    LoadBalancerArguments,
-    NodeChange,
-    Overview,
-)
+from kubefort.model.operation import ConfigureArguments, ConvertArguments, LoadBalancerArguments, NodeChange
+from kubefort.model.overview import HostOverview, Overview
 from kubefort.model.status import Facts, NodeStatus
 
 from tests.unit.kfctl.conftest import Kfctl

@@ -4,7 +4,8 @@ import msgspec
 import pytest
 from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS
 from kubefort.model.cluster import Cluster, RunMode
-from kubefort.model.operation import ConvertArguments, HostOverview, Overview, PhaseState
+from kubefort.model.operation import ConvertArguments, PhaseState
+from kubefort.model.overview import HostOverview, Overview
 
 from tests.unit.kfctl.conftest import Kfctl
 from tests.unit.kfctl.fakes import FakeCoordinator, operation

@@ -10,7 +10,7 @@ import click
 import pytest
 from click.testing import CliRunner
 from kfctl.main import cli
-from kubefort.model.operation import Overview
+from kubefort.model.overview import Overview
 
 from pages import manual, walk
 from tests.unit.kfctl.conftest import Kfctl

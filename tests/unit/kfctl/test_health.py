@@ -5,7 +5,7 @@ import pytest
 from kfctl.health import findings, unwell
 from kfctl.overviews import page
 from kubefort.model.cluster import Cluster, EtcdSnapshots, Role, VirtualIP
-from kubefort.model.operation import HostOverview, Overview, SnapshotOverview
+from kubefort.model.overview import HostOverview, Overview, SnapshotOverview
 from kubefort.model.status import Check, Condition, Facts, NodeStatus
 
 from tests.unit.kfctl.fakes import operation

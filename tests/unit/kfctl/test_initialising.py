@@ -17,7 +17,8 @@ from kubefort.clusterfile import ClusterFile
 from kubefort.errors import InvalidInput, KubefortError, Refused
 from kubefort.identity import Identity
 from kubefort.model.cluster import Cluster, VirtualIP
-from kubefort.model.operation import BootstrapArguments, HostOverview, OperationState, Overview
+from kubefort.model.operation import BootstrapArguments, OperationState
+from kubefort.model.overview import HostOverview, Overview
 
 from tests.unit.kfctl.conftest import json_lines
 from tests.unit.kfctl.fakes import Authority, FakeCoordinator, Running, operation

@@ -14,14 +14,8 @@ from kfctl.kubeadm_cluster import Found
 from kubefort import identity, paths
 from kubefort.model.cluster import Cluster, EtcdSnapshots, HostEntry, VirtualIP
 from kubefort.model.log import LogLine
-from kubefort.model.operation import (
-    HostOverview,
-    OperationState,
-    Overview,
-    PhaseState,
-    SigningRequest,
-    SnapshotOverview,
-)
+from kubefort.model.operation import OperationState, PhaseState
+from kubefort.model.overview import HostOverview, Overview, SigningRequest, SnapshotOverview
 from kubefort.model.status import CertificateState, Check, Condition, Event, Facts, NodeStatus
 from kubefort.vipfile import VipStatus
 

@@ -20,7 +20,8 @@ from kubefort import document, paths
 from kubefort.errors import Refused
 from kubefort.identity import Identity
 from kubefort.model.cluster import Cluster, ComponentSettings
-from kubefort.model.operation import HostOverview, Overview, PhaseState
+from kubefort.model.operation import PhaseState
+from kubefort.model.overview import HostOverview, Overview
 from kubefort.model.spec import Node, NodeSpec
 from kubefort.model.status import Condition, Event, Facts, NodeStatus
 

@@ -8,7 +8,8 @@ import pytest
 from kfctl.health import findings
 from kfctl.virtualip import document, page
 from kubefort.model.cluster import Cluster, VirtualIP
-from kubefort.model.operation import HostOverview, Overview, VipMoveArguments
+from kubefort.model.operation import VipMoveArguments
+from kubefort.model.overview import HostOverview, Overview
 from kubefort.model.status import Condition, Facts, NodeStatus
 from kubefort.vipfile import HealthStatus, VipStatus
 from kubefort.vipstatus import status_of

@@ -3,7 +3,8 @@ from __future__ import annotations
 import msgspec
 import pytest
 from kubefort.model.cluster import Cluster
-from kubefort.model.operation import LoadBalancerArguments, Overview
+from kubefort.model.operation import LoadBalancerArguments
+from kubefort.model.overview import Overview
 
 from tests.unit.kfctl.conftest import Kfctl
 from tests.unit.kfctl.fakes import FakeCoordinator, operation

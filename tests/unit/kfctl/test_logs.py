@@ -15,7 +15,7 @@ from kubefort import document
 from kubefort.errors import Refused
 from kubefort.model.cluster import Cluster
 from kubefort.model.log import LogLine, LogQuery
-from kubefort.model.operation import HostOverview, Overview
+from kubefort.model.overview import HostOverview, Overview
 from kubefort.waiting import within
 
 from tests.unit.kfctl.conftest import Kfctl

@@ -9,7 +9,7 @@ import pytest
 from kfctl import operator
 from kubefort.errors import Refused
 from kubefort.model.cluster import Cluster
-from kubefort.model.operation import Overview
+from kubefort.model.overview import Overview
 
 from tests.unit.kfctl.conftest import Kfctl
 from tests.unit.kfctl.fakes import FakeCoordinator, Running

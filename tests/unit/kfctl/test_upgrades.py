@@ -11,15 +11,8 @@ from kubefort import document
 from kubefort.errors import Refused
 from kubefort.kubeadm.versions import parse
 from kubefort.model.cluster import Cluster
-from kubefort.model.operation import (
-    DrainSettings,
-    GateSettings,
-    HostOverview,
-    NodeArguments,
-    Overview,
-    PhaseState,
-    UpgradeArguments,
-)
+from kubefort.model.operation import DrainSettings, GateSettings, NodeArguments, PhaseState, UpgradeArguments
+from kubefort.model.overview import HostOverview, Overview
 
 from tests.unit.kfctl.conftest import Kfctl
 from tests.unit.kfctl.fakes import FakeCoordinator, operation

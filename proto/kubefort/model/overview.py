@@ -1,0 +1,94 @@
+"""All that the coordinator knows, as `kfctl status` is told it."""
+
+from __future__ import annotations
+
+from typing import Literal
+
+from kubefort.document import Document
+from kubefort.model.cluster import (
+    AuthorityName,
+    Cluster,
+    RunMode,
+    StoreKind,
+    Taint,
+)
+from kubefort.model.operation import OperationState
+from kubefort.model.spec import Stage
+from kubefort.model.status import NodeStatus
+
+IdentityState = Literal["good", "ended", "revoked"]
+
+
+class SigningRequest(Document, frozen=True):
+    """What waits to be signed by an external CA. `name` is like cp1.apiserver; `request` is PEM."""
+
+    name: str
+    authority: AuthorityName
+    request: str
+
+
+class HostOverview(Document, frozen=True):
+    """A host as the coordinator knows it; `seen` is the time of the last sign of life, seconds since 1970.
+
+    run_modes   of the components that it runs, by name
+    kubernetes_version   that it has, or leaves; upgrading_to: "" or the one it is on its way to
+    labels, taints   that an operator gave it
+    unfinished   components whose settings here are not the cluster's: a change of these stopped half way
+    paused_until   its agent changes nothing until then, seconds since 1970
+    identity    ended or revoked: the host is admitted again with a token only
+    refused     why a machine that shows its identity is not let in, and in further lines what to do
+    strayed     fields of its spec that changed after the backup from which this record was restored: it keeps them
+    silent      it is not connected, and nothing at its address answers, not even with a refusal
+    """
+
+    name: str
+    role: str
+    address: str
+    stage: Stage
+    generation: int
+    connected: bool
+    seen: float = 0.0
+    status: NodeStatus | None = None
+    run_modes: dict[str, RunMode] = {}
+    kubernetes_version: str = ""
+    upgrading_to: str = ""
+    identity: IdentityState = "good"
+    paused_until: float = 0.0
+    labels: dict[str, str] = {}
+    taints: tuple[Taint, ...] = ()
+    unfinished: tuple[str, ...] = ()
+    refused: str = ""
+    strayed: tuple[str, ...] = ()
+    silent: bool = False
+
+
+class SnapshotOverview(Document, frozen=True):
+    """A copy of etcd's data. `taken` and `checked`, when a restore of it last succeeded (0: it does not count), in
+    seconds since 1970; `size` in bytes, packed and encrypted; `revision` and `keys` of etcd's; `uploaded`: to S3."""
+
+    name: str
+    taken: float
+    checked: float
+    size: int
+    revision: int
+    keys: int
+    kubernetes_version: str
+    uploaded: bool = False
+
+
+class Overview(Document, frozen=True):
+    """What the coordinator knows. `time` by its clock; `former_version`: where `kfctl upgrade rollback` would go.
+
+    store     where its record lies now, whatever the cluster's settings say; `address`: of the one that answers
+    """
+
+    version: str
+    time: float
+    cluster: Cluster | None = None
+    hosts: tuple[HostOverview, ...] = ()
+    operations: tuple[OperationState, ...] = ()
+    former_version: str = ""
+    snapshots: tuple[SnapshotOverview, ...] = ()
+    requests: tuple[SigningRequest, ...] = ()
+    store: StoreKind = "sqlite"
+    address: str = ""
