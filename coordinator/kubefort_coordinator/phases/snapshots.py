@@ -12,6 +12,7 @@ from kubefort.waiting import within
 from kubefort_coordinator import offsite, snapshots
 from kubefort_coordinator.coordinator import Coordinator
 from kubefort_coordinator.phases import DONE, Done, Outcome, Phase, Wait
+from kubefort_coordinator.phases.leave import GONE_S
 
 PATIENCE_S = 60.0
 """How long the next host waits for its copy while one has not got it."""
@@ -60,7 +61,8 @@ class CopySnapshots(Phase):
                 coordinator.lasted(f"copies to {host.name}", so=False)
                 coordinator.update_host(host.name, snapshots=wanted)
             wait = coordinator.unsettled(host.name)
-            if wait and coordinator.lasted(f"copies to {host.name}") < PATIENCE_S:
+            there = coordinator.observer.silence(host.name) <= GONE_S
+            if wait and there and coordinator.lasted(f"copies to {host.name}") < PATIENCE_S:
                 return Wait(wait, 1.0)
             late += [f"{host.name} may not have them yet: {wait}"] if wait else []
         return Done("\n".join(late))
