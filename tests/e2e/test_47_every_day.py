@@ -136,7 +136,7 @@ def test_a_setting_that_harms_stops_at_the_first_host_and_the_file_from_before_m
     bad = {"kube-controller-manager": {"extraArgs": {"no-such-flag": "1"}}}
     operator.first.write("/root/bad.yaml", json.dumps({**HEAD, "components": bad}))
     with Typed(operator.first, "kfctl", "apply", "-f", "/root/bad.yaml") as applying:
-        applying.wait_for("kube-controller-manager of cp[123] to be healthy|to start kube-controller-manager anew", 300)
+        applying.wait_for("kube-controller-manager of cp[123] to be healthy", 300)
         applying.signal()
     (running,) = [
         each["id"]

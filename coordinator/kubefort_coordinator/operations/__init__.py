@@ -52,13 +52,15 @@ GROUPS: Mapping[str, tuple[Kind, ...]] = {
     "vip": (vip_move.KIND, vip_rotate_key.KIND),
     "drain": (nodes.DRAIN,),
     "cordon": (nodes.CORDON, nodes.UNCORDON),
-    "mark": (mark.KIND, overrule.KIND),
+    "mark": (mark.KIND,),
     "snapshot": (
         etcd_snapshot.SAVE,
         etcd_snapshot.VERIFY,
         etcd_snapshot.FETCH,
         defragment_etcd.KIND,
+        # What any other one may wait for.
         import_certificates.KIND,
+        overrule.KIND,
     ),
     "restore": (etcd_restore.KIND,),
 }
