@@ -23,7 +23,8 @@ from kubefort_coordinator.records import Moving
 from kubefort_coordinator.specs import marked_node_of
 
 POLL_S = 0.5
-SETTLED_S = 2.0
+SETTLED_S = 0.5
+"""Well at two looks in a row. For how long all must stay so is the next gate's to say (--settle)."""
 
 
 def change_over(coordinator: Coordinator, name: str, moving: Moving) -> None:
