@@ -27,7 +27,7 @@ COMMANDS: dict[str, tuple[str, ...]] = {
     ),
 }
 FOLDERS = ("/var/log/pods", "/var/log/containers", "/etc/kubernetes/manifests", "/etc/kubefort", "/var/lib/kubefort")
-SECRET = ("*.key", "*.db-wal", "*bundles*", "*.tar")
+SECRET = ("*.key", "*.db-wal", "*bundles*", "artifacts", "*.tar")
 
 
 def collect(host: Host, folder: Path) -> None:

@@ -9,11 +9,11 @@ from kubefort.errors import KubefortError
 from kubefort.model.operation import DrainSettings
 from kubefort.model.spec import NOT_INSTALLED
 
-from kubefort_coordinator import borrowing, cordons, gates
+from kubefort_coordinator import borrowing, conditions, cordons, gates
 from kubefort_coordinator.coordinator import Coordinator
 from kubefort_coordinator.phases import DONE, Outcome, Phase, listed
-from kubefort_coordinator.phases.upgradehosts import steady, together, vacate
-from kubefort_coordinator.records import HostRecord
+from kubefort_coordinator.phases.upgradehosts import steady, together
+from kubefort_coordinator.records import Before, HostRecord
 from kubefort_coordinator.specs import running_version
 
 
@@ -57,9 +57,14 @@ class UpgradeComponent(Phase):
         coordinator.need_agents(host.name)
         if self.component == "etcd":
             return await gates.may_stop(coordinator, host.name, "etcd")
-        wait = "" if host.containerd else await vacate(coordinator, host.name, self.settings)
-        if wait or self.component != "containerd":
-            return wait
+        if not host.containerd:
+            await cordons.hold(coordinator, host.name)
+            wait = await cordons.empty(coordinator, host.name, self.settings)
+            # etcd runs on meanwhile, and hands no leadership over: that may cost a write.
+            if not wait and host.etcd is not None:
+                wait = await conditions.etcd(coordinator, Before())
+            if wait or self.component != "containerd":
+                return wait
         coordinator.update_host(host.name, containerd=self.version)
         wait = coordinator.unsettled(host.name)
         if NOT_INSTALLED in wait:
