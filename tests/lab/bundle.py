@@ -30,7 +30,7 @@ PROXY_LINKS = {"bin/sh": "dash"} | {
     for what in ("", "-save", "-restore")
 }
 HERE = Path(__file__).parent
-FORMAT = 6
+FORMAT = 7
 """Raise it when bundles made before no longer serve; those lie beside, for whoever still uses them."""
 
 

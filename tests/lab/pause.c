@@ -11,7 +11,10 @@ static void reap(int number) {
     }
 }
 
-int main(void) {
+int main(int argc, char **argv) {
+    if (argc > 1) { /* `kubeadm upgrade` runs a Job with -v, which must end */
+        return 0;
+    }
     struct sigaction on_child = {.sa_handler = reap, .sa_flags = SA_NOCLDSTOP};
     sigaction(SIGCHLD, &on_child, NULL);
     signal(SIGINT, leave);

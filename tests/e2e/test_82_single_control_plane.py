@@ -1,0 +1,68 @@
+"""With one control plane nobody stands in: the API is away at each step, and all must end well anyhow. In order."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+
+from tests.cluster import checks
+from tests.cluster.operator import Operator
+from tests.cluster.typed import Typed
+from tests.lab import Lab, bundle
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
+
+OLD, NEW = "v1.35.6", "v1.36.2"
+BROKEN = "/root/broken"
+
+
+@pytest.fixture(scope="module")
+def operator(lab: Lab) -> Operator:
+    operator = Operator.with_hosts(lab, "trixie", OLD, 1, 1)
+    operator.settings["encryptionAtRest"] = True
+    operator.build_from_file()
+    operator.kubectl("create", "secret", "generic", "kept", "--from-literal=word=mellon")
+    return operator
+
+
+def test_an_upgrade_whose_api_server_does_not_start_goes_back(operator: Operator) -> None:
+    manifest = json.loads((bundle.ensure(NEW) / "manifest.json").read_text())
+    images = {line["name"]: line for line in manifest["artifacts"] if line["kind"] == "image"}
+    images["kube-apiserver"].update(images["pause"], name="kube-apiserver")
+    operator.first.put(bundle.ensure(NEW), BROKEN)
+    operator.first.write(f"{BROKEN}/manifest.json", json.dumps(manifest))
+    with Typed(operator.first, "kfctl", "upgrade", "apply", NEW, f"--bundle={BROKEN}") as typed:
+        typed.wait_for("kube-apiserver of cp1 to be healthy", 300)
+        operator.kfctl("upgrade", "abort")
+    operator.kfctl("upgrade", "rollback", timeout=400)
+    assert checks.kubelets(operator) == {OLD}
+
+
+def test_there_and_back(operator: Operator) -> None:
+    operator.add_bundle(bundle.ensure(NEW))
+    for command, version in ((("apply", NEW), NEW), (("rollback",), OLD)):
+        operator.kfctl("upgrade", *command)
+        assert checks.kubelets(operator) == {version}
+
+
+def test_certificates_and_all_keys_are_replaced(operator: Operator) -> None:
+    for command, file in (
+        ("renew", "pki/apiserver.crt"),
+        ("rotate-ca", "pki/etcd/ca.crt"),
+        ("rotate-encryption-key", "encryption/config.yaml"),
+        ("rotate-sa-key --until=accept", "pki/sa.pub"),
+    ):
+        before = operator.first.read(f"/etc/kubernetes/{file}")
+        operator.kfctl("certs", *command.split())
+        assert operator.first.read(f"/etc/kubernetes/{file}") != before
+        assert operator.get("secret", "kept")["data"]["word"] == "bWVsbG9u"
+
+
+def test_settings_of_etcd_and_kubelet_change(operator: Operator) -> None:
+    flags = {"etcd": {"extraArgs": {"log-level": "warn"}}, "kubelet": {"extraArgs": {"v": "1"}}}
+    operator.first.write("/root/changed.yaml", json.dumps(json.loads(operator.cluster_file()) | {"components": flags}))
+    operator.kfctl("apply", "-f", "/root/changed.yaml")
+    assert "--log-level=warn" in operator.first.run("pgrep", "-ax", "etcd")
+    assert all("--v=1" in host.run("pgrep", "-ax", "kubelet") for host in operator.hosts)
+    checks.nothing_to_change(operator)
