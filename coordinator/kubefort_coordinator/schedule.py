@@ -49,7 +49,7 @@ def snapshot_due(coordinator: Coordinator) -> bool:
     if record is None or not record.bootstrapped or not record.cluster.etcd_snapshots.interval_hours:
         return False
     states = [each.state for each in coordinator.records.operations()]
-    if any(each.kind == "bootstrap" and 0 <= now - each.ended < FIRST_AFTER_S for each in states):
+    if any(each.kind == "bootstrap" and 0 <= now - (each.ended or now) < FIRST_AFTER_S for each in states):
         return False
     tries = [each for each in states if each.kind == "etcd-snapshot"]
     if tries and (tries[-1].status == "running" or (tries[-1].error and 0 <= now - tries[-1].ended < AGAIN_AFTER_S)):

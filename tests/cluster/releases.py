@@ -42,12 +42,13 @@ def previous(folder: Path) -> list[Path]:
     tags = run(*git, "tag", "--list", "v*", "--merged=HEAD", "--no-contains=HEAD", "--sort=version:refname").split()
     run(*git, "archive", f"--output={folder}/sources.tar", tags[-1] if tags else BEFORE_ANY_RELEASE)
     run("tar", "-xf", folder / "sources.tar", "-C", folder)
+    sources = f"PYTHONPATH={folder}/proto:{folder}/agent:{folder}/coordinator"
     path = f"PATH={Path(sys.executable).parent}:{os.environ['PATH']}"
     run(
         "env",
         path,
         "SOURCE_DATE_EPOCH=1700000000",
-        f"PYTHONPATH={folder}/proto",
+        sources,
         sys.executable,
         folder / "packaging/build.py",
         timeout=900,

@@ -5,12 +5,13 @@ from __future__ import annotations
 import asyncio
 import os
 import shutil
+import time
 from dataclasses import dataclass
 from pathlib import Path
 from typing import ClassVar
 
 from kubefort import files
-from kubefort.errors import KubefortError
+from kubefort.errors import KubefortError, Refused
 from kubefort.files import sha256
 from kubefort.model.spec import Artifact
 from kubefort.paths import ARTIFACTS, SNAPSHOTS
@@ -20,13 +21,17 @@ from kubefort_agent.host.digest import fingerprint
 from kubefort_agent.resources.base import Resource
 from kubefort_agent.resources.undo import RestoreFile, Undo
 
+AGAIN_S = 3600.0
 SPARE = 1 << 30
 """Bytes that stay free: etcd ends when it cannot write."""
 
 
 @dataclass(frozen=True)
 class Snapshot(Resource):
-    """The file lies below SNAPSHOTS. Older ones go when the newest is there."""
+    """The file lies below SNAPSHOTS. Older ones go when the newest is there.
+
+    One that the coordinator has not got keeps nothing up: it died with the one before. It is asked for again later.
+    """
 
     artifact: Artifact
     every: ClassVar[float] = 60.0
@@ -45,6 +50,9 @@ class Snapshot(Resource):
         return (self.path,)
 
     async def diff(self, host: Host) -> tuple[str, ...]:
+        again = host.verdicts.get(f"{self.key} is lost")
+        if isinstance(again, float) and time.monotonic() < again:
+            return ()
         mark = (fingerprint(host.path(self.path)), self.artifact.sha256)
         return await host.verdict(self.key, mark, lambda: self._look(host.path(self.path)))
 
@@ -64,7 +72,11 @@ class Snapshot(Resource):
                 f"{(self.artifact.size + SPARE) >> 20} MiB",
                 f"make room: `df -h {SNAPSHOTS}`; it goes on by itself",
             )
-        os.replace(await host.supplies.artifact(self.artifact), host.path(self.path))
+        try:
+            os.replace(await host.supplies.artifact(self.artifact), host.path(self.path))
+        except Refused:
+            host.verdicts[f"{self.key} is lost"] = time.monotonic() + AGAIN_S
+            return
         host.path(self.path).chmod(0o600)
         files.sync_folder(folder)
 

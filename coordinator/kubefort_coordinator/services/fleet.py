@@ -214,6 +214,10 @@ class Fleet(FleetServiceServicer):
         coordinator = self._coordinator
         for record in coordinator.records.snapshots():
             if sha256 == record.sha256:
+                if not snapshots.path(coordinator, record).exists():
+                    lost = f"this coordinator has no file of the snapshot {record.name}, which another one made"
+                    coordinator.event(CALLER.get().name, "SnapshotMissing", lost, warning=True)
+                    raise Refused(lost)
                 yield snapshots.path(coordinator, record)
                 return
             membership = coordinator.spec(CALLER.get().name).etcd

@@ -8,7 +8,7 @@ from collections import namedtuple
 from pathlib import Path
 
 import pytest
-from kubefort.errors import KubefortError
+from kubefort.errors import KubefortError, Refused
 from kubefort.model.spec import Artifact
 from kubefort_agent.host import Host
 from kubefort_agent.host.host import Supplies
@@ -59,3 +59,16 @@ async def test_it_never_takes_the_room_that_etcd_needs(
     with pytest.raises(KubefortError, match="1024 MiB are free"):
         await SNAPSHOT.apply(host)
     assert coordinator.asked == 0
+
+
+async def test_a_copy_that_died_with_its_coordinator_keeps_nothing_up(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def lost(_: Artifact) -> Path:
+        raise Refused("this coordinator has no file of the snapshot")
+
+    host, copy = Host(tmp_path), Snapshot(Artifact("snapshot", "lost", "0" * 64, 1))
+    monkeypatch.setattr(host.supplies, "artifact", lost)
+    assert await copy.diff(host)
+    await copy.apply(host)
+    assert await copy.diff(host) == ()
