@@ -25,7 +25,7 @@ def source(bundles: Bundles, version: str, borrowed: Mapping[str, str], componen
     if other is None:
         return version
     if component == "etcd":
-        return max(version, other, key=lambda each: _numbers(bundles.get(each).etcd_version))
+        return max(version, other, key=lambda each: numbers(bundles.get(each).etcd_version))
     return max(version, other, key=lambda each: order(parse(each))) if minor_of(other) == minor_of(version) else version
 
 
@@ -46,7 +46,7 @@ def etcd_version(bundles: Bundles, version: str, borrowed: Mapping[str, str]) ->
 
 def etcd_obstacle(old: str, new: str) -> str:
     """Why a member of the one version cannot become the other, "" where it can (etcd.io/docs/v3.6/upgrades)."""
-    steps = _numbers(new)[1] - _numbers(old)[1]
+    steps = numbers(new)[1] - numbers(old)[1]
     if steps < 0:
         return f"etcd {new} does not read what {old} stores"
     return f"from etcd {old} to {new} are {steps} minor versions: one at a time" if steps > 1 else ""
@@ -57,10 +57,11 @@ def etcd_warning(old: str, new: str) -> str:
     if minor_of(old) == minor_of(new):
         return ""
     final = f"once all members have etcd {new}, there is no way back to {old}"
-    if (3, 5) <= _numbers(old) < (3, 5, 26):  # etcd#19557, etcd#20967
+    if (3, 5) <= numbers(old) < (3, 5, 26):  # etcd#19557, etcd#20967
         return f"{final}; where members ever joined or left, go to 3.5.26 or later first, or 3.6 may not start"
     return final
 
 
-def _numbers(version: str) -> tuple[int, ...]:
+def numbers(version: str) -> tuple[int, ...]:
+    """Sorts versions of etcd."""
     return tuple(map(int, re.findall(r"\d+", version)))

@@ -18,6 +18,7 @@ from kubefort_coordinator.operations import rollback, turns
 from kubefort_coordinator.operations.bootstrap import NEEDED
 from kubefort_coordinator.operations.kind import Kind
 from kubefort_coordinator.phases import Phase
+from kubefort_coordinator.phases.etcdlog import before_etcd
 from kubefort_coordinator.phases.gate import Gate
 from kubefort_coordinator.phases.handover import make_way, who_notices
 from kubefort_coordinator.phases.objects import ApplyAddons, ApplyObjects
@@ -46,6 +47,7 @@ def phases(arguments: UpgradeArguments, coordinator: Coordinator) -> tuple[Phase
         BringArtifacts(version=version),
         SaveEtcd(),
         *spread(coordinator),
+        *before_etcd(*_etcd(arguments, coordinator, plan.old)),
         AllowNewVersion(version=version),
         *(
             phase
@@ -108,10 +110,10 @@ def check(arguments: UpgradeArguments, coordinator: Coordinator) -> None:
     need_image(in_version(record.cluster, arguments.version), artifacts)
 
 
-def _etcd(arguments: UpgradeArguments, coordinator: Coordinator) -> tuple[str, ...]:
-    """etcd's version before and after; an external one stays."""
+def _etcd(arguments: UpgradeArguments, coordinator: Coordinator, old: str = "") -> tuple[str, ...]:
+    """etcd's version before (at `old`, or now) and after; an external one stays."""
     record = coordinator.records.need_cluster()
-    now = record.cluster.kubernetes_version
+    now = old or record.cluster.kubernetes_version
     both = (now, now if record.cluster.external_etcd else arguments.version)
     return tuple(borrowing.etcd_version(coordinator.bundles, each, record.borrowed) for each in both)
 

@@ -10,10 +10,12 @@ from kubefort.model.operation import ComponentUpgradeArguments, GateSettings
 
 from kubefort_coordinator import borrowing, virtualip
 from kubefort_coordinator.coordinator import Coordinator
+from kubefort_coordinator.gates import well
 from kubefort_coordinator.operations import restart, turns
 from kubefort_coordinator.operations.kind import Kind
 from kubefort_coordinator.phases import Phase
 from kubefort_coordinator.phases.component import RecordComponent, UpgradeComponent
+from kubefort_coordinator.phases.etcdlog import before_etcd
 from kubefort_coordinator.phases.gate import Gate
 from kubefort_coordinator.phases.handover import who_notices
 from kubefort_coordinator.phases.snapshots import SaveSnapshot, spread
@@ -34,14 +36,31 @@ def phases(arguments: ComponentUpgradeArguments, coordinator: Coordinator) -> tu
             UpgradeComponent(turns.only(hosts), hosts, component, version, asked, arguments.drain),
         )
 
+    if ahead := _ahead(arguments, coordinator):  # no gate before a turn: the first host may be the one that is not well
+        return tuple(phase for host in ahead for phase in (*turn((host,), last)[1:], Gate(settings=last)))
     return (
         CheckCluster(),
-        *((SaveSnapshot(), *spread(coordinator)) if component == "etcd" else ()),
+        *(
+            (SaveSnapshot(), *spread(coordinator), *before_etcd(*_etcd(arguments, coordinator)))
+            if component == "etcd"
+            else ()
+        ),
         *(phase for host in sorted(plan.control_planes) for phase in turn((host,), arguments.gate)),
         *(phase for batch, gate in workers for phase in turn(batch, gate)),
         *((RecordComponent(component=component, version=version),) if component in borrowing.PARTS else ()),
         Gate(settings=last),
     )
+
+
+def _ahead(arguments: ComponentUpgradeArguments, coordinator: Coordinator) -> list[str]:
+    """Where the version is the one that the cluster has: the hosts that go back to it from an upgrade that stopped."""
+    record, component = coordinator.records.need_cluster(), arguments.component
+    own = record.cluster.kubernetes_version
+    if arguments.version != record.borrowed.get(component, own):
+        return []
+    ahead = [host.name for host in coordinator.members() if host.borrowed.get(component, own) != arguments.version]
+    ahead = [name for name in ahead if component != "etcd" or coordinator.spec(name).is_control_plane]
+    return sorted(ahead, key=lambda name: not well(coordinator, name))
 
 
 def check(arguments: ComponentUpgradeArguments, coordinator: Coordinator) -> None:
@@ -66,25 +85,24 @@ def check(arguments: ComponentUpgradeArguments, coordinator: Coordinator) -> Non
         )
     if component == "etcd":
         coordinator.records.need_own_etcd()
-        for old, new in _etcd(arguments, coordinator):
-            if obstacle := borrowing.etcd_obstacle(old, new):
-                raise Refused(obstacle, "`kfctl bundle list` says which etcd each bundle has")
+        if obstacle := borrowing.etcd_obstacle(*_etcd(arguments, coordinator)):
+            raise Refused(obstacle, "`kfctl bundle list` says which etcd each bundle has")
         coordinator.bundles.restore_tool(version)
         if any(run_modes(record.cluster, host)["etcd"] == "systemd" for host in coordinator.control_planes()):
             coordinator.bundles.need_programs(version, ["etcd"])
 
 
-def _etcd(arguments: ComponentUpgradeArguments, coordinator: Coordinator) -> set[tuple[str, str]]:
-    """From which version to which etcd's members go."""
+def _etcd(arguments: ComponentUpgradeArguments, coordinator: Coordinator) -> tuple[str, str]:
+    """From which version to which etcd goes. It stores its data for its oldest member."""
     bundles, own = coordinator.bundles, coordinator.records.need_cluster().cluster.kubernetes_version
-    new = bundles.get(arguments.version).etcd_version
-    return {(borrowing.etcd_version(bundles, own, host.borrowed), new) for host in coordinator.control_planes()}
+    members = (borrowing.etcd_version(bundles, own, host.borrowed) for host in coordinator.control_planes())
+    return min(members, key=borrowing.numbers), bundles.get(arguments.version).etcd_version
 
 
 def warnings(arguments: ComponentUpgradeArguments, coordinator: Coordinator) -> tuple[str, ...]:
     if arguments.component != "etcd":
         return ()
-    found = [borrowing.etcd_warning(old, new) for old, new in sorted(_etcd(arguments, coordinator))]
+    found = [borrowing.etcd_warning(*_etcd(arguments, coordinator))]
     return (*filter(None, found), *who_notices(coordinator))
 
 

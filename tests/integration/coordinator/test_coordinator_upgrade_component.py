@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import grpc.aio
 import pytest
 from kubefort.model.operation import ComponentUpgradeArguments, GateSettings, Upgradable
@@ -74,3 +76,15 @@ async def test_what_would_break_the_cluster_is_refused(running: Running) -> None
             await alone(running, component, version)
     with pytest.raises(grpc.aio.AioRpcError, match="one at a time"):
         await upgrade(running, wish(version="v1.36.9"))
+
+
+async def test_a_member_that_does_not_start_in_the_next_minor_goes_back(running: Running) -> None:
+    await cluster(running)
+    add(running, "v1.37.0", "3.7.1")
+    running.world.coordinator.update_host("cp-2", borrowed={"etcd": "v1.37.0"})
+    running.fakes.etcd.sick.add("https://192.0.2.2:2379")
+    back = asyncio.create_task(alone(running, "etcd", OLD))
+    await running.world.until(lambda: source(running, "cp-2", "etcd") == OLD)
+    running.fakes.etcd.sick.clear()
+    await back
+    assert running.world.coordinator.spec("cp-1").restarts == {}
