@@ -52,7 +52,7 @@ def next_(former: Coordinator, tmp_path: Path) -> Coordinator:
 def test_it_has_authorities_keys_and_record_and_the_new_address(former: Coordinator, next_: Coordinator) -> None:
     assert next_.pki.secret("pki/ca.key") == former.pki.secret("pki/ca.key")
     assert next_.fleet_address == "192.0.2.2:7444"
-    assert next_.records.hosts() == former.records.hosts()
+    assert next_.records.hosts() == [msgspec.structs.replace(each, inherited=1) for each in former.records.hosts()]
     keys = [path for path in next_.folder.rglob("*") if path.is_file()]
     assert all(path.stat().st_mode & 0o77 == 0 for path in (next_.folder, *keys))
 
@@ -114,7 +114,7 @@ def test_a_host_that_only_has_newer_snapshots_follows_and_keeps_them(next_: Coor
     assert next_.spec("cp1").snapshots == copies
 
 
-@pytest.mark.parametrize("generation", [1, 50])
+@pytest.mark.parametrize("generation", [2, 50])  # the backup has 1
 def test_a_host_that_was_changed_since_is_not_led_back_unasked(next_: Coordinator, generation: int) -> None:
     next_.publish()
     newer = Cluster("v1.37.0")
