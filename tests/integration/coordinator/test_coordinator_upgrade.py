@@ -379,9 +379,10 @@ async def test_an_upgrade_that_stopped_goes_back_from_where_it_is(running: Runni
     with pytest.raises(grpc.aio.AioRpcError, match="is running"):
         await running.start("upgrade", back)
     runner.abort(id)
+    await running.world.until(lambda: running.world.coordinator.records.need_host("cp-2").cordon is None)
     state = await upgrade(running, back)
     assert (state.status, state.error) == ("succeeded", "")
-    assert [phase.host for phase in state.phases if phase.name == "return-nodes"] == ["cp-2", "cp-1"]
+    assert [phase.host for phase in state.phases if phase.name == "return-nodes"] == ["cp-1"], "cp-2 was not drained"
     assert "adopt-version" not in [phase.name for phase in state.phases], "its objects had not changed yet"
     assert steps(running, "cp-3") == steps(running, "w-1") == [OLD, f"{OLD} artifacts"]
     assert not any(host.moving or host.version or host.cordon for host in running.world.coordinator.records.hosts())
