@@ -128,7 +128,7 @@ bench-%: packages ## one benchmark; its last line is one JSON object
 	$(NEEDS_ROOT)
 	@$(PYTHON) -m tests.bench.$(subst -,_,$*)
 
-bench-vip: apt-test
+bench-vip bench-handover: apt-test
 
 ## Showing
 

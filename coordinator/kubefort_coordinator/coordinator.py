@@ -25,6 +25,7 @@ from kubefort.signing import Authority, request_for
 from kubefort_coordinator import authorities, borrowing, keys
 from kubefort_coordinator.bundles import Bundles
 from kubefort_coordinator.etcd.client import EtcdClient
+from kubefort_coordinator.holds import Holds
 from kubefort_coordinator.kubernetes.client import KubernetesClient
 from kubefort_coordinator.logs import Logs
 from kubefort_coordinator.observer import Observer
@@ -91,6 +92,7 @@ class Coordinator:
         self.tokens = Tokens(self.records, clock)
         self.observer = Observer(self.changed, clock)
         self.logs = Logs(self.about)
+        self.holds = Holds(self.about)
         self._heard: list[Event] = []
         self._since: dict[str, float] = {}
         self._depth = 0

@@ -60,12 +60,16 @@ async def spare(coordinator: Coordinator, host: HostRecord) -> str:
 async def stop_leading(coordinator: Coordinator, etcd: EtcdClient, own: Member, seen: Sequence[View]) -> None:
     """Where a member leads, another one does from now on: so nobody waits for an election when it stops.
 
-    Raft drops the writes that are on their way to a leader which hands over, and their clients get a time-out. The heir
-    is the first to know, and holds its own back: so it is the member behind the virtual IP, where most writes come in.
+    Raft drops the writes that are on their way to a leader which hands over, and their clients get a time-out: so the
+    API servers' requests wait meanwhile. Should that fail, the heir is the first to know and loses least: so it is the
+    member behind the virtual IP, where most writes come in.
     """
     well = [view.id for view in seen if view.healthy and not view.learner]
     held = virtualip.holders(coordinator)
     heirs = [view.id for view in sorted(seen, key=lambda view: view.name not in held) if view.id in well]
     heir = next((id for id in heirs if id != own.id), None)
     if heir is not None and own.id in well and (await etcd.status(own.client_urls[0])).leader == own.id:
-        await etcd.move_leader(heir)
+        sights = {host.name: coordinator.observer.sight(host.name) for host in coordinator.control_planes()}
+        able = [name for name, sight in sights.items() if sight.connections and sight.holds]
+        async with coordinator.holds.on(name for name in able if not coordinator.is_paused(name)):
+            await etcd.move_leader(own.client_urls[0], heir)

@@ -23,6 +23,7 @@ class Sight:
     """The last that was heard of a host: `seen` in seconds since 1970; `left`, when it disconnected, is monotonic.
 
     refused  why somebody who shows its identity is not let in, and below that what to do
+    holds    its agent can keep requests to etcd waiting
     """
 
     left: float
@@ -30,6 +31,7 @@ class Sight:
     seen: float = 0.0
     status: NodeStatus | None = None
     refused: str = ""
+    holds: bool = False
 
 
 async def answers_at(address: str) -> bool:

@@ -14,7 +14,8 @@ from kubefort.model.spec import NodeSpec
 from kubefort.notify import notify, watchdog
 
 from kubefort_agent import runmodes
-from kubefort_agent.host import Host
+from kubefort_agent.components.etcd import CLIENT_PORT
+from kubefort_agent.host import Host, hold
 from kubefort_agent.host.loglines import Log
 from kubefort_agent.reconcile.diskwatch import DiskWatch
 from kubefort_agent.reconcile.etcdwatch import EtcdWatch
@@ -59,6 +60,7 @@ class Agent:
             self._read_log,
             self._refused,
             lambda: control_planes(self._specs.spec),
+            lambda: hold.held(CLIENT_PORT),
         )
         host.supplies = self._supplies = RemoteSupplies(self._link.stub, host.path(paths.ARTIFACTS))
         self._root, self._ledger, self._over = root, Ledger(host.path(paths.OWNED)), asyncio.Event()

@@ -1,4 +1,4 @@
-"""The stream to the coordinator: status and events up, specs and questions for logs down. Dialled again for ever."""
+"""The stream to the coordinator: status and events up, specs and questions down. Dialled again for ever."""
 
 from __future__ import annotations
 
@@ -46,6 +46,7 @@ class Link:
     read_log    what answers the coordinator's questions
     refused     is called where a coordinator does not want the identity that is on disk
     elsewhere   where it may be when it was lost, and restored from a backup
+    hold        keeps the API server's requests to etcd waiting
     """
 
     def __init__(
@@ -58,10 +59,11 @@ class Link:
         read_log: Read,
         refused: Callable[[], None] = lambda: None,
         elsewhere: Callable[[], tuple[str, ...]] = lambda: (),
+        hold: Callable[[], contextlib.AbstractAsyncContextManager[None]] | None = None,
     ) -> None:
         self._addresses, self._identity, self._report = addresses, identity, report
         self._accept, self._held, self._read_log = accept, held, read_log
-        self._refused, self._elsewhere = refused, elsewhere
+        self._refused, self._elsewhere, self._hold = refused, elsewhere, hold
         self._stub: FleetServiceAsyncStub | None = None
         self._last, self._heard = "", time.monotonic()
 
@@ -125,12 +127,12 @@ class Link:
                         if self._stub is None:
                             _log.info("connected", address=address)
                             self._stub, self._last = stub, address
-                        if answer.WhichOneof("message") == "log":
-                            task = asyncio.create_task(logs.answer(stub, answer.log, self._read_log))
+                        if answer.HasField("spec"):
+                            self._take(answer.spec)
+                        else:
+                            task = asyncio.create_task(self._answer(stub, answer))
                             answers.add(task)
                             task.add_done_callback(answers.discard)
-                        else:
-                            self._take(answer.spec)
                 finally:
                     if self._stub is not None:
                         self._heard = time.monotonic()
@@ -138,6 +140,17 @@ class Link:
                     call.cancel()
                     for task in answers:
                         task.cancel()
+
+    async def _answer(self, stub: FleetServiceAsyncStub, asked: fleet_pb2.ConnectResponse) -> None:
+        if asked.HasField("log"):
+            await logs.answer(stub, asked.log, self._read_log)
+        elif asked.HasField("hold") and self._hold is not None:
+            try:
+                async with self._hold():
+                    with translated():
+                        await stub.Holding(fleet_pb2.HoldingRequest(id=asked.hold.id), timeout=PATIENCE)
+            except KubefortError as error:
+                _log.warning("requests to etcd were not held while its leader handed over", error=str(error))
 
     def _take(self, document: bytes) -> None:
         try:
@@ -157,6 +170,7 @@ class Link:
                 time=time.time(),
                 machine_id=report.status().facts.machine_id,
                 spec=encode(held) if held else b"",
+                holds=self._hold is not None,
             )
         )
         alone = not self._several()

@@ -30,6 +30,7 @@ _TRANSIENT = {
 # What etcd says (api/v3rpc/rpctypes/error.go).
 _NOT_A_LEARNER = "can only promote a learner member"
 _PEER_URL_EXISTS = "Peer URLs already exists"
+_NOT_LEADER = "not leader"
 _NOT_FOUND = "member not found"
 _COMPACTED = "required revision has been compacted"
 _NOT_ENOUGH_STARTED = "not enough started members"
@@ -203,24 +204,14 @@ class EtcdClient:
         answer = await self._anywhere(lambda channel: rpc_pb2_grpc.KVStub(channel).Range(request, timeout=self.timeout))
         return int(answer.count)
 
-    async def move_leader(self, target_id: int) -> None:
-        """Make a voting member the leader; it is already: fine. Only the leader itself can be asked for it."""
+    async def move_leader(self, endpoint: str, target_id: int) -> None:
+        """Let the leader, which is behind `endpoint`, hand over to a voting member; it leads no more: fine."""
         request = rpc_pb2.MoveLeaderRequest(targetID=target_id)
-        for endpoint in await self._all_endpoints():
-            try:
-                status = await self.status(endpoint)
-            except Unavailable:
-                continue
-            if status.leader == target_id:
-                return
-            if status.leader == status.member_id:
-                stub = rpc_pb2_grpc.MaintenanceStub(self._channel(endpoint))
-                try:
-                    await stub.MoveLeader(request, timeout=self.timeout)
-                except grpc.aio.AioRpcError as error:
-                    raise translated(endpoint, error) from error
-                return
-        raise Unavailable("etcd's leader does not answer, or there is none")
+        try:
+            await _maintenance(self._channel(endpoint)).MoveLeader(request, timeout=self.timeout)
+        except grpc.aio.AioRpcError as error:
+            if _NOT_LEADER not in (error.details() or ""):
+                raise translated(endpoint, error) from error
 
     async def put(self, key: str, value: bytes) -> int:
         """Write a key; returns the revision."""
@@ -246,10 +237,6 @@ class EtcdClient:
     async def _by_peer_urls(self, peer_urls: Sequence[str]) -> Member | None:
         wanted = set(peer_urls)
         return next((m for m in await self.members() if wanted & set(m.peer_urls)), None)
-
-    async def _all_endpoints(self) -> list[str]:
-        published = [url for member in await self.members() for url in member.client_urls]
-        return list(dict.fromkeys([*self.endpoints, *published]))
 
     def _channel(self, endpoint: str) -> grpc.aio.Channel:
         if endpoint not in self._channels:

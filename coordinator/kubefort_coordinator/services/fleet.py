@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -55,6 +55,7 @@ class Fleet(FleetServiceServicer):
         self._disk(host, hello.hello.generation)
         self._clock(host, hello.hello.time)
         self._meet(host, hello.hello)
+        self._coordinator.observer.sight(host).holds = hello.hello.holds
         counted = self._coordinator.observer.connected(host)
         reader = asyncio.create_task(self._read(host, request_iterator))
         try:
@@ -136,7 +137,7 @@ class Fleet(FleetServiceServicer):
             self._coordinator.event(host, "ClockSkew", error.message, warning=True)
 
     async def _messages(self, host: str, reader: asyncio.Task[None]) -> AsyncIterator[wire.ConnectResponse]:
-        """Every new spec, and every question for a log."""
+        """Every new spec, and every question."""
         changed = self._coordinator.about(host)
         reader.add_done_callback(lambda _: changed.notify())
         sent = 0
@@ -150,14 +151,20 @@ class Fleet(FleetServiceServicer):
                 sent = spec.generation
                 yield wire.ConnectResponse(spec=document.encode(spec))
                 continue
-            questions = self._coordinator.logs.questions(host)
-            for relay in questions:
-                if relay.id not in asked:
-                    yield wire.ConnectResponse(log=relay.question)
-            asked = {relay.id for relay in questions}
+            questions = dict(self._questions(host))
+            for id, question in questions.items():
+                if id not in asked:
+                    yield question
+            asked = {*questions}
             await changed.wait(seen)
         if not reader.cancelled() and (error := reader.exception()) is not None:
             raise error
+
+    def _questions(self, host: str) -> Iterator[tuple[str, wire.ConnectResponse]]:
+        for id in self._coordinator.holds.wanted(host):
+            yield id, wire.ConnectResponse(hold=wire.HoldRequests(id=id))
+        for relay in self._coordinator.logs.questions(host):
+            yield relay.id, wire.ConnectResponse(log=relay.question)
 
     async def _read(self, host: str, messages: AsyncIterator[wire.ConnectRequest]) -> None:
         async for message in messages:
@@ -230,6 +237,10 @@ class Fleet(FleetServiceServicer):
     async def SendLog(self, request_iterator: AsyncIterator[wire.SendLogRequest], context: Any) -> wire.SendLogResponse:
         await self._coordinator.logs.take(CALLER.get().name, request_iterator)
         return wire.SendLogResponse()
+
+    async def Holding(self, request: wire.HoldingRequest, context: Any) -> wire.HoldingResponse:
+        await self._coordinator.holds.holding(CALLER.get().name, request.id)
+        return wire.HoldingResponse()
 
     async def RenewIdentity(self, request: wire.RenewIdentityRequest, context: Any) -> wire.RenewIdentityResponse:
         caller, coordinator = CALLER.get(), self._coordinator

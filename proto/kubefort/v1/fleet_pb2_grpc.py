@@ -141,6 +141,11 @@ class FleetServiceStub:
                 request_serializer=kubefort_dot_v1_dot_fleet__pb2.SendLogRequest.SerializeToString,
                 response_deserializer=kubefort_dot_v1_dot_fleet__pb2.SendLogResponse.FromString,
                 _registered_method=True)
+        self.Holding = channel.unary_unary(
+                '/kubefort.v1.FleetService/Holding',
+                request_serializer=kubefort_dot_v1_dot_fleet__pb2.HoldingRequest.SerializeToString,
+                response_deserializer=kubefort_dot_v1_dot_fleet__pb2.HoldingResponse.FromString,
+                _registered_method=True)
         self.WatchOwnOperation = channel.unary_stream(
                 '/kubefort.v1.FleetService/WatchOwnOperation',
                 request_serializer=kubefort_dot_v1_dot_fleet__pb2.WatchOwnOperationRequest.SerializeToString,
@@ -194,6 +199,13 @@ class FleetServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Holding(self, request, context):
+        """Answer a HoldRequests: they are held. Returns when they may go on.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def WatchOwnOperation(self, request, context):
         """The operation that changes the caller's host, state by state until it ends.
         """
@@ -233,6 +245,11 @@ def add_FleetServiceServicer_to_server(servicer, server):
                     servicer.SendLog,
                     request_deserializer=kubefort_dot_v1_dot_fleet__pb2.SendLogRequest.FromString,
                     response_serializer=kubefort_dot_v1_dot_fleet__pb2.SendLogResponse.SerializeToString,
+            ),
+            'Holding': grpc.unary_unary_rpc_method_handler(
+                    servicer.Holding,
+                    request_deserializer=kubefort_dot_v1_dot_fleet__pb2.HoldingRequest.FromString,
+                    response_serializer=kubefort_dot_v1_dot_fleet__pb2.HoldingResponse.SerializeToString,
             ),
             'WatchOwnOperation': grpc.unary_stream_rpc_method_handler(
                     servicer.WatchOwnOperation,
@@ -403,6 +420,33 @@ class FleetService:
             '/kubefort.v1.FleetService/SendLog',
             kubefort_dot_v1_dot_fleet__pb2.SendLogRequest.SerializeToString,
             kubefort_dot_v1_dot_fleet__pb2.SendLogResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Holding(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kubefort.v1.FleetService/Holding',
+            kubefort_dot_v1_dot_fleet__pb2.HoldingRequest.SerializeToString,
+            kubefort_dot_v1_dot_fleet__pb2.HoldingResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -76,6 +76,8 @@ class FleetServiceStub:
     """Give the caller a new certificate of the same identity."""
     SendLog: _grpc.StreamUnaryMultiCallable[_fleet_pb2.SendLogRequest, _fleet_pb2.SendLogResponse]
     """Answer a ReadLog. A call of its own on the same connection: a slow reader holds up this one and nothing else."""
+    Holding: _grpc.UnaryUnaryMultiCallable[_fleet_pb2.HoldingRequest, _fleet_pb2.HoldingResponse]
+    """Answer a HoldRequests: they are held. Returns when they may go on."""
     WatchOwnOperation: _grpc.UnaryStreamMultiCallable[_fleet_pb2.WatchOwnOperationRequest, _fleet_pb2.WatchOwnOperationResponse]
     """The operation that changes the caller's host, state by state until it ends."""
 
@@ -96,6 +98,8 @@ class FleetServiceAsyncStub(FleetServiceStub):
     """Give the caller a new certificate of the same identity."""
     SendLog: _aio.StreamUnaryMultiCallable[_fleet_pb2.SendLogRequest, _fleet_pb2.SendLogResponse]  # type: ignore[assignment]
     """Answer a ReadLog. A call of its own on the same connection: a slow reader holds up this one and nothing else."""
+    Holding: _aio.UnaryUnaryMultiCallable[_fleet_pb2.HoldingRequest, _fleet_pb2.HoldingResponse]  # type: ignore[assignment]
+    """Answer a HoldRequests: they are held. Returns when they may go on."""
     WatchOwnOperation: _aio.UnaryStreamMultiCallable[_fleet_pb2.WatchOwnOperationRequest, _fleet_pb2.WatchOwnOperationResponse]  # type: ignore[assignment]
     """The operation that changes the caller's host, state by state until it ends."""
 
@@ -149,6 +153,14 @@ class FleetServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_fleet_pb2.SendLogResponse, _abc.Awaitable[_fleet_pb2.SendLogResponse]]:
         """Answer a ReadLog. A call of its own on the same connection: a slow reader holds up this one and nothing else."""
+
+    @_abc_1.abstractmethod
+    def Holding(
+        self,
+        request: _fleet_pb2.HoldingRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_fleet_pb2.HoldingResponse, _abc.Awaitable[_fleet_pb2.HoldingResponse]]:
+        """Answer a HoldRequests: they are held. Returns when they may go on."""
 
     @_abc_1.abstractmethod
     def WatchOwnOperation(

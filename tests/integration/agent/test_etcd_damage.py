@@ -115,7 +115,7 @@ class Three:
             found = [await self.client.status(endpoint) for endpoint in self.client.endpoints]
             assert len({status.raft_applied_index for status in found}) == 1
             if found[2].leader == found[2].member_id:
-                await self.client.move_leader(found[0].member_id)
+                await self.client.move_leader(found[2].endpoint, found[0].member_id)
                 raise AssertionError("m2 leads")
 
         await eventually(look, *self.processes.values(), but=Unavailable)

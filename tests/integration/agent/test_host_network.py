@@ -6,6 +6,8 @@ import subprocess
 import sys
 import textwrap
 
+import pytest
+
 PREPARE = """
 import asyncio, os, subprocess, sys, textwrap
 from kubefort_agent.host import firewall
@@ -135,3 +137,28 @@ def test_a_pod_that_asks_a_service_before_kube_proxy_is_there_is_refused_and_soo
         """
     )
     assert said.splitlines() == ["ConnectionRefusedError", "served"]
+
+
+@pytest.mark.parametrize("address", ["127.0.0.1", "::1"])
+def test_what_is_held_arrives_later_even_where_nobody_lets_go(address: str) -> None:
+    said = inside(
+        f"""
+        import select, socket
+        from kubefort_agent.host import hold
+
+        def pair(address):
+            return socket.create_connection((address, 2379), 30), server.accept()[0]
+
+        async def main():
+            (client, served), (other, other_served) = pair("{address}"), pair("192.0.2.1")
+            async with hold.held(2379):
+                client.send(b"request"), served.send(b"answer"), other.send(b"other")
+                print(client.recv(9), other_served.recv(9), select.select([served], [], [], 0)[0])
+                print(served.recv(9))
+            print(repr(sh("nft list tables")))
+
+        server = socket.create_server(("::", 2379), family=socket.AF_INET6, dualstack_ipv6=True)
+        asyncio.run(main())
+        """
+    )
+    assert said.splitlines() == ["b'answer' b'other' []", "b'request'", "''"]

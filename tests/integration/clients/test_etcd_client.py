@@ -57,11 +57,11 @@ async def test_a_learner_is_added_promoted_and_removed(members: Members) -> None
         assert (status.is_learner, status.errors) == (False, ())
         assert status.db_size > 0
 
-        await client.move_leader(learner.id)
-        await client.move_leader(learner.id)
+        await client.move_leader(members.endpoint(0), learner.id)
+        await client.move_leader(members.endpoint(0), learner.id)
         assert (await client.status(members.endpoint(1))).leader == learner.id
 
-        await client.move_leader(found[0].id)
+        await client.move_leader(members.endpoint(1), found[0].id)
         await eventually(lambda: client.remove(learner.id), but=Unavailable)
         assert (await client.status(members.endpoint(0))).leader == found[0].id
         await client.remove(learner.id)

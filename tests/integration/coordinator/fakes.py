@@ -92,7 +92,7 @@ class FakeEtcd:
         errors = ("corrupt",) if endpoint in self.sick else ()
         return MemberStatus(endpoint, 1, "3.6.13", 1, self.leader, 1, 1, False, errors)
 
-    async def move_leader(self, target_id: int) -> None:
+    async def move_leader(self, endpoint: str, target_id: int) -> None:
         self.log.append(f"{self.members_[target_id].peer_urls[0]} leads")
         self.leader = target_id
 

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import os
 from collections.abc import AsyncIterator
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -142,7 +143,8 @@ class Hosts:
         keeper = next(name for name in NAMES if name not in names)
         async with self.coordinator.etcd() as client:
             members = {member.name: member.id for member in await client.members()}
-            await eventually(lambda: client.move_leader(members[keeper]), but=KubefortError)
+            for endpoint in client.endpoints:
+                await eventually(partial(client.move_leader, endpoint, members[keeper]), but=KubefortError)
         for name in names:
             self.agents[name].kill()
             os.truncate(self.agents[name].data / "member/snap/db", 4096)

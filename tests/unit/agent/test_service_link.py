@@ -74,6 +74,9 @@ class Coordinator(fleet_pb2_grpc.FleetServiceServicer):
     async def SignCertificate(self, request: Any, context: Any) -> fleet_pb2.SignCertificateResponse:
         return fleet_pb2.SignCertificateResponse()
 
+    async def Holding(self, request: Any, context: Any) -> fleet_pb2.HoldingResponse:
+        return fleet_pb2.HoldingResponse()
+
     async def SendLog(self, requests: Any, context: Any) -> fleet_pb2.SendLogResponse:
         return fleet_pb2.SendLogResponse()
 

@@ -223,6 +223,9 @@ class FakeCoordinator(ControlServiceServicer, EnrolmentServiceServicer, FleetSer
         await self._note("RenewIdentity", request, context)
         return fleet_pb2.RenewIdentityResponse(certificate=self.authority.sign(request.certificate_request))
 
+    def Holding(self, request: Any, context: Any) -> Any:
+        raise NotImplementedError
+
     def SendLog(self, request_iterator: Any, context: Any) -> Any:
         raise NotImplementedError
 

@@ -1,0 +1,43 @@
+"""Requests to etcd wait while its leader hands over: real agent, real coordinator, no packet filter."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator
+
+import pytest
+from kubefort.waiting import within
+from kubefort_agent.host import hold
+from kubefort_coordinator import holds
+
+from tests.integration.coordinator.conftest import LONG, World
+from tests.integration.coordinator.test_coordinator_logs import agent
+
+__all__ = ["agent"]
+
+
+@pytest.mark.usefixtures("agent")
+async def test_an_agent_holds_from_before_the_hand_over_until_after_it(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    done: asyncio.Queue[str] = asyncio.Queue()
+
+    @contextlib.asynccontextmanager
+    async def held(port: int) -> AsyncIterator[None]:
+        done.put_nowait(f"hold {port}")
+        yield
+        done.put_nowait("let go")
+
+    monkeypatch.setattr(hold, "held", held)
+    monkeypatch.setattr(holds, "ANSWER_S", LONG)
+    assert world.coordinator.observer.sight("cp-1").holds
+    async with world.coordinator.holds.on(["cp-1"]):
+        done.put_nowait("hand over")
+    assert [await within(LONG, done.get()) for _ in range(3)] == ["hold 2379", "hand over", "let go"]
+
+
+async def test_a_host_that_does_not_answer_is_done_without(world: World) -> None:
+    async with world.coordinator.holds.on(["cp-1"]):
+        assert len(world.coordinator.holds.wanted("cp-1")) == 1
+    assert world.coordinator.holds.wanted("cp-1") == []
