@@ -1,4 +1,4 @@
-"""make bench-handover: writes that fail when etcd's leader hands over, held as agents hold them, and as etcdctl does it.
+"""make bench-handover: writes that fail when etcd's leader hands over, with the agents' hold and without (etcdctl).
 
 Three real members on loopback; each of the two that follow gets 100 writes a second. ROUNDS: hand-overs of a kind (15).
 """

@@ -86,17 +86,20 @@ def newest(operator: Operator) -> dict[str, Any] | None:
     return max((state for state in states if state["kind"] == "upgrade"), key=lambda s: s["created"], default={})
 
 
-def healed(operator: Operator) -> None:
-    """The hosts are themselves again, without a coordinator: so each strike is one fault, not two."""
+def healed(operator: Operator, cut: float) -> None:
+    """The hosts are themselves again, without a coordinator: so each strike is one fault, not two.
+
+    cut   when the power last failed, in seconds since 1970
+    """
     checks.etcd_whole(operator, PATIENCE)
     checks.api_servers_ready(operator, PATIENCE)
-    heartbeats(operator)
+    heartbeats(operator, cut)
     checks.nodes_ready(operator, PATIENCE)
 
 
 def carry_out(operator: Operator, command: tuple[str, ...], due: dict[int, tuple[str, Strike]]) -> int:
     """Strike between the phases, and type what an operator types until all is done; returns how often it was struck."""
-    former, struck = newest(operator), 0
+    former, struck, cut = newest(operator), 0, time.time()
     stops: set[float] = set()
     with Halting(operator.first) as halting, contextlib.ExitStack() as shells:
         typed = shells.enter_context(Typed(operator.first, *command))
@@ -105,9 +108,10 @@ def carry_out(operator: Operator, command: tuple[str, ...], due: dict[int, tuple
             if done is not None:
                 if done in due:
                     title, (fault, host) = due.pop(done)
-                    healed(operator)
+                    healed(operator, cut)
                     say(f"{fault.__name__} {host.name} before: {title}")
                     fault(host)
+                    cut = time.time() if fault is faults.cut_power else cut
                     struck += 1
                 halting.go_on()
             elif not typed.running and (now := newest(operator)) is not None:
