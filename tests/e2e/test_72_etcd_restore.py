@@ -35,7 +35,7 @@ def notes(operator: Operator) -> set[str]:
 
 
 def revision(operator: Operator) -> int:
-    return int(operator.get("configmaps")["metadata"]["resourceVersion"])
+    return int(json.loads(operator.kubectl("get", "--raw=/api/v1/configmaps"))["metadata"]["resourceVersion"])
 
 
 def test_a_snapshot_is_checked_and_kept_on_every_control_plane_host(operator: Operator) -> None:
