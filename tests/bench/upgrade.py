@@ -79,6 +79,8 @@ def peer() -> Found:
         kubeadm = for_kubeadm(operator)
         with operator.steps.step("kubeadm init and joins"):
             kubeadm.build()
+        if not operator.has_dns:  # kubeadm would wait for it, unless it has no configuration
+            operator.kubectl("delete", "--namespace=kube-system", "configmap/coredns")
         with operator.steps.step("binaries and images of the new version to every host"):
             each(lambda host: give(host, NEW_BINARIES, NEW), operator.hosts)
         return measure(operator, lambda: by_kubeadm(operator))

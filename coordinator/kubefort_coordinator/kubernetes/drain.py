@@ -31,6 +31,21 @@ def _owner(pod: Object) -> str:
     return next((str(owner["kind"]) for owner in owners if owner.get("controller")), "")
 
 
+def _finished(pod: Object) -> bool:
+    """Before 1.27 an evicted pod gets no last phase (KEP-3329), and may linger for a minute after its containers."""
+    status = pod.get("status") or {}
+    if status.get("phase") in _FINISHED:
+        return True
+    if "deletionTimestamp" not in pod["metadata"] or _owner(pod) != "ReplicaSet" or _has(pod, "persistentVolumeClaim"):
+        return False  # its successor may need its name, or its volume
+    containers = [*status.get("initContainerStatuses", ()), *status.get("containerStatuses", ())]
+    return bool(containers) and not any("running" in each.get("state", {}) for each in containers)
+
+
+def _has(pod: Object, kind: str) -> bool:
+    return any(kind in volume for volume in pod.get("spec", {}).get("volumes") or [])
+
+
 def leaving(pods: Iterable[Object]) -> list[Object]:
     """The pods that a drain moves, those that are going already among them."""
     return [
@@ -38,7 +53,7 @@ def leaving(pods: Iterable[Object]) -> list[Object]:
         for pod in pods
         if _MIRROR not in (pod["metadata"].get("annotations") or {})
         and _owner(pod) != "DaemonSet"
-        and pod.get("status", {}).get("phase") not in _FINISHED
+        and not _finished(pod)
     ]
 
 
@@ -48,8 +63,7 @@ def refusal(pod: Object, settings: DrainSettings) -> str:
         return ""
     if not _owner(pod) and not settings.unmanaged:
         return f"pod {full_name(pod)} belongs to nobody who would start it again (allow it with --unmanaged-pods)"
-    volumes = pod.get("spec", {}).get("volumes") or []
-    if any("emptyDir" in volume for volume in volumes) and not settings.local_data:
+    if _has(pod, "emptyDir") and not settings.local_data:
         return f"pod {full_name(pod)} has data on the node (emptyDir) that would be lost (allow it with --local-data)"
     return ""
 

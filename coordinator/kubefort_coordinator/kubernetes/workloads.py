@@ -17,10 +17,17 @@ KEYS = "kubefort.io/keys"
 
 
 def counts(workload: Object) -> tuple[int, int]:
-    """How many of its pods are ready, and how many there shall be."""
+    """How many of its pods are ready, and how many there shall be.
+
+    A DaemonSet that replaces its pods lacks one all the time, which is hours on many nodes. That is as it shall be once
+    it got past the first, which shows that new ones work.
+    """
     status = workload.get("status") or {}
     if "desiredNumberScheduled" in status:
-        return status.get("numberReady", 0), status["desiredNumberScheduled"]
+        nodes = status["desiredNumberScheduled"]
+        rolling = (workload.get("spec") or {}).get("updateStrategy", {}).get("type") == "RollingUpdate"
+        under_way = rolling and 1 < status.get("updatedNumberScheduled", 0) < nodes
+        return status.get("numberReady", 0), nodes - under_way
     return status.get("readyReplicas", 0), (workload.get("spec") or {}).get("replicas", 1)
 
 

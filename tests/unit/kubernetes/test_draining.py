@@ -12,6 +12,9 @@ from kubefort.model.operation import DrainSettings
 from kubefort_coordinator.kubernetes import drain, http
 from kubefort_coordinator.kubernetes.client import ApiError, KubernetesClient
 
+EVICTED = {"deletionTimestamp": "now"}
+ENDED = {"phase": "Running", "containerStatuses": [{"state": {"terminated": {"exitCode": 0}}}]}
+
 
 def pod(name: str = "web", owner: str = "ReplicaSet", **changes: Any) -> dict[str, Any]:
     owners = [{"kind": "Node"}, {"kind": owner, "controller": True}] if owner else []
@@ -30,6 +33,11 @@ def pod(name: str = "web", owner: str = "ReplicaSet", **changes: Any) -> dict[st
         (pod(metadata={"annotations": {"kubernetes.io/config.mirror": "hash"}}), False),
         (pod(status={"phase": "Succeeded"}), False),
         (pod(status={"phase": "Failed"}), False),
+        (pod(metadata=EVICTED, status=ENDED), False),
+        (pod(status=ENDED), True),
+        (pod(metadata=EVICTED, status={**ENDED, "initContainerStatuses": [{"state": {"running": {}}}]}), True),
+        (pod(metadata=EVICTED, status=ENDED, owner="StatefulSet"), True),
+        (pod(metadata=EVICTED, status=ENDED, spec={"volumes": [{"persistentVolumeClaim": {}}]}), True),
     ],
 )
 def test_daemons_static_and_finished_pods_stay(given: dict[str, Any], leaves: bool) -> None:

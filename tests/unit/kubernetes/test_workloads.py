@@ -35,3 +35,12 @@ def test_only_what_was_ready_before_is_waited_for(
     now: dict[str, tuple[int, int]], before: dict[str, int], waits: str
 ) -> None:
     assert missing(now, before) == waits
+
+
+@pytest.mark.parametrize(
+    ("strategy", "new", "wanted"),
+    [("RollingUpdate", 1, 5), ("RollingUpdate", 2, 4), ("RollingUpdate", 5, 5), ("OnDelete", 2, 5)],
+)
+def test_a_daemon_set_whose_new_pods_work_may_lack_the_one_it_replaces(strategy: str, new: int, wanted: int) -> None:
+    status = {"desiredNumberScheduled": 5, "numberReady": 4, "updatedNumberScheduled": new}
+    assert counts({"spec": {"updateStrategy": {"type": strategy}}, "status": status}) == (4, wanted)
