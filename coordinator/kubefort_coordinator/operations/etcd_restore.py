@@ -23,7 +23,7 @@ def phases(arguments: RestoreArguments, coordinator: Coordinator) -> tuple[Phase
     first = arguments.host
     others = tuple(name for name in _planes(arguments, coordinator) if name != first)
     return (
-        *(() if arguments.discard else (NeedLostQuorum(),)),
+        *(() if arguments.discard else (NeedLostQuorum(hosts=arguments.hosts),)),
         StopControlPlanes(hosts=(first, *others)),
         RestoreEtcd(first, snapshot=arguments.snapshot),
         WaitForApiServer(first),

@@ -23,8 +23,9 @@ SILENT_S = 20.0
 
 @dataclass(frozen=True)
 class NeedLostQuorum(Phase):
-    """The quorum guard turned round: an etcd that works is not replaced."""
+    """The quorum guard turned round: an etcd that works is not replaced. `hosts`: who takes part."""
 
+    hosts: tuple[str, ...] = ()
     name: ClassVar[str] = "need-lost-quorum"
     deadline: ClassVar[float] = 300.0
 
@@ -42,6 +43,7 @@ class NeedLostQuorum(Phase):
         except Unavailable as error:
             well = [host.name for host in coordinator.control_planes() if _serves(coordinator, host.name)]
             if coordinator.lasted(silence, so=not well) >= SILENT_S:
+                self._need_hosts(coordinator)
                 return DONE
             why = f"{', '.join(well)} says that the API server is well" if well else error.message
             return Wait(f"etcd to answer, or not to for {SILENT_S:.0f} s ({why})", 1.0)
@@ -49,6 +51,15 @@ class NeedLostQuorum(Phase):
             f"etcd has a quorum ({len(members)} members): a restore would take away all that was written since",
             "mend what is wrong with `kfctl doctor`; to go back nevertheless, say --discard-current-data",
         )
+
+    def _need_hosts(self, coordinator: Coordinator) -> None:
+        """Hosts look connected for some seconds after their end: a restore that began then would wait for them."""
+        gone = [name for name in self.hosts if coordinator.observer.sight(name).connections <= 0]
+        if gone:
+            raise Refused(
+                f"{', '.join(gone)} went away since the restore began; nothing was stopped",
+                "type `kfctl etcd restore` again: it goes on with the hosts that are left",
+            )
 
 
 def _serves(coordinator: Coordinator, name: str) -> bool:

@@ -93,6 +93,19 @@ async def test_the_hosts_that_are_left_get_the_data_back(
     await running.world.until(lambda: healing.member_to_rebuild(running.world.coordinator) == lost)
 
 
+async def test_a_host_that_only_looked_connected_stops_the_restore_before_it_changes_anything(
+    running: Running, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(restore, "SILENT_S", LONG)
+    await lose_majority(running)
+    begun = await running.start("etcd-restore", RestoreArguments("cp-2", LEFT, ""))
+    next(host.task for host in running.world.hosts if host.name == "w-1" and host.task).cancel()
+    await running.world.until(lambda: running.world.coordinator.observer.present == 1)
+    monkeypatch.setattr(restore, "SILENT_S", 0.0)
+    assert "w-1 went away" in (await running.end(begun.id)).error
+    assert (await perform(running, hosts=("cp-2",), snapshot="")).status == "succeeded"
+
+
 async def test_an_etcd_with_a_quorum_is_not_replaced_unless_that_is_said(running: Running) -> None:
     etcd = await lose_majority(running)
     etcd.found((("cp-2", "https://192.0.2.2:2380"),))
