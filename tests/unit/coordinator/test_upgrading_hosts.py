@@ -51,7 +51,7 @@ class Etcd:
         errors = ("alarm",) if id in self.sick else ()
         return MemberStatus(endpoint, id, "3.6.13", 1, self.leader, 1, 1, False, errors)
 
-    async def move_leader(self, id: int) -> None:
+    async def move_leader(self, endpoint: str, id: int) -> None:
         self.moves.append(id)
         self.leader = id
 
