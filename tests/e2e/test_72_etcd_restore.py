@@ -34,10 +34,6 @@ def notes(operator: Operator) -> set[str]:
     return {each["metadata"]["name"] for each in operator.get("configmaps")["items"]} - {"kube-root-ca.crt"}
 
 
-def absent(operator: Operator) -> int:
-    return sum(not each["connected"] for each in json.loads(operator.first.run("kfctl", "nodes", "-o", "json")))
-
-
 def revision(operator: Operator) -> int:
     return int(json.loads(operator.kubectl("get", "--raw=/api/v1/configmaps"))["metadata"]["resourceVersion"])
 
@@ -66,7 +62,6 @@ def test_the_one_host_that_is_left_gets_the_data_back(operator: Operator, lab: L
     pods = checks.echo_pods(operator)
     lost = operator.control_planes[1:]
     lab.cut_power(*lost)
-    operator.retry("the coordinator misses them", lambda: absent(operator) == len(lost), 120)
     with operator.steps.step(f"kfctl etcd restore {source}"):
         operator.first.run("kfctl", "etcd", "restore", source, "--yes", timeout=900)
     assert notes(operator) == ({"saved"} if source == SNAPSHOT else before)

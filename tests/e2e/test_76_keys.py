@@ -100,20 +100,36 @@ def test_nobody_notices_another_key_for_secrets(operator: Operator) -> None:
     assert "k8s:enc:secretbox:v1:key2:" in stored
 
 
-def test_tokens_of_both_keys_are_accepted(operator: Operator) -> None:
-    """Only `accept`: the steps after it wait for more than an hour until no pod has an old token."""
-    old = operator.kubectl("create", "token", "default").strip()
-    under_load(operator, "sa-key", "kfctl", "certs", "rotate-sa-key", "--until=accept")
-    host = operator.control_planes[1]
-    server = (f"--server=https://{host.address}:6443", "--certificate-authority=/etc/kubernetes/pki/ca.crt")
-    for token in (old, operator.kubectl("create", "token", "default").strip()):
-        said = host.run("kubectl", "--kubeconfig=/dev/null", *server, f"--token={token}", "auth", "whoami")
-        assert "system:serviceaccount:default:default" in said
-    checks.whole(operator)
+def accepted(operator: Operator, token: str) -> set[bool]:
+    """Whether each API server knows the bearer."""
+    asked = (
+        "kubectl",
+        "--kubeconfig=/dev/null",
+        "--certificate-authority=/etc/kubernetes/pki/ca.crt",
+        "auth",
+        "whoami",
+    )
+    found = set()
+    for host in operator.control_planes:
+        code, said = host.run_coded(*asked, f"--server=https://{host.address}:6443", f"--token={token}", check=False)
+        assert ("Unauthorized" if code else "system:serviceaccount:default:default") in said
+        found.add(not code)
+    return found
 
 
-def test_a_power_cut_in_mid_rotation_costs_nothing(operator: Operator) -> None:
+def test_old_tokens_count_until_their_key_is_dropped_whatever_the_power_does(operator: Operator) -> None:
     """Hosts come back with the keys of their step from their own disks."""
+    metadata = {"name": "lasting", "annotations": {"kubernetes.io/service-account.name": "default"}}
+    secret = {"apiVersion": "v1", "kind": "Secret", "type": "kubernetes.io/service-account-token", "metadata": metadata}
+    operator.kubectl("create", "-f", "-", stdin=json.dumps(secret).encode())
+    old = operator.kubectl("create", "token", "default").strip()
+    under_load(operator, "sa-use", "kfctl", "certs", "rotate-sa-key", "--until=use")
+    new = operator.kubectl("create", "token", "default").strip()
     operator.lab.cut_power()
     operator.lab.restore_power(wait=True)
+    checks.whole(operator)
+    assert [accepted(operator, token) for token in (old, new)] == [{True}, {True}]
+    under_load(operator, "sa-drop", "kfctl", "certs", "rotate-sa-key", "--grace-period=10s")
+    lasting = base64.b64decode(operator.get("secret", "lasting")["data"]["token"]).decode()
+    assert [accepted(operator, token) for token in (old, new, lasting)] == [{False}, {True}, {True}]
     checks.whole(operator)

@@ -13,7 +13,7 @@ from kubefort.errors import KubefortError
 from kubefort.paths import ARTIFACTS
 from kubefort.run import CommandFailed, run
 
-from kubefort_agent.host import firewall
+from kubefort_agent.host import firewall, hold
 
 if TYPE_CHECKING:
     from kubefort_agent.host.host import Host
@@ -116,6 +116,8 @@ async def wipe(host: Host, folders: tuple[str, ...]) -> None:
         if host.path(f"/sys/class/net/{device}").exists():
             await host.routes.remove_link(device)
     await firewall.remove_kubernetes()
+    with contextlib.suppress(CommandFailed):  # without nft there was no hold
+        await hold.forget()
     remove_control_groups(host.root)
     await host.systemd.reload()
     await run("systemctl", "try-restart", "containerd.service", check=False, timeout=90)

@@ -34,4 +34,9 @@ async def held(*ports: int) -> AsyncIterator[None]:
     try:
         yield
     finally:
-        await run("nft", "-f", "-", stdin=_FORGET.encode(), timeout=5.0)
+        await forget()
+
+
+async def forget() -> None:
+    """Remove the table, which an agent that died in a hold has left. Raises CommandFailed."""
+    await run("nft", "-f", "-", stdin=_FORGET.encode(), timeout=5.0)

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 import click
-from kfctl.options import Output, config_of, dry_run_option, example, output_option, run, timeout_option
+from kfctl.options import DURATION, Output, config_of, dry_run_option, example, output_option, run, timeout_option
 from kubefort.kubeadm.keys import STEPS, Key
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -141,16 +141,22 @@ def rotate_ca(
 
 @command.command("rotate-sa-key", epilog=example("kfctl certs rotate-sa-key"))
 @until_option
+@click.option(
+    "--grace-period", type=DURATION, default="65m", show_default=True, help="How long old tokens count after `use`."
+)
 @timeout_option("4h")
 @dry_run_option
 @output_option
 @click.pass_context
-def rotate_sa_key(context: click.Context, until: str, timeout: float, dry_run: bool, output: Output) -> None:
+def rotate_sa_key(
+    context: click.Context, until: str, grace_period: float, timeout: float, dry_run: bool, output: Output
+) -> None:
     """Replace the key that signs the tokens of service accounts, in the same steps; it takes more than an hour.
 
-    Before `drop` it waits until pods have new tokens. Tokens that you took out of Secrets end.
+    Before `drop` it waits until pods have new tokens. Tokens that you took out of Secrets end. Say a shorter
+    --grace-period where the key was stolen, and a longer one (and --timeout) where pods ask for longer-lived tokens.
     """
-    _rotate(context, ("service-account",), until, "leave", timeout, dry_run, output)
+    _rotate(context, ("service-account",), until, "leave", timeout, dry_run, output, tokens_s=grace_period)
 
 
 @command.command("rotate-encryption-key", epilog=example("kfctl certs rotate-encryption-key"))
@@ -172,9 +178,10 @@ def _rotate(
     timeout: float,
     dry_run: bool,
     output: Output,
+    **more: float,
 ) -> None:
     from kfctl.watching import perform
     from kubefort.model.operation import RotateArguments
 
-    arguments = RotateArguments(keys, until, pods)  # type: ignore[arg-type]
+    arguments = RotateArguments(keys, until, pods, **more)  # type: ignore[arg-type]
     run(perform(config_of(context), "rotate", arguments, timeout, dry_run, output))

@@ -46,6 +46,7 @@ def _step(step: KeyStep, arguments: RotateArguments, rotation: Rotation, coordin
     workers = tuple(host.name for host in coordinator.members() if host.role != CONTROL_PLANE)
     api = "kubernetes" in rotation.keys
     return (
+        *((AwaitTokens(seconds=arguments.tokens_s),) if step == "drop" and "service-account" in rotation.keys else ()),
         *(phase for host in hosts for phase in (*make_way(coordinator, host), TakeKeys(host, step))),
         *((TakeKeysOnWorkers(step=step, hosts=workers),) if api and workers else ()),
         RecordKeyStep(step=step),
@@ -61,7 +62,7 @@ def _after(step: KeyStep, arguments: RotateArguments, rotation: Rotation) -> tup
     if step == "use":
         return (
             *((SealSecrets(),) if "encryption" in rotation.keys else ()),
-            *((RenewTokens(), AwaitTokens()) if "service-account" in rotation.keys else ()),
+            *((RenewTokens(),) if "service-account" in rotation.keys else ()),
         )
     shown = {"kubernetes", "front-proxy"} & {*rotation.keys}
     return (*((ForgetAuthorities(),) if shown else ()), CompleteRotation())
@@ -127,6 +128,8 @@ def warnings(arguments: RotateArguments, coordinator: Coordinator) -> tuple[str,
             "kubeconfigs that you gave away end with the old authority: stop at --until accept, hand out new ones "
             "(`kfctl kubeconfig`), then go on"
         )
+    if "service-account" in arguments.keys and arguments.tokens_s < RotateArguments(()).tokens_s:
+        found.append("pods that still have a token of the old key at `drop` lose the API until they get a new one")
     return tuple(found)
 
 

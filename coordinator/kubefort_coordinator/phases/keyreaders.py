@@ -17,9 +17,6 @@ Object = dict[str, Any]
 AT_ONCE = 5
 """Workloads whose pods are replaced at the same time."""
 
-TOKEN_LIFE_S = 3900.0
-"""kubelet renews a pod's token after 80 % of its 3607 s, and clients read it again each minute."""
-
 TOKENS = "type=kubernetes.io/service-account-token"
 REQUEST_HEADER = "requestheader-client-ca-file"
 CLIENT = "client-ca-file"
@@ -111,10 +108,11 @@ class RenewTokens(Phase):
 
 @dataclass(frozen=True)
 class AwaitTokens(Phase):
-    """Until pods have tokens of the new key only: kubelet renews them in time."""
+    """Until pods have tokens of the new key only: kubelet renews them within `seconds`."""
 
+    seconds: float = 0.0
     name: ClassVar[str] = "await-tokens"
-    deadline: ClassVar[float] = 2 * TOKEN_LIFE_S
+    deadline: ClassVar[float] = 30 * 86400.0
 
     @property
     def title(self) -> str:
@@ -124,7 +122,7 @@ class AwaitTokens(Phase):
         rotation = coordinator.records.need_cluster().rotation
         if rotation is None or rotation.done != "use":
             return DONE
-        left = rotation.done_at + TOKEN_LIFE_S - coordinator.clock()
+        left = rotation.done_at + self.seconds - coordinator.clock()
         return DONE if left <= 0 else Wait(f"the last of them to end, in {left / 60:.0f} min at most", min(left, 60.0))
 
 

@@ -53,7 +53,7 @@ class NeedLostQuorum(Phase):
         )
 
     def _need_hosts(self, coordinator: Coordinator) -> None:
-        """Hosts look connected for some seconds after their end: a restore that began then would wait for them."""
+        """A rack may die host by host: a restore would wait for those that followed."""
         gone = [name for name in self.hosts if coordinator.observer.sight(name).connections <= 0]
         if gone:
             raise Refused(

@@ -286,11 +286,13 @@ class RenewArguments(Document, frozen=True):
 
 class RotateArguments(Document, frozen=True):
     """Keys get their next version, up to the step `until`. `pods`: whether workloads replace their pods, which learn
-    whom to trust only at their start."""
+    whom to trust only at their start. `tokens_s`: how long pods have to get tokens of a new key; kubelet renews one
+    after 80 % of its 3607 s, and clients read it again each minute."""
 
     keys: tuple[Key, ...]
     until: KeyStep = "drop"
     pods: Literal["restart", "leave"] = "restart"
+    tokens_s: float = 3900.0
 
 
 class ImportArguments(Document, frozen=True):

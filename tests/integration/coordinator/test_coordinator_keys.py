@@ -21,11 +21,6 @@ ALL: tuple[Key, ...] = tuple(SECRETS)
 CA: tuple[Key, ...] = ("kubernetes", "etcd", "front-proxy")
 
 
-@pytest.fixture(autouse=True)
-def short_tokens(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kubefort_coordinator.phases.keyreaders.TOKEN_LIFE_S", 0.0)
-
-
 async def whole(running: Running, hosts: tuple[HostEntry, ...] = ENTRIES) -> None:
     state = await running.start("bootstrap", arguments(hosts, encryption_at_rest=True))
     for entry in hosts:
@@ -34,7 +29,7 @@ async def whole(running: Running, hosts: tuple[HostEntry, ...] = ENTRIES) -> Non
 
 
 async def rotate(running: Running, *keys: Key, **more: Any) -> OperationState:
-    return await running.end((await running.start("rotate", RotateArguments(keys, **more))).id)
+    return await running.end((await running.start("rotate", RotateArguments(keys, tokens_s=0.0, **more))).id)
 
 
 def certificates(running: Running) -> dict[str, str]:
@@ -125,7 +120,7 @@ async def test_killed_at_every_journal_entry_it_ends_with_the_new_keys(running: 
     await world.stop()
     world.patch = killer.patch(running.fakes)
     await world.start()
-    id = (await running.start("rotate", RotateArguments(("kubernetes", "service-account")))).id
+    id = (await running.start("rotate", RotateArguments(("kubernetes", "service-account"), tokens_s=0.0))).id
     ended = await live_through(world, id)
     assert (ended.status, ended.error) == ("succeeded", "")
     assert len(killer.seen) >= 4 * len(ended.phases)
@@ -157,3 +152,15 @@ async def test_what_cannot_be_renewed_or_replaced_is_refused(
     await running.bootstrap((ENTRIES[0], ENTRIES[3]))
     with pytest.raises(grpc.aio.AioRpcError, match=words):
         await running.start(kind, what)
+
+
+async def test_old_tokens_have_their_time_also_where_the_drop_is_typed_by_itself(running: Running) -> None:
+    await whole(running)
+    assert (await rotate(running, "service-account", until="use")).status == "succeeded"
+    records = running.world.coordinator.records
+    id = (await running.start("rotate", RotateArguments(("service-account",)))).id
+
+    def waits() -> str:
+        return next(each.state for each in records.operations() if each.state.id == id).phases[0].waiting_for
+
+    await running.world.until(lambda: "65 min" in waits())

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from unittest import mock
+
 import msgspec
 import pytest
-from kfctl.restoring import arguments
+from kfctl.restoring import arguments, roll_call
 from kubefort import document
-from kubefort.errors import Refused
+from kubefort.errors import Refused, Unavailable
 from kubefort.model.operation import RestoreArguments
 
 from tests.unit.kfctl.conftest import Kfctl
@@ -24,8 +26,17 @@ def test_all_that_are_connected_take_part_the_first_control_plane_first() -> Non
         arguments(overview(GONE, W1), "s", "", False)
 
 
+async def test_a_host_that_only_looks_connected_is_waited_out() -> None:
+    heard = msgspec.structs.replace(CP2, seen=101.0)
+    seen = [overview(CP1, CP2), overview(CP1, heard, time=102.0), overview(GONE, heard, time=110.0)]
+    assert await roll_call(mock.Mock(overview=mock.AsyncMock(side_effect=seen))) == seen[-1]
+    seen[-1] = overview(CP1, heard, time=200.0)
+    with pytest.raises(Unavailable, match=r"^cp1: connected, but without a word"):
+        await roll_call(mock.Mock(overview=mock.AsyncMock(side_effect=seen)))
+
+
 def test_what_is_lost_is_said_before_it_is_begun(kfctl: Kfctl, fake: FakeCoordinator) -> None:
-    fake.overview = overview(CP1)
+    fake.overview = overview(CP1, time=CP1.seen)
     fake.states = [operation("succeeded", warnings=("what is newer is lost",))]
     result = kfctl("etcd", "restore", "good", input="n\n")
     assert (result.exit_code, "Mind: what is newer is lost." in result.stderr) == (1, True)
