@@ -36,6 +36,7 @@ from kubefort_agent.resources import (
     Folder,
     Image,
     Kubeconfig,
+    KubeletUnit,
     Masquerade,
     Module,
     NoSwap,
@@ -82,7 +83,15 @@ def resources(spec: NodeSpec, facts: HostFacts) -> tuple[Resource, ...]:
         ("node", lambda _: _docker_images(versions)),
     )
     made = (resource for stage, make in stages if spec.reaches(stage) for resource in make(context))
-    return tuple({resource.key: resource for resource in made}.values())  # Docker and images may be needed twice
+    once = {resource.key: resource for resource in made}.values()  # Docker and images may be needed twice
+    return tuple(sorted(once, key=lambda each: isinstance(each, KubeletUnit)) if _is_patched(spec) else once)
+
+
+def _is_patched(spec: NodeSpec) -> bool:
+    """Whether a control plane is changing over within its minor. Then the next kubelet takes pods over as they run, and
+    comes last: the API server does not wait for it, and both start at the same time."""
+    old, new = spec.cluster.kubernetes_version, spec.running.cluster.kubernetes_version
+    return spec.serves_api and old != new and minor_of(old) == minor_of(new)
 
 
 def _prepared(context: Context, versions: Sequence[Context]) -> Iterator[Resource]:
@@ -141,9 +150,9 @@ def _etcd(context: Context) -> Iterator[Resource]:
 
 
 def _changeover(context: Context) -> Iterator[Resource]:
-    """The control plane stops before the kubelet of another version starts, and starts after it, as at a boot.
+    """The control plane stops before the kubelet of another minor starts, and starts after it, as at a boot.
 
-    So no kubelet talks to an older API server, and nothing starts twice: one of another minor may start all its pods
+    So no kubelet talks to an older API server, and nothing starts twice: such a one may start all its pods
     anew. Only for that does etcd stop here.
     """
     if context.spec.serves_api:

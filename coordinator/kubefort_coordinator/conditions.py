@@ -5,6 +5,7 @@ A condition is one function, a line in CONDITIONS, and its name in kubefort.mode
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 
 from kubefort.model.operation import GateName
@@ -76,10 +77,9 @@ async def command(argv: Sequence[str], hosts: Sequence[str]) -> str:
 
 async def requests(coordinator: Coordinator) -> dict[str, Requests]:
     """What each API server has answered until now."""
-    return {
-        host.name: metrics.requests(await coordinator.kubernetes(host.name).metrics())
-        for host in coordinator.control_planes()
-    }
+    names = [host.name for host in coordinator.control_planes()]
+    texts = await asyncio.gather(*(coordinator.kubernetes(name).metrics() for name in names))
+    return dict(zip(names, map(metrics.requests, texts), strict=True))
 
 
 def errors(now: Mapping[str, Requests], then: Mapping[str, Requests], before: Before) -> str:

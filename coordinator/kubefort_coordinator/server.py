@@ -13,7 +13,7 @@ from kubefort.errors import KubefortError
 from kubefort.v1.control_pb2_grpc import add_ControlServiceServicer_to_server
 from kubefort.v1.fleet_pb2_grpc import add_EnrolmentServiceServicer_to_server, add_FleetServiceServicer_to_server
 
-from kubefort_coordinator import cordons, schedule, snapshots
+from kubefort_coordinator import cordons, lingering, schedule, snapshots
 from kubefort_coordinator.coordinator import Coordinator
 from kubefort_coordinator.operations import KINDS
 from kubefort_coordinator.operations.runner import Runner
@@ -53,9 +53,7 @@ class Server:
         add_EnrolmentServiceServicer_to_server(Enrolment(coordinator, self.runner), self._enrolment)
         add_FleetServiceServicer_to_server(Fleet(coordinator, self.runner), self._fleet)
         add_ControlServiceServicer_to_server(Control(coordinator, self.runner), self._fleet)
-        self._loop: asyncio.Task[None] | None = None
-        self._schedule: asyncio.Task[None] | None = None
-        self._cordons: asyncio.Task[None] | None = None
+        self._loops: list[asyncio.Task[None]] = []
 
     async def start(self, listen: str = "[::]") -> None:
         """Listen on both ports; raises KubefortError where one is taken."""
@@ -70,25 +68,22 @@ class Server:
         coordinator.publish()
         await self._enrolment.start()
         await self._fleet.start()
-        self._loop = asyncio.create_task(self.runner.run())
-        self._schedule = asyncio.create_task(schedule.keep(coordinator, self.runner))
-        self._cordons = asyncio.create_task(cordons.keep(coordinator))
+        keepers = (schedule.keep(coordinator, self.runner), cordons.keep(coordinator), lingering.keep(coordinator))
+        self._loops = [asyncio.create_task(each) for each in (self.runner.run(), *keepers)]
         LOG.info("listening", enrolment=coordinator.enrolment_port, fleet=coordinator.fleet_port)
 
     async def wait(self) -> None:
         """Until the runner or another of the loops ends, which they only do by an error; raises that."""
-        loops = {task for task in (self._loop, self._schedule, self._cordons) if task is not None}
-        if loops:
-            done, _ = await asyncio.wait(loops, return_when=asyncio.FIRST_COMPLETED)
+        if self._loops:
+            done, _ = await asyncio.wait(self._loops, return_when=asyncio.FIRST_COMPLETED)
             done.pop().result()
 
     async def stop(self) -> None:
         """Close streams and listeners; a running operation stays in the journal and goes on at the next start."""
-        tasks = {task for task in (self._loop, self._schedule, self._cordons) if task is not None}
-        for task in tasks:
+        for task in self._loops:
             task.cancel()
-        if tasks:
-            await asyncio.wait(tasks)
+        if self._loops:
+            await asyncio.wait(self._loops)
         await asyncio.gather(self._enrolment.stop(0.2), self._fleet.stop(0.2))
 
 

@@ -8,12 +8,14 @@ MODE: how our control plane runs (static-pod). STEP=patch: v1.20.2 → v1.20.3, 
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import asdict, dataclass
+from pathlib import Path
 
 from tests.bench.prepared import for_kubeadm, give
 from tests.cluster import checks, modes, web
@@ -40,6 +42,17 @@ class Found:
     fewest: int
 
 
+@contextlib.contextmanager
+def watched_lab() -> Iterator[Lab]:
+    """Its hosts' logs are kept where something fails."""
+    with Lab("bench-upgrade") as lab:
+        try:
+            yield lab
+        except Exception:
+            lab.logs(Path("build/logs") / lab.name)
+            raise
+
+
 def measure(operator: Operator, upgrade: Callable[[], None]) -> Found:
     """The upgrade under load; afterwards every node has the new version."""
     web.deploy(operator)
@@ -62,7 +75,7 @@ def is_new(operator: Operator, name: str) -> bool:
 
 
 def ours(mode: str) -> Found:
-    with Lab("bench-upgrade") as lab:
+    with watched_lab() as lab:
         operator = Operator.with_hosts(lab, SUITE, OLD, 3, 2)
         modes.build(operator, mode)
         with operator.steps.step("binaries and images to every host"):
@@ -74,7 +87,7 @@ def ours(mode: str) -> Found:
 
 
 def peer() -> Found:
-    with Lab("bench-upgrade") as lab:
+    with watched_lab() as lab:
         operator = Operator.with_hosts(lab, SUITE, OLD, 3, 2)
         kubeadm = for_kubeadm(operator)
         with operator.steps.step("kubeadm init and joins"):

@@ -19,7 +19,7 @@ from kubefort.paths import CONFIG, KUBELET, KUBERNETES, MANIFESTS, PKI
 
 from kubefort_agent.components.component import Context
 from kubefort_agent.components.patch import merge
-from kubefort_agent.resources import CertificateFiles, File, Folder, Kubeconfig, KubeletFiles, Resource, Unit
+from kubefort_agent.resources import CertificateFiles, File, Folder, Kubeconfig, KubeletFiles, KubeletUnit, Resource
 
 KUBELET_CONFIG = KUBELET / "config.yaml"
 INSTANCE_CONFIG = KUBELET / "instance-config.yaml"
@@ -145,7 +145,7 @@ def kubelet(context: Context) -> tuple[Resource, ...]:
         File(FLAGS_FILE, environment, unit=UNIT),
         File(KUBEADM_DROP_IN, b"", unit=UNIT),
         KubeletFiles(),
-        Unit(UNIT, unit(context), restart_on=(settings, program, *complete, *context.restarted("kubelet"))),
+        KubeletUnit(UNIT, unit(context), restart_on=(settings, program, *complete, *context.restarted("kubelet"))),
     )
 
 

@@ -1,4 +1,4 @@
-"""Ending a static pod, also where kubelet misses that its manifest has gone.
+"""Waiting for static pods to begin; and ending one, also where kubelet misses that its manifest has gone.
 
 It skips every deletion until it has heard from an API server since its start (pkg/kubelet, deletePod: "sources aren't
 ready yet"). Seen with v1.35.6: such a pod runs on, and keeps the next one of its name from starting.
@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 import os
 import signal
+import time
 
 from kubefort import files, log
 from kubefort.errors import KubefortError
@@ -19,11 +20,22 @@ from kubefort.paths import MANIFESTS
 from kubefort_agent.host import processes
 from kubefort_agent.host.host import Host
 
+START_S = 6.0
 YOUNG_S = 4.0
 USUAL_S = 35.0
 """More than a pod's grace period."""
 
 _log = log.get("static-pods")
+
+
+async def begun(host: Host) -> None:
+    """Wait until a running kubelet has started the control plane's programs that have a manifest; START_S at most."""
+    names = [name for name in CONTROL_PLANE_COMPONENTS if host.path(MANIFESTS / f"{name}.yaml").exists()]
+    deadline = time.monotonic() + START_S
+    with contextlib.suppress(OSError):
+        while names and processes.named("kubelet", host.root) and time.monotonic() < deadline:
+            names = [name for name in names if not processes.named(name, host.root)]
+            await asyncio.sleep(processes.LOOK_S)  # also after the last one: kubelet has yet to hear of it
 
 
 async def end(host: Host, name: str, ports: tuple[int, ...], data: str) -> None:

@@ -15,6 +15,7 @@ from kubefort_agent.resources.folder import Folder
 from kubefort_agent.resources.image import Image
 from kubefort_agent.resources.kubeconfig import Kubeconfig
 from kubefort_agent.resources.kubelet_files import KubeletFiles
+from kubefort_agent.resources.kubelet_unit import KubeletUnit
 from kubefort_agent.resources.link import Link
 from kubefort_agent.resources.live_file import LiveFile
 from kubefort_agent.resources.masquerade import Masquerade
@@ -46,6 +47,7 @@ __all__ = [
     "Installed",
     "Kubeconfig",
     "KubeletFiles",
+    "KubeletUnit",
     "Link",
     "LiveFile",
     "Masquerade",

@@ -155,11 +155,13 @@ class KubernetesClient:
         path = object_path(api_version, await self._kind(api_version, kind), namespace, name)
         return await self.request("PATCH", f"{path}?{urlencode({'fieldManager': FIELD_MANAGER})}", patch, MERGE)
 
-    async def delete(self, kind: str, name: str, namespace: str = "", api_version: str = "v1") -> bool:
-        """False where there was none."""
+    async def delete(
+        self, kind: str, name: str, namespace: str = "", api_version: str = "v1", *, force: bool = False
+    ) -> bool:
+        """False where there was none. `force`: at once, without a word of its kubelet."""
         path = object_path(api_version, await self._kind(api_version, kind), namespace, name)
         try:
-            await self.request("DELETE", path)
+            await self.request("DELETE", f"{path}?gracePeriodSeconds=0" if force else path)
         except ApiError as error:
             if error.code == 404:
                 return False

@@ -15,6 +15,8 @@ from kubefort_coordinator.kubernetes.client import KubernetesClient
 
 Object = dict[str, Any]
 
+LAST_PHASE = 27
+"""Before this minor a deleted pod gets no last phase (KEP-3329), and may linger for a minute after its containers."""
 _MIRROR = "kubernetes.io/config.mirror"
 _FINISHED = ("Succeeded", "Failed")
 _EVICTION_V1 = 22
@@ -31,15 +33,19 @@ def _owner(pod: Object) -> str:
     return next((str(owner["kind"]) for owner in owners if owner.get("controller")), "")
 
 
-def _finished(pod: Object) -> bool:
-    """Before 1.27 an evicted pod gets no last phase (KEP-3329), and may linger for a minute after its containers."""
+def lingers(pod: Object) -> bool:
+    """It was told to go, and by its kubelet's word none of its containers runs."""
     status = pod.get("status") or {}
-    if status.get("phase") in _FINISHED:
-        return True
-    if "deletionTimestamp" not in pod["metadata"] or _owner(pod) != "ReplicaSet" or _has(pod, "persistentVolumeClaim"):
-        return False  # its successor may need its name, or its volume
     containers = [*status.get("initContainerStatuses", ()), *status.get("containerStatuses", ())]
-    return bool(containers) and not any("running" in each.get("state", {}) for each in containers)
+    ended = bool(containers) and not any("running" in each.get("state", {}) for each in containers)
+    return ended and "deletionTimestamp" in pod["metadata"]
+
+
+def _finished(pod: Object) -> bool:
+    """One that lingers is, unless its successor may need its name, or its volume."""
+    if (pod.get("status") or {}).get("phase") in _FINISHED:
+        return True
+    return lingers(pod) and _owner(pod) == "ReplicaSet" and not _has(pod, "persistentVolumeClaim")
 
 
 def _has(pod: Object, kind: str) -> bool:

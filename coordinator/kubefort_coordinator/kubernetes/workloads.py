@@ -20,7 +20,7 @@ def counts(workload: Object) -> tuple[int, int]:
     """How many of its pods are ready, and how many there shall be.
 
     A DaemonSet that replaces its pods lacks one all the time, which is hours on many nodes. That is as it shall be once
-    it got past the first, which shows that new ones work.
+    two are new: with only one pod lacking, one of them works.
     """
     status = workload.get("status") or {}
     if "desiredNumberScheduled" in status:

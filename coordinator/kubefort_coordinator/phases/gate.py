@@ -16,6 +16,8 @@ from kubefort_coordinator.phases import DONE, Outcome, Pause, Phase, Wait, liste
 from kubefort_coordinator.records import Before
 
 LOOK_S = 2.0
+SOON_S = 0.5
+"""Between looks at what is not well, at first: mostly it is a pod that is just starting."""
 
 
 @dataclass
@@ -59,8 +61,11 @@ class Gate(Phase):
             watch.begun = now
         if now >= watch.next:  # and not at every change: lists of everything are no light thing to ask for
             watch.waits = await self._look(coordinator)
-            pause = LOOK_S if watch.well is None else min(LOOK_S, self.settings.settle_s)
-            watch.next = coordinator.monotonic() + pause
+            after = coordinator.monotonic()
+            due = (
+                after + SOON_S + (now - watch.begun) / 10 if watch.well is None else watch.well + self.settings.settle_s
+            )
+            watch.next = min(due, after + LOOK_S)
         if not watch.waits:
             return DONE
         if now - watch.begun < self.settings.timeout_s + self.settings.settle_s:
@@ -94,12 +99,12 @@ class Gate(Phase):
         if self.settings.command and (wait := await conditions.command(self.settings.command, self.hosts)):
             watch.well = None
             return wait
-        counted = "errors" not in ignored
+        counted, looked = "errors" not in ignored, coordinator.monotonic()
         if watch.well is None:
+            watch.well = looked
             if counted:
                 watch.requests = await conditions.requests(coordinator)
-            watch.well = coordinator.monotonic()
-        if coordinator.monotonic() - watch.well < self.settings.settle_s:
+        if looked - watch.well < self.settings.settle_s:
             return "the cluster to stay well"
         wait = conditions.errors(await conditions.requests(coordinator), watch.requests, before) if counted else ""
         watch.well = None if wait else watch.well

@@ -138,7 +138,7 @@ class FakeKubernetes:
     ) -> list[dict[str, Any]]:
         if kind == "Node":
             return [await self._node(host.name) for host in self.coordinators[-1].members()]
-        if labels == "k8s-app=kube-proxy":
+        if labels == "k8s-app=kube-proxy" and fields:
             node = self.nodes[fields.removeprefix("spec.nodeName=")]
             away = (node["metadata"].get("labels") or {}).get(OWN_PROXY) is not None
             return [] if away else [{"status": {"conditions": [{"type": "Ready", "status": "True"}]}}]

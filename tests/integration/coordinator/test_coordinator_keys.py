@@ -157,10 +157,5 @@ async def test_what_cannot_be_renewed_or_replaced_is_refused(
 async def test_old_tokens_have_their_time_also_where_the_drop_is_typed_by_itself(running: Running) -> None:
     await whole(running)
     assert (await rotate(running, "service-account", until="use")).status == "succeeded"
-    records = running.world.coordinator.records
     id = (await running.start("rotate", RotateArguments(("service-account",)))).id
-
-    def waits() -> str:
-        return next(each.state for each in records.operations() if each.state.id == id).phases[0].waiting_for
-
-    await running.world.until(lambda: "65 min" in waits())
+    await running.world.until(lambda: "65 min" in running.world.server.runner.state(id).phases[0].waiting_for)

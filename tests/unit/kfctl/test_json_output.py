@@ -164,7 +164,7 @@ def world(fake: FakeCoordinator, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
         warnings=(Check("EtcdDisk", "warning", "slow", "iostat"),),
     )
     modes = {"etcd": "static-pod"}
-    host = HostOverview("cp1", "control-plane", "10.0.0.1", "node", 3, True, 998.0, status, modes, "v1.36.2")  # type: ignore[arg-type]
+    host = HostOverview("cp1", "control-plane", "10.0.0.1", "node", 3, True, 1000.0, status, modes, "v1.36.2")  # type: ignore[arg-type]
     cluster = Cluster("v1.36.2", vip=VirtualIP("10.0.0.100"))
     upgraded = operation("succeeded", kind="upgrade", warnings=("mind",))
     saved = SnapshotOverview("before", 900.0, 901.0, 4096, 21, 20, "v1.36.2")
