@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from itertools import takewhile
+
 from kubefort.causes import Cause, explain
 from kubefort.model.operation import DefragmentEtcdArguments, RebuildEtcdArguments
 from kubefort.model.status import Condition
@@ -97,9 +99,11 @@ def _may_try(coordinator: Coordinator, host: str) -> bool:
 
 
 def _rested(coordinator: Coordinator, kind: str, host: str = "") -> bool:
-    """Whether the last operation of a kind (on a host) allows another one by now."""
-    tries = [each for each in coordinator.records.operations() if each.state.kind == kind]
-    last = next((each.state for each in reversed(tries) if not host or host in each.hosts), None)
+    """Whether the last operation of a kind (on a host) allows another one by now. What came before a restore was
+    about another etcd."""
+    newest_first = reversed(coordinator.records.operations())
+    since = takewhile(lambda each: (each.state.kind, each.state.status) != ("etcd-restore", "succeeded"), newest_first)
+    last = next((each.state for each in since if each.state.kind == kind and (not host or host in each.hosts)), None)
     return last is None or not 0 <= coordinator.clock() - last.ended < AGAIN_S.get(last.status, float("inf"))
 
 

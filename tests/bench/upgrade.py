@@ -54,13 +54,14 @@ def watched_lab() -> Iterator[Lab]:
 
 
 def measure(operator: Operator, upgrade: Callable[[], None]) -> Found:
-    """The upgrade under load; afterwards every node has the new version."""
+    """The upgrade under load, until every node has the new kubelet and kube-proxy."""
     web.deploy(operator)
     checks.system_pods_ready(operator)
     with Load(operator, watches=50) as load:
         with Available(load, web.NAME) as available, operator.steps.step(f"upgrade to {NEW} under load"):
             begin = time.monotonic()
             upgrade()
+            operator.kubectl("rollout", "status", "--namespace=kube-system", "daemonset/kube-proxy", timeout=PATIENCE)
             took = time.monotonic() - begin
         load.settle()
     print(f"{operator.steps.table()}\n{load.summary()}\n{load.reasons()}", file=sys.stderr)

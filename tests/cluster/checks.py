@@ -218,7 +218,7 @@ def nothing_to_change(operator: Operator, timeout: float = 60.0) -> None:
 def whole(operator: Operator, timeout: float = 400.0) -> None:
     """All of it: nodes, etcd, API servers, system pods, pods' data path, and one holder of the virtual IP."""
     nodes_ready(operator, timeout)
-    etcd_whole(operator)
+    etcd_whole(operator, timeout)
     api_servers_ready(operator)
     system_pods_ready(operator, timeout)
     pods_talk(operator)

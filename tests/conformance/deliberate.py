@@ -52,6 +52,7 @@ _SINCE_1_31 = {
 }
 
 _WITH_1_20 = {
+    ("etcd", "/container/resources/requests/ephemeral-storage"): "kubelet may refuse it (kubeadm: gone since 1.20.8)",
     ("kubelet", "/cgroupDriver"): "kubelet and runtime use what the host's cgroups ask for",
     ("kubelet.conf", "/server"): "a control-plane host's kubelet needs no virtual IP (kubeadm: since 1.33)",
     ("object ClusterRoleBinding kubeadm:apiserver-kubelet-client", ""): "harmless here, and ready for an upgrade",

@@ -6,6 +6,7 @@ one cluster, and each is struck at all of its boundaries, by another fault in ev
 
 KUBEFORT_CELLS (30): how many boundaries are struck; 1000: each by every fault. KUBEFORT_SEED (the day): in which order.
 KUBEFORT_ROUND (0): the first of the nine rounds, to go on with a seed. KUBEFORT_SPARE=rollback: these are not struck.
+STEP=patch: between the versions of that benchmark.
 """
 
 from __future__ import annotations
@@ -19,7 +20,8 @@ from typing import Any
 
 import pytest
 
-from tests.cluster import checks, faults
+from tests.bench.upgrade import NEW, OLD, SUITE
+from tests.cluster import checks, faults, web
 from tests.cluster.blackout import heartbeats
 from tests.cluster.halting import Halting
 from tests.cluster.load import Load
@@ -34,7 +36,6 @@ CELLS = int(os.environ.get("KUBEFORT_CELLS") or "30")
 SEED = os.environ.get("KUBEFORT_SEED") or time.strftime("%Y-%m-%d")
 ROUND = int(os.environ.get("KUBEFORT_ROUND") or "0")
 SPARED = os.environ.get("KUBEFORT_SPARE")
-OLD, NEW = "v1.35.6", "v1.36.2"
 UPGRADE, ROLLBACK = ("kfctl", "upgrade", "apply", NEW), ("kfctl", "upgrade", "rollback")
 PATIENCE = 300.0
 
@@ -42,9 +43,10 @@ PATIENCE = 300.0
 @pytest.fixture(scope="module")
 def operator(lab: Lab) -> Operator:
     say(f"KUBEFORT_CELLS={CELLS} KUBEFORT_SEED={SEED}")
-    operator = Operator.with_hosts(lab, "trixie", OLD, 3, 1)
+    operator = Operator.with_hosts(lab, SUITE, OLD, 3, 1)
     operator.build_from_file()
     checks.deploy_echo(operator)
+    web.drop_useless_dns(operator)
     checks.whole(operator)
     operator.add_bundle(bundle.ensure(NEW))
     return operator

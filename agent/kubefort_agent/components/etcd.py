@@ -49,9 +49,6 @@ def component(context: Context) -> Component:
         **_membership(context),
         **dict(etcd_flags(table, context.image("etcd"))),
     }
-    requests = [("cpu", "100m"), ("memory", "100Mi")]
-    if table.etcd_ephemeral_storage:
-        requests.insert(1, ("ephemeral-storage", "100Mi"))
 
     def check(path: str) -> HttpCheck:
         return HttpCheck(path, loopback, "HTTP")
@@ -69,7 +66,9 @@ def component(context: Context) -> Component:
             Mount("etcd-data", str(ETCD_DATA), str(ETCD_DATA), read_only=False),
             Mount("etcd-certs", str(pki), str(pki), read_only=False),
         ),
-        requests=tuple(requests),
+        # No ephemeral-storage, which kubeadm asks for before 1.20.8: a kubelet that starts may not know its disk yet,
+        # and then rejects the pod for good (kubernetes#99305).
+        requests=(("cpu", "100m"), ("memory", "100Mi")),
         other_ports=(CLIENT_PORT, PEER_PORT),
         data=f"--data-dir={ETCD_DATA}",
         annotations=(("kubeadm.kubernetes.io/etcd.advertise-client-urls", client_url),),

@@ -20,8 +20,7 @@ from kubefort_coordinator.specs import marked_node_of, reaches
 class RegisterNode(Phase):
     """A further control plane becomes a node through the others' API servers, before anything of it runs.
 
-    kubelet shows a static pod only as the pod of a registered node, and looks again a minute later where it was not;
-    the one of v1.20 refuses pods for good that ask for storage which it has not measured yet.
+    kubelet shows a static pod only as the pod of a registered node, and looks again a minute later where it was not.
     """
 
     name: ClassVar[str] = "register-node"
@@ -35,8 +34,6 @@ class RegisterNode(Phase):
         node = await coordinator.kubernetes().get("Node", self.host)
         if node is None:
             return Wait(coordinator.unsettled(self.host) or f"the kubelet of {self.host} to register", POLL_S)
-        if "ephemeral-storage" not in node.get("status", {}).get("capacity", {}):
-            return Wait(f"the kubelet of {self.host} to measure its storage", POLL_S)
         return DONE
 
 

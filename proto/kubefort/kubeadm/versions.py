@@ -64,7 +64,6 @@ class Rules:
     explicit_priority: bool = False
     named_probe_ports: bool = False
     etcd_flags: tuple[tuple[str, str], ...] = (("snapshot-count", "10000"),)
-    etcd_ephemeral_storage: bool = True
     etcd_liveness_path: str = "/health"
     etcd_startup_path: str = "/health"
     etcd_readiness_path: str = ""
@@ -103,7 +102,6 @@ _NO_BALANCERS = "node.kubernetes.io/exclude-from-external-load-balancers"
 _MASTER = "node-role.kubernetes.io/master"
 
 ROWS: tuple[tuple[tuple[int, int], dict[str, object]], ...] = (
-    ((20, 8), {"etcd_ephemeral_storage": False}),  # kubernetes#102673, in 1.21 from 1.21.2 on
     ((21, 0), {"control_plane_labels": (_MASTER, _CONTROL_PLANE, _NO_BALANCERS)}),
     (
         (22, 0),

@@ -190,7 +190,6 @@ class FakeKubernetes:
         )
         node["status"] = {
             "nodeInfo": {"kubeletVersion": version},
-            "capacity": {"ephemeral-storage": "40Gi"},
             "conditions": [{"type": "Ready", "status": "True"}],
         }
         return node

@@ -54,7 +54,6 @@ async def live_until_dead(world: World) -> None:
     """Wait for the first death, and start the coordinator again until it lives."""
     while True:
         loop = world.server._loops[0]
-        assert loop is not None
         done, _ = await asyncio.wait({loop}, timeout=0.5)
         if not done:
             return
@@ -66,7 +65,6 @@ async def live_through(world: World, id: str) -> OperationState:
     """Start the coordinator again whenever it died, until the operation has ended."""
     for _ in range(200):
         loop = world.server._loops[0]
-        assert loop is not None
         await asyncio.wait({loop, asyncio.ensure_future(running_end(world, id))}, return_when=asyncio.FIRST_COMPLETED)
         if not loop.done():
             break

@@ -113,8 +113,8 @@ def test_a_rule_may_go_again() -> None:
 
 
 def test_a_rule_may_come_with_a_patch() -> None:
-    assert rules(parse("v1.20.7")).etcd_ephemeral_storage
-    assert not rules(parse("v1.20.8")).etcd_ephemeral_storage
+    assert rules(parse("v1.35.4")).apiserver_kubelet_client_organization
+    assert not rules(parse("v1.35.5")).apiserver_kubelet_client_organization
 
 
 @pytest.mark.parametrize(("minor", "labels"), [(20, 2), (21, 3), (24, 2)])

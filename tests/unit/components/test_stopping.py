@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import shutil
 from dataclasses import replace
@@ -97,3 +98,18 @@ async def test_a_pod_that_kubelet_forgot_is_ended_after_its_restart(
     monkeypatch.setattr(os, "kill", kill)
     await staticpods.end(host, "etcd", (), "--data-dir=ours")
     assert done == ["kubelet.service", 7]
+
+
+@pytest.mark.parametrize("then", ["the pod starts", "kubelet ends"])
+async def test_a_kubelet_is_left_to_start_its_pods(host: Host, monkeypatch: pytest.MonkeyPatch, then: str) -> None:
+    files.write(host.path("/proc/7/cmdline"), "kubelet")
+    await POD.apply(host)
+    monkeypatch.setattr(staticpods, "START_S", 3600.0)
+    waiting = asyncio.create_task(staticpods.begun(host))
+    await asyncio.sleep(3 * processes.LOOK_S)
+    assert not waiting.done()
+    if then == "the pod starts":
+        files.write(host.path("/proc/8/cmdline"), "etcd")
+    else:
+        shutil.rmtree(host.path("/proc/7"))
+    await waiting

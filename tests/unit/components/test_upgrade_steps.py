@@ -103,6 +103,17 @@ def test_the_control_plane_stands_still_while_kubelet_changes() -> None:
     assert happens(moving("node"), moving("artifacts")) == order
 
 
+def test_within_a_minor_etcd_runs_on_and_kubelet_comes_last() -> None:
+    before = moving(None)
+    new = tuple(
+        a if a.name in ("etcd", "pause") else msgspec.structs.replace(a, ref=f"{a.ref}2", sha256="b" * 64)
+        for a in before.artifacts
+    )
+    found = happens(before, msgspec.structs.replace(before, upgrade=Upgrade("v1.35.7", new, "node")))
+    others = ("kube-apiserver", "kube-controller-manager", "kube-scheduler")
+    assert found == [*(f"{verb} {name}" for verb in ("stop", "start") for name in others), "start unit kubelet.service"]
+
+
 def test_an_api_server_never_runs_beside_an_etcd_that_restarts() -> None:
     asked = moving(None, restarts={"etcd": "now"})
     assert happens(moving(None), asked) == ["stop kube-apiserver", "start etcd", "start kube-apiserver"]

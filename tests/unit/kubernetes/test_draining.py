@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import json
 from typing import Any
+from unittest import mock
 
 import pytest
 from kubefort.errors import Unavailable
 from kubefort.kubeadm.versions import parse
 from kubefort.model.operation import DrainSettings
+from kubefort_coordinator import lingering
 from kubefort_coordinator.kubernetes import drain, http
 from kubefort_coordinator.kubernetes.client import ApiError, KubernetesClient
 
@@ -147,3 +149,16 @@ async def test_old_servers_get_the_old_form(monkeypatch: pytest.MonkeyPatch, old
         "pod shop/old to end",
     ]
     assert [body["apiVersion"] for _, _, body in server.asked] == [api]
+
+
+async def test_only_a_proxy_that_shall_go_and_has_ended_is_removed_by_force() -> None:
+    runs: dict[str, Any] = {"containerStatuses": [{"state": {"running": {}}}]}
+    kubernetes = mock.create_autospec(KubernetesClient)
+    kubernetes.list.return_value = [
+        pod("crashed", status=ENDED),
+        pod("ending", metadata=EVICTED, status=runs),
+        pod("unknown", metadata=EVICTED),
+        pod("ended", metadata=EVICTED, status=ENDED),
+    ]
+    await lingering.remove(kubernetes)
+    kubernetes.delete.assert_awaited_once_with("Pod", "ended", "kube-system", force=True)
