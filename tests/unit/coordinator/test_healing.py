@@ -179,6 +179,13 @@ async def test_data_are_put_aside_then_the_member_is_replaced_and_promoted(clust
     cluster.now += healing.AGAIN_S["succeeded"] + 1
     assert cluster.due() == "cp2"
 
+    cluster.now -= healing.AGAIN_S["succeeded"]
+    assert cluster.due() == ""
+    rebuilt = coordinator.records.need_operation(id)
+    restored = msgspec.structs.replace(rebuilt.state, id="etcd-restore-99", kind="etcd-restore", created=cluster.now)
+    coordinator.records.put_operation(msgspec.structs.replace(rebuilt, state=restored))
+    assert cluster.due() == "cp2", "a restore takes every member away, however new"
+
 
 async def test_a_rebuild_waits_while_the_others_cannot_do_without_the_member(cluster: Cluster) -> None:
     etcd, coordinator = Living(), cluster.coordinator
