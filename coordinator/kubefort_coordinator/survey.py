@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 from kubefort.errors import KubefortError
 from kubefort.kubeadm.versions import Version, parse
 
-from kubefort_coordinator import gates
+from kubefort_coordinator import gates, preflight
 from kubefort_coordinator.coordinator import Coordinator
 from kubefort_coordinator.kubernetes import apis, metrics
 from kubefort_coordinator.phases import listed
@@ -62,7 +62,18 @@ async def unwell(coordinator: Coordinator, current: Version, target: Version) ->
     return [f"nothing is changed before this is so: {wait}" for wait in waits if wait]
 
 
+async def checks(coordinator: Coordinator, current: Version, target: Version) -> list[str]:
+    """Preflight of members: clocks, and what their agents warn of. Swap, modules and runtime they mend."""
+    found = []
+    for host in coordinator.members():
+        status = coordinator.observer.sight(host.name).status
+        failed = (*(status.warnings if status else ()), *preflight.clock(coordinator, host.name))
+        found += [f"{host.name}: {preflight.sentence(check)}" for check in failed]
+    return found
+
+
 LOOKS: tuple[Callable[[Coordinator, Version, Version], Awaitable[list[str]]], ...] = (
+    checks,
     asked_for,
     kept,
     nodes,

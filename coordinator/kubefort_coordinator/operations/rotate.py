@@ -25,7 +25,7 @@ from kubefort_coordinator.phases.keyreaders import (
     RestartPods,
     SealSecrets,
 )
-from kubefort_coordinator.phases.keys import CompleteRotation, RecordKeyStep, TakeKeys, TakeKeysOnWorkers
+from kubefort_coordinator.phases.keys import CompleteRotation, FinishKeyStep, RecordKeyStep, TakeKeys, TakeKeysOnWorkers
 from kubefort_coordinator.phases.objects import ApplyObjects
 from kubefort_coordinator.records import Rotation
 from kubefort_coordinator.specs import reaches
@@ -52,6 +52,7 @@ def _step(step: KeyStep, arguments: RotateArguments, rotation: Rotation, coordin
         RecordKeyStep(step=step),
         *((ApplyObjects(), PublishAuthorities()) if api else ()),
         *(_after(step, arguments, rotation)),
+        CompleteRotation() if step == "drop" else FinishKeyStep(step=step),
     )
 
 
@@ -65,7 +66,7 @@ def _after(step: KeyStep, arguments: RotateArguments, rotation: Rotation) -> tup
             *((RenewTokens(),) if "service-account" in rotation.keys else ()),
         )
     shown = {"kubernetes", "front-proxy"} & {*rotation.keys}
-    return (*((ForgetAuthorities(),) if shown else ()), CompleteRotation())
+    return (ForgetAuthorities(),) if shown else ()
 
 
 def _new(arguments: RotateArguments, coordinator: Coordinator) -> Rotation:
@@ -105,15 +106,14 @@ def _check_step(arguments: RotateArguments, rotation: Rotation | None) -> None:
         return
     if {*rotation.keys} != {*arguments.keys}:
         raise Refused(f"{', '.join(rotation.keys)} is being replaced, which is not finished", "go on with that first")
-    if STEPS.index(arguments.until) <= STEPS.index(rotation.done):
-        raise Refused(f"every host has taken the step {rotation.done} already", "go on with --until use or drop")
+    if STEPS.index(arguments.until) <= STEPS.index(rotation.finished):
+        raise Refused(f"every host has taken the step {rotation.finished} already", "go on with --until use or drop")
 
 
 def begin(arguments: RotateArguments, coordinator: Coordinator) -> None:
     record = coordinator.records.need_cluster()
     if record.rotation is not None:
-        done = record.rotation.done
-        coordinator.update_cluster(rotation=msgspec.structs.replace(record.rotation, begun=done))
+        coordinator.update_cluster(rotation=msgspec.structs.replace(record.rotation, begun=record.rotation.finished))
         return
     for key in arguments.keys:
         coordinator.pki.make_key(key, record.key_versions.get(key, 1) + 1, record.cluster.key_algorithm)

@@ -99,12 +99,12 @@ class Gate(Phase):
         if self.settings.command and (wait := await conditions.command(self.settings.command, self.hosts)):
             watch.well = None
             return wait
-        counted, looked = "errors" not in ignored, coordinator.monotonic()
+        counted = "errors" not in ignored
         if watch.well is None:
-            watch.well = looked
             if counted:
                 watch.requests = await conditions.requests(coordinator)
-        if looked - watch.well < self.settings.settle_s:
+            watch.well = coordinator.monotonic()
+        if coordinator.monotonic() - watch.well < self.settings.settle_s:
             return "the cluster to stay well"
         wait = conditions.errors(await conditions.requests(coordinator), watch.requests, before) if counted else ""
         watch.well = None if wait else watch.well

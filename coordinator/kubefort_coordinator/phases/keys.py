@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import ClassVar
 
 import msgspec
-from kubefort.kubeadm.keys import Key, KeyStep, restarted_for
+from kubefort.kubeadm.keys import STEPS, Key, KeyStep, restarted_for
 from kubefort.runmodes import run_modes
 
 from kubefort_coordinator import gates
@@ -96,12 +96,30 @@ class RecordKeyStep(Phase):
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         rotation = coordinator.records.need_cluster().rotation
-        if rotation is not None and rotation.done != self.step:
+        if rotation is not None and STEPS.index(rotation.done) < STEPS.index(self.step):
             changed = msgspec.structs.replace(rotation, done=self.step, done_at=coordinator.clock())
             with coordinator.transaction():
                 coordinator.update_cluster(rotation=changed)
                 for host in coordinator.records.hosts():  # those left have no keys yet: they wait to join
                     coordinator.update_host(host.name, key_step=self.step)
+        return DONE
+
+
+@dataclass(frozen=True)
+class FinishKeyStep(Phase):
+    """Only from here on may another operation begin with the next step: no key is dropped that a Secret still needs."""
+
+    step: KeyStep = "accept"
+    name: ClassVar[str] = "finish-key-step"
+
+    @property
+    def title(self) -> str:
+        return f"Record that the step {self.step} is finished"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        rotation = coordinator.records.need_cluster().rotation
+        if rotation is not None and rotation.done == self.step:
+            coordinator.update_cluster(rotation=msgspec.structs.replace(rotation, finished=self.step))
         return DONE
 
 

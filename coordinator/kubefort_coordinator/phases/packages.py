@@ -10,8 +10,9 @@ from typing import ClassVar
 from kubefort.errors import KubefortError
 from kubefort.model.spec import Trial
 
-from kubefort_coordinator import gates
+from kubefort_coordinator import gates, healing
 from kubefort_coordinator.coordinator import Coordinator
+from kubefort_coordinator.etcd.quorum import may_stop
 from kubefort_coordinator.phases import DONE, Outcome, Phase, listed, wait_for_all
 from kubefort_coordinator.trials import version_of
 
@@ -66,6 +67,9 @@ class InstallPackages(Phase):
             if wait or now == self.version:
                 return wait
             coordinator.need_agents(name)
+            members = healing.reported(coordinator)  # another agent may want etcd to run otherwise, and restart it
+            if name in members and (obstacle := may_stop((*members.values(),), members[name].id)):
+                return f"etcd to spare a member ({obstacle})"
             new, former = (coordinator.packages.of(version, machine) for version in (self.version, now))
             trial = Trial(coordinator.spec(name).generation, self.version, new, former, self.patience_s)
             coordinator.update_host(name, trial=trial)

@@ -84,6 +84,7 @@ class Rotation(Document, frozen=True):
     begun     the step after which the operation began that runs now, or ran last
     done      the last step that every host has taken
     done_at   when, seconds since 1970
+    finished  the last step for which pods and Secrets were looked after, too
     """
 
     keys: tuple[Key, ...]
@@ -91,6 +92,7 @@ class Rotation(Document, frozen=True):
     begun: KeyStep = ""
     done: KeyStep = ""
     done_at: float = 0.0
+    finished: KeyStep = ""
 
 
 class ClusterRecord(Document, frozen=True):

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import base64
 from typing import Any
+from unittest import mock
 
 import grpc.aio
 import pytest
+from kubefort.errors import Refused
 from kubefort.kubeadm.keys import SECRETS, STEPS, Key
 from kubefort.model.cluster import HostEntry
 from kubefort.model.operation import OperationState, RenewArguments, RotateArguments
+from kubefort_coordinator.phases.keys import RecordKeyStep
 from kubefort_coordinator.records import HostRecord
 
 from tests.integration.coordinator.killing import Killer, live_through
@@ -159,3 +162,16 @@ async def test_old_tokens_have_their_time_also_where_the_drop_is_typed_by_itself
     assert (await rotate(running, "service-account", until="use")).status == "succeeded"
     id = (await running.start("rotate", RotateArguments(("service-account",)))).id
     await running.world.until(lambda: "65 min" in running.world.server.runner.state(id).phases[0].waiting_for)
+
+
+async def test_no_key_is_dropped_before_every_secret_has_the_next_one(running: Running) -> None:
+    await whole(running, ENTRIES[:1])
+    kubernetes = running.fakes.kubernetes
+    kubernetes.listed.append({"kind": "Secret", "metadata": {"name": "s", "namespace": "default"}})
+    with mock.patch.object(kubernetes, "patch", side_effect=Refused("a webhook says no")):
+        assert "a webhook says no" in (await rotate(running, "encryption", until="use")).error
+        assert "a webhook says no" in (await rotate(running, "encryption")).error
+    await RecordKeyStep(step="accept").run(running.world.coordinator)  # as when an operation begins from its start
+    assert running.world.coordinator.records.need_host("cp-1").key_step == "use"
+    assert (await rotate(running, "encryption")).status == "succeeded"
+    assert ("Secret", "s", {}) in kubernetes.patches

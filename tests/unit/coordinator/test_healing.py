@@ -15,6 +15,8 @@ from kubefort.model.spec import EtcdMembership, NodeSpec
 from kubefort.model.status import Condition
 from kubefort_coordinator import healing
 from kubefort_coordinator.etcd.client import Member, MemberStatus
+from kubefort_coordinator.phases import Wait
+from kubefort_coordinator.phases.packages import InstallPackages
 
 from tests.integration.coordinator.fakes import FakeKubernetes
 from tests.unit.coordinator.test_upgrading_hosts import Etcd
@@ -221,3 +223,11 @@ async def test_a_healthy_member_is_rebuilt_only_by_force(cluster: Cluster) -> No
     with pytest.raises(Refused, match="w1 has no etcd member"):
         cluster.runner.begin("rebuild-etcd", RebuildEtcdArguments("w1"))
     cluster.runner.begin("rebuild-etcd", RebuildEtcdArguments("cp2", force=True), dry_run=True)
+
+
+async def test_a_member_that_cannot_be_spared_gets_no_other_agent(cluster: Cluster) -> None:
+    cluster.hanging.add("cp3")
+    cluster.report("cp3")
+    outcome = await InstallPackages("cp1", ("cp1",), "2.0", 60).run(cluster.coordinator)
+    assert isinstance(outcome, Wait)
+    assert outcome.what.startswith("etcd to spare a member")

@@ -1,0 +1,75 @@
+"""What an upgrade looks at before and between the hosts' turns."""
+
+from __future__ import annotations
+
+import dataclasses
+import time
+
+import msgspec
+import pytest
+from kubefort.model.operation import GateSettings
+from kubefort.model.status import Check
+from kubefort_coordinator import gates, lingering
+from kubefort_coordinator.etcd.client import MemberStatus
+from kubefort_coordinator.survey import survey
+
+from tests.integration.coordinator.running import Running
+from tests.integration.coordinator.test_coordinator_upgrade import ENTRIES, NEW, OLD, cluster, pod, running, steps, wish
+
+__all__ = ["running"]
+
+
+async def waits(running: Running, id: str, what: str) -> None:
+    runner = running.world.server.runner
+    await running.world.until(lambda: any(what in phase.waiting_for for phase in runner.state(id).phases))
+
+
+async def test_only_artifacts_move_before_the_window_opens(running: Running, monkeypatch: pytest.MonkeyPatch) -> None:
+    await cluster(running, ENTRIES[:1])
+    coordinator = running.world.coordinator
+    window = "-".join(time.strftime("%H:%M", time.localtime(time.time() + hours * 3600)) for hours in (2, 6))
+    id = (await running.start("upgrade", wish(("cp-1",), gate=GateSettings(0.0, windows=(window,))))).id
+    await waits(running, id, "the maintenance window that opens")
+    assert steps(running, "cp-1")[-1] == f"{OLD} artifacts"
+    monkeypatch.setattr(coordinator, "clock", lambda: time.time() + 4 * 3600)
+    coordinator.changed.notify()
+    assert (await running.end(id)).status == "succeeded"
+
+
+async def test_a_member_behind_its_leader_is_waited_for(running: Running, monkeypatch: pytest.MonkeyPatch) -> None:
+    await cluster(running, ENTRIES[:3])
+    usual = running.fakes.etcd.status
+
+    async def status(endpoint: str) -> MemberStatus:
+        applied = 100 if "192.0.2.2" in endpoint else 1000
+        return dataclasses.replace(await usual(endpoint), raft_index=applied, raft_applied_index=applied)
+
+    monkeypatch.setattr(running.fakes.etcd, "status", status)
+    assert await gates.etcd(running.world.coordinator, "cp-2") == "etcd on cp-2 to catch up (900 entries behind)"
+    assert await gates.etcd(running.world.coordinator, "cp-3") == ""
+
+
+async def test_proxies_are_hurried_only_in_an_upgrade_of_old_kubelets(
+    running: Running, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await cluster(running, (ENTRIES[0], ENTRIES[3]))
+    running.fakes.kubernetes.pods.append(pod("web", "w-1"))
+    running.fakes.kubernetes.budgets["web"] = "its budget"
+    id = (await running.start("upgrade", wish(("cp-1", "w-1")))).id
+    await waits(running, id, "its budget")
+    assert not lingering.is_due(running.world.coordinator)
+    monkeypatch.setattr(lingering, "LAST_PHASE", 99)
+    assert lingering.is_due(running.world.coordinator)
+    running.world.server.runner.abort(id)
+    assert not lingering.is_due(running.world.coordinator)
+
+
+async def test_the_plan_tells_what_the_hosts_checks_found(running: Running) -> None:
+    await cluster(running, ENTRIES[:1])
+    sight = running.world.coordinator.observer.sight("cp-1")
+    assert sight.status is not None
+    late = msgspec.structs.replace(sight.status.facts, time=time.time() - 3600)
+    sight.status = msgspec.structs.replace(sight.status, facts=late, warnings=(Check("DiskSpace", "warning", "tight"),))
+    said = "\n".join(await survey(running.world.coordinator, NEW))
+    assert "cp-1: [DiskSpace] tight" in said
+    assert "clock" in said
