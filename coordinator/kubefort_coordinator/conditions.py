@@ -34,7 +34,7 @@ def participants(coordinator: Coordinator) -> list[HostRecord]:
 
 
 async def nodes(coordinator: Coordinator, before: Before) -> str:
-    """Every node is Ready."""
+    """Every node is Ready, and every API server."""
     found = {node["metadata"]["name"]: node for node in await coordinator.kubernetes().list("Node")}
     for host in participants(coordinator):
         if host.name not in found:
@@ -42,7 +42,10 @@ async def nodes(coordinator: Coordinator, before: Before) -> str:
         ready, why = readiness(found[host.name])
         if not ready:
             return f"node {host.name} to be Ready ({why})"
-    return ""
+    servers = await asyncio.gather(
+        *(coordinator.kubernetes(host.name).ready() for host in coordinator.control_planes())
+    )
+    return next((f"all API servers to be ready ({why})" for ready, why in servers if not ready), "")
 
 
 async def etcd(coordinator: Coordinator, before: Before) -> str:

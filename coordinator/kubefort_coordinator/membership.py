@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Sequence
 
 from kubefort.errors import KubefortError
@@ -26,7 +27,7 @@ def member_of(members: Sequence[Member], host: HostRecord) -> Member | None:
 
 async def views(etcd: EtcdClient, members: Sequence[Member]) -> tuple[View, ...]:
     """Each member with its health: it answers, knows a leader, and reports no error or alarm."""
-    return tuple([await _view(etcd, member) for member in members])
+    return tuple(await asyncio.gather(*(_view(etcd, member) for member in members)))
 
 
 async def _view(etcd: EtcdClient, member: Member) -> View:

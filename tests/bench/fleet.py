@@ -23,7 +23,6 @@ from kubefort.identity import Identity
 from kubefort.model.operation import GateSettings, UpgradeArguments
 from kubefort_coordinator.coordinator import Coordinator
 from kubefort_coordinator.main import setup
-from kubefort_coordinator.phases import upgradehosts
 from kubefort_coordinator.server import Server
 
 from tests.fleet.agents import MadeUpFleet
@@ -56,7 +55,6 @@ async def coordinate(folder: Path, count: int) -> None:
     print(coordinator.fleet_port, flush=True)
     while coordinator.observer.present < count or any(map(coordinator.unsettled, names(count))):
         await asyncio.sleep(1.0)
-    upgradehosts.SETTLED_S = 0.0
     at_rest, began, used = resident_mb(), time.monotonic(), processor_s()
     wanted = UpgradeArguments(NEW, names(count), "10%", gate=GateSettings(0.0))
     id = server.runner.begin("upgrade", wanted).id

@@ -42,7 +42,7 @@ _PEM = re.compile(rb"-----BEGIN CERTIFICATE-----.+?-----END CERTIFICATE-----\n?"
 class CertificateWatch:
     def __init__(self, host: Host, report: Report, spec: Callable[[], NodeSpec | None]) -> None:
         self._host, self._report, self._spec = host, report, spec
-        self._seen: object = None
+        self._described: dict[bytes, tuple[str, str, float, float]] = {}
         self._states: tuple[CertificateState, ...] = ()
         self._wake = asyncio.Event()
 
@@ -61,9 +61,9 @@ class CertificateWatch:
                 await within(SOON if stale else EVERY, self._wake.wait())
 
     async def look(self, spec: NodeSpec | None) -> None:
-        """Once. Certificates are taken apart only where one of them is new."""
+        """Once. Only certificates that are new are taken apart: that costs a process."""
         if spec is None or not spec.reaches("etcd"):
-            self._seen, self._states = None, ()
+            self._states = ()
             self._report.certificates(())
             return
         files = self._files(spec)
@@ -71,20 +71,20 @@ class CertificateWatch:
             *(asyncio.to_thread(self._served, spec.node.address, PORTS[name]) for name in PORTS if name in files)
         )
         shown = dict(zip((name for name in PORTS if name in files), served, strict=True))
-        if (files, shown) != self._seen:
-            self._states = tuple(
-                await asyncio.gather(*(self._state(name, pem, shown.get(name)) for name, pem in files.items()))
-            )
-            self._seen = files, shown
+        pems = {*files.values(), *filter(None, served)}
+        new = [*(pems - self._described.keys())]
+        known = self._described | dict(zip(new, await asyncio.gather(*map(self._host.pki.describe, new)), strict=True))
+        self._described = {pem: known[pem] for pem in pems}
+        self._states = tuple(self._state(name, pem, shown.get(name)) for name, pem in files.items())
         self._report.certificates(self._states)
 
-    async def _state(self, name: str, pem: bytes, shown: bytes | None) -> CertificateState:
-        authority, signer, begins, ends = await self._host.pki.describe(pem)
+    def _state(self, name: str, pem: bytes, shown: bytes | None) -> CertificateState:
+        authority, signer, begins, ends = self._described[pem]
         served: Literal["", "this", "another", "nothing"] = ""
         served_ends = 0.0
         if shown is not None:
             served = "nothing" if not shown else "this" if _same(shown, pem) else "another"
-            served_ends = ends if served == "this" else (await self._host.pki.describe(shown))[3] if shown else 0.0
+            served_ends = self._described[shown][3] if shown else 0.0
         return CertificateState(name, authority, signer, begins, ends, served, served_ends)
 
     def _files(self, spec: NodeSpec) -> dict[str, bytes]:

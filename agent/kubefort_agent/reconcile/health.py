@@ -38,10 +38,10 @@ class Health:
 
     async def run(self) -> None:
         """For ever."""
-        pauses = backoff(0.5, 5.0, 1.1)
+        pauses = backoff(0.5, 5.0, 1.02)
         while True:
             if self._wake.is_set():
-                pauses = backoff(0.5, 5.0, 1.1)
+                pauses = backoff(0.5, 5.0, 1.02)
             self._wake.clear()
             well = await self._look()
             with contextlib.suppress(TimeoutError):

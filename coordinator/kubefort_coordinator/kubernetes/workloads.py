@@ -3,6 +3,7 @@ rollout restart` and `status` do it. Pure but for `short`."""
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Mapping
 from typing import Any
 
@@ -34,8 +35,9 @@ def counts(workload: Object) -> tuple[int, int]:
 async def short(kubernetes: KubernetesClient) -> dict[str, tuple[int, int]]:
     """Like {"Deployment shop/web": (2, 3)}: what has fewer ready pods than it shall have."""
     found = {}
-    for kind in KINDS:
-        for workload in await kubernetes.list(kind, api_version="apps/v1"):
+    lists = await asyncio.gather(*(kubernetes.list(kind, api_version="apps/v1") for kind in KINDS))
+    for kind, listed in zip(KINDS, lists, strict=True):
+        for workload in listed:
             ready, wanted = counts(workload)
             if ready < wanted:
                 metadata = workload["metadata"]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from dataclasses import dataclass, field
 from datetime import datetime
 from typing import ClassVar
@@ -92,19 +93,21 @@ class Gate(Phase):
     async def _waits(self, coordinator: Coordinator) -> str:
         record, watch, ignored = coordinator.records.need_cluster(), self.watch, self.settings.ignored
         before = record.before or Before()
-        for name, condition in conditions.CONDITIONS.items():
-            if name not in ignored and (wait := await condition(coordinator, before)):
-                watch.well = None
-                return wait
+        looks = (
+            condition(coordinator, before) for name, condition in conditions.CONDITIONS.items() if name not in ignored
+        )
+        if wait := next(filter(None, await asyncio.gather(*looks)), ""):
+            watch.well = None
+            return wait
         if self.settings.command and (wait := await conditions.command(self.settings.command, self.hosts)):
             watch.well = None
             return wait
-        counted = "errors" not in ignored
+        counted, looked = "errors" not in ignored, coordinator.monotonic()
         if watch.well is None:
+            watch.well = looked  # from one question for the metrics to the next, however long the answers take
             if counted:
                 watch.requests = await conditions.requests(coordinator)
-            watch.well = coordinator.monotonic()
-        if coordinator.monotonic() - watch.well < self.settings.settle_s:
+        if looked - watch.well < self.settings.settle_s:
             return "the cluster to stay well"
         wait = conditions.errors(await conditions.requests(coordinator), watch.requests, before) if counted else ""
         watch.well = None if wait else watch.well

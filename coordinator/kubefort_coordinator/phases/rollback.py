@@ -11,11 +11,11 @@ from typing import ClassVar
 
 from kubefort.model.operation import DrainSettings
 
-from kubefort_coordinator import cordons, membership
+from kubefort_coordinator import cordons, gates, membership
 from kubefort_coordinator.coordinator import Coordinator
 from kubefort_coordinator.phases import Outcome, Phase, listed
 from kubefort_coordinator.phases.upgrade import BringArtifacts, plan_of
-from kubefort_coordinator.phases.upgradehosts import change_over, changed_over, mark, steady, together, vacate
+from kubefort_coordinator.phases.upgradehosts import change_over, changed_over, mark, together, vacate
 from kubefort_coordinator.records import HostRecord, Moving
 
 
@@ -63,7 +63,7 @@ class ReturnNodes(Phase):
             if wait := await self._vacate(coordinator, name):
                 return wait
             change_over(coordinator, name, Moving(plan_of(coordinator).new))
-        if wait := await steady(coordinator, name, self.version):
+        if wait := await gates.node(coordinator, name, self.version):
             return wait
         await mark(coordinator, name, self.version)
         await cordons.release(coordinator, name)

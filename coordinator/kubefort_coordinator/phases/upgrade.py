@@ -154,13 +154,16 @@ class AdoptVersion(Phase):
 
 @dataclass(frozen=True)
 class CompleteUpgrade(Phase):
-    """kube-proxy and CoreDNS have followed, and nothing is on its way any more. Skipped hosts keep their version."""
+    """kube-proxy and CoreDNS have followed, and nothing is on its way any more. Skipped hosts keep their version.
+
+    Nothing that runs changes by that: hosts tidy up in their own time.
+    """
 
     name: ClassVar[str] = "complete-upgrade"
 
     @property
     def title(self) -> str:
-        return "Wait for kube-proxy and CoreDNS, and remove the other version's artifacts"
+        return "Wait for kube-proxy and CoreDNS, and let hosts remove the other version's artifacts"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         kubernetes = coordinator.kubernetes()
@@ -176,8 +179,6 @@ class CompleteUpgrade(Phase):
                 coordinator.update_cluster(upgrade=msgspec.structs.replace(plan, done=True))
                 for host in hosts:
                     coordinator.update_host(host.name, version="", moving=None)
-        left = wait_for_all([coordinator.unsettled(host.name) for host in hosts])
-        if left is DONE:
             version = coordinator.records.need_cluster().cluster.kubernetes_version
             coordinator.event("", "Upgraded", f"the cluster is at {version}")
-        return left
+        return DONE

@@ -31,7 +31,6 @@ def change_over(coordinator: Coordinator, name: str, moving: Moving) -> None:
     """Tell a host which version shall run. Raises Refused where it is paused."""
     coordinator.need_agents(name)
     coordinator.update_host(name, moving=moving)
-    coordinator.lasted(f"{name} is well", so=False)
 
 
 def changed_over(coordinator: Coordinator, name: str) -> bool:
@@ -82,7 +81,10 @@ async def together(work: Iterable[Awaitable[str]]) -> Outcome:
 
 @dataclass(frozen=True)
 class UpgradeNodes(Phase):
-    """Cordon, drain, another version of everything, and back to how the node was: on all of `hosts` at once."""
+    """Cordon, drain, another version of everything, and back to how the node was: on all of `hosts` at once.
+
+    Whether they stay well, the gate after it sees.
+    """
 
     version: str = ""
     hosts: tuple[str, ...] = ()
@@ -103,7 +105,7 @@ class UpgradeNodes(Phase):
                 if wait := await vacate(coordinator, name, self.settings):
                     return wait
                 change_over(coordinator, name, Moving(self.version, "node"))
-            if wait := await steady(coordinator, name, self.version):
+            if wait := await gates.node(coordinator, name, self.version):
                 return wait
             await mark(coordinator, name, self.version)
             coordinator.update_host(name, moving=Moving(self.version, "node", done=True))

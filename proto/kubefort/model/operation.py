@@ -183,7 +183,7 @@ class DrainSettings(Document, frozen=True):
 
 
 GateName = Literal["nodes", "etcd", "pods", "errors"]
-"""Nodes are Ready; etcd's members are well; pods are ready that were so before; the API answers as well as before."""
+"""Nodes and API servers are ready; etcd's members are well; pods are ready as before; the API fails no more often."""
 
 
 class GateSettings(Document, frozen=True):

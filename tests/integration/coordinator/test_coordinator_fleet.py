@@ -9,7 +9,6 @@ from pathlib import Path
 import pytest
 from kubefort.model.operation import GateSettings, UpgradeArguments
 from kubefort_coordinator.coordinator import Coordinator
-from kubefort_coordinator.phases import upgradehosts
 
 from tests.fleet.agents import MadeUpFleet
 from tests.fleet.cluster import NEW, OLD, fakes, names, populate
@@ -20,8 +19,7 @@ HOSTS = 40
 
 
 @pytest.fixture
-async def fleet(folder: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[tuple[Running, MadeUpFleet]]:
-    monkeypatch.setattr(upgradehosts, "SETTLED_S", 0.0)
+async def fleet(folder: Path) -> AsyncIterator[tuple[Running, MadeUpFleet]]:
     world, made = World(folder), fakes()
     identities = {}
 

@@ -1,4 +1,4 @@
-"""The end of an upgrade: hosts remove what was of the old version, and are waited for."""
+"""The end of an upgrade: hosts remove what was of the old version, and nobody waits for that."""
 
 from __future__ import annotations
 
@@ -7,13 +7,14 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
+from kubefort_coordinator.phases import DONE
 from kubefort_coordinator.phases.upgrade import CompleteUpgrade
 from kubefort_coordinator.records import UpgradeRecord
 
 from tests.unit.coordinator.test_virtual_ip import HOSTS, Fleet
 
 
-async def test_waiting_for_a_host_changes_nothing_and_so_does_not_wake_itself(tmp_path: Path) -> None:
+async def test_it_ends_without_the_hosts_and_only_once(tmp_path: Path) -> None:
     fleet = Fleet(tmp_path)
     try:
         await fleet.until_reported()
@@ -34,7 +35,7 @@ async def test_waiting_for_a_host_changes_nothing_and_so_does_not_wake_itself(tm
         await CompleteUpgrade().run(coordinator)
         await asyncio.sleep(0)
         seen = coordinator.changed.count
-        assert "cp1 to take up" in (await CompleteUpgrade().run(coordinator)).what  # type: ignore[union-attr]
+        assert await CompleteUpgrade().run(coordinator) is DONE
         assert coordinator.changed.count == seen
     finally:
         await fleet.close()

@@ -24,6 +24,10 @@ class Api:
 
     def __init__(self) -> None:
         self.away, self.answered, self.failed, self.listed = False, 1000, 0, 0
+        self.unready = ""
+
+    async def ready(self) -> tuple[bool, str]:
+        return not self.unready, self.unready
 
     async def list(self, kind: str, **_: str) -> list[dict[str, Any]]:
         if self.away:
@@ -63,7 +67,10 @@ async def test_it_opens_when_all_was_well_for_a_while(fleet: Fleet, api: Api) ->
     api.away = True
     assert waits(await gate.run(fleet.coordinator)) == "nobody answers"
     fleet.passed += 3
-    api.away = False
+    api.away, api.unready = False, "etcd failed"
+    assert waits(await gate.run(fleet.coordinator)) == "all API servers to be ready (etcd failed)"
+    fleet.passed += 3
+    api.unready = ""
     assert waits(await gate.run(fleet.coordinator)) == "the cluster to stay well", "the time begins anew"
     fleet.passed += 5
     assert await gate.run(fleet.coordinator) is DONE

@@ -18,7 +18,7 @@ from kubefort_coordinator.operations import rollback
 from kubefort_coordinator.operations.turns import gates, make_plan
 from kubefort_coordinator.phases import Wait
 from kubefort_coordinator.phases.rollback import ReturnNodes
-from kubefort_coordinator.phases.upgradehosts import UpgradeNodes
+from kubefort_coordinator.phases.upgradehosts import UpgradeNodes, steady
 from kubefort_coordinator.records import Moving, UpgradeRecord
 
 from tests.unit.coordinator.test_virtual_ip import HOSTS, Fleet
@@ -103,16 +103,11 @@ async def test_a_host_stays_well_for_a_moment_whatever_its_clock_is_set_to(
         return ""
 
     monkeypatch.setattr("kubefort_coordinator.gates.node", well)
-    coordinator: Any = fleet.coordinator
-    coordinator.kubernetes = lambda *_: Empty()
-    coordinator.update_host("w1", moving=Moving(NEW, "node"))
-    phase = UpgradeNodes("w1", NEW, ("w1",))
     for change in (0, 3600, -7200):
         fleet.now += change
-        assert await phase.run(coordinator) == Wait("w1 to stay well", 0.5)
+        assert await steady(fleet.coordinator, "w1", NEW) == "w1 to stay well"
     fleet.passed += 3
-    await phase.run(coordinator)
-    assert coordinator.records.need_host("w1").moving.done
+    assert await steady(fleet.coordinator, "w1", NEW) == ""
 
 
 @pytest.mark.parametrize(
