@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
 
@@ -36,7 +36,6 @@ from kubefort_agent.resources import (
     Folder,
     Image,
     Kubeconfig,
-    KubeletUnit,
     Masquerade,
     Module,
     NoSwap,
@@ -84,14 +83,26 @@ def resources(spec: NodeSpec, facts: HostFacts) -> tuple[Resource, ...]:
     )
     made = (resource for stage, make in stages if spec.reaches(stage) for resource in make(context))
     once = {resource.key: resource for resource in made}.values()  # Docker and images may be needed twice
-    return tuple(sorted(once, key=lambda each: isinstance(each, KubeletUnit)) if _is_patched(spec) else once)
+    old, new = spec.cluster.kubernetes_version, context.spec.cluster.kubernetes_version
+    patched = spec.serves_api and old != new and minor_of(old) == minor_of(new)
+    return tuple(_within_minor(once, context) if patched else once)
 
 
-def _is_patched(spec: NodeSpec) -> bool:
-    """Whether a control plane is changing over within its minor. Then the next kubelet takes pods over as they run, and
-    comes last: the API server does not wait for it, and both start at the same time."""
-    old, new = spec.cluster.kubernetes_version, spec.running.cluster.kubernetes_version
-    return spec.serves_api and old != new and minor_of(old) == minor_of(new)
+def _within_minor(found: Iterable[Resource], context: Context) -> Iterator[Resource]:
+    """A control plane's changeover where any order is allowed, and the next kubelet takes pods over as they run.
+
+    Controller manager and scheduler start while the old API server lets its clients go, and kubelet while the new one
+    starts, which so waits for nobody.
+    """
+    server, scheduler = (_run(name, context)[-1] for name in ("kube-apiserver", "kube-scheduler"))
+    late = (server, kubelet(context)[-1])
+    for each in found:
+        if isinstance(each, Standstill) and each.name == "version":
+            yield replace(each, stopped=tuple(other for other in each.stopped if other != server))
+        elif each == scheduler:
+            yield from (each, *late)
+        elif each not in late:
+            yield each
 
 
 def _prepared(context: Context, versions: Sequence[Context]) -> Iterator[Resource]:

@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, get_args
 
 import msgspec
 import pytest
 import yaml
-from kubefort.model.cluster import ComponentSettings
-from kubefort.model.spec import NodeSpec, Upgrade, UpgradeStep
+from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS
+from kubefort.model.cluster import ComponentSettings, RunMode
+from kubefort.model.spec import Artifact, NodeSpec, Upgrade, UpgradeStep
 from kubefort_agent.desired import resources
 from kubefort_agent.host.facts import HostFacts
 from kubefort_agent.resources import Binary, DockerImage, File, Image, Link, Resource, Standstill, StaticPod, Unit
+from kubefort_agent.runmodes import RUN_MODES
 
 from tests.unit.components.specs import W1, make_cluster, make_spec
 
@@ -110,8 +112,23 @@ def test_within_a_minor_etcd_runs_on_and_kubelet_comes_last() -> None:
         for a in before.artifacts
     )
     found = happens(before, msgspec.structs.replace(before, upgrade=Upgrade("v1.35.7", new, "node")))
-    others = ("kube-apiserver", "kube-controller-manager", "kube-scheduler")
-    assert found == [*(f"{verb} {name}" for verb in ("stop", "start") for name in others), "start unit kubelet.service"]
+    first = [f"{verb} kube-{name}" for verb in ("stop", "start") for name in ("controller-manager", "scheduler")]
+    assert found == [*first, "start kube-apiserver", "start unit kubelet.service"]
+
+
+@pytest.mark.parametrize("mode", ["static-pod", "systemd", "docker"])
+def test_within_a_minor_only_the_order_is_another(mode: RunMode) -> None:
+    settings = dict.fromkeys(CONTROL_PLANE_COMPONENTS, ComponentSettings(mode))
+    before = make_spec(make_cluster(OLD, components=settings))
+    programs = [Artifact(kind="binary", name=name, sha256="a" * 64, size=1) for name in CONTROL_PLANE_COMPONENTS]
+    before = msgspec.structs.replace(before, artifacts=(*before.artifacts, *programs))
+    new = tuple(msgspec.structs.replace(a, ref=f"{a.ref}2", sha256="b" * 64) for a in before.artifacts)
+    ready, changed = (
+        resources(msgspec.structs.replace(before, upgrade=Upgrade("v1.35.7", new, step)), FACTS)
+        for step in get_args(UpgradeStep)
+    )
+    assert sorted(each.key for each in changed) == sorted(each.key for each in ready)
+    assert RUN_MODES[mode].key("kube-apiserver") in [each.key for each in changed if each not in ready]
 
 
 def test_an_api_server_never_runs_beside_an_etcd_that_restarts() -> None:
