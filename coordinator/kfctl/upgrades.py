@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import fnmatch
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -45,6 +46,7 @@ class Wish:
     groups: tuple[tuple[str, ...], ...] = ()
     skip_unreachable: bool = False
     bandwidth: int = 0
+    ignored_checks: tuple[str, ...] = ()
 
     def arguments(self, overview: Overview, version: str, *, back: bool = False) -> UpgradeArguments:
         """The document that begins an upgrade of all hosts."""
@@ -60,6 +62,7 @@ class Wish:
             tuple(away) if self.skip_unreachable else (),
             back,
             self.bandwidth,
+            self.ignored_checks,
         )
 
 
@@ -106,8 +109,19 @@ def legs(current: Version, target: Version, bundles: list[str]) -> list[str]:
     return [*way, str(target)]
 
 
-async def show_plan(config: Path, version: str, wish: Wish, output: Output) -> bool:
-    """Print what would be done; whether there is anything."""
+def way_through(overview: Overview, version: str, bundles: list[str]) -> list[str]:
+    """The same from where the cluster is: an upgrade that has begun is ended first. Raises Refused."""
+    if overview.cluster is None:
+        raise Refused("there is no cluster yet", "make one with `kfctl init`")
+    if version not in bundles:
+        raise Refused(f"there is no bundle of {version}", "add it with `kfctl bundle add FOLDER`")
+    begun = next((host.upgrading_to for host in members(overview) if host.upgrading_to), "")
+    rest = legs(parse(begun or overview.cluster.kubernetes_version), parse(version), bundles)
+    return [begun, *rest] if begun and rules.order(parse(begun)) < rules.order(parse(version)) else rest
+
+
+async def show_plan(config: Path, version: str, wish: Wish, output: Output, *, through: bool = False) -> bool:
+    """Print what would be done; whether there is anything. Of several minors, the first one's steps."""
     async with connect(config) as client:
         overview = await client.overview()
         bundles = [bundle.kubernetes_version for bundle in await client.bundles()]
@@ -131,31 +145,37 @@ async def show_plan(config: Path, version: str, wish: Wish, output: Output) -> b
             else:
                 click.echo(f"The cluster has {current} already: nothing is to be done.")
             return False
-        wanted = wish.arguments(overview, normal(version))
+        first, *later = way_through(overview, normal(version), bundles) if through else [normal(version)]
+        wanted = wish.arguments(overview, first)
         operation = await client.start("upgrade", wanted, dry_run=True)
-    print_plan(overview, wanted, operation, output)
+    print_plan(overview, wanted, operation, output, later)
     return True
 
 
-def print_plan(overview: Overview, wanted: UpgradeArguments, operation: OperationState, output: Output) -> None:
-    """What a dry run said."""
-    took = durations(overview)
+def print_plan(
+    overview: Overview, wanted: UpgradeArguments, operation: OperationState, output: Output, later: Sequence[str] = ()
+) -> None:
+    """What a dry run said; `later`: the versions that follow."""
+    took, warnings = durations(overview), operation.warnings
+    if later:
+        warnings += (f"the same follows for {', then '.join(later)}; each is checked when its turn has come",)
     staying = dict.fromkeys(wanted.skipped, "(stays)")
     hosts = [(h.name, h.role, h.kubernetes_version, staying.get(h.name, wanted.version)) for h in members(overview)]
     if output == "json":
         rows = [{"host": n, "role": r, "from": a, "to": b} for n, r, a, b in hosts]
         phases = [{"title": p.title, "host": p.host, "lastTook": took.get(p.name, 0.0)} for p in operation.phases]
-        echo_json({"hosts": rows, "phases": phases, "warnings": operation.warnings})
+        echo_json({"hosts": rows, "phases": phases, "warnings": warnings})
         return
     click.echo(columns([("HOST", "ROLE", "FROM", "TO"), *hosts]))
     click.echo("\nIn this order" + (", with the time that such a step took last:" if took else ":"))
     for number, phase in enumerate(operation.phases, 1):
         click.echo(f"{number:4}. {phase.title}" + (f" ({duration(took[phase.name])})" if phase.name in took else ""))
-    for warning in operation.warnings:
+    for warning in warnings:
         click.echo(f"\nMind: {warning}.")
     all_in_all = sum(took.get(phase.name, 0.0) for phase in operation.phases)
     click.echo(f"\nBy that it takes {duration(all_in_all)}." if took else "")
-    command = "rollback" if wanted.back else f"apply {wanted.version}"
+    target = f"{later[-1]} --through" if later else wanted.version
+    command = "rollback" if wanted.back else f"apply {target}"
     click.echo(f"Nothing was changed. To do it: kfctl upgrade {command}")
 
 
@@ -173,10 +193,10 @@ async def apply(
     async with connect(config) as client:
         for folder in folders:
             await client.add_bundle(str(folder.absolute()))
-        overview, way = await client.overview(), [normal(version)]
-        if through and overview.cluster is not None:
+        way = [normal(version)]
+        if through:
             bundles = [bundle.kubernetes_version for bundle in await client.bundles()]
-            way = legs(parse(overview.cluster.kubernetes_version), parse(version), bundles)
+            way = way_through(await client.overview(), normal(version), bundles)
         for leg in way:
             await _to_the_end(client, wish.arguments(await client.overview(), leg), timeout, output)
 

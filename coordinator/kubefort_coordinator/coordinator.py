@@ -24,6 +24,7 @@ from kubefort.signing import Authority, request_for
 
 from kubefort_coordinator import authorities, borrowing, keys
 from kubefort_coordinator.bundles import Bundles
+from kubefort_coordinator.checkups import Checkups
 from kubefort_coordinator.etcd.client import EtcdClient
 from kubefort_coordinator.holds import Holds
 from kubefort_coordinator.kubernetes.client import KubernetesClient
@@ -93,6 +94,7 @@ class Coordinator:
         self.observer = Observer(self.changed, clock)
         self.logs = Logs(self.about)
         self.holds = Holds(self.about)
+        self.checkups = Checkups(self.about)
         self._heard: list[Event] = []
         self._since: dict[str, float] = {}
         self._depth = 0

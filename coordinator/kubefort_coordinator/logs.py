@@ -78,13 +78,9 @@ class Logs:
 
 async def _begun(relay: Relay) -> AsyncIterator[SendLogRequest]:
     try:
-        return await within(ANSWER_S, _source(relay))
+        return await within(ANSWER_S, relay.source)
     except TimeoutError as error:
         raise Unavailable(
             f"the agent of {relay.host} did not answer within {ANSWER_S:.0f} s",
             f"look at it: `systemctl status kubefort-agent` on {relay.host}",
         ) from error
-
-
-async def _source(relay: Relay) -> AsyncIterator[SendLogRequest]:
-    return await relay.source

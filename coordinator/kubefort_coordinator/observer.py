@@ -24,6 +24,7 @@ class Sight:
 
     refused  why somebody who shows its identity is not let in, and below that what to do
     holds    its agent can keep requests to etcd waiting
+    checks   and run the preflight checks of a member
     """
 
     left: float
@@ -32,6 +33,7 @@ class Sight:
     status: NodeStatus | None = None
     refused: str = ""
     holds: bool = False
+    checks: bool = False
 
 
 async def answers_at(address: str) -> bool:

@@ -2,15 +2,21 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Iterable
 
 import msgspec
 from kubefort.errors import Refused
+from kubefort.model.spec import Upgrade
 from kubefort.model.status import Check
 
 from kubefort_coordinator.coordinator import Coordinator
+from kubefort_coordinator.records import HostRecord
+from kubefort_coordinator.specs import artifacts_for
 
 MAX_SKEW_S = 30.0
+ANSWER_S = 15.0
+"""How long a member has for its checks; the slowest of them ends after 10 s."""
 
 Found = tuple[str, Check]
 """A host's name, and a check that it did not pass."""
@@ -57,20 +63,55 @@ def checks(coordinator: Coordinator, host: str) -> list[Check] | None:
     spec, status = coordinator.spec(host), coordinator.observer.sight(host).status
     if status is None or status.observed_generation < spec.generation or status.preflight is None:
         return None
-    ignored = {each.lower() for each in spec.ignored_checks}
     compared = [check for compare in COMPARISONS.values() for check in compare(coordinator, host)]
+    return _weighed((*status.preflight, *compared), spec.ignored_checks)
+
+
+def _weighed(found: Iterable[Check], ignored: Iterable[str]) -> list[Check]:
+    names = {each.lower() for each in ignored}
     return [
-        msgspec.structs.replace(check, severity="warning") if {check.name.lower(), "all"} & ignored else check
-        for check in (*status.preflight, *compared)
+        msgspec.structs.replace(check, severity="warning") if {check.name.lower(), "all"} & names else check
+        for check in found
     ]
+
+
+async def of_members(coordinator: Coordinator, version: str, ignored: tuple[str, ...] = ()) -> list[Found]:
+    """What the connected members that lack `version` find now, all at once; ignored errors as warnings."""
+    hosts = [host for host in coordinator.members() if coordinator.observer.sight(host.name).connections]
+    hosts = [host for host in hosts if not coordinator.has_version(host.name, version)]
+    answers = await asyncio.gather(*(_of_member(coordinator, host, version) for host in hosts))
+    return [
+        (host.name, check)
+        for host, found in zip(hosts, answers, strict=True)
+        for check in _weighed(found, (*coordinator.spec(host.name).ignored_checks, *ignored))
+    ]
+
+
+async def _of_member(coordinator: Coordinator, host: HostRecord, version: str) -> list[Check]:
+    """An agent of before these questions is not asked."""
+    sight, cluster = coordinator.observer.sight(host.name), coordinator.records.need_cluster().cluster
+    found = [*(sight.status.warnings if sight.status else ()), *clock(coordinator, host.name)]
+    if not sight.checks:
+        return [*found, Check("Preflight", "warning", "its agent is too old to run the checks", "kfctl self-upgrade")]
+    upgrade = Upgrade(version, artifacts_for(cluster, host, coordinator.artifacts(version, host)), "artifacts")
+    try:
+        return [*found, *await coordinator.checkups.ask(host.name, upgrade, ANSWER_S)]
+    except TimeoutError:
+        late = f"its agent did not end the checks within {ANSWER_S:.0f} s"
+        return [*found, Check("Preflight", "error", late, "journalctl -u kubefort-agent")]
+
+
+def by_check(found: Iterable[Found]) -> dict[Check, list[str]]:
+    """The hosts on which each was found."""
+    hosts: dict[Check, list[str]] = {}
+    for host, check in found:
+        hosts.setdefault(check, []).append(host)
+    return hosts
 
 
 def report(found: Iterable[Found]) -> str:
     """Errors, then warnings; the same one on several hosts once, and below each what to type."""
-    hosts: dict[Check, list[str]] = {}
-    for host, check in found:
-        hosts.setdefault(check, []).append(host)
-    lines = []
+    hosts, lines = by_check(found), []
     for severity in ("error", "warning"):
         some = {check: names for check, names in hosts.items() if check.severity == severity}
         if some:

@@ -62,18 +62,18 @@ async def unwell(coordinator: Coordinator, current: Version, target: Version) ->
     return [f"nothing is changed before this is so: {wait}" for wait in waits if wait]
 
 
-async def checks(coordinator: Coordinator, current: Version, target: Version) -> list[str]:
-    """Preflight of members: clocks, and what their agents warn of. Swap, modules and runtime they mend."""
-    found = []
-    for host in coordinator.members():
-        status = coordinator.observer.sight(host.name).status
-        failed = (*(status.warnings if status else ()), *preflight.clock(coordinator, host.name))
-        found += [f"{host.name}: {preflight.sentence(check)}" for check in failed]
-    return found
+async def checks(coordinator: Coordinator, version: str, ignored: tuple[str, ...]) -> list[str]:
+    """What preflight finds on the members, a sentence for each check; errors first."""
+    found = preflight.by_check(await preflight.of_members(coordinator, version, ignored))
+    return [
+        f"{begin}{listed(names)}: {preflight.sentence(check)}"
+        for severity, begin in (("error", "the upgrade would stop at "), ("warning", ""))
+        for check, names in found.items()
+        if check.severity == severity
+    ]
 
 
 LOOKS: tuple[Callable[[Coordinator, Version, Version], Awaitable[list[str]]], ...] = (
-    checks,
     asked_for,
     kept,
     nodes,

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Coroutine, Iterator
-from typing import Any, TypeVar
+from collections.abc import Awaitable, Iterator
+from typing import TypeVar
 
 T = TypeVar("T")
 
 
-async def within(seconds: float, work: Coroutine[Any, Any, T]) -> T:
+async def within(seconds: float, work: Awaitable[T]) -> T:
     """Await `work` for at most `seconds`; then cancel it and raise TimeoutError (the builtin, on every Python).
 
     Unlike asyncio.wait_for before 3.12, a result that arrives together with the deadline is not lost.

@@ -68,6 +68,7 @@ class MadeUpHost:
             lambda spec: self.reconciler.accept(spec, name),
             lambda: specs.spec,
             _no_log,
+            check=lambda _: _nothing_to_check(),
         )
 
     def resources(self, spec: NodeSpec, facts: HostFacts) -> tuple[Resource, ...]:
@@ -81,7 +82,7 @@ def _no_log(_: LogQuery) -> NoReturn:
     raise KubefortError("nothing runs here that says anything")
 
 
-async def _nothing_to_check(host: Host, spec: NodeSpec) -> tuple[Check, ...]:
+async def _nothing_to_check(*_: object) -> tuple[Check, ...]:
     return ()
 
 

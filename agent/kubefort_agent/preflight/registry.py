@@ -17,6 +17,8 @@ Checker = Callable[[Host, NodeSpec], Awaitable[Iterable[Check]]]
 
 MODULES = ("machine", "names", "programs", "runtime", "ports", "disks", "network", "firewall", "virtualip")
 OF_BARE_HOSTS = ("DirAvailable", "FileAvailable", "Port", "SubnetOverlap")
+OF_NEWCOMERS = (*OF_BARE_HOSTS, "VirtualIP")
+"""A member would find nothing but itself there."""
 
 
 def checkers() -> dict[str, Checker]:
@@ -27,7 +29,8 @@ def checkers() -> dict[str, Checker]:
 
 async def preflight(host: Host, spec: NodeSpec) -> tuple[Check, ...]:
     """Run all checks at once; errors that the operator ignores become warnings. Changes nothing."""
-    chosen = {name: checker for name, checker in checkers().items() if not (spec.adopted and name in OF_BARE_HOSTS)}
+    left_out = OF_NEWCOMERS if spec.reaches("prepared") else OF_BARE_HOSTS if spec.adopted else ()
+    chosen = {name: checker for name, checker in checkers().items() if name not in left_out}
     results = await asyncio.gather(*(_run(name, checker, host, spec) for name, checker in chosen.items()))
     found = [_weighed(check, spec.ignored_checks) for checks in results for check in checks]
     return tuple(sorted(found, key=lambda check: (check.severity, check.name)))

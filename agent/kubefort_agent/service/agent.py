@@ -6,11 +6,13 @@ import asyncio
 import signal
 from pathlib import Path
 
+import msgspec
 from kubefort import log, membership, paths
 from kubefort.errors import Unavailable
 from kubefort.kubeadm.addresses import host_port
 from kubefort.model.log import LogQuery
-from kubefort.model.spec import NodeSpec
+from kubefort.model.spec import NodeSpec, Upgrade
+from kubefort.model.status import Check
 from kubefort.notify import notify, watchdog
 
 from kubefort_agent import runmodes
@@ -61,6 +63,7 @@ class Agent:
             self._refused,
             lambda: control_planes(self._specs.spec),
             lambda: hold.held(CLIENT_PORT),
+            lambda upgrade: self._check(preflight, upgrade),
         )
         host.supplies = self._supplies = RemoteSupplies(self._link.stub, host.path(paths.ARTIFACTS))
         self._root, self._ledger, self._over = root, Ledger(host.path(paths.OWNED)), asyncio.Event()
@@ -74,10 +77,17 @@ class Agent:
             membership.forget(self._root)
             self._over.set()
 
-    def _read_log(self, query: LogQuery) -> Log:
+    def _need_spec(self) -> NodeSpec:
         if self._specs.spec is None:
             raise Unavailable(f"{self.name} does not know yet what runs there", "Try again in a moment.")
-        return runmodes.log(self._specs.spec, query, self._root)
+        return self._specs.spec
+
+    def _read_log(self, query: LogQuery) -> Log:
+        return runmodes.log(self._need_spec(), query, self._root)
+
+    async def _check(self, preflight: Preflight, upgrade: Upgrade) -> tuple[Check, ...]:
+        """With a view of the host of its own: the reconciler's remembers what it saw, and may be in mid-pass."""
+        return await preflight(Host(self._root), msgspec.structs.replace(self._need_spec(), upgrade=upgrade).upgraded)
 
     def _sentence(self) -> str:
         """For people who look at the service."""

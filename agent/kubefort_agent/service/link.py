@@ -6,14 +6,15 @@ import asyncio
 import contextlib
 import time
 import traceback
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from kubefort import __version__, log
 from kubefort.document import decode, encode
 from kubefort.errors import InvalidInput, KubefortError, Refused
-from kubefort.model.spec import NodeSpec
+from kubefort.model.spec import NodeSpec, Upgrade
+from kubefort.model.status import Check
 from kubefort.v1 import fleet_pb2
 from kubefort.waiting import backoff, within
 
@@ -47,6 +48,7 @@ class Link:
     refused     is called where a coordinator does not want the identity that is on disk
     elsewhere   where it may be when it was lost, and restored from a backup
     hold        keeps the API server's requests to etcd waiting
+    check       runs the preflight checks for another version
     """
 
     def __init__(
@@ -60,10 +62,11 @@ class Link:
         refused: Callable[[], None] = lambda: None,
         elsewhere: Callable[[], tuple[str, ...]] = lambda: (),
         hold: Callable[[], contextlib.AbstractAsyncContextManager[None]] | None = None,
+        check: Callable[[Upgrade], Awaitable[tuple[Check, ...]]] | None = None,
     ) -> None:
         self._addresses, self._identity, self._report = addresses, identity, report
         self._accept, self._held, self._read_log = accept, held, read_log
-        self._refused, self._elsewhere, self._hold = refused, elsewhere, hold
+        self._refused, self._elsewhere, self._hold, self._check = refused, elsewhere, hold, check
         self._stub: FleetServiceAsyncStub | None = None
         self._last, self._heard = "", time.monotonic()
 
@@ -151,6 +154,14 @@ class Link:
                         await stub.Holding(fleet_pb2.HoldingRequest(id=asked.hold.id), timeout=PATIENCE)
             except KubefortError as error:
                 _log.warning("requests to etcd were not held while its leader handed over", error=str(error))
+        elif asked.HasField("checks") and self._check is not None:
+            try:
+                found = await self._check(decode(asked.checks.upgrade, Upgrade, "the question for checks"))
+                request = fleet_pb2.ReportChecksRequest(id=asked.checks.id, checks=encode(found))
+                with translated():
+                    await stub.ReportChecks(request, timeout=PATIENCE)
+            except KubefortError as error:
+                _log.warning("preflight checks were not reported", error=str(error))
 
     def _take(self, document: bytes) -> None:
         try:
@@ -171,6 +182,7 @@ class Link:
                 machine_id=report.status().facts.machine_id,
                 spec=encode(held) if held else b"",
                 holds=self._hold is not None,
+                checks=self._check is not None,
             )
         )
         alone = not self._several()

@@ -16,6 +16,7 @@ from kfctl.options import (
     config_of,
     dry_run_option,
     example,
+    ignore_option,
     output_option,
     run,
     timeout_option,
@@ -90,7 +91,7 @@ def order_options(function: F) -> F:
 
 
 def turn_options(function: Callable[..., Any]) -> Callable[..., Any]:
-    """How hosts have their turns; `function` gets it all, with those of `order_options` before it, as `wish`."""
+    """How hosts have their turns; `function` gets it as `wish`, with any `order_options` and `ignore_option`."""
 
     @click.option("--max-unavailable", default="1", show_default=True, metavar="N|P%", help="Workers at once.")
     @click.option(
@@ -122,7 +123,8 @@ def turn_options(function: Callable[..., Any]) -> Callable[..., Any]:
         )
         groups = tuple(group for group in (take("canary", ()), *take("groups", ())) if group)
         skip = take("unreachable") == "skip"
-        wish = Wish(take("max_unavailable"), drain, gate, groups, skip, take("bandwidth") * 1_000_000)
+        bandwidth = take("bandwidth") * 1_000_000
+        wish = Wish(take("max_unavailable"), drain, gate, groups, skip, bandwidth, take("ignored", ()))
         return function(*args, wish=wish, **given)
 
     return with_wish
@@ -145,6 +147,12 @@ def bundle_option(function: F) -> F:
     return click.option("--bundle", "folders", type=folder, multiple=True, help=text)(function)
 
 
+def through_option(function: F) -> F:
+    """--through"""
+    text = "Also where VERSION is several minors away: one after the other."
+    return click.option("--through", is_flag=True, help=text)(function)
+
+
 @click.group()
 def command() -> None:
     """Upgrades of Kubernetes: plan, apply, status, pause, resume, abort, rollback, component."""
@@ -152,11 +160,13 @@ def command() -> None:
 
 @command.command(epilog=example("kfctl upgrade plan v1.36.2"))
 @click.argument("version", required=False)
+@through_option
+@ignore_option
 @order_options
 @turn_options
 @output_option
 @click.pass_context
-def plan(context: click.Context, version: str | None, wish: Wish, output: Output) -> None:
+def plan(context: click.Context, version: str | None, through: bool, wish: Wish, output: Output) -> None:
     """What an upgrade to VERSION would do, in which order; without VERSION: where the cluster could go.
 
     Nothing is changed. Exit code 3: there is something to do; 0: nothing; 1: it is not possible.
@@ -164,13 +174,14 @@ def plan(context: click.Context, version: str | None, wish: Wish, output: Output
     from kfctl.exits import CHANGES
     from kfctl.upgrades import show_plan
 
-    if run(show_plan(config_of(context), version or "", wish, output)):
+    if run(show_plan(config_of(context), version or "", wish, output, through=through)):
         context.exit(CHANGES)
 
 
 @command.command(epilog=example("kfctl upgrade apply v1.36.2 --bundle /root/bundle --max-unavailable 2"))
 @click.argument("version")
-@click.option("--through", is_flag=True, help="Also where VERSION is several minors away: one after the other.")
+@through_option
+@ignore_option
 @order_options
 @turn_options
 @bundle_option
@@ -193,7 +204,7 @@ def apply(
 
     config = config_of(context)
     if dry_run:
-        run(show_plan(config, version, wish, output))
+        run(show_plan(config, version, wish, output, through=through))
         return
     run(apply(config, version, wish, folders, timeout, output, through=through))
 

@@ -21,6 +21,7 @@ from kubefort_coordinator.phases import Phase
 from kubefort_coordinator.phases.etcdlog import before_etcd
 from kubefort_coordinator.phases.gate import Gate
 from kubefort_coordinator.phases.handover import make_way, who_notices
+from kubefort_coordinator.phases.hosts import PreflightMembers
 from kubefort_coordinator.phases.objects import ApplyAddons, ApplyObjects
 from kubefort_coordinator.phases.snapshots import spread
 from kubefort_coordinator.phases.upgrade import (
@@ -33,7 +34,7 @@ from kubefort_coordinator.phases.upgrade import (
 )
 from kubefort_coordinator.phases.upgradehosts import UpgradeNodes
 from kubefort_coordinator.specs import run_modes, version_of
-from kubefort_coordinator.survey import survey
+from kubefort_coordinator.survey import checks, survey
 
 
 def phases(arguments: UpgradeArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
@@ -44,6 +45,7 @@ def phases(arguments: UpgradeArguments, coordinator: Coordinator) -> tuple[Phase
     drain, (*gates, last) = arguments.drain, turns.gates(arguments, plan)
     return (
         CheckCluster(version=version),
+        PreflightMembers(version=version, ignored=arguments.ignored_checks),
         BringArtifacts(version=version),
         SaveEtcd(),
         *spread(coordinator),
@@ -142,6 +144,12 @@ def _absent(arguments: UpgradeArguments, coordinator: Coordinator) -> Iterator[s
             yield f"{host.name} does not answer, and is waited for before anything is changed{without}"
 
 
+async def look(arguments: UpgradeArguments, coordinator: Coordinator) -> tuple[str, ...]:
+    """More of that, from the hosts and the cluster. No check keeps anybody from going back."""
+    of_hosts = () if arguments.back else await checks(coordinator, arguments.version, arguments.ignored_checks)
+    return (*of_hosts, *await survey(coordinator, arguments.version))
+
+
 def begin(arguments: UpgradeArguments, coordinator: Coordinator) -> None:
     if arguments.back:
         rollback.begin(arguments, coordinator)
@@ -164,5 +172,5 @@ KIND = Kind(
     begin=begin,
     ended=virtualip.let_go,
     warnings=warnings,
-    survey=lambda arguments, coordinator: survey(coordinator, arguments.version),
+    survey=look,
 )

@@ -49,14 +49,36 @@ class Preflight(Phase):
         if waits:
             return wait_for_all(waits)
         found = [(name, check) for name, some in checks.items() for check in some or ()]
-        if any(check.severity == "error" for _, check in found):
-            raise KubefortError(
-                f"preflight found {preflight.report(found)}",
-                "mend the errors, or ignore them with --ignore-preflight-errors=NAME,...; then run the command again",
-            )
+        done = _judged(found)
         for name, check in found:
             coordinator.event(name, "PreflightWarning", preflight.sentence(check), warning=True)
-        return Done(warnings=preflight.report(found))
+        return done
+
+
+@dataclass(frozen=True)
+class PreflightMembers(Phase):
+    """The same of hosts that are nodes already, for the version that they shall get."""
+
+    version: str = ""
+    ignored: tuple[str, ...] = ()
+    name: ClassVar[str] = "preflight"
+
+    @property
+    def title(self) -> str:
+        return f"Check every host for {self.version}"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        return _judged(await preflight.of_members(coordinator, self.version, self.ignored))
+
+
+def _judged(found: list[preflight.Found]) -> Done:
+    """Raises KubefortError where there are errors among them."""
+    if any(check.severity == "error" for _, check in found):
+        raise KubefortError(
+            f"preflight found {preflight.report(found)}",
+            "mend the errors, or ignore them with --ignore-preflight-errors=NAME,...; then run the command again",
+        )
+    return Done(warnings=preflight.report(found))
 
 
 @dataclass(frozen=True)

@@ -15,7 +15,7 @@ from kubefort import document, identity, log
 from kubefort.errors import InvalidInput, Refused
 from kubefort.kubeadm.certificates import certificate
 from kubefort.model.spec import EtcdRestore, NodeSpec
-from kubefort.model.status import Event, NodeStatus
+from kubefort.model.status import Check, Event, NodeStatus
 from kubefort.v1 import fleet_pb2 as wire
 from kubefort.v1.fleet_pb2_grpc import FleetServiceServicer
 
@@ -55,7 +55,8 @@ class Fleet(FleetServiceServicer):
         self._disk(host, hello.hello.generation)
         self._clock(host, hello.hello.time)
         self._meet(host, hello.hello)
-        self._coordinator.observer.sight(host).holds = hello.hello.holds
+        sight = self._coordinator.observer.sight(host)
+        sight.holds, sight.checks = hello.hello.holds, hello.hello.checks
         counted = self._coordinator.observer.connected(host)
         reader = asyncio.create_task(self._read(host, request_iterator))
         try:
@@ -163,6 +164,8 @@ class Fleet(FleetServiceServicer):
     def _questions(self, host: str) -> Iterator[tuple[str, wire.ConnectResponse]]:
         for id in self._coordinator.holds.wanted(host):
             yield id, wire.ConnectResponse(hold=wire.HoldRequests(id=id))
+        for id, upgrade in self._coordinator.checkups.questions(host).items():
+            yield id, wire.ConnectResponse(checks=wire.RunChecks(id=id, upgrade=document.encode(upgrade)))
         for relay in self._coordinator.logs.questions(host):
             yield relay.id, wire.ConnectResponse(log=relay.question)
 
@@ -241,6 +244,12 @@ class Fleet(FleetServiceServicer):
     async def Holding(self, request: wire.HoldingRequest, context: Any) -> wire.HoldingResponse:
         await self._coordinator.holds.holding(CALLER.get().name, request.id)
         return wire.HoldingResponse()
+
+    async def ReportChecks(self, request: wire.ReportChecksRequest, context: Any) -> wire.ReportChecksResponse:
+        host = CALLER.get().name
+        found = document.decode(request.checks, tuple[Check, ...], f"checks of {host}")
+        self._coordinator.checkups.answer(host, request.id, found)
+        return wire.ReportChecksResponse()
 
     async def RenewIdentity(self, request: wire.RenewIdentityRequest, context: Any) -> wire.RenewIdentityResponse:
         caller, coordinator = CALLER.get(), self._coordinator

@@ -227,6 +227,7 @@ class UpgradeArguments(Document, frozen=True):
     skipped           workers that stay as they are
     back              the version is the one that the last upgrade came from
     bandwidth         bytes a second at which each host fetches artifacts; 0: as fast as it can
+    ignored_checks    preflight checks whose errors do not stop it, beside those that were ignored when a host joined
     """
 
     version: str
@@ -238,6 +239,7 @@ class UpgradeArguments(Document, frozen=True):
     skipped: tuple[str, ...] = ()
     back: bool = False
     bandwidth: int = 0
+    ignored_checks: tuple[str, ...] = ()
 
 
 Upgradable = Literal["etcd", "kubelet", "containerd"]

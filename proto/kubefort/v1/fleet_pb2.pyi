@@ -138,6 +138,7 @@ class Hello(_message.Message):
     MACHINE_ID_FIELD_NUMBER: _builtins.int
     SPEC_FIELD_NUMBER: _builtins.int
     HOLDS_FIELD_NUMBER: _builtins.int
+    CHECKS_FIELD_NUMBER: _builtins.int
     version: _builtins.str
     protocol: _builtins.int
     generation: _builtins.int
@@ -148,6 +149,8 @@ class Hello(_message.Message):
     """The NodeSpec that the host has, JSON; empty where it has none."""
     holds: _builtins.bool
     """It knows HoldRequests."""
+    checks: _builtins.bool
+    """It knows RunChecks."""
     def __init__(
         self,
         *,
@@ -158,10 +161,11 @@ class Hello(_message.Message):
         machine_id: _builtins.str = ...,
         spec: _builtins.bytes = ...,
         holds: _builtins.bool = ...,
+        checks: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["generation", b"generation", "holds", b"holds", "machine_id", b"machine_id", "protocol", b"protocol", "spec", b"spec", "time", b"time", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["checks", b"checks", "generation", b"generation", "holds", b"holds", "machine_id", b"machine_id", "protocol", b"protocol", "spec", b"spec", "time", b"time", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -174,24 +178,28 @@ class ConnectResponse(_message.Message):
     SPEC_FIELD_NUMBER: _builtins.int
     LOG_FIELD_NUMBER: _builtins.int
     HOLD_FIELD_NUMBER: _builtins.int
+    CHECKS_FIELD_NUMBER: _builtins.int
     spec: _builtins.bytes
     """NodeSpec, JSON."""
     @_builtins.property
     def log(self) -> Global___ReadLog: ...
     @_builtins.property
     def hold(self) -> Global___HoldRequests: ...
+    @_builtins.property
+    def checks(self) -> Global___RunChecks: ...
     def __init__(
         self,
         *,
         spec: _builtins.bytes = ...,
         log: Global___ReadLog | None = ...,
         hold: Global___HoldRequests | None = ...,
+        checks: Global___RunChecks | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["hold", b"hold", "log", b"log", "message", b"message", "spec", b"spec"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["checks", b"checks", "hold", b"hold", "log", b"log", "message", b"message", "spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["hold", b"hold", "log", b"log", "message", b"message", "spec", b"spec"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["checks", b"checks", "hold", b"hold", "log", b"log", "message", b"message", "spec", b"spec"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_message: _TypeAlias = _typing.Literal["spec", "log", "hold"]  # noqa: Y015
+    _WhichOneofReturnType_message: _TypeAlias = _typing.Literal["spec", "log", "hold", "checks"]  # noqa: Y015
     _WhichOneofArgType_message: _TypeAlias = _typing.Literal["message", b"message"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_message) -> _WhichOneofReturnType_message | None: ...
 
@@ -252,6 +260,70 @@ class HoldingResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___HoldingResponse: _TypeAlias = HoldingResponse  # noqa: Y015
+
+@_typing.final
+class RunChecks(_message.Message):
+    """Run the preflight checks for another version of Kubernetes; nothing is changed."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ID_FIELD_NUMBER: _builtins.int
+    UPGRADE_FIELD_NUMBER: _builtins.int
+    id: _builtins.str
+    """Goes into the answer."""
+    upgrade: _builtins.bytes
+    """Upgrade (kubefort.model.spec), JSON."""
+    def __init__(
+        self,
+        *,
+        id: _builtins.str = ...,
+        upgrade: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "upgrade", b"upgrade"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RunChecks: _TypeAlias = RunChecks  # noqa: Y015
+
+@_typing.final
+class ReportChecksRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ID_FIELD_NUMBER: _builtins.int
+    CHECKS_FIELD_NUMBER: _builtins.int
+    id: _builtins.str
+    checks: _builtins.bytes
+    """List of Check, JSON: those that did not pass."""
+    def __init__(
+        self,
+        *,
+        id: _builtins.str = ...,
+        checks: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["checks", b"checks", "id", b"id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReportChecksRequest: _TypeAlias = ReportChecksRequest  # noqa: Y015
+
+@_typing.final
+class ReportChecksResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReportChecksResponse: _TypeAlias = ReportChecksResponse  # noqa: Y015
 
 @_typing.final
 class ReadLog(_message.Message):

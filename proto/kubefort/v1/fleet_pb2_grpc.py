@@ -146,6 +146,11 @@ class FleetServiceStub:
                 request_serializer=kubefort_dot_v1_dot_fleet__pb2.HoldingRequest.SerializeToString,
                 response_deserializer=kubefort_dot_v1_dot_fleet__pb2.HoldingResponse.FromString,
                 _registered_method=True)
+        self.ReportChecks = channel.unary_unary(
+                '/kubefort.v1.FleetService/ReportChecks',
+                request_serializer=kubefort_dot_v1_dot_fleet__pb2.ReportChecksRequest.SerializeToString,
+                response_deserializer=kubefort_dot_v1_dot_fleet__pb2.ReportChecksResponse.FromString,
+                _registered_method=True)
         self.WatchOwnOperation = channel.unary_stream(
                 '/kubefort.v1.FleetService/WatchOwnOperation',
                 request_serializer=kubefort_dot_v1_dot_fleet__pb2.WatchOwnOperationRequest.SerializeToString,
@@ -158,7 +163,7 @@ class FleetServiceServicer:
     """
 
     def Connect(self, request_iterator, context):
-        """The one stream of an agent: status and events up, specs and questions for logs down.
+        """The one stream of an agent: status and events up, specs and questions down.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -201,6 +206,13 @@ class FleetServiceServicer:
 
     def Holding(self, request, context):
         """Answer a HoldRequests: they are held. Returns when they may go on.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ReportChecks(self, request, context):
+        """Answer a RunChecks.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -250,6 +262,11 @@ def add_FleetServiceServicer_to_server(servicer, server):
                     servicer.Holding,
                     request_deserializer=kubefort_dot_v1_dot_fleet__pb2.HoldingRequest.FromString,
                     response_serializer=kubefort_dot_v1_dot_fleet__pb2.HoldingResponse.SerializeToString,
+            ),
+            'ReportChecks': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReportChecks,
+                    request_deserializer=kubefort_dot_v1_dot_fleet__pb2.ReportChecksRequest.FromString,
+                    response_serializer=kubefort_dot_v1_dot_fleet__pb2.ReportChecksResponse.SerializeToString,
             ),
             'WatchOwnOperation': grpc.unary_stream_rpc_method_handler(
                     servicer.WatchOwnOperation,
@@ -447,6 +464,33 @@ class FleetService:
             '/kubefort.v1.FleetService/Holding',
             kubefort_dot_v1_dot_fleet__pb2.HoldingRequest.SerializeToString,
             kubefort_dot_v1_dot_fleet__pb2.HoldingResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ReportChecks(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kubefort.v1.FleetService/ReportChecks',
+            kubefort_dot_v1_dot_fleet__pb2.ReportChecksRequest.SerializeToString,
+            kubefort_dot_v1_dot_fleet__pb2.ReportChecksResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -65,7 +65,7 @@ class FleetServiceStub:
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> FleetServiceAsyncStub: ...
     Connect: _grpc.StreamStreamMultiCallable[_fleet_pb2.ConnectRequest, _fleet_pb2.ConnectResponse]
-    """The one stream of an agent: status and events up, specs and questions for logs down."""
+    """The one stream of an agent: status and events up, specs and questions down."""
     SignCertificate: _grpc.UnaryUnaryMultiCallable[_fleet_pb2.SignCertificateRequest, _fleet_pb2.SignCertificateResponse]
     """Sign one of the certificates that the caller's host has by the cluster's table of certificates."""
     FetchSecret: _grpc.UnaryUnaryMultiCallable[_fleet_pb2.FetchSecretRequest, _fleet_pb2.FetchSecretResponse]
@@ -78,6 +78,8 @@ class FleetServiceStub:
     """Answer a ReadLog. A call of its own on the same connection: a slow reader holds up this one and nothing else."""
     Holding: _grpc.UnaryUnaryMultiCallable[_fleet_pb2.HoldingRequest, _fleet_pb2.HoldingResponse]
     """Answer a HoldRequests: they are held. Returns when they may go on."""
+    ReportChecks: _grpc.UnaryUnaryMultiCallable[_fleet_pb2.ReportChecksRequest, _fleet_pb2.ReportChecksResponse]
+    """Answer a RunChecks."""
     WatchOwnOperation: _grpc.UnaryStreamMultiCallable[_fleet_pb2.WatchOwnOperationRequest, _fleet_pb2.WatchOwnOperationResponse]
     """The operation that changes the caller's host, state by state until it ends."""
 
@@ -87,7 +89,7 @@ class FleetServiceAsyncStub(FleetServiceStub):
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     Connect: _aio.StreamStreamMultiCallable[_fleet_pb2.ConnectRequest, _fleet_pb2.ConnectResponse]  # type: ignore[assignment]
-    """The one stream of an agent: status and events up, specs and questions for logs down."""
+    """The one stream of an agent: status and events up, specs and questions down."""
     SignCertificate: _aio.UnaryUnaryMultiCallable[_fleet_pb2.SignCertificateRequest, _fleet_pb2.SignCertificateResponse]  # type: ignore[assignment]
     """Sign one of the certificates that the caller's host has by the cluster's table of certificates."""
     FetchSecret: _aio.UnaryUnaryMultiCallable[_fleet_pb2.FetchSecretRequest, _fleet_pb2.FetchSecretResponse]  # type: ignore[assignment]
@@ -100,6 +102,8 @@ class FleetServiceAsyncStub(FleetServiceStub):
     """Answer a ReadLog. A call of its own on the same connection: a slow reader holds up this one and nothing else."""
     Holding: _aio.UnaryUnaryMultiCallable[_fleet_pb2.HoldingRequest, _fleet_pb2.HoldingResponse]  # type: ignore[assignment]
     """Answer a HoldRequests: they are held. Returns when they may go on."""
+    ReportChecks: _aio.UnaryUnaryMultiCallable[_fleet_pb2.ReportChecksRequest, _fleet_pb2.ReportChecksResponse]  # type: ignore[assignment]
+    """Answer a RunChecks."""
     WatchOwnOperation: _aio.UnaryStreamMultiCallable[_fleet_pb2.WatchOwnOperationRequest, _fleet_pb2.WatchOwnOperationResponse]  # type: ignore[assignment]
     """The operation that changes the caller's host, state by state until it ends."""
 
@@ -112,7 +116,7 @@ class FleetServiceServicer(metaclass=_abc_1.ABCMeta):
         request_iterator: _MaybeAsyncIterator[_fleet_pb2.ConnectRequest],
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_fleet_pb2.ConnectResponse], _abc.AsyncIterator[_fleet_pb2.ConnectResponse]]:
-        """The one stream of an agent: status and events up, specs and questions for logs down."""
+        """The one stream of an agent: status and events up, specs and questions down."""
 
     @_abc_1.abstractmethod
     def SignCertificate(
@@ -161,6 +165,14 @@ class FleetServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_fleet_pb2.HoldingResponse, _abc.Awaitable[_fleet_pb2.HoldingResponse]]:
         """Answer a HoldRequests: they are held. Returns when they may go on."""
+
+    @_abc_1.abstractmethod
+    def ReportChecks(
+        self,
+        request: _fleet_pb2.ReportChecksRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_fleet_pb2.ReportChecksResponse, _abc.Awaitable[_fleet_pb2.ReportChecksResponse]]:
+        """Answer a RunChecks."""
 
     @_abc_1.abstractmethod
     def WatchOwnOperation(

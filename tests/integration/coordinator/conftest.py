@@ -50,6 +50,7 @@ class Host:
     generation: int = 0
     remembers: bool = False
     reports: bool = True
+    checks: bool = True
     specs: list[NodeSpec] = field(default_factory=list)
     task: asyncio.Task[None] | None = None
 
@@ -141,11 +142,16 @@ class Host:
             generation=self.generation,
             time=time.time(),
             machine_id=self.facts.machine_id,
+            checks=self.checks,
         )
         if self.remembers and self.specs:
             hello.generation, hello.spec = self.specs[-1].generation, document.encode(self.specs[-1])
         await call.write(fleet_pb2.ConnectRequest(hello=hello))
         async for answer in call:
+            if answer.HasField("checks"):
+                found = fleet_pb2.ReportChecksRequest(id=answer.checks.id, checks=document.encode(self.preflight))
+                await stub.ReportChecks(found, timeout=LONG)
+                continue
             spec = document.decode(answer.spec, NodeSpec, "spec")
             if self.remembers and self.specs and spec.generation < self.specs[-1].generation:
                 spec = self.specs[-1]  # an agent takes no older one

@@ -77,6 +77,9 @@ class Coordinator(fleet_pb2_grpc.FleetServiceServicer):
     async def Holding(self, request: Any, context: Any) -> fleet_pb2.HoldingResponse:
         return fleet_pb2.HoldingResponse()
 
+    async def ReportChecks(self, request: Any, context: Any) -> fleet_pb2.ReportChecksResponse:
+        return fleet_pb2.ReportChecksResponse()
+
     async def SendLog(self, requests: Any, context: Any) -> fleet_pb2.SendLogResponse:
         return fleet_pb2.SendLogResponse()
 

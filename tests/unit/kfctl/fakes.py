@@ -103,6 +103,7 @@ class FakeCoordinator(ControlServiceServicer, EnrolmentServiceServicer, FleetSer
     overview: Overview = field(default_factory=lambda: Overview(version="9.9.9", time=1000.0))
     states: list[OperationState] = field(default_factory=list)
     events: list[Event] = field(default_factory=list)
+    versions: list[str] = field(default_factory=lambda: ["v1.36.2"])
     logs: dict[str, list[tuple[LogLine, ...]]] = field(default_factory=dict)
     failures: dict[str, KubefortError] = field(default_factory=dict)
     asked: list[tuple[str, Any]] = field(default_factory=list)
@@ -178,8 +179,12 @@ class FakeCoordinator(ControlServiceServicer, EnrolmentServiceServicer, FleetSer
 
     async def ListBundles(self, request: Any, context: Any) -> control_pb2.ListBundlesResponse:
         await self._note("ListBundles", request, context)
-        bundle = control_pb2.Bundle(kubernetes_version="v1.36.2", etcd_version="3.6.13", artifacts=12, size=3 << 20)
-        return control_pb2.ListBundlesResponse(bundles=[bundle])
+        return control_pb2.ListBundlesResponse(
+            bundles=[
+                control_pb2.Bundle(kubernetes_version=version, etcd_version="3.6.13", artifacts=12, size=3 << 20)
+                for version in self.versions
+            ]
+        )
 
     async def ListOperators(self, request: Any, context: Any) -> control_pb2.ListOperatorsResponse:
         await self._note("ListOperators", request, context)
@@ -224,6 +229,9 @@ class FakeCoordinator(ControlServiceServicer, EnrolmentServiceServicer, FleetSer
         return fleet_pb2.RenewIdentityResponse(certificate=self.authority.sign(request.certificate_request))
 
     def Holding(self, request: Any, context: Any) -> Any:
+        raise NotImplementedError
+
+    def ReportChecks(self, request: Any, context: Any) -> Any:
         raise NotImplementedError
 
     def SendLog(self, request_iterator: Any, context: Any) -> Any:

@@ -5,8 +5,9 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
+import msgspec
 import pytest
-from kfctl.upgrades import legs, targets, tree
+from kfctl.upgrades import legs, targets, tree, way_through
 from kubefort import document
 from kubefort.errors import Refused
 from kubefort.kubeadm.versions import parse
@@ -126,12 +127,39 @@ def test_a_plan_says_how_long_such_steps_took_last(kfctl: Kfctl, fake: FakeCoord
 
 
 def test_several_minors_are_taken_one_after_the_other(kfctl: Kfctl, fake: FakeCoordinator) -> None:
+    assert "no bundle of v1.37.1" in kfctl("upgrade", "apply", "v1.37.1", "--through").output
+    fake.versions.append("v1.37.1")
+    planned = kfctl("upgrade", "apply", "v1.37.1", "--through", "--dry-run").output
+    assert "the same follows for v1.37.1" in planned
+    assert "To do it: kfctl upgrade apply v1.37.1 --through" in planned
+    assert asked(fake).version == "v1.36.2"
+    fake.asked.clear()
     assert kfctl("upgrade", "apply", "v1.37.1", "--through").exit_code == 0
     versions = [
         document.decode(request.arguments, UpgradeArguments, "arguments").version
         for request in fake.requests("StartOperation")
     ]
     assert versions == ["v1.36.2", "v1.37.1"]
+
+
+@pytest.mark.parametrize(
+    ("cluster", "begun", "way"),
+    [
+        ("v1.35.6", "", ["v1.36.3", "v1.37.0"]),
+        ("v1.35.6", "v1.36.2", ["v1.36.2", "v1.37.0"]),
+        ("v1.36.2", "v1.36.2", ["v1.36.2", "v1.37.0"]),
+        ("v1.36.2", "v1.37.0", ["v1.37.0"]),
+    ],
+)
+def test_a_minor_that_was_begun_is_ended_first(cluster: str, begun: str, way: list[str]) -> None:
+    worker = msgspec.structs.replace(host("w1", "worker"), upgrading_to=begun)
+    overview = Overview("9.9.9", 9.0, Cluster(cluster), (host("cp1"), worker))
+    assert way_through(overview, "v1.37.0", ["v1.36.2", "v1.36.3", "v1.37.0"]) == way
+
+
+def test_errors_of_preflight_are_ignored_by_name(kfctl: Kfctl, fake: FakeCoordinator) -> None:
+    assert kfctl("upgrade", "apply", "v1.36.2", "--ignore-preflight-errors=Mem,DiskSpace").exit_code == 0
+    assert asked(fake).ignored_checks == ("Mem", "DiskSpace")
 
 
 def test_on_the_way_lies_the_newest_patch_of_each_minor() -> None:

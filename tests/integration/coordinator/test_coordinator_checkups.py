@@ -1,0 +1,94 @@
+"""Preflight of members before an upgrade: asked down real streams, told by the plan, and in the way of `apply`."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from kubefort import document
+from kubefort.errors import InvalidInput
+from kubefort.model.operation import OperationState
+from kubefort.model.spec import NodeSpec, Upgrade
+from kubefort.model.status import Check
+from kubefort.v1 import control_pb2
+from kubefort_coordinator import preflight
+
+from tests.integration.coordinator import test_coordinator_logs
+from tests.integration.coordinator.conftest import LONG, World
+from tests.integration.coordinator.running import Running
+from tests.integration.coordinator.test_coordinator_logs import agent
+from tests.integration.coordinator.test_coordinator_upgrade import NEW, OLD, cluster, running, steps, upgrade, wish
+
+__all__ = ["agent", "running"]
+
+FULL = Check("DiskSpace", "error", "3 MiB are free", "df -h")
+UNSYNCED = Check("TimeSync", "warning", "the clock is not synchronised")
+
+
+async def plan(running: Running, **changes: Any) -> tuple[str, ...]:
+    request = control_pb2.StartOperationRequest(
+        kind="upgrade", arguments=document.encode(wish(**changes)), dry_run=True
+    )
+    async with running.world.control() as stub:
+        answer = await stub.StartOperation(request, timeout=LONG)
+    return document.decode(answer.operation, OperationState, "operation").warnings
+
+
+async def troubled(running: Running) -> None:
+    await cluster(running)
+    for host in running.world.hosts:
+        host.preflight = {"w-1": (UNSYNCED,), "w-2": (UNSYNCED, FULL)}.get(host.name, ())
+
+
+async def test_the_plan_tells_what_hosts_find_now_and_changes_no_spec(running: Running) -> None:
+    await troubled(running)
+    before = [len(host.specs) for host in running.world.hosts]
+    assert (await plan(running))[-2:] == (
+        "the upgrade would stop at w-2: [DiskSpace] 3 MiB are free; df -h",
+        "w-1, w-2: [TimeSync] the clock is not synchronised",
+    )
+    assert "w-2: [DiskSpace] 3 MiB are free; df -h" in await plan(running, ignored_checks=("diskspace",))
+    assert [len(host.specs) for host in running.world.hosts] == before
+
+
+async def test_an_error_stops_the_upgrade_before_any_host_changes_unless_it_is_ignored(running: Running) -> None:
+    await troubled(running)
+    state = await upgrade(running, wish())
+    assert (state.status, "w-2: [DiskSpace] 3 MiB are free" in state.error) == ("failed", True)
+    assert [steps(running, host.name) for host in running.world.hosts] == [[OLD]] * 5
+    state = await upgrade(running, wish(ignored_checks=("DiskSpace",)))
+    assert state.status == "succeeded"
+    assert any("w-2: [DiskSpace]" in phase.warnings for phase in state.phases)
+
+
+async def test_an_older_agent_is_not_asked_and_one_that_is_late_is_an_error(
+    running: Running, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await cluster(running)
+    coordinator = running.world.coordinator
+    coordinator.observer.sight("w-1").checks = False
+    monkeypatch.setattr(preflight, "ANSWER_S", 0.0)
+    monkeypatch.setattr(coordinator.checkups, "questions", lambda _: {})
+    found = dict(await preflight.of_members(coordinator, NEW))
+    assert (found["w-1"].severity, "too old" in found["w-1"].message) == ("warning", True)
+    assert (found["w-2"].severity, "did not end the checks" in found["w-2"].message) == ("error", True)
+    with pytest.raises(InvalidInput, match="nobody waits"):
+        coordinator.checkups.answer("w-2", "any", ())
+
+
+@pytest.fixture
+def telling(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The agent's checks say for which version they were run."""
+
+    async def checks(_: object, spec: NodeSpec) -> tuple[Check, ...]:
+        return (Check("Version", "warning", spec.cluster.kubernetes_version),)
+
+    monkeypatch.setattr(test_coordinator_logs, "no_checks", checks)
+
+
+@pytest.mark.usefixtures("telling", "agent")
+async def test_a_real_agent_checks_for_the_version_that_is_to_come(world: World) -> None:
+    assert world.coordinator.observer.sight("cp-1").checks
+    found = await world.coordinator.checkups.ask("cp-1", Upgrade("v1.37.0", (), "artifacts"), LONG)
+    assert found == (Check("Version", "warning", "v1.37.0"),)
+    assert world.coordinator.checkups.questions("cp-1") == {}
