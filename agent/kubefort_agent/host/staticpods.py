@@ -21,6 +21,8 @@ from kubefort_agent.host import processes
 from kubefort_agent.host.host import Host
 
 START_S = 6.0
+HEARD_S = 0.5
+"""So long after a program began, kubelet has heard of it; were it stopped before, containerd might end the program."""
 YOUNG_S = 4.0
 USUAL_S = 35.0
 """More than a pod's grace period."""
@@ -34,8 +36,16 @@ async def begun(host: Host) -> None:
     deadline = time.monotonic() + START_S
     with contextlib.suppress(OSError):
         while names and processes.named("kubelet", host.root) and time.monotonic() < deadline:
-            names = [name for name in names if not processes.named(name, host.root)]
-            await asyncio.sleep(processes.LOOK_S)  # also after the last one: kubelet has yet to hear of it
+            await asyncio.sleep(processes.LOOK_S)
+            names = [name for name in names if not _runs(host, name)]
+
+
+def _runs(host: Host, name: str) -> bool:
+    """A process that is older than the manifest is of the former pod: an API server lives on when its port is free."""
+    with contextlib.suppress(OSError):
+        written = time.time() - host.path(MANIFESTS / f"{name}.yaml").stat().st_mtime
+        return any(HEARD_S <= processes.age(pid, host.root) <= written for pid in processes.named(name, host.root))
+    return False
 
 
 async def end(host: Host, name: str, ports: tuple[int, ...], data: str) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import shutil
+import time
 from dataclasses import replace
 from pathlib import Path
 
@@ -100,16 +101,27 @@ async def test_a_pod_that_kubelet_forgot_is_ended_after_its_restart(
     assert done == ["kubelet.service", 7]
 
 
+def started(host: Host, pid: int, program: str, at: int) -> None:
+    """`at`: seconds after the boot."""
+    files.write(host.path(f"/proc/{pid}/cmdline"), program)
+    files.write(host.path(f"/proc/{pid}/stat"), f"{pid} ({program}) {'0 ' * 19}{at * os.sysconf('SC_CLK_TCK')}")
+
+
 @pytest.mark.parametrize("then", ["the pod starts", "kubelet ends"])
 async def test_a_kubelet_is_left_to_start_its_pods(host: Host, monkeypatch: pytest.MonkeyPatch, then: str) -> None:
     files.write(host.path("/proc/7/cmdline"), "kubelet")
     await POD.apply(host)
     monkeypatch.setattr(staticpods, "START_S", 3600.0)
+    a_minute_ago = time.time() - 60
+    os.utime(host.path(POD.path), (a_minute_ago, a_minute_ago))
+    files.write(host.path("/proc/uptime"), "1000.0 0.0")
+    started(host, 8, "etcd", at=100)  # of the former manifest, and still ending
+    started(host, 9, "etcd", at=1000)  # kubelet has not heard of it yet
     waiting = asyncio.create_task(staticpods.begun(host))
     await asyncio.sleep(3 * processes.LOOK_S)
     assert not waiting.done()
     if then == "the pod starts":
-        files.write(host.path("/proc/8/cmdline"), "etcd")
+        files.write(host.path("/proc/uptime"), "1001.0 0.0")
     else:
         shutil.rmtree(host.path("/proc/7"))
     await waiting
