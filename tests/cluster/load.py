@@ -205,6 +205,8 @@ def _administrator(kubeconfig: str) -> ssl.SSLContext:
     cluster, user = document["clusters"][0]["cluster"], document["users"][0]["user"]
     context = ssl.create_default_context(cadata=base64.b64decode(cluster["certificate-authority-data"]).decode())
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+    # As client-go, whatever this machine's OpenSSL prefers: with P-384, handshakes are most of a v1.20 server's work.
+    context.set_ecdh_curve("X25519")
     with tempfile.TemporaryDirectory() as folder:
         pair = Path(folder, "admin.pem")
         pair.write_bytes(b"".join(base64.b64decode(user[f"client-{kind}-data"]) for kind in ("certificate", "key")))
