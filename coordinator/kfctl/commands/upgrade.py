@@ -296,11 +296,16 @@ def _on_newest(context: click.Context, verb: str, **values: Any) -> None:
     context.invoke(getattr(operation, verb), id=id, **values)
 
 
-@command.command(epilog=example("kfctl upgrade status"))
+@command.command(epilog=example("kfctl upgrade status --watch"))
+@click.option("--watch", "-w", is_flag=True, help="Follow it to its end; exit code 1 unless it succeeds.")
+@timeout_option("4h")
 @output_option
 @click.pass_context
-def status(context: click.Context, output: Output) -> None:
+def status(context: click.Context, watch: bool, timeout: float, output: Output) -> None:
     """The newest upgrade: what was done, what it waits for and since when, what is next; the hosts' versions."""
     from kfctl.upgrades import show_status
 
-    run(show_status(config_of(context), output))
+    if watch:
+        _on_newest(context, "watch", timeout=timeout, output=output)
+    else:
+        run(show_status(config_of(context), output))

@@ -169,6 +169,22 @@ async def test_all_checks_run_on_any_host_and_all_errors_come_with_a_hint(
     assert not [check for check in found if "this check itself failed" in check.message]
 
 
+async def test_a_member_is_not_blamed_for_its_own_files_ports_and_address(
+    host: Host, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def failing(name: str) -> registry.Checker:
+        async def check(host: Host, spec: NodeSpec) -> list[Check]:
+            return [Check(name, "error", "it is in the way")]
+
+        return check
+
+    every = {name: failing(name) for name in registry.checkers()}
+    monkeypatch.setattr(registry, "checkers", lambda: every)
+    assert {*named(await preflight(host, MASTER))} == {*every}
+    left_out = {*every} - {*named(await preflight(host, msgspec.structs.replace(MASTER, stage="node")))}
+    assert left_out == {"DirAvailable", "FileAvailable", "Port", "SubnetOverlap", "VirtualIP"}
+
+
 async def test_a_check_that_fails_itself_does_not_silence_the_others(
     host: Host, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -207,6 +207,12 @@ def test_status_is_a_tree_and_the_hosts_versions(kfctl: Kfctl, fake: FakeCoordin
     assert "▶ Prepare w1 (for 40 s)\n      waiting for w1 to import images" in said
 
 
+def test_status_follows_the_newest_upgrade(kfctl: Kfctl, fake: FakeCoordinator) -> None:
+    fake.overview = Overview("9.9.9", 9.0, operations=(operation(), operation("running", "upgrade-2", "upgrade")))
+    assert kfctl("upgrade", "status", "--watch").exit_code == 0
+    assert [request.id for request in fake.requests("WatchOperation")] == ["upgrade-2"]
+
+
 def test_a_tree_of_what_failed_says_why_and_what_to_type() -> None:
     phases = (PhaseState("a", "Do a", "failed", started=1.0, ended=2.0), PhaseState("b", "Do b"))
     said = tree(operation("failed", phases=phases, error="no quorum", hint="add one"), 9.0)
