@@ -29,8 +29,9 @@ def one_in_each(operator: Operator) -> None:
     """Let cluster.yaml give each of three control planes another run mode."""
     operator.settings["hosts"] = [
         {"name": host.name, "role": "control-plane", "runModes": dict.fromkeys(COMPONENTS, mode)}
-        for host, mode in zip(operator.hosts, MODES, strict=True)
+        for host, mode in zip(operator.control_planes, MODES, strict=True)
     ]
+    operator.settings["hosts"] += [{"name": host.name, "role": "worker"} for host in operator.workers]
 
 
 def convert(operator: Operator, mode: str, dice: random.Random | None = None) -> None:

@@ -53,15 +53,15 @@ RELEASES = {
     "v1.36.2": Release("registry.k8s.io", "etcd:3.6.8-0", "coredns/coredns:v1.14.2", "pause:3.10.2"),
 }
 
-PATCHES = {"v1.20.3": "v1.20.2"}
-"""Patch releases that the lab makes up → those whose programs they are, with another version stamp."""
+STAMPED = {"v1.20.3": "v1.20.2", "v1.35.7": "v1.35.6", "v1.37.0": "v1.36.2"}
+"""Releases that the lab makes up → those whose programs they are, with another version stamp."""
 
 
 def release(version: str) -> Release:
     """Raises LabError where the lab knows none."""
-    if version not in (*RELEASES, *PATCHES):
+    if version not in (*RELEASES, *STAMPED):
         raise LabError(f"the lab knows Kubernetes {', '.join(RELEASES)}, not {version}")
-    return RELEASES[PATCHES.get(version, version)]
+    return RELEASES[STAMPED.get(version, version)]
 
 
 def folder() -> Path | None:
@@ -98,7 +98,7 @@ def programs(version: str) -> Path:
         if target.exists():
             return target
         said = []
-        for way in (_stamped,) if version in PATCHES else (_from_folder, _from_downloads, source.build):
+        for way in (_stamped,) if version in STAMPED else (_from_folder, _from_downloads, source.build):
             half = target.with_name(f".{version}.half")
             shutil.rmtree(half, ignore_errors=True)
             half.mkdir(parents=True)
@@ -113,9 +113,9 @@ def programs(version: str) -> Path:
 
 
 def _stamped(version: str, target: Path) -> None:
-    shutil.copytree(programs(PATCHES[version]), target, dirs_exist_ok=True)
+    shutil.copytree(programs(STAMPED[version]), target, dirs_exist_ok=True)
     for program in target.glob("kube*"):
-        program.write_bytes(program.read_bytes().replace(PATCHES[version].encode(), version.encode()))
+        program.write_bytes(program.read_bytes().replace(STAMPED[version].encode(), version.encode()))
 
 
 def _from_folder(version: str, target: Path) -> None:

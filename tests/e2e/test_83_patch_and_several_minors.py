@@ -1,0 +1,71 @@
+"""A host in each run mode and a worker, under load: a patch release, then two minors in a row. In order.
+
+The lab's v1.35.7 and v1.37.0 are v1.35.6 and v1.36.2 with another version stamp.
+"""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+
+from tests.cluster import checks, modes, web
+from tests.cluster.operator import Operator
+from tests.cluster.typed import Typed
+from tests.lab import Lab, bundle
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(2400)]
+
+OLD, PATCH, BETWEEN, NEW = "v1.35.6", "v1.35.7", "v1.36.2", "v1.37.0"
+NSENTER = "/usr/bin/nsenter"
+
+
+@pytest.fixture(scope="module")
+def operator(lab: Lab) -> Operator:
+    operator = Operator.with_hosts(lab, "trixie", OLD, 3, 1)
+    modes.one_in_each(operator)
+    operator.build_from_file()
+    web.deploy(operator)
+    operator.add_bundle(bundle.ensure(PATCH))
+    return operator
+
+
+def test_a_host_that_lacks_a_program_is_found_before_anything_changes(operator: Operator) -> None:
+    (worker,) = operator.workers
+    worker.run("mv", NSENTER, f"{NSENTER}.away")
+    try:
+        _, planned = operator.first.run_coded("kfctl", "upgrade", "plan", PATCH, check=False)
+        code, said = operator.first.run_coded("kfctl", "upgrade", "apply", PATCH, check=False, timeout=300)
+    finally:
+        worker.run("mv", f"{NSENTER}.away", NSENTER)
+    assert "would stop at w1: [FileExisting-nsenter]" in planned
+    assert planned.count("would stop") == 1, planned
+    assert (code, "w1: [FileExisting-nsenter]" in said) == (1, True), said
+    assert not any(host.exists(f"/opt/kubefort/bin/{PATCH}") for host in operator.hosts)
+
+
+def test_nobody_notices_a_patch_release(operator: Operator) -> None:
+    with web.unnoticed(operator, PATCH):
+        operator.kfctl("upgrade", "apply", PATCH, timeout=1500)
+    assert checks.kubelets(operator) == {PATCH}
+
+
+def test_nobody_notices_two_minors_with_a_pause_in_the_first(operator: Operator) -> None:
+    for version in (BETWEEN, NEW):
+        operator.add_bundle(bundle.ensure(version))
+    through = ("upgrade", "apply", NEW, "--through")
+    assert f"the same follows for {NEW}" in operator.kfctl(*through, "--dry-run")
+    with web.unnoticed(operator, f"{BETWEEN} and {NEW}"):
+        with Typed(operator.first, "kfctl", *through) as typed:
+            typed.wait_for("Install kube-proxy", 1500)
+            operator.kfctl("upgrade", "pause")
+            typed.wait()
+        assert checks.kubelets(operator) == {PATCH, BETWEEN}
+        operator.kfctl(*through, timeout=1500)
+    operations = json.loads(operator.first.run("kfctl", "operation", "list", "--output=json"))
+    ended = [each["title"] for each in operations if (each["kind"], each["status"]) == ("upgrade", "succeeded")]
+    assert sorted(ended) == [f"Upgrade to {version}" for version in (PATCH, BETWEEN, NEW)]
+    assert checks.kubelets(operator) == {NEW}
+    for host, mode in zip(operator.control_planes, modes.MODES, strict=True):
+        assert [modes.ways(host, name) for name in modes.COMPONENTS] == [[mode]] * 4
+    checks.healthy(operator)
