@@ -11,7 +11,7 @@ from kubefort.model.operation import GateSettings
 from kubefort.model.status import Check
 from kubefort_coordinator import gates, lingering
 from kubefort_coordinator.etcd.client import MemberStatus
-from kubefort_coordinator.survey import survey
+from kubefort_coordinator.operations.upgrade import look
 
 from tests.integration.coordinator.running import Running
 from tests.integration.coordinator.test_coordinator_upgrade import ENTRIES, NEW, OLD, cluster, pod, running, steps, wish
@@ -70,6 +70,6 @@ async def test_the_plan_tells_what_the_hosts_checks_found(running: Running) -> N
     assert sight.status is not None
     late = msgspec.structs.replace(sight.status.facts, time=time.time() - 3600)
     sight.status = msgspec.structs.replace(sight.status, facts=late, warnings=(Check("DiskSpace", "warning", "tight"),))
-    said = "\n".join(await survey(running.world.coordinator, NEW))
+    said = "\n".join(await look(wish(("cp-1",)), running.world.coordinator))
     assert "cp-1: [DiskSpace] tight" in said
     assert "clock" in said
