@@ -7,7 +7,7 @@ from typing import ClassVar
 
 from kubefort.errors import KubefortError
 
-from kubefort_coordinator import preflight
+from kubefort_coordinator import conditions, gates, preflight
 from kubefort_coordinator.coordinator import Coordinator
 from kubefort_coordinator.phases import DONE, Done, Outcome, Phase, Wait, wait_for_all
 from kubefort_coordinator.specs import reaches
@@ -62,12 +62,16 @@ class PreflightMembers(Phase):
     version: str = ""
     ignored: tuple[str, ...] = ()
     name: ClassVar[str] = "preflight"
+    deadline: ClassVar[float] = 300.0
 
     @property
     def title(self) -> str:
         return f"Check every host for {self.version}"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
+        waits = [gates.well(coordinator, host.name) for host in conditions.participants(coordinator)]
+        if any(waits):  # after a restart of the coordinator nobody is there to be asked
+            return wait_for_all(waits)
         return _judged(await preflight.of_members(coordinator, self.version, self.ignored))
 
 

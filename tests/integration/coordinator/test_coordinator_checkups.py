@@ -12,6 +12,8 @@ from kubefort.model.spec import NodeSpec, Upgrade
 from kubefort.model.status import Check
 from kubefort.v1 import control_pb2
 from kubefort_coordinator import preflight
+from kubefort_coordinator.phases import Wait
+from kubefort_coordinator.phases.hosts import PreflightMembers
 
 from tests.integration.coordinator import test_coordinator_logs
 from tests.integration.coordinator.conftest import LONG, World
@@ -59,6 +61,12 @@ async def test_an_error_stops_the_upgrade_before_any_host_changes_unless_it_is_i
     state = await upgrade(running, wish(ignored_checks=("DiskSpace",)))
     assert state.status == "succeeded"
     assert any("w-2: [DiskSpace]" in phase.warnings for phase in state.phases)
+
+
+async def test_a_host_that_is_away_does_not_pass_unchecked(running: Running) -> None:
+    await troubled(running)
+    await next(host for host in running.world.hosts if host.name == "w-2").stop()
+    assert await PreflightMembers(version=NEW).run(running.world.coordinator) == Wait("the agent of w-2 to connect")
 
 
 async def test_an_older_agent_is_not_asked_and_one_that_is_late_is_an_error(

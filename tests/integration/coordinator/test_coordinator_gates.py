@@ -14,7 +14,7 @@ from kubefort_coordinator.etcd.client import MemberStatus
 from kubefort_coordinator.operations.upgrade import look
 
 from tests.integration.coordinator.running import Running
-from tests.integration.coordinator.test_coordinator_upgrade import ENTRIES, NEW, OLD, cluster, pod, running, steps, wish
+from tests.integration.coordinator.test_coordinator_upgrade import ENTRIES, OLD, cluster, pod, running, steps, wish
 
 __all__ = ["running"]
 
