@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable
 
 from kubefort.errors import KubefortError
@@ -18,9 +19,10 @@ LAST_FOR_CONTAINERD_1 = 36
 
 async def asked_for(coordinator: Coordinator, current: Version, target: Version) -> list[str]:
     """APIs that go, and that somebody used since the API servers began."""
-    found: set[metrics.DeprecatedApi] = set()
-    for host in coordinator.control_planes():
-        found |= metrics.deprecated(await coordinator.kubernetes(host.name).metrics())
+    texts = await asyncio.gather(
+        *(coordinator.kubernetes(host.name).metrics() for host in coordinator.control_planes())
+    )
+    found = {api for text in texts for api in metrics.deprecated(text)}
     return [
         f"somebody uses {api.resource} of {api.api_version}, which {api.removed} removes: an audit log says who"
         for api in sorted(found, key=lambda api: (api.removed, api.api_version, api.resource))
