@@ -177,12 +177,28 @@ class Load:
         return ok
 
     def _watch(self, index: int) -> None:
-        version = self._before
+        def note(kind: str, found: Any) -> None:
+            if kind == "ADDED":
+                with self._guard:
+                    self.seen[index].add(found["metadata"]["name"])
+
+        self._follow(f"/api/v1/namespaces/{self.name}/configmaps?", self._before, note)
+
+    def follow(self, path: str, name: str, note: Callable[[Any], None]) -> None:
+        """Give `note` an object of the list at `path` as it is now, and after each change until the load ends."""
+        query = f"{path}?fieldSelector=metadata.name%3D{name}&"
+        _, listed = self.request("GET", query)
+        (now,) = listed["items"]
+        note(now)
+        self._start(lambda: self._follow(query, listed["metadata"]["resourceVersion"], lambda _, found: note(found)))
+
+    def _follow(self, query: str, version: str, note: Callable[[str, Any], None]) -> None:
+        """Watch from `version` on; a connection that ends is followed by one that goes on where it was."""
         while not self._stop.is_set():
-            connection = self._watching[index] = self._connect(60.0)
+            connection = self._watching[threading.get_ident()] = self._connect(60.0)
             try:
-                query = f"watch=1&allowWatchBookmarks=true&timeoutSeconds=50&resourceVersion={version or 0}"
-                connection.request("GET", f"/api/v1/namespaces/{self.name}/configmaps?{query}")
+                watch = f"watch=1&allowWatchBookmarks=true&timeoutSeconds=50&resourceVersion={version or 0}"
+                connection.request("GET", query + watch)
                 answer = connection.getresponse()
                 while not self._stop.is_set() and (line := answer.readline()):
                     event = json.loads(line)
@@ -190,9 +206,8 @@ class Load:
                         version = ""  # too old: everything again
                         break
                     version = event["object"]["metadata"]["resourceVersion"]
-                    if event["type"] == "ADDED":
-                        with self._guard:
-                            self.seen[index].add(event["object"]["metadata"]["name"])
+                    if event["type"] != "BOOKMARK":
+                        note(event["type"], event["object"])
             except (OSError, http.client.HTTPException, ValueError):
                 self._stop.wait(0.2)
             finally:
@@ -215,27 +230,28 @@ def _administrator(kubeconfig: str) -> ssl.SSLContext:
 
 
 class Available:
-    """Watches a Deployment: the fewest pods that were available at any moment."""
+    """Watches a Deployment: the fewest pods that were available at any moment.
+
+    Leaving raises AssertionError where the watch does not get to the Deployment's present state: it has missed some.
+    """
 
     def __init__(self, load: Load, name: str, namespace: str = "default") -> None:
         self.fewest = 1_000_000
-        self._load, self._path = load, f"/apis/apps/v1/namespaces/{namespace}/deployments/{name}"
-        self._stop = threading.Event()
-        self._thread = threading.Thread(target=self._look, daemon=True)
+        self._load, self._name, self._path = load, name, f"/apis/apps/v1/namespaces/{namespace}/deployments"
+        self._versions: set[str] = set()
 
     def __enter__(self) -> Available:
-        self._thread.start()
+        self._load.follow(self._path, self._name, self._note)
         return self
 
-    def __exit__(self, *_: object) -> None:
-        self._stop.set()
-        self._thread.join(self._load.timeout * 2)
+    def __exit__(self, failure: object, *_rest: object) -> None:
+        if failure is None:
+            _, now = self._load.request("GET", f"{self._path}/{self._name}")
+            end = time.monotonic() + 90.0  # a watch on a dead connection is renewed after a minute
+            while now["metadata"]["resourceVersion"] not in self._versions:
+                assert time.monotonic() < end, f"the watch of Deployment {self._name} has fallen behind"
+                time.sleep(0.1)
 
-    def _look(self) -> None:
-        while not self._stop.wait(0.2):
-            try:
-                code, found = self._load.request("GET", self._path)
-            except (OSError, http.client.HTTPException, ValueError):
-                continue
-            if code == 200:
-                self.fewest = min(self.fewest, found["status"].get("availableReplicas", 0))
+    def _note(self, found: Any) -> None:
+        self.fewest = min(self.fewest, found["status"].get("availableReplicas", 0))
+        self._versions.add(found["metadata"]["resourceVersion"])
