@@ -200,6 +200,8 @@ class Load:
                 watch = f"watch=1&allowWatchBookmarks=true&timeoutSeconds=50&resourceVersion={version or 0}"
                 connection.request("GET", query + watch)
                 answer = connection.getresponse()
+                if answer.status != 200:  # of a server that starts or ends: asked again, as client-go does
+                    raise http.client.HTTPException(answer.status)
                 while not self._stop.is_set() and (line := answer.readline()):
                     event = json.loads(line)
                     if event["type"] == "ERROR":
