@@ -1,0 +1,64 @@
+"""Download files into the lab's cache and verify their checksums."""
+
+from __future__ import annotations
+
+import http.client
+import shutil
+import time
+import urllib.error
+import urllib.request
+from pathlib import Path
+
+from tests.lab.archive import sha256
+from tests.lab.paths import cache, locked
+from tests.lab.shell import LabError
+
+ATTEMPTS = 3
+RETRY_DELAY_S = 1.0
+TIMEOUT_S = 120.0
+
+
+class ChecksumMismatch(LabError):
+    """A downloaded file does not have the expected SHA-256 digest."""
+
+
+def file(url: str, digest: str) -> Path:
+    """Return the cached copy of `url`, downloading it first if needed. `digest` is its SHA-256 in hex.
+
+    Raises ChecksumMismatch, or LabError if the download fails on every attempt.
+    """
+    target = cache() / "downloads" / f"{digest[:16]}-{url.rpartition('/')[2]}"
+    with locked(f"download-{digest[:16]}"):
+        if not (target.exists() and sha256(target) == digest):
+            target.parent.mkdir(exist_ok=True)
+            partial = target.with_name(f".{target.name}")
+            _save(url, partial)
+            if (found := sha256(partial)) != digest:
+                partial.unlink()
+                raise ChecksumMismatch(f"{url} has SHA-256 {found}, expected {digest}")
+            partial.replace(target)
+    return target
+
+
+def text(url: str, timeout: float = 20.0) -> str:
+    """Return a small document, such as a checksum file. `timeout` is in seconds. Raises LabError."""
+    try:
+        with urllib.request.urlopen(url, timeout=timeout) as response:
+            return str(response.read(1 << 20).decode(errors="replace"))
+    except (OSError, http.client.HTTPException) as error:
+        raise LabError(f"cannot download {url}: {error}") from error
+
+
+def _save(url: str, target: Path) -> None:
+    for attempt in range(1, ATTEMPTS + 1):
+        try:
+            with urllib.request.urlopen(url, timeout=TIMEOUT_S) as response, target.open("wb") as handle:
+                shutil.copyfileobj(response, handle, 1 << 20)
+                if response.length:
+                    raise http.client.IncompleteRead(b"", response.length)
+            return
+        except (OSError, http.client.HTTPException) as error:
+            not_found = isinstance(error, urllib.error.HTTPError) and error.code == 404
+            if not_found or attempt == ATTEMPTS:
+                raise LabError(f"cannot download {url}: {error}") from error
+            time.sleep(RETRY_DELAY_S * attempt)
