@@ -5,7 +5,7 @@ from __future__ import annotations
 from kubefort.errors import InvalidInput
 from kubefort.kubeadm.addresses import host_port
 from kubefort.kubeadm.names import PORTS
-from kubefort.kubeadm.versions import etcd_flags
+from kubefort.kubeadm.versions import etcd_rules
 from kubefort.model.spec import Node
 from kubefort.paths import ETCD_DATA, PKI
 
@@ -26,7 +26,7 @@ def peer_url(node: Node) -> str:
 
 def component(context: Context) -> Component:
     """The host's member."""
-    spec, table = context.spec, context.rules
+    spec, table = context.spec, etcd_rules(context.rules, context.image("etcd"))
     node, pki = spec.node, PKI / "etcd"
     loopback = loopback_of(node)
     client_url = f"https://{host_port(node.address, CLIENT_PORT)}"
@@ -47,7 +47,7 @@ def component(context: Context) -> Component:
         "peer-trusted-ca-file": f"{pki}/ca.crt",
         "trusted-ca-file": f"{pki}/ca.crt",
         **_membership(context),
-        **dict(etcd_flags(table, context.image("etcd"))),
+        **dict(table.etcd_flags),
     }
 
     def check(path: str) -> HttpCheck:

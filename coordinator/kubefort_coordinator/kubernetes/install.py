@@ -7,6 +7,7 @@ from collections.abc import Iterable
 from typing import Any
 
 from kubefort_coordinator.kubernetes.client import KubernetesClient
+from kubefort_coordinator.kubernetes.objects.coredns import is_default_corefile
 
 Object = dict[str, Any]
 
@@ -14,15 +15,26 @@ Object = dict[str, Any]
 async def install(api: KubernetesClient, objects: Iterable[Object]) -> None:
     """Apply each in order; may be repeated. Raises what the client raises, at the first object that fails.
 
-    The Corefile, once there, is the operator's, and so is the number of CoreDNS' replicas.
+    An edited Corefile and the number of CoreDNS replicas are kept. An unedited Corefile follows the CoreDNS version.
     """
     for wanted in objects:
         kind, name = wanted["kind"], wanted["metadata"]["name"]
         if (kind, name) == ("ConfigMap", "coredns"):
-            await api.create_if_missing(wanted)
+            await _install_corefile(api, wanted)
             continue
         if kind == "Deployment":
             wanted = await _keep_replicas(api, wanted)
+        await api.apply(wanted)
+
+
+async def _install_corefile(api: KubernetesClient, wanted: Object) -> None:
+    metadata = wanted["metadata"]
+    present = await api.get("ConfigMap", metadata["name"], metadata.get("namespace", ""))
+    if present is None:
+        await api.create_if_missing(wanted)
+        return
+    corefile = (present.get("data") or {}).get("Corefile", "")
+    if is_default_corefile(corefile) and corefile != wanted["data"]["Corefile"]:
         await api.apply(wanted)
 
 

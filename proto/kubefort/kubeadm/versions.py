@@ -20,7 +20,7 @@ _VERSION = re.compile(r"v?(?P<major>\d+)\.(?P<minor>\d+)\.(?P<patch>\d+)(?P<suff
 
 @dataclass(frozen=True, order=True)
 class Version:
-    """A Kubernetes 1.x version; `suffix` is like -rc.1 or -lab, with its dash."""
+    """A Kubernetes 1.x version; `suffix` is like -rc.1, with its dash."""
 
     minor: int
     patch: int
@@ -31,7 +31,7 @@ class Version:
 
 
 def parse(text: str) -> Version:
-    """Version of a text like v1.36.2 or v1.21.0-lab; raises InvalidInput."""
+    """Version of a text like v1.36.2 or v1.37.0-rc.1; raises InvalidInput."""
     found = _VERSION.fullmatch(text)
     if found is None or found["major"] != "1":
         raise InvalidInput(f"{text!r} is no Kubernetes version", "write it like v1.36.2")
@@ -207,9 +207,29 @@ def rules(version: Version) -> Rules:
     return result
 
 
-def etcd_flags(table: Rules, image: str) -> tuple[tuple[str, str], ...]:
-    """The table's, unless the image's tag tells of an etcd that knows others: 3.6 (of 1.34) ended --experimental-*."""
-    tag = re.search(r":v?3\.(\d+)\.", image)
-    if tag is None or (int(tag[1]) >= 6) == (table.minor >= 34):
-        return table.etcd_flags
-    return rules(Version(33 if table.minor >= 34 else 34, 0)).etcd_flags
+def image_version(reference: str) -> tuple[int, int, int] | None:
+    """Return (3, 5, 16) for registry.k8s.io/etcd:3.5.16-0, or None if the reference has no such tag."""
+    tag = re.search(r":v?(\d+)\.(\d+)\.(\d+)", reference.partition("@")[0].rpartition("/")[2])
+    return (int(tag[1]), int(tag[2]), int(tag[3])) if tag else None
+
+
+def etcd_rules(table: Rules, image: str) -> Rules:
+    """Return `table` with etcd flags and probe paths that the etcd in `image` supports.
+
+    A bundle may hold another etcd than kubeadm's. etcd 3.6 (Kubernetes 1.34) replaced the --experimental-* flags;
+    /livez and /readyz exist since 3.5.11 and 3.4.29 (etcd's changelogs).
+    """
+    version = image_version(image)
+    if version is None:
+        return table
+    if (version >= (3, 6, 0)) != (table.minor >= 34):
+        table = replace(table, etcd_flags=rules(Version(33 if table.minor >= 34 else 34, 0)).etcd_flags)
+    if table.etcd_readiness_path and (version < (3, 4, 29) or (3, 5, 0) <= version < (3, 5, 11)):
+        older = rules(Version(30, 0))
+        table = replace(
+            table,
+            etcd_liveness_path=older.etcd_liveness_path,
+            etcd_startup_path=older.etcd_startup_path,
+            etcd_readiness_path=older.etcd_readiness_path,
+        )
+    return table

@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 from kubefort.errors import InvalidInput
-from kubefort.kubeadm.versions import NEWEST, OLDEST, ROWS, Rules, Version, parse, rules
+from kubefort.kubeadm.versions import NEWEST, OLDEST, ROWS, Rules, Version, etcd_rules, parse, rules
 
 
 @pytest.mark.parametrize(
@@ -127,3 +127,22 @@ def test_control_plane_labels(minor: int, labels: int) -> None:
 )
 def test_control_plane_taints(minor: int, taints: set[str]) -> None:
     assert {key.rpartition("/")[2] for key in rules(Version(minor, 0)).control_plane_taints} == taints
+
+
+@pytest.mark.parametrize(
+    ("kubernetes", "tag", "flag", "readiness"),
+    [
+        ("v1.34.3", "3.6.5-0", "feature-gates", "/readyz"),
+        ("v1.34.3", "3.5.16-0", "experimental-initial-corrupt-check", "/readyz"),
+        ("v1.34.3", "3.5.10-0", "experimental-initial-corrupt-check", ""),
+        ("v1.33.4", "3.4.23-0", "experimental-initial-corrupt-check", ""),
+        ("v1.33.4", "v3.4.29", "experimental-initial-corrupt-check", "/readyz"),
+        ("v1.33.4", "3.6.5-0", "feature-gates", "/readyz"),
+        ("v1.36.2", "latest", "feature-gates", "/readyz"),
+    ],
+)
+def test_etcd_flags_and_probes_follow_the_etcd_version(kubernetes: str, tag: str, flag: str, readiness: str) -> None:
+    table = etcd_rules(rules(parse(kubernetes)), f"registry.k8s.io/etcd:{tag}")
+    assert flag in dict(table.etcd_flags)
+    assert table.etcd_readiness_path == readiness
+    assert table.etcd_liveness_path.startswith("/livez" if readiness else "/health")

@@ -5,8 +5,11 @@ from __future__ import annotations
 import copy
 from typing import Any
 
+import pytest
+from kubefort.kubeadm.versions import parse, rules
 from kubefort_coordinator.kubernetes.client import KubernetesClient
 from kubefort_coordinator.kubernetes.install import install
+from kubefort_coordinator.kubernetes.objects.coredns import corefile
 
 Object = dict[str, Any]
 
@@ -56,3 +59,35 @@ async def test_the_corefile_and_the_number_of_replicas_are_the_operators() -> No
     assert api.objects[("ConfigMap", "coredns")]["data"]["Corefile"] == "theirs"
     assert api.objects[("Deployment", "coredns")]["spec"] == {"replicas": 5, "paused": False}
     assert wanted[1]["spec"]["replicas"] == 2
+
+
+def a_corefile(kubernetes: str, coredns: str) -> Object:
+    text = corefile("k.example", rules(parse(kubernetes)), f"registry.example:5000/coredns/coredns{coredns}")
+    return an_object("ConfigMap", "coredns", data={"Corefile": text})
+
+
+@pytest.mark.parametrize(
+    ("kubernetes", "coredns", "disables"),
+    [
+        ("v1.34.3", ":v1.8.4", False),
+        ("v1.32.0", ":1.9.3", False),
+        ("v1.32.0", ":v1.9.4", True),
+        ("v1.34.3", ":v1.12.1", True),
+        ("v1.34.3", ":v1.8.4@sha256:" + "0" * 64, False),
+        ("v1.34.3", ":latest", True),
+        ("v1.31.4", ":v1.11.3", False),
+    ],
+)
+def test_the_corefile_has_only_options_that_its_coredns_supports(kubernetes: str, coredns: str, disables: bool) -> None:
+    assert ("disable success k.example" in a_corefile(kubernetes, coredns)["data"]["Corefile"]) is disables
+
+
+async def test_an_unedited_corefile_follows_the_coredns_version_in_both_directions() -> None:
+    api = FakeApi()
+    older, newer = a_corefile("v1.34.0", ":v1.8.4"), a_corefile("v1.34.3", ":v1.12.1")
+    for wanted in (older, newer, older):
+        await install(api, [wanted])
+        assert api.objects[("ConfigMap", "coredns")] == wanted
+    api.objects[("ConfigMap", "coredns")]["data"]["Corefile"] += "example.org:53 {\n    forward . 192.0.2.1\n}\n"
+    await install(api, [newer])
+    assert "192.0.2.1" in api.objects[("ConfigMap", "coredns")]["data"]["Corefile"]

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 
 from kubefort.kubeadm.addresses import dns_address
-from kubefort.kubeadm.versions import Rules
+from kubefort.kubeadm.versions import Rules, image_version
 from kubefort.model.cluster import Cluster
 from kubefort.model.spec import Artifact
 
@@ -24,24 +25,38 @@ from kubefort_coordinator.kubernetes.objects.shapes import (
 _NAME = "coredns"
 _LABELS = {"k8s-app": "kube-dns"}
 _HEALTH, _READY = 8080, 8181
+_CACHE_DISABLE_SINCE = (1, 9, 4)
+"""The first CoreDNS whose cache plugin accepts `disable` (coredns#5540). Older ones exit when they read it."""
 
 
 def coredns(cluster: Cluster, rules: Rules, artifacts: Sequence[Artifact]) -> list[Object]:
     """Rights, Corefile, Deployment, and the Service at the tenth service address."""
+    reference = image(artifacts, _NAME)
     return [
         service_account(_NAME),
         role("system:coredns", _rights(rules)),
         binding("system:coredns", "system:coredns", [account(_NAME)]),
-        config_map(_NAME, SYSTEM, {"Corefile": corefile(cluster.domain, rules)}),
+        config_map(_NAME, SYSTEM, {"Corefile": corefile(cluster.domain, rules, reference)}),
         _service(dns_address(cluster), rules),
-        _deployment(image(artifacts, _NAME), rules),
+        _deployment(reference, rules),
     ]
 
 
-def corefile(domain: str, rules: Rules) -> str:
-    """CoreDNS' configuration."""
+def corefile(domain: str, rules: Rules, reference: str) -> str:
+    """Return kubeadm's Corefile, without the options that the CoreDNS in the image `reference` does not support."""
+    supported = (image_version(reference) or _CACHE_DISABLE_SINCE) >= _CACHE_DISABLE_SINCE
+    return _corefile(domain, cache_cluster_names=rules.minor < 32 or not supported)
+
+
+def is_default_corefile(text: str) -> bool:
+    """Return whether `text` is an unedited Corefile of any version, as Kubefort or kubeadm writes it."""
+    found = re.search(r"^ +kubernetes (\S+) ", text, re.MULTILINE)
+    return found is not None and any(text == _corefile(found[1], cached) for cached in (True, False))
+
+
+def _corefile(domain: str, cache_cluster_names: bool) -> str:
     cache = "    cache 30\n"
-    if rules.minor >= 32:
+    if not cache_cluster_names:
         cache = f"    cache 30 {{\n       disable success {domain}\n       disable denial {domain}\n    }}\n"
     return (
         ".:53 {\n"
