@@ -18,9 +18,10 @@ from tests.cluster.modes import MODES, convert
 from tests.cluster.operator import Operator
 from tests.cluster.probe import Probe
 from tests.lab import Lab, each
+from tests.lab.artifacts import CURRENT
 from tests.lab.shell import say
 
-VERSION = "v1.36.2"
+VERSION = CURRENT
 PATIENCE = 300.0
 
 

@@ -21,9 +21,10 @@ from tests.bench.prepared import for_kubeadm, give
 from tests.cluster.checks import condition
 from tests.cluster.operator import ADMIN, Operator
 from tests.lab import Host, Lab, bundle, each
+from tests.lab.artifacts import CURRENT
 from tests.lab.shell import LabError, say, until
 
-VERSION = "v1.36.2"
+VERSION = CURRENT
 NODES = 4
 THINGS = ("pod ", "node ")
 PODS = 4 * 3 + NODES + 2

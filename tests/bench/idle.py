@@ -17,9 +17,10 @@ from dataclasses import dataclass
 from tests.cluster import checks
 from tests.cluster.operator import Operator
 from tests.lab import Host, Lab
+from tests.lab.artifacts import CURRENT
 from tests.lab.shell import say
 
-VERSION = "v1.36.2"
+VERSION = CURRENT
 SETTLE = 60.0
 GOALS = {
     "agent_rss_mb": 64.0,

@@ -6,9 +6,10 @@ import secrets
 from dataclasses import dataclass
 
 from kubefort.kubeadm.versions import parse, rules
+from kubefort_coordinator.kubernetes.objects.coredns import corefile
 
 from tests.bench import keepalived
-from tests.lab import Host, each
+from tests.lab import Host, bundle, each
 
 SOCKET = "unix:///run/containerd/containerd.sock"
 CONTAINERD = """version = 2
@@ -51,6 +52,8 @@ kind: ClusterConfiguration
 kubernetesVersion: {version}
 controlPlaneEndpoint: "{endpoint}:6443"
 networking: {{podSubnet: 10.244.0.0/16}}
+etcd: {{local: {{imageTag: "{etcd}"}}}}
+dns: {{imageTag: "{coredns}"}}
 ---
 apiVersion: kubelet.config.k8s.io/v1beta1
 kind: KubeletConfiguration
@@ -74,12 +77,16 @@ class Peer:
     control_planes: list[Host]
     workers: list[Host]
     version: str
-    pause: str
     vip: str = ""
 
     @property
     def hosts(self) -> list[Host]:
         return [*self.control_planes, *self.workers]
+
+    @property
+    def images(self) -> dict[str, str]:
+        """Image references by name."""
+        return bundle.references(self.version)
 
     def subnet(self, host: Host) -> str:
         return f"10.244.{self.hosts.index(host)}.0/24"
@@ -89,7 +96,7 @@ class Peer:
         each(self.prepare_host, self.hosts)
 
     def prepare_host(self, host: Host) -> None:
-        host.write("/etc/containerd/config.toml", CONTAINERD.format(pause=self.pause))
+        host.write("/etc/containerd/config.toml", CONTAINERD.format(pause=self.images["pause"]))
         host.run("systemctl", "restart", "containerd")
         host.write("/etc/systemd/system/kubelet.service", KUBELET)
         host.run("systemctl", "daemon-reload")
@@ -109,14 +116,17 @@ class Peer:
         endpoint = self.vip or first.address
         if self.vip:
             keepalived.start(first, self.vip, first=True)
+        tags = {name: self.images[name].rpartition(":")[2] for name in ("etcd", "coredns")}
         config = CONFIG.format(
-            socket=SOCKET, token=token, key=key, address=first.address, endpoint=endpoint, version=self.version
+            socket=SOCKET, token=token, key=key, address=first.address, endpoint=endpoint, version=self.version, **tags
         )
         config = config.replace("kubeadm.k8s.io/v1beta4", rules(parse(self.version)).config_api)
         if not rules(parse(self.version)).fail_cgroup_v1:
             config = config.replace("failCgroupV1: false\n", "")
         first.write("/root/kubeadm.yaml", config)
-        first.run("kubeadm", "init", "--config=/root/kubeadm.yaml", "--upload-certs", timeout=600)
+        init = ("kubeadm", "init", "--config=/root/kubeadm.yaml", "--upload-certs", "--skip-phases=addon/coredns")
+        first.run(*init, timeout=600)
+        self._install_coredns(first)
         join = (
             *("kubeadm", "join", f"{endpoint}:6443", f"--token={token}", f"--cri-socket={SOCKET}"),
             *("--discovery-token-unsafe-skip-ca-verification", "--ignore-preflight-errors=SystemVerification"),
@@ -133,3 +143,14 @@ class Peer:
             control_planes(host) if host == first else host.run(*join, timeout=600)
 
         each(start, [first, *self.workers])
+
+    def _install_coredns(self, host: Host) -> None:
+        """Install CoreDNS with a Corefile that the bundle's CoreDNS accepts; kubeadm's own may be too new for it.
+
+        kubeadm overwrites a default Corefile, at init and at every upgrade, and keeps an edited one.
+        """
+        default = corefile("cluster.local", rules(parse(self.version)), self.images["coredns"])
+        edited = default.replace("    errors\n", "    errors\n    bufsize 1232\n")
+        create = ("create", "configmap", "coredns", "--namespace=kube-system", f"--from-literal=Corefile={edited}")
+        host.run("kubectl", "--kubeconfig=/etc/kubernetes/admin.conf", *create)
+        host.run("kubeadm", "init", "phase", "addon", "coredns", "--config=/root/kubeadm.yaml", timeout=120)

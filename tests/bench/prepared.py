@@ -30,9 +30,7 @@ def give(host: Host, binaries: str, version: str) -> None:
 
 def for_kubeadm(operator: Operator) -> Peer:
     """The operator's hosts, with all that kubeadm wants to find; `build` makes them a cluster."""
-    manifest = json.loads((bundle.ensure(operator.version) / "manifest.json").read_text())
-    pause = next(line["ref"] for line in manifest["artifacts"] if line["name"] == "pause")
-    peer = Peer(operator.control_planes, operator.workers, operator.version, pause, operator.vip)
+    peer = Peer(operator.control_planes, operator.workers, operator.version, operator.vip)
     with operator.steps.step("binaries and images to every host, which is prepared for kubeadm"):
         each(lambda host: give(host, "/usr/local/bin", operator.version), operator.hosts)
         peer.prepare()

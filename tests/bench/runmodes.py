@@ -24,9 +24,10 @@ from tests.cluster.modes import COMPONENTS, MODES, build, resident
 from tests.cluster.operator import BUNDLE, Operator
 from tests.cluster.probe import Health
 from tests.lab import Host, Lab, bundle
+from tests.lab.artifacts import CURRENT, PREVIOUS_MINOR
 from tests.lab.shell import say
 
-OLD, VERSION = "v1.35.6", "v1.36.2"
+OLD, VERSION = PREVIOUS_MINOR, CURRENT
 SETTLE = 20.0
 PATIENCE = 240.0
 

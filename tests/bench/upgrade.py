@@ -1,9 +1,9 @@
-"""make bench-upgrade: v1.35.6 → v1.36.2 of 3 control planes and 2 workers under load, by kfctl, then by kubeadm.
+"""make bench-upgrade: v1.33.4 → v1.34.3 of 3 control planes and 2 workers under load, by kfctl, then by kubeadm.
 
 The load: 20 writes and 10 reads a second, each a connection of its own, and 50 watches through the virtual IP, and a
 Deployment with a PodDisruptionBudget. kubeadm's upgrade is done as its documents say, with a drain of each node, and
 keepalived as these have it. Both find binaries and images of the new version on every host.
-MODE: how our control plane runs (static-pod). STEP=patch: v1.20.2 → v1.20.3, which the lab makes up, on bookworm.
+MODE: how our control plane runs (static-pod). STEP=patch: v1.34.0 → v1.34.3.
 """
 
 from __future__ import annotations
@@ -22,9 +22,10 @@ from tests.cluster import checks, modes, web
 from tests.cluster.load import Available, Load
 from tests.cluster.operator import Operator
 from tests.lab import Host, Lab, bundle, each
+from tests.lab.artifacts import CURRENT, PREVIOUS_MINOR, PREVIOUS_PATCH
 
-STEPS = {"minor": ("trixie", "v1.35.6", "v1.36.2"), "patch": ("bookworm", "v1.20.2", "v1.20.3")}
-SUITE, OLD, NEW = STEPS[os.environ.get("STEP") or "minor"]
+STEPS = {"minor": PREVIOUS_MINOR, "patch": PREVIOUS_PATCH}
+SUITE, OLD, NEW = "trixie", STEPS[os.environ.get("STEP") or "minor"], CURRENT
 IGNORED = "--ignore-preflight-errors=SystemVerification,CoreDNSUnsupportedPlugins,CoreDNSMigration"
 NEW_BINARIES = "/opt/new"
 PATIENCE = 600.0
@@ -93,8 +94,6 @@ def peer() -> Found:
         kubeadm = for_kubeadm(operator)
         with operator.steps.step("kubeadm init and joins"):
             kubeadm.build()
-        if not operator.has_dns:  # kubeadm would wait for it, unless it has no configuration
-            operator.kubectl("delete", "--namespace=kube-system", "configmap/coredns")
         with operator.steps.step("binaries and images of the new version to every host"):
             each(lambda host: give(host, NEW_BINARIES, NEW), operator.hosts)
         return measure(operator, lambda: by_kubeadm(operator))

@@ -84,10 +84,9 @@ def api_servers_ready(operator: Operator, timeout: float = 90.0) -> None:
 
 def system_pods_ready(operator: Operator, timeout: float = 400.0) -> None:
     """All pods of kube-system are Ready, a kube-proxy on each host too. Kubelet's back-off is up to five minutes."""
-    chosen = [] if operator.has_dns else ["--selector=k8s-app!=kube-dns"]
 
     def ready() -> bool:
-        pods = operator.get("pods", "--namespace=kube-system", *chosen)["items"]
+        pods = operator.get("pods", "--namespace=kube-system")["items"]
         proxies = {pod["spec"].get("nodeName") for pod in pods if pod["metadata"]["name"].startswith("kube-proxy-")}
         if late := [pod["metadata"]["name"] for pod in pods if not condition(pod, "Ready")]:
             raise LabError(f"not Ready: {', '.join(late)}")
@@ -165,11 +164,11 @@ def pods_talk(operator: Operator, timeout: float = 180.0) -> None:
         """One exec for all of it: each costs a process of kubectl's and of runc's."""
         pod = nodes[node][0]
         asked = [*(get(address, 8080) for _, address in nodes.values()), get(service, 80)]
-        lookup = [f"nslookup {ECHO}.default.svc.cluster.local"] if operator.has_dns else []
-        script = "; ".join([*(f'echo "$({one})"' for one in asked), *lookup])
+        lookup = f"nslookup {ECHO}.default.svc.cluster.local"
+        script = "; ".join([*(f'echo "$({one})"' for one in asked), lookup])
         said = operator.kubectl("exec", pod, "--", "/bin/sh", "-c", script).splitlines()
         pods, (served, *resolved) = said[: len(nodes)], said[len(nodes) :] or [""]
-        if pods != [*nodes] or served not in nodes or (lookup and service not in "".join(resolved)):
+        if pods != [*nodes] or served not in nodes or service not in "".join(resolved):
             raise LabError(f"the pod on {node} heard {pods} of pods, {served!r} of the Service, {resolved} of DNS")
         return True
 

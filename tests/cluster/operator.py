@@ -10,7 +10,7 @@ from typing import Any
 
 from tests.cluster.steps import Steps
 from tests.cluster.typed import Typed
-from tests.lab import Host, Lab, artifacts, bundle, each
+from tests.lab import Host, Lab, bundle, each
 from tests.lab.shell import LabError, until
 
 REPOSITORY = Path(__file__).parents[2]
@@ -50,14 +50,6 @@ class Operator:
     @property
     def hosts(self) -> list[Host]:
         return [*self.control_planes, *self.workers]
-
-    @property
-    def has_dns(self) -> bool:
-        """Whether CoreDNS can serve: the only one in the artifacts' folder, 1.13, needs Kubernetes 1.21 or newer.
-
-        The other sources' CoreDNS is of the version's own time, or the lab's stand-in.
-        """
-        return int(self.version.split(".")[1]) >= 21 or artifacts.folder() is None
 
     @property
     def first(self) -> Host:

@@ -15,15 +15,8 @@ NAME = "web"
 ROLES = ("control-plane", "master")
 
 
-def drop_useless_dns(operator: Operator) -> None:
-    """An upgrade would wait for a CoreDNS that cannot serve this version."""
-    if not operator.has_dns:
-        operator.kubectl("scale", "--namespace=kube-system", "deployment/coredns", "--replicas=0")
-
-
 def deploy(operator: Operator) -> None:
     """Returns when its pods are available."""
-    drop_useless_dns(operator)
     operator.kubectl("apply", "-f", "-", stdin=manifest(operator.version), timeout=60)
     operator.kubectl("rollout", "status", f"deployment/{NAME}", "--timeout=180s", timeout=200)
 

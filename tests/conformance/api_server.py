@@ -9,9 +9,9 @@ from pathlib import Path
 
 from kubefort_coordinator.kubernetes.client import KubernetesClient
 
-from tests.integration.clients import binaries
 from tests.integration.clients.authority import Authority
 from tests.integration.clients.processes import etcd_argv, eventually, free_ports, program
+from tests.lab.artifacts import programs
 
 SECONDS_PER_REQUEST = 30.0
 
@@ -34,16 +34,16 @@ class ApiServer:
 @contextlib.asynccontextmanager
 async def api_server(folder: Path, version: str) -> AsyncIterator[ApiServer]:
     """A kube-apiserver of that version until the block ends."""
-    (binary,) = binaries.kubernetes(version, "kube-apiserver")
+    binaries = programs(version)
     authority = Authority("kubernetes")
     (folder / "ca.crt").write_bytes(authority.certificate)
     authority.issue("etcd").write(folder, "etcd")
     authority.issue("kube-apiserver").write(folder, "server")
     authority.issue("sa").write(folder, "sa")
     client_port, peer_port, port = free_ports(3)
-    etcd = etcd_argv(binaries.etcd(), "e", folder, client_port, peer_port, f"e=https://127.0.0.1:{peer_port}", "new")
+    etcd = etcd_argv(binaries / "etcd", "e", folder, client_port, peer_port, f"e=https://127.0.0.1:{peer_port}", "new")
     argv = [
-        str(binary),
+        str(binaries / "kube-apiserver"),
         "--bind-address=127.0.0.1",
         f"--secure-port={port}",
         f"--etcd-servers=https://127.0.0.1:{client_port}",

@@ -6,12 +6,17 @@ import os
 
 import pytest
 from kubefort.model.cluster import Cluster
-from kubefort.model.spec import Artifact, EtcdMembership, Node, NodeSpec
+from kubefort.model.spec import EtcdMembership, Node, NodeSpec
 from kubefort_agent.host.facts import HostFacts
 
+from tests.conformance import sample
 from tests.conformance.stock import ADDRESS, ENDPOINT, NODE, VERSIONS, Stock, stock
+from tests.lab.artifacts import prefetch
 
-IMAGES = ("etcd", "kube-apiserver", "kube-controller-manager", "kube-scheduler", "kube-proxy", "coredns", "pause")
+
+@pytest.fixture(scope="session", autouse=True)
+def _binaries() -> None:
+    prefetch(VERSIONS)
 
 
 @pytest.fixture(scope="session", params=VERSIONS)
@@ -30,7 +35,7 @@ def spec(theirs: Stock) -> NodeSpec:
         node=Node(NODE, ADDRESS, "control-plane", ("10.244.0.0/24",)),
         stage="node",
         etcd=EtcdMembership(((NODE, f"https://{ADDRESS}:2380"),), "new"),
-        artifacts=tuple(Artifact("image", name, "0" * 64, 1, f"example.org/{name}:1") for name in IMAGES),
+        artifacts=sample.artifacts(theirs.version),
     )
 
 

@@ -61,11 +61,7 @@ _WITH_1_20 = {
     ("object ConfigMap kubelet-config-1.20", "/data/kubelet/cgroupDriver"): "as kubelet's own configuration",
 }
 
-BY_VERSION: dict[str, dict[tuple[str, str], str]] = {
-    "v1.20.2": _WITH_1_20,
-    "v1.35.6": _SINCE_1_31,
-    "v1.36.2": _SINCE_1_31,
-}
+BY_VERSION: dict[str, dict[tuple[str, str], str]] = {}
 
 
 def expected(version: str, what: str) -> set[str]:

@@ -9,11 +9,12 @@ from pathlib import Path
 from typing import Any
 
 import yaml
+from kubefort.kubeadm.versions import parse, rules
 
-from tests.lab.artifacts import obtainable, programs
+from tests.lab.artifacts import every_minor, programs
 from tests.lab.shell import run
 
-VERSIONS = tuple(each for each in ("v1.20.2", "v1.35.6", "v1.36.2") if each in obtainable())
+VERSIONS = every_minor()
 NODE, ADDRESS, ENDPOINT = "cp1", "10.30.0.11", "10.30.0.100:6443"
 
 _PHASES = ("certs all", "kubeconfig all", "control-plane all", "etcd local", "kubelet-start")
@@ -50,16 +51,16 @@ class Stock:
 
 def configuration(version: str) -> str:
     """kubeadm's configuration of the cluster that the tests describe to both."""
-    api = "v1beta2" if version.startswith("v1.20.") else "v1beta4"
+    api = rules(parse(version)).config_api
     documents: list[dict[str, Any]] = [
         {
-            "apiVersion": f"kubeadm.k8s.io/{api}",
+            "apiVersion": api,
             "kind": "InitConfiguration",
             "localAPIEndpoint": {"advertiseAddress": ADDRESS, "bindPort": 6443},
             "nodeRegistration": {"name": NODE, "criSocket": "unix:///run/containerd/containerd.sock"},
         },
         {
-            "apiVersion": f"kubeadm.k8s.io/{api}",
+            "apiVersion": api,
             "kind": "ClusterConfiguration",
             "kubernetesVersion": version,
             "clusterName": "kubernetes",

@@ -21,14 +21,13 @@ from kubefort_coordinator.kubernetes.objects import addon_objects, cluster_objec
 
 from tests.conformance import sample
 from tests.conformance.api_server import ApiServer, api_server
-from tests.integration.clients import binaries
 from tests.integration.clients.processes import eventually, free_ports, program
-from tests.lab.artifacts import obtainable
+from tests.lab.artifacts import CURRENT, OLDEST, programs
 
 pytestmark = pytest.mark.timeout(300)
 
 
-@pytest.fixture(params=[each for each in ("v1.20.2", "v1.36.2") if each in obtainable()], scope="module")
+@pytest.fixture(params=[OLDEST, CURRENT], scope="module")
 def version(request: pytest.FixtureRequest) -> str:
     return str(request.param)
 
@@ -104,7 +103,7 @@ def kubeconfig(server: ApiServer, folder: Path) -> Path:
 
 async def run_kubeadm(version: str, *arguments: str, **environment: str) -> str:
     """What kubeadm of that version says; it must succeed."""
-    (kubeadm,) = binaries.kubernetes(version, "kubeadm")
+    kubeadm = programs(version) / "kubeadm"
     done = await run(str(kubeadm), *arguments, timeout=120.0, env=environment, check=False)
     assert done.code == 0, f"{done.stdout[-2000:]}\n{done.stderr[-3000:]}"
     return done.stdout
@@ -122,10 +121,10 @@ async def test_stock_kubeadm_makes_a_token_and_joins_with_it(version: str, serve
     assert command is not None, printed
     assert command[1] == address
 
-    (manager,) = binaries.kubernetes(version, "kube-controller-manager")
+    manager = programs(version) / "kube-controller-manager"
     argv = [str(manager), f"--kubeconfig={configuration}", "--controllers=bootstrapsigner", "--leader-elect=false"]
     argv += ["--bind-address=127.0.0.1", f"--secure-port={free_ports(1)[0]}", f"--cert-dir={tmp_path}"]
-    if version == "v1.20.2":
+    if version == OLDEST:
         argv.append("--port=0")
     with program(tmp_path / "manager.log", *argv) as signer:
 
@@ -136,7 +135,7 @@ async def test_stock_kubeadm_makes_a_token_and_joins_with_it(version: str, serve
 
         await eventually(signed, signer)
     arguments = ["join", command[1], "--token", command[2], "--discovery-token-ca-cert-hash", command[3]]
-    if version == "v1.20.2":
+    if version == OLDEST:
         # It has no --dry-run yet; its preflight does the discovery and reads every ConfigMap.
         arguments[1:1] = ["phase", "preflight"]
     else:
@@ -150,7 +149,7 @@ async def test_stock_kubeadm_makes_a_token_and_joins_with_it(version: str, serve
 async def test_a_bootstrap_token_reads_what_a_joining_host_needs(version: str, server: ApiServer) -> None:
     await eventually(lambda: install(server.client, objects(version, server)), but=Unavailable)
     bootstrapper = server.client_of("system:bootstrap:abcdef", "system:bootstrappers:kubeadm:default-node-token")
-    name = "kubelet-config-1.20" if version == "v1.20.2" else "kubelet-config"
+    name = "kubelet-config-1.20" if version == OLDEST else "kubelet-config"
     for wanted in ("kubeadm-config", name, "kube-proxy"):
         # An authorizer learns of a new role a moment later.
         found = await eventually(lambda w=wanted: bootstrapper.get("ConfigMap", w, "kube-system"), but=ApiError)  # type: ignore[misc]
@@ -182,7 +181,7 @@ async def test_a_node_is_marked_once_and_keeps_what_it_had(version: str, server:
     assert mark_node(marked, node, cluster) == {}
     assert marked["spec"]["podCIDRs"] == ["10.244.0.0/24"]
     assert marked["metadata"]["labels"]["zone"] == "a"
-    role = "master" if version == "v1.20.2" else "control-plane"
+    role = "master" if version == OLDEST else "control-plane"
     keys = {t["key"] for t in marked["spec"]["taints"]}
     assert {"node.kubernetes.io/not-ready", f"node-role.kubernetes.io/{role}", "own"} <= keys
     assert await server.client.node_ready("m1") == (False, "the kubelet of m1 has not reported yet")

@@ -48,7 +48,7 @@ def by_key(objects: Iterable[Mapping[str, Any]]) -> dict[str, Any]:
 
 
 def meaning(item: Mapping[str, Any]) -> Any:
-    """An object without what says nothing: zero values, order, defaults, checksums, images, this run's authority."""
+    """An object without what says nothing: zero values, order, defaults, checksums, this run's authority."""
     result = dict(item)
     if item["kind"] == "ConfigMap":
         result["data"] = {name: parsed(text) for name, text in item["data"].items()}
@@ -69,7 +69,6 @@ def parsed(text: str) -> Any:
         return text
     if not isinstance(content, dict):
         return text
-    content.pop("imageRepository", None)
     return no_false(content)
 
 
@@ -83,7 +82,7 @@ def no_false(value: Any) -> Any:
 
 def sorted_by_name(value: Any) -> Any:
     if isinstance(value, Mapping):
-        return {key: sorted_by_name(item) for key, item in value.items() if key != "image"}
+        return {key: sorted_by_name(item) for key, item in value.items()}
     if isinstance(value, list):
         items = [sorted_by_name(item) for item in value]
         named = all(isinstance(item, Mapping) and "name" in item for item in items)

@@ -20,8 +20,6 @@ from tests.lab.artifacts import programs
 @pytest.mark.parametrize("name", [*CONTROL_PLANE_COMPONENTS, "kubelet"])
 def test_flags_are_known(name: str, theirs: Stock, spec: NodeSpec, facts: HostFacts) -> None:
     program = programs(theirs.version) / name
-    if not program.exists():
-        pytest.skip(f"the artifacts of {theirs.version} hold no {name}")
     context = Context(spec, facts)
     if name == "kubelet":
         given = tuple(f"--{flag}={value}" for flag, value in flags(context).items())
@@ -31,7 +29,6 @@ def test_flags_are_known(name: str, theirs: Stock, spec: NodeSpec, facts: HostFa
     assert ask(program, *given, "--no-such-flag=1") != 0
 
 
-@pytest.mark.skipif(len(VERSIONS) < 2, reason="the artifacts hold one version only")
 @pytest.mark.parametrize("name", REMOVED_FLAGS)
 def test_an_upgrade_knows_every_flag_that_is_gone(name: str) -> None:
     """An operator's flag that the new version does not know would stop it at its first start."""

@@ -35,11 +35,11 @@ from kubefort_coordinator.phases.keys import CompleteRotation, RecordKeyStep
 from kubefort_coordinator.records import ClusterRecord, HostRecord, Settings
 
 from tests.integration.clients.processes import Process, eventually, free_ports
-from tests.lab.artifacts import programs
+from tests.lab.artifacts import CURRENT, programs
 
 pytestmark = pytest.mark.timeout(900)
 
-VERSION, ADDRESS, NAME = "v1.36.2", "127.0.0.77", "cp1"
+VERSION, ADDRESS, NAME = CURRENT, "127.0.0.77", "cp1"
 PATIENCE_S = 300.0
 IMAGES = tuple(
     Artifact("image", name, "0" * 64, 1, f"example.org/{name}:1")

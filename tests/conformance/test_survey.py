@@ -9,14 +9,14 @@ import pytest
 from kubefort_coordinator.kubernetes import apis, metrics, workloads
 
 from tests.conformance.api_server import ApiServer, api_server
-from tests.lab.artifacts import obtainable
+from tests.lab.artifacts import CURRENT, OLDEST
 
 pytestmark = pytest.mark.timeout(300)
 
 NAMESPACE = "default"
 
 
-@pytest.fixture(params=[each for each in ("v1.20.2", "v1.36.2") if each in obtainable()], scope="module")
+@pytest.fixture(params=[OLDEST, CURRENT], scope="module")
 def version(request: pytest.FixtureRequest) -> str:
     return str(request.param)
 
@@ -42,7 +42,7 @@ async def test_requests_are_counted_and_failed_ones_among_them(server: ApiServer
 
 
 async def test_who_uses_an_api_that_goes_is_found_out(version: str, server: ApiServer) -> None:
-    old = version == "v1.20.2"
+    old = version == OLDEST
     await server.client.apply(ingress("networking.k8s.io/v1beta1" if old else "networking.k8s.io/v1"))
     gone = metrics.DeprecatedApi("networking.k8s.io", "v1beta1", "ingresses", "1.22")
     assert (gone in metrics.deprecated(await server.client.metrics())) is old

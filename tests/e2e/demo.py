@@ -7,10 +7,11 @@ import sys
 from tests.cluster import blackout, checks, holder_cut
 from tests.cluster.operator import Operator
 from tests.lab import Lab
+from tests.lab.artifacts import CURRENT
 from tests.lab.shell import LabError
 
 LAB = "demo"
-VERSION = "v1.36.2"
+VERSION = CURRENT
 
 
 def up() -> None:

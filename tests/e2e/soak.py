@@ -3,7 +3,7 @@
 CUTS (30)           how many; every third is one of all hosts
 MODE (static-pod)   how the control plane runs; mixed: each component of each host as chance will have it
 SEED                of the random choices; printed
-VERSION (v1.36.2)   of Kubernetes
+VERSION (v1.34.3)   of Kubernetes
 
 Exits non-zero when anything that was acknowledged is lost, or the cluster is not whole again without anybody's help;
 then the hosts' logs are in build/logs/soak.
@@ -20,6 +20,7 @@ from tests.cluster import blackout, checks, modes
 from tests.cluster.load import Load
 from tests.cluster.operator import REPOSITORY, Operator
 from tests.lab import Host, Lab
+from tests.lab.artifacts import CURRENT
 from tests.lab.shell import LabError
 
 LOGS = REPOSITORY / "build" / "logs" / "soak"
@@ -68,7 +69,7 @@ def main() -> int:
     print(repeat, flush=True)
     dice = random.Random(seed)
     with Lab("soak") as lab:
-        operator = Operator.with_hosts(lab, "trixie", os.environ.get("VERSION") or "v1.36.2", 3, 1)
+        operator = Operator.with_hosts(lab, "trixie", os.environ.get("VERSION") or CURRENT, 3, 1)
         try:
             modes.build(operator, mode, dice)
             checks.deploy_echo(operator)

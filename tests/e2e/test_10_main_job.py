@@ -6,15 +6,15 @@ import pytest
 
 from tests.cluster import blackout, checks, holder_cut
 from tests.cluster.operator import ADMIN, Operator
-from tests.lab import Lab, artifacts
+from tests.lab import Lab
+from tests.lab.artifacts import CURRENT
 
 pytestmark = pytest.mark.timeout(1500)
 
 
 @pytest.fixture(scope="module")
 def operator(lab: Lab) -> Operator:
-    version = artifacts.best()
-    operator = Operator.with_hosts(lab, artifacts.RELEASES[version].suite, version, 3, 2)
+    operator = Operator.with_hosts(lab, "trixie", CURRENT, 3, 2)
     operator.build()
     checks.deploy_echo(operator)
     return operator

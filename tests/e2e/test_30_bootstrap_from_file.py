@@ -8,15 +8,15 @@ import pytest
 
 from tests.cluster import checks
 from tests.cluster.operator import Operator
-from tests.lab import Lab, artifacts
+from tests.lab import Lab
+from tests.lab.artifacts import CURRENT
 
 pytestmark = pytest.mark.timeout(900)
 
 
 @pytest.fixture(scope="module")
 def operator(lab: Lab) -> Operator:
-    version = artifacts.best()
-    operator = Operator.with_hosts(lab, artifacts.RELEASES[version].suite, version, 3, 1)
+    operator = Operator.with_hosts(lab, "trixie", CURRENT, 3, 1)
     operator.build_from_file()
     checks.deploy_echo(operator)
     return operator

@@ -10,13 +10,14 @@ from tests.cluster import checks, leftovers
 from tests.cluster.drift import LATER, Case, is_put_right
 from tests.cluster.operator import BUNDLE, Operator
 from tests.lab import Host, Lab
+from tests.lab.artifacts import CURRENT
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
 
 PKI = "/etc/kubernetes/pki"
 MANIFESTS = "/etc/kubernetes/manifests"
 KEPT = "/var/lib/kubefort/secrets/certificates"
-SCHEDULER = "crictl pods --state ready --name kube-scheduler --quiet"
+SCHEDULER = "pgrep -x kube-scheduler"
 
 CASES = (
     Case(
@@ -59,8 +60,8 @@ CASES = (
     ),
     Case(
         "certificate that is renewed: whoever does not read it again is made anew",
-        f"{SCHEDULER} >/run/old-pod && rm /etc/kubernetes/scheduler.conf {KEPT}/scheduler.conf.pem",
-        f'new=$({SCHEDULER}) && test -n "$new" -a "$new" != "$(cat /run/old-pod)"',
+        f"{SCHEDULER} >/run/old-process && rm /etc/kubernetes/scheduler.conf {KEPT}/scheduler.conf.pem",
+        f'new=$({SCHEDULER}) && test -n "$new" -a "$new" != "$(cat /run/old-process)"',
         "kube-scheduler.yaml: +    kubefort.io/read-at-start",
     ),
     Case(
@@ -88,11 +89,11 @@ CASES = (
         "! grep -q ^/dev/sdx /etc/fstab",
         "/dev/sdx",
     ),
-    Case("lost link", "rm /usr/local/bin/crictl", "test -x /usr/local/bin/crictl", "/usr/local/bin/crictl"),
+    Case("lost link", "rm /usr/local/bin/etcdctl", "test -x /usr/local/bin/etcdctl", "/usr/local/bin/etcdctl"),
     Case(
         "damaged program",
-        "printf x >>/opt/kubefort/bin/v1.36.2/crictl",
-        'test "$(tail -c 1 /opt/kubefort/bin/v1.36.2/crictl)" != x',
+        f"printf x >>/opt/kubefort/bin/{CURRENT}/etcdctl",
+        f'test "$(tail -c 1 /opt/kubefort/bin/{CURRENT}/etcdctl)" != x',
         "sha256",
     ),
     Case(
@@ -114,7 +115,7 @@ CASES = (
 
 @pytest.fixture(scope="module")
 def operator(lab: Lab) -> Iterator[Operator]:
-    operator = Operator.with_hosts(lab, "trixie", "v1.36.2", 1, 0)
+    operator = Operator.with_hosts(lab, "trixie", CURRENT, 1, 0)
     operator.install()
     yield operator
     print(f"\n{operator.steps.table()}")

@@ -10,6 +10,7 @@ from tests.cluster import checks
 from tests.cluster.drift import Case, is_put_right
 from tests.cluster.operator import Operator
 from tests.lab import Lab
+from tests.lab.artifacts import CURRENT
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
 
@@ -42,12 +43,12 @@ CASES = (
     Case(
         "containerd restarted",
         "systemctl restart containerd",
-        "systemctl is-active containerd && crictl ps --quiet --name '^etcd$' | grep -q .",
+        "systemctl is-active containerd && ctr -n k8s.io tasks list | grep -qw $(pgrep -x etcd)",
     ),
     Case(
         "containerd stopped, as an upgrade of its package does",
         "systemctl stop containerd",
-        "systemctl is-active containerd && crictl ps --quiet --name '^etcd$' | grep -q .",
+        "systemctl is-active containerd && ctr -n k8s.io tasks list | grep -qw $(pgrep -x etcd)",
         "containerd.service: is inactive",
     ),
     Case(
@@ -79,7 +80,7 @@ CASES = (
 
 @pytest.fixture(scope="module")
 def operator(lab: Lab) -> Iterator[Operator]:
-    operator = Operator.with_hosts(lab, "trixie", "v1.36.2", 1, 1)
+    operator = Operator.with_hosts(lab, "trixie", CURRENT, 1, 1)
     operator.build_from_file()
     checks.nodes_ready(operator, 180)
     for component, mode in (("kube-scheduler", "docker"), ("kube-controller-manager", "systemd")):

@@ -10,6 +10,7 @@ import pytest
 from tests.cluster import checks
 from tests.cluster.operator import Operator
 from tests.lab import Host, Lab
+from tests.lab.artifacts import CURRENT
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(2400)]
 
@@ -33,7 +34,7 @@ BOUND_S = 420.0
 
 @pytest.fixture(scope="module")
 def operator(lab: Lab) -> Iterator[Operator]:
-    operator = Operator.with_hosts(lab, "trixie", "v1.36.2", 3, 0)
+    operator = Operator.with_hosts(lab, "trixie", CURRENT, 3, 0)
     operator.install()
     settings = json.loads(operator.cluster_file())
     del settings["hosts"]

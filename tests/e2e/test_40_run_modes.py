@@ -15,13 +15,14 @@ from tests.cluster.load import Load
 from tests.cluster.modes import COMPONENTS, ways
 from tests.cluster.operator import Operator
 from tests.lab import Lab
+from tests.lab.artifacts import CURRENT
 
 pytestmark = [pytest.mark.timeout(3000), pytest.mark.slow]
 
 
 @pytest.fixture(scope="module")
 def operator(lab: Lab) -> Operator:
-    operator = Operator.with_hosts(lab, "trixie", "v1.36.2", 3, 0)
+    operator = Operator.with_hosts(lab, "trixie", CURRENT, 3, 0)
     operator.build_from_file()
     checks.deploy_echo(operator)
     checks.whole(operator)

@@ -14,6 +14,7 @@ from tests.cluster import blackout, checks
 from tests.cluster.modes import COMPONENTS, MODES, PROCESSES, one_in_each, running, ways
 from tests.cluster.operator import ADMIN, JOIN, Operator
 from tests.lab import Host, Lab, each
+from tests.lab.artifacts import CURRENT
 from tests.lab.shell import run
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
@@ -21,7 +22,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
 
 @pytest.fixture(scope="module")
 def operator(lab: Lab) -> Operator:
-    operator = Operator.with_hosts(lab, "trixie", "v1.36.2", 3, 0)
+    operator = Operator.with_hosts(lab, "trixie", CURRENT, 3, 0)
     one_in_each(operator)
     operator.build_from_file()
     checks.deploy_echo(operator)

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import json
-
 import pytest
 
 from tests.bench.bootstrap import VERSION
@@ -11,7 +9,7 @@ from tests.bench.kubeadm_peer import Peer
 from tests.bench.prepared import give
 from tests.cluster import checks
 from tests.cluster.operator import Operator
-from tests.lab import Lab, bundle
+from tests.lab import Lab
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1200)]
 
@@ -34,9 +32,7 @@ def test_it_joins_a_worker(operator: Operator, lab: Lab) -> None:
     """The worker has a runtime, kubelet and kubeadm, but nothing of ours."""
     worker = lab.create("stock")
     give(worker, "/usr/local/bin", VERSION)
-    manifest = json.loads((bundle.ensure(VERSION) / "manifest.json").read_text())
-    pause = next(line["ref"] for line in manifest["artifacts"] if line["name"] == "pause")
-    peer = Peer([operator.first], [worker], VERSION, pause)
+    peer = Peer([operator.first], [worker], VERSION)
     peer.prepare_host(worker)
     operator.first.run("ip", "route", "replace", peer.subnet(worker), "via", worker.address)
 

@@ -11,9 +11,10 @@ from tests.cluster import checks
 from tests.cluster.operator import BUNDLE, CLUSTER_FILE, Operator
 from tests.cluster.patience import bootstrap
 from tests.lab import Lab, bundle
+from tests.lab.artifacts import CURRENT
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1200)]
-VERSION = "v1.36.2"
+VERSION = CURRENT
 LOGS = "/var/log/kubernetes"
 TAINT = {"key": "dedicated", "value": "db", "effect": "NoSchedule"}
 SETTINGS = {

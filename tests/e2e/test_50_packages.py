@@ -12,6 +12,7 @@ from tests.cluster import checks
 from tests.cluster.operator import PACKAGES, Operator
 from tests.cluster.releases import release
 from tests.lab import Host, Lab
+from tests.lab.artifacts import CURRENT, OLDEST
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
 NEWER = "0.1.0+newer"
@@ -24,7 +25,7 @@ OTHERS = re.compile(
 )
 
 
-@pytest.fixture(scope="module", params=[("bookworm", "v1.20.2"), ("trixie", "v1.36.2")], ids=["bookworm", "trixie"])
+@pytest.fixture(scope="module", params=[("bookworm", OLDEST), ("trixie", CURRENT)], ids=["bookworm", "trixie"])
 def operator(request: pytest.FixtureRequest, lab: Lab) -> Operator:
     suite, version = request.param
     return Operator(lab, suite, version, [lab.create(suite, suite)], [])

@@ -14,10 +14,11 @@ from tests.cluster import checks
 from tests.cluster.operator import BUNDLE, CLUSTER_FILE, JOIN, Operator
 from tests.cluster.typed import Typed
 from tests.lab import Host, Lab, bundle
+from tests.lab.artifacts import CURRENT
 from tests.lab.shell import LabError
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
-VERSION = "v1.36.2"
+VERSION = CURRENT
 FAILED, UNREACHABLE, INTERRUPTED = 1, 4, 130
 INIT = ("kfctl", "init", f"--bundle={BUNDLE}")
 
@@ -107,7 +108,7 @@ def test_a_port_that_is_taken(one: Host, operator: Operator, port: str) -> None:
 @pytest.mark.parametrize(
     ("text", "says"),
     [
-        ("kubernetesVersion: v1.36.2\nhots: []\n", r":2:1: hots: unknown key"),
+        (f"kubernetesVersion: {VERSION}\nhots: []\n", r":2:1: hots: unknown key"),
         ("kubernetesVersion: [1]\n", r":1:20: kubernetesVersion"),
         ("a: &x [1]\nb: [*x, *x]\n", r":2:5: the alias \*x"),
     ],

@@ -11,9 +11,10 @@ from tests.cluster.operator import BUNDLE, Operator
 from tests.cluster.typed import Typed
 from tests.e2e.test_60_bad_input import FAILED, fails
 from tests.lab import Lab
+from tests.lab.artifacts import CURRENT
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1200)]
-VERSION, NEXT = "v1.36.2", "v1.36.3"
+VERSION, NEXT = CURRENT, "v1.34.99"
 BUNDLES = "/var/lib/kubefort/coordinator/bundles"
 FILL = """until [ -e "$1" ]; do :; done
 exec fallocate --length=$(($(stat -f -c "%a * %S" /var/lib) - 50 * 1048576)) /var/lib/.lab-fill"""

@@ -12,6 +12,7 @@ from tests.cluster import checks
 from tests.cluster.load import Load
 from tests.cluster.operator import BUNDLE, Operator
 from tests.lab import Lab, balancers
+from tests.lab.artifacts import CURRENT
 
 pytestmark = [pytest.mark.timeout(1800), pytest.mark.slow]
 
@@ -28,7 +29,7 @@ CHANGES = (
 
 @pytest.fixture(scope="module")
 def operator(lab: Lab) -> Operator:
-    operator = Operator.with_hosts(lab, "trixie", "v1.36.2", 3, 1)
+    operator = Operator.with_hosts(lab, "trixie", CURRENT, 3, 1)
     operator.install()
     operator.first.put(balancers.ensure(operator.version, BALANCER_IMAGES), BUNDLE)
     operator.bootstrap(f"--bundle={BUNDLE}")

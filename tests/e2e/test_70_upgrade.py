@@ -9,10 +9,11 @@ import pytest
 from tests.cluster import checks, web
 from tests.cluster.operator import Operator
 from tests.lab import Lab, bundle
+from tests.lab.artifacts import CURRENT, PREVIOUS_MINOR
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(2400)]
 
-OLD, NEW = "v1.35.6", "v1.36.2"
+OLD, NEW = PREVIOUS_MINOR, CURRENT
 NEW_BUNDLE = "/root/bundle-new"
 
 

@@ -1,4 +1,4 @@
-"""v1.35.6 → v1.36.2 with etcd 3.5 → 3.6, a host in each run mode, under load."""
+"""A minor upgrade with etcd 3.4 → 3.5, a host in each run mode, under load."""
 
 from __future__ import annotations
 
@@ -7,26 +7,27 @@ import pytest
 from tests.cluster import checks, modes, web
 from tests.cluster.operator import Operator
 from tests.lab import Lab, bundle
+from tests.lab.artifacts import CURRENT, PREVIOUS_MINOR
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(2400)]
 
-OLD, NEW = "v1.35.6", "v1.36.2"
+OLD, NEW = PREVIOUS_MINOR, CURRENT
 TURNS = "/var/lib/kubefort/turns"
 
 
 def test_nobody_notices_and_etcd_knows_no_way_back(lab: Lab) -> None:
     operator = Operator.with_hosts(lab, "trixie", OLD, 3, 0)
     modes.one_in_each(operator)
-    operator.build_from_file(bundle.with_etcd(OLD, of="v1.21.0-lab"))
+    operator.build_from_file(bundle.ensure(OLD, etcd_suite="bookworm"))
     web.deploy(operator)
-    operator.add_bundle(bundle.ensure(NEW))
-    assert checks.etcd_minors(operator) == {"3.5"}
+    operator.add_bundle(bundle.ensure(NEW, etcd_suite="trixie"))
+    assert checks.etcd_minors(operator) == {"3.4"}
     gate = f"sh -c 'kubectl get nodes && echo $KUBEFORT_HOSTS >>{TURNS}'"
     with web.unnoticed(operator, "upgrade"):
         said = operator.kfctl("upgrade", "apply", NEW, f"--gate-command={gate}", "--bandwidth=200", timeout=1500)
     assert "no way back" in said
     assert {*operator.first.read(TURNS).split()} == {"cp1", "cp2", "cp3"}
-    assert (checks.kubelets(operator), checks.etcd_minors(operator)) == ({NEW}, {"3.6"})
+    assert (checks.kubelets(operator), checks.etcd_minors(operator)) == ({NEW}, {"3.5"})
     for host, mode in zip(operator.hosts, modes.MODES, strict=True):
         assert [modes.ways(host, name) for name in modes.COMPONENTS] == [[mode]] * 4
     checks.healthy(operator)

@@ -8,7 +8,8 @@ import pytest
 
 from tests.cluster import checks
 from tests.cluster.operator import Operator
-from tests.lab import Lab, artifacts
+from tests.lab import Lab
+from tests.lab.artifacts import CURRENT
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(2400)]
 
@@ -18,8 +19,7 @@ COPY = f"/var/lib/kubefort/snapshots/{SNAPSHOT}.db.gz.age"
 
 @pytest.fixture(scope="module")
 def operator(lab: Lab) -> Operator:
-    version = artifacts.best()
-    operator = Operator.with_hosts(lab, artifacts.RELEASES[version].suite, version, 3, 1)
+    operator = Operator.with_hosts(lab, "trixie", CURRENT, 3, 1)
     operator.build_from_file()
     checks.deploy_echo(operator)
     checks.whole(operator)

@@ -10,7 +10,8 @@ import pytest
 from tests.cluster import checks
 from tests.cluster.operator import BUNDLE, Operator
 from tests.cluster.typed import Typed
-from tests.lab import Host, Lab, artifacts, bundle
+from tests.lab import Host, Lab, bundle
+from tests.lab.artifacts import CURRENT
 from tests.lab.shell import LabError
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(3000)]
@@ -21,8 +22,7 @@ BACKUP, SNAPSHOT = "/root/coordinator.age", "/root/etcd.db.gz.age"
 
 @pytest.fixture(scope="module")
 def operator(lab: Lab) -> Operator:
-    version = artifacts.best()
-    operator = Operator.with_hosts(lab, artifacts.RELEASES[version].suite, version, 3, 1)
+    operator = Operator.with_hosts(lab, "trixie", CURRENT, 3, 1)
     operator.build_from_file()
     checks.deploy_echo(operator)
     checks.whole(operator)
@@ -77,7 +77,7 @@ def test_new_hosts_get_the_cluster_back_when_all_control_planes_are_gone(
     gone = list(operator.control_planes)
     lab.cut_power(*gone)
 
-    new = lab.create("cp9", artifacts.RELEASES[operator.version].suite)
+    new = lab.create("cp9", operator.suite)
     operator.control_planes[:] = [new]
     operator.install_on(new)
     restore(operator, new, tmp_path / "backup")

@@ -1,37 +1,39 @@
-"""On bookworm, a host in each run mode, under load: kubelet, containerd, Kubernetes, etcd, each alone. In order."""
+"""A host in each run mode, under load: kubelet, containerd, Kubernetes, etcd, each alone. In order."""
 
 from __future__ import annotations
+
+import re
 
 import pytest
 
 from tests.cluster import checks, modes, web
 from tests.cluster.operator import Operator
-from tests.lab import Lab, bundle, each
+from tests.lab import Lab, bundle, debian, each
+from tests.lab.artifacts import CURRENT, PREVIOUS_MINOR, PREVIOUS_PATCH
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(2400)]
 
-OLD, PATCH, NEW = "v1.20.2", "v1.20.3", "v1.21.0-lab"
-CONTAINERD = "1.6.99-1"
+OLD, NEW = PREVIOUS_PATCH, CURRENT
 
-# The host's only source of packages: its own containerd, with another version stamp.
-REPOSITORY = f"""
-mkdir -p /srv/repository/tree/DEBIAN && cd /srv/repository
-dpkg -L containerd | grep -v -e ^/etc -e ^/usr/share -e '^/lib$' | tar -c --no-recursion -T - | tar -xC tree
-sed -i 's/1\\.6\\.20/1.6.99/g' tree/usr/bin/containerd
-dpkg -s containerd | grep -E '^(Package|Architecture|Maintainer|Depends|Description):' >tree/DEBIAN/control
-echo 'Version: {CONTAINERD}' >>tree/DEBIAN/control
-dpkg-deb -Znone --build tree new.deb
-(cat tree/DEBIAN/control; stat --printf 'Filename: ./%n\\nSize: %s\\nSHA256: ' new.deb; sha256sum new.deb | cut -c-64) >Packages
-rm -rf tree /etc/apt/sources.list.d/*
+# Make /srv/repository/new.deb the host's only source of packages.
+REPOSITORY = """
+cd /srv/repository
+(dpkg-deb --field new.deb; stat --printf 'Filename: ./%n\\nSize: %s\\nSHA256: ' new.deb; sha256sum new.deb | cut -c-64) >Packages
+rm -rf /etc/apt/sources.list.d/*
 echo 'deb [trusted=yes] file:/srv/repository ./' >/etc/apt/sources.list
 """  # noqa: E501
 
 
 @pytest.fixture(scope="module")
 def operator(lab: Lab) -> Operator:
-    operator = Operator.with_hosts(lab, "bookworm", OLD, 3, 0)
+    """The hosts start with bookworm's containerd 1.6 and etcd 3.4."""
+    operator = Operator.with_hosts(lab, "trixie", OLD, 3, 0)
+    for host in operator.hosts:
+        host.put(debian.archive("bookworm", "containerd"), "/root/containerd.deb")
+        host.put(debian.archive("trixie", "containerd"), "/srv/repository/new.deb")
+    each(lambda host: host.run("dpkg", "--install", "/root/containerd.deb", timeout=180), operator.hosts)
     modes.one_in_each(operator)
-    operator.build_from_file()
+    operator.build_from_file(bundle.ensure(OLD, etcd_suite="bookworm"))
     web.deploy(operator)
     return operator
 
@@ -40,12 +42,18 @@ def processes(operator: Operator, name: str) -> list[str]:
     return [host.run("pgrep", "-x", name) for host in operator.hosts]
 
 
+def containerd_minors(operator: Operator) -> set[str]:
+    """Return the versions of the running daemons, such as 1.7."""
+    outputs = (host.run("ctr", "version").partition("Server")[2] for host in operator.hosts)
+    return {re.findall(r"Version: +v?(\d+\.\d+)", output)[0] for output in outputs}
+
+
 def test_kubelet_alone(operator: Operator) -> None:
-    operator.add_bundle(bundle.ensure(PATCH))
+    operator.add_bundle(bundle.ensure(NEW, etcd_suite="bookworm"))
     before = processes(operator, "kube-apiserver")
     with web.unnoticed(operator, "kubelet"):
-        operator.kfctl("upgrade", "component", "kubelet", PATCH)
-    assert checks.kubelets(operator) == {PATCH}
+        operator.kfctl("upgrade", "component", "kubelet", NEW)
+    assert checks.kubelets(operator) == {NEW}
     assert processes(operator, "kube-apiserver") == before
 
 
@@ -54,26 +62,23 @@ def test_containerd_alone_after_a_version_that_nobody_has(operator: Operator) ->
     wrong = ("kfctl", "upgrade", "component", "containerd", "9.9")
     code, said = operator.first.run_coded(*wrong, check=False, timeout=300)
     assert (code, "9.9 could not be installed" in said) == (1, True), said
+    package = operator.first.run("dpkg-deb", "--field", "/srv/repository/new.deb", "Version").strip()
+    assert containerd_minors(operator) == {"1.6"}
     with web.unnoticed(operator, "containerd"):
-        operator.kfctl("upgrade", "component", "containerd", CONTAINERD)
-    assert all("1.6.99" in host.run("ctr", "version").partition("Server")[2] for host in operator.hosts)
+        operator.kfctl("upgrade", "component", "containerd", package)
+    assert containerd_minors(operator) == {"1.7"}
 
 
-def test_kubernetes_while_etcd_stays(operator: Operator) -> None:
-    operator.add_bundle(bundle.with_etcd(NEW, of=OLD))
+def test_kubernetes_patch_release_keeps_etcd(operator: Operator) -> None:
     with web.unnoticed(operator, NEW):
         operator.kfctl("upgrade", "apply", NEW)
     assert (checks.kubelets(operator), checks.etcd_minors(operator)) == ({NEW}, {"3.4"})
 
 
-def test_etcd_alone_one_minor_at_a_time(operator: Operator) -> None:
-    operator.add_bundle(bundle.with_etcd(PATCH, of=NEW))
-    operator.add_bundle(bundle.ensure("v1.36.2"))
-    code, said = operator.first.run_coded("kfctl", "upgrade", "component", "etcd", "v1.36.2", check=False)
-    assert (code, "one at a time" in said) == (1, True), said
-    for version, minor in ((PATCH, "3.5"), ("v1.36.2", "3.6")):
-        with web.unnoticed(operator, f"etcd {minor}"):
-            operator.kfctl("upgrade", "component", "etcd", version)
-        assert checks.etcd_minors(operator) == {minor}
+def test_etcd_alone_from_another_bundle(operator: Operator) -> None:
+    operator.add_bundle(bundle.ensure(PREVIOUS_MINOR, etcd_suite="trixie"))
+    with web.unnoticed(operator, "etcd 3.5"):
+        operator.kfctl("upgrade", "component", "etcd", PREVIOUS_MINOR)
+    assert checks.etcd_minors(operator) == {"3.5"}
     operator.kfctl("etcd", "snapshot", "save")
     checks.healthy(operator)

@@ -10,13 +10,14 @@ from tests.cluster import checks, web
 from tests.cluster.load import Available, Load
 from tests.cluster.operator import JOIN, Operator
 from tests.lab import Lab
+from tests.lab.artifacts import CURRENT
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
 
 
 @pytest.fixture(scope="module")
 def operator(lab: Lab) -> Operator:
-    operator = Operator.with_hosts(lab, "trixie", "v1.36.2", 3, 2)
+    operator = Operator.with_hosts(lab, "trixie", CURRENT, 3, 2)
     operator.build()
     checks.deploy_echo(operator)
     web.deploy(operator)

@@ -19,13 +19,14 @@ from tests.cluster.load import Load
 from tests.cluster.operator import ADMIN, BUNDLE, CLUSTER_FILE, Operator
 from tests.cluster.patience import bootstrap
 from tests.lab import Lab, bundle
+from tests.lab.artifacts import CURRENT
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(3600)]
 
 
 @pytest.fixture(scope="module")
 def operator(lab: Lab) -> Operator:
-    operator = Operator.with_hosts(lab, "trixie", "v1.36.2", 3, 1)
+    operator = Operator.with_hosts(lab, "trixie", CURRENT, 3, 1)
     operator.install()
     operator.first.put(bundle.ensure(operator.version), BUNDLE)
     operator.first.write(CLUSTER_FILE, json.dumps(json.loads(operator.cluster_file()) | {"encryptionAtRest": True}))

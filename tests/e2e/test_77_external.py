@@ -15,11 +15,12 @@ from tests.cluster import checks
 from tests.cluster.operator import Operator
 from tests.cluster.outside import Outside
 from tests.lab import Host, Lab, bundle
+from tests.lab.artifacts import CURRENT, PREVIOUS_MINOR
 from tests.lab.shell import LabError
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
 
-OLD, NEW = "v1.35.6", "v1.36.2"
+OLD, NEW = PREVIOUS_MINOR, CURRENT
 
 
 def start_etcd(host: Host, authority: Outside) -> str:

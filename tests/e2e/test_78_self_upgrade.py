@@ -12,6 +12,7 @@ from tests.cluster.operator import PACKAGES, REPOSITORY, Operator
 from tests.cluster.releases import release
 from tests.cluster.typed import Typed
 from tests.lab import Host, Lab
+from tests.lab.artifacts import CURRENT
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
 
@@ -20,7 +21,7 @@ BAD, GOOD = f"{__version__}+bad", f"{__version__}+good"
 
 @pytest.fixture(scope="module")
 def operator(lab: Lab) -> Operator:
-    operator = Operator.with_hosts(lab, "trixie", "v1.36.2", 1, 1)
+    operator = Operator.with_hosts(lab, "trixie", CURRENT, 1, 1)
     operator.build_from_file()
     operator.first.put(REPOSITORY / "dist", "/root/former")
     return operator

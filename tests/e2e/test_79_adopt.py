@@ -9,10 +9,11 @@ from tests.cluster import checks, web
 from tests.cluster.operator import BUNDLE, JOIN, Operator
 from tests.cluster.typed import Typed
 from tests.lab import Host, Lab, bundle, each
+from tests.lab.artifacts import CURRENT, PREVIOUS_MINOR
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(2400)]
 
-OLD, NEW = "v1.35.6", "v1.36.2"
+OLD, NEW = PREVIOUS_MINOR, CURRENT
 AS_IF_PULLED = "ctr -n k8s.io images ls -q | xargs -I{} ctr -n k8s.io images label {} kubefort.io/import="
 SCHEDULER = "/etc/kubernetes/manifests/kube-scheduler.yaml"
 

@@ -11,6 +11,7 @@ from tests.cluster import checks
 from tests.cluster.operator import Operator
 from tests.cluster.typed import Typed
 from tests.lab import Host, Lab
+from tests.lab.artifacts import CURRENT
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
 
@@ -20,7 +21,7 @@ FAIL_OVER_S = 15.0
 
 @pytest.fixture(scope="module")
 def operator(lab: Lab) -> Operator:
-    operator = Operator.with_hosts(lab, "trixie", "v1.36.2", 3, 0)
+    operator = Operator.with_hosts(lab, "trixie", CURRENT, 3, 0)
     operator.settings["store"] = "etcd"
     operator.build_from_file()
     return operator

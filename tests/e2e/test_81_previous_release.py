@@ -9,6 +9,7 @@ import pytest
 from tests.cluster import checks, releases
 from tests.cluster.operator import Operator
 from tests.lab import Lab
+from tests.lab.artifacts import CURRENT
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
 
@@ -21,7 +22,7 @@ def previous(tmp_path_factory: pytest.TempPathFactory) -> list[Path]:
 @pytest.mark.parametrize("older", ["w1", "cp1"])
 def test_a_worker_joins(previous: list[Path], older: str) -> None:
     with Lab("previous-release") as lab:
-        operator = Operator.with_hosts(lab, "trixie", "v1.36.2", 1, 1)
+        operator = Operator.with_hosts(lab, "trixie", CURRENT, 1, 1)
         for host in operator.hosts:
             operator.install_on(host, previous if host.name == older else None)
         operator.init()

@@ -10,10 +10,11 @@ from tests.cluster import checks
 from tests.cluster.operator import Operator
 from tests.cluster.typed import Typed
 from tests.lab import Lab, bundle
+from tests.lab.artifacts import CURRENT, PREVIOUS_MINOR
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
 
-OLD, NEW = "v1.35.6", "v1.36.2"
+OLD, NEW = PREVIOUS_MINOR, CURRENT
 BROKEN = "/root/broken"
 
 

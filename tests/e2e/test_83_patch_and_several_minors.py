@@ -1,7 +1,4 @@
-"""A host in each run mode and a worker, under load: a patch release, then two minors in a row. In order.
-
-The lab's v1.35.7 and v1.37.0 are v1.35.6 and v1.36.2 with another version stamp.
-"""
+"""A host in each run mode and a worker, under load: a patch release, then two minors in a row. In order."""
 
 from __future__ import annotations
 
@@ -13,10 +10,11 @@ from tests.cluster import checks, modes, web
 from tests.cluster.operator import Operator
 from tests.cluster.typed import Typed
 from tests.lab import Lab, bundle
+from tests.lab.artifacts import CURRENT, PREVIOUS_MINOR
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(2400)]
 
-OLD, PATCH, BETWEEN, NEW = "v1.35.6", "v1.35.7", "v1.36.2", "v1.37.0"
+OLD, PATCH, BETWEEN, NEW = "v1.32.2", "v1.32.3", PREVIOUS_MINOR, CURRENT
 NSENTER = "/usr/bin/nsenter"
 
 

@@ -18,12 +18,13 @@ from tests.cluster.operator import BUNDLE, CLUSTER_FILE, Operator
 from tests.cluster.patience import bootstrap, rejoin, reset
 from tests.cluster.storm import Storm, Strike
 from tests.lab import Host, Lab, bundle, each
+from tests.lab.artifacts import CURRENT
 from tests.lab.shell import say
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(4 * 3600)]
 INSTANTS = int(os.environ.get("KUBEFORT_INSTANTS", "3"))
 SEED = os.environ.get("KUBEFORT_SEED") or time.strftime("%Y-%m-%d")
-VERSION = "v1.36.2"
+VERSION = CURRENT
 
 
 def cut_power(host: Host) -> None:

@@ -12,9 +12,10 @@ from tests.cluster.deaths import around, deaths, dying_around_every_resource, jo
 from tests.cluster.operator import BUNDLE, CLUSTER_FILE, Operator
 from tests.cluster.patience import bootstrap, rejoin, reset, type_until_done
 from tests.lab import Lab, bundle
+from tests.lab.artifacts import CURRENT
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
-VERSION = "v1.36.2"
+VERSION = CURRENT
 
 
 @pytest.fixture(scope="module")

@@ -22,6 +22,7 @@ from tests.cluster.operator import ADMIN, Operator
 from tests.cluster.probe import Probe
 from tests.cluster.typed import Typed
 from tests.lab import Host, Lab
+from tests.lab.artifacts import CURRENT
 from tests.lab.shell import say, until
 from tests.netns.holding import BOTH_AT_MOST
 
@@ -61,7 +62,7 @@ FAULTS: dict[str, tuple[Act, Act]] = {
 
 @pytest.fixture(scope="module")
 def operator(lab: Lab) -> Operator:
-    operator = Operator.with_hosts(lab, "trixie", "v1.36.2", 3, 1)
+    operator = Operator.with_hosts(lab, "trixie", CURRENT, 3, 1)
     operator.build()
     checks.deploy_echo(operator)
     checks.nodes_ready(operator)

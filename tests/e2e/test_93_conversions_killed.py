@@ -17,13 +17,14 @@ from tests.cluster.modes import COMPONENTS, ways
 from tests.cluster.operator import Operator
 from tests.cluster.patience import type_until_done
 from tests.lab import Lab
+from tests.lab.artifacts import CURRENT
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(3000)]
 
 
 @pytest.fixture(scope="module")
 def operator(lab: Lab) -> Operator:
-    operator = Operator.with_hosts(lab, "trixie", "v1.36.2", 3, 0)
+    operator = Operator.with_hosts(lab, "trixie", CURRENT, 3, 0)
     operator.build_from_file()
     checks.deploy_echo(operator)
     checks.whole(operator)

@@ -21,7 +21,7 @@ from typing import Any
 import pytest
 
 from tests.bench.upgrade import NEW, OLD, SUITE
-from tests.cluster import checks, faults, web
+from tests.cluster import checks, faults
 from tests.cluster.blackout import heartbeats
 from tests.cluster.halting import Halting
 from tests.cluster.load import Load
@@ -46,7 +46,6 @@ def operator(lab: Lab) -> Operator:
     operator = Operator.with_hosts(lab, SUITE, OLD, 3, 1)
     operator.build_from_file()
     checks.deploy_echo(operator)
-    web.drop_useless_dns(operator)
     checks.whole(operator)
     operator.add_bundle(bundle.ensure(NEW))
     return operator

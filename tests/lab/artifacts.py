@@ -1,197 +1,178 @@
-"""Kubernetes' programs for the lab, from the first source that has them.
+"""Kubernetes, etcd and CoreDNS binaries for the lab, from the first source that has them.
 
-1. a folder: KUBEFORT_ARTIFACTS, by default ../shared/kube beside the repository, with archives or unpacked versions;
-2. the official downloads: dl.k8s.io, and the releases of etcd, CoreDNS and cri-tools at GitHub;
-3. a build from Debian's source package, with stand-ins for CoreDNS and crictl (tests/lab/source.py).
+1. official: dl.k8s.io, and the etcd and CoreDNS releases on GitHub that kubeadm of that version names. Any version.
+2. packages: Kubernetes and CoreDNS from conda-forge (conda-packages.txt pins them), etcd from Debian.
+
+Set KUBEFORT_LAB_SOURCE to `official` or `packages` to use only that source.
 """
 
 from __future__ import annotations
 
-import hashlib
+import functools
 import os
+import re
 import shutil
 import tarfile
-import urllib.request
-from dataclasses import dataclass
+from collections.abc import Callable, Iterable
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from tests.lab import source
-from tests.lab.paths import cache, locked
-from tests.lab.shell import LabError, run, step
+from tests.lab import conda, debian, download
+from tests.lab.paths import build_once, cache
+from tests.lab.shell import LabError, run, say, step
 
-KUBE = (
+CURRENT = "v1.34.3"
+"""The version of the demo and of most tests."""
+PREVIOUS_PATCH = "v1.34.0"
+PREVIOUS_MINOR = "v1.33.4"
+OLDEST = "v1.20.3"
+"""The oldest minor version that Kubefort supports. It runs on bookworm hosts."""
+OFFICIAL_ONLY = ("v1.35.6", "v1.36.2")
+"""Versions that are not packaged, and that the conformance tests add if the official downloads are reachable."""
+
+KUBERNETES = (
     *("kube-apiserver", "kube-controller-manager", "kube-scheduler", "kube-proxy"),
     *("kubelet", "kubeadm", "kubectl"),
 )
-TOOLS = ("etcd", "etcdctl", "etcdutl", "coredns", "crictl")
+DOWNLOADS = "https://dl.k8s.io"
 GITHUB = "https://github.com"
 
-
-@dataclass(frozen=True)
-class Release:
-    """Names and versions that belong to one Kubernetes version. Source: kubeadm's constants.go of that version.
-
-    v1.21.0-lab is v1.20.2 under another name, with a newer etcd under a tag that says so.
-    """
-
-    registry: str
-    etcd: str
-    coredns: str
-    pause: str
-    suite: str = "trixie"
-    """The hosts that it runs on, from which the proxy's iptables are taken."""
-    etcd_suite: str = ""
-    """The Debian that etcd is taken from, where it is not the artifacts' own."""
+_PINS = tuple(
+    conda.Package(filename=line.split()[1], sha256=line.split()[0])
+    for line in Path(__file__).with_name("conda-packages.txt").read_text().splitlines()
+    if not line.startswith("#")
+)
+PACKAGED = tuple(f"v{pin.filename.split('-')[2]}" for pin in _PINS if pin.filename.startswith("kubernetes-server-"))
+"""The versions that need no official download, oldest first."""
 
 
-RELEASES = {
-    "v1.20.2": Release("k8s.gcr.io", "etcd:3.4.13-0", "coredns:1.7.0", "pause:3.2", "bookworm", "bookworm"),
-    "v1.21.0-lab": Release(
-        "k8s.gcr.io", "etcd:3.5.16-0", "coredns/coredns:v1.8.0", "pause:3.4.1", "bookworm", "trixie"
-    ),
-    "v1.35.6": Release("registry.k8s.io", "etcd:3.6.6-0", "coredns/coredns:v1.13.1", "pause:3.10.1"),
-    "v1.36.2": Release("registry.k8s.io", "etcd:3.6.8-0", "coredns/coredns:v1.14.2", "pause:3.10.2"),
-}
-
-STAMPED = {"v1.20.3": "v1.20.2", "v1.35.7": "v1.35.6", "v1.37.0": "v1.36.2"}
-"""Releases that the lab makes up → those whose programs they are, with another version stamp."""
+def minor(version: str) -> int:
+    """Return 34 for v1.34.3."""
+    return int(version.split(".")[1])
 
 
-def release(version: str) -> Release:
-    """Raises LabError where the lab knows none."""
-    if version not in (*RELEASES, *STAMPED):
-        raise LabError(f"the lab knows Kubernetes {', '.join(RELEASES)}, not {version}")
-    return RELEASES[STAMPED.get(version, version)]
+def every_minor() -> tuple[str, ...]:
+    """Return the newest patch release of each minor version that this machine can get, oldest first."""
+    versions = (*PACKAGED, *(OFFICIAL_ONLY if "official" in sources() else ()))
+    return tuple({minor(version): version for version in versions}.values())
 
 
-def folder() -> Path | None:
-    """The folder of ready-made artifacts, when there is one."""
-    default = Path(__file__).resolve().parents[3] / "shared" / "kube"
-    chosen = Path(os.environ.get("KUBEFORT_ARTIFACTS") or default)
-    return chosen if chosen.is_dir() else None
+def suite(version: str) -> str:
+    """Return the Debian suite of the hosts for this Kubernetes version."""
+    return "bookworm" if minor(version) <= minor(OLDEST) else "trixie"
 
 
-def obtainable() -> tuple[str, ...]:
-    """The versions that this machine can get: without folder and downloads, those that Debian's source makes."""
-    return tuple(RELEASES) if folder() is not None or _downloads_answer() else source.VERSIONS
-
-
-def best() -> str:
-    """The newest version that this machine can get, one that a distribution of its own serves."""
-    return "v1.36.2" if "v1.36.2" in obtainable() else "v1.20.2"
-
-
-def _downloads_answer() -> bool:
+@functools.cache
+def sources() -> tuple[str, ...]:
+    """Return the names of the sources to try, in order. Raises LabError for an unknown KUBEFORT_LAB_SOURCE."""
+    if chosen := os.environ.get("KUBEFORT_LAB_SOURCE"):
+        if chosen not in _SOURCES:
+            raise LabError(f"KUBEFORT_LAB_SOURCE is {chosen!r}, expected {' or '.join(_SOURCES)}")
+        return (chosen,)
     try:
-        return bool(_fetch("https://dl.k8s.io/v1.36.2/bin/linux/amd64/kubelet.sha256", 10))
-    except (LabError, OSError):
-        return False
+        download.text(f"{_official_url(CURRENT, 'kubelet')}.sha256", timeout=5)
+    except LabError:
+        return ("packages",)
+    return tuple(_SOURCES)
 
 
 def programs(version: str) -> Path:
-    """A folder with the programs of KUBE in this version, and those of TOOLS that the source has.
+    """Return a directory with the KUBERNETES binaries of `version`, etcd, etcdctl, etcdutl (from 3.5) and coredns.
 
-    Raises LabError, naming what each source said, when none has them.
+    Raises LabError, with the error of each source, if no source has them.
     """
-    target = cache() / "programs" / version
-    with locked(f"programs-{version}"):
-        if target.exists():
-            return target
-        said = []
-        for way in (_stamped,) if version in STAMPED else (_from_folder, _from_downloads, source.build):
-            half = target.with_name(f".{version}.half")
-            shutil.rmtree(half, ignore_errors=True)
-            half.mkdir(parents=True)
-            try:
-                way(version, half)
-            except (LabError, OSError) as error:
-                said.append(f"{way.__name__.strip('_').replace('_', ' ')}: {error}")
-                continue
-            half.rename(target)
-            return target
-    raise LabError(f"no programs of Kubernetes {version}: {'; '.join(said)}")
+    errors = []
+    for source in sources():
+        try:
+            target = cache() / "binaries" / source / version
+            return build_once(target, functools.partial(_fetch, source, version))
+        except download.ChecksumMismatch:
+            raise
+        except LabError as error:
+            say(f"no Kubernetes {version} from source {source}: {error}")
+            errors.append(f"{source}: {error}")
+    raise LabError(f"cannot get Kubernetes {version}: {'; '.join(errors)}")
 
 
-def _stamped(version: str, target: Path) -> None:
-    shutil.copytree(programs(STAMPED[version]), target, dirs_exist_ok=True)
-    for program in target.glob("kube*"):
-        program.write_bytes(program.read_bytes().replace(STAMPED[version].encode(), version.encode()))
+def prefetch(versions: Iterable[str]) -> None:
+    """Fetch several versions concurrently."""
+    with ThreadPoolExecutor(max_workers=3) as pool:
+        list(pool.map(programs, versions))
 
 
-def _from_folder(version: str, target: Path) -> None:
-    place = folder()
-    if place is None:
-        raise LabError("there is no such folder")
-    _check_sums(place)
-    unpacked = [place, *map(_unpacked, sorted(place.glob("*.tar.*")))]
-    holder = next((path for path in unpacked if (path / version / "kubelet").exists()), None)
-    if holder is None:
-        raise LabError(f"{place} does not hold {version}")
-    for path in [*(holder / version).iterdir(), *(tool for some in unpacked for tool in (some / "tools").glob("*"))]:
-        _link(path, target / path.name)
+def kubeadm_images(kubeadm: Path, version: str) -> dict[str, str]:
+    """Return the image references that `kubeadm` uses for `version`, by short name (etcd, coredns, pause, ...)."""
+    references = run(kubeadm, "config", "images", "list", f"--kubernetes-version={version}").split()
+    return {reference.rpartition("/")[2].partition(":")[0]: reference for reference in references}
 
 
-def _unpacked(archive: Path) -> Path:
-    stat = archive.stat()
-    target = cache() / "unpacked" / f"{archive.name}-{stat.st_size}-{int(stat.st_mtime)}"
-    if not target.exists():
-        half = target.with_name(f".{target.name}.half")
-        shutil.rmtree(half, ignore_errors=True)
-        half.mkdir(parents=True)
-        with step(f"unpacking {archive.name}"):
-            decoder = ["-I", "zstd -d --long=28"] if archive.suffix == ".zst" else ["-J"]
-            run("tar", "-C", half, *decoder, "-xf", archive, timeout=300)
-        half.rename(target)
-    return target
+def version_of(binary: Path) -> str:
+    """Return the version that etcd or coredns reports, such as 3.5.16."""
+    return str(re.findall(r"\d+\.\d+\.\d+", run(binary, "--version"))[0])
 
 
-def _check_sums(place: Path) -> None:
-    sums = place / "SHA256SUMS"
-    mark = cache() / f"checked-{hashlib.sha256(str(place.resolve()).encode()).hexdigest()[:12]}"
-    if sums.exists() and not (mark.exists() and mark.read_text() == sums.read_text()):
-        run("sha256sum", "--check", "--quiet", "SHA256SUMS", cwd=place, timeout=120)
-        mark.write_text(sums.read_text())
+def _fetch(source: str, version: str, target: Path) -> None:
+    with step(f"fetching Kubernetes {version} ({source})"):
+        _SOURCES[source](version, target)
 
 
-def _from_downloads(version: str, target: Path) -> None:
-    for name in KUBE:
-        url = f"https://dl.k8s.io/{version}/bin/linux/amd64/{name}"
-        expected = _fetch(f"{url}.sha256").decode().split()[0]
-        data = _fetch(url, 600)
-        if hashlib.sha256(data).hexdigest() != expected:
-            raise LabError(f"{url} is not what its .sha256 says")
-        (target / name).write_bytes(data)
-    etcd = RELEASES[version].etcd.partition(":")[2].partition("-")[0]
-    coredns = RELEASES[version].coredns.partition(":")[2].lstrip("v")
-    minor = version.rpartition(".")[0]
-    tools = f"{GITHUB}/kubernetes-sigs/cri-tools/releases/download"
-    for url, names in (
-        (f"{GITHUB}/etcd-io/etcd/releases/download/v{etcd}/etcd-v{etcd}-linux-amd64.tar.gz", TOOLS[:3]),
-        (f"{GITHUB}/coredns/coredns/releases/download/v{coredns}/coredns_{coredns}_linux_amd64.tgz", ("coredns",)),
-        (f"{tools}/{minor}.0/crictl-{minor}.0-linux-amd64.tar.gz", ("crictl",)),
-    ):
-        packed = target / ".packed"
-        packed.write_bytes(_fetch(url, 300))
-        with tarfile.open(packed) as tar:
-            for member in tar.getmembers():
-                stream = tar.extractfile(member) if Path(member.name).name in names else None
-                if stream is not None:
-                    (target / Path(member.name).name).write_bytes(stream.read())
-        packed.unlink()
-    for path in target.iterdir():
-        path.chmod(0o755)
+def _from_packages(version: str, target: Path) -> None:
+    if version not in PACKAGED:
+        raise LabError(f"{version} is not packaged; the packaged versions are {', '.join(PACKAGED)}")
+    pins = (pin for pin in _PINS if re.match(rf"kubernetes-\w+-{re.escape(version[1:])}-|coredns-", pin.filename))
+    with ThreadPoolExecutor() as pool:
+        directories = list(pool.map(_unpacked, pins))
+    binaries = {path.name: path for directory in directories for path in (directory / "bin").iterdir()}
+    for name in (*KUBERNETES, "coredns"):
+        (target / name).hardlink_to(binaries[name].resolve())
+    wanted = _tag(kubeadm_images(target / "kubeadm", version)["etcd"])
+    for name, path in debian.etcd_binaries("bookworm" if wanted.startswith("3.4.") else "trixie").items():
+        (target / name).hardlink_to(path)
 
 
-def _fetch(url: str, timeout: float = 20.0) -> bytes:
-    try:
-        with urllib.request.urlopen(url, timeout=timeout) as answer:
-            return bytes(answer.read())
-    except OSError as error:
-        raise LabError(f"{url}: {error}") from error
+def _unpacked(pin: conda.Package) -> Path:
+    return build_once(cache() / "conda" / pin.filename, functools.partial(conda.unpack, pin))
 
 
-def _link(path: Path, target: Path) -> None:
-    try:
-        os.link(path, target)
-    except OSError:
-        shutil.copy(path, target)
+def _from_official(version: str, target: Path) -> None:
+    for name in KUBERNETES:
+        url = _official_url(version, name)
+        (target / name).hardlink_to(download.file(url, _digest(f"{url}.sha256")))
+        (target / name).chmod(0o755)
+    images = kubeadm_images(target / "kubeadm", version)
+    etcd, coredns = _tag(images["etcd"]), _tag(images["coredns"])
+    release, name = f"{GITHUB}/etcd-io/etcd/releases/download/v{etcd}", f"etcd-v{etcd}-linux-amd64.tar.gz"
+    archive = download.file(f"{release}/{name}", _digest(f"{release}/SHA256SUMS", name))
+    _extract(archive, ("etcd", "etcdctl", "etcdutl"), target)
+    url = f"{GITHUB}/coredns/coredns/releases/download/v{coredns}/coredns_{coredns}_linux_amd64.tgz"
+    _extract(download.file(url, _digest(f"{url}.sha256")), ("coredns",), target)
+
+
+def _official_url(version: str, name: str) -> str:
+    return f"{DOWNLOADS}/release/{version}/bin/linux/amd64/{name}"
+
+
+def _digest(url: str, filename: str = "") -> str:
+    """Return the digest of `filename`, or the only digest, from a checksum file."""
+    for line in download.text(url).splitlines():
+        if re.match(r"[0-9a-f]{64}\b", line) and line.rstrip().endswith(filename):
+            return line[:64]
+    raise LabError(f"{url} has no SHA-256 digest {filename}".rstrip())
+
+
+def _tag(reference: str) -> str:
+    """Return 3.6.5 for registry.k8s.io/etcd:3.6.5-0."""
+    return reference.rpartition(":")[2].removeprefix("v").partition("-")[0]
+
+
+def _extract(archive: Path, names: tuple[str, ...], target: Path) -> None:
+    with tarfile.open(archive) as tar:
+        for member in tar:
+            name = Path(member.name).name
+            if name in names and (content := tar.extractfile(member)):
+                with (target / name).open("wb") as handle:
+                    shutil.copyfileobj(content, handle)
+                (target / name).chmod(0o755)
+
+
+_SOURCES: dict[str, Callable[[str, Path], None]] = {"official": _from_official, "packages": _from_packages}

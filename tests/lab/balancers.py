@@ -5,6 +5,7 @@ nginx passes TCP on by a module of its own, which the hosts do not have: a copy 
 
 from __future__ import annotations
 
+import hashlib
 import json
 import os
 import shutil
@@ -14,7 +15,7 @@ from typing import Any
 
 from tests.lab import artifacts, bundle, image, rootfs
 from tests.lab.archive import Image, write
-from tests.lab.paths import cache, locked
+from tests.lab.paths import build_once
 from tests.lab.shell import run, run_coded, step
 
 STREAM = ("/usr/lib/nginx/modules/ngx_stream_module.so", "/etc/nginx/modules-enabled/50-mod-stream.conf")
@@ -25,22 +26,18 @@ FORMAT = 2
 def ensure(version: str, references: Mapping[Any, str]) -> Path:
     """The folder of a bundle of `version` with an image for each of haproxy and nginx under these references."""
     plain = bundle.ensure(version)
-    target = cache() / f"bundles-{bundle.FORMAT}-balancers" / version
-    recipe = f"{FORMAT} {json.dumps(references)}"
-    with locked(f"bundle-{version}-balancers"):
-        mark = target / ".recipe"
-        if not (mark.exists() and mark.read_text() == recipe):
-            with step(f"adding load balancers to the bundle of {version}"):
-                shutil.rmtree(target, ignore_errors=True)
-                shutil.copytree(plain, target, copy_function=os.link)
-                mark.unlink()
-                _add(version, references, target)
-                mark.write_text(recipe)
-    return target
+    recipe = hashlib.sha256(f"{FORMAT} {json.dumps(references)}".encode()).hexdigest()[:12]
+
+    def build(target: Path) -> None:
+        with step(f"adding load balancers to the bundle of {version}"):
+            shutil.copytree(plain, target, copy_function=os.link, dirs_exist_ok=True)
+            _add(version, references, target)
+
+    return build_once(plain.with_name(f"{version}-balancers-{recipe}"), build)
 
 
 def _add(version: str, references: Mapping[Any, str], target: Path) -> None:
-    source, work = _with_stream(artifacts.RELEASES[version].suite), target / "work"
+    source, work = _with_stream(artifacts.suite(version)), target / "work"
     manifest = json.loads((target / "manifest.json").read_text())
     for name, ref in references.items():
         program = f"/usr/sbin/{name}"

@@ -1,26 +1,31 @@
-"""Everything that one Kubernetes version needs on a host, as files in one folder:
+"""Build a bundle: a directory with everything that one Kubernetes version needs on a host.
 
-bin/NAME            kubelet, kubectl, kubeadm, the control plane, etcd and its tools; crictl where the artifacts have it
-images/NAME.tar     docker-archives: the control plane, kube-proxy, etcd, coredns, pause, and busybox for tests' pods
+bin/NAME            kubelet, kubectl, kubeadm, kube-proxy, the control plane, etcd and its tools
+images/NAME.tar     docker-archives: the control plane, kube-proxy, etcd, coredns, pause, and busybox for test pods
 manifest.json       kubernetesVersion, etcdVersion, artifacts: kind, name, file, sha256, size, and an image's ref
+
+Images have kubeadm's names. The tags of etcd and CoreDNS are the versions of the binaries inside, which may be older
+than the ones that kubeadm would choose.
 """
 
 from __future__ import annotations
 
 import json
 import shutil
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from tests.lab import artifacts, image, machine, rootfs
+from tests.lab import artifacts, debian, image, machine, rootfs
 from tests.lab.archive import Image, sha256, write
-from tests.lab.paths import cache, locked
+from tests.lab.paths import build_once, cache
 from tests.lab.shell import run, step
 
 CONTROL_PLANE = ("kube-apiserver", "kube-controller-manager", "kube-scheduler")
-BINARIES = ("kubelet", "kubectl", "kubeadm", "crictl", "kube-proxy", *CONTROL_PLANE)
 TEST_IMAGE = "kubefort.lab/busybox:1"
 """A static busybox (httpd, nslookup, wget by address, nc, sh) for pods of tests."""
 
+GLIBC = tuple(f"/lib/x86_64-linux-gnu/{name}" for name in ("libpthread.so.0", "libdl.so.2", "libresolv.so.2"))
+"""With libc and the dynamic loader, which they bring along: packaged binaries are not linked statically."""
 PROXY_TOOLS = ("/usr/sbin/xtables-nft-multi", "/usr/sbin/nft", "/usr/sbin/conntrack", "/usr/sbin/ip", "/bin/dash")
 PROXY_LIBRARIES = "/usr/lib/x86_64-linux-gnu/xtables"
 PROXY_MATCHES = (f"{PROXY_LIBRARIES}/libxt_statistic.so",)  # needs a library that the programs do not: libm
@@ -29,114 +34,76 @@ PROXY_LINKS = {"bin/sh": "dash"} | {
     for ip in ("iptables", "ip6tables")
     for what in ("", "-save", "-restore")
 }
-HERE = Path(__file__).parent
-FORMAT = 7
-"""Raise it when bundles made before no longer serve; those lie beside, for whoever still uses them."""
+PAUSE = '#!/bin/busybox sh\n[ "$#" = 0 ] || exit 0\nexec /bin/pause -P\n'
+"""catatonit in pause mode. `kubeadm upgrade` runs the image with -v in a Job, which must exit."""
+FORMAT = 8
+"""Increase this number when bundles that were built earlier must be rebuilt."""
 
 
-def ensure(version: str) -> Path:
-    """The bundle folder of `version`, made when missing (half a minute once the programs are there)."""
-    target = cache() / f"bundles-{FORMAT}" / version
-    recipe = f"{FORMAT} {artifacts.release(version)}"
-    with locked(f"bundle-{version}"):
-        mark = target / ".recipe"
-        if not (mark.exists() and mark.read_text() == recipe):
-            machine.prepare()
-            with step(f"making the bundle of {version}"):
-                half = target.with_name(f".{version}.half")
-                shutil.rmtree(half, ignore_errors=True)
-                _make(version, half)
-                (half / ".recipe").write_text(recipe)
-                shutil.rmtree(target, ignore_errors=True)
-                half.rename(target)
-    return target
+def ensure(version: str, etcd_suite: str = "") -> Path:
+    """Return the bundle directory of `version`, building it first if needed. Raises LabError.
+
+    etcd_suite: take etcd from this Debian suite (bookworm: 3.4, trixie: 3.5) instead of the version's own.
+    """
+    name = f"{version}-etcd-{etcd_suite}" if etcd_suite else version
+    target = cache() / f"bundles-{FORMAT}" / artifacts.sources()[0] / name
+    return build_once(target, lambda partial: _build(version, etcd_suite, partial))
 
 
-def with_etcd(version: str, of: str) -> Path:
-    """The bundle of `version` with the etcd of another one."""
-    own, other = ensure(version), ensure(of)
-    target = own.with_name(f"{version}-with-etcd-of-{of}")
-    shutil.rmtree(target, ignore_errors=True)
-    lines = []
-    for folder in (own, other):
-        manifest = json.loads((folder / "manifest.json").read_text())
-        for line in manifest["artifacts"]:
-            if line["name"].startswith("etcd") == (folder == other):
-                (target / line["file"]).parent.mkdir(parents=True, exist_ok=True)
-                (target / line["file"]).hardlink_to(folder / line["file"])
-                lines.append(line)
-    (target / "manifest.json").write_text(json.dumps({**manifest, "kubernetesVersion": version, "artifacts": lines}))
-    return target
+def references(version: str) -> dict[str, str]:
+    """Return the image references in the bundle of `version` by name."""
+    manifest = json.loads((ensure(version) / "manifest.json").read_text())
+    return {line["name"]: line["ref"] for line in manifest["artifacts"] if line["kind"] == "image"}
 
 
-def _make(version: str, target: Path) -> None:
-    release = artifacts.release(version)
-    programs = artifacts.programs(version)
-    for folder in ("bin", "images", "work"):
-        (target / folder).mkdir(parents=True)
-    work = target / "work"
-    etcd = _etcd(release, programs, work)
-    for name in BINARIES:
-        if (programs / name).exists():
-            shutil.copy(programs / name, target / "bin" / name)
-    for place, program in etcd.items():
-        if place.startswith("usr/local/bin/"):
-            shutil.copy(program, target / "bin" / Path(place).name)
-    lines = [listed(target, "binary", path) for path in sorted((target / "bin").iterdir())]
-    for name, made in _images(version, programs, etcd, work).items():
-        path = target / "images" / f"{name}.tar"
-        write(made, path)
-        lines.append({**listed(target, "image", path), "ref": made.ref})
-    said = rootfs.says(image.tag(release.etcd_suite or release.suite), etcd["usr/local/bin/etcd"], "--version")
-    manifest = {"kubernetesVersion": version, "etcdVersion": said.split()[2], "artifacts": lines}
-    (target / "manifest.json").write_text(json.dumps(manifest, indent=1) + "\n")
-    shutil.rmtree(work)
+def _build(version: str, etcd_suite: str, target: Path) -> None:
+    with ThreadPoolExecutor() as pool:
+        fetching = pool.submit(artifacts.programs, version)
+        machine.prepare()
+        host_image = image.ensure(artifacts.suite(version))
+    binaries = {path.name: path for path in fetching.result().iterdir()}
+    if etcd_suite:
+        binaries = {name: path for name, path in binaries.items() if not name.startswith("etcd")}
+        binaries |= debian.etcd_binaries(etcd_suite)
+    with step(f"building the bundle of {version}"):
+        for directory in ("bin", "images", "work"):
+            (target / directory).mkdir()
+        for name in binaries.keys() - {"coredns"}:
+            (target / "bin" / name).hardlink_to(binaries[name])
+        lines = [listed(target, "binary", path) for path in sorted((target / "bin").iterdir())]
+        for name, made in _images(version, binaries, host_image, target / "work").items():
+            path = target / "images" / f"{name}.tar"
+            write(made, path)
+            lines.append({**listed(target, "image", path), "ref": made.ref})
+        etcd = artifacts.version_of(binaries["etcd"])
+        manifest = {"kubernetesVersion": version, "etcdVersion": etcd, "artifacts": lines}
+        (target / "manifest.json").write_text(json.dumps(manifest, indent=1) + "\n")
+        shutil.rmtree(target / "work")
 
 
-def _images(version: str, programs: Path, etcd: dict[str, Path], work: Path) -> dict[str, Image]:
-    release = artifacts.release(version)
+def _images(version: str, binaries: dict[str, Path], host_image: str, work: Path) -> dict[str, Image]:
+    refs = artifacts.kubeadm_images(binaries["kubeadm"], version)
+    refs["etcd"] = f"{refs['etcd'].rpartition(':')[0]}:{artifacts.version_of(binaries['etcd'])}-0"
+    refs["coredns"] = f"{refs['coredns'].rpartition(':')[0]}:v{artifacts.version_of(binaries['coredns'])}"
+    glibc = rootfs.files(host_image, GLIBC, [], work / "glibc")
+    proxy_tools = rootfs.files(host_image, PROXY_TOOLS + PROXY_MATCHES, [PROXY_LIBRARIES], work / "proxy")
+    busybox = rootfs.files(host_image, ["/bin/busybox"], [], work / "busybox")
 
-    def plain(name: str, *aside: dict[str, Path], links: dict[str, str] | None = None) -> Image:
-        path = f"usr/local/bin/{name}"
-        files = {key: value for some in aside for key, value in some.items()}
-        return Image(
-            f"{release.registry}/{name}:{version}", [f"/{path}"], {**files, path: programs / name}, links or {}
-        )
+    def with_binaries(name: str, extra: dict[str, Path], links: dict[str, str]) -> Image:
+        own = {f"usr/local/bin/{each}": path for each, path in binaries.items() if each.startswith(name)}
+        return Image(refs[name], [f"/usr/local/bin/{name}"], glibc | extra | own, links)
 
-    def other(name: str, entrypoint: str, files: dict[str, Path]) -> Image:
-        return Image(f"{release.registry}/{name}", [entrypoint], files, {})
-
-    suite = image.ensure(release.suite)
-    tools = rootfs.files(suite, PROXY_TOOLS + PROXY_MATCHES, [PROXY_LIBRARIES], work / "proxy")
-    images = {name: plain(name) for name in CONTROL_PLANE}
-    images["kube-proxy"] = plain("kube-proxy", tools, links=PROXY_LINKS)
-    images["etcd"] = other(release.etcd, "/usr/local/bin/etcd", etcd)
-    if (programs / "coredns").exists():
-        images["coredns"] = other(release.coredns, "/coredns", {"coredns": programs / "coredns"})
-    images["pause"] = other(release.pause, "/pause", {"pause": _pause(programs, work)})
-    images["busybox"] = _busybox(suite, work)
-    return images
-
-
-def _etcd(release: artifacts.Release, programs: Path, work: Path) -> dict[str, Path]:
-    if not release.etcd_suite:
-        return {f"usr/local/bin/{name}": programs / name for name in ("etcd", "etcdctl", "etcdutl")}
-    found = rootfs.files(image.ensure(release.etcd_suite), ["/usr/bin/etcd", "/usr/bin/etcdctl"], [], work / "etcd")
-    return {path.replace("usr/bin/", "usr/local/bin/"): local for path, local in found.items()}
-
-
-def _pause(programs: Path, work: Path) -> Path:
-    if (programs / "pause").exists():
-        return programs / "pause"
-    run("gcc", "-Os", "-static", "-o", work / "pause", HERE / "pause.c")
-    return work / "pause"
-
-
-def _busybox(suite: str, work: Path) -> Image:
-    busybox = rootfs.files(suite, ["/bin/busybox"], [], work / "busybox")["bin/busybox"]
-    applets = set(run(busybox, "--list").split()) - {"busybox"}
-    links = {f"bin/{applet}": "busybox" for applet in applets}
-    return Image(TEST_IMAGE, ["/bin/sh"], {"bin/busybox": busybox}, links, ("tmp", "etc", "www"))
+    (work / "pause").write_text(PAUSE)
+    catatonit = debian.unpacked("trixie", "catatonit") / "usr/bin/catatonit"
+    applets = set(run(busybox["bin/busybox"], "--list").split()) - {"busybox"}
+    return {
+        **{name: with_binaries(name, {}, {}) for name in (*CONTROL_PLANE, "etcd", "coredns")},
+        "kube-proxy": with_binaries("kube-proxy", proxy_tools, PROXY_LINKS),
+        "pause": Image(refs["pause"], ["/pause"], busybox | {"pause": work / "pause", "bin/pause": catatonit}, {}),
+        "busybox": Image(
+            TEST_IMAGE, ["/bin/sh"], busybox, {f"bin/{name}": "busybox" for name in applets}, ("tmp", "etc", "www")
+        ),
+    }
 
 
 def listed(target: Path, kind: str, path: Path) -> dict[str, object]:

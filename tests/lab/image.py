@@ -1,19 +1,18 @@
-"""Images of lab hosts: Debian with systemd, containerd and Docker; debootstrap makes them, the recipe names them."""
+"""Images of lab hosts: Debian with systemd, containerd and Docker; mmdebstrap makes them, the recipe names them."""
 
 from __future__ import annotations
 
 import hashlib
-import os
 import platform
 import shutil
 from pathlib import Path
 
+from tests.lab.debian import KEYRING, MIRROR
 from tests.lab.paths import cache, locked
 from tests.lab.shell import pipe, run, run_coded, step
 
 RECIPE = Path(__file__).parent / "recipe"
 SUITES = ("trixie", "bookworm")
-MIRROR = os.environ.get("KUBEFORT_LAB_MIRROR", "http://deb.debian.org/debian")
 BASE = ("ca-certificates", "systemd", "systemd-sysv", "dbus", "udev", "kmod", "procps", "netbase", "libpam-systemd")
 PACKAGES = (
     *("iproute2", "iptables", "nftables", "ethtool", "socat", "conntrack", "iputils-ping", "iputils-arping", "tcpdump"),
@@ -33,6 +32,7 @@ PACKAGES = (
     *("etcd-server", "etcd-client", "bash-completion"),
 )
 ONLY_IN = {"trixie": ("docker-cli",), "bookworm": ()}
+BUILD_OPTIONS = ("force-unsafe-io", *(f"path-exclude=/usr/share/{name}/*" for name in ("doc", "locale", "man")))
 
 
 def tag(suite: str) -> str:
@@ -57,16 +57,15 @@ def ensure(suite: str) -> str:
 def _build(suite: str, name: str) -> None:
     root = cache() / f"build-{suite}"
     _remove(root)
-    # security support and updates come with debootstrap's own list only: enough for a lab
     run(
-        *("debootstrap", "--variant=minbase", f"--include={','.join(BASE)}"),
-        *(suite, root, MIRROR),
-        timeout=1200,
-        env={"DEBIAN_FRONTEND": "noninteractive"},
+        *("mmdebstrap", "--variant=apt", f"--keyring={KEYRING}", "--aptopt=Acquire::Retries 3"),
+        f"--include={','.join((*BASE, *PACKAGES, *ONLY_IN[suite]))}",
+        *(f"--dpkgopt={option}" for option in BUILD_OPTIONS),
+        *(suite, root, f"deb {MIRROR} {suite} main"),
+        timeout=1800,
     )
     shutil.copytree(RECIPE, root / "lab")
-    shutil.copy("/etc/resolv.conf", root / "etc/resolv.conf")
-    run("chroot", root, "/bin/sh", "/lab/build", *PACKAGES, *ONLY_IN[suite], timeout=1200)
+    run("chroot", root, "/bin/sh", "/lab/build", timeout=300)
     change = ["--change", 'ENTRYPOINT ["/usr/sbin/lab-entry"]', "--change", "ENV container=docker"]
     half = f"{name}-half"
     pipe(["tar", "-C", root, "-c", "."], ["docker", "import", *change, "-", half], timeout=600)
@@ -77,7 +76,7 @@ def _build(suite: str, name: str) -> None:
 
 
 def _remove(root: Path) -> None:
-    for point in ("proc", "sys"):
+    for point in ("proc", "sys", "dev/pts", "dev/shm", "dev"):
         run_coded("umount", "-l", root / point, check=False)
     if root.exists():
         run("rm", "-rf", "--one-file-system", root, timeout=300)

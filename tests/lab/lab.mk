@@ -3,7 +3,7 @@ PYTHON ?= .venv/bin/python
 LAB ?= kubefort
 LAB_SUITE ?= trixie
 LAB_HOSTS ?= cp1 cp2 cp3 w1 w2
-LAB_VERSIONS ?= v1.36.2
+LAB_VERSIONS ?= v1.34.3
 
 .PHONY: lab-prepare lab-up lab-down lab-ssh lab-list lab-logs lab-clean
 

@@ -13,7 +13,7 @@ COMMANDS: dict[str, tuple[str, ...]] = {
     "units.txt": ("systemctl", "--no-pager", "--all", "list-units"),
     "failed.txt": ("systemctl", "--no-pager", "--failed"),
     "processes.txt": ("ps", "axfo", "pid,ppid,stat,etime,rss,args"),
-    "containers.txt": ("crictl", "--runtime-endpoint=unix:///run/containerd/containerd.sock", "ps", "-a"),
+    "containers.txt": ("ctr", "-n", "k8s.io", "containers", "list"),
     "tasks.txt": ("ctr", "-n", "k8s.io", "tasks", "list"),
     "images.txt": ("ctr", "-n", "k8s.io", "images", "list", "-q"),
     "addresses.txt": ("ip", "addr"),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import platform
 import shutil
 import signal
 import subprocess
@@ -10,17 +11,18 @@ import time
 from collections.abc import Mapping
 from pathlib import Path
 
+from tests.lab.debian import KEYRING
 from tests.lab.paths import cache, locked
 from tests.lab.shell import CommandError, LabError, run, say, step, until
 
 # program -> Debian package that brings it
 TOOLS = {
     "dockerd": "docker.io",
-    "docker": "docker.io",
-    "debootstrap": "debootstrap",
-    "zstd": "zstd",
-    "xz": "xz-utils",
-    "gcc": "gcc",
+    "docker": "docker.io" if platform.freedesktop_os_release().get("VERSION_CODENAME") == "bookworm" else "docker-cli",
+    "mmdebstrap": "mmdebstrap",
+    "gpg": "gpg",
+    KEYRING: "debian-archive-keyring",
+    "/etc/ssl/certs/ca-certificates.crt": "ca-certificates",
     "iptables": "iptables",
     "nft": "nftables",
     "ip": "iproute2",

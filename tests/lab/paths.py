@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import fcntl
+import hashlib
 import os
-from collections.abc import Iterator
+import shutil
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -28,3 +30,16 @@ def locked(name: str) -> Iterator[None]:
             say(f"waiting for another process that holds {handle.name}")
             fcntl.flock(handle, fcntl.LOCK_EX)
         yield
+
+
+def build_once(target: Path, build: Callable[[Path], None]) -> Path:
+    """Return the directory `target`. If it is missing, `build` fills an empty directory that is then renamed to it."""
+    if not target.exists():
+        with locked(f"build-{target.name}-{hashlib.sha256(bytes(target)).hexdigest()[:8]}"):
+            if not target.exists():
+                partial = target.with_name(f".{target.name}.partial")
+                shutil.rmtree(partial, ignore_errors=True)
+                partial.mkdir(parents=True)
+                build(partial)
+                partial.rename(target)
+    return target

@@ -21,9 +21,3 @@ def files(image: str, programs: Sequence[str], folders: Sequence[str], target: P
     wanted = [path.lstrip("/") for path in (*programs, *sorted(libraries), *folders)]
     pipe([*inside, "tar", image, "-C", "/", "-c", "-h", *wanted], ["tar", "-C", target, "-x"], timeout=120)
     return {str(path.relative_to(target)): path for path in sorted(target.rglob("*")) if path.is_file()}
-
-
-def says(image: str, program: Path, *words: str) -> str:
-    """What a local program prints when run in a container of `image`."""
-    mounted = f"--volume={program}:/program:ro"
-    return run("docker", "run", "--rm", "--network=none", mounted, "--entrypoint=/program", image, *words, timeout=60)

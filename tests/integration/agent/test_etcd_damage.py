@@ -13,18 +13,13 @@ from kubefort.causes import explain, last_words
 from kubefort.errors import KubefortError, Unavailable
 from kubefort_coordinator.etcd.client import EtcdClient
 
-from tests.integration.clients import binaries
 from tests.integration.clients.authority import Authority
 from tests.integration.clients.processes import Process, etcd_argv, eventually, free_ports
+from tests.lab import debian
 
 pytestmark = pytest.mark.timeout(600)
 
-PROGRAMS: dict[str, Callable[[], Path]] = {
-    "3.4": lambda: binaries.debian_etcd("bookworm"),
-    "3.5": lambda: binaries.debian_etcd("trixie"),
-    "3.6": binaries.etcd,
-}
-CHECK = {"3.6": "--feature-gates=InitialCorruptCheck=true"}
+SUITES = {"3.4": "bookworm", "3.5": "trixie"}
 VALUE = b"value" * 20
 
 
@@ -77,8 +72,8 @@ class Three:
     """Members m0, m1 and m2 of a cluster. m2 never leads: a leader remembers what others acknowledged."""
 
     def __init__(self, version: str, folder: Path) -> None:
-        self.folder, self.program = folder, PROGRAMS[version]()
-        self.flag = CHECK.get(version, "--experimental-initial-corrupt-check=true")
+        self.folder, self.program = folder, debian.etcd_binaries(SUITES[version])["etcd"]
+        self.flag = "--experimental-initial-corrupt-check=true"
         authority = Authority()
         (folder / "ca.crt").write_bytes(authority.certificate)
         authority.issue("member").write(folder, "etcd")
@@ -142,7 +137,7 @@ async def three(version: str, folder: Path) -> AsyncIterator[Three]:
         await members.close()
 
 
-@pytest.mark.parametrize("version", PROGRAMS)
+@pytest.mark.parametrize("version", SUITES)
 async def test_every_damage_is_known_by_its_last_words(version: str, tmp_path: Path) -> None:
     async with three(version, tmp_path) as members:
         await members.write(60)
