@@ -19,9 +19,6 @@ from tests.mortal import MORTAL
 
 VIP, VIP6 = "10.99.0.100", "fd99::100"
 ROOT = Path(__file__).parents[2]
-KEEPALIVED_24 = Path(
-    os.environ.get("KUBEFORT_KEEPALIVED", ROOT.parent / "shared" / "keepalived" / "keepalived-2.4.3-linux-amd64")
-)
 
 _LABS = itertools.count()
 
@@ -100,9 +97,7 @@ class Host:
             f"  virtual_ipaddress {{\n    {address}\n  }}\n}}\n"
         )
         pids = (f"--pid={self.folder}/k{self.number}.pid", f"--vrrp_pid={self.folder}/kv{self.number}.pid")
-        # A build without LVS has VRRP only, and does not know the option for that.
-        only_vrrp = () if program == str(KEEPALIVED_24) else ("-P",)
-        self.spawn(program, "-n", "-l", *only_vrrp, "-f", str(path), *pids)
+        self.spawn(program, "-n", "-l", "-P", "-f", str(path), *pids)
         return self
 
     def kill(self, number: int = signal.SIGKILL) -> None:

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.netns.hosts import KEEPALIVED_24, Lab
+from tests.netns.hosts import Lab
 
 
 @pytest.fixture
@@ -27,10 +27,3 @@ def keepalived() -> str:
     if program is None:
         pytest.fail("keepalived is not installed: `make integration` installs it")
     return program
-
-
-@pytest.fixture
-def keepalived_24() -> str:
-    if not KEEPALIVED_24.exists():
-        pytest.skip(f"no {KEEPALIVED_24}: only its captured packets are tested")
-    return str(KEEPALIVED_24)

@@ -1,16 +1,25 @@
-"""kubefort-vip and keepalived in one group: Debian's package, and 2.4 with auth_hmac where it is at hand."""
+"""kubefort-vip and keepalived in one group: Debian's package, and captured auth_hmac adverts of 2.4.3."""
 
 from __future__ import annotations
 
+import ipaddress
+import json
 import signal
+import sys
 from typing import Any
 
 import pytest
 
-from tests.netns.hosts import VIP, VIP6, Lab
+from tests.netns.hosts import ROOT, VIP, VIP6, Host, Lab, wait_for
 
-KEY = "kubefort-and-keepalived-share-this-key"
-HMAC = f"  auth_hmac {{\n    mode enforce\n    anti_replay monotonic\n    active_key 7\n    key 7 {KEY}\n  }}\n"
+CAPTURES = json.loads((ROOT / "tests/unit/vip/vectors.json").read_text())
+# Sends one packet, IP header included, from eth0. Arguments: the destination, and the packet in hexadecimal.
+SEND = """
+import socket, sys
+raw = socket.socket(socket.AF_INET6 if ":" in sys.argv[1] else socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_RAW)
+raw.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, b"eth0")
+raw.sendto(bytes.fromhex(sys.argv[2]), (sys.argv[1], 0))
+"""
 
 
 def unicast(source: str, peer: str) -> str:
@@ -60,18 +69,49 @@ def test_equal_priorities_and_different_intervals(lab: Lab, keepalived: str) -> 
     lab.wait_holder(2)
 
 
-def test_both_ways_with_auth_hmac(lab: Lab, keepalived_24: str) -> None:
-    ours, theirs = lab.host(), lab.host()
-    auth = {"mode": "enforce", "keys": [{"id": 7, "secret": KEY.encode().hex()}], "send_key_id": 7}
-    theirs.keepalived(keepalived_24, extra=HMAC)
-    lab.wait_holder(2)
-    ours.vip(priority=100, auth=auth)
-    theirs.kill(signal.SIGTERM)
-    lab.wait_holder(1)
-    theirs.keepalived(keepalived_24, extra=HMAC)
-    lab.wait_holder(2)
+def replay(sender: Host, packet: str) -> None:
+    data = bytes.fromhex(packet)
+    destination = ipaddress.ip_address(data[16:20] if data[0] >> 4 == 4 else data[24:40])
+    sender.inside(sys.executable, "-I", "-S", "-c", SEND, str(destination), packet)
+
+
+def start_receiver(lab: Lab, capture: dict[str, Any], key: str) -> tuple[Host, Host]:
+    """Return a host with the captured sender's address, and one where kubefort-vip holds the address of its group."""
+    theirs, ours = lab.host(), lab.host()
+    source, peer = (ours.address, theirs.address) if capture["family"] == "ipv4" else (ours.address6, theirs.address6)
+    ours.vip(
+        priority=100,
+        source=source,
+        peers=[peer] if capture["mode"] == "unicast" else [],
+        version=capture["vrrp_version"],
+        interval_ms=1000 if capture["vrrp_version"] == 2 else 100,
+        addresses=[str(ipaddress.ip_interface(address)) for address in capture["virtual_addresses"]],
+        auth={"mode": "enforce", "keys": [{"id": 7, "secret": key}], "send_key_id": 7},
+    )
+    lab.wait_holder(2, address=capture["virtual_addresses"][-1])
+    return theirs, ours
+
+
+@pytest.mark.parametrize(
+    "capture",
+    [capture for capture in CAPTURES if capture["auth"] == "hmac"],
+    ids=lambda capture: f"v{capture['vrrp_version']}-{capture['family']}-{capture['mode']}",
+)
+def test_captured_auth_hmac_adverts_are_accepted_once(lab: Lab, capture: dict[str, Any]) -> None:
+    theirs, ours = start_receiver(lab, capture, capture["hmac_key_hex"])
+    transitions = ours.status()["transitions"]
+    for packet in capture["packets"]:
+        replay(theirs, packet)
+    wait_for(lambda: ours.status()["received"] == len(capture["packets"]), "the adverts are accepted")
+    assert ours.status()["transitions"] > transitions  # It yielded to the higher priority.
     assert ours.status()["rejected"] == {}
-    ours.write(priority=254, preempt=True, auth=auth)
-    lab.wait_holder(1)
-    ours.kill(signal.SIGTERM)
-    lab.wait_holder(2)
+    replay(theirs, capture["packets"][-1])
+    assert wait_for(lambda: ours.status()["rejected"], "the repeated advert is rejected") == {"auth-replayed": 1}
+
+
+def test_a_captured_advert_signed_with_another_key_is_rejected(lab: Lab) -> None:
+    capture = next(capture for capture in CAPTURES if capture["auth"] == "hmac")
+    theirs, ours = start_receiver(lab, capture, "ff" * 32)
+    replay(theirs, capture["packets"][0])
+    assert wait_for(lambda: ours.status()["rejected"], "the advert is rejected") == {"auth-forged": 1}
+    assert ours.holds()
