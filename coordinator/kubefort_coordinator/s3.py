@@ -7,7 +7,7 @@ import configparser
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 from urllib.parse import urlsplit
 
 from kubefort.errors import KubefortError
@@ -84,10 +84,18 @@ class Bucket:
         from minio import Minio
         from minio.error import MinioException, S3Error
 
+        class Pool(urllib3.PoolManager):
+            def urlopen(  # type: ignore[override]
+                self, method: str, url: str, redirect: bool = True, **kw: Any
+            ) -> urllib3.BaseHTTPResponse:
+                # Only reads follow redirects. A redirected write loses its signature, and a 303 turns it into a GET
+                # whose 200 would count as a stored snapshot.
+                return super().urlopen(method, url, redirect and method in ("GET", "HEAD"), **kw)
+
         url, (access, secret) = urlsplit(self.settings.endpoint), self._keys()
         again = urllib3.Retry(total=2, backoff_factor=0.2, status_forcelist=(500, 502, 503, 504))
         # A pool of our own trusts the host's authorities, a company's among them; minio's only the public ones.
-        with urllib3.PoolManager(timeout=urllib3.Timeout(connect=CONNECT_S, read=READ_S), retries=again) as pool:
+        with Pool(timeout=urllib3.Timeout(connect=CONNECT_S, read=READ_S), retries=again) as pool:
             secure, region = url.scheme == "https", self.settings.region or None
             try:
                 return work(Minio(url.netloc, access, secret, secure=secure, region=region, http_client=pool))
