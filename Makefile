@@ -43,7 +43,8 @@ $(READY): requirements.txt packaging/requirements.txt packaging/nfpm.txt proto/p
 .PHONY: apt-test
 apt-test:
 	@sh packaging/apt-needs ip=iproute2 keepalived=keepalived openssl=openssl nft=nftables arping=iputils-arping iptables=iptables \
-		haproxy=haproxy nginx=nginx-light /usr/lib/nginx/modules/ngx_stream_module.so=libnginx-mod-stream
+		haproxy=haproxy nginx=nginx-light /usr/lib/nginx/modules/ngx_stream_module.so=libnginx-mod-stream \
+		docker-registry=docker-registry
 
 ## Making
 

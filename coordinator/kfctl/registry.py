@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import hashlib
 import io
 import json
@@ -9,14 +10,16 @@ import re
 import tarfile
 import tempfile
 import urllib.parse
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 from kubefort.errors import InvalidInput
 
 from kfctl.web import Answer, download, opened
+
+T = TypeVar("T")
 
 _MANIFESTS = (
     "application/vnd.oci.image.index.v1+json",
@@ -25,6 +28,7 @@ _MANIFESTS = (
     "application/vnd.docker.distribution.manifest.v2+json",
 )
 _MAX_MANIFEST = 4 << 20
+_MAX_CHALLENGES = 4
 _DIGEST = re.compile(r"sha256:[0-9a-f]{64}")
 
 
@@ -58,7 +62,7 @@ class Registry:
 
     def __init__(self, base: str) -> None:
         self._base = base.rstrip("/")
-        self._headers: dict[str, str] = {}
+        self._tokens: dict[str, str] = {}  # origin → bearer token
 
     def pull(self, reference: Reference, target: Path, architecture: str) -> None:
         """Write the image for linux/`architecture` to `target`; every part is checked by its digest."""
@@ -69,7 +73,7 @@ class Registry:
                 digest = _checked(blob["digest"])
                 blobs[digest] = Path(folder) / digest
                 url = f"{self._base}/v2/{reference.repository}/blobs/sha256:{digest}"
-                download(url, blobs[digest], digest, self._headers)
+                self._authorized(functools.partial(download, url, blobs[digest], digest, self._tokens))
             _archive(reference, manifest, blobs, Path(folder) / "image.tar")
             (Path(folder) / "image.tar").replace(target)
 
@@ -96,16 +100,28 @@ class Registry:
         return document
 
     def _get(self, path: str, headers: Mapping[str, str]) -> bytes:
-        for last in (False, True):
+        def read() -> bytes:
+            with opened(self._base + path, headers, self._tokens) as response:
+                return response.read(_MAX_MANIFEST)
+
+        return self._authorized(read)
+
+    def _authorized(self, request: Callable[[], T]) -> T:
+        """Run `request`, and repeat it with a new token once for each origin that sends a bearer challenge.
+
+        The challenge may come from a redirect target, or in the middle of a pull when a token expires.
+        """
+        challenged: set[str] = set()
+        while True:
             try:
-                with opened(self._base + path, {**headers, **self._headers}) as response:
-                    return response.read(_MAX_MANIFEST)
+                return request()
             except Answer as error:
                 challenge = error.headers.get("www-authenticate", "")
-                if last or error.code != 401 or not challenge.lower().startswith("bearer "):
+                bearer = error.code == 401 and challenge.lower().startswith("bearer ")
+                if not bearer or error.origin in challenged or len(challenged) == _MAX_CHALLENGES:
                     raise
-                self._headers = {"Authorization": f"Bearer {_token(challenge)}"}
-        raise AssertionError
+                challenged.add(error.origin)
+                self._tokens[error.origin] = _token(challenge)
 
 
 def _token(challenge: str) -> str:

@@ -17,6 +17,7 @@ from kubefort.errors import InvalidInput, KubefortError, Unavailable
 from kubefort.waiting import backoff
 
 from kfctl.bundles import digest
+from kfctl.redirects import Redirects
 
 TRIES = 4
 TIMEOUT_S = 60.0
@@ -24,29 +25,44 @@ CHUNK = 1 << 20
 
 
 class Answer(KubefortError):
-    """A server's answer that is no success; `code` is HTTP's."""
+    """A server's answer that is no success; `code` is HTTP's. `origin` is the server that sent it, after redirects."""
 
-    def __init__(self, url: str, code: int, headers: Mapping[str, str]) -> None:
-        super().__init__(f"{url}: HTTP {code}", "check version, address and proxy (https_proxy)")
-        self.code, self.headers = code, headers
+    def __init__(self, url: str, code: int, headers: Mapping[str, str], origin: str) -> None:
+        problem = " (a redirect loop, or a redirect without an http or https URL)" if 300 <= code < 400 else ""
+        super().__init__(f"{url}: HTTP {code}{problem}", "check version, address and proxy (https_proxy)")
+        self.code, self.headers, self.origin = code, headers, origin
 
 
 @contextlib.contextmanager
-def opened(url: str, headers: Mapping[str, str] | None = None) -> Iterator[http.client.HTTPResponse]:
-    """The response to a GET. Raises Answer, or Unavailable where nobody answers. Secrets do not follow a redirect."""
+def opened(
+    url: str, headers: Mapping[str, str] | None = None, tokens: Mapping[str, str] | None = None
+) -> Iterator[http.client.HTTPResponse]:
+    """Send a GET request, follow its redirects and yield the response.
+
+    `tokens` maps origins (`Answer.origin`) to bearer tokens; `Redirects` decides which server receives which header.
+    Raises Answer for an error status, Unavailable if the connection fails, and InvalidInput for an invalid URL.
+    """
     if not url.startswith(("https://", "http://")):
         raise InvalidInput(f"{url} is not an http or https address")
-    request = urllib.request.Request(url)  # noqa: S310 - the scheme was looked at
-    for name, value in (headers or {}).items():
-        request.add_unredirected_header(name, value)
+    redirects = Redirects(tokens or {})
     try:
-        with urllib.request.urlopen(request, timeout=TIMEOUT_S) as response:  # noqa: S310
+        try:
+            request = urllib.request.Request(url, headers=dict(headers or {}))  # noqa: S310 - the scheme was looked at
+            response = urllib.request.build_opener(redirects).open(request, timeout=TIMEOUT_S)
+        except ValueError as error:
+            raise InvalidInput(
+                f"{url} is not a valid URL, or redirects to an invalid one: {error}", "check the URL and its server"
+            ) from error
+        with response:
             yield response
     except urllib.error.HTTPError as error:
-        raise Answer(url, error.code, {k.lower(): v for k, v in error.headers.items()}) from error
+        received = {k.lower(): v for k, v in error.headers.items()}
+        raise Answer(redirects.describe(url), error.code, received, redirects.origins[-1]) from error
     except (OSError, http.client.HTTPException) as error:
         why = getattr(error, "reason", None) or error
-        raise Unavailable(f"{url} cannot be fetched: {why}", "check the network and proxy (https_proxy)") from error
+        raise Unavailable(
+            f"{redirects.describe(url)} cannot be fetched: {why}", "check the network and proxy (https_proxy)"
+        ) from error
 
 
 def text(url: str) -> str:
@@ -62,7 +78,7 @@ def text(url: str) -> str:
     raise AssertionError
 
 
-def download(url: str, target: Path, sha256: str, headers: Mapping[str, str] | None = None) -> None:
+def download(url: str, target: Path, sha256: str, tokens: Mapping[str, str] | None = None) -> None:
     """Fetch `url` into `target` where that is not there yet with this checksum; raises InvalidInput for another one."""
     if not re.fullmatch("[0-9a-f]{64}", sha256):
         raise InvalidInput(f"no SHA-256 checksum is known for {url}")
@@ -72,7 +88,7 @@ def download(url: str, target: Path, sha256: str, headers: Mapping[str, str] | N
     part = target.with_name(f".{target.name}.part")
     for attempt, pause in enumerate(backoff(0.5, 8.0), 1):
         try:
-            with opened(url, headers) as response, part.open("wb") as file:
+            with opened(url, tokens=tokens) as response, part.open("wb") as file:
                 shutil.copyfileobj(response, file, CHUNK)
                 if response.length:  # read() does not say that the connection broke
                     raise http.client.IncompleteRead(b"", response.length)

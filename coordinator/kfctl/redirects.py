@@ -1,0 +1,70 @@
+"""Decide which headers follow an HTTP redirect (RFC 9110, section 15.4).
+
+urllib resolves the Location header and stops loops. Unlike requests, it trusts the host's CAs and ignores ~/.netrc.
+"""
+
+from __future__ import annotations
+
+import urllib.error
+from collections.abc import Mapping
+from http.client import HTTPMessage
+from typing import IO
+from urllib.parse import urlsplit
+from urllib.request import HTTPRedirectHandler, Request
+
+_DEFAULT_PORTS = {"http": 80, "https": 443}
+
+
+def origin(url: str) -> str:
+    """Return "scheme://host[:port]" of an http or https URL, without a default port. Raises ValueError."""
+    parts = urlsplit(url)
+    if not parts.hostname:
+        raise ValueError("the host is missing")
+    host = f"[{parts.hostname}]" if ":" in parts.hostname else parts.hostname
+    port = "" if parts.port in (None, _DEFAULT_PORTS[parts.scheme]) else f":{parts.port}"
+    return f"{parts.scheme}://{host}{port}"
+
+
+class Redirects(HTTPRedirectHandler):
+    """A urllib handler for one GET request and its redirects. It keeps every header except credentials.
+
+    Authorization and Cookie headers are dropped when the origin changes. `tokens` maps origins to bearer tokens: each
+    is sent only to its own origin, and never after a downgrade from https to http. `origins` lists the origin of each
+    request so far.
+    """
+
+    # Python 3.10 does not follow 308.
+    http_error_308 = HTTPRedirectHandler.http_error_302
+
+    def __init__(self, tokens: Mapping[str, str]) -> None:
+        self._tokens = tokens
+        self.origins: list[str] = []
+
+    def describe(self, url: str) -> str:
+        """Return `url` and where it led, for errors. Only the origin is shown: a signed URL is a credential."""
+        return f"{url} (redirected to {self.origins[-1]})" if len(set(self.origins)) > 1 else url
+
+    def http_request(self, request: Request) -> Request:
+        """Add the token of the request's origin. urllib calls this before each request."""
+        target = origin(request.full_url)
+        downgraded = target.startswith("http:") and any(each.startswith("https:") for each in self.origins)
+        self.origins.append(target)
+        if target in self._tokens and not downgraded:
+            request.add_unredirected_header("Authorization", f"Bearer {self._tokens[target]}")
+        return request
+
+    https_request = http_request
+
+    def redirect_request(
+        self, req: Request, fp: IO[bytes], code: int, msg: str, headers: HTTPMessage, newurl: str
+    ) -> Request:
+        """Return the request for `newurl`. Raises HTTPError unless it is an http or https URL."""
+        fp.close()  # urllib would read the whole body into memory.
+        if urlsplit(newurl).scheme not in _DEFAULT_PORTS:
+            raise urllib.error.HTTPError(req.full_url, code, msg, headers, None)
+        # urllib adds Proxy-Authorization again if the new URL also goes through the proxy.
+        dropped = {"proxy-authorization"}
+        if origin(newurl) != origin(req.full_url):
+            dropped |= {"authorization", "cookie"}
+        kept = {name: value for name, value in req.headers.items() if name.lower() not in dropped}
+        return Request(newurl, headers=kept)  # noqa: S310 - the scheme is checked above
