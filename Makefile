@@ -134,8 +134,9 @@ bench-vip bench-handover: apt-test
 ## Showing
 
 .PHONY: demo demo-down
-demo: packages ## five real hosts, a cluster, a power cut, and what came back (root)
+demo: $(READY) ## five real hosts, a cluster, a power cut, and what came back (root)
 	$(NEEDS_ROOT)
+	@$(MAKE) --no-print-directory -j2 TOGETHER=1 lab-prepare packages
 	@$(PYTHON) -m tests.e2e.demo up
 
 demo-down: $(READY) ## take the demo's hosts down

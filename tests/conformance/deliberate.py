@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS
 
+from tests.lab.artifacts import minor
+
 _STARTUP = {
     (
         component,
@@ -40,31 +42,42 @@ EVERY_VERSION: dict[tuple[str, str], str] = {
     ),
 }
 
-_SINCE_1_31 = {
-    ("kube-apiserver", "/container/args/shutdown-send-retry-after"): _SHUTDOWN,
-    ("kube-apiserver", "/container/args/shutdown-watch-termination-grace-period"): _SHUTDOWN,
+_LATEST = 99
+
+BY_MINOR: dict[tuple[str, str], tuple[int, int, str]] = {
+    # (what, path): first minor version, last minor version, reason
+    ("etcd", "/container/resources/requests/ephemeral-storage"): (
+        20,
+        20,
+        "a starting kubelet may reject the pod; kubeadm dropped the request in 1.20.8",
+    ),
+    ("etcd", "/container/args/experimental-initial-corrupt-check"): (
+        22,
+        23,
+        "detects data corruption; kubeadm backported it to patch releases newer than the packaged ones",
+    ),
+    ("kube-apiserver", "/container/args/shutdown-send-retry-after"): (23, _LATEST, _SHUTDOWN),
+    ("kube-apiserver", "/container/args/shutdown-watch-termination-grace-period"): (27, _LATEST, _SHUTDOWN),
+    ("kubelet", "/cgroupDriver"): (20, 20, "the kubelet and the runtime use the driver that suits the host's cgroups"),
+    ("object ConfigMap kubelet-config-1.20", "/data/kubelet/cgroupDriver"): (20, 20, "matches the kubelet's own file"),
+    ("kubelet.conf", "/server"): (20, 32, "a control-plane kubelet uses its local API server, as with kubeadm 1.33"),
+    ("object ClusterRoleBinding kubeadm:apiserver-kubelet-client", ""): (
+        20,
+        34,
+        "harmless, and needed after an upgrade",
+    ),
+    ("object ClusterRoleBinding kubeadm:cluster-admins", ""): (29, _LATEST, "kubeadm creates it outside its dry run"),
+    ("object ClusterRole system:coredns", "/rules"): (20, 21, "a newer CoreDNS in the bundle watches EndpointSlices"),
+    ("object Deployment coredns", "/spec/template/spec/affinity"): (20, 24, "spreads the pods, as kubeadm 1.25 does"),
     ("object ConfigMap kubeadm-config", "/data/ClusterConfiguration/encryptionAlgorithm"): (
-        "ECDSA P-256 keys are made much faster than RSA-2048 ones"
-    ),
-    ("object ClusterRoleBinding kubeadm:cluster-admins", ""): (
-        "kubeadm makes it with super-admin.conf before its dry run begins to print"
+        31,
+        _LATEST,
+        "ECDSA P-256 keys are generated much faster than RSA-2048 keys",
     ),
 }
-
-_WITH_1_20 = {
-    ("etcd", "/container/resources/requests/ephemeral-storage"): "kubelet may refuse it (kubeadm: gone since 1.20.8)",
-    ("kubelet", "/cgroupDriver"): "kubelet and runtime use what the host's cgroups ask for",
-    ("kubelet.conf", "/server"): "a control-plane host's kubelet needs no virtual IP (kubeadm: since 1.33)",
-    ("object ClusterRoleBinding kubeadm:apiserver-kubelet-client", ""): "harmless here, and ready for an upgrade",
-    ("object ClusterRole system:coredns", "/rules"): "a bundle's CoreDNS may be newer and watch EndpointSlices",
-    ("object Deployment coredns", "/spec/template/spec/affinity"): "its two pods on two hosts (kubeadm: since 1.21)",
-    ("object ConfigMap kubelet-config-1.20", "/data/kubelet/cgroupDriver"): "as kubelet's own configuration",
-}
-
-BY_VERSION: dict[str, dict[tuple[str, str], str]] = {}
 
 
 def expected(version: str, what: str) -> set[str]:
-    """Paths at which `what` may differ."""
-    known = EVERY_VERSION | BY_VERSION.get(version, {})
-    return {path for name, path in known if name == what}
+    """Return the paths at which `what` must differ from kubeadm of this version."""
+    ranged = (key for key, (first, last, _) in BY_MINOR.items() if first <= minor(version) <= last)
+    return {path for name, path in (*EVERY_VERSION, *ranged) if name == what}

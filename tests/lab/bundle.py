@@ -10,6 +10,7 @@ than the ones that kubeadm would choose.
 
 from __future__ import annotations
 
+import functools
 import json
 import shutil
 from concurrent.futures import ThreadPoolExecutor
@@ -57,9 +58,9 @@ def references(version: str) -> dict[str, str]:
 
 
 def _build(version: str, etcd_suite: str, target: Path) -> None:
+    machine.prepare()
     with ThreadPoolExecutor() as pool:
         fetching = pool.submit(artifacts.programs, version)
-        machine.prepare()
         host_image = image.ensure(artifacts.suite(version))
     binaries = {path.name: path for path in fetching.result().iterdir()}
     if etcd_suite:
@@ -70,13 +71,18 @@ def _build(version: str, etcd_suite: str, target: Path) -> None:
             (target / directory).mkdir()
         for name in binaries.keys() - {"coredns"}:
             (target / "bin" / name).hardlink_to(binaries[name])
-        lines = [listed(target, "binary", path) for path in sorted((target / "bin").iterdir())]
-        for name, made in _images(version, binaries, host_image, target / "work").items():
+
+        def build_image(name: str, content: Image) -> dict[str, object]:
             path = target / "images" / f"{name}.tar"
-            write(made, path)
-            lines.append({**listed(target, "image", path), "ref": made.ref})
+            write(content, path)
+            return {**listed(target, "image", path), "ref": content.ref}
+
+        with ThreadPoolExecutor(max_workers=2) as pool:
+            lines = pool.map(functools.partial(listed, target, "binary"), sorted((target / "bin").iterdir()))
+            images = _images(version, binaries, host_image, target / "work")
+            contents = [*lines, *pool.map(build_image, images.keys(), images.values())]
         etcd = artifacts.version_of(binaries["etcd"])
-        manifest = {"kubernetesVersion": version, "etcdVersion": etcd, "artifacts": lines}
+        manifest = {"kubernetesVersion": version, "etcdVersion": etcd, "artifacts": contents}
         (target / "manifest.json").write_text(json.dumps(manifest, indent=1) + "\n")
         shutil.rmtree(target / "work")
 

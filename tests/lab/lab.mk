@@ -3,11 +3,11 @@ PYTHON ?= .venv/bin/python
 LAB ?= kubefort
 LAB_SUITE ?= trixie
 LAB_HOSTS ?= cp1 cp2 cp3 w1 w2
-LAB_VERSIONS ?= v1.34.3
+LAB_VERSIONS ?=
 
 .PHONY: lab-prepare lab-up lab-down lab-ssh lab-list lab-logs lab-clean
 
-lab-prepare: ## Docker engine, host image and bundles of the lab
+lab-prepare: ## Docker engine, host image and bundles of the lab: LAB_VERSIONS="v1.33.4 v1.34.3"
 	$(PYTHON) -m tests.lab prepare --suite $(LAB_SUITE) $(addprefix --version ,$(LAB_VERSIONS))
 
 lab-up: ## Start lab hosts: LAB=name LAB_SUITE=trixie|bookworm LAB_HOSTS="cp1 w1"

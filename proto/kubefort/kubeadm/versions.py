@@ -1,8 +1,8 @@
 """Kubernetes versions, and what kubeadm does differently from one minor to the next.
 
 Each row of ROWS holds from its minor on, until a later row says otherwise. A minor beyond the newest known one is
-accepted (`Rules.beyond_table`), by the newest row's rules. Sources are kubeadm's own output for 1.20.2, 1.35.6 and
-1.36.2, and for the minors between, Kubernetes' pull requests by number.
+accepted (`Rules.beyond_table`), by the newest row's rules. Sources are kubeadm's own output for 1.20 to 1.25 and
+1.29 to 1.36 (tests/conformance), and for the other minors, Kubernetes' pull requests by number.
 """
 
 from __future__ import annotations
@@ -102,7 +102,7 @@ _NO_BALANCERS = "node.kubernetes.io/exclude-from-external-load-balancers"
 _MASTER = "node-role.kubernetes.io/master"
 
 ROWS: tuple[tuple[tuple[int, int], dict[str, object]], ...] = (
-    ((21, 0), {"control_plane_labels": (_MASTER, _CONTROL_PLANE, _NO_BALANCERS)}),
+    ((21, 0), {"control_plane_labels": (_MASTER, _CONTROL_PLANE, _NO_BALANCERS), "pod_infra_image_flag": True}),
     (
         (22, 0),
         {
@@ -110,7 +110,6 @@ ROWS: tuple[tuple[tuple[int, int], dict[str, object]], ...] = (
             "seccomp_profile": True,  # kubernetes#100234
             "etcd_flags": (("experimental-initial-corrupt-check", "true"), ("snapshot-count", "10000")),  # #109076
             "config_api": "kubeadm.k8s.io/v1beta3",
-            "pod_infra_image_flag": True,
         },
     ),
     (

@@ -109,7 +109,7 @@ def test_kubelet_clients_group(text: str, organization: str) -> None:
 
 def test_a_rule_may_go_again() -> None:
     flagged = [minor for minor in range(OLDEST, NEWEST + 1) if rules(Version(minor, 0)).pod_infra_image_flag]
-    assert flagged == list(range(22, 35))
+    assert flagged == list(range(21, 35))
 
 
 def test_a_rule_may_come_with_a_patch() -> None:

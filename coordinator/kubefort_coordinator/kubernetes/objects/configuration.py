@@ -77,6 +77,7 @@ def cluster_configuration(cluster: Cluster, rules: Rules, artifacts: Sequence[Ar
         document["proxy"] = {}
     else:
         api_server["timeoutForControlPlane"] = "4m0s"
+    if rules.minor < 30:
         api_server["extraArgs"] = {"authorization-mode": "Node,RBAC"} | api_server.get("extraArgs", {})
     return document
 

@@ -128,7 +128,7 @@ def _deployment(reference: str, rules: Rules) -> Object:
 
 
 def _pod(reference: str, rules: Rules) -> Object:
-    keys = [*(["node-role.kubernetes.io/master"] if rules.minor < 25 else []), "node-role.kubernetes.io/control-plane"]
+    keys = [*(["node-role.kubernetes.io/master"] if rules.minor < 26 else []), "node-role.kubernetes.io/control-plane"]
     apart = {
         "weight": 100,
         "podAffinityTerm": {
@@ -176,7 +176,7 @@ def _container(reference: str, rules: Rules) -> Object:
         "resources": {"limits": {"memory": "170Mi"}, "requests": {"cpu": "100m", "memory": "70Mi"}},
         "securityContext": {
             "allowPrivilegeEscalation": False,
-            "capabilities": {"add": ["NET_BIND_SERVICE"], "drop": ["ALL" if rules.minor >= 25 else "all"]},
+            "capabilities": {"add": ["NET_BIND_SERVICE"], "drop": ["ALL" if rules.minor >= 26 else "all"]},
             "readOnlyRootFilesystem": True,
         },
         "volumeMounts": [{"name": "config-volume", "mountPath": "/etc/coredns", "readOnly": True}],
