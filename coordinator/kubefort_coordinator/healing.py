@@ -5,6 +5,7 @@ from __future__ import annotations
 from itertools import takewhile
 
 from kubefort.causes import Cause, explain
+from kubefort.etcd.copies import LIMIT_REACHED
 from kubefort.model.operation import DefragmentEtcdArguments, RebuildEtcdArguments
 from kubefort.model.status import Condition
 
@@ -93,8 +94,11 @@ async def compare_revision(coordinator: Coordinator) -> None:
 
 
 def _may_try(coordinator: Coordinator, host: str) -> bool:
-    """Whether the host's agent would act now, and the last rebuild is not too young."""
-    there = coordinator.observer.sight(host).connections > 0
+    """Whether the host's agent would act now, it may keep another old copy, and the last rebuild is not too young."""
+    sight = coordinator.observer.sight(host)
+    if sight.status is not None and any(each.name == LIMIT_REACHED for each in sight.status.warnings):
+        return False
+    there = sight.connections > 0
     return there and not coordinator.is_paused(host) and _rested(coordinator, "rebuild-etcd", host)
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
+import itertools
 import os
 import tempfile
 from pathlib import Path
@@ -84,6 +85,18 @@ def share(source: Path, path: Path) -> None:
     except OSError:
         write(path, source.read_bytes(), 0o600)
     sync_folder(path.parent)
+
+
+def set_aside(path: Path, name: str) -> Path:
+    """Rename a file or directory durably to `name` in the same directory, and return the new path.
+
+    Nothing is overwritten: if `name` exists, the first free one of `name`.2, `name`.3, ... is used.
+    """
+    names = (path.with_name(name if number == 1 else f"{name}.{number}") for number in itertools.count(1))
+    target = next(each for each in names if not os.path.lexists(each))
+    os.replace(path, target)
+    sync_folder(path.parent)
+    return target
 
 
 def remove(path: Path) -> bool:

@@ -6,14 +6,16 @@ import contextlib
 import os
 import re
 import shutil
+import tempfile
+import time
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from kubefort.errors import KubefortError
-from kubefort.paths import ARTIFACTS
+from kubefort.paths import ARTIFACTS, ETCD_DATA, KUBERNETES
 from kubefort.run import CommandFailed, run
 
-from kubefort_agent.host import firewall, hold
+from kubefort_agent.host import etcdcopies, firewall, hold
 
 if TYPE_CHECKING:
     from kubefort_agent.host.host import Host
@@ -37,6 +39,19 @@ FOLDERS = (
     "/var/lib/kubefort/artifacts",
     "/var/lib/kubefort-vip",
 )
+SHARED = (str(KUBERNETES), CNI_CONFIGURATIONS, "/usr/libexec/kubernetes")
+"""Directories in which operators and add-ons also keep files. A reset moves what is left there to DIRECTORY.reset-*."""
+KUBEADM_CREDENTIALS = (
+    *(f"{name}.conf" for name in ("admin", "super-admin", "kubelet", "controller-manager", "scheduler")),
+    *(
+        f"pki/{name}.key"
+        for name in (
+            *("ca", "sa", "front-proxy-ca", "front-proxy-client", "apiserver", "apiserver-kubelet-client"),
+            *("apiserver-etcd-client", "etcd/ca", "etcd/server", "etcd/peer", "etcd/healthcheck-client"),
+        )
+    ),
+)
+"""Files below /etc/kubernetes that an adopted host must not keep. The coordinator has or can reissue each of them."""
 NETWORKS = ("/run/netns/cni-", "/var/run/netns/cni-")
 DEVICES = ("cni0",)
 _ESCAPED = re.compile(r"\\([0-7]{3})")
@@ -44,7 +59,18 @@ _ESCAPED = re.compile(r"\\([0-7]{3})")
 
 def unused_folders(host: Host) -> tuple[str, ...]:
     """Those of FOLDERS in which no file lies: what will be in them is ours to remove."""
-    return tuple(folder for folder in FOLDERS if not any(files for _, _, files in os.walk(host.path(folder))))
+    used = {folder for folder in FOLDERS if folder != str(ETCD_DATA) and _has_files(host.path(folder))}
+    if any(path.is_file() or _has_files(path) for path in _etcd_entries(host)):
+        used.add(str(ETCD_DATA))
+    return tuple(folder for folder in FOLDERS if folder not in used)
+
+
+def _etcd_entries(host: Host) -> list[Path]:
+    return [host.path(ETCD_DATA / name) for name in etcdcopies.in_use(host.path(ETCD_DATA))]
+
+
+def _has_files(directory: Path) -> bool:
+    return any(names for _, _, names in os.walk(directory))
 
 
 async def stop(host: Host) -> None:
@@ -97,7 +123,14 @@ def remove_control_groups(root: Path) -> None:
 
 
 async def wipe(host: Host, folders: tuple[str, ...]) -> None:
-    """Remove folders, devices and chains; containerd starts anew with the configuration it had before us."""
+    """Remove directories, devices and chains, and restart containerd with its original configuration.
+
+    The etcd data directory is removed only if it is empty. Files in SHARED directories are moved, not deleted.
+    """
+    if str(ETCD_DATA) in folders:
+        with contextlib.suppress(OSError):
+            host.path(ETCD_DATA).rmdir()
+    folders = tuple(folder for folder in folders if folder != str(ETCD_DATA))
     places = tuple(f"{_real(host.root, folder)}/" for folder in folders)
     inside = [point for point in _mounts(host.root) if point.startswith(places)]
     if inside:
@@ -107,6 +140,8 @@ async def wipe(host: Host, folders: tuple[str, ...]) -> None:
         )
     for folder in folders:
         place = host.path(folder)
+        if folder in SHARED and _has_files(place):
+            _move_contents(place)
         if place.is_dir() and (folder == CNI_CONFIGURATIONS or place.is_mount() or place.is_symlink()):
             for inner in place.iterdir():
                 shutil.rmtree(inner) if inner.is_dir() and not inner.is_symlink() else inner.unlink()
@@ -122,3 +157,11 @@ async def wipe(host: Host, folders: tuple[str, ...]) -> None:
     await host.systemd.reload()
     await run("systemctl", "try-restart", "containerd.service", check=False, timeout=90)
     host.verdicts.clear()
+
+
+def _move_contents(directory: Path) -> None:
+    """Move the entries and not the directory itself, which may be a mount point or watched by containerd."""
+    prefix = time.strftime(f"{directory.name}.reset-%Y%m%dT%H%M%SZ-", time.gmtime())
+    target = Path(tempfile.mkdtemp(prefix=prefix, dir=directory.parent))
+    for entry in sorted(directory.iterdir()):
+        shutil.move(entry, target / entry.name)

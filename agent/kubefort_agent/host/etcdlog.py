@@ -6,13 +6,14 @@ cut before that leaves a log with which etcd never joins anybody, and which nobo
 
 from __future__ import annotations
 
+import itertools
 import os
 from collections.abc import Iterator
 from io import BytesIO
 from pathlib import Path
 from typing import BinaryIO
 
-ENTRY, STATE, SNAPSHOT = 2, 3, 5
+METADATA, ENTRY, STATE, SNAPSHOT = 1, 2, 3, 5
 """Types of records."""
 
 FIRST = "0000000000000000-0000000000000000.wal"
@@ -41,6 +42,19 @@ def promised_nothing(member: Path) -> bool:
         return not any(piece.strip(b"\0") for piece in iter(lambda: log.read(_PIECE), b""))
 
 
+def member_id(member: Path) -> int | None:
+    """Return the ID of the member that wrote the log in this directory, or None if no log file has a readable one.
+
+    Each log file starts with a checksum record and a metadata record (etcdserverpb.Metadata, field 1).
+    """
+    for path in sorted(member.glob("wal/*.wal"), reverse=True):
+        with path.open("rb") as log:
+            for kind, fields in itertools.islice(_records(log), 2):
+                if kind == METADATA and fields.get(1):
+                    return fields[1]
+    return None
+
+
 def _promise(state: dict[int, int]) -> bool:
     """Whether a state has a vote or a commit."""
     return bool(state.get(2) or state.get(3))
@@ -55,7 +69,7 @@ def _promises(torn: bytes) -> bool:
 
 
 def _records(log: BinaryIO) -> Iterator[tuple[int, dict[int, int]]]:
-    """Type, and numbers by field where it is a state or a snapshot, of each whole record; the file is left behind them.
+    """Type, and numbers by field (metadata, state, snapshot), of each whole record; the file is left behind them.
 
     Before each stand 8 bytes, little endian: its length, and in the highest byte how much padding follows it.
     """
@@ -67,7 +81,7 @@ def _records(log: BinaryIO) -> Iterator[tuple[int, dict[int, int]]]:
         try:
             numbers, data = _message(record)
             kind = numbers[1]
-            fields = _message(data.get(3, b""))[0] if kind in (STATE, SNAPSHOT) else {}
+            fields = _message(data.get(3, b""))[0] if kind in (METADATA, STATE, SNAPSHOT) else {}
         except (IndexError, KeyError):
             log.seek(begin)
             return

@@ -14,7 +14,7 @@ from kubefort.model.spec import NodeSpec
 from kubefort.model.status import Check
 from kubefort.runmodes import run_modes
 
-from kubefort_agent.host import Host
+from kubefort_agent.host import Host, etcdcopies
 
 KUBELET_KUBECONFIG = "/etc/kubernetes/kubelet.conf"
 ROOM = {"/var/lib": 5 * 2**30, "/etc": 20 * 2**20}
@@ -29,6 +29,8 @@ async def empty_folders(host: Host, spec: NodeSpec) -> list[Check]:
     for folder in wanted:
         place = host.path(folder)
         names = sorted(child.name for child in place.iterdir() if child.name != "lost+found") if place.is_dir() else []
+        if folder == "/var/lib/etcd":  # old copies, such as the one that a reset leaves, are not in the way
+            names = etcdcopies.in_use(place)
         if names:
             name = "DirAvailable-" + re.sub(r"[^a-z0-9]", "-", folder)
             message = f"{folder} holds {', '.join(names[:5])}: it seems to belong to another cluster"

@@ -10,13 +10,13 @@ import os
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 
-from kubefort import log
+from kubefort import files, log
 from kubefort.errors import KubefortError, Unavailable
 from kubefort.kubeadm.names import BALANCERS
 from kubefort.paths import ETCD_DATA, KUBELET, KUBERNETES
 from kubefort.vipfile import SOCKET_PATH, VipRequest
 
-from kubefort_agent.host import Host, cleanup
+from kubefort_agent.host import Host, cleanup, etcdcopies
 from kubefort_agent.reconcile.ledger import Entry, Ledger
 from kubefort_agent.resources import Binary, CertificateFiles, EtcdData, Image, Kubeconfig, Resource, Route
 from kubefort_agent.resources.undo import WipeCluster
@@ -153,6 +153,22 @@ async def remove_unwanted(host: Host, wanted: set[str], ledger: Ledger, *, late:
             await _undo(host, entry, ledger)
             removed.append(entry.key)
     return removed
+
+
+async def remove_all(host: Host, ledger: Ledger, *, adopted: bool) -> list[str]:
+    """Undo every resource for a reset, and return their keys.
+
+    etcd's data is renamed after etcd has stopped, and only if Kubefort ran etcd here in a directory that was unused or
+    adopted. The two ledger entries that prove this are dropped last, so an interrupted reset decides the same again.
+    """
+    member, cluster = EtcdData().key, ledger.get(CLUSTER)
+    removed = await remove_unwanted(host, {CLUSTER, member}, ledger, late=True)
+    wipes = [undo for undo in (cluster.undo if cluster else ()) if isinstance(undo, WipeCluster)]
+    if member in ledger and any(str(ETCD_DATA) in wipe.folders for wipe in wipes):
+        etcdcopies.retire(host.path(ETCD_DATA))
+    for name in cleanup.KUBEADM_CREDENTIALS if adopted else ():
+        files.remove(host.path(KUBERNETES / name))
+    return removed + await remove_unwanted(host, set(), ledger, late=True)
 
 
 async def _make_room(host: Host, resource: Resource, ledger: Ledger, outcome: Outcome) -> bool:

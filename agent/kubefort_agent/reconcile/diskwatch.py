@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 from collections import defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
+from kubefort.etcd import copies
 from kubefort.model.status import Check
 from kubefort.paths import ETCD_DATA, KUBELET
 
+from kubefort_agent.host import etcdcopies
 from kubefort_agent.reconcile.report import Report
 
 EVERY_S = 60.0
@@ -54,6 +57,19 @@ def warnings(folders: Iterable[tuple[Path, Disk]]) -> Iterator[Check]:
         yield Check("DiskSpace", "warning", message, hint)
 
 
+def old_data(sizes: Mapping[str, int]) -> tuple[Check, ...]:
+    """Return the warning that lists old copies of etcd's data, given as directory name → bytes; none without copies."""
+    if not sizes:
+        return ()
+    listed = ", ".join(f"{name} ({size >> 20} MiB)" for name, size in sizes.items())
+    message = f"{ETCD_DATA} holds old etcd data: {listed}"
+    hint = f"rm -r {ETCD_DATA}/NAME    # on that host, once the cluster is healthy and has the data you expect"
+    if len(sizes) < copies.LIMIT:
+        return (Check(copies.FOUND, "warning", message, hint),)
+    message += f"; with {copies.LIMIT} or more copies, this etcd member is not rebuilt automatically"
+    return (Check(copies.LIMIT_REACHED, "warning", message, hint),)
+
+
 def _mount(folder: str) -> str:
     return f'"$(findmnt -no TARGET --target {folder})"'
 
@@ -74,6 +90,14 @@ class DiskWatch:
         self._report.warn(
             "disks", tuple(warnings((folder, _disk(place)) for folder, place in places if place.is_dir()))
         )
+        kept = etcdcopies.copies(self._root / ETCD_DATA.relative_to("/"))
+        self._report.warn("old etcd data", old_data({path.name: _size(path) for path in kept}))
+
+
+def _size(directory: Path) -> int:
+    with contextlib.suppress(OSError):  # the operator is deleting it
+        return sum(path.lstat().st_size for path in directory.rglob("*"))
+    return 0
 
 
 def _disk(place: Path) -> Disk:

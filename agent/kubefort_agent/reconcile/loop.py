@@ -26,6 +26,7 @@ from kubefort_agent.reconcile.converge import (
     in_words,
     observe,
     own,
+    remove_all,
     remove_unwanted,
 )
 from kubefort_agent.reconcile.health import Health
@@ -131,7 +132,7 @@ class Reconciler:
         if is_paused(spec):
             return await observe(self._host, await self._resources(spec), self._ledger)
         if spec.stage == "absent":
-            return await self._leave()
+            return await self._leave(spec)
         if spec.stage == "enrolled":
             return await self._check(spec)
         self._checked = None
@@ -190,7 +191,7 @@ class Reconciler:
             # Those before the failed one are fine, but a look costs little and an error is rare.
             self._synced = {key: (known[0], now) for key, known in self._synced.items()}
 
-    async def _leave(self) -> Outcome:
+    async def _leave(self, spec: NodeSpec) -> Outcome:
         """Stage absent: nothing of ours stays."""
         self._synced.clear()
         self._checked = None
@@ -198,7 +199,7 @@ class Reconciler:
         if len(self._ledger) == 0:
             return Outcome()
         await cleanup.stop(self._host)
-        removed = await remove_unwanted(self._host, set(), self._ledger, late=True)
+        removed = await remove_all(self._host, self._ledger, adopted=spec.adopted)
         self.report.event("Reset", f"removed {len(removed)} resources", diff=tuple(f"- {key}" for key in removed))
         return Outcome(removed=removed)
 

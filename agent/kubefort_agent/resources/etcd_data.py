@@ -5,23 +5,22 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
-import shutil
 import signal
 import time
 from dataclasses import dataclass
 
-from kubefort import files
+from kubefort.errors import KubefortError
+from kubefort.etcd.copies import LIMIT
 from kubefort.paths import ETCD_DATA
 from kubefort.run import run
 
-from kubefort_agent.host import Host, processes
+from kubefort_agent.host import Host, etcdcopies, processes
 from kubefort_agent.host.digest import fingerprint
 from kubefort_agent.host.etcdlog import FIRST, promised_nothing
 from kubefort_agent.resources.base import Resource
 
 MEMBER = ETCD_DATA / "member"
 LOG = MEMBER / "wal" / FIRST
-ASIDE = ETCD_DATA / "member.torn"
 
 
 @dataclass(frozen=True)
@@ -46,13 +45,16 @@ class EtcdData(Resource):
 
     async def apply(self, host: Host) -> None:
         """etcd stands still while it is looked at once more, and then dies: who runs it starts it again."""
-        shutil.rmtree(host.path(ASIDE), ignore_errors=True)
+        if len([*host.path(ETCD_DATA).glob(f"{etcdcopies.TORN}*")]) >= LIMIT:
+            raise KubefortError(
+                f"etcd's log was cut off before its first entry again, and {LIMIT} such copies are already kept",
+                f"Check the disk (`journalctl -k`), then delete the copies: `rm -r {ETCD_DATA / etcdcopies.TORN}*`.",
+            )
         running = _ours(host)
         _signal(running, signal.SIGSTOP)
         try:
             if promised_nothing(host.path(MEMBER)):
-                os.replace(host.path(MEMBER), host.path(ASIDE))
-                files.sync_folder(host.path(ETCD_DATA))
+                etcdcopies.set_aside(host.path(ETCD_DATA), etcdcopies.TORN)
                 _signal(_ours(host), signal.SIGKILL)
         finally:
             _signal(running, signal.SIGCONT)

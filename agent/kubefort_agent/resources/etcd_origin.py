@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import hashlib
 import os
 import shutil
 from dataclasses import dataclass
@@ -14,15 +15,12 @@ from kubefort.etcd.restore import restore
 from kubefort.model.spec import EtcdRestore
 from kubefort.paths import ETCD_DATA
 
-from kubefort_agent.host import Host, processes
+from kubefort_agent.host import Host, etcdcopies, processes
+from kubefort_agent.host.etcdlog import member_id
 from kubefort_agent.resources.base import Resource
 
 MEMBER = ETCD_DATA / "member"
-MARK = ETCD_DATA / "kubefort-membership"
-ASIDE = "member.before-"
-
-KEPT = 3
-"""So many former members' data stay: a bad disk may cost a member every hour."""
+MARK = ETCD_DATA / etcdcopies.MARKER
 
 
 @dataclass(frozen=True)
@@ -44,7 +42,7 @@ class EtcdOrigin(Resource):
 
     @property
     def aside(self) -> Path:
-        return ETCD_DATA / f"{ASIDE}{self.token}"
+        return ETCD_DATA / f"{etcdcopies.BEFORE}{self.token}"
 
     async def diff(self, host: Host) -> tuple[str, ...]:
         try:
@@ -54,34 +52,47 @@ class EtcdOrigin(Resource):
         return () if found == self.token else (f"{MEMBER}: is not of the membership {self.token}",)
 
     async def apply(self, host: Host) -> None:
-        """May be cut off anywhere: the mark comes last, and what is aside already was never touched since."""
+        """Replace the data of an earlier membership, then write the marker. Safe to interrupt and repeat.
+
+        A missing marker alone proves nothing: data that already belongs to this membership stays in place.
+        """
+        if not self._is_current(host):
+            await self._replace(host)
+        await asyncio.to_thread(shutil.rmtree, host.path(ETCD_DATA / etcdcopies.SCRATCH), ignore_errors=True)
+        files.sync_folder(host.path(ETCD_DATA))
+        files.write(host.path(MARK), self.token, 0o600)
+        if self.restore is not None and self.restore.snapshot is not None:
+            host.supplies.forget(self.restore.snapshot)
+
+    def _is_current(self, host: Host) -> bool:
+        """Return whether `member` holds the data of this membership.
+
+        The token of a member that joined is its ID. The ID of a restored member is a hash of its peer URL and the token
+        (etcd: membership.NewMember). Without a readable log, data is current if the earlier data was already renamed.
+        """
+        found = member_id(host.path(MEMBER))
+        if found is None:
+            return host.path(MEMBER).exists() and host.path(self.aside).exists()
+        restored = hashlib.sha1(f"{self.peer_url}{self.token}".encode(), usedforsecurity=False).digest()[:8]
+        return f"{found:x}" == self.token or found == int.from_bytes(restored, "big")
+
+    async def _replace(self, host: Host) -> None:
         if running := processes.masters("etcd", f"--data-dir={host.path(ETCD_DATA)}", host.root):
             raise KubefortError(
                 f"etcd (process {running[0]}) still runs on data that are to be put aside",
                 "it is stopped by itself; where it is not, stop whatever starts it",
             )
         member, aside = host.path(MEMBER), host.path(self.aside)
-        if aside.exists():
-            await asyncio.to_thread(shutil.rmtree, member, ignore_errors=True)
         restored = await self._restored(host, aside if aside.exists() else member)
-        if member.exists():
-            os.replace(member, aside)
+        etcdcopies.set_aside(host.path(ETCD_DATA), aside.name)
         if restored is not None:
             os.replace(restored / "member", member)
-            restored.rmdir()
-        files.sync_folder(host.path(ETCD_DATA))
-        files.write(host.path(MARK), self.token, 0o600)
-        if self.restore is not None and self.restore.snapshot is not None:
-            host.supplies.forget(self.restore.snapshot)
-        old = sorted(host.path(ETCD_DATA).glob(f"{ASIDE}*"), key=lambda path: path.stat().st_ctime)
-        for path in old[:-KEPT]:
-            await asyncio.to_thread(shutil.rmtree, path, ignore_errors=True)
 
     async def _restored(self, host: Host, own: Path) -> Path | None:
         """A folder with the data that the member begins with; None where it begins without."""
         if self.restore is None or self.tool is None:
             return None
-        fresh = host.path(ETCD_DATA / "restored")
+        fresh = host.path(ETCD_DATA / etcdcopies.SCRATCH)
         await asyncio.to_thread(shutil.rmtree, fresh, ignore_errors=True)
         source, copied = await self._source(host, own), self.restore.snapshot is None
         await restore(host.path(self.tool), source, fresh, self.name, self.peer_url, self.token, copied=copied)

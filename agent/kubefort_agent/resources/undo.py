@@ -137,7 +137,10 @@ class RestoreUnit(_Undo, frozen=True):
 
 
 class DismissCoordinator(_Undo, frozen=True):
-    """One of several coordinators ends, and its keys and its copy of the record go; not so one that is left alone."""
+    """One of several coordinators ends, and its keys and its copy of the record go; not so one that is left alone.
+
+    The keys and snapshots of earlier clusters (retired-*) stay: no other coordinator has them.
+    """
 
     unit: str
 
@@ -145,7 +148,12 @@ class DismissCoordinator(_Undo, frozen=True):
         if not host.path(RECORD).exists():
             await host.systemd.stop(self.unit)
         if not host.path(RECORD).exists():
-            shutil.rmtree(host.path(COORDINATOR), ignore_errors=True)
+            for entry in host.path(COORDINATOR).glob("*"):
+                if not entry.name.startswith("retired-"):
+                    with contextlib.suppress(OSError):
+                        shutil.rmtree(entry) if entry.is_dir() else entry.unlink()
+            with contextlib.suppress(OSError):
+                host.path(COORDINATOR).rmdir()
 
 
 class UnmaskUnit(_Undo, frozen=True):

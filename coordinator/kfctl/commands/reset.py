@@ -5,7 +5,7 @@ from __future__ import annotations
 import click
 from kfctl.options import Output, config_of, confirm, dry_run_option, example, output_option, run, timeout_option
 
-LOST = "its containers, its etcd data and what pods keep on its disk are lost"
+LOST = "Its containers and pod data are deleted; its etcd data is renamed to /var/lib/etcd/member.reset-*"
 
 
 @click.command(epilog=example("kfctl reset w1 --yes"))
@@ -39,7 +39,7 @@ def command(
     from kubefort.model.operation import ResetArguments
 
     if not yes and not dry_run:
-        confirm(f"Remove {host} from the cluster? {LOST.capitalize()}.")
+        confirm(f"Remove {host} from the cluster? {LOST}.")
     arguments = ResetArguments(host=str(host), force=force)
     run(perform(config_of(context), "reset", arguments, timeout, dry_run, output))
 
@@ -53,6 +53,6 @@ def _local(yes: bool, dry_run: bool, timeout: float, output: Output) -> None:
         conclude(output, text, "dry-run")
         return
     if not yes:
-        confirm(f"Clean this host? {LOST.capitalize()}. Its cluster is not told.")
+        confirm(f"Clean this host? {LOST}. Its cluster is not told.")
     run(clean(timeout))
     conclude(output, "this host is clean and may join a cluster", "clean")

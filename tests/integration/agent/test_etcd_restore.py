@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import os
+import shutil
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 
@@ -113,6 +114,36 @@ async def test_a_member_of_the_former_cluster_joins_with_its_old_data_aside(memb
     async with members.client(1) as client:
         assert await eventually(lambda: client.get("/registry/new"), but=Unavailable) == b"after"
     assert await origin(members, 1, None).diff(second) == ()
+
+
+async def test_a_missing_marker_leaves_the_data_of_a_restored_member_in_place(members: Members) -> None:
+    here = host(members, 0)
+    members.processes[0].stop()
+    await origin(members, 0, EtcdRestore()).apply(here)
+    async with members.client(0) as client:
+        await serving(members, client, 0)
+        for delete_old_copy in (False, True):
+            members.processes[0].stop()
+            here.path(ETCD_DATA / "kubefort-membership").unlink()
+            if delete_old_copy:
+                shutil.rmtree(here.path(origin(members, 0, None).aside))
+            await origin(members, 0, None).apply(here)
+            assert await origin(members, 0, None).diff(here) == ()
+            process = members.start(0)
+            assert await eventually(lambda: client.get("/registry/new"), process, but=Unavailable) == b"after"
+
+
+async def test_a_member_is_recognised_by_its_id_and_another_one_is_renamed(members: Members) -> None:
+    here = host(members, 0)
+    async with members.client(0) as client:
+        (member,) = await client.members()
+    members.processes[0].stop()
+    await EtcdOrigin(f"{member.id:x}", "m0", members.peer_url(0)).apply(here)
+    assert [path.name for path in here.path(ETCD_DATA).glob("member*")] == ["member"]
+    here.path(ETCD_DATA / "member.before-abc").mkdir()
+    await EtcdOrigin("abc", "m0", members.peer_url(0)).apply(here)
+    assert here.path(ETCD_DATA / "member.before-abc.2/snap/db").exists()
+    assert not here.path(ETCD_DATA / "member").exists()
 
 
 def cut_after(patch: pytest.MonkeyPatch, steps: int) -> None:

@@ -254,7 +254,8 @@ async def test_a_reset_ends_where_an_operator_linked_the_data_to_another_disk(
     place("/proc/self/mounts", "")
     place("/data/etcd/member/snap/db", "x")
     await cleanup.wipe(host, ("/var/lib/kubelet", "/var/lib/etcd"))
-    assert not [*host.path("/data/kubelet").iterdir(), *host.path("/data/etcd").iterdir()]
+    assert not [*host.path("/data/kubelet").iterdir()]
+    assert host.path("/data/etcd/member/snap/db").exists()
 
 
 async def test_a_mount_point_that_is_no_utf_8_stops_no_reset(host: Host, programs: Programs) -> None:

@@ -158,8 +158,7 @@ async def test_reset_leaves_nothing_of_ours_and_the_host_joinable(host: Host, mo
     host.path("/etc/theirs").write_text("theirs")
     life = Life(host, Wanted(file("a"), file("theirs"), File(Path("/var/lib/kubelet/config.yaml"), b"x")))
     await life.cycle(stage(generation=5))
-    host.path("/var/lib/etcd/member").mkdir(parents=True)
-    host.path("/var/lib/etcd/member/db").write_text("data")
+    host.path("/var/lib/etcd").mkdir()
     assert await life.cycle(stage(generation=6, stage="absent"))
     assert host.path("/etc/theirs").read_text() == "theirs"
     for path in ("/etc/a", "/var/lib/etcd", "/var/lib/kubelet"):

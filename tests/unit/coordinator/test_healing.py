@@ -12,7 +12,7 @@ import pytest
 from kubefort.errors import Refused
 from kubefort.model.operation import RebuildEtcdArguments, VipMoveArguments
 from kubefort.model.spec import EtcdMembership, NodeSpec
-from kubefort.model.status import Condition
+from kubefort.model.status import Check, Condition
 from kubefort_coordinator import healing
 from kubefort_coordinator.etcd.client import Member, MemberStatus
 from kubefort_coordinator.phases import Wait
@@ -31,6 +31,7 @@ class Cluster(Fleet):
     def __init__(self, folder: Path) -> None:
         self.ended: dict[str, str] = {}
         self.hanging: set[str] = set()
+        self.warnings: tuple[Check, ...] = ()
         super().__init__(folder)
         for name in HOSTS:
             url = f"https://{self.coordinator.records.need_host(name).address}:2380"
@@ -43,7 +44,9 @@ class Cluster(Fleet):
         log = (self.ended[name],) if name in self.ended else ()
         etcd = Condition("etcd", not log and name not in self.hanging, log=log)
         conditions = (etcd,) if self.coordinator.spec(name).etcd is not None else ()
-        self.coordinator.observer.status(name, msgspec.structs.replace(status, conditions=conditions))
+        self.coordinator.observer.status(
+            name, msgspec.structs.replace(status, conditions=conditions, warnings=self.warnings)
+        )
 
     def due(self, after: float = healing.SURE_S) -> str:
         """The host whose member is rebuilt once everything has stayed so for some seconds."""
@@ -68,6 +71,13 @@ async def test_a_member_is_rebuilt_when_its_data_are_lost_for_sure(cluster: Clus
     cluster.ended["cp2"] = LOST
     assert cluster.due(after=healing.SURE_S - 1) == ""
     assert cluster.due() == "cp2"
+
+
+@pytest.mark.parametrize(("warning", "rebuilt"), [("EtcdOldData", "cp2"), ("EtcdOldDataLimit", "")])
+async def test_automatic_rebuilds_stop_at_the_limit_of_old_copies(cluster: Cluster, warning: str, rebuilt: str) -> None:
+    cluster.ended["cp2"] = LOST
+    cluster.warnings = (Check(warning, "warning", ""),)
+    assert cluster.due() == rebuilt
 
 
 async def test_one_that_is_only_slow_or_ended_for_another_reason_is_left_alone(cluster: Cluster) -> None:

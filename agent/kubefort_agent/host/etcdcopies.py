@@ -1,0 +1,40 @@
+"""Old etcd data on this host. The agent renames `member`, and only the operator deletes it (docs/data-retention.md)."""
+
+from __future__ import annotations
+
+import os
+import time
+from pathlib import Path
+
+from kubefort import files
+
+MARKER = "kubefort-membership"
+SCRATCH = ".kubefort-restore"
+"""Output of a restore in progress. It can be recreated from its source."""
+
+BEFORE, TORN, RESET = "member.before-", "member.torn", "member.reset-"
+"""Name prefixes of old copies: replaced by a rebuild or restore, cut off at the first start, left by a reset."""
+
+
+def set_aside(data: Path, name: str) -> None:
+    """Rename `member` in the data directory to `name`, or to `name`.N if that exists. Do nothing without a member."""
+    if os.path.lexists(data / "member"):
+        files.set_aside(data / "member", name)
+
+
+def retire(data: Path) -> None:
+    """Rename the data of a member that has left its cluster. Safe to repeat."""
+    if data.is_dir():
+        set_aside(data, time.strftime(f"{RESET}%Y%m%dT%H%M%SZ", time.gmtime()))
+        files.remove(data / MARKER)
+
+
+def copies(data: Path) -> list[Path]:
+    """Return the old copies in the data directory, sorted by name."""
+    return sorted(path for path in data.glob("member.*") if path.name.startswith((BEFORE, TORN, RESET)))
+
+
+def in_use(data: Path) -> list[str]:
+    """Return the sorted names in the data directory that could belong to a running etcd or to another owner."""
+    inert = {"lost+found", SCRATCH, *(path.name for path in copies(data))}
+    return sorted(path.name for path in data.iterdir() if path.name not in inert) if data.is_dir() else []
