@@ -81,6 +81,7 @@ def _findings(overview: Overview) -> Iterator[Finding]:
     yield from _requests(overview)
     yield from _vip(overview)
     yield from _snapshots(overview)
+    yield from _backup(overview)
     planes = sum(host.role == CONTROL_PLANE and host.stage == "node" for host in overview.hosts)
     if planes and planes % 2 == 0 and not running(overview):
         why = f"etcd with {planes} members survives no more failures than with {planes - 1}"
@@ -137,6 +138,21 @@ def _snapshots(overview: Overview) -> Iterator[Finding]:
     elif overview.cluster.etcd_snapshots.s3 is not None and not newest.uploaded:
         why = "where it was tried, `kfctl events` says why (EtcdNotUploaded)"
         yield Finding("the newest snapshot of etcd is not in the S3 store", why, command, severity="warning")
+
+
+def _backup(overview: Overview) -> Iterator[Finding]:
+    """Report a missing backup once there are snapshots that depend on its key, and an outdated one at any time."""
+    backup, where = overview.backup, overview.address or "the coordinator's host"
+    command = f"kfctl coordinator backup FILE    # on {where}; keep FILE on another machine"
+    if backup is None:
+        if overview.snapshots:
+            why = "without the key in a backup, no etcd snapshot can be decrypted after the coordinator is lost"
+            yield Finding("no coordinator backup is recorded", why, command, severity="warning")
+    elif overview.cluster is not None and (backup.missing_keys or backup.changed):
+        reasons = [f"it lacks {', '.join(backup.missing_keys)}"] if backup.missing_keys else []
+        reasons += [f"changed since: {', '.join(backup.changed)}"] if backup.changed else []
+        what = f"the coordinator backup from {duration(overview.time - backup.taken)} ago is out of date"
+        yield Finding(what, "; ".join(reasons), command, severity="warning")
 
 
 def _vip(overview: Overview) -> Iterator[Finding]:

@@ -5,27 +5,57 @@ Not in it: bundles, packages, and the copies of etcd's data, which control-plane
 
 from __future__ import annotations
 
+import contextlib
 import io
 import sqlite3
 import tarfile
 import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from pathlib import Path, PurePosixPath
 
 import msgspec
-from kubefort import files, paths
+from kubefort import document, files, paths
 from kubefort.errors import InvalidInput, KubefortError, Refused
 
+from kubefort_coordinator import coverage, sealing, snapshots
 from kubefort_coordinator.coordinator import Coordinator
-from kubefort_coordinator.records import Settings
+from kubefort_coordinator.records import Records, Settings
+from kubefort_coordinator.store.sqlite import SqliteStore
 
 RECORD, REPLICA = paths.RECORD.name, paths.REPLICA.name
 _LEFT_OUT = {"bundles", "packages", "snapshots", *(a + b for a in (RECORD, REPLICA) for b in ("", "-wal", "-shm"))}
 
 
+def write(folder: Path, file: Path, secret: str) -> None:
+    """Write an encrypted backup of a coordinator, running or not, then record what it covers.
+
+    `secret` is a passphrase or an age public key. Raises Refused if `file` exists and is not an age file, and
+    KubefortError if there is no coordinator in `folder`.
+    """
+    if file.exists() and not _is_replaceable(file):
+        raise Refused(f"{file} exists and is not a backup", "choose another file, or move that one away")
+    if (folder / RECORD).exists():  # one of several coordinators gets its keys from the leader
+        with contextlib.closing(Coordinator(folder)) as coordinator:
+            snapshots.ensure_key(coordinator)
+    contents = _contents(folder)
+    files.write(file.absolute(), sealing.lock(_archive(contents), secret), 0o600)
+    files.write(folder / coverage.RECEIPT, contents[coverage.RECEIPT], 0o600)
+
+
+def _is_replaceable(file: Path) -> bool:
+    if not file.is_file():
+        return False
+    with file.open("rb") as reader:
+        return reader.read(len(sealing.MAGIC)) in (b"", sealing.MAGIC)
+
+
 def pack(folder: Path) -> bytes:
     """The backup of a coordinator's folder, also of one that runs; raises KubefortError where there is none."""
+    return _archive(_contents(folder))
+
+
+def _contents(folder: Path) -> dict[str, bytes]:
     record = next((folder / name for name in (RECORD, REPLICA) if (folder / name).exists()), None)
     if record is None:
         raise KubefortError(f"there is no coordinator's record in {folder}", "run this on the coordinator's host")
@@ -33,6 +63,14 @@ def pack(folder: Path) -> bytes:
     found = dict(_files(folder))
     found[RECORD] = _record(record)
     found |= {name: content for name, content in _files(folder) if name not in found}
+    with tempfile.TemporaryDirectory(dir=folder, prefix=".backup-") as temporary:
+        files.write(Path(temporary) / RECORD, found[RECORD], 0o600)
+        with contextlib.closing(SqliteStore(Path(temporary) / RECORD)) as store:
+            found[coverage.RECEIPT] = document.encode(coverage.receipt(found, Records(store), time.time()))
+    return found
+
+
+def _archive(found: Mapping[str, bytes]) -> bytes:
     archive = io.BytesIO()
     with tarfile.open(fileobj=archive, mode="w:gz") as tar:
         for name, content in sorted(found.items()):
@@ -84,6 +122,8 @@ def unpack(archive: bytes, folder: Path) -> None:
     files.make_folder(folder, 0o700)
     for name in sorted(contents, key=lambda name: name == RECORD):
         files.make_folder((folder / name).parent, 0o700)
+        if (folder / name).is_file() and (folder / name).read_bytes() != contents[name]:  # may be a newer key
+            files.set_aside(folder / name, f"{PurePosixPath(name).name}.replaced")
         files.write(folder / name, contents[name], 0o600)
 
 
@@ -95,6 +135,7 @@ def take_over(folder: Path, address: str) -> str:
     coordinator = Coordinator(folder)
     try:
         records, now = coordinator.records, coordinator.clock()
+        snapshots.ensure_key(coordinator)
         with records.transaction():
             records.put_settings(Settings(address))
             for operation in records.operations():

@@ -14,7 +14,7 @@ from kubefort.errors import InvalidInput, KubefortError, Refused
 from kubefort.notify import notify, watchdog
 from kubefort.signing import load_request
 
-from kubefort_coordinator import backup, sealing
+from kubefort_coordinator import backup, sealing, snapshots
 from kubefort_coordinator.coordinator import Coordinator
 from kubefort_coordinator.records import OperatorRecord, Settings
 from kubefort_coordinator.tenure import Tenure
@@ -46,7 +46,7 @@ def parser() -> argparse.ArgumentParser:
 
 def write_backup(folder: Path, file: Path, secret: str) -> None:
     """Copy a coordinator's folder into an encrypted file."""
-    files.write(file.absolute(), sealing.lock(backup.pack(folder), secret), 0o600)
+    backup.write(folder, file, secret)
 
 
 def restore_backup(folder: Path, file: Path, secret: str, address: str) -> str:
@@ -76,6 +76,7 @@ def setup(folder: Path, address: str, request: Path | None, out: Path | None) ->
     coordinator = Coordinator(folder)
     try:
         fleet = coordinator.pki.make_fleet()
+        snapshots.ensure_key(coordinator)
         coordinator.records.put_settings(Settings(address))
         if request is not None and out is not None:
             text = request.read_text()

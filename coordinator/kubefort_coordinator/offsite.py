@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 
 import msgspec
+from kubefort import files
 from kubefort.errors import Refused
 
-from kubefort_coordinator import snapshots
+from kubefort_coordinator import retention, snapshots
 from kubefort_coordinator.coordinator import Coordinator
 from kubefort_coordinator.records import SNAPSHOT_SUFFIX, SnapshotRecord
 from kubefort_coordinator.s3 import Bucket, Stored
@@ -30,21 +32,48 @@ async def stored(coordinator: Coordinator) -> dict[str, Stored]:
 
 
 async def upload(coordinator: Coordinator) -> None:
-    """Bring there what counts and is missing, then drop the oldest.
+    """Upload the verified snapshots that the store lacks, then delete the expired ones from it.
 
-    The store's own list says which these are: a record that came from a backup does not know the newest.
+    No object is overwritten. Raises Refused, after the rest is done, if a different snapshot there has a local name.
     """
-    store, there = bucket(coordinator), await stored(coordinator)
+    store, there, conflicts = bucket(coordinator), await stored(coordinator), []
     for record in coordinator.records.snapshots():
         file = snapshots.path(coordinator, record)
-        if record.checked and file.exists() and not (record.uploaded and record.name in there):
+        if not record.checked or not file.exists() or (record.uploaded and record.name in there):
+            continue
+        if record.name not in there:
             await store.put(file)
-            _note(coordinator, record)
-    retention = coordinator.records.need_cluster().cluster.etcd_snapshots.retention
-    known = {record.name for record in coordinator.records.snapshots()}
-    for name, each in [*(await stored(coordinator)).items()][:-retention]:
-        if name not in known:
-            await store.remove(each.name)
+        elif not await _is_same(coordinator, record, there[record.name]):
+            conflicts.append(record.name)
+            continue
+        _note(coordinator, record)
+    count = coordinator.records.need_cluster().cluster.etcd_snapshots.retention
+    records, there = coordinator.records.snapshots(), await stored(coordinator)
+    safe = (record.name for record in records if record.checked and record.name in there)
+    for name in sorted(retention.expired(there, safe, count) - {record.name for record in records}):
+        await store.remove(there[name].name)
+    if conflicts:
+        raise Refused(
+            f"{store} already has a different snapshot named {', '.join(conflicts)}",
+            "rename that object in the store, or save the snapshot under another name",
+        )
+
+
+async def delete(coordinator: Coordinator, name: str) -> bool:
+    """Delete a snapshot from the store, and return whether it was there. Raises KubefortError if the store fails."""
+    found = (await stored(coordinator)).get(name)
+    if found is not None:
+        await bucket(coordinator).remove(found.name)
+    return found is not None
+
+
+async def _is_same(coordinator: Coordinator, record: SnapshotRecord, found: Stored) -> bool:
+    if found.size != record.size:
+        return False
+    snapshots.need_room_for(coordinator, found.size)
+    async with snapshots.workspace(coordinator) as work:
+        await bucket(coordinator).get(found.name, work / "fetched")
+        return await asyncio.to_thread(files.sha256, work / "fetched") == record.sha256
 
 
 async def fetch(coordinator: Coordinator, name: str = "") -> SnapshotRecord:

@@ -78,8 +78,10 @@ class Pki:
             self.make_key(key, 1, algorithm)
 
     def take(self, name: str, content: str) -> None:
-        """A secret that was made elsewhere, in the place of whatever an earlier try left."""
-        files.remove(self._folder / _place(name, 1))
+        """Store a secret that was created elsewhere. A different one in its place is renamed to NAME.replaced."""
+        path = self._folder / _place(name, 1)
+        if path.exists() and path.read_bytes() != content.encode():
+            files.set_aside(path, f"{path.name}.replaced")
         self._make(_place(name, 1), lambda: content)
 
     def client_key(self, name: AuthorityName, algorithm: KeyAlgorithm) -> str:
@@ -175,9 +177,11 @@ class Pki:
             if path.name != f"vip-key-{id}":
                 files.remove(path)
 
-    def make_snapshot_key(self) -> None:
-        """The key of etcd's copies, made where it is missing; only while there are no copies."""
+    def make_snapshot_key(self) -> bool:
+        """Create the snapshot encryption key if it is missing; return whether it was. See `snapshots.ensure_key`."""
+        missing = not (self._folder / "pki/snapshots.key").exists()
         self._make("pki/snapshots.key", sealing.new_key)
+        return missing
 
     @property
     def snapshot_key(self) -> str:

@@ -14,6 +14,7 @@ from kubefort.coordinators import Coordinators
 from kubefort.errors import KubefortError, Refused, Unavailable
 from kubefort.kubeadm.addresses import host_port
 
+from kubefort_coordinator.coverage import RECEIPT
 from kubefort_coordinator.etcd.election import LEADER, campaign
 from kubefort_coordinator.etcd.keyspace import Access, Keyspace
 from kubefort_coordinator.pki import Pki
@@ -22,7 +23,7 @@ from kubefort_coordinator.store import Store
 from kubefort_coordinator.store.etcd import EtcdStore
 from kubefort_coordinator.store.sqlite import SqliteStore
 
-CARRIED = ("pki/**/*", "secrets/**/*", "s3-credentials")
+CARRIED = ("pki/**/*", "secrets/**/*", "s3-credentials", RECEIPT)
 
 
 class Replica:

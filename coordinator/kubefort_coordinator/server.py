@@ -65,6 +65,9 @@ class Server:
         coordinator.fleet_port = _bind(self._fleet, listen, coordinator.fleet_port, mutual)
         coordinator.bundles.recover()
         snapshots.clear(coordinator)
+        if snapshots.ensure_key(coordinator):  # older releases created it with the first snapshot
+            message = "created the snapshot encryption key, which earlier backups lack: run `kfctl coordinator backup`"
+            coordinator.event("", "SnapshotKeyCreated", message, warning=True)
         coordinator.publish()
         await self._enrolment.start()
         await self._fleet.start()

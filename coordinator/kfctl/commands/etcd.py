@@ -50,7 +50,7 @@ def defragment(context: click.Context, timeout: float, dry_run: bool, output: Ou
 
 @command.group()
 def snapshot() -> None:
-    """Copies of etcd's data: save, add, fetch, list, verify. The coordinator saves one every few hours by itself."""
+    """Copies of etcd's data: save, add, fetch, list, verify, delete. One is saved automatically every few hours."""
 
 
 @snapshot.command(epilog=example("kfctl etcd snapshot save before-the-big-change"))
@@ -60,7 +60,10 @@ def snapshot() -> None:
 @output_option
 @click.pass_context
 def save(context: click.Context, name: str, timeout: float, dry_run: bool, output: Output) -> None:
-    """Copy etcd's data, restore the copy in a test, encrypt it, and bring it to every control-plane host."""
+    """Copy etcd's data, restore the copy in a test, encrypt it, and bring it to every control-plane host.
+
+    A snapshot with a NAME is kept until you delete it. One without expires like the automatic ones.
+    """
     from kfctl.watching import perform
     from kubefort.model.operation import SnapshotArguments
 
@@ -111,7 +114,7 @@ def list_snapshots(context: click.Context, output: Output) -> None:
         return
     rows = [("SNAPSHOT", "TAKEN", "RESTORED IN A TEST", "KUBERNETES", "KEYS", "REVISION", "SIZE", "IN S3")]
     for each in overview.snapshots:
-        checked = clock(each.checked) if each.checked else "no: worthless"
+        checked = clock(each.checked) if each.checked else "no: verify it again"
         numbers = (str(each.keys), str(each.revision), size(each.size))
         rows.append(
             (each.name, clock(each.taken), checked, each.kubernetes_version, *numbers, "yes" if each.uploaded else "no")
@@ -131,6 +134,23 @@ def verify(context: click.Context, name: str, timeout: float, dry_run: bool, out
     from kubefort.model.operation import VerifySnapshotArguments
 
     run(perform(config_of(context), "etcd-snapshot-verify", VerifySnapshotArguments(name), timeout, dry_run, output))
+
+
+@snapshot.command(epilog=example("kfctl etcd snapshot delete before-the-big-change --yes"))
+@click.argument("name")
+@click.option("-y", "--yes", is_flag=True, help="Do not ask.")
+@timeout_option("30m")
+@dry_run_option
+@output_option
+@click.pass_context
+def delete(context: click.Context, name: str, yes: bool, timeout: float, dry_run: bool, output: Output) -> None:
+    """Delete the snapshot NAME from the coordinator, every control-plane host and the S3 store."""
+    from kfctl.watching import perform
+    from kubefort.model.operation import DeleteSnapshotArguments
+
+    if not yes and not dry_run:
+        confirm(f"Delete every copy of the snapshot {name}?")
+    run(perform(config_of(context), "etcd-snapshot-delete", DeleteSnapshotArguments(name), timeout, dry_run, output))
 
 
 @command.command(epilog=example("kfctl etcd restore etcd-20261222T060000Z --dry-run"))

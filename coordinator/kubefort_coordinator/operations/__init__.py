@@ -57,6 +57,7 @@ GROUPS: Mapping[str, tuple[Kind, ...]] = {
         etcd_snapshot.SAVE,
         etcd_snapshot.VERIFY,
         etcd_snapshot.FETCH,
+        etcd_snapshot.DELETE,
         defragment_etcd.KIND,
         # What any other one may wait for.
         import_certificates.KIND,

@@ -56,7 +56,8 @@ def check(arguments: RestoreArguments, coordinator: Coordinator) -> None:
             raise Refused(f"{arguments.host} has no member of etcd", "name a snapshot: `kfctl etcd snapshot list`")
     elif not coordinator.records.need_snapshot(arguments.snapshot).checked:
         raise Refused(
-            f"{arguments.snapshot} could not be restored in a test", "take another one: `kfctl etcd snapshot list`"
+            f"{arguments.snapshot} could not be restored in a test",
+            f"run `kfctl etcd snapshot verify {arguments.snapshot}`, or choose another: `kfctl etcd snapshot list`",
         )
 
 

@@ -2,12 +2,18 @@
 
 from __future__ import annotations
 
-from kubefort.model.operation import FetchSnapshotArguments, SnapshotArguments, VerifySnapshotArguments
+from kubefort.errors import Refused
+from kubefort.model.operation import (
+    DeleteSnapshotArguments,
+    FetchSnapshotArguments,
+    SnapshotArguments,
+    VerifySnapshotArguments,
+)
 
 from kubefort_coordinator import offsite, snapshots
 from kubefort_coordinator.coordinator import Coordinator
 from kubefort_coordinator.operations.kind import Kind
-from kubefort_coordinator.phases.snapshots import FetchSnapshot, SaveSnapshot, VerifySnapshot, spread
+from kubefort_coordinator.phases.snapshots import DeleteSnapshot, FetchSnapshot, SaveSnapshot, VerifySnapshot, spread
 
 
 def check(arguments: SnapshotArguments, coordinator: Coordinator) -> None:
@@ -52,6 +58,25 @@ FETCH = Kind(
     phases=lambda arguments, _: (FetchSnapshot(snapshot=arguments.name),),
     check=lambda arguments, coordinator: check(SnapshotArguments(), coordinator),
     survey=_stored,
+)
+
+
+def _check_delete(arguments: DeleteSnapshotArguments, coordinator: Coordinator) -> None:
+    coordinator.records.need_cluster()
+    snapshots.check_syntax(arguments.name)
+    if arguments.name in snapshots.being_restored(coordinator):
+        raise Refused(
+            f"an unfinished restore needs the snapshot {arguments.name}", "finish it first: `kfctl operation list`"
+        )
+
+
+DELETE = Kind(
+    name="etcd-snapshot-delete",
+    arguments=DeleteSnapshotArguments,
+    title=lambda arguments: f"Delete the snapshot {arguments.name}",
+    hosts=lambda arguments: (),
+    phases=lambda arguments, _: (DeleteSnapshot(snapshot=arguments.name),),
+    check=_check_delete,
 )
 
 

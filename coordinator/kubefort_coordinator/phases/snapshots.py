@@ -54,9 +54,9 @@ class CopySnapshots(Phase):
         return "Bring the copies to the control-plane hosts"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        wanted = tuple(record.artifact for record in coordinator.records.snapshots() if record.checked)
         late = []
         for host in coordinator.control_planes():
+            wanted = snapshots.for_host(coordinator, host)
             if host.snapshots != wanted:
                 coordinator.lasted(f"copies to {host.name}", so=False)
                 coordinator.update_host(host.name, snapshots=wanted)
@@ -115,6 +115,28 @@ class FetchSnapshot(Phase):
     async def run(self, coordinator: Coordinator) -> Outcome:
         record = await offsite.fetch(coordinator, self.snapshot)
         return DONE if self.snapshot else Done(f"the newest copy is {record.name}")
+
+
+@dataclass(frozen=True)
+class DeleteSnapshot(Phase):
+    """Delete a snapshot everywhere. The local copies go first, so a store that is down does not keep a disk full."""
+
+    snapshot: str = ""
+    name: ClassVar[str] = "delete-snapshot"
+    alone: ClassVar[bool] = True
+
+    @property
+    def title(self) -> str:
+        return f"Delete {self.snapshot} from the coordinator, the control-plane hosts and the S3 store"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        found = snapshots.delete(coordinator, self.snapshot)
+        if coordinator.records.need_cluster().cluster.etcd_snapshots.s3 is not None:
+            found |= await offsite.delete(coordinator, self.snapshot)
+        if not found:
+            return Done(f"no snapshot named {self.snapshot} was found; see `kfctl etcd snapshot list`")
+        coordinator.event("", "SnapshotDeleted", f"the snapshot {self.snapshot} was deleted on request")
+        return DONE
 
 
 @dataclass(frozen=True)

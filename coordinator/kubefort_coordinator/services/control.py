@@ -21,7 +21,7 @@ from kubefort.v1 import control_pb2 as wire
 from kubefort.v1.control_pb2_grpc import ControlServiceServicer
 from kubefort.waiting import within
 
-from kubefort_coordinator import authorities, memory
+from kubefort_coordinator import authorities, coverage, memory
 from kubefort_coordinator.coordinator import Coordinator
 from kubefort_coordinator.observer import answers_at
 from kubefort_coordinator.operations.runner import Runner
@@ -108,6 +108,7 @@ class Control(ControlServiceServicer):
             operations=tuple(self._runner.states()),
             former_version=record.upgrade.old if record and record.upgrade else "",
             snapshots=tuple(map(_seen, coordinator.records.snapshots())),
+            backup=coverage.last_backup(coordinator.folder, coordinator.records),
             store=coordinator.store_kind,
             address=coordinator.records.settings().address,
             requests=authorities.waiting(coordinator.records),

@@ -228,6 +228,8 @@ class Fleet(FleetServiceServicer):
                     lost = f"this coordinator has no file of the snapshot {record.name}, which another one made"
                     coordinator.event(CALLER.get().name, "SnapshotMissing", lost, warning=True)
                     raise Refused(lost)
+                if not record.checked:
+                    raise Refused(f"the coordinator's file of the snapshot {record.name} failed verification")
                 yield snapshots.path(coordinator, record)
                 return
             membership = coordinator.spec(CALLER.get().name).etcd

@@ -136,6 +136,12 @@ class VerifySnapshotArguments(Document, frozen=True):
     name: str
 
 
+class DeleteSnapshotArguments(Document, frozen=True):
+    """Delete the etcd snapshot `name` from the coordinator, the control-plane hosts and the S3 store."""
+
+    name: str
+
+
 class FetchSnapshotArguments(Document, frozen=True):
     """A copy of etcd's data comes back from the S3 store; `name`: "" for the newest."""
 

@@ -76,6 +76,18 @@ class SnapshotOverview(Document, frozen=True):
     uploaded: bool = False
 
 
+class BackupOverview(Document, frozen=True):
+    """The last coordinator backup. `taken` is in seconds since 1970.
+
+    missing_keys   files in the coordinator's directory that a restore needs and that the backup lacks
+    changed        parts of the coordinator's state that changed after the backup, such as "hosts"
+    """
+
+    taken: float
+    missing_keys: tuple[str, ...] = ()
+    changed: tuple[str, ...] = ()
+
+
 class Overview(Document, frozen=True):
     """What the coordinator knows. `time` by its clock; `former_version`: where `kfctl upgrade rollback` would go.
 
@@ -92,3 +104,4 @@ class Overview(Document, frozen=True):
     requests: tuple[SigningRequest, ...] = ()
     store: StoreKind = "sqlite"
     address: str = ""
+    backup: BackupOverview | None = None

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from pathlib import Path
 
+import msgspec
 import pytest
 from kubefort.model.cluster import S3, EtcdSnapshots
 from kubefort.model.operation import ConfigureArguments, FetchSnapshotArguments, OperationState, SnapshotArguments
@@ -50,18 +51,18 @@ async def test_the_newest_are_kept_and_come_back_to_a_coordinator_that_knows_non
     await running.bootstrap()
     await use(running, store)
     coordinator = running.world.coordinator
-    assert [await save(running, name) for name in "abc"] == [""] * 3
-    newest = coordinator.records.need_snapshot("c")
+    assert [await save(running, "") for _ in range(3)] == [""] * 3
+    older, newest = coordinator.records.snapshots()
     for record in coordinator.records.snapshots():
         snapshots.path(coordinator, record).unlink()
         coordinator.records.delete_snapshot(record.name)
     await offsite.upload(coordinator)
     listed = await running.start("etcd-snapshot-fetch", FetchSnapshotArguments(), dry_run=True)
-    assert listed.warnings[0].endswith("has b, c")
+    assert listed.warnings[0].endswith(f"has {older.name}, {newest.name}")
     assert (await do(running, "etcd-snapshot-fetch", FetchSnapshotArguments())).status == "succeeded"
     (back,) = coordinator.records.snapshots()
-    assert (back.name, back.data_sha256, back.uploaded) == ("c", newest.data_sha256, True)
-    assert (await do(running, "etcd-snapshot-fetch", FetchSnapshotArguments("a"))).hint == "it has b, c"
+    assert (back.name, back.data_sha256, back.uploaded) == (newest.name, newest.data_sha256, True)
+    assert (await do(running, "etcd-snapshot-fetch", FetchSnapshotArguments("a"))).status == "failed"
 
 
 async def test_a_store_that_fails_stops_nothing_and_is_made_up_for(running: Running, store: S3) -> None:
@@ -75,7 +76,53 @@ async def test_a_store_that_fails_stops_nothing_and_is_made_up_for(running: Runn
     assert ("has no keys" in said, "very-secret" in said) == (True, False)
     await use(running, store)
     assert await save(running, "d") == ""
-    assert [*await offsite.stored(running.world.coordinator)] == ["c", "d"]
+    assert [*await offsite.stored(running.world.coordinator)] == ["a", "b", "c", "d"]
+
+
+async def test_named_snapshots_stay_in_the_store_even_without_a_record(running: Running, store: S3) -> None:
+    await running.bootstrap()
+    await use(running, store)
+    coordinator = running.world.coordinator
+    await save(running, "before-migration")
+    coordinator.records.delete_snapshot("before-migration")  # as after a restore from an older backup
+    for name in ("a", "b", "", "", ""):
+        await save(running, name)
+    stored = await offsite.stored(coordinator)
+    assert ({"before-migration", "a", "b"} <= {*stored}, len(stored)) == (True, 5)
+
+
+async def test_an_object_in_the_store_is_not_overwritten(running: Running, store: S3, tmp_path: Path) -> None:
+    await running.bootstrap()
+    await use(running, store)
+    coordinator, earlier = running.world.coordinator, tmp_path / "a.db.gz.age"
+    earlier.write_bytes(b"an earlier snapshot")
+    await offsite.bucket(coordinator).put(earlier)
+    warning = await save(running, "a")
+    assert (await offsite.stored(coordinator))["a"].size == earlier.stat().st_size
+    assert (bool(warning), coordinator.records.need_snapshot("a").uploaded) == (True, False)
+
+
+async def test_an_upload_that_was_not_recorded_is_recognised(running: Running, store: S3) -> None:
+    await running.bootstrap()
+    await use(running, store)
+    await save(running, "a")
+    records = running.world.coordinator.records
+    records.put_snapshot(msgspec.structs.replace(records.need_snapshot("a"), uploaded=False))
+    await offsite.upload(running.world.coordinator)
+    assert records.need_snapshot("a").uploaded
+
+
+async def test_delete_removes_one_snapshot_everywhere(running: Running, store: S3) -> None:
+    await running.bootstrap()
+    await use(running, store)
+    coordinator = running.world.coordinator
+    for name in "ab":
+        await save(running, name)
+    assert (await do(running, "etcd-snapshot-delete", {"name": "a"})).status == "succeeded"
+    (left,) = coordinator.records.snapshots()
+    assert [*await offsite.stored(coordinator)] == ["b"]
+    assert [*snapshots.folder(coordinator).glob("*.age")] == [snapshots.path(coordinator, left)]
+    assert {coordinator.spec(host.name).snapshots for host in coordinator.control_planes()} == {(left.artifact,)}
 
 
 async def test_what_somebody_else_put_there_is_not_taken(running: Running, store: S3, tmp_path: Path) -> None:

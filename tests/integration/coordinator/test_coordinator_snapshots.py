@@ -58,20 +58,20 @@ async def test_a_copy_of_a_real_member_is_restored_before_it_counts(real: Coordi
     assert files(real) == [record.artifact.name]
 
 
-async def test_a_damaged_copy_counts_no_more_and_the_oldest_go(real: Coordinator) -> None:
-    for name in ("first", "second", "third"):
-        await snapshots.take(real, name)
-    assert [each.name for each in real.records.snapshots()] == ["second", "third"]
-    file = snapshots.path(real, real.records.need_snapshot("third"))
+async def test_a_damaged_snapshot_is_marked_bad_and_kept_until_it_expires(real: Coordinator) -> None:
+    _, second, third = [await snapshots.take(real) for _ in range(3)]
+    assert real.records.snapshots() == [second, third]
+    file = snapshots.path(real, third)
     content = bytearray(file.read_bytes())
     content[len(content) // 2] ^= 1
     file.write_bytes(content)
-    with pytest.raises(KubefortError, match="cannot be decrypted"):
-        await snapshots.verify(real, real.records.need_snapshot("third"))
-    assert real.records.need_snapshot("third").checked == 0
-    await snapshots.take(real, "fourth")
-    assert [each.name for each in real.records.snapshots()] == ["second", "fourth"]
-    assert files(real) == ["fourth.db.gz.age", "second.db.gz.age"]
+    with pytest.raises(KubefortError):
+        await snapshots.verify(real, third)
+    assert real.records.need_snapshot(third.name).checked == 0
+    fourth = await snapshots.take(real)
+    assert files(real) == [each.artifact.name for each in (second, third, fourth)]
+    fifth = await snapshots.take(real)
+    assert files(real) == [fourth.artifact.name, fifth.artifact.name]
 
 
 async def test_every_control_plane_host_is_given_the_copies(running: Running, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import msgspec
 import pytest
+from kubefort import files
 from kubefort.errors import InvalidInput, Refused
 from kubefort.model.cluster import Cluster
 from kubefort.model.operation import OperationState
@@ -99,6 +100,39 @@ def test_nobody_else_reads_it_and_it_replaces_no_coordinator(
     assert not (tmp_path / "third").exists()
     with pytest.raises(Refused, match="has a coordinator's record already"):
         restore_backup(next_.folder, tmp_path / "file", KEY, "192.0.2.2")
+
+
+def test_a_backup_taken_before_the_first_snapshot_has_the_snapshot_key(former: Coordinator, next_: Coordinator) -> None:
+    assert next_.pki.snapshot_key == former.pki.snapshot_key
+
+
+def test_a_backup_of_an_older_release_s_coordinator_has_the_snapshot_key(former: Coordinator, tmp_path: Path) -> None:
+    (former.folder / "pki/snapshots.key").unlink(missing_ok=True)
+    write_backup(former.folder, tmp_path / "file", PUBLIC)
+    restore_backup(tmp_path / "next", tmp_path / "file", KEY, "192.0.2.2")
+    assert Coordinator(tmp_path / "next").pki.snapshot_key == former.pki.snapshot_key
+
+
+def test_a_backup_replaces_only_another_backup(former: Coordinator, tmp_path: Path) -> None:
+    for _ in range(2):
+        write_backup(former.folder, tmp_path / "file", PUBLIC)
+    (tmp_path / "identity").write_text(KEY)
+    with pytest.raises(Refused):
+        write_backup(former.folder, tmp_path / "identity", PUBLIC)
+    assert (tmp_path / "identity").read_text() == KEY
+
+
+def test_a_restore_keeps_a_different_key_that_it_finds(former: Coordinator, tmp_path: Path) -> None:
+    write_backup(former.folder, tmp_path / "file", PUBLIC)
+    files.write(tmp_path / "next/pki/cluster/ca.key", "newer")
+    restore_backup(tmp_path / "next", tmp_path / "file", KEY, "192.0.2.2")
+    assert (tmp_path / "next/pki/cluster/ca.key.replaced").read_text() == "newer"
+
+
+def test_an_imported_key_does_not_destroy_the_one_in_its_place(former: Coordinator) -> None:
+    old = former.pki.secret("pki/sa.key")
+    former.pki.take("pki/sa.key", "imported")
+    assert (former.pki.secret("pki/sa.key"), former.pki.secret("pki/sa.key.replaced")) == (b"imported", old)
 
 
 def held(coordinator: Coordinator, **changes: object) -> NodeSpec:

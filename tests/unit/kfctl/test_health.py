@@ -5,7 +5,7 @@ import pytest
 from kfctl.health import findings, unwell
 from kfctl.overviews import page
 from kubefort.model.cluster import Cluster, EtcdSnapshots, Role, VirtualIP
-from kubefort.model.overview import HostOverview, Overview, SnapshotOverview
+from kubefort.model.overview import BackupOverview, HostOverview, Overview, SnapshotOverview
 from kubefort.model.status import Check, Condition, Facts, NodeStatus
 
 from tests.unit.kfctl.fakes import operation
@@ -188,14 +188,14 @@ def test_a_cluster_without_a_good_snapshot_is_told_of_it() -> None:
     worthless = SnapshotOverview("a", 99.0, 0.0, 1, 1, 1, "v1.36.2")
     cp1 = host("cp1")
     assert whats(overview(cp1, vip=False, operations=(made,), time=200.0)) == []
-    seen = overview(cp1, vip=False, operations=(made,), time=2000.0, snapshots=(worthless,))
+    seen = overview(cp1, vip=False, operations=(made,), time=2000.0, snapshots=(worthless,), backup=BackupOverview(1.0))
     assert whats(seen) == ["warning : there is no checked snapshot of etcd"]
     assert "none yet" in page(seen)
 
 
 def test_an_old_snapshot_is_a_warning_where_newer_ones_are_due() -> None:
     saved = SnapshotOverview("a", 100.0, 100.0, 1, 1, 1, "v1.36.2")
-    fresh = overview(host("cp1"), vip=False, time=7300.0, snapshots=(saved,))
+    fresh = overview(host("cp1"), vip=False, time=7300.0, snapshots=(saved,), backup=BackupOverview(1.0))
     assert whats(fresh) == []
     assert "2 h ago, checked" in page(fresh)
     old = msgspec.structs.replace(fresh, time=100.0 + 9 * 3600)

@@ -15,7 +15,7 @@ from kubefort import identity, paths
 from kubefort.model.cluster import Cluster, EtcdSnapshots, HostEntry, VirtualIP
 from kubefort.model.log import LogLine
 from kubefort.model.operation import OperationState, PhaseState
-from kubefort.model.overview import HostOverview, Overview, SigningRequest, SnapshotOverview
+from kubefort.model.overview import BackupOverview, HostOverview, Overview, SigningRequest, SnapshotOverview
 from kubefort.model.status import CertificateState, Check, Condition, Event, Facts, NodeStatus
 from kubefort.vipfile import VipStatus
 
@@ -90,6 +90,7 @@ COMMANDS = {
     "etcd snapshot fetch": "",
     "etcd snapshot list": "",
     "etcd snapshot verify": "before",
+    "etcd snapshot delete": "before --yes",
     "etcd restore": "before --yes",
     "coordinator backup": "coordinator.age --dry-run",
     "coordinator restore": "coordinator.age --dry-run",
@@ -170,6 +171,8 @@ def world(fake: FakeCoordinator, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     saved = SnapshotOverview("before", 900.0, 901.0, 4096, 21, 20, "v1.36.2")
     asked = SigningRequest("cp1.kubelet", "kubernetes", "PEM")
     fake.overview = Overview("9.9.9", 1000.0, cluster, (host,), (upgraded,), "v1.35.6", (saved,), (asked,))
+    backup = BackupOverview(800.0, ("pki/snapshots.key",), ("hosts",))
+    fake.overview = msgspec.structs.replace(fake.overview, backup=backup)
     fake.states = [operation("succeeded", warnings=("mind",))]
     fake.logs = {"cp1": [(LogLine(1000.0, "ready"),)]}
     fake.events = [Event(1000.0, "w1", "Drift", "put back", "Warning", ("- a",))]

@@ -1,0 +1,175 @@
+"""Snapshots survive failed verification and a restored coordinator, and doctor reports an outdated backup."""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Callable
+from pathlib import Path
+
+import msgspec
+import pytest
+from kfctl.health import findings
+from kubefort.errors import InvalidInput, KubefortError, Refused
+from kubefort.etcd import restore
+from kubefort.model.cluster import EtcdSnapshots
+from kubefort.model.operation import OperationState, SnapshotArguments
+from kubefort_coordinator import sealing, snapshots
+from kubefort_coordinator.coordinator import Coordinator
+from kubefort_coordinator.main import restore_backup, write_backup
+from kubefort_coordinator.operations import KINDS
+from kubefort_coordinator.operations.runner import Runner
+from kubefort_coordinator.records import OperationRecord, SnapshotRecord
+from kubefort_coordinator.services.control import Control
+
+from tests.integration.coordinator.running import Running, running
+
+__all__ = ["running"]
+
+KEY = sealing.new_key()
+
+
+@pytest.fixture
+async def coordinator(running: Running) -> Coordinator:
+    """A bootstrapped cluster that keeps two automatic snapshots."""
+    await running.bootstrap()
+    result = running.world.coordinator
+    cluster = result.records.need_cluster().cluster
+    result.update_cluster(cluster=msgspec.structs.replace(cluster, etcd_snapshots=EtcdSnapshots(retention=2)))
+    return result
+
+
+async def save(running: Running, name: str = "") -> SnapshotRecord:
+    state = await running.end((await running.start("etcd-snapshot", SnapshotArguments(name))).id)
+    assert (state.status, state.error) == ("succeeded", "")
+    return running.world.coordinator.records.snapshots()[-1]
+
+
+@pytest.mark.parametrize(
+    "script",
+    ["kill -KILL $$", "kill -TERM $$", "echo no space left on device >&2; exit 1", "sleep 60", "echo garbage"],
+)
+async def test_a_failing_verifier_does_not_mark_an_intact_snapshot_bad(
+    running: Running, coordinator: Coordinator, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, script: str
+) -> None:
+    record, tool = await save(running), tmp_path / "etcdutl"
+    tool.write_text(f"#!/bin/sh\n{script}\n")
+    tool.chmod(0o755)
+    with monkeypatch.context() as patch:
+        patch.setattr(coordinator, "restore_tool", lambda: tool)
+        patch.setattr(restore, "TIMEOUT_S", 0.3)
+        with pytest.raises(KubefortError):
+            await snapshots.verify(coordinator, record)
+    assert coordinator.records.need_snapshot(record.name) == record
+
+
+async def test_named_and_added_snapshots_do_not_expire(running: Running, coordinator: Coordinator) -> None:
+    named = await save(running, "before-migration")
+    added = await snapshots.add(coordinator, snapshots.path(coordinator, named))
+    automatic = [await save(running) for _ in range(3)]
+    kept = {each.artifact for each in (named, added, *automatic[1:])}
+    assert {each.artifact for each in coordinator.records.snapshots()} == kept
+    assert {file.name for file in snapshots.folder(coordinator).glob("*.age")} == {each.name for each in kept}
+    assert {*coordinator.spec("cp-2").snapshots} == kept
+    with pytest.raises(InvalidInput):
+        snapshots.check_name("etcd-20200101T000000Z", coordinator)
+
+
+async def test_a_clock_that_was_set_back_does_not_expire_the_newest_snapshots(coordinator: Coordinator) -> None:
+    first = await snapshots.take(coordinator)
+    await snapshots.take(coordinator)
+    coordinator.clock = lambda: first.taken - 86400
+    newest = [await snapshots.take(coordinator) for _ in range(2)]
+    assert {*coordinator.records.snapshots()} == {*newest}
+
+
+async def test_hosts_keep_their_copy_if_the_coordinator_s_is_lost(
+    running: Running, coordinator: Coordinator, tmp_path: Path
+) -> None:
+    record = await save(running, "a")
+    file = snapshots.path(coordinator, record)
+    shutil.move(file, tmp_path / "on-a-host")
+    with pytest.raises(KubefortError):
+        await snapshots.verify(coordinator, record)
+    await save(running)
+    assert record.artifact in coordinator.spec("cp-2").snapshots
+    shutil.move(tmp_path / "on-a-host", file)
+    await snapshots.verify(coordinator, coordinator.records.need_snapshot("a"))
+    assert coordinator.records.need_snapshot("a").checked
+
+
+async def test_snapshots_that_a_restored_coordinator_does_not_know_are_kept(
+    running: Running, coordinator: Coordinator
+) -> None:
+    named, automatic = await save(running, "a"), await snapshots.take(coordinator)
+    await save(running, "b")
+    for record in coordinator.records.snapshots():
+        coordinator.records.delete_snapshot(record.name)
+    coordinator.clock = lambda: automatic.taken + 60
+    await save(running)
+    assert {named.artifact, automatic.artifact} <= {*coordinator.spec("cp-2").snapshots}
+    with pytest.raises(Refused):
+        await snapshots.take(coordinator, "a")
+    assert (await snapshots.add(coordinator, snapshots.path(coordinator, named), "a")).artifact == named.artifact
+    await save(running)
+    assert automatic.artifact not in coordinator.spec("cp-2").snapshots
+
+
+async def test_the_snapshot_of_an_unfinished_restore_is_kept(running: Running, coordinator: Coordinator) -> None:
+    record = await save(running)
+    failed = OperationState("restore-1", "etcd-restore", "Restore", "failed", ())
+    coordinator.records.put_operation(OperationRecord(failed, {"snapshot": record.name}))
+    for _ in range(3):
+        await snapshots.take(coordinator)
+    assert snapshots.path(coordinator, record).exists()
+    delete = KINDS["etcd-snapshot-delete"]
+    with pytest.raises(Refused):
+        delete.check(delete.arguments(record.name), coordinator)
+    with pytest.raises(InvalidInput):
+        delete.check(delete.arguments("../other"), coordinator)
+
+
+@pytest.mark.parametrize("has_snapshots", [False, True])
+async def test_a_missing_snapshot_key_is_created_at_start_unless_snapshots_need_it(
+    running: Running, coordinator: Coordinator, has_snapshots: bool
+) -> None:
+    if has_snapshots:
+        await save(running)
+    key = coordinator.folder / "pki/snapshots.key"
+    key.unlink(missing_ok=True)
+    await running.world.stop()
+    await running.world.start()
+    assert key.exists() is not has_snapshots
+
+
+def asks_for_backup(coordinator: Coordinator) -> bool:
+    overview = Control(coordinator, Runner(coordinator, KINDS)).overview()
+    return any(each.command.startswith("kfctl coordinator backup") for each in findings(overview))
+
+
+CHANGES: dict[str, Callable[[Coordinator], object]] = {
+    "CA": lambda each: each.pki.make_key("kubernetes", 2, "ECDSA-P256"),
+    "service account key": lambda each: each.pki.make_key("service-account", 2, "ECDSA-P256"),
+    "encryption key": lambda each: each.pki.make_key("encryption", 2, "ECDSA-P256"),
+    "snapshot key": lambda each: (each.folder / "pki/snapshots.key").write_text(sealing.new_key()),
+    "S3 credentials": lambda each: (each.folder / "s3-credentials").write_text("[default]"),
+    "hosts": lambda each: each.records.delete_host("w-1"),
+}
+
+
+async def test_doctor_reports_a_backup_that_no_longer_covers_a_restore(
+    running: Running, coordinator: Coordinator, tmp_path: Path
+) -> None:
+    assert not asks_for_backup(coordinator)
+    await save(running)
+    assert asks_for_backup(coordinator), "snapshots exist, and no backup has their key"
+    for name, change in CHANGES.items():
+        write_backup(coordinator.folder, tmp_path / "backup", sealing.public(KEY))
+        coordinator.pki.ensure_vip_key(2)
+        assert not asks_for_backup(coordinator), name
+        change(coordinator)
+        assert asks_for_backup(coordinator), name
+    with pytest.raises(InvalidInput):
+        write_backup(coordinator.folder, tmp_path / "backup", "age1invalid")
+    assert asks_for_backup(coordinator), "a failed backup does not count"
+    restore_backup(tmp_path / "next", tmp_path / "backup", KEY, "192.0.2.2")
+    assert not asks_for_backup(Coordinator(tmp_path / "next")), "it is covered by the backup that it came from"
