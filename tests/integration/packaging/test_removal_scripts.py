@@ -1,0 +1,62 @@
+"""Run the packages' removal scripts in a mount namespace, with /etc, /run and /var/lib replaced by a test's files."""
+
+from __future__ import annotations
+
+import subprocess
+from pathlib import Path
+
+import pytest
+
+SCRIPTS = Path(__file__).parents[3] / "packaging/scripts"
+PLACES = ("etc", "run", "var/lib", "usr/lib/kubefort")
+STATE, COORDINATOR = "var/lib/kubefort", "var/lib/kubefort/coordinator"
+
+FLEET = {f"{COORDINATOR}/{name}" for name in ("kubefort.db", "pki/fleet-ca.key", "pki/snapshots.key")}
+CLUSTER = {f"{COORDINATOR}/{name}" for name in ("pki/cluster/ca.key", "secrets/encryption-config")}
+RETIRED = {f"{COORDINATOR}/retired-1/cluster/ca.key"}
+ENROLLED = {f"{STATE}/identity/tls.crt", f"{STATE}/spec.json", f"{STATE}/reached", "etc/kubefort/agent.yaml"}
+OPERATORS = {"etc/kubefort/cluster.yaml", "etc/kubefort/kfctl-prod.json", "etc/kubefort/coordinator.age"}
+
+
+def left_after(root: Path, names: set[str], argument: str) -> set[str]:
+    """Create the files, run every package's prerm and postrm with the argument, and return the files that are left."""
+    for place in PLACES:
+        (root / place).mkdir(parents=True)
+    for name in names:
+        (root / name).parent.mkdir(parents=True, exist_ok=True)
+        (root / name).write_text('[{"key":"cluster"}]')
+    scripts = sorted(SCRIPTS.glob("*/p*rm"))
+    assert {script.parent.name for script in scripts} == {"agent", "common", "coordinator", "kfctl"}
+    mounts = [f"[ ! -d /{place} ] || mount --bind {root / place} /{place}" for place in PLACES]
+    commands = "\n".join((*mounts, *(f"sh {script} {argument}" for script in scripts)))
+    subprocess.run(["unshare", "--mount", "sh", "-ec", commands], check=True, timeout=60)
+    return {str(path.relative_to(root)) for path in root.rglob("*") if path.is_file()}
+
+
+@pytest.mark.parametrize("argument", ["purge", "remove", "upgrade", "0", "1"])  # dpkg's, then rpm's
+def test_no_removal_deletes_the_keys_or_data_of_a_live_cluster(tmp_path: Path, argument: str) -> None:
+    member = {f"{STATE}/{name}" for name in ("owned.json", "secrets/pki/ca.key", "snapshots/a.db.gz.age")}
+    names = FLEET | CLUSTER | RETIRED | ENROLLED | member | {"var/lib/etcd/member/snap/db"}
+    assert left_after(tmp_path, names, argument) == names
+
+
+@pytest.mark.parametrize(
+    "names",
+    [
+        FLEET,
+        FLEET | RETIRED | {f"{COORDINATOR}/retired-1/snapshots/a.db.gz.age"},
+        FLEET | RETIRED | {f"{COORDINATOR}/s3-credentials"},
+        ENROLLED | {f"{STATE}/owned.json"},
+        {f"{STATE}/snapshots/a.db.gz.age"},
+        {f"{STATE}/secrets/encryption-config"},
+    ],
+    ids=["no cluster yet", "snapshots of an ended cluster", "snapshots in S3", "worker", "only snapshots", "only keys"],
+)
+def test_purge_keeps_what_may_still_be_needed(tmp_path: Path, names: set[str]) -> None:
+    assert left_after(tmp_path, names, "purge") == names
+
+
+def test_purge_after_a_reset_leaves_only_the_operator_s_files(tmp_path: Path) -> None:
+    names = FLEET | RETIRED | ENROLLED | OPERATORS | {"etc/kubefort/kfctl.json"}
+    assert left_after(tmp_path, names, "purge") == OPERATORS
+    assert not (tmp_path / STATE).exists()
