@@ -40,6 +40,12 @@ def snapshot(host: Host) -> Snapshot:
     return found
 
 
+def delete_kept(host: Host) -> None:
+    """Check that the reset of a control-plane host kept etcd's data, then delete it as an operator would."""
+    host.run("sh", "-ec", "test -s /var/lib/etcd/member.reset-*/snap/db; rm -r /var/lib/etcd/member.*")
+    host.run("rmdir", "/var/lib/etcd")
+
+
 def differences(before: Snapshot, after: Snapshot) -> list[str]:
     """Lines that came (+) and went (-), by kind."""
     return [

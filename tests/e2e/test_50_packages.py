@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster import checks
+from tests.cluster import checks, leftovers
 from tests.cluster.operator import PACKAGES, Operator
 from tests.cluster.releases import release
 from tests.lab import Host, Lab
@@ -108,10 +108,25 @@ def test_remove_lets_the_cluster_run_and_keeps_its_record(operator: Operator) ->
     assert programs(host) >= running
 
 
-def test_reset_and_purge_leave_nothing(operator: Operator, before: set[str]) -> None:
+def test_purge_keeps_the_keys_of_a_running_cluster(operator: Operator) -> None:
+    host = operator.first
+    operator.kfctl("etcd", "snapshot", "save", "kept")
+    host.run("cp", "/etc/kubefort/kfctl.json", "/root/kfctl.json")
+    host.run("dpkg", "--purge", *reversed(PACKAGES), timeout=120)
+    operator.install()
+    host.run("cp", "/root/kfctl.json", "/etc/kubefort/kfctl.json")
+    operator.retry("kfctl status is healthy", lambda: host.run_coded("kfctl", "status")[0] == 0, 90)
+    operator.kfctl("etcd", "snapshot", "verify", "kept")
+
+
+def test_reset_and_purge_leave_only_etcd_data_and_its_keys(operator: Operator, before: set[str]) -> None:
     host = operator.first
     host.run("kfctl", "reset", host.name, "--yes", timeout=300)
     host.run("dpkg", "--purge", *reversed(PACKAGES), timeout=120)
+    leftovers.delete_kept(host)
+    assert host.exists("/var/lib/kubefort/coordinator/retired-1/snapshots/kept.db.gz.age")
+    host.run("rm", "-r", "/var/lib/kubefort/coordinator")
+    host.run("rmdir", "/var/lib/kubefort")
     assert host.run("ctr", "-n=k8s.io", "tasks", "ls", "-q") == ""
     left = files(host) - before
     assert not left, "\n".join(sorted(left))

@@ -82,4 +82,5 @@ def test_a_host_that_leaves_keeps_no_key_of_kubeadms(operator: Operator) -> None
     worker = operator.workers.pop()
     operator.kfctl("reset", worker.name, "--yes")
     assert not worker.exists("/etc/kubernetes/kubelet.conf")
+    assert worker.run("find", "/etc", "-path", "/etc/kubernetes*", "-name", "kubelet.conf") == ""
     checks.nodes_ready(operator)
