@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import subprocess
 
+import msgspec
 import pytest
 from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS
 from kubefort.kubeadm.removed import REMOVED_FLAGS
@@ -13,6 +14,7 @@ from kubefort_agent.components import Context, component
 from kubefort_agent.components.kubelet import flags
 from kubefort_agent.host.facts import HostFacts
 
+from tests.conformance import sample
 from tests.conformance.stock import VERSIONS, Stock
 from tests.lab.artifacts import programs
 
@@ -20,7 +22,7 @@ from tests.lab.artifacts import programs
 @pytest.mark.parametrize("name", [*CONTROL_PLANE_COMPONENTS, "kubelet"])
 def test_flags_are_known(name: str, theirs: Stock, spec: NodeSpec, facts: HostFacts) -> None:
     program = programs(theirs.version) / name
-    context = Context(spec, facts)
+    context = Context(msgspec.structs.replace(spec, artifacts=sample.lab_artifacts(theirs.version)), facts)
     if name == "kubelet":
         given = tuple(f"--{flag}={value}" for flag, value in flags(context).items())
     else:

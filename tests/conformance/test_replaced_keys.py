@@ -19,7 +19,7 @@ from kubefort.kubeadm.certificates import certificates
 from kubefort.kubeadm.keys import SECRETS, STEPS, KeyStep
 from kubefort.model.cluster import Cluster
 from kubefort.model.operation import RotateArguments
-from kubefort.model.spec import Artifact, EtcdMembership, NodeSpec
+from kubefort.model.spec import EtcdMembership, NodeSpec
 from kubefort.model.status import Facts
 from kubefort_agent import desired
 from kubefort_agent.components import Context, component
@@ -34,6 +34,7 @@ from kubefort_coordinator.phases import keyreaders as readers
 from kubefort_coordinator.phases.keys import CompleteRotation, RecordKeyStep
 from kubefort_coordinator.records import ClusterRecord, HostRecord, Settings
 
+from tests.conformance import sample
 from tests.integration.clients.processes import Process, eventually, free_ports
 from tests.lab.artifacts import CURRENT, programs
 
@@ -41,10 +42,6 @@ pytestmark = pytest.mark.timeout(900)
 
 VERSION, ADDRESS, NAME = CURRENT, "127.0.0.77", "cp1"
 PATIENCE_S = 300.0
-IMAGES = tuple(
-    Artifact("image", name, "0" * 64, 1, f"example.org/{name}:1")
-    for name in ("etcd", "kube-apiserver", "kube-controller-manager", "kube-scheduler", "pause")
-)
 
 
 class Answers(Supplies):
@@ -80,12 +77,13 @@ class ControlPlane:
         facts = Facts(NAME, "m", ADDRESS)
         records.put_host(HostRecord(NAME, "control-plane", ADDRESS, facts, 0, "node", etcd=etcd, joined=True))
         self.host = Host(root=self.root, supplies=Answers(self.coordinator))
+        self.images = sample.lab_artifacts(VERSION)
         self.processes: list[Process] = []
 
     @property
     def spec(self) -> NodeSpec:
         self.coordinator.publish()
-        return msgspec.structs.replace(self.coordinator.spec(NAME), artifacts=IMAGES)
+        return msgspec.structs.replace(self.coordinator.spec(NAME), artifacts=self.images)
 
     @property
     def api(self) -> KubernetesClient:

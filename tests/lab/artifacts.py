@@ -13,7 +13,7 @@ import os
 import re
 import shutil
 import tarfile
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -104,6 +104,14 @@ def kubeadm_images(kubeadm: Path, version: str) -> dict[str, str]:
     """Return the image references that `kubeadm` uses for `version`, by short name (etcd, coredns, pause, ...)."""
     references = run(kubeadm, "config", "images", "list", f"--kubernetes-version={version}").split()
     return {reference.rpartition("/")[2].partition(":")[0]: reference for reference in references}
+
+
+def actual_images(version: str, binaries: Mapping[str, Path]) -> dict[str, str]:
+    """Return kubeadm's image references, with etcd and CoreDNS tagged as the versions that `binaries` has."""
+    references = kubeadm_images(binaries["kubeadm"], version)
+    for name, tag in (("etcd", "{}-0"), ("coredns", "v{}")):
+        references[name] = f"{references[name].rpartition(':')[0]}:{tag.format(version_of(binaries[name]))}"
+    return references
 
 
 def version_of(binary: Path) -> str:

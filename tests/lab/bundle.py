@@ -88,9 +88,7 @@ def _build(version: str, etcd_suite: str, target: Path) -> None:
 
 
 def _images(version: str, binaries: dict[str, Path], host_image: str, work: Path) -> dict[str, Image]:
-    refs = artifacts.kubeadm_images(binaries["kubeadm"], version)
-    refs["etcd"] = f"{refs['etcd'].rpartition(':')[0]}:{artifacts.version_of(binaries['etcd'])}-0"
-    refs["coredns"] = f"{refs['coredns'].rpartition(':')[0]}:v{artifacts.version_of(binaries['coredns'])}"
+    refs = artifacts.actual_images(version, binaries)
     glibc = rootfs.files(host_image, GLIBC, [], work / "glibc")
     proxy_tools = rootfs.files(host_image, PROXY_TOOLS + PROXY_MATCHES, [PROXY_LIBRARIES], work / "proxy")
     busybox = rootfs.files(host_image, ["/bin/busybox"], [], work / "busybox")
