@@ -72,13 +72,12 @@ async def _health(root: Path) -> int:
 
     from kubefort_agent import desired
     from kubefort_agent.host import Host
+    from kubefort_agent.reconcile.healthcheck import check_components
     from kubefort_agent.reconcile.lastwords import LastWords
-    from kubefort_agent.reconcile.probes import Prober
     from kubefort_agent.reconcile.state import SpecFile
 
-    spec, prober = SpecFile(Host(root).path(paths.SPEC)).spec, Prober(root)
-    conditions = await prober.look(desired.probes(spec) if spec else ())
-    prober.close()
+    spec = SpecFile(Host(root).path(paths.SPEC)).spec
+    conditions = await check_components(spec, desired.probes(spec), root) if spec else ()
     if spec is not None:
         conditions = await LastWords(root, first=0.0).add(spec, conditions)
     sys.stdout.write(f"{encode(conditions).decode()}\n")

@@ -10,9 +10,11 @@ from typing import TypeVar
 
 import grpc
 import grpc.aio
+import msgspec
 from kubefort import document, identity
 from kubefort.document import Document
 from kubefort.errors import KubefortError, Refused, Unavailable
+from kubefort.model.health import NOT_SUPPORTED, ClusterHealth, Problem
 from kubefort.model.log import LogLine, LogQuery
 from kubefort.model.operation import OperationState
 from kubefort.model.overview import Overview
@@ -80,6 +82,16 @@ class Client:
     async def overview(self) -> Overview:
         answer = await self._call(self._stub.GetOverview(wire.GetOverviewRequest(), timeout=QUICK_S))
         return document.decode(answer.overview, Overview, "the coordinator's overview")
+
+    async def checked_overview(self) -> Overview:
+        """Return the overview after the coordinator has checked hosts, nodes and add-ons. `health` is never None."""
+        answer = await self._call(self._stub.GetOverview(wire.GetOverviewRequest(check_health=True), timeout=QUICK_S))
+        overview = document.decode(answer.overview, Overview, "the coordinator's overview")
+        if overview.health is not None:
+            return overview
+        message, detail = "add-ons, cluster DNS and Services were not checked", "the coordinator is older than kfctl"
+        problem = Problem(NOT_SUPPORTED, message, detail, "kfctl self-upgrade VERSION", severity="warning")
+        return msgspec.structs.replace(overview, health=ClusterHealth((problem,)))
 
     async def start(self, kind: str, arguments: Document, dry_run: bool = False) -> OperationState:
         request = wire.StartOperationRequest(kind=kind, arguments=document.encode(arguments), dry_run=dry_run)

@@ -26,12 +26,12 @@ async def examine(config: Path) -> tuple[Finding, ...]:
     """All findings; a coordinator that cannot be asked is one of them."""
     try:
         async with connect(config) as client:
-            overview = await client.overview()
+            overview = await client.checked_overview()
             found = list(findings(overview))
             if not await client.bundles():
                 found.append(Finding("the coordinator has no bundle", "", "kfctl bundle add FOLDER"))
     except KubefortError as error:
-        found = [Finding(error.message, "", error.hint), *await _components()]
+        found = [Finding(error.message, "", error.hint, reason="CoordinatorUnavailable"), *await _components()]
     found += await _services()
     found += _membership()
     found += _identity(config)

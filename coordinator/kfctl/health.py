@@ -28,13 +28,17 @@ LATE_SNAPSHOT_S = 2 * 3600.0
 
 @dataclass(frozen=True)
 class Finding:
-    """One thing that is not as it should be. `command` is what to type, several lines where it takes more."""
+    """One thing that is not as it should be. `command` is what to type, several lines where it takes more.
+
+    `reason` is one CamelCase word for programs (docs/health.md); empty for findings that have none yet.
+    """
 
     what: str
     why: str = ""
     command: str = ""
     host: str = ""
     severity: Literal["error", "warning"] = "error"
+    reason: str = ""
 
 
 def healthy(overview: Overview) -> bool:
@@ -62,13 +66,13 @@ def unwell(host: str, condition: Condition, run_mode: str, now: float, *, connec
     }
     since = f" for {duration(now - condition.since)}" if condition.since else ""
     there = f"on {host}: {logs.get(run_mode, f'journalctl -u {unit_name(component)} -n 50')}"
-    command = f"kfctl logs {component} --host {host} --tail 50" if connected else there
+    command = f"kfctl logs {component} --host {host} --tail 50" if connected and component != "docker" else there
     why, cause = condition.message, explain(component, condition.log)
     if cause is not None:
         why, command = f"{cause.what}; {why}", f"{cause.command.format(host=host)}\n{command}"
     elif condition.log:
         why = f"{why}; it ended with: {condition.log[-1]}"
-    return Finding(f"{component} is not well{since}", why, command, host)
+    return Finding(f"{component} is not well{since}", why, command, host, reason="ComponentUnhealthy")
 
 
 def _findings(overview: Overview) -> Iterator[Finding]:
@@ -78,6 +82,7 @@ def _findings(overview: Overview) -> Iterator[Finding]:
     for host in overview.hosts:
         yield from _host(host, overview)
     yield from _quorum(overview)
+    yield from _problems(overview)
     yield from _requests(overview)
     yield from _vip(overview)
     yield from _snapshots(overview)
@@ -87,6 +92,12 @@ def _findings(overview: Overview) -> Iterator[Finding]:
         why = f"etcd with {planes} members survives no more failures than with {planes - 1}"
         command = "kfctl token create --role control-plane"
         yield Finding(f"the cluster has {planes} control-plane hosts", why, command, severity="warning")
+
+
+def _problems(overview: Overview) -> Iterator[Finding]:
+    for each in overview.health.problems if overview.health else ():
+        host = each.hosts[0] if len(each.hosts) == 1 else ""
+        yield Finding(each.message, each.detail, each.command, host, each.severity, each.reason)
 
 
 def _requests(overview: Overview) -> Iterator[Finding]:
@@ -157,13 +168,14 @@ def _backup(overview: Overview) -> Iterator[Finding]:
 
 def _vip(overview: Overview) -> Iterator[Finding]:
     cluster, seen = overview.cluster, members(overview)
-    if cluster is None or cluster.vip is None or not seen or running(overview):
+    changing = [each for each in running(overview) if each.kind != "etcd-snapshot"]
+    if cluster is None or cluster.vip is None or not seen or changing:
         return
     address, holders = cluster.vip.address, [member.name for member in seen if member.holds]
     for member in seen:
         if member.connected and not member.answers:
             command = f"on {member.name}: systemctl status kubefort-vip; journalctl -u kubefort-vip -n 50"
-            yield Finding("its kubefort-vip does not answer", "", command, member.name, "warning")
+            yield Finding("its kubefort-vip does not answer", "", command, member.name, reason="VipNotResponding")
         elif member.status is not None and (why := "; ".join(claimants(member.status))):
             yield Finding("others disturb the virtual IP", why, "kfctl vip status", member.name, "warning")
     if not holders:
@@ -221,9 +233,9 @@ def _host(host: HostOverview, overview: Overview) -> Iterator[Finding]:
         if host.silent:
             why = f"{ago}; nothing at {host.address} answers the coordinator, not even with a refusal"
             command = "look at its power, its network card and cable, and a firewall between the hosts"
-            yield Finding("the host does not answer", why, command, name)
+            yield Finding("the host does not answer", why, command, name, reason="HostUnreachable")
         else:
-            yield Finding("its agent is not connected", ago, on_it, name)
+            yield Finding("its agent is not connected", ago, on_it, name, reason="AgentDisconnected")
     if status is None:
         if host.connected:
             yield Finding("its agent has not reported yet", "", on_it, name)

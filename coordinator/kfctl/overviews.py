@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from kubefort.model.health import AGENT_TIMEOUT
 from kubefort.model.operation import OperationState
 from kubefort.model.overview import HostOverview, Overview
 
@@ -65,10 +66,16 @@ def word(host: HostOverview, now: float) -> str:
 def hosts(overview: Overview) -> str:
     """One line per host, a heading above."""
     rows = [("HOST", "ROLE", "ADDRESS", "STAGE", "STATE", "SEEN", "AGENT")]
+    errors = [each for each in overview.health.problems if each.severity == "error"] if overview.health else []
+    failed = {
+        name: "unknown" if each.reason == AGENT_TIMEOUT else "unhealthy" for each in errors[::-1] for name in each.hosts
+    }
     for host in overview.hosts:
         seen = f"{duration(overview.time - host.seen)} ago" if host.seen else "never"
         version = host.status.version if host.status else ""
-        rows.append((host.name, host.role, host.address, host.stage, word(host, overview.time), seen, version))
+        state = word(host, overview.time)
+        state = failed.get(host.name, state) if state == "ok" else state
+        rows.append((host.name, host.role, host.address, host.stage, state, seen, version))
     return columns(rows)
 
 

@@ -1,50 +1,46 @@
-"""Members of the cluster run their preflight checks when they are asked. No spec changes, and nothing is recorded."""
+"""Ask an agent to run checks (preflight or health) and wait for its answer. No spec changes, and nothing is stored."""
 
 from __future__ import annotations
 
 import asyncio
 import secrets
 from collections.abc import Callable
-from dataclasses import dataclass
+from typing import Generic, TypeVar
 
 from kubefort.errors import InvalidInput
-from kubefort.model.spec import Upgrade
-from kubefort.model.status import Check
 from kubefort.waiting import within
 
 from kubefort_coordinator.signals import Changed
 
-
-@dataclass(frozen=True)
-class _Checkup:
-    upgrade: Upgrade
-    found: asyncio.Future[tuple[Check, ...]]
+Question = TypeVar("Question")
+Answer = TypeVar("Answer")
 
 
-class Checkups:
+class Checkups(Generic[Question, Answer]):
     """Brings questions and the calls of agents together; `about` tells a host of a new one."""
 
     def __init__(self, about: Callable[[str], Changed]) -> None:
         self._about = about
-        self._open: dict[str, dict[str, _Checkup]] = {}
+        self._open: dict[str, dict[str, tuple[Question, asyncio.Future[Answer]]]] = {}
 
-    def questions(self, host: str) -> dict[str, Upgrade]:
-        """Id → the version for which a host shall check itself."""
-        return {id: checkup.upgrade for id, checkup in self._open.get(host, {}).items()}
+    def questions(self, host: str) -> dict[str, Question]:
+        """Return the open questions for a host by their id."""
+        return {id: question for id, (question, _) in self._open.get(host, {}).items()}
 
-    async def ask(self, host: str, upgrade: Upgrade, timeout: float) -> tuple[Check, ...]:
-        """The checks that a host does not pass for that version. Raises TimeoutError after `timeout` seconds."""
-        id, checkup = secrets.token_hex(8), _Checkup(upgrade, asyncio.get_running_loop().create_future())
-        self._open.setdefault(host, {})[id] = checkup
+    async def ask(self, host: str, question: Question, timeout: float) -> Answer:
+        """Return the host's answer. Raises TimeoutError after `timeout` seconds."""
+        id = secrets.token_hex(8)
+        answer: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()
+        self._open.setdefault(host, {})[id] = question, answer
         self._about(host).notify()
         try:
-            return await within(timeout, checkup.found)
+            return await within(timeout, answer)
         finally:
             del self._open[host][id]
 
-    def answer(self, host: str, id: str, found: tuple[Check, ...]) -> None:
+    def answer(self, host: str, id: str, found: Answer) -> None:
         """Raises InvalidInput where the host was not asked, or is late."""
-        checkup = self._open.get(host, {}).get(id)
-        if checkup is None or checkup.found.done():
+        _, answer = self._open.get(host, {}).get(id, (None, None))
+        if answer is None or answer.done():
             raise InvalidInput("nobody waits for these checks (any more)")
-        checkup.found.set_result(found)
+        answer.set_result(found)

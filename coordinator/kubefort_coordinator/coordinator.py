@@ -17,8 +17,9 @@ from kubefort.kubeadm.addresses import host_port
 from kubefort.kubeadm.certificates import Authority as AuthorityName
 from kubefort.kubeadm.certificates import Certificate
 from kubefort.model.cluster import CONTROL_PLANE, StoreKind
-from kubefort.model.spec import Artifact, NodeSpec, Stage
-from kubefort.model.status import Event
+from kubefort.model.health import HostHealth
+from kubefort.model.spec import Artifact, NodeSpec, Stage, Upgrade
+from kubefort.model.status import Check, Event
 from kubefort.paths import ENROLMENT_PORT, FLEET_PORT, RECORD
 from kubefort.signing import Authority, request_for
 
@@ -94,7 +95,8 @@ class Coordinator:
         self.observer = Observer(self.changed, clock)
         self.logs = Logs(self.about)
         self.holds = Holds(self.about)
-        self.checkups = Checkups(self.about)
+        self.checkups: Checkups[Upgrade, tuple[Check, ...]] = Checkups(self.about)
+        self.health_checks: Checkups[None, HostHealth] = Checkups(self.about)
         self._heard: list[Event] = []
         self._since: dict[str, float] = {}
         self._depth = 0

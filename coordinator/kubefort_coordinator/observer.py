@@ -25,6 +25,7 @@ class Sight:
     refused  why somebody who shows its identity is not let in, and below that what to do
     holds    its agent can keep requests to etcd waiting
     checks   and run the preflight checks of a member
+    checks_health   its agent runs a health check on request
     """
 
     left: float
@@ -34,6 +35,7 @@ class Sight:
     refused: str = ""
     holds: bool = False
     checks: bool = False
+    checks_health: bool = False
 
 
 async def answers_at(address: str) -> bool:

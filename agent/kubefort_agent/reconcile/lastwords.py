@@ -40,7 +40,8 @@ class LastWords:
     async def add(self, spec: NodeSpec, conditions: Iterable[Condition]) -> tuple[Condition, ...]:
         """The conditions, with the log of each component that ended; one more where containerd is why kubelet did."""
         found = await asyncio.gather(*(self._one(spec, condition) for condition in conditions))
-        if not any(each.name == "kubelet" and each.log for each in found):
+        checked = any(each.name == "containerd" for each in found)
+        if checked or not any(each.name == "kubelet" and each.log for each in found):
             return tuple(found)
         runtime = await self._one(spec, Condition("containerd", False, "it does not run"))
         return (*found, runtime) if explain(runtime.name, runtime.log) else tuple(found)

@@ -27,10 +27,10 @@ LEAST_ROOM = 64 * 2**20
 class Prober:
     """Answers are conditions, by component."""
 
-    def __init__(self, root: Path = Path("/")) -> None:
+    def __init__(self, root: Path = Path("/"), threads: int = 4) -> None:
         self._root = root
         self._connections: dict[str, http.client.HTTPConnection] = {}
-        self._threads = ThreadPoolExecutor(4, thread_name_prefix="probe")
+        self._threads = ThreadPoolExecutor(threads, thread_name_prefix="probe")
 
     async def look(self, probes: Iterable[Probe]) -> tuple[Condition, ...]:
         loop = asyncio.get_running_loop()

@@ -10,6 +10,7 @@ import msgspec
 from kubefort import log, membership, paths
 from kubefort.errors import Unavailable
 from kubefort.kubeadm.addresses import host_port
+from kubefort.model.health import HostHealth
 from kubefort.model.log import LogQuery
 from kubefort.model.spec import NodeSpec, Upgrade
 from kubefort.model.status import Check
@@ -21,6 +22,7 @@ from kubefort_agent.host import Host, hold
 from kubefort_agent.host.loglines import Log
 from kubefort_agent.reconcile.diskwatch import DiskWatch
 from kubefort_agent.reconcile.etcdwatch import EtcdWatch
+from kubefort_agent.reconcile.healthcheck import check_host
 from kubefort_agent.reconcile.ledger import Ledger
 from kubefort_agent.reconcile.loop import Desired, Preflight, Reconciler
 from kubefort_agent.reconcile.report import Report
@@ -64,6 +66,7 @@ class Agent:
             lambda: control_planes(self._specs.spec),
             lambda: hold.held(CLIENT_PORT),
             lambda upgrade: self._check(preflight, upgrade),
+            lambda: self._check_health(desired),
         )
         host.supplies = self._supplies = RemoteSupplies(self._link.stub, host.path(paths.ARTIFACTS))
         self._root, self._ledger, self._over = root, Ledger(host.path(paths.OWNED)), asyncio.Event()
@@ -88,6 +91,12 @@ class Agent:
     async def _check(self, preflight: Preflight, upgrade: Upgrade) -> tuple[Check, ...]:
         """With a view of the host of its own: the reconciler's remembers what it saw, and may be in mid-pass."""
         return await preflight(Host(self._root), msgspec.structs.replace(self._need_spec(), upgrade=upgrade).upgraded)
+
+    async def _check_health(self, desired: Desired) -> HostHealth:
+        spec = self._specs.spec
+        if spec is None:
+            return HostHealth()
+        return await check_host(spec, desired.probes(spec), self._report.status().conditions, self._root)
 
     def _sentence(self) -> str:
         """For people who look at the service."""

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 from kubefort import __version__, log
 from kubefort.document import decode, encode
 from kubefort.errors import InvalidInput, KubefortError, Refused
+from kubefort.model.health import HostHealth
 from kubefort.model.spec import NodeSpec, Upgrade
 from kubefort.model.status import Check
 from kubefort.v1 import fleet_pb2
@@ -49,6 +50,7 @@ class Link:
     elsewhere   where it may be when it was lost, and restored from a backup
     hold        keeps the API server's requests to etcd waiting
     check       runs the preflight checks for another version
+    health      checks the host's health now
     """
 
     def __init__(
@@ -63,10 +65,12 @@ class Link:
         elsewhere: Callable[[], tuple[str, ...]] = lambda: (),
         hold: Callable[[], contextlib.AbstractAsyncContextManager[None]] | None = None,
         check: Callable[[Upgrade], Awaitable[tuple[Check, ...]]] | None = None,
+        health: Callable[[], Awaitable[HostHealth]] | None = None,
     ) -> None:
         self._addresses, self._identity, self._report = addresses, identity, report
         self._accept, self._held, self._read_log = accept, held, read_log
         self._refused, self._elsewhere, self._hold, self._check = refused, elsewhere, hold, check
+        self._health = health
         self._stub: FleetServiceAsyncStub | None = None
         self._last, self._heard = "", time.monotonic()
 
@@ -162,6 +166,13 @@ class Link:
                     await stub.ReportChecks(request, timeout=PATIENCE)
             except KubefortError as error:
                 _log.warning("preflight checks were not reported", error=str(error))
+        elif asked.HasField("health") and self._health is not None:
+            try:
+                result = fleet_pb2.ReportHealthRequest(id=asked.health.id, health=encode(await self._health()))
+                with translated():
+                    await stub.ReportHealth(result, timeout=PATIENCE)
+            except KubefortError as error:
+                _log.warning("failed to report the result of a health check", error=str(error))
 
     def _take(self, document: bytes) -> None:
         try:
@@ -183,6 +194,7 @@ class Link:
                 spec=encode(held) if held else b"",
                 holds=self._hold is not None,
                 checks=self._check is not None,
+                checks_health=self._health is not None,
             )
         )
         alone = not self._several()

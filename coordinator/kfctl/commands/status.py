@@ -13,13 +13,13 @@ def command(context: click.Context, output: Output) -> None:
     """The cluster, its hosts, and what is being done. Exit code 1 where something is wrong."""
     from kfctl.client import ask
     from kfctl.exits import FAILED
-    from kfctl.health import healthy
+    from kfctl.health import findings, healthy
     from kfctl.overviews import page
     from kfctl.text import echo_json
 
-    overview = ask(config_of(context), lambda client: client.overview())
+    overview = ask(config_of(context), lambda client: client.checked_overview())
     if output == "json":
-        echo_json({"healthy": healthy(overview), "overview": overview})
+        echo_json({"healthy": healthy(overview), "findings": findings(overview), "overview": overview})
     else:
         click.echo(page(overview))
     if not healthy(overview):

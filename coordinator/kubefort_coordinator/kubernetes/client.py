@@ -105,6 +105,11 @@ class KubernetesClient:
         """The server's metrics in Prometheus' text format, some megabytes."""
         return await self._ask(_text, "GET", "/metrics")
 
+    async def pod_log(self, namespace: str, name: str, container: str) -> str:
+        """Return the end of the log of a container's latest run: at most 200 lines and 64 KiB."""
+        query = urlencode({"container": container, "tailLines": 200, "limitBytes": 65536})
+        return await self._ask(_text, "GET", f"{object_path('v1', KNOWN[('v1', 'Pod')], namespace, name)}/log?{query}")
+
     async def get(self, kind: str, name: str, namespace: str = "", api_version: str = "v1") -> Object | None:
         """An object, or None where there is none."""
         path = object_path(api_version, await self._kind(api_version, kind), namespace, name)

@@ -19,6 +19,7 @@ from kubefort_coordinator.coordinator import Coordinator
 from kubefort_coordinator.operations import store
 from kubefort_coordinator.operations.kind import Kind
 from kubefort_coordinator.phases import Phase
+from kubefort_coordinator.phases.addons import WaitForAddons
 from kubefort_coordinator.phases.controlplane import StartControlPlane, StartFirstControlPlane, WaitForApiServer
 from kubefort_coordinator.phases.hosts import Preflight, PrepareHosts, WaitForHosts
 from kubefort_coordinator.phases.nodes import CompleteBootstrap, RegisterNodes, StartNodes
@@ -57,6 +58,7 @@ def phases(arguments: BootstrapArguments, _: Coordinator) -> tuple[Phase, ...]:
         *((StartNodes(hosts=others),) if others else ()),
         RegisterNodes(hosts=everybody),
         *((ApplyObjects(),) if others else ()),
+        WaitForAddons(hosts=everybody),
         CompleteBootstrap(),
         *(store.phases("etcd") if arguments.cluster.store == "etcd" else ()),
     )

@@ -8,6 +8,7 @@ from kubefort.model.operation import JoinArguments
 from kubefort_coordinator.coordinator import Coordinator
 from kubefort_coordinator.operations.kind import Kind
 from kubefort_coordinator.phases import Phase
+from kubefort_coordinator.phases.addons import WaitForAddons
 from kubefort_coordinator.phases.controlplane import JoinEtcd, StartControlPlane
 from kubefort_coordinator.phases.hosts import Preflight, PrepareHosts
 from kubefort_coordinator.phases.nodes import RegisterNode, RegisterNodes, StartNodes
@@ -29,6 +30,7 @@ def phases(arguments: JoinArguments, coordinator: Coordinator) -> tuple[Phase, .
         StartNodes(hosts=(host,)),
         RegisterNodes(hosts=(host,)),
         *finish,
+        WaitForAddons(hosts=(host,), joining=True),
     )
 
 

@@ -27,6 +27,7 @@ ACCESS: dict[str, tuple[str, ...]] = {
     "/kubefort.v1.FleetService/FetchArtifact": (identity.AGENTS,),
     "/kubefort.v1.FleetService/Holding": (identity.AGENTS,),
     "/kubefort.v1.FleetService/ReportChecks": (identity.AGENTS,),
+    "/kubefort.v1.FleetService/ReportHealth": (identity.AGENTS,),
     "/kubefort.v1.FleetService/SendLog": (identity.AGENTS,),
     "/kubefort.v1.FleetService/RenewIdentity": (identity.AGENTS, identity.OPERATORS),
     "/kubefort.v1.FleetService/WatchOwnOperation": (identity.AGENTS,),

@@ -23,6 +23,7 @@ from kubefort.waiting import within
 
 from kubefort_coordinator import authorities, coverage, memory
 from kubefort_coordinator.coordinator import Coordinator
+from kubefort_coordinator.health import cluster as cluster_health
 from kubefort_coordinator.observer import answers_at
 from kubefort_coordinator.operations.runner import Runner
 from kubefort_coordinator.records import SnapshotRecord
@@ -64,11 +65,13 @@ class Control(ControlServiceServicer):
         return wire.ResumeOperationResponse(operation=document.encode(state))
 
     async def GetOverview(self, request: wire.GetOverviewRequest, context: Any) -> wire.GetOverviewResponse:
+        checked = await cluster_health.check(self._coordinator) if request.check_health else None
         hosts, observer = self._coordinator.records.hosts(), self._coordinator.observer
         away = [host for host in hosts if not observer.sight(host.name).connections]
         answers = await asyncio.gather(*(answers_at(host.address) for host in away))
         silent = {host.name for host, answer in zip(away, answers, strict=True) if not answer}
-        return wire.GetOverviewResponse(overview=document.encode(self.overview(silent)))
+        overview = cluster_health.with_health(self.overview(silent), *checked) if checked else self.overview(silent)
+        return wire.GetOverviewResponse(overview=document.encode(overview))
 
     def overview(self, silent: Collection[str] = ()) -> Overview:
         """Everything known, as one document; `silent` hosts do not answer at all."""

@@ -14,6 +14,7 @@ import msgspec
 from kubefort import document, identity, log
 from kubefort.errors import InvalidInput, Refused
 from kubefort.kubeadm.certificates import certificate
+from kubefort.model.health import HostHealth
 from kubefort.model.spec import EtcdRestore, NodeSpec
 from kubefort.model.status import Check, Event, NodeStatus
 from kubefort.v1 import fleet_pb2 as wire
@@ -57,6 +58,7 @@ class Fleet(FleetServiceServicer):
         self._meet(host, hello.hello)
         sight = self._coordinator.observer.sight(host)
         sight.holds, sight.checks = hello.hello.holds, hello.hello.checks
+        sight.checks_health = hello.hello.checks_health
         counted = self._coordinator.observer.connected(host)
         reader = asyncio.create_task(self._read(host, request_iterator))
         try:
@@ -166,6 +168,8 @@ class Fleet(FleetServiceServicer):
             yield id, wire.ConnectResponse(hold=wire.HoldRequests(id=id))
         for id, upgrade in self._coordinator.checkups.questions(host).items():
             yield id, wire.ConnectResponse(checks=wire.RunChecks(id=id, upgrade=document.encode(upgrade)))
+        for id in self._coordinator.health_checks.questions(host):
+            yield id, wire.ConnectResponse(health=wire.CheckHealth(id=id))
         for relay in self._coordinator.logs.questions(host):
             yield relay.id, wire.ConnectResponse(log=relay.question)
 
@@ -252,6 +256,12 @@ class Fleet(FleetServiceServicer):
         found = document.decode(request.checks, tuple[Check, ...], f"checks of {host}")
         self._coordinator.checkups.answer(host, request.id, found)
         return wire.ReportChecksResponse()
+
+    async def ReportHealth(self, request: wire.ReportHealthRequest, context: Any) -> wire.ReportHealthResponse:
+        host = CALLER.get().name
+        found = document.decode(request.health, HostHealth, f"health of {host}")
+        self._coordinator.health_checks.answer(host, request.id, found)
+        return wire.ReportHealthResponse()
 
     async def RenewIdentity(self, request: wire.RenewIdentityRequest, context: Any) -> wire.RenewIdentityResponse:
         caller, coordinator = CALLER.get(), self._coordinator

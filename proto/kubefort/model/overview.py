@@ -12,6 +12,7 @@ from kubefort.model.cluster import (
     StoreKind,
     Taint,
 )
+from kubefort.model.health import ClusterHealth
 from kubefort.model.operation import OperationState
 from kubefort.model.spec import Stage
 from kubefort.model.status import NodeStatus
@@ -92,6 +93,7 @@ class Overview(Document, frozen=True):
     """What the coordinator knows. `time` by its clock; `former_version`: where `kfctl upgrade rollback` would go.
 
     store     where its record lies now, whatever the cluster's settings say; `address`: of the one that answers
+    health    the result of a health check, if the caller requested one
     """
 
     version: str
@@ -105,3 +107,4 @@ class Overview(Document, frozen=True):
     store: StoreKind = "sqlite"
     address: str = ""
     backup: BackupOverview | None = None
+    health: ClusterHealth | None = None

@@ -192,12 +192,17 @@ Global___ResumeOperationResponse: _TypeAlias = ResumeOperationResponse  # noqa: 
 class GetOverviewRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
+    CHECK_HEALTH_FIELD_NUMBER: _builtins.int
+    check_health: _builtins.bool
+    """Check hosts, nodes and add-ons first. This takes up to 25 s if some do not respond."""
     def __init__(
         self,
+        *,
+        check_health: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["check_health", b"check_health"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -139,6 +139,7 @@ class Hello(_message.Message):
     SPEC_FIELD_NUMBER: _builtins.int
     HOLDS_FIELD_NUMBER: _builtins.int
     CHECKS_FIELD_NUMBER: _builtins.int
+    CHECKS_HEALTH_FIELD_NUMBER: _builtins.int
     version: _builtins.str
     protocol: _builtins.int
     generation: _builtins.int
@@ -151,6 +152,8 @@ class Hello(_message.Message):
     """It knows HoldRequests."""
     checks: _builtins.bool
     """It knows RunChecks."""
+    checks_health: _builtins.bool
+    """The agent supports CheckHealth."""
     def __init__(
         self,
         *,
@@ -162,10 +165,11 @@ class Hello(_message.Message):
         spec: _builtins.bytes = ...,
         holds: _builtins.bool = ...,
         checks: _builtins.bool = ...,
+        checks_health: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["checks", b"checks", "generation", b"generation", "holds", b"holds", "machine_id", b"machine_id", "protocol", b"protocol", "spec", b"spec", "time", b"time", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["checks", b"checks", "checks_health", b"checks_health", "generation", b"generation", "holds", b"holds", "machine_id", b"machine_id", "protocol", b"protocol", "spec", b"spec", "time", b"time", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -179,6 +183,7 @@ class ConnectResponse(_message.Message):
     LOG_FIELD_NUMBER: _builtins.int
     HOLD_FIELD_NUMBER: _builtins.int
     CHECKS_FIELD_NUMBER: _builtins.int
+    HEALTH_FIELD_NUMBER: _builtins.int
     spec: _builtins.bytes
     """NodeSpec, JSON."""
     @_builtins.property
@@ -187,6 +192,8 @@ class ConnectResponse(_message.Message):
     def hold(self) -> Global___HoldRequests: ...
     @_builtins.property
     def checks(self) -> Global___RunChecks: ...
+    @_builtins.property
+    def health(self) -> Global___CheckHealth: ...
     def __init__(
         self,
         *,
@@ -194,12 +201,13 @@ class ConnectResponse(_message.Message):
         log: Global___ReadLog | None = ...,
         hold: Global___HoldRequests | None = ...,
         checks: Global___RunChecks | None = ...,
+        health: Global___CheckHealth | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["checks", b"checks", "hold", b"hold", "log", b"log", "message", b"message", "spec", b"spec"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["checks", b"checks", "health", b"health", "hold", b"hold", "log", b"log", "message", b"message", "spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["checks", b"checks", "hold", b"hold", "log", b"log", "message", b"message", "spec", b"spec"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["checks", b"checks", "health", b"health", "hold", b"hold", "log", b"log", "message", b"message", "spec", b"spec"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_message: _TypeAlias = _typing.Literal["spec", "log", "hold", "checks"]  # noqa: Y015
+    _WhichOneofReturnType_message: _TypeAlias = _typing.Literal["spec", "log", "hold", "checks", "health"]  # noqa: Y015
     _WhichOneofArgType_message: _TypeAlias = _typing.Literal["message", b"message"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_message) -> _WhichOneofReturnType_message | None: ...
 
@@ -324,6 +332,66 @@ class ReportChecksResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ReportChecksResponse: _TypeAlias = ReportChecksResponse  # noqa: Y015
+
+@_typing.final
+class CheckHealth(_message.Message):
+    """Check the host's components, cluster DNS and Services now. Changes nothing."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ID_FIELD_NUMBER: _builtins.int
+    id: _builtins.str
+    """Identifies the answer."""
+    def __init__(
+        self,
+        *,
+        id: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CheckHealth: _TypeAlias = CheckHealth  # noqa: Y015
+
+@_typing.final
+class ReportHealthRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ID_FIELD_NUMBER: _builtins.int
+    HEALTH_FIELD_NUMBER: _builtins.int
+    id: _builtins.str
+    health: _builtins.bytes
+    """HostHealth (kubefort.model.health), JSON."""
+    def __init__(
+        self,
+        *,
+        id: _builtins.str = ...,
+        health: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["health", b"health", "id", b"id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReportHealthRequest: _TypeAlias = ReportHealthRequest  # noqa: Y015
+
+@_typing.final
+class ReportHealthResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReportHealthResponse: _TypeAlias = ReportHealthResponse  # noqa: Y015
 
 @_typing.final
 class ReadLog(_message.Message):

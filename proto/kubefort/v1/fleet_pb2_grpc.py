@@ -151,6 +151,11 @@ class FleetServiceStub:
                 request_serializer=kubefort_dot_v1_dot_fleet__pb2.ReportChecksRequest.SerializeToString,
                 response_deserializer=kubefort_dot_v1_dot_fleet__pb2.ReportChecksResponse.FromString,
                 _registered_method=True)
+        self.ReportHealth = channel.unary_unary(
+                '/kubefort.v1.FleetService/ReportHealth',
+                request_serializer=kubefort_dot_v1_dot_fleet__pb2.ReportHealthRequest.SerializeToString,
+                response_deserializer=kubefort_dot_v1_dot_fleet__pb2.ReportHealthResponse.FromString,
+                _registered_method=True)
         self.WatchOwnOperation = channel.unary_stream(
                 '/kubefort.v1.FleetService/WatchOwnOperation',
                 request_serializer=kubefort_dot_v1_dot_fleet__pb2.WatchOwnOperationRequest.SerializeToString,
@@ -218,6 +223,13 @@ class FleetServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ReportHealth(self, request, context):
+        """Answer a CheckHealth.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def WatchOwnOperation(self, request, context):
         """The operation that changes the caller's host, state by state until it ends.
         """
@@ -267,6 +279,11 @@ def add_FleetServiceServicer_to_server(servicer, server):
                     servicer.ReportChecks,
                     request_deserializer=kubefort_dot_v1_dot_fleet__pb2.ReportChecksRequest.FromString,
                     response_serializer=kubefort_dot_v1_dot_fleet__pb2.ReportChecksResponse.SerializeToString,
+            ),
+            'ReportHealth': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReportHealth,
+                    request_deserializer=kubefort_dot_v1_dot_fleet__pb2.ReportHealthRequest.FromString,
+                    response_serializer=kubefort_dot_v1_dot_fleet__pb2.ReportHealthResponse.SerializeToString,
             ),
             'WatchOwnOperation': grpc.unary_stream_rpc_method_handler(
                     servicer.WatchOwnOperation,
@@ -491,6 +508,33 @@ class FleetService:
             '/kubefort.v1.FleetService/ReportChecks',
             kubefort_dot_v1_dot_fleet__pb2.ReportChecksRequest.SerializeToString,
             kubefort_dot_v1_dot_fleet__pb2.ReportChecksResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ReportHealth(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kubefort.v1.FleetService/ReportHealth',
+            kubefort_dot_v1_dot_fleet__pb2.ReportHealthRequest.SerializeToString,
+            kubefort_dot_v1_dot_fleet__pb2.ReportHealthResponse.FromString,
             options,
             channel_credentials,
             insecure,

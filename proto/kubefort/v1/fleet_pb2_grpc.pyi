@@ -80,6 +80,8 @@ class FleetServiceStub:
     """Answer a HoldRequests: they are held. Returns when they may go on."""
     ReportChecks: _grpc.UnaryUnaryMultiCallable[_fleet_pb2.ReportChecksRequest, _fleet_pb2.ReportChecksResponse]
     """Answer a RunChecks."""
+    ReportHealth: _grpc.UnaryUnaryMultiCallable[_fleet_pb2.ReportHealthRequest, _fleet_pb2.ReportHealthResponse]
+    """Answer a CheckHealth."""
     WatchOwnOperation: _grpc.UnaryStreamMultiCallable[_fleet_pb2.WatchOwnOperationRequest, _fleet_pb2.WatchOwnOperationResponse]
     """The operation that changes the caller's host, state by state until it ends."""
 
@@ -104,6 +106,8 @@ class FleetServiceAsyncStub(FleetServiceStub):
     """Answer a HoldRequests: they are held. Returns when they may go on."""
     ReportChecks: _aio.UnaryUnaryMultiCallable[_fleet_pb2.ReportChecksRequest, _fleet_pb2.ReportChecksResponse]  # type: ignore[assignment]
     """Answer a RunChecks."""
+    ReportHealth: _aio.UnaryUnaryMultiCallable[_fleet_pb2.ReportHealthRequest, _fleet_pb2.ReportHealthResponse]  # type: ignore[assignment]
+    """Answer a CheckHealth."""
     WatchOwnOperation: _aio.UnaryStreamMultiCallable[_fleet_pb2.WatchOwnOperationRequest, _fleet_pb2.WatchOwnOperationResponse]  # type: ignore[assignment]
     """The operation that changes the caller's host, state by state until it ends."""
 
@@ -173,6 +177,14 @@ class FleetServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_fleet_pb2.ReportChecksResponse, _abc.Awaitable[_fleet_pb2.ReportChecksResponse]]:
         """Answer a RunChecks."""
+
+    @_abc_1.abstractmethod
+    def ReportHealth(
+        self,
+        request: _fleet_pb2.ReportHealthRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_fleet_pb2.ReportHealthResponse, _abc.Awaitable[_fleet_pb2.ReportHealthResponse]]:
+        """Answer a CheckHealth."""
 
     @_abc_1.abstractmethod
     def WatchOwnOperation(

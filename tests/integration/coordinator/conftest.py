@@ -18,6 +18,7 @@ from kubefort import document, files, identity
 from kubefort.errors import KubefortError
 from kubefort.identity import Identity
 from kubefort.kubeadm.certificates import AUTHORITY_COMMON_NAMES, AUTHORITY_FILES
+from kubefort.model.health import HostHealth
 from kubefort.model.spec import NodeSpec
 from kubefort.model.status import CertificateState, Check, Facts, NodeStatus
 from kubefort.signing import key_id
@@ -51,6 +52,8 @@ class Host:
     remembers: bool = False
     reports: bool = True
     checks: bool = True
+    checks_health: bool = True
+    health: HostHealth | None = field(default_factory=HostHealth)  # None: the agent does not answer
     specs: list[NodeSpec] = field(default_factory=list)
     task: asyncio.Task[None] | None = None
 
@@ -143,6 +146,7 @@ class Host:
             time=time.time(),
             machine_id=self.facts.machine_id,
             checks=self.checks,
+            checks_health=self.checks_health,
         )
         if self.remembers and self.specs:
             hello.generation, hello.spec = self.specs[-1].generation, document.encode(self.specs[-1])
@@ -151,6 +155,11 @@ class Host:
             if answer.HasField("checks"):
                 found = fleet_pb2.ReportChecksRequest(id=answer.checks.id, checks=document.encode(self.preflight))
                 await stub.ReportChecks(found, timeout=LONG)
+                continue
+            if answer.HasField("health"):
+                if self.health is not None:
+                    result = fleet_pb2.ReportHealthRequest(id=answer.health.id, health=document.encode(self.health))
+                    await stub.ReportHealth(result, timeout=LONG)
                 continue
             spec = document.decode(answer.spec, NodeSpec, "spec")
             if self.remembers and self.specs and spec.generation < self.specs[-1].generation:

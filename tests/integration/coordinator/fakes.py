@@ -102,12 +102,19 @@ class FakeEtcd:
         yield data[700:] + hashlib.sha256(data).digest()
 
 
+def workload(ready: int) -> dict[str, Any]:
+    """An add-on that wants two pods, which are `FakeKubernetes.addon_pods`."""
+    status = {"observedGeneration": 1, "readyReplicas": ready}
+    return {"spec": {"replicas": 2, "selector": {"matchLabels": {"app": "addon"}}}, "status": status}
+
+
 class FakeKubernetes:
     """Nodes are there and Ready as soon as somebody looks, and run what their specs say.
 
     pods        as the API lists them; one is gone when it was evicted
     budgets     pod's name → why it may not be evicted
     workloads   Deployments, StatefulSets and DaemonSets
+    addons      name → workload, or None if it is missing; any other add-on is ready
     """
 
     def __init__(self) -> None:
@@ -115,6 +122,9 @@ class FakeKubernetes:
         self.nodes: dict[str, dict[str, Any]] = {}
         self.deleted: list[str] = []
         self.pods: list[dict[str, Any]] = []
+        self.addons: dict[str, dict[str, Any] | None] = {}
+        self.addon_pods: list[dict[str, Any]] = []
+        self.pod_logs: dict[str, str] = {}
         self.budgets: dict[str, str] = {}
         self.metrics_: str = ""
         self.on_evict: Callable[[], None] = lambda: None
@@ -142,6 +152,8 @@ class FakeKubernetes:
             node = self.nodes[fields.removeprefix("spec.nodeName=")]
             away = (node["metadata"].get("labels") or {}).get(OWN_PROXY) is not None
             return [] if away else [{"status": {"conditions": [{"type": "Ready", "status": "True"}]}}]
+        if labels == "app=addon":
+            return [pod for pod in self.addon_pods if fields in ("", f"spec.nodeName={pod['spec'].get('nodeName')}")]
         if kind != "Pod":
             return [each for each in self.listed if each["kind"] == kind]
         return [pod for pod in self.pods if fields == f"spec.nodeName={pod['spec']['nodeName']}"]
@@ -176,7 +188,12 @@ class FakeKubernetes:
         return wanted
 
     async def get(self, kind: str, name: str, namespace: str = "", api_version: str = "v1") -> dict[str, Any] | None:
+        if kind in ("Deployment", "DaemonSet"):
+            return self.addons.get(name, workload(2))
         return await self._node(name) if kind == "Node" else None
+
+    async def pod_log(self, namespace: str, name: str, container: str) -> str:
+        return self.pod_logs.get(name, "")
 
     async def _node(self, name: str) -> dict[str, Any]:
         node = self.nodes.setdefault(name, {"metadata": {"name": name}, "spec": {}})

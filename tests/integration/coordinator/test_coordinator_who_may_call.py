@@ -54,6 +54,7 @@ def table(joining: str, artifact: str) -> list[tuple[str, Any, set[str]]]:
         ("FleetService/FetchArtifact", fleet_pb2.FetchArtifactRequest(sha256=artifact), AGENTS),
         ("FleetService/Holding", fleet_pb2.HoldingRequest(id="?"), AGENTS),
         ("FleetService/ReportChecks", fleet_pb2.ReportChecksRequest(id="?", checks=b"[]"), AGENTS),
+        ("FleetService/ReportHealth", fleet_pb2.ReportHealthRequest(id="?", health=b"{}"), AGENTS),
         ("FleetService/SendLog", fleet_pb2.SendLogRequest(id="?"), AGENTS),
         ("FleetService/RenewIdentity", fleet_pb2.RenewIdentityRequest(certificate_request=request), AGENTS | OPERATOR),
         ("FleetService/WatchOwnOperation", fleet_pb2.WatchOwnOperationRequest(), AGENTS),

@@ -49,9 +49,10 @@ def test_health_is_told_without_a_coordinator(host: Host, capsys: pytest.Capture
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr("kubefort_agent.desired.probes", lambda spec: (probe,) if spec.stage == "node" else ())
             assert main(["--root", str(host.root), "health"]) == 1
-    (condition,) = decode(capsys.readouterr().out, tuple[Condition, ...], "what it says")
+    condition, runtime = decode(capsys.readouterr().out, tuple[Condition, ...], "what it says")
     assert (condition.name, condition.ok) == ("kubelet", False)
     assert "does not run" in condition.message
+    assert (runtime.name, runtime.ok) == ("containerd", False)
 
 
 def test_a_host_that_has_not_joined_is_told_what_to_do(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

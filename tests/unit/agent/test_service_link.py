@@ -80,6 +80,9 @@ class Coordinator(fleet_pb2_grpc.FleetServiceServicer):
     async def ReportChecks(self, request: Any, context: Any) -> fleet_pb2.ReportChecksResponse:
         return fleet_pb2.ReportChecksResponse()
 
+    async def ReportHealth(self, request: Any, context: Any) -> fleet_pb2.ReportHealthResponse:
+        return fleet_pb2.ReportHealthResponse()
+
     async def SendLog(self, requests: Any, context: Any) -> fleet_pb2.SendLogResponse:
         return fleet_pb2.SendLogResponse()
 

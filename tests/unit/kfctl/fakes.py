@@ -12,6 +12,7 @@ from typing import Any
 
 import grpc
 import grpc.aio
+import msgspec
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
@@ -20,6 +21,7 @@ from kfctl.operator import Operator
 from kubefort import document, identity
 from kubefort.errors import KubefortError
 from kubefort.identity import SERVER_NAME, Identity
+from kubefort.model.health import ClusterHealth
 from kubefort.model.log import LogLine
 from kubefort.model.operation import OperationState, PhaseState
 from kubefort.model.overview import Overview
@@ -101,6 +103,7 @@ class FakeCoordinator(ControlServiceServicer, EnrolmentServiceServicer, FleetSer
     host → the portions of every component's."""
 
     overview: Overview = field(default_factory=lambda: Overview(version="9.9.9", time=1000.0))
+    health: ClusterHealth | None = field(default_factory=ClusterHealth)
     states: list[OperationState] = field(default_factory=list)
     events: list[Event] = field(default_factory=list)
     versions: list[str] = field(default_factory=lambda: ["v1.36.2"])
@@ -123,7 +126,8 @@ class FakeCoordinator(ControlServiceServicer, EnrolmentServiceServicer, FleetSer
 
     async def GetOverview(self, request: Any, context: Any) -> control_pb2.GetOverviewResponse:
         await self._note("GetOverview", request, context)
-        return control_pb2.GetOverviewResponse(overview=document.encode(self.overview))
+        overview = msgspec.structs.replace(self.overview, health=self.health) if request.check_health else self.overview
+        return control_pb2.GetOverviewResponse(overview=document.encode(overview))
 
     async def StartOperation(self, request: Any, context: Any) -> control_pb2.StartOperationResponse:
         await self._note("StartOperation", request, context)
@@ -232,6 +236,9 @@ class FakeCoordinator(ControlServiceServicer, EnrolmentServiceServicer, FleetSer
         raise NotImplementedError
 
     def ReportChecks(self, request: Any, context: Any) -> Any:
+        raise NotImplementedError
+
+    def ReportHealth(self, request: Any, context: Any) -> Any:
         raise NotImplementedError
 
     def SendLog(self, request_iterator: Any, context: Any) -> Any:

@@ -13,6 +13,7 @@ from kfctl import adopting, exits, thishost
 from kfctl.kubeadm_cluster import Found
 from kubefort import identity, paths
 from kubefort.model.cluster import Cluster, EtcdSnapshots, HostEntry, VirtualIP
+from kubefort.model.health import ClusterHealth, Problem
 from kubefort.model.log import LogLine
 from kubefort.model.operation import OperationState, PhaseState
 from kubefort.model.overview import BackupOverview, HostOverview, Overview, SigningRequest, SnapshotOverview
@@ -108,7 +109,7 @@ COMMANDS = {
 
 DOCUMENTS: tuple[type[msgspec.Struct], ...] = (
     *(Overview, Cluster, VirtualIP, HostOverview, NodeStatus, CertificateState, Facts, Condition, Check, VipStatus),
-    *(Event, OperationState, PhaseState, SnapshotOverview, EtcdSnapshots),
+    *(Event, OperationState, PhaseState, SnapshotOverview, EtcdSnapshots, Problem),
 )
 KNOWN = {frozenset(field.encode_name for field in msgspec.structs.fields(kind)): kind.__name__ for kind in DOCUMENTS}
 
@@ -173,6 +174,7 @@ def world(fake: FakeCoordinator, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     fake.overview = Overview("9.9.9", 1000.0, cluster, (host,), (upgraded,), "v1.35.6", (saved,), (asked,))
     backup = BackupOverview(800.0, ("pki/snapshots.key",), ("hosts",))
     fake.overview = msgspec.structs.replace(fake.overview, backup=backup)
+    fake.health = ClusterHealth((Problem("DNSTimeout", "no DNS", "no response", "ip route", ("cp1",)),))
     fake.states = [operation("succeeded", warnings=("mind",))]
     fake.logs = {"cp1": [(LogLine(1000.0, "ready"),)]}
     fake.events = [Event(1000.0, "w1", "Drift", "put back", "Warning", ("- a",))]

@@ -161,7 +161,7 @@ def test_a_silent_kubefort_vip_and_strangers_are_findings() -> None:
     stranger = changed(BACKUP, strangers=("10.0.0.66: our VRID 51 with other addresses: 10.0.0.9",))
     seen = overview(host("cp1", ACTIVE), host("cp2", None), host("cp3", stranger))
     assert [(f.severity, f.host, f.what) for f in findings(seen)] == [
-        ("warning", "cp2", "its kubefort-vip does not answer"),
+        ("error", "cp2", "its kubefort-vip does not answer"),
         ("warning", "cp3", "others disturb the virtual IP"),
     ]
 

@@ -1,0 +1,75 @@
+"""A minimal DNS client: one address query over UDP (RFC 1035 section 4; AAAA records: RFC 3596)."""
+
+from __future__ import annotations
+
+import asyncio
+import ipaddress
+import secrets
+import socket
+import struct
+
+from kubefort.errors import InvalidInput
+
+PORT = 53
+_A, _AAAA, _INTERNET = 1, 28, 1
+_RESPONSE, _RECURSION_DESIRED = 0x8000, 0x0100
+_HEADER, _RECORD = struct.Struct("!6H"), struct.Struct("!HHIH")
+_ERRORS = {1: "FORMERR", 2: "SERVFAIL", 3: "NXDOMAIN", 4: "NOTIMP", 5: "REFUSED"}
+
+
+def query(id: int, name: str, *, ipv6: bool) -> bytes:
+    """Build the query for the A or AAAA records of `name`. `id` is a 16-bit number."""
+    labels = b"".join(bytes([len(label)]) + label for label in name.encode().rstrip(b".").split(b"."))
+    question = labels + struct.pack("!BHH", 0, _AAAA if ipv6 else _A, _INTERNET)
+    return _HEADER.pack(id, _RECURSION_DESIRED, 1, 0, 0, 0) + question
+
+
+def addresses(id: int, response: bytes) -> tuple[str, ...]:
+    """Return the addresses in a response. Raises InvalidInput if it is malformed or has an error code."""
+    found = []
+    try:
+        answered, flags, questions, answers, _, _ = _HEADER.unpack_from(response)
+        if answered != id or not flags & _RESPONSE:
+            raise InvalidInput("the response does not match the query")
+        if code := flags & 0xF:
+            raise InvalidInput(f"the server returned {_ERRORS.get(code, f'error code {code}')}")
+        offset = _HEADER.size
+        for _ in range(questions):
+            offset = _skip_name(response, offset) + 4
+        for _ in range(answers):
+            offset = _skip_name(response, offset)
+            kind, _, _, length = _RECORD.unpack_from(response, offset)
+            offset += _RECORD.size
+            if kind in (_A, _AAAA):
+                found.append(str(ipaddress.ip_address(response[offset : offset + length])))
+            offset += length
+    except (struct.error, IndexError, ValueError) as error:
+        raise InvalidInput("the response is malformed") from error
+    return tuple(found)
+
+
+def _skip_name(message: bytes, offset: int) -> int:
+    """Compression pointers end a name and are not followed, so no message can cause a loop."""
+    while 0 < message[offset] < 0xC0:
+        offset += 1 + message[offset]
+    return offset + (2 if message[offset] else 1)
+
+
+def connect(server: str, port: int = PORT) -> socket.socket:
+    """Return a non-blocking UDP socket for `server`. Sends nothing. Raises OSError if there is no route."""
+    udp = socket.socket(socket.AF_INET6 if ":" in server else socket.AF_INET, socket.SOCK_DGRAM)
+    try:
+        udp.setblocking(False)
+        udp.connect((server, port))
+    except OSError:
+        udp.close()
+        raise
+    return udp
+
+
+async def resolve(server: str, name: str, *, ipv6: bool, port: int = PORT) -> tuple[str, ...]:
+    """Ask `server` once for the addresses of `name`. The caller sets the timeout. Raises OSError or InvalidInput."""
+    id, loop = secrets.randbits(16), asyncio.get_running_loop()
+    with connect(server, port) as udp:
+        await loop.sock_sendall(udp, query(id, name, ipv6=ipv6))
+        return addresses(id, await loop.sock_recv(udp, 4096))

@@ -1,0 +1,102 @@
+"""Check from this host that cluster DNS and the `kubernetes` Service respond at their cluster IP addresses.
+
+The requests pass through the host's kube-proxy rules, and the DNS query also crosses the pod network.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import ssl
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+
+from kubefort.errors import InvalidInput
+from kubefort.kubeadm.addresses import dns_address, host_port, service_address
+from kubefort.model import health
+from kubefort.model.cluster import Cluster
+from kubefort.model.status import Check
+from kubefort.waiting import within
+
+from kubefort_agent.host import dns
+
+HTTPS_PORT = 443
+TIMEOUT_S = 4.0
+ATTEMPTS, ATTEMPT_INTERVAL_S = 4, 0.4
+
+
+async def check_services(cluster: Cluster, ca_file: Path) -> tuple[Check, ...]:
+    """Return the failed checks within TIMEOUT_S seconds. `ca_file` verifies the API server's certificate."""
+    server, api = dns_address(cluster), service_address(cluster, 1)
+    try:
+        dns.connect(server).close()
+    except OSError as error:
+        # Pods do not need this route: their packets are translated before they are routed.
+        return (Check(health.NO_SERVICE_ROUTE, "warning", f"{server}: {_describe(error)}"),)
+    found = await asyncio.gather(_check_dns(server, cluster.domain, api), _check_api(api, ca_file))
+    return tuple(check for check in found if check is not None)
+
+
+async def _check_dns(server: str, domain: str, expected: str) -> Check | None:
+    name = f"kubernetes.default.svc.{domain}"
+
+    async def attempt() -> None:
+        found = await dns.resolve(server, name, ipv6=":" in expected, port=dns.PORT)
+        if expected not in found:
+            raise InvalidInput(f"got {', '.join(found[:3]) or 'no address'}, expected {expected}")
+
+    error = await _failure(attempt)
+    if error is None:
+        return None
+    reason = health.DNS_TIMEOUT if isinstance(error, TimeoutError) else health.DNS_FAILED
+    return Check(reason, "error", f"query for {name} to {host_port(server, dns.PORT)}: {_describe(error)}")
+
+
+async def _check_api(address: str, ca_file: Path) -> Check | None:
+    """A TLS handshake, because the kernel also accepts TCP connections for a process that is frozen."""
+
+    async def attempt() -> None:
+        context = ssl.create_default_context(cafile=str(ca_file))
+        context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # Python 3.13 requires more of a CA than Kubernetes does
+        _, writer = await asyncio.open_connection(address, HTTPS_PORT, ssl=context)
+        writer.transport.abort()
+
+    error = await _failure(attempt)
+    if error is None:
+        return None
+    return Check(health.SERVICE_UNREACHABLE, "error", f"https://{host_port(address, HTTPS_PORT)}: {_describe(error)}")
+
+
+async def _failure(attempt: Callable[[], Awaitable[None]]) -> Exception | None:
+    """Return None as soon as one attempt succeeds, or else the most specific error.
+
+    Attempts overlap, so one lost packet or one endpoint that is shutting down does not fail the check.
+    """
+
+    async def delayed(delay: float) -> Exception | None:
+        await asyncio.sleep(delay)
+        try:
+            await within(TIMEOUT_S - delay, attempt())
+        except (OSError, InvalidInput) as error:
+            return error
+        return None
+
+    tasks = [asyncio.create_task(delayed(number * ATTEMPT_INTERVAL_S)) for number in range(ATTEMPTS)]
+    errors = []
+    try:
+        for finished in asyncio.as_completed(tasks):
+            if (error := await finished) is None:
+                return None
+            errors.append(error)
+    finally:
+        for task in tasks:
+            task.cancel()
+    return min(errors, key=lambda error: isinstance(error, TimeoutError))
+
+
+def _describe(error: Exception) -> str:
+    if isinstance(error, TimeoutError):
+        return f"no response within {TIMEOUT_S:g} s"
+    if isinstance(error, ConnectionError) and error.errno:
+        return os.strerror(error.errno).lower()
+    return str(error) or type(error).__name__

@@ -1,0 +1,64 @@
+"""Results of an on-demand health check: what one agent found, and what the coordinator found in the whole cluster."""
+
+from __future__ import annotations
+
+from typing import Literal
+
+from kubefort.model.status import Check, Condition, Told
+
+ADDONS_CHECK = "Addons"
+"""The name in --ignore-preflight-errors that stops `init` and `join` from waiting for add-ons, DNS and Services."""
+
+# Reasons that agents report. docs/health.md describes every reason.
+DNS_TIMEOUT = "DNSTimeout"
+DNS_FAILED = "DNSLookupFailed"
+SERVICE_UNREACHABLE = "ServiceUnreachable"
+NO_SERVICE_ROUTE = "NoRouteToServices"
+PROXY_UNHEALTHY = "KubeProxyUnhealthy"
+
+# Reasons that the coordinator reports.
+ADDON_CRASH_LOOP = "AddonCrashLoop"
+ADDON_CANNOT_START = "AddonCannotStart"
+ADDON_UNSCHEDULABLE = "AddonUnschedulable"
+ADDON_NOT_READY = "AddonNotReady"
+ADDON_MISSING = "AddonMissing"
+NODE_NOT_READY = "NodeNotReady"
+API_NOT_CHECKED = "APICheckFailed"
+AGENT_TIMEOUT = "AgentNotResponding"
+NOT_SUPPORTED = "HealthCheckUnsupported"
+
+
+class HostHealth(Told, frozen=True):
+    """An agent's answer to CheckHealth. Everything in it was measured after the request arrived.
+
+    conditions   the host's components and container runtimes
+    vip          the status of kubefort-vip; empty if it does not run on this host or does not respond
+    checks       the failed checks of cluster DNS, the `kubernetes` Service and kube-proxy; `name` is the reason
+    """
+
+    conditions: tuple[Condition, ...] = ()
+    vip: dict[str, object] = {}
+    checks: tuple[Check, ...] = ()
+
+
+class Problem(Told, frozen=True):
+    """A failed check, or one that could not run.
+
+    reason    one CamelCase word for programs
+    detail    the cause, such as a pod's state and its last log line
+    command   what to run next, one command per line
+    hosts     the affected hosts; empty if the problem concerns the whole cluster
+    """
+
+    reason: str
+    message: str
+    detail: str = ""
+    command: str = ""
+    hosts: tuple[str, ...] = ()
+    severity: Literal["error", "warning"] = "error"
+
+
+class ClusterHealth(Told, frozen=True):
+    """The result of a health check. Unhealthy components are not listed here, but in the conditions of each host."""
+
+    problems: tuple[Problem, ...] = ()

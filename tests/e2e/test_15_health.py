@@ -1,0 +1,111 @@
+"""`init`, `status` and `doctor` report a crash-looping CoreDNS and frozen processes. The tests run in order."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+
+from tests.cluster.operator import ADMIN, BUNDLE, Operator
+from tests.cluster.typed import Typed
+from tests.lab import Lab, artifacts, bundle
+
+DIRECTIVE = "nosuchplugin"
+COREFILE = ".:53 {\n ready\n health\n kubernetes cluster.local\n %s\n}\n"
+
+
+@pytest.fixture(scope="module")
+def operator(lab: Lab) -> Operator:
+    version = artifacts.CURRENT
+    operator = Operator.with_hosts(lab, "trixie", version, 1, 0)
+    operator.install()
+    operator.first.put(bundle.ensure(version), BUNDLE)
+    return operator
+
+
+def set_corefile(operator: Operator, directive: str) -> None:
+    """Write the Corefile as soon as the API accepts it. During `init`, that is before CoreDNS starts."""
+    metadata = {"name": "coredns", "namespace": "kube-system"}
+    wanted = {"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "data": {"Corefile": COREFILE % directive}}
+    operator.first.write("/root/corefile.json", json.dumps(wanted))
+    apply = (
+        f"kubectl --kubeconfig={ADMIN} apply --server-side --force-conflicts --validate=false -f /root/corefile.json"
+    )
+    operator.first.run("sh", "-c", f"until [ -f {ADMIN} ] && {apply}; do sleep 0.3; done", timeout=300)
+
+
+def findings(operator: Operator, command: str = "doctor") -> list[dict[str, Any]]:
+    """Run `doctor` or `status` once; return its errors, after checking that the exit code agrees."""
+    code, said = operator.first.run_coded("kfctl", command, "-o", "json", check=False)
+    print(said if command == "doctor" else "")
+    found = json.loads(said) if command == "doctor" else json.loads(said)["findings"]
+    errors = [each for each in found if each["severity"] == "error"]
+    assert code == (1 if errors else 0)
+    return errors
+
+
+@contextlib.contextmanager
+def frozen(operator: Operator, *commands: str) -> Iterator[None]:
+    """Stop the processes whose command lines match these patterns."""
+    operator.retry("doctor finds no error", lambda: not findings(operator), 90)
+    pids = [operator.first.run("pgrep", "--oldest", "--full", each).strip() for each in commands]
+    operator.first.run("kill", "-STOP", *pids)
+    try:
+        yield
+    finally:
+        operator.first.run("kill", "-CONT", *pids, check=False)
+
+
+def unhealthy(found: list[dict[str, Any]]) -> set[str]:
+    return {each["what"].split()[0] for each in found if each["reason"] == "ComponentUnhealthy"}
+
+
+def test_init_fails_while_coredns_crashes(operator: Operator) -> None:
+    with Typed(operator.first, "kfctl", "init", f"--bundle={BUNDLE}", f"--vip={operator.vip}") as init:
+        set_corefile(operator, DIRECTIVE)
+        code, said = init.wait(300)
+    print(said)
+    assert code == 1
+    assert "AddonCrashLoop" in said
+    assert DIRECTIVE in said
+
+
+@pytest.mark.parametrize("command", ["doctor", "status"])
+def test_the_crash_and_the_failed_lookup_are_reported(operator: Operator, command: str) -> None:
+    def reported() -> bool:
+        """A crash-looping container is briefly running at each restart."""
+        found = {each["reason"]: each for each in findings(operator, command)}
+        assert {"DNSLookupFailed", "DNSTimeout"} & set(found)
+        return DIRECTIVE in found.get("AddonCrashLoop", {}).get("why", "")
+
+    operator.retry(f"{command} shows the last log line of CoreDNS", reported, 30)
+
+
+def test_init_succeeds_after_the_fix_and_the_cluster_is_healthy_at_once(operator: Operator) -> None:
+    set_corefile(operator, "errors")
+    operator.kubectl("--namespace=kube-system", "rollout", "restart", "deployment/coredns")
+    operator.kfctl("init")
+    assert findings(operator) == []
+    assert findings(operator, "status") == []
+
+
+def test_frozen_containerd_kubelet_scheduler_and_kube_proxy_are_reported_at_once(operator: Operator) -> None:
+    with frozen(operator, *(rf"^\S*{name}( |$)" for name in ("containerd", "kubelet", "kube-scheduler", "kube-proxy"))):
+        found = findings(operator)
+    assert unhealthy(found) == {"containerd", "kubelet", "kube-scheduler"}
+    assert "KubeProxyUnhealthy" in {each["reason"] for each in found}
+
+
+def test_a_frozen_agent_is_reported_at_once(operator: Operator) -> None:
+    with frozen(operator, "sbin/kubefort-agent run"):
+        assert {each["reason"] for each in findings(operator, "status")} & {"AgentNotResponding", "AgentDisconnected"}
+
+
+def test_frozen_etcd_and_kubefort_vip_are_reported_at_once(operator: Operator) -> None:
+    with frozen(operator, r"^\S*etcd ", "sbin/kubefort-vip run"):
+        found = findings(operator)
+    assert "etcd" in unhealthy(found)
+    assert {"APICheckFailed", "VipNotResponding"} <= {each["reason"] for each in found}

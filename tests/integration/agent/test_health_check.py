@@ -1,0 +1,140 @@
+"""The agent's on-demand health check, against real sockets on loopback addresses."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import socket
+import ssl
+import sys
+from collections.abc import AsyncIterator
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+import grpc.aio
+import pytest
+from kubefort import files
+from kubefort.model.cluster import Cluster, ComponentSettings
+from kubefort.model.spec import Node, NodeSpec
+from kubefort.model.status import Condition
+from kubefort.run import run
+from kubefort_agent.components.probes import Probe
+from kubefort_agent.host import dns
+from kubefort_agent.reconcile import healthcheck, probes, servicecheck
+
+API, DNS = "127.77.0.1", "127.77.0.10"
+CLUSTER = Cluster("v1.34.3", service_subnets=("127.77.0.0/24",), components={"etcd": ComponentSettings("docker")})
+SPEC = NodeSpec(1, CLUSTER, Node("cp1", "127.0.0.1", "control-plane"), "node")
+
+
+@dataclass
+class Network(asyncio.DatagramProtocol):
+    """Cluster DNS and the `kubernetes` Service. DNS ignores the first `drop` queries."""
+
+    ca_file: Path
+    api: asyncio.Server
+    address: str = API
+    code: int = 0
+    drop: int = 0
+    transport: Any = field(init=False)
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self.transport = transport
+
+    def datagram_received(self, data: bytes, addr: tuple[str | Any, int]) -> None:
+        self.drop -= 1
+        if self.drop < 0:
+            code = self.code if b"\x0akubernetes\x07default\x03svc\x07cluster\x05local\0" in data else 3
+            header = data[:2] + bytes([0x85, code, 0, 1, 0, 1, 0, 0, 0, 0])
+            record = bytes.fromhex("c00c 0001 0001 0000001e 0004") + socket.inet_aton(self.address)
+            self.transport.sendto(header + data[12:] + record, addr)
+
+    async def reasons(self) -> list[str]:
+        return [check.name for check in await servicecheck.check_services(CLUSTER, self.ca_file)]
+
+
+@pytest.fixture
+async def network(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Network]:
+    certificate, key = tmp_path / "ca.crt", tmp_path / "key"
+    request = (
+        f"req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=a -addext subjectAltName=IP:{API}"
+    )
+    await run("openssl", *request.split(), "-out", str(certificate), "-keyout", str(key))
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(certificate, key)
+    api = await asyncio.start_server(lambda _, writer: writer.transport.abort(), API, 0, ssl=context)
+    served = Network(certificate, api)
+    transport, _ = await asyncio.get_running_loop().create_datagram_endpoint(lambda: served, (DNS, 0))
+    monkeypatch.setattr(dns, "PORT", transport.get_extra_info("sockname")[1])
+    monkeypatch.setattr(servicecheck, "HTTPS_PORT", api.sockets[0].getsockname()[1])
+    monkeypatch.setattr(servicecheck, "ATTEMPT_INTERVAL_S", 0.01)
+    yield served
+    api.close()
+    transport.close()
+
+
+@pytest.mark.parametrize(
+    ("changes", "reasons"),
+    [({}, []), ({"drop": 3}, []), ({"code": 2}, ["DNSLookupFailed"]), ({"address": "127.0.0.9"}, ["DNSLookupFailed"])],
+)
+async def test_dns_must_return_the_api_address(network: Network, changes: dict[str, Any], reasons: list[str]) -> None:
+    vars(network).update(changes)
+    assert await network.reasons() == reasons
+
+
+async def test_refused_connections_fail_both_checks(network: Network) -> None:
+    network.transport.close()
+    network.api.close()
+    assert await network.reasons() == ["DNSLookupFailed", "ServiceUnreachable"]
+
+
+async def test_frozen_servers_fail_both_checks(network: Network, monkeypatch: pytest.MonkeyPatch) -> None:
+    network.drop = 100
+    monkeypatch.setattr(servicecheck, "TIMEOUT_S", 0.3)
+    with socket.create_server((API, 0)) as frozen:
+        monkeypatch.setattr(servicecheck, "HTTPS_PORT", frozen.getsockname()[1])
+        assert await network.reasons() == ["DNSTimeout", "ServiceUnreachable"]
+
+
+async def test_a_host_without_a_route_to_services_reports_a_warning() -> None:
+    code = (
+        "import asyncio, pathlib; from kubefort.model.cluster import Cluster;"
+        "from kubefort_agent.reconcile.servicecheck import check_services;"
+        "print(*[(c.name, c.severity) for c in asyncio.run(check_services(Cluster('v1.34.3'), pathlib.Path()))])"
+    )
+    assert (await run("unshare", "--net", sys.executable, "-c", code)).stdout == "('NoRouteToServices', 'warning')\n"
+
+
+async def test_a_running_grpc_server_passes_as_containerd(tmp_path: Path) -> None:
+    files.write(tmp_path / "run/containerd/directory", "")
+    server = grpc.aio.server()
+    server.add_insecure_port(f"unix:{tmp_path}/run/containerd/containerd.sock")
+    await server.start()
+    try:
+        found = await healthcheck.check_components(SPEC, [Probe("kubelet", "http://127.0.0.1:1/")], tmp_path)
+    finally:
+        await server.stop(None)
+    assert [(each.name, each.ok) for each in found] == [("kubelet", False), ("containerd", True)]
+
+
+async def test_frozen_processes_are_found_although_the_last_report_was_healthy(
+    network: Network, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A frozen process is a socket that listens and never accepts."""
+    monkeypatch.setattr(probes, "TIMEOUT", 0.3)
+    files.write(tmp_path / "etc/kubernetes/pki/ca.crt", network.ca_file.read_text())
+    (tmp_path / "run/containerd").mkdir(parents=True)
+    with contextlib.ExitStack() as stack:
+        for path in ("run/containerd/containerd.sock", "run/docker.sock"):
+            stack.enter_context(socket.create_server(str(tmp_path / path), family=socket.AF_UNIX))  # type: ignore[arg-type]
+        port = stack.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1]
+        monkeypatch.setattr(healthcheck, "PROXY_PORTS", (port,))
+        wanted = [Probe(name, f"http://127.0.0.1:{port}/") for name in ("kubelet", "etcd")]
+        reported = (Condition("kubelet", False, since=5.0, log=("panic",)), Condition("etcd", True))
+        found = await healthcheck.check_host(SPEC, wanted, reported, tmp_path)
+    assert [(each.name, each.ok, each.since, each.log) for each in found.conditions] == [
+        ("kubelet", False, 5.0, ("panic",)),
+        *((name, False, 0.0, ()) for name in ("etcd", "containerd", "docker")),
+    ]
+    assert [check.name for check in found.checks] == ["KubeProxyUnhealthy"]

@@ -1,0 +1,232 @@
+"""Health checks through a real coordinator: what `status` and `doctor` report, and what `init` and `join` wait for."""
+
+from __future__ import annotations
+
+import itertools
+from typing import Any
+
+import msgspec
+import pytest
+from kfctl import health, operator
+from kfctl.client import Client
+from kfctl.overviews import hosts as hosts_table
+from kubefort.errors import Unavailable
+from kubefort.model.cluster import HostEntry
+from kubefort.model.health import HostHealth
+from kubefort.model.operation import OperationState
+from kubefort.model.overview import Overview
+from kubefort.model.status import Check, Condition
+from kubefort_coordinator.health import hosts
+from kubefort_coordinator.phases import addons
+
+from tests.integration.coordinator.conftest import LONG, World
+from tests.integration.coordinator.fakes import workload
+from tests.integration.coordinator.running import Running, arguments, running
+from tests.integration.coordinator.test_coordinator_logs import agent
+
+__all__ = ["agent", "running"]
+
+HOSTS = (HostEntry("cp-1", "control-plane"), HostEntry("w-1", "worker"))
+LOG_LINE = "Error during parsing: Unknown directive 'disable'"
+FLANNEL = "apiVersion: apps/v1\nkind: DaemonSet\nmetadata: {name: flannel, namespace: kube-flannel}\n"
+
+
+def container(**status: Any) -> dict[str, Any]:
+    return {"phase": "Running", "containerStatuses": [{"name": "main", **status}]}
+
+
+EXITED = {"terminated": {"exitCode": 1, "reason": "Error"}}
+CRASHING = container(restartCount=3, state={"waiting": {"reason": "CrashLoopBackOff"}}, lastState=EXITED)
+REBOOTED = container(restartCount=3, state={"running": {}}, lastState=EXITED)
+UNSCHEDULABLE = {"phase": "Pending", "conditions": [{"type": "PodScheduled", "reason": "Unschedulable"}]}
+
+
+def break_addon(running: Running, name: str, status: dict[str, Any], ready: int = 0) -> None:
+    api = running.fakes.kubernetes
+    api.addons[name] = workload(ready)
+    api.addon_pods[:] = [{"metadata": {"name": "pod-1"}, "spec": {"nodeName": "cp-1"}, "status": status}]
+    api.pod_logs["pod-1"] = f"starting\n\x1b{LOG_LINE}\n\n"
+
+
+def failing(reason: str) -> HostHealth:
+    return HostHealth(checks=(Check(reason, "error", "no response"),))
+
+
+async def bootstrap(running: Running, manifests: tuple[str, ...] = (), **cluster: Any) -> OperationState:
+    state = await running.start("bootstrap", msgspec.structs.replace(arguments(HOSTS, **cluster), manifests=manifests))
+    for entry in HOSTS:
+        await running.join(entry.name, entry.role)
+    return await running.end(state.id)
+
+
+async def checked(running: Running) -> Overview:
+    async with Client(operator.admitted(running.world.fleet_address, running.world.operator)) as client:
+        return await client.checked_overview()
+
+
+async def reasons(running: Running) -> list[tuple[str, str, str]]:
+    return [(each.reason, each.severity, each.host) for each in health.findings(await checked(running))]
+
+
+@pytest.fixture
+def fast(running: Running, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each reading of the coordinator's clock advances it by a second."""
+    running.world.coordinator.monotonic = itertools.count(0.0).__next__
+    monkeypatch.setattr(addons, "POLL_INTERVAL_S", 0.001)
+    monkeypatch.setattr(addons.WaitForAddons, "deadline", 1e6)
+
+
+async def test_the_state_of_an_addon_pod_decides_reason_and_severity(running: Running) -> None:
+    await bootstrap(running)
+    assert await reasons(running) == []
+    for status, ready, expected in (
+        (CRASHING, 0, ("AddonCrashLoop", "error")),
+        (CRASHING, 1, ("AddonCrashLoop", "error")),
+        (container(restartCount=1, state=EXITED), 1, ("AddonCrashLoop", "error")),
+        ({"initContainerStatuses": CRASHING["containerStatuses"]}, 1, ("AddonCrashLoop", "error")),
+        (container(state={"waiting": {"reason": "ImagePullBackOff"}}), 1, ("AddonCannotStart", "error")),
+        (REBOOTED, 0, ("AddonNotReady", "error")),
+        (REBOOTED, 1, ("AddonNotReady", "warning")),
+        (UNSCHEDULABLE, 0, ("AddonUnschedulable", "error")),
+    ):
+        break_addon(running, "coredns", status, ready)
+        (found,) = health.findings(await checked(running))
+        assert (found.reason, found.severity) == expected
+        assert found.why.endswith(LOG_LINE) == (found.reason == "AddonCrashLoop")
+        assert found.why.isprintable()
+        assert "pod-1" in found.command
+
+
+async def test_the_workloads_of_the_pod_network_are_checked_and_may_replace_kube_proxy(running: Running) -> None:
+    await bootstrap(running, (FLANNEL,), pod_network="manifest", pod_network_manifests=("flannel.yaml",))
+    running.fakes.kubernetes.addons["kube-proxy"] = None
+    assert await reasons(running) == []
+    break_addon(running, "flannel", CRASHING)
+    assert await reasons(running) == [("AddonCrashLoop", "error", "")]
+
+
+async def test_the_routed_network_needs_kube_proxy_and_every_node(running: Running) -> None:
+    await bootstrap(running)
+    api = running.fakes.kubernetes
+    api.addons["kube-proxy"] = None
+    ready = api._node
+
+    async def node(name: str) -> dict[str, Any]:
+        return {"metadata": {"name": name}} if name == "w-1" else await ready(name)
+
+    api._node = node  # type: ignore[method-assign]
+    assert await reasons(running) == [("NodeNotReady", "error", "w-1"), ("AddonMissing", "error", "")]
+
+
+@pytest.mark.parametrize(
+    ("network", "policy", "reason", "severity"),
+    [
+        ("routed", True, "DNSTimeout", "error"),
+        ("manifest", False, "DNSTimeout", "error"),
+        ("manifest", True, "DNSTimeout", "warning"),
+        ("external", False, "DNSTimeout", "warning"),
+        ("external", True, "DNSLookupFailed", "error"),
+    ],
+)
+async def test_a_dns_timeout_is_a_warning_only_if_a_network_policy_may_explain_it(
+    running: Running, network: str, policy: bool, reason: str, severity: str
+) -> None:
+    await bootstrap(running)
+    coordinator = running.world.coordinator
+    cluster = msgspec.structs.replace(coordinator.records.need_cluster().cluster, pod_network=network)
+    coordinator.update_cluster(cluster=cluster)
+    await running.world.until(lambda: not any(coordinator.unsettled(each.name) for each in HOSTS))
+    running.fakes.kubernetes.listed += [{"kind": "NetworkPolicy"}] * policy
+    for host in running.world.hosts:
+        host.health = failing(reason)
+    assert await reasons(running) == [(reason, severity, "")]
+
+
+async def test_only_an_adopted_cluster_may_lack_dns(running: Running) -> None:
+    await bootstrap(running)
+    coordinator = running.world.coordinator
+    running.fakes.kubernetes.addons["coredns"] = None
+    running.world.host_named("w-1").health = failing("DNSLookupFailed")
+    assert await reasons(running) == [("AddonMissing", "warning", ""), ("DNSLookupFailed", "error", "w-1")]
+    coordinator.update_host("cp-1", adopted=True)
+    await running.world.until(lambda: not coordinator.unsettled("cp-1"))
+    assert await reasons(running) == [("AddonMissing", "warning", ""), ("DNSLookupFailed", "warning", "w-1")]
+
+
+async def test_a_fresh_answer_replaces_the_last_report_but_does_not_reach_the_gates(running: Running) -> None:
+    await bootstrap(running)
+    running.world.host_named("cp-1").health = HostHealth((Condition("containerd", False, "no response"),))
+    assert await reasons(running) == [("ComponentUnhealthy", "error", "cp-1")]
+    status = running.world.coordinator.observer.sight("cp-1").status
+    assert status is not None
+    assert status.healthy
+
+
+async def test_everything_that_could_not_be_checked_is_reported(
+    running: Running, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def unavailable(*_: object) -> None:
+        raise Unavailable("no API server responds")
+
+    await bootstrap(running)
+    monkeypatch.setattr(hosts, "ANSWER_TIMEOUT_S", 0.05)
+    monkeypatch.setattr(running.fakes.kubernetes, "get", unavailable)
+    running.world.host_named("cp-1").health = None
+    running.world.coordinator.observer.sight("w-1").checks_health = False
+    assert await reasons(running) == [
+        ("AgentNotResponding", "error", "cp-1"),
+        ("HealthCheckUnsupported", "warning", "w-1"),
+        ("APICheckFailed", "error", ""),
+    ]
+    assert [row.split()[4] for row in hosts_table(await checked(running)).splitlines()[1:]] == ["unknown", "ok"]
+
+
+@pytest.mark.usefixtures("agent")
+async def test_a_real_agent_answers(world: World) -> None:
+    assert world.coordinator.observer.sight("cp-1").checks_health
+    assert await world.coordinator.health_checks.ask("cp-1", None, LONG) == HostHealth()
+
+
+@pytest.mark.usefixtures("fast")
+@pytest.mark.parametrize(("status", "reason"), [(CRASHING, "AddonCrashLoop"), (REBOOTED, "AddonNotReady")])
+async def test_init_fails_while_coredns_does_not_run_and_can_be_resumed(
+    running: Running, status: dict[str, Any], reason: str
+) -> None:
+    break_addon(running, "coredns", status)
+    state = await bootstrap(running)
+    assert (state.status, f"[{reason}]" in state.error) == ("failed", True)
+    assert not running.world.coordinator.records.need_cluster().bootstrapped
+    running.fakes.kubernetes.addons.clear()
+    running.world.server.runner.resume(state.id)
+    assert (await running.end(state.id)).status == "succeeded"
+
+
+@pytest.mark.usefixtures("fast")
+async def test_init_only_warns_if_no_node_accepts_coredns(running: Running) -> None:
+    break_addon(running, "coredns", UNSCHEDULABLE)
+    state = await running.start("bootstrap", arguments(HOSTS[:1]))
+    await running.join("cp-1", "control-plane", health=failing("DNSLookupFailed"))
+    state = await running.end(state.id)
+    assert state.status == "succeeded"
+    assert any("[AddonUnschedulable]" in phase.warnings for phase in state.phases)
+
+
+@pytest.mark.usefixtures("fast")
+async def test_join_fails_without_services_unless_the_check_is_ignored_by_name(running: Running) -> None:
+    await bootstrap(running)
+    _, id = await running.join("w-2", "worker", health=failing("ServiceUnreachable"))
+    state = await running.end(id)
+    assert (state.status, "[ServiceUnreachable]" in state.error) == ("failed", True)
+    for ignored, status in (("all", "failed"), ("addons", "succeeded")):
+        running.world.server.runner.resume(id, (ignored,))
+        assert (await running.end(id)).status == status
+
+
+@pytest.mark.usefixtures("fast")
+async def test_join_ignores_broken_pods_on_other_nodes_and_accepts_an_old_agent(running: Running) -> None:
+    await bootstrap(running)
+    for name in ("coredns", "kube-proxy"):
+        break_addon(running, name, CRASHING, ready=1)
+    _, id = await running.join("w-2", "worker", checks_health=False)
+    state = await running.end(id)
+    assert (state.status, "[HealthCheckUnsupported]" in state.phases[-1].warnings) == ("succeeded", True)

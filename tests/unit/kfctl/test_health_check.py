@@ -1,0 +1,36 @@
+"""`status` and `doctor` request a health check, and report its problems in text, JSON and exit code."""
+
+from __future__ import annotations
+
+import json
+from typing import Literal
+
+import pytest
+from kubefort.model.health import ClusterHealth, Problem
+
+from tests.unit.kfctl.conftest import Kfctl
+from tests.unit.kfctl.fakes import FakeCoordinator
+from tests.unit.kfctl.test_kfctl_commands import FINE
+
+
+def reasons(kfctl: Kfctl, command: str) -> list[str]:
+    printed = json.loads(kfctl(command, "-o", "json").stdout)
+    return [each["reason"] for each in (printed["findings"] if command == "status" else printed) if each["reason"]]
+
+
+@pytest.mark.parametrize("command", ["status", "doctor"])
+@pytest.mark.parametrize(("severity", "code"), [("error", 1), ("warning", 0)])
+def test_a_problem_is_reported_with_its_cause(
+    kfctl: Kfctl, fake: FakeCoordinator, command: str, severity: Literal["error", "warning"], code: int
+) -> None:
+    fake.overview = FINE
+    fake.health = ClusterHealth((Problem("AddonCrashLoop", "the message", "the cause", severity=severity),))
+    result = kfctl(command)
+    assert (result.exit_code, "the message" in result.stdout, "the cause" in result.stdout) == (code, True, True)
+    assert reasons(kfctl, command) == ["AddonCrashLoop"]
+
+
+@pytest.mark.parametrize("command", ["status", "doctor"])
+def test_a_coordinator_that_cannot_check_is_reported(kfctl: Kfctl, fake: FakeCoordinator, command: str) -> None:
+    fake.overview, fake.health = FINE, None
+    assert reasons(kfctl, command) == ["HealthCheckUnsupported"]
