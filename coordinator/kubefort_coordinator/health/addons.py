@@ -183,7 +183,7 @@ def _one_line(text: str) -> str:
 
 async def check_nodes(api: KubernetesClient, names: Sequence[str]) -> list[Problem]:
     """Report the nodes that are not Ready, for example because they have no pod network."""
-    states = {node["metadata"]["name"]: readiness(node) for node in await api.list("Node")}
+    states = {node["metadata"]["name"]: readiness(node) async for page in api.pages("Node") for node in page}
     hosts = tuple(name for name in names if name not in states or not states[name][0])
     if not hosts:
         return []

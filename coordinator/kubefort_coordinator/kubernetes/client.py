@@ -7,7 +7,7 @@ Unavailable   none answered, or none can at the moment: trying again makes sense
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from typing import Any, TypeVar
 from urllib.parse import quote, urlencode
 
@@ -124,16 +124,21 @@ class KubernetesClient:
         self, kind: str, namespace: str = "", api_version: str = "v1", labels: str = "", fields: str = ""
     ) -> list[Object]:
         """Objects of a kind, of all namespaces where none is named; `labels` and `fields` are selectors."""
+        return [each async for page in self.pages(kind, namespace, api_version, labels, fields) for each in page]
+
+    async def pages(
+        self, kind: str, namespace: str = "", api_version: str = "v1", labels: str = "", fields: str = ""
+    ) -> AsyncIterator[Sequence[Object]]:
+        """Yield the objects of `list` in pages of at most 500, so that the caller need not hold them all in memory."""
         path = object_path(api_version, await self._kind(api_version, kind), namespace)
         query = {"limit": str(_PAGE)} | ({"labelSelector": labels} if labels else {})
         query |= {"fieldSelector": fields} if fields else {}
-        items: list[Object] = []
         while True:
             page = await self.request("GET", f"{path}?{urlencode(query)}")
-            items += page.get("items") or []
+            yield page.get("items") or []
             following = page.get("metadata", {}).get("continue", "")
             if not following:
-                return items
+                return
             query["continue"] = following
 
     async def apply(self, wanted: Object) -> Object:

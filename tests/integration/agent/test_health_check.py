@@ -127,7 +127,7 @@ async def test_frozen_processes_are_found_although_the_last_report_was_healthy(
     (tmp_path / "run/containerd").mkdir(parents=True)
     with contextlib.ExitStack() as stack:
         for path in ("run/containerd/containerd.sock", "run/docker.sock"):
-            stack.enter_context(socket.create_server(str(tmp_path / path), family=socket.AF_UNIX))  # type: ignore[arg-type]
+            stack.enter_context(socket.create_server(str(tmp_path / path), family=socket.AF_UNIX))
         port = stack.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1]
         monkeypatch.setattr(healthcheck, "PROXY_PORTS", (port,))
         wanted = [Probe(name, f"http://127.0.0.1:{port}/") for name in ("kubelet", "etcd")]

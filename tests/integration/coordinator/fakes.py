@@ -104,8 +104,9 @@ class FakeEtcd:
 
 def workload(ready: int) -> dict[str, Any]:
     """An add-on that wants two pods, which are `FakeKubernetes.addon_pods`."""
-    status = {"observedGeneration": 1, "readyReplicas": ready}
-    return {"spec": {"replicas": 2, "selector": {"matchLabels": {"app": "addon"}}}, "status": status}
+    status = {"observedGeneration": 1, "updatedReplicas": 2, "readyReplicas": ready, "availableReplicas": ready}
+    spec = {"replicas": 2, "selector": {"matchLabels": {"app": "addon"}}}
+    return {"metadata": {"name": "addon"}, "spec": spec, "status": status}
 
 
 class FakeKubernetes:
@@ -157,6 +158,9 @@ class FakeKubernetes:
         if kind != "Pod":
             return [each for each in self.listed if each["kind"] == kind]
         return [pod for pod in self.pods if fields == f"spec.nodeName={pod['spec']['nodeName']}"]
+
+    async def pages(self, kind: str) -> AsyncIterator[Sequence[dict[str, Any]]]:
+        yield await self.list(kind)
 
     async def patch(
         self, kind: str, name: str, patch: dict[str, Any], namespace: str = "", api_version: str = "v1"
