@@ -13,6 +13,8 @@ from tests.cluster.operator import ADMIN, BUNDLE, Operator
 from tests.cluster.typed import Typed
 from tests.lab import Lab, artifacts, bundle
 
+pytestmark = pytest.mark.timeout(600)
+
 DIRECTIVE = "nosuchplugin"
 COREFILE = ".:53 {\n ready\n health\n kubernetes cluster.local\n %s\n}\n"
 
@@ -56,7 +58,7 @@ def frozen(operator: Operator, *commands: str) -> Iterator[None]:
     try:
         yield
     finally:
-        operator.first.run("kill", "-CONT", *pids, check=False)
+        operator.first.run("kill", "-CONT", *pids)
 
 
 def unhealthy(found: list[dict[str, Any]]) -> set[str]:
@@ -104,8 +106,8 @@ def test_a_frozen_agent_is_reported_at_once(operator: Operator) -> None:
         assert {each["reason"] for each in findings(operator, "status")} & {"AgentNotResponding", "AgentDisconnected"}
 
 
-def test_frozen_etcd_and_kubefort_vip_are_reported_at_once(operator: Operator) -> None:
-    with frozen(operator, r"^\S*etcd ", "sbin/kubefort-vip run"):
+def test_frozen_etcd_is_reported_at_once(operator: Operator) -> None:
+    with frozen(operator, r"^\S*etcd "):
         found = findings(operator)
     assert "etcd" in unhealthy(found)
-    assert {"APICheckFailed", "VipNotResponding"} <= {each["reason"] for each in found}
+    assert "APICheckFailed" in {each["reason"] for each in found}

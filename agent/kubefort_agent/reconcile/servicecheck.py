@@ -97,6 +97,8 @@ async def _failure(attempt: Callable[[], Awaitable[None]]) -> Exception | None:
 def _describe(error: Exception) -> str:
     if isinstance(error, TimeoutError):
         return f"no response within {TIMEOUT_S:g} s"
+    if isinstance(error, PermissionError):
+        return "rejected by a packet filter rule, as kube-proxy does for a Service without ready pods"
     if isinstance(error, ConnectionError) and error.errno:
         return os.strerror(error.errno).lower()
     return str(error) or type(error).__name__

@@ -107,7 +107,8 @@ async def check(api: KubernetesClient, addon: Addon, node: str = "") -> AddonSta
     status, own = workload.get("status") or {}, bool(node) and addon.kind == "DaemonSet"
     unavailable = status.get("unavailableReplicas") or status.get("numberUnavailable")
     if not status.get("observedGeneration"):
-        return AddonState(addon, 0, _problem(addon, 0, wanted, None))
+        message, command = f"{addon} has no pods yet", "kfctl logs kube-controller-manager --tail 50"
+        return AddonState(addon, 0, Problem(health.ADDON_NOT_READY, message, "", command))
     if (ready >= wanted and not unavailable) or (node and not own and ready):
         return AddonState(addon, ready)
     labels = ",".join(f"{key}={value}" for key, value in workload["spec"]["selector"].get("matchLabels", {}).items())
