@@ -12,6 +12,8 @@ from typing import IO
 from urllib.parse import urlsplit
 from urllib.request import HTTPRedirectHandler, Request
 
+from kubefort.errors import Refused
+
 _DEFAULT_PORTS = {"http": 80, "https": 443}
 
 
@@ -30,14 +32,14 @@ class Redirects(HTTPRedirectHandler):
 
     Authorization and Cookie headers are dropped when the origin changes. `tokens` maps origins to bearer tokens: each
     is sent only to its own origin, and never after a downgrade from https to http. `origins` lists the origin of each
-    request so far.
+    request so far. A downgrade is followed only with `allow_downgrade`, for content that the caller verifies.
     """
 
     # Python 3.10 does not follow 308.
     http_error_308 = HTTPRedirectHandler.http_error_302
 
-    def __init__(self, tokens: Mapping[str, str]) -> None:
-        self._tokens = tokens
+    def __init__(self, tokens: Mapping[str, str], *, allow_downgrade: bool = False) -> None:
+        self._tokens, self._allow_downgrade = tokens, allow_downgrade
         self.origins: list[str] = []
 
     def describe(self, url: str) -> str:
@@ -45,9 +47,17 @@ class Redirects(HTTPRedirectHandler):
         return f"{url} (redirected to {self.origins[-1]})" if len(set(self.origins)) > 1 else url
 
     def http_request(self, request: Request) -> Request:
-        """Add the token of the request's origin. urllib calls this before each request."""
+        """Add the token of the request's origin. urllib calls this before each request.
+
+        Raises Refused for a downgrade from https to http that is not allowed.
+        """
         target = origin(request.full_url)
         downgraded = target.startswith("http:") and any(each.startswith("https:") for each in self.origins)
+        if downgraded and not self._allow_downgrade:
+            raise Refused(
+                f"{self.origins[-1]} redirects to {target}, which is not encrypted; expected an https URL",
+                "fix the redirect on that server, or name a mirror with --downloads, --registry or --github",
+            )
         self.origins.append(target)
         if target in self._tokens and not downgraded:
             request.add_unredirected_header("Authorization", f"Bearer {self._tokens[target]}")

@@ -35,16 +35,21 @@ class Answer(KubefortError):
 
 @contextlib.contextmanager
 def opened(
-    url: str, headers: Mapping[str, str] | None = None, tokens: Mapping[str, str] | None = None
+    url: str,
+    headers: Mapping[str, str] | None = None,
+    tokens: Mapping[str, str] | None = None,
+    *,
+    allow_downgrade: bool = False,
 ) -> Iterator[http.client.HTTPResponse]:
     """Send a GET request, follow its redirects and yield the response.
 
     `tokens` maps origins (`Answer.origin`) to bearer tokens; `Redirects` decides which server receives which header.
     Raises Answer for an error status, Unavailable if the connection fails, and InvalidInput for an invalid URL.
+    A redirect from https to http raises Refused; set `allow_downgrade` only if the content has a known checksum.
     """
     if not url.startswith(("https://", "http://")):
         raise InvalidInput(f"{url} is not an http or https address")
-    redirects = Redirects(tokens or {})
+    redirects = Redirects(tokens or {}, allow_downgrade=allow_downgrade)
     try:
         try:
             request = urllib.request.Request(url, headers=dict(headers or {}))  # noqa: S310 - the scheme was looked at
@@ -88,7 +93,7 @@ def download(url: str, target: Path, sha256: str, tokens: Mapping[str, str] | No
     part = target.with_name(f".{target.name}.part")
     for attempt, pause in enumerate(backoff(0.5, 8.0), 1):
         try:
-            with opened(url, tokens=tokens) as response, part.open("wb") as file:
+            with opened(url, tokens=tokens, allow_downgrade=True) as response, part.open("wb") as file:
                 shutil.copyfileobj(response, file, CHUNK)
                 if response.length:  # read() does not say that the connection broke
                     raise http.client.IncompleteRead(b"", response.length)

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 from urllib.parse import urlsplit
 
-from kubefort.errors import KubefortError
+from kubefort.errors import KubefortError, Refused
 from kubefort.model.cluster import S3
 
 if TYPE_CHECKING:
@@ -84,19 +84,25 @@ class Bucket:
         from minio import Minio
         from minio.error import MinioException, S3Error
 
+        url, (access, secret) = urlsplit(self.settings.endpoint), self._keys()
+        secure, region = url.scheme == "https", self.settings.region or None
+
         class Pool(urllib3.PoolManager):
             def urlopen(  # type: ignore[override]
                 self, method: str, url: str, redirect: bool = True, **kw: Any
             ) -> urllib3.BaseHTTPResponse:
+                if secure and urlsplit(url).scheme != "https":
+                    raise Refused(
+                        f"the S3 store redirects to {urlsplit(url).hostname} without TLS; expected an https URL",
+                        "fix the redirect on that server, or change etcdSnapshots.s3.endpoint in cluster.yaml",
+                    )
                 # Only reads follow redirects. A redirected write loses its signature, and a 303 turns it into a GET
                 # whose 200 would count as a stored snapshot.
                 return super().urlopen(method, url, redirect and method in ("GET", "HEAD"), **kw)
 
-        url, (access, secret) = urlsplit(self.settings.endpoint), self._keys()
         again = urllib3.Retry(total=2, backoff_factor=0.2, status_forcelist=(500, 502, 503, 504))
         # A pool of our own trusts the host's authorities, a company's among them; minio's only the public ones.
         with Pool(timeout=urllib3.Timeout(connect=CONNECT_S, read=READ_S), retries=again) as pool:
-            secure, region = url.scheme == "https", self.settings.region or None
             try:
                 return work(Minio(url.netloc, access, secret, secure=secure, region=region, http_client=pool))
             except (MinioException, urllib3.exceptions.HTTPError, OSError, ValueError, SyntaxError) as error:

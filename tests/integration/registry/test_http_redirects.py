@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import hashlib
 from pathlib import Path
 
 import pytest
 from kfctl import web
-from kubefort.errors import KubefortError, Unavailable
+from kubefort.errors import KubefortError, Refused, Unavailable
 from kubefort.model.cluster import S3
 from kubefort_coordinator.s3 import Bucket
 
@@ -54,10 +55,23 @@ def test_a_redirect_to_another_host_drops_only_credentials() -> None:
     assert last_headers(server) == ORDINARY
 
 
-def test_a_downgrade_to_http_drops_only_credentials(keys: KeyPair) -> None:
+@each_code
+def test_a_checksum_file_is_not_fetched_after_a_downgrade_to_http(code: int, keys: KeyPair) -> None:
+    with (
+        serving(content) as target,
+        serving(lambda _: redirect(target.url, code), keys) as front,
+        pytest.raises(Refused),
+    ):
+        web.text(front.url)
+    assert (len(front.requests), target.requests) == (1, [])
+
+
+def test_a_file_with_a_known_checksum_follows_a_downgrade_without_a_token(keys: KeyPair, tmp_path: Path) -> None:
     with serving(content) as target, serving(lambda _: redirect(target.url), keys) as front:
-        assert get(front.url) == b"content"
-    assert (last_headers(front), last_headers(target)) == (ORDINARY | CREDENTIALS, ORDINARY)
+        tokens = {front.url: "front", target.url: "target"}
+        web.download(front.url, tmp_path / "file", hashlib.sha256(b"content").hexdigest(), tokens)
+    assert (tmp_path / "file").read_bytes() == b"content"
+    assert (front.received("Authorization"), target.received("Authorization")) == (["Bearer front"], [None])
 
 
 def test_proxy_credentials_do_not_reach_a_host_that_bypasses_the_proxy(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -138,3 +152,15 @@ async def test_a_redirected_s3_read_drops_its_credentials(tmp_path: Path) -> Non
         assert await bucket_at(gateway, tmp_path).contents() == []
     assert gateway.received("Authorization") != [None]
     assert target.received("Authorization") == [None]
+
+
+async def test_an_s3_read_does_not_follow_a_downgrade_to_http(keys: KeyPair, tmp_path: Path) -> None:
+    """The listing decides which snapshots count as uploaded, and so which older ones are deleted."""
+    empty = Reply(body=b"<ListBucketResult><Name>backups</Name></ListBucketResult>")
+    with (
+        serving(lambda _: empty) as target,
+        serving(lambda _: redirect(target.url), keys) as gateway,
+        pytest.raises(Refused),
+    ):
+        await bucket_at(gateway, tmp_path).contents()
+    assert target.requests == []

@@ -19,6 +19,7 @@ from kfctl.bundles import verify
 from kfctl.main import cli
 from kfctl.registry import Reference, Registry
 from kfctl.web import Answer
+from kubefort.errors import Refused
 
 from tests.integration.registry.servers import KeyPair, Reply, Request, Server, docker_registry, redirect, serving
 
@@ -222,15 +223,14 @@ def test_a_rejected_token_is_requested_only_once(issuer: Server, tmp_path: Path)
     assert [value is not None for value in backend.received("Authorization")] == [False, True]
 
 
-def test_no_token_is_sent_after_a_downgrade_to_http(issuer: Server, keys: KeyPair, tmp_path: Path) -> None:
+def test_a_manifest_is_not_fetched_after_a_downgrade_to_http(issuer: Server, keys: KeyPair, tmp_path: Path) -> None:
     with (
         serving(lambda _: challenge(issuer, "backend", "oci")) as backend,
         serving(lambda request: redirect(backend.url + request.path), keys) as front,
-        pytest.raises(Answer) as raised,
+        pytest.raises(Refused),
     ):
         pull_and_check(front.url, "oci", tmp_path)
-    assert raised.value.code == 401
-    assert set(backend.received("Authorization")) == {None}
+    assert backend.requests == []
 
 
 def test_bundle_create_works_when_every_source_redirects(protected: str, tmp_path: Path) -> None:
