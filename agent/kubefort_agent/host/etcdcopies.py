@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import time
 from pathlib import Path
 
 from kubefort import files
+from kubefort.errors import KubefortError
 
 MARKER = "kubefort-membership"
 SCRATCH = ".kubefort-restore"
@@ -17,9 +19,23 @@ BEFORE, TORN, RESET = "member.before-", "member.torn", "member.reset-"
 
 
 def set_aside(data: Path, name: str) -> None:
-    """Rename `member` in the data directory to `name`, or to `name`.N if that exists. Do nothing without a member."""
-    if os.path.lexists(data / "member"):
-        files.set_aside(data / "member", name)
+    """Rename `member` in the data directory to `name`, or to `name`.N if that exists. Do nothing without a member.
+
+    Raises KubefortError if `member` is a mount point.
+    """
+    member = data / "member"
+    if not os.path.lexists(member):
+        return
+    try:
+        files.set_aside(member, name)
+    except OSError as error:
+        if error.errno != errno.EBUSY:
+            raise
+        raise KubefortError(
+            f"{member} is a mount point, so its etcd data cannot be renamed to {name}",
+            f"Run `umount {member}` and remove it from /etc/fstab; the data stays on that disk, and the agent "
+            f"continues. To keep etcd on its own disk, mount the disk at {data}.",
+        ) from error
 
 
 def retire(data: Path) -> None:

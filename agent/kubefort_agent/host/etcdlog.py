@@ -6,6 +6,7 @@ cut before that leaves a log with which etcd never joins anybody, and which nobo
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 import os
 from collections.abc import Iterator
@@ -48,7 +49,7 @@ def member_id(member: Path) -> int | None:
     Each log file starts with a checksum record and a metadata record (etcdserverpb.Metadata, field 1).
     """
     for path in sorted(member.glob("wal/*.wal"), reverse=True):
-        with path.open("rb") as log:
+        with contextlib.suppress(OSError), path.open("rb") as log:  # a bad sector must not prevent a rebuild
             for kind, fields in itertools.islice(_records(log), 2):
                 if kind == METADATA and fields.get(1):
                     return fields[1]

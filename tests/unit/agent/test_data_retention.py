@@ -40,6 +40,14 @@ async def test_a_missing_marker_does_not_delete_the_live_member(host: Host, plac
     assert (live.exists(), await origin.diff(host)) == (True, ())
 
 
+async def test_a_member_with_an_unreadable_log_can_be_rebuilt(host: Host, place: Place) -> None:
+    damaged, log = place(DB, "damaged"), place(f"/var/lib/etcd/member/wal/{FIRST}", "")
+    log.unlink()
+    log.symlink_to("/proc/self/mem")  # Reading at offset 0 fails with EIO, like a bad sector.
+    await EtcdOrigin("abc", "cp1", "").apply(host)
+    assert (damaged.exists(), databases(host)) == (False, ["damaged"])
+
+
 async def test_old_copies_are_all_kept_and_listed(host: Host, place: Place) -> None:
     report, warnings = Report("n1", host.root), []
     for number in range(5):
