@@ -117,6 +117,10 @@ class Pki:
         """Put the cluster's authorities, secrets and etcd's copies aside, because its last host is gone; nothing is
         deleted."""
         number = next(n for n in range(1, 10_000) if not (self._folder / f"retired-{n}").exists())
+        key = self._folder / "pki/snapshots.key"
+        if key.exists() and any(self._folder.glob("snapshots/*.age")):  # joining other coordinators replaces the key
+            files.make_folder(self._folder / f"retired-{number}", 0o700)
+            files.write(self._folder / f"retired-{number}" / key.name, key.read_bytes(), 0o600)
         for path in (self._folder / "pki/cluster", self._folder / "secrets", self._folder / "snapshots"):
             if path.is_dir():
                 target = self._folder / f"retired-{number}" / path.name

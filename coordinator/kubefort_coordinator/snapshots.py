@@ -175,6 +175,22 @@ def delete(coordinator: Coordinator, name: str) -> bool:
     return files.remove(folder(coordinator) / file) or found
 
 
+async def collect(coordinator: Coordinator, host: HostRecord) -> None:
+    """Copy the snapshots of `host` that the coordinator lacks from the local agent's directory into its own.
+
+    A restored or newly elected coordinator reads them there (see `path`), and a reset deletes that directory.
+    Raises KubefortError if there is not enough disk space.
+    """
+    for each in host.snapshots:
+        source, target = SNAPSHOTS / each.name, folder(coordinator) / each.name
+        if source.exists() and not target.exists():
+            need_room(folder(coordinator), each.size, f"keeping the snapshot {each.name}")
+            async with workspace(coordinator) as work:
+                await asyncio.to_thread(_copy, source, work / each.name)
+                os.replace(work / each.name, target)
+            files.sync_folder(target.parent)
+
+
 def being_restored(coordinator: Coordinator) -> set[str]:
     """Return the names of the snapshots that an unfinished restore needs."""
     restores = [each for each in coordinator.records.operations() if each.state.kind == "etcd-restore"]

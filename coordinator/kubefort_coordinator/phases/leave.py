@@ -10,7 +10,7 @@ from kubefort.errors import Refused
 from kubefort.model.cluster import CONTROL_PLANE
 from kubefort.model.operation import DrainSettings
 
-from kubefort_coordinator import cordons
+from kubefort_coordinator import cordons, snapshots
 from kubefort_coordinator.coordinator import Coordinator
 from kubefort_coordinator.etcd.quorum import may_remove, without_quorum
 from kubefort_coordinator.membership import member_of, stop_leading, views
@@ -114,6 +114,8 @@ class ClearHost(Phase):
         host = coordinator.records.host(self.host)
         if host is None:
             return DONE
+        if not self.force or coordinator.observer.silence(self.host) <= GONE_S:  # a dead host deletes nothing
+            await snapshots.collect(coordinator, host)
         coordinator.update_host(self.host, stage="absent", paused_until=0.0)
         wait = coordinator.unsettled(self.host)
         sight = coordinator.observer.sight(self.host)

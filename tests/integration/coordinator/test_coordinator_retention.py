@@ -9,6 +9,7 @@ from pathlib import Path
 import msgspec
 import pytest
 from kfctl.health import findings
+from kubefort import files
 from kubefort.errors import InvalidInput, KubefortError, Refused
 from kubefort.etcd import restore
 from kubefort.model.cluster import EtcdSnapshots
@@ -18,6 +19,7 @@ from kubefort_coordinator.coordinator import Coordinator
 from kubefort_coordinator.main import restore_backup, write_backup
 from kubefort_coordinator.operations import KINDS
 from kubefort_coordinator.operations.runner import Runner
+from kubefort_coordinator.phases.leave import ClearHost
 from kubefort_coordinator.records import OperationRecord, SnapshotRecord
 from kubefort_coordinator.services.control import Control
 
@@ -112,6 +114,33 @@ async def test_snapshots_that_a_restored_coordinator_does_not_know_are_kept(
     assert (await snapshots.add(coordinator, snapshots.path(coordinator, named), "a")).artifact == named.artifact
     await save(running)
     assert automatic.artifact not in coordinator.spec("cp-2").snapshots
+
+
+@pytest.mark.parametrize("recorded", [True, False])
+async def test_a_reset_keeps_a_snapshot_that_only_the_hosts_have(
+    running: Running, coordinator: Coordinator, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, recorded: bool
+) -> None:
+    """After a coordinator restore or a change of leader, the file is in the agent's directory, which a reset clears."""
+    record = await save(running, "a")
+    monkeypatch.setattr(snapshots, "SNAPSHOTS", tmp_path)
+    own = snapshots.path(coordinator, record)
+    shutil.move(own, tmp_path / own.name)
+    if not recorded:
+        coordinator.records.delete_snapshot("a")
+    await ClearHost("cp-1").run(coordinator)
+    assert coordinator.spec("cp-1").stage == "absent"
+    assert files.sha256(own) == record.sha256
+
+
+async def test_the_snapshots_of_an_ended_cluster_are_kept_with_their_key(
+    running: Running, coordinator: Coordinator, tmp_path: Path
+) -> None:
+    """pki/snapshots.key is replaced, and later deleted, if this host becomes one of another cluster's coordinators."""
+    record, retired = await save(running, "a"), coordinator.folder / "retired-1"
+    coordinator.pki.retire_cluster()
+    key = (retired / "snapshots.key").read_text()
+    sealing.unseal(retired / "snapshots" / record.artifact.name, tmp_path / "plain", key)
+    assert files.sha256(tmp_path / "plain") == record.data_sha256
 
 
 async def test_the_snapshot_of_an_unfinished_restore_is_kept(running: Running, coordinator: Coordinator) -> None:
