@@ -4,6 +4,7 @@ Knows nothing of the product. The whole interface:
 
     with Lab("mine") as lab:                     # Lab("mine") without `with` stays up, and is found again by name
         a, b = lab.create_all({"a": "trixie", "b": "bookworm"})
+        c = lab.create("c", "forky", vm=True)    # a virtual machine: its own kernel, the same interface
         a.run("systemctl", "start", "docker"); a.put(Path("x.deb"), "/root/x.deb"); a.read("/etc/os-release")
         lab.cut_power(); lab.restore_power(wait=True)
         lab.partition([a], [b]); lab.heal(); a.pull_cable(); a.plug_cable()

@@ -22,6 +22,7 @@ def main() -> int:
     prepare.add_argument("--version", action="append", default=[])
     up = commands.add_parser("up", help="create and boot hosts; those that exist are switched on")
     up.add_argument("--suite", default="trixie")
+    up.add_argument("--vm", action="store_true", help="create virtual machines instead of containers")
     up.add_argument("hosts", nargs="*", default=["cp1", "cp2", "cp3", "w1", "w2"])
     commands.add_parser("down", help="remove hosts, disks and network")
     commands.add_parser("clean", help="remove every lab, host image and cached file")
@@ -48,7 +49,7 @@ def _do(options: argparse.Namespace) -> int:
             print(bundle.ensure(version))
     elif options.command == "up":
         present = {host.name for host in lab.hosts}
-        lab.create_all({name: options.suite for name in options.hosts if name not in present})
+        lab.create_all({name: options.suite for name in options.hosts if name not in present}, vm=options.vm)
         lab.restore_power(wait=True)
         _list(lab)
     elif options.command == "down":
@@ -58,8 +59,8 @@ def _do(options: argparse.Namespace) -> int:
     elif options.command == "list":
         _list(lab)
     elif options.command == "ssh":
-        interactive = "-it" if sys.stdin.isatty() else "-i"
-        os.execvp("docker", ["docker", "exec", interactive, lab.host(options.host).container, "bash", "-l"])
+        command = lab.host(options.host).login_command(terminal=sys.stdin.isatty())
+        os.execvp(command[0], command)
     elif options.command == "logs":
         lab.logs(options.folder)
     elif options.command == "bundle":

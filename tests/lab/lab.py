@@ -11,14 +11,17 @@ from pathlib import Path
 from types import TracebackType
 from typing import TypedDict, TypeVar
 
-from tests.lab import image, machine, network
+from tests.lab import image, machine, network, vm_image
+from tests.lab.container import ContainerHost
 from tests.lab.host import Host
 from tests.lab.logs import collect
 from tests.lab.paths import cache, locked
 from tests.lab.shell import LabError, run, say, step
+from tests.lab.vm import VirtualMachine
 
 T = TypeVar("T")
 FIRST_ADDRESS = 11
+KINDS: dict[str, type[Host]] = {"container": ContainerHost, "vm": VirtualMachine}
 
 
 class _State(TypedDict):
@@ -57,7 +60,10 @@ class Lab:
     @property
     def hosts(self) -> list[Host]:
         """All hosts, in the order of their creation."""
-        return [Host(lab=self.name, name=name, **fields) for name, fields in self._state["hosts"].items()]
+        return [
+            KINDS[fields.get("kind", "container")](self.name, name, fields["suite"], fields["image"], fields["address"])
+            for name, fields in self._state["hosts"].items()
+        ]
 
     def host(self, name: str) -> Host:
         for host in self.hosts:
@@ -67,25 +73,26 @@ class Lab:
 
     # -- up and down
 
-    def create(self, name: str, suite: str = "trixie", wait: bool = True) -> Host:
+    def create(self, name: str, suite: str = "trixie", wait: bool = True, *, vm: bool = False) -> Host:
         """A new host, booted (unless wait is False). The name is its host name: lower case, up to 40 characters."""
-        return self.create_all({name: suite}, wait=wait)[0]
+        return self.create_all({name: suite}, wait=wait, vm=vm)[0]
 
-    def create_all(self, wanted: dict[str, str], wait: bool = True) -> list[Host]:
-        """New hosts (name -> suite), all at once."""
+    def create_all(self, wanted: dict[str, str], wait: bool = True, *, vm: bool = False) -> list[Host]:
+        """New hosts (name -> suite), all at once: containers, or virtual machines if `vm` is true."""
         if not wanted:
             return []
         machine.prepare()
-        images = {suite: image.ensure(suite) for suite in dict.fromkeys(wanted.values())}
+        ensure = vm_image.ensure if vm else image.ensure
+        images = {suite: ensure(suite) for suite in dict.fromkeys(wanted.values())}
         with self._guard:
-            hosts = [self._admit(name, suite, images[suite]) for name, suite in wanted.items()]
+            hosts = [self._admit(name, suite, images[suite], "vm" if vm else "container") for name, suite in wanted.items()]
         with step(f"starting {', '.join(wanted)}"):
-            each(Host.create, hosts)
+            each(lambda host: host.create(), hosts)
             if wait:
                 each(Host.wait_boot, hosts)
         return hosts
 
-    def _admit(self, name: str, suite: str, tag: str) -> Host:
+    def _admit(self, name: str, suite: str, tag: str, kind: str) -> Host:
         if not self._state["subnet"]:
             self._folder.mkdir(parents=True, exist_ok=True)
             with locked("network"):
@@ -98,13 +105,13 @@ class Lab:
         taken = {fields["address"] for fields in self._state["hosts"].values()}
         free = (f"{prefix}.{number}" for number in range(FIRST_ADDRESS, 200))
         address = next(address for address in free if address not in taken)
-        self._state["hosts"][name] = {"suite": suite, "image": tag, "address": address}
+        self._state["hosts"][name] = {"kind": kind, "suite": suite, "image": tag, "address": address}
         self._save()
         return self.host(name)
 
     def remove(self, *hosts: Host) -> None:
         """These hosts are gone, disks and all."""
-        each(Host.remove, hosts)
+        each(lambda host: host.remove(), hosts)
         with self._guard:
             for host in hosts:
                 self._state["hosts"].pop(host.name, None)
@@ -137,7 +144,7 @@ class Lab:
                 host.disk.cut()
             for host in victims:
                 host.kill()
-            each(Host.wait_off, victims)
+            each(lambda host: host.wait_off(), victims)
             each(lambda host: host.disk.detach(), victims)
 
     def restore_power(self, *hosts: Host, wait: bool = False) -> None:

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import shutil
 from pathlib import Path
 
 from tests.lab.host import Host
 from tests.lab.shell import LabError
+from tests.lab.vm import VirtualMachine
 
 # file name -> command
 COMMANDS: dict[str, tuple[str, ...]] = {
@@ -33,6 +35,8 @@ SECRET = ("*.key", "*.db-wal", "*bundles*", "artifacts", "*.tar")
 def collect(host: Host, folder: Path) -> None:
     """Write the files above and the folders' tar into `folder`; what cannot be had leaves its error in the file."""
     folder.mkdir(parents=True, exist_ok=True)
+    if isinstance(host, VirtualMachine) and host.console.exists():
+        shutil.copy(host.console, folder / "console.txt")
     for name, argv in COMMANDS.items():
         try:
             said = host.run(*argv, check=False, timeout=30)

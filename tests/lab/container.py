@@ -1,0 +1,134 @@
+"""A lab host that is a Docker container whose process 1 is systemd. It shares the machine's kernel."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+from pathlib import Path
+from typing import ClassVar
+
+from tests.lab import network, realtime
+from tests.lab.disk import Disk
+from tests.lab.host import ENVIRONMENT, Host, HostOff
+from tests.lab.machine import capability_arguments, process_start
+from tests.lab.shell import CommandError, run, run_coded, until
+
+ENTER = Path(__file__).parent / "enter"
+
+
+class ContainerHost(Host):
+    """A host in a container; its suite is one of image.SUITES, its image a Docker tag."""
+
+    environment: ClassVar[Mapping[str, str]] = {**ENVIRONMENT, "container": "docker"}
+
+    @property
+    def container(self) -> str:
+        """The Docker container's name."""
+        return f"kubefort-lab-{self.lab}-{self.name}"
+
+    @property
+    def disk(self) -> Disk:
+        return Disk(self.directory / f"{self.name}.ext4", self.directory / f"{self.name}.mnt")
+
+    def create(self) -> None:
+        """Make disk and container and switch it on; Lab.create calls this."""
+        self.disk.create(self.image)
+        self.disk.attach()
+        run(
+            *("docker", "run", "--detach", f"--name={self.container}", f"--hostname={self.name}"),
+            *(f"--network={network.network_name(self.lab)}", f"--ip={self.address}"),
+            *(f"--label=kubefort-lab={self.lab}", "--stop-signal=SIGRTMIN+3", "--cgroupns=private"),
+            *(
+                "--device-cgroup-rule=a *:* rwm",
+                "--tmpfs=/run:exec",
+                "--tmpfs=/tmp:exec",
+                "--volume=/dev/kmsg:/dev/kmsg",
+            ),
+            *("--log-opt=max-size=1m", "--pids-limit=-1"),
+            *(*capability_arguments(), *self.disk.binds(), self.image),
+            timeout=120,
+        )
+
+    def login_command(self, terminal: bool) -> list[str]:
+        return ["docker", "exec", "-it" if terminal else "-i", self.container, "bash", "-l"]
+
+    def _inside(self, *argv: str | Path) -> list[str]:
+        return [str(word) for word in (ENTER, self._pid(), *argv)]
+
+    def _on_files(self, *argv: str | Path) -> list[str]:
+        return ["chroot", f"/proc/{self._pid()}/root", *map(str, argv)]
+
+    @property
+    def powered(self) -> bool:
+        return self._find_pid() is not None
+
+    def _power_on(self) -> None:
+        self.disk.attach()
+        run("docker", "start", self.container, timeout=120)
+        realtime.grant()
+
+    def _shut_down(self, timeout: float) -> None:
+        run("docker", "stop", f"--time={timeout:.0f}", self.container, timeout=timeout + 30)
+
+    def kill(self) -> None:
+        """SIGKILL to init, with which the kernel kills everything on the host; returns at once."""
+        pid = self._find_pid()
+        if pid is not None:
+            os.kill(pid, 9)
+
+    def wait_off(self, timeout: float = 60.0) -> None:
+        def off() -> bool:
+            return run("docker", "inspect", "-f", "{{.State.Running}}", self.container).strip() == "false"
+
+        until(f"{self.name} is off", off, timeout)
+
+    def cable(self) -> str:
+        """The machine's end of this host's cable."""
+        return network.cable(self._pid())
+
+    def _set_cable(self, plugged: bool) -> None:
+        network.set_cable(self.cable(), plugged)
+
+    def allow_realtime(self, unit: str) -> None:
+        """Let a systemd service of the host have real-time scheduling, from its next start on."""
+        if realtime.grant():
+            self.write(*realtime.drop_in(unit))
+            self.run("sync")
+            self.run("systemctl", "daemon-reload")
+
+    def remove(self) -> None:
+        """Container and disk are gone afterwards."""
+        self.kill()
+        run_coded("docker", "rm", "--force", "--volumes", self.container, check=False, timeout=120)
+        self.disk.remove()
+
+    def _find_pid(self) -> int | None:
+        inspect = ("docker", "inspect", "--type=container", "-f", "{{.State.Pid}}", self.container)
+        code, said = run_coded(*inspect, check=False, timeout=30)
+        if code != 0 and "No such container" not in said:
+            raise CommandError(inspect, code, said)
+        return int(said) if code == 0 and int(said) else None
+
+    def _pid(self) -> int:
+        """Init's process id on the machine; asked of Docker once a boot."""
+        known = _inits.get(self.container)
+        if known is not None and process_start(known[0]) == known[1]:
+            return known[0]
+        pid = self._find_pid()
+        started = process_start(pid) if pid is not None else None
+        if pid is None or started is None:
+            raise HostOff(f"{self.name} is off{self._last_words()}")
+        _inits[self.container] = (pid, started)
+        return pid
+
+    def _last_words(self) -> str:
+        """Why the container ended, when Docker knows."""
+        state = run(
+            "docker", "inspect", "-f", "{{.State.Status}}, code {{.State.ExitCode}}", self.container, check=False
+        )
+        said = run("docker", "logs", "--tail=5", self.container, check=False)
+        return f" ({state.strip()}) {said.strip()[-500:]}".rstrip()
+
+
+_inits: dict[str, tuple[int, str]] = {}
+"""container -> its init's pid and start: asking Docker each time would take longer than most commands."""

@@ -1,0 +1,79 @@
+"""QEMU's side of a virtual machine: the accelerator, the arguments that boot an image, and the monitor."""
+
+from __future__ import annotations
+
+import json
+import socket
+from pathlib import Path
+
+from tests.lab.paths import cache, locked
+from tests.lab.shell import CommandError, LabError, run, say
+
+BINARY = "qemu-system-x86_64"
+ACCELERATORS = {
+    "kvm": ("-accel", "kvm", "-cpu", "host"),
+    # Vector instructions are emulated more slowly than the scalar code that hashes and ciphers fall back to.
+    "tcg": ("-accel", "tcg,thread=multi,tb-size=1024", "-cpu", "qemu64,+popcnt,+bmi1,+bmi2,+abm,+movbe"),
+}
+KERNEL_ARGUMENTS = (
+    *("root=/dev/nvme0n1", "rootwait", "rw", "console=ttyS0", "net.ifnames=0"),
+    *("quiet", "mitigations=off", "init_on_alloc=0", "cryptomgr.notests"),  # speed
+    *("no_timer_check", "tsc=reliable", "nowatchdog"),  # a busy machine stalls its guests
+)
+PROBE_SECONDS = 20
+PROBE_WORD = "user-space-runs"
+
+
+def boot_arguments(accelerator: str, image: Path, drive: str, *kernel_arguments: str) -> list[str]:
+    """The QEMU command that boots the kernel of `image` from a root disk; `drive` is that disk's -drive options."""
+    return [
+        *(BINARY, "-nodefaults", "-no-user-config", "-display", "none", *ACCELERATORS[accelerator], "-smp", "2"),
+        *("-kernel", str(image / "vmlinuz"), "-append", " ".join((*KERNEL_ARGUMENTS, *kernel_arguments))),
+        *("-drive", f"if=none,id=root,{drive}", "-device", "nvme,drive=root,serial=root"),
+    ]
+
+
+def accelerator(image: Path) -> str:
+    """Return "kvm" if a guest boots with KVM on this machine, else "tcg" (emulation).
+
+    /dev/kvm can exist where no guest runs, so this boots `image`. The answer is cached until the machine reboots.
+    """
+    answer = cache() / "vm-images" / "accelerator"
+    boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
+    with locked("accelerator"):
+        known = answer.read_text().split() if answer.exists() else []
+        if len(known) == 2 and known[0] == boot:
+            return known[1]
+        found = "kvm" if boots("kvm", image, PROBE_SECONDS) else "tcg"
+        say("virtual machines use KVM" if found == "kvm" else "KVM does not boot a guest here: using emulation")
+        answer.write_text(f"{boot} {found}\n")
+        return found
+
+
+def boots(accelerator: str, image: Path, timeout: float) -> bool:
+    """Whether `image` reaches user space with this accelerator within `timeout` seconds. The image is not changed."""
+    drive = f"file={image / 'root.ext4'},format=raw,snapshot=on"
+    # The kernel panics when its init exits, and that ends QEMU.
+    command = boot_arguments(accelerator, image, drive, "panic=-1", "init=/bin/echo", "--", PROBE_WORD)
+    try:
+        console = run(*command, "-m", "512", "-no-reboot", "-serial", "stdio", timeout=timeout)
+    except CommandError:
+        return False
+    return PROBE_WORD in console.splitlines()
+
+
+def execute(monitor: Path, command: str, **arguments: object) -> None:
+    """Run a command on the QMP socket `monitor` (QEMU's docs/interop/qmp-spec). Raises LabError."""
+    try:
+        with socket.socket(socket.AF_UNIX) as connection:
+            connection.settimeout(30)
+            connection.connect(str(monitor))
+            with connection.makefile() as lines:
+                for request in ({"execute": "qmp_capabilities"}, {"execute": command, "arguments": arguments}):
+                    connection.sendall(json.dumps(request).encode())
+                    replies = (reply for reply in map(json.loads, lines) if "return" in reply or "error" in reply)
+                    reply = next(replies, {"error": "connection closed"})
+                    if "error" in reply:
+                        raise LabError(f"QEMU refused {command}: {reply['error']}")
+    except OSError as error:
+        raise LabError(f"cannot send {command} to QEMU at {monitor}: {error}") from error

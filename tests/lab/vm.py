@@ -1,0 +1,205 @@
+"""A lab host that is a QEMU virtual machine: its own kernel, cgroup v2, AppArmor, modules and swap.
+
+eth0 is a tap interface on the lab's bridge. Commands run over SSH on a second interface that the guest hides in a
+network namespace (see vm-configure) and that only this machine's loopback reaches.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shlex
+import signal
+import uuid
+from dataclasses import dataclass
+from pathlib import Path
+
+from tests.lab import network, qemu, vm_image
+from tests.lab.host import Host, HostOff
+from tests.lab.machine import process_start
+from tests.lab.paths import locked
+from tests.lab.shell import LabError, run, run_coded, until
+
+MEMORY_MIB = 3072
+SWAP_MIB = 256
+EMULATION_TIME_FACTOR = 5.0
+SOCKETS = Path("/run/kubefort-lab")
+"""Not in the lab's cache: the path of a Unix socket is limited to 107 bytes."""
+
+SSH_PORT = 2222
+SSH_OPTIONS = (
+    *("BatchMode=yes", "IdentitiesOnly=yes", "StrictHostKeyChecking=no", "UserKnownHostsFile=/dev/null"),
+    *("LogLevel=ERROR", "ConnectTimeout=20", "KexAlgorithms=curve25519-sha256"),
+)
+
+
+@dataclass(frozen=True)
+class Overlay:
+    """A virtual machine's disk: a qcow2 file on top of its image.
+
+    A power cut needs no help here. What the guest has not written back is in its page cache, which ends with QEMU.
+    """
+
+    file: Path
+
+    def cut(self) -> None:
+        pass
+
+    def detach(self) -> None:
+        pass
+
+
+class VirtualMachine(Host):
+    """A host in a virtual machine; its suite is one of vm_image.SUITES, its image a name from vm_image.ensure."""
+
+    @property
+    def disk(self) -> Overlay:
+        return Overlay(self._file("qcow2"))
+
+    @property
+    def console(self) -> Path:
+        """The file with the serial console's output of every boot."""
+        return self._file("console")
+
+    @property
+    def accelerator(self) -> str:
+        """Either "kvm" or "tcg" (emulation)."""
+        return qemu.accelerator(self._image)
+
+    @property
+    def time_factor(self) -> float:
+        return 1.0 if self.accelerator == "kvm" else EMULATION_TIME_FACTOR
+
+    def create(self) -> None:
+        run("qemu-img", "create", "-q", "-f", "qcow2", "-F", "raw", "-b", self._image / "root.ext4", self.disk.file)
+        with self._file("swap").open("wb") as swap:
+            swap.truncate(SWAP_MIB * 2**20)
+        run("mkswap", "--label=swap", self._file("swap"))
+        self.start()
+
+    def remove(self) -> None:
+        self.kill()
+        self.wait_off()
+        for suffix in ("qcow2", "swap", "console", "pid"):
+            self._file(suffix).unlink(missing_ok=True)
+        self._socket("qmp").unlink(missing_ok=True)
+
+    def allow_realtime(self, unit: str) -> None:
+        """Do nothing: a host with its own kernel has the whole real-time budget."""
+
+    # -- commands
+
+    def login_command(self, terminal: bool) -> list[str]:
+        self._connect()
+        return self._ssh("-t" if terminal else "-T")
+
+    def _inside(self, *argv: str | Path) -> list[str]:
+        self._connect()
+        return [*self._ssh("-T"), f"exec {shlex.join(map(str, argv))}"]
+
+    def _ssh(self, *flags: str) -> list[str]:
+        options = [f"-o{option}" for option in (*SSH_OPTIONS, f"ControlPath={self._socket('ssh')}")]
+        login = ("-i", str(self._image / "key"), "-p", str(SSH_PORT), f"root@{self._ssh_address}")
+        return ["ssh", "-F", "/dev/null", *options, *flags, *login]
+
+    def _connect(self) -> None:
+        """Wait for the one SSH connection that all commands of a boot share. Raises HostOff or LabError."""
+
+        def connected() -> bool:
+            if not self.powered:
+                raise HostOff(f"{self.name} is off; its console is in {self.console}")
+            if self._socket("ssh").exists():
+                return True
+            with locked(f"ssh-{self.address}"):
+                master = self._ssh("-M", "-N", "-f", "-oControlPersist=yes")
+                return self._socket("ssh").exists() or run_coded(*master, check=False, timeout=120)[0] == 0
+
+        if not connected():
+            until(f"{self.name} accepts SSH (see {self.console})", connected, 120 * self.time_factor, 0.5)
+
+    # -- power
+
+    @property
+    def powered(self) -> bool:
+        return self._pid() is not None
+
+    def _power_on(self) -> None:
+        SOCKETS.mkdir(mode=0o700, exist_ok=True)
+        self._socket("ssh").unlink(missing_ok=True)
+        prefix = self.address.rpartition(".")[0]
+        mac = "52:54:" + ":".join(f"{int(part):02x}" for part in self.address.split("."))
+        run(
+            *qemu.boot_arguments(
+                self.accelerator,
+                self._image,
+                # Not cache=unsafe: QEMU must write its qcow2 metadata when the guest flushes, as it may be killed.
+                f"file={self.disk.file},format=qcow2,cache=writeback",
+                f"systemd.hostname={self.name}",
+                f"ip={self.address}::{prefix}.1:255.255.255.0::eth0:none:{prefix}.1",
+            ),
+            *("-m", str(MEMORY_MIB), "-uuid", str(uuid.uuid5(uuid.NAMESPACE_DNS, f"{self.name}.{self.lab}"))),
+            *("-drive", f"if=virtio,file={self._file('swap')},format=raw,cache=unsafe", "-device", "virtio-rng-pci"),
+            *("-netdev", f"tap,id=lab,ifname={self.cable()},script=no,downscript=no"),
+            *("-device", f"virtio-net-pci,netdev=lab,id=eth0,mac={mac},romfile="),
+            *("-netdev", f"user,id=ssh,ipv6=off,restrict=on,hostfwd=tcp:{self._ssh_address}:{SSH_PORT}-:22"),
+            *("-device", "virtio-net-pci,netdev=ssh,romfile="),
+            *("-chardev", f"file,id=console,path={self.console},append=on", "-serial", "chardev:console"),
+            *("-qmp", f"unix:{self._socket('qmp')},server=on,wait=off", "-daemonize", "-pidfile", self._file("pid")),
+        )
+        run("ip", "link", "set", self.cable(), "master", network.bridge_name(self.address), "up")
+
+    def _shut_down(self, timeout: float) -> None:
+        self.run("systemctl", "poweroff", "--no-block", check=False)
+        try:
+            self.wait_off(timeout)
+        except LabError as error:
+            raise LabError(f"{error}; see {self.console}") from None
+
+    def _write_back(self) -> None:
+        if self.powered:
+            self.run("sync")
+
+    def kill(self) -> None:
+        """Send SIGKILL to QEMU; returns at once."""
+        if (pid := self._pid()) is not None:
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGKILL)
+
+    def wait_off(self, timeout: float = 60.0) -> None:
+        # The tap interface goes when the last thread has closed QEMU's files, the locked disk among them.
+        tap = Path("/sys/class/net") / self.cable()
+        until(f"{self.name} is off", lambda: not self.powered and not tap.exists(), timeout * self.time_factor)
+
+    def _pid(self) -> int | None:
+        """The id of this host's QEMU process. A killed QEMU leaves its pid file, and the id may be in use again."""
+        try:
+            pid = int(self._file("pid").read_text())
+            arguments = Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0")
+        except (OSError, ValueError):
+            return None
+        return pid if bytes(self._file("pid")) in arguments and process_start(pid) else None
+
+    # -- the cable
+
+    def cable(self) -> str:
+        return "kfvm-" + "-".join(self.address.split(".")[2:])
+
+    def _set_cable(self, plugged: bool) -> None:
+        qemu.execute(self._socket("qmp"), "set_link", name="eth0", up=plugged)
+
+    # -- names
+
+    @property
+    def _image(self) -> Path:
+        return vm_image.directory(self.image)
+
+    @property
+    def _ssh_address(self) -> str:
+        """A loopback address that is as unique as the host's address."""
+        return f"127.{self.address.partition('.')[2]}"
+
+    def _file(self, suffix: str) -> Path:
+        return self.directory / f"{self.name}.{suffix}"
+
+    def _socket(self, suffix: str) -> Path:
+        return SOCKETS / f"{self.address}.{suffix}"

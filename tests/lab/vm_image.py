@@ -1,0 +1,96 @@
+"""Images of the lab's virtual machines: a Debian root file system and its kernel, built with mmdebstrap.
+
+An image is a directory in the lab's cache:
+
+root.ext4   the root file system; each host writes to its own qcow2 overlay of it
+vmlinuz     Debian's cloud kernel. NVMe and ext4 are built in, so it needs no initramfs
+key         the private SSH key that root accepts
+"""
+
+from __future__ import annotations
+
+import hashlib
+import platform
+import shutil
+from pathlib import Path
+
+from tests.lab import machine
+from tests.lab.image import MIRROR
+from tests.lab.paths import cache, locked
+from tests.lab.shell import LabError, run, step
+
+TOOLS = {
+    "qemu-system-x86_64": "qemu-system-x86",
+    "qemu-img": "qemu-utils",
+    "mmdebstrap": "mmdebstrap",
+    "ssh": "openssh-client",
+    "mkfs.ext4": "e2fsprogs",
+}
+PACKAGES = (
+    *("ca-certificates", "systemd", "systemd-sysv", "systemd-resolved", "dbus", "udev", "kmod", "procps", "netbase"),
+    *("iproute2", "iptables", "nftables", "ethtool", "socat", "conntrack", "iputils-ping", "python3", "e2fsprogs"),
+    *("curl", "openssl", "faketime", "busybox-static", "psmisc", "less", "zstd", "openssh-server", "apparmor"),
+    *("containerd", "runc", "containernetworking-plugins", "linux-image-cloud-amd64"),
+    "tiny-initramfs",  # the cheapest package that satisfies the kernel's dependency on an initramfs generator
+)
+SUITES = {
+    "trixie": ("etcd-client",),
+    # forky's python3 is 3.14, which Kubefort's packages do not support; their launcher then runs /usr/bin/python3.13.
+    "forky": ("python3.13",),
+}
+"""Suite -> its additional packages."""
+
+CONFIGURE = Path(__file__).parent / "vm-configure"
+SIZE_GIB = 20
+
+
+def directory(name: str) -> Path:
+    """The directory of the image `name`."""
+    return cache() / "vm-images" / name
+
+
+def ensure(suite: str) -> str:
+    """Install QEMU and build the image of `suite` if the cache has none (1 to 2 minutes); returns its name."""
+    if suite not in SUITES:
+        raise LabError(f"no virtual machine image for the suite {suite!r}; choose one of {', '.join(SUITES)}")
+    if platform.machine() != "x86_64":
+        raise LabError(f"virtual machines need an x86_64 machine, this one is {platform.machine()}")
+    with locked("machine"):
+        machine.install(TOOLS)
+    recipe = "\0".join([MIRROR, str(SIZE_GIB), *PACKAGES, *SUITES[suite], CONFIGURE.read_text()])
+    name = f"{suite}-{hashlib.sha256(recipe.encode()).hexdigest()[:12]}"
+    with locked(f"vm-image-{suite}"):
+        if not directory(name).exists():
+            with step(f"building the {suite} virtual machine image (once)"):
+                partial = directory(f".{suite}.partial")
+                run("rm", "-rf", "--one-file-system", partial, timeout=300)
+                partial.mkdir(parents=True)
+                _install(suite, partial / "root")
+                _pack(partial / "root", partial)
+                partial.rename(directory(name))
+    return name
+
+
+def _install(suite: str, root: Path) -> None:
+    run(
+        # In its own mount namespace, so that a killed build leaves nothing mounted.
+        *("unshare", "--mount", "mmdebstrap", "--mode=root", "--variant=minbase"),
+        f"--include={','.join((*PACKAGES, *SUITES[suite]))}",
+        '--aptopt=Acquire::Check-Valid-Until "false"',  # the Release file of testing expires after a week on a mirror
+        *("--dpkgopt=force-unsafe-io", "--dpkgopt=path-exclude=/usr/share/doc/*"),
+        *(suite, root, MIRROR),
+        timeout=1800,
+    )
+
+
+def _pack(root: Path, target: Path) -> None:
+    run("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-C", "kubefort-lab", "-f", target / "key")
+    public_key = (target / "key.pub").read_text().strip()
+    inside = ("unshare", "--pid", "--fork", "--mount", "chroot", root)
+    run(*inside, "/bin/sh", "-s", public_key, stdin=CONFIGURE.read_bytes(), timeout=600)
+    (kernel,) = (root / "boot").glob("vmlinuz-*")
+    shutil.copy(kernel, target / "vmlinuz")
+    # A new sparse file reads as zeros, so the guest has no inode tables to initialize.
+    options = ("-q", "-m", "0", "-E", "assume_storage_prezeroed=1")
+    run("mkfs.ext4", *options, "-d", root, target / "root.ext4", f"{SIZE_GIB}G", timeout=600)
+    run("rm", "-rf", "--one-file-system", root, timeout=300)
