@@ -113,7 +113,12 @@ conformance: $(READY) ## what we write, beside what the real kubeadm writes, ver
 .PHONY: e2e
 e2e: packages conformance ## real hosts and a real Kubernetes, what CI has time for (root)
 	$(NEEDS_ROOT)
-	$(BIN)/pytest --timeout 1500 tests/e2e -m "not slow" -x
+	$(BIN)/pytest --timeout 1500 tests/e2e -m "not slow and not vm" -x
+
+.PHONY: e2e-vm
+e2e-vm: packages ## a worker and a control plane in virtual machines, on their own kernels (root, not in CI)
+	$(NEEDS_ROOT)
+	$(BIN)/pytest -s tests/e2e/vm
 
 .PHONY: e2e-all
 e2e-all: packages ## every end-to-end test, whole matrices too (root, hours)

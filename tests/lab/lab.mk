@@ -10,8 +10,8 @@ LAB_VERSIONS ?=
 lab-prepare: ## Docker engine, host image and bundles of the lab: LAB_VERSIONS="v1.33.4 v1.34.3"
 	$(PYTHON) -m tests.lab prepare --suite $(LAB_SUITE) $(addprefix --version ,$(LAB_VERSIONS))
 
-lab-up: ## Start lab hosts: LAB=name LAB_SUITE=trixie|bookworm LAB_HOSTS="cp1 w1"
-	$(PYTHON) -m tests.lab --lab $(LAB) up --suite $(LAB_SUITE) $(LAB_HOSTS)
+lab-up: ## Start lab hosts: LAB=name LAB_SUITE=trixie LAB_HOSTS="cp1 w1"; LAB_VM=1 for virtual machines
+	$(PYTHON) -m tests.lab --lab $(LAB) up $(if $(LAB_VM),--vm) --suite $(LAB_SUITE) $(LAB_HOSTS)
 
 lab-down: ## Remove the lab's hosts
 	$(PYTHON) -m tests.lab --lab $(LAB) down

@@ -13,11 +13,12 @@ BINARY = "qemu-system-x86_64"
 ACCELERATORS = {
     "kvm": ("-accel", "kvm", "-cpu", "host"),
     # Vector instructions are emulated more slowly than the scalar code that hashes and ciphers fall back to.
-    "tcg": ("-accel", "tcg,thread=multi,tb-size=1024", "-cpu", "qemu64,+popcnt,+bmi1,+bmi2,+abm,+movbe"),
+    "tcg": ("-accel", "tcg,thread=multi,tb-size=1024", "-cpu", "qemu64"),
 }
 KERNEL_ARGUMENTS = (
     *("root=/dev/nvme0n1", "rootwait", "rw", "console=ttyS0", "net.ifnames=0"),
     *("quiet", "mitigations=off", "init_on_alloc=0", "cryptomgr.notests"),  # speed
+    "norandmaps",  # QEMU reuses translated code only at the same address: programs start three times as fast
     *("no_timer_check", "tsc=reliable", "nowatchdog"),  # a busy machine stalls its guests
 )
 PROBE_SECONDS = 20

@@ -1,0 +1,47 @@
+"""A single-node cluster in a trixie virtual machine: the control plane and a pod on a real kernel."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import pytest
+
+from tests.cluster import checks, kernel
+from tests.cluster.operator import BUNDLE, CLUSTER_FILE, Operator
+from tests.lab import Lab, artifacts, bundle
+
+pytestmark = [pytest.mark.vm, pytest.mark.slow, pytest.mark.timeout(3600)]
+
+# On an emulated CPU the default leases of 15 s expire while the control plane starts.
+LEASES = {"extraArgs": {"leader-elect-lease-duration": "120s", "leader-elect-renew-deadline": "100s"}}
+
+
+@pytest.fixture(scope="module")
+def operator(lab: Lab) -> Iterator[Operator]:
+    bundle.ensure(artifacts.CURRENT)
+    vm = lab.create("cp1", "trixie", wait=False, vm=True)
+    operator = Operator(lab, vm.suite, artifacts.CURRENT, [vm], [], vip=f"{vm.address.rpartition('.')[0]}.250")
+    operator.settings["components"] = {"kube-controller-manager": LEASES, "kube-scheduler": LEASES}
+    with operator.steps.step("first boot of cp1"):
+        assert vm.wait_boot() == "running"
+    yield operator
+    print(f"\n{operator.steps.table()}")
+
+
+def test_init_makes_a_cluster_that_runs_a_confined_pod(operator: Operator) -> None:
+    vm = operator.first
+    kernel.prepare(vm)
+    assert kernel.swap_areas(vm) == kernel.SWAP_AREAS
+    operator.install()
+    with operator.steps.step("copy the bundle to cp1"):
+        vm.put(bundle.ensure(operator.version), BUNDLE)
+    vm.write(CLUSTER_FILE, operator.cluster_file())
+    with operator.steps.step("kfctl init"):
+        operator.kfctl("init", f"--config={CLUSTER_FILE}", f"--bundle={BUNDLE}")
+    with operator.steps.step("deploy a pod, until it answers through the Service"):
+        kernel.deploy(operator, vm)
+        kernel.wait_for_service(operator, vm)
+    with operator.steps.step("check the node"):
+        kernel.check_node(operator, vm, "1.7.")
+        checks.etcd_whole(operator)
+        assert checks.one_holder(operator) == vm.name

@@ -1,0 +1,121 @@
+"""A forky virtual machine as the worker of a control plane in a container. The tests run in order."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import pytest
+
+from tests.cluster import kernel, leftovers
+from tests.cluster.operator import Operator
+from tests.lab import CommandError, Host, HostOff, Lab, artifacts, until
+
+pytestmark = [pytest.mark.vm, pytest.mark.timeout(3600)]
+
+CONTAINERD = "2."
+
+
+@pytest.fixture(scope="module")
+def operator(lab: Lab) -> Iterator[Operator]:
+    operator = Operator.with_hosts(lab, "trixie", artifacts.CURRENT, 1, 0)
+    operator.build()
+    yield operator
+    print(f"\n{operator.steps.table()}")
+
+
+@pytest.fixture(scope="module")
+def vm(operator: Operator) -> Host:
+    vm = operator.lab.create("vm1", "forky", wait=False, vm=True)
+    with operator.steps.step("first boot of vm1"):
+        assert vm.wait_boot() == "running"
+    operator.workers.append(vm)
+    kernel.prepare(vm)
+    with operator.steps.step("install the packages on vm1"):
+        operator.install_on(vm)
+        vm.run("sync")
+    return vm
+
+
+@pytest.fixture(scope="module")
+def before_join(vm: Host) -> leftovers.Snapshot:
+    return leftovers.snapshot(vm)
+
+
+def check(operator: Operator, vm: Host, after: str) -> None:
+    with operator.steps.step(f"check the node after {after}"):
+        kernel.check_node(operator, vm, CONTAINERD)
+
+
+def power_on(operator: Operator, vm: Host, after: str) -> None:
+    with operator.steps.step(f"power-on to an answer through the Service, after {after}"):
+        vm.start()
+        kernel.wait_for_service(operator, vm)
+
+
+def test_commands_and_network_faults_work_as_on_a_container(operator: Operator, vm: Host) -> None:
+    def reachable() -> bool:
+        return vm.run_coded("ping", "-c1", "-W1", operator.first.address, check=False)[0] == 0
+
+    assert vm.run("hostname").strip() == vm.name
+    assert vm.run("uname", "-r") != operator.first.run("uname", "-r")
+    assert vm.run("sh", "-c", 'cat; echo "$A" "$0"', "$b 'c", stdin=b"in ", env={"A": "a;"}) == "in a; $b 'c\n"
+    assert vm.run_coded("sh", "-c", "exit 7", check=False)[0] == 7
+    with pytest.raises(CommandError) as timed_out:
+        vm.run("sleep", "60", timeout=0.2)
+    assert timed_out.value.code is None
+    assert reachable()
+    vm.pull_cable()
+    until("eth0 loses its carrier", lambda: vm.read("/sys/class/net/eth0/carrier").strip() == "0", 30)
+    assert not reachable()
+    vm.plug_cable()
+    until("the cable carries traffic again", reachable, 60)
+    operator.lab.partition([vm], [operator.first])
+    assert not reachable()
+    operator.lab.heal()
+    until("the partition ends", reachable, 60)
+
+
+@pytest.mark.usefixtures("before_join")
+def test_join_turns_swap_off_loads_modules_and_runs_a_confined_pod(operator: Operator, vm: Host) -> None:
+    assert kernel.swap_areas(vm) == kernel.SWAP_AREAS
+    assert "br_netfilter" not in kernel.modules(vm)
+    kernel.deploy(operator, vm)
+    operator.join(vm)
+    with operator.steps.step("join to an answer through the Service"):
+        kernel.wait_for_service(operator, vm)
+    check(operator, vm, "the join")
+
+
+def test_the_node_returns_after_a_reboot(operator: Operator, vm: Host) -> None:
+    with operator.steps.step("shut down"):
+        vm.stop()
+    power_on(operator, vm, "a shutdown")
+    check(operator, vm, "the reboot")
+
+
+def test_the_node_returns_after_a_power_cut_that_loses_unsynced_writes(operator: Operator, vm: Host) -> None:
+    vm.run("sh", "-ec", "echo kept >/var/lib/kept; sync /var/lib/kept /var/lib; echo lost >/var/lib/lost")
+    operator.lab.cut_power(vm)
+    with pytest.raises(HostOff):
+        vm.run("true")
+    power_on(operator, vm, "a power cut")
+    assert vm.read("/var/lib/kept") == "kept\n"
+    assert not vm.exists("/var/lib/lost") or vm.read("/var/lib/lost") == ""
+    vm.run("rm", "-f", "/var/lib/kept", "/var/lib/lost")
+    check(operator, vm, "the power cut")
+
+
+def test_reset_restores_swap_and_leaves_nothing(operator: Operator, vm: Host, before_join: leftovers.Snapshot) -> None:
+    with operator.steps.step("kfctl reset vm1"):
+        operator.kfctl("reset", vm.name, "--yes", "--force")
+    assert kernel.swap_areas(vm) == kernel.SWAP_AREAS
+    assert leftovers.differences(before_join, leftovers.snapshot(vm)) == []
+    assert vm.run("systemctl", "list-units", "--no-legend", "kubepods*", "cri-containerd-*") == ""
+    assert vm.run("find", "/sys/fs/cgroup", "-maxdepth", "1", "-name", "kubepods*") == ""
+
+
+def test_the_host_joins_a_second_time(operator: Operator, vm: Host) -> None:
+    operator.join(vm)
+    with operator.steps.step("second join to an answer through the Service"):
+        kernel.wait_for_service(operator, vm)
+    check(operator, vm, "the second join")
