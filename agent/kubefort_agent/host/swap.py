@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+import re
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -17,9 +19,11 @@ MARK = "# kubefort: swap is off # "
 def areas(root: Path) -> list[str]:
     """Devices and files that the kernel swaps to."""
     try:
-        return [line.split()[0] for line in (root / "proc/swaps").read_text().splitlines()[1:] if line.split()]
+        paths = [line.split()[0] for line in (root / "proc/swaps").read_text().splitlines()[1:] if line.split()]
     except OSError:
         return []
+    # The kernel writes white space and backslashes in a path as octal escapes.
+    return [re.sub(r"\\([0-7]{3})", lambda escape: chr(int(escape[1], 8)), path) for path in paths]
 
 
 def fstab_lines(fstab: Path) -> list[str]:
@@ -55,12 +59,26 @@ async def off(root: Path, systemd: Systemd) -> None:
         await run("swapoff", "--all", timeout=600)
 
 
-async def restore(fstab: Path, in_use: tuple[str, ...]) -> None:
-    """fstab's lines as they were, and the areas that were in use again; an area that cannot be is left."""
+async def restore(
+    root: Path, systemd: Systemd, in_use: tuple[str, ...], enabled: tuple[str, ...], active: tuple[str, ...]
+) -> None:
+    """Restore fstab's swap lines, enable and start these swap units, and turn on the areas that were in use.
+
+    Units come first: they have the area's options, and they create a zram device. What cannot be turned on is left off.
+    """
+    fstab = root / "etc/fstab"
     if fstab.exists():
         text = _text(fstab)
         if MARK in text:
             _write(fstab, text.replace(MARK, ""))
+    if active:
+        await systemd.reload()
+    for unit in enabled:
+        if (await systemd.show(unit)).exists:
+            await systemd.enable(unit)
+    for unit in active:
+        with contextlib.suppress(CommandFailed):
+            await systemd.start(unit)
     for area in in_use:
         await run("swapon", area, check=False)
 

@@ -34,5 +34,9 @@ class NoSwap(Resource):
         await swap.off(host.root, host.systemd)
 
     async def undo(self, host: Host) -> tuple[Undo, ...]:
-        units = tuple(UnmaskUnit(unit) for unit in await swap.units(host.root, host.systemd))
-        return (SwapOn(tuple(swap.areas(host.root))), *units)
+        states = {unit: await host.systemd.show(unit) for unit in await swap.units(host.root, host.systemd)}
+        enabled = tuple(unit for unit, state in states.items() if state.file == "enabled")
+        # A unit without a file is only systemd's name for an area that is in use, and cannot be started.
+        active = tuple(unit for unit, state in states.items() if state.running and state.file and not state.masked)
+        unmask = (UnmaskUnit(unit) for unit, state in states.items() if not state.masked)
+        return (*unmask, SwapOn(tuple(swap.areas(host.root)), enabled, active))

@@ -194,12 +194,17 @@ class RemoveMasquerade(_Undo, frozen=True):
 
 
 class SwapOn(_Undo, frozen=True):
-    """Swap as it was: fstab's swap lines are active again, and so are the areas that were in use."""
+    """Swap as it was: fstab's swap lines are active again, and so are the areas that were in use.
+
+    `enabled` and `active` are the swap units that were so.
+    """
 
     areas: tuple[str, ...]
+    enabled: tuple[str, ...] = ()
+    active: tuple[str, ...] = ()
 
     async def run(self, host: Host) -> None:
-        await swap.restore(host.path("/etc/fstab"), self.areas)
+        await swap.restore(host.root, host.systemd, self.areas, self.enabled, self.active)
 
 
 class StopStaticPod(_Undo, frozen=True):
