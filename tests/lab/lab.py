@@ -85,7 +85,9 @@ class Lab:
         ensure = vm_image.ensure if vm else image.ensure
         images = {suite: ensure(suite) for suite in dict.fromkeys(wanted.values())}
         with self._guard:
-            hosts = [self._admit(name, suite, images[suite], "vm" if vm else "container") for name, suite in wanted.items()]
+            hosts = [
+                self._admit(name, suite, images[suite], "vm" if vm else "container") for name, suite in wanted.items()
+            ]
         with step(f"starting {', '.join(wanted)}"):
             each(lambda host: host.create(), hosts)
             if wait:

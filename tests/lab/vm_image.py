@@ -15,16 +15,14 @@ import shutil
 from pathlib import Path
 
 from tests.lab import machine
-from tests.lab.image import MIRROR
-from tests.lab.paths import cache, locked
+from tests.lab.debian import KEYRING, MIRROR
+from tests.lab.paths import build_once, cache, locked
 from tests.lab.shell import LabError, run, step
 
 TOOLS = {
     "qemu-system-x86_64": "qemu-system-x86",
     "qemu-img": "qemu-utils",
-    "mmdebstrap": "mmdebstrap",
     "ssh": "openssh-client",
-    "mkfs.ext4": "e2fsprogs",
 }
 PACKAGES = (
     *("ca-certificates", "systemd", "systemd-sysv", "systemd-resolved", "dbus", "udev", "kmod", "procps", "netbase"),
@@ -50,7 +48,10 @@ def directory(name: str) -> Path:
 
 
 def ensure(suite: str) -> str:
-    """Install QEMU and build the image of `suite` if the cache has none (1 to 2 minutes); returns its name."""
+    """Install QEMU and build the image of `suite` if the cache has none (1 to 2 minutes); returns its name.
+
+    Needs the tools that machine.prepare installs.
+    """
     if suite not in SUITES:
         raise LabError(f"no virtual machine image for the suite {suite!r}; choose one of {', '.join(SUITES)}")
     if platform.machine() != "x86_64":
@@ -59,26 +60,25 @@ def ensure(suite: str) -> str:
         machine.install(TOOLS)
     recipe = "\0".join([MIRROR, str(SIZE_GIB), *PACKAGES, *SUITES[suite], CONFIGURE.read_text()])
     name = f"{suite}-{hashlib.sha256(recipe.encode()).hexdigest()[:12]}"
-    with locked(f"vm-image-{suite}"):
-        if not directory(name).exists():
-            with step(f"building the {suite} virtual machine image (once)"):
-                partial = directory(f".{suite}.partial")
-                run("rm", "-rf", "--one-file-system", partial, timeout=300)
-                partial.mkdir(parents=True)
-                _install(suite, partial / "root")
-                _pack(partial / "root", partial)
-                partial.rename(directory(name))
+
+    def build(target: Path) -> None:
+        with step(f"building the {suite} virtual machine image (once)"):
+            _install(suite, target / "root")
+            _pack(target / "root", target)
+
+    build_once(directory(name), build)
     return name
 
 
 def _install(suite: str, root: Path) -> None:
     run(
         # In its own mount namespace, so that a killed build leaves nothing mounted.
-        *("unshare", "--mount", "mmdebstrap", "--mode=root", "--variant=minbase"),
+        *("unshare", "--mount", "mmdebstrap", "--mode=root", "--variant=minbase", f"--keyring={KEYRING}"),
+        "--aptopt=Acquire::Retries 3",
         f"--include={','.join((*PACKAGES, *SUITES[suite]))}",
         '--aptopt=Acquire::Check-Valid-Until "false"',  # the Release file of testing expires after a week on a mirror
         *("--dpkgopt=force-unsafe-io", "--dpkgopt=path-exclude=/usr/share/doc/*"),
-        *(suite, root, MIRROR),
+        *(suite, root, f"deb {MIRROR} {suite} main"),
         timeout=1800,
     )
 

@@ -120,7 +120,8 @@ def test_reset_restores_swap_and_leaves_nothing(operator: Operator, vm: Host, be
     with operator.steps.step("kfctl reset vm1"):
         operator.kfctl("reset", vm.name, "--yes", "--force")
     assert kernel.swap_areas(vm) == kernel.SWAP_AREAS
-    assert leftovers.differences(before_join, leftovers.snapshot(vm)) == []
+    left = leftovers.differences(before_join, leftovers.snapshot(vm))
+    assert not left, "\n".join(left)
     assert vm.run("systemctl", "list-units", "--no-legend", "kubepods*", "cri-containerd-*") == ""
     assert vm.run("find", "/sys/fs/cgroup", "-maxdepth", "1", "-name", "kubepods*") == ""
 

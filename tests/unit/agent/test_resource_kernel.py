@@ -1,12 +1,17 @@
 from __future__ import annotations
 
+import json
 from collections.abc import Callable
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import pytest
 from kubefort.errors import KubefortError
 from kubefort_agent.host import Host
 from kubefort_agent.resources import Module, NoSwap, Route, Sysctl
+
+if TYPE_CHECKING:
+    from tests.unit.agent.conftest import Programs
 
 Place = Callable[[str, str], Path]
 
@@ -88,6 +93,49 @@ async def test_swap_goes_off_and_comes_back(host: Host, place: Place) -> None:
     for step in undo:
         await step.run(host)
     assert host.path("/etc/fstab").read_text() == fstab
+
+
+SWAPS = "Filename Type Size Used Priority\n"
+UNIT = "dev-zram0.swap"  # the one that the fake systemctl lists
+
+
+async def turn_swap_off_and_undo(host: Host, programs: Programs, before: dict[str, str]) -> dict[str, str]:
+    """Return the state that a swap unit in the state `before` has after a join and a reset."""
+    units = programs.state / "units.json"
+    units.write_text(json.dumps({UNIT: before}))
+    undo = await NoSwap().undo(host)
+    await NoSwap().apply(host)
+    assert json.loads(units.read_text())[UNIT]["active"] == "inactive"
+    for step in undo:
+        await step.run(host)
+    after: dict[str, str] = json.loads(units.read_text())[UNIT]
+    return after
+
+
+@pytest.mark.parametrize("file", ["enabled", "disabled", "generated"])
+@pytest.mark.parametrize("active", ["active", "inactive"])
+async def test_reset_restores_a_swap_unit(host: Host, place: Place, programs: Programs, file: str, active: str) -> None:
+    place("/proc/swaps", SWAPS + "/dev/zram0 partition 1 0 100\n")
+    if file != "generated":  # its file is in /etc, so systemd refuses to mask it
+        script = programs.folder / "systemctl"
+        script.write_text(script.read_text() + "sys.exit(command == 'mask')\n")
+    before = {"active": active, "file": file}
+    assert await turn_swap_off_and_undo(host, programs, before) == before
+
+
+async def test_reset_keeps_a_swap_unit_masked_that_was_masked(host: Host, place: Place, programs: Programs) -> None:
+    place("/proc/swaps", SWAPS + "/dev/sda2 partition 1 0 -2\n")
+    await turn_swap_off_and_undo(host, programs, {"active": "inactive", "file": "masked"})
+    assert not [call for call in programs.calls("systemctl") if call[0] == "unmask"]
+
+
+async def test_reset_turns_on_a_swap_file_with_a_space_in_its_path(
+    host: Host, place: Place, programs: Programs
+) -> None:
+    place("/proc/swaps", SWAPS + "/data/swap\\040file file 1 0 -2\n")
+    for step in await NoSwap().undo(host):
+        await step.run(host)
+    assert programs.calls("swapon") == [["/data/swap file"]]
 
 
 async def test_a_route_is_seen_in_the_kernels_table(host: Host, place: Place) -> None:
