@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.lab import archive, image, network
+from tests.lab.container import ContainerHost
 from tests.lab.host import Host
 from tests.lab.lab import each
 from tests.lab.shell import CommandError, LabError, run, until
@@ -98,7 +99,7 @@ def test_each_runs_for_all_before_it_fails() -> None:
         if host.name == "a":
             raise LabError("a failed")
 
-    hosts = [Host(lab="l", name=name, suite="trixie", image="i", address="10.77.0.11") for name in "ab"]
+    hosts = [ContainerHost(lab="l", name=name, suite="trixie", image="i", address="10.77.0.11") for name in "ab"]
     with pytest.raises(LabError, match="a failed"):
         each(act, hosts)
     assert sorted(done) == ["a", "b"]
