@@ -28,13 +28,14 @@ def copy_bytecode(source: Host, target: Host) -> None:
 @pytest.fixture(scope="module")
 def operator(lab: Lab) -> Iterator[Operator]:
     operator = Operator.with_hosts(lab, "trixie", artifacts.CURRENT, 1, 0)
-    operator.build()
+    operator.install()
     yield operator
     print(f"\n{operator.steps.table()}")
 
 
 @pytest.fixture(scope="module")
 def vm(operator: Operator) -> Host:
+    """The virtual machine, ready to join. The cluster starts last, so that it takes no CPU time from the boot."""
     vm = operator.lab.create("vm1", "forky", wait=False, vm=True)
     with operator.steps.step("first boot of vm1"):
         assert vm.wait_boot() == "running"
@@ -44,6 +45,7 @@ def vm(operator: Operator) -> Host:
         copy_bytecode(operator.first, vm)
         operator.install_on(vm)
         vm.run("sync")
+    operator.init()
     return vm
 
 
