@@ -272,6 +272,7 @@ def test_swap_that_returns_is_turned_off_again(two: Host, operator: Operator) ->
 
 def test_swap_that_somebody_turns_on_is_turned_off_again(two: Host, operator: Operator) -> None:
     """Swap belongs to the machine that the hosts share: it must not outlive the test."""
+    assert "/proc/swaps" not in two.read("/proc/mounts"), "this test needs a machine without swap"
     file = "/var/lib/swapfile"
     two.run("fallocate", "--length=16M", file)
     two.run("chmod", "600", file)

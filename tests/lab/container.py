@@ -11,6 +11,7 @@ from tests.lab import network, realtime
 from tests.lab.disk import Disk
 from tests.lab.host import ENVIRONMENT, Host, HostOff
 from tests.lab.machine import capability_arguments, process_start
+from tests.lab.paths import cache
 from tests.lab.shell import CommandError, run, run_coded, until
 
 ENTER = Path(__file__).parent / "enter"
@@ -45,7 +46,7 @@ class ContainerHost(Host):
                 "--volume=/dev/kmsg:/dev/kmsg",
             ),
             *("--log-opt=max-size=1m", "--pids-limit=-1"),
-            *(*capability_arguments(), *self.disk.binds(), self.image),
+            *(*capability_arguments(), *self.disk.binds(), *_hide_swap(), self.image),
             timeout=120,
         )
 
@@ -132,3 +133,12 @@ class ContainerHost(Host):
 
 _inits: dict[str, tuple[int, str]] = {}
 """container -> its init's pid and start: asking Docker each time would take longer than most commands."""
+
+
+def _hide_swap() -> list[str]:
+    """Return `docker run` arguments that hide the machine's swap, if it has any: a lab host must not turn it off."""
+    header, *areas = Path("/proc/swaps").read_text().splitlines(keepends=True)
+    if not areas:
+        return []
+    (cache() / "no-swaps").write_text(header)
+    return [f"--volume={cache() / 'no-swaps'}:/proc/swaps:ro"]

@@ -26,6 +26,7 @@ TOOLS = {
     "iptables": "iptables",
     "nft": "nftables",
     "ip": "iproute2",
+    "modprobe": "kmod",
     "nsenter": "util-linux",
     "mkfs.ext4": "e2fsprogs",
     "debugfs": "e2fsprogs",
@@ -51,6 +52,8 @@ def prepare() -> None:
         if free < FREE_GIB:
             say(f"warning: {free:.0f} GiB free in {cache()}, five hosts may need up to {FREE_GIB} GiB")
         _raise_limits()
+        # Container hosts cannot load modules into the kernel that they share. Some kernels have these built in.
+        run("modprobe", "--all", "--quiet", "overlay", "br_netfilter", "nf_conntrack", check=False)
         # As systemd does at boot: what is unmounted goes from the mount namespaces of others (`ip netns exec`) as well.
         run("mount", "--make-rshared", "/")
         _engine()
