@@ -54,6 +54,7 @@ KUBEADM_CREDENTIALS = (
 """Files below /etc/kubernetes that an adopted host must not keep. The coordinator has or can reissue each of them."""
 NETWORKS = ("/run/netns/cni-", "/var/run/netns/cni-")
 DEVICES = ("cni0",)
+POD_SLICE = "kubepods.slice"
 _ESCAPED = re.compile(r"\\([0-7]{3})")
 
 
@@ -122,6 +123,15 @@ def remove_control_groups(root: Path) -> None:
                     os.rmdir(folder)
 
 
+async def _stop_pod_slices(host: Host) -> None:
+    """Stop the transient slice units that kubelet's systemd cgroup driver created; they outlive their cgroups.
+
+    Stopping the top slice stops those below it and would kill their processes, so it stays while its cgroup is in use.
+    """
+    if not host.path(f"/sys/fs/cgroup/{POD_SLICE}").exists():
+        await host.systemd.stop(POD_SLICE)
+
+
 async def wipe(host: Host, folders: tuple[str, ...]) -> None:
     """Remove directories, devices and chains, and restart containerd with its original configuration.
 
@@ -154,6 +164,7 @@ async def wipe(host: Host, folders: tuple[str, ...]) -> None:
     with contextlib.suppress(CommandFailed):  # without nft there was no hold
         await hold.forget()
     remove_control_groups(host.root)
+    await _stop_pod_slices(host)
     await host.systemd.reload()
     await run("systemctl", "try-restart", "containerd.service", check=False, timeout=90)
     host.verdicts.clear()

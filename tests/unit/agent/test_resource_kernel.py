@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 from kubefort.errors import KubefortError
-from kubefort_agent.host import Host
+from kubefort_agent.host import Host, cleanup
 from kubefort_agent.resources import Module, NoSwap, Route, Sysctl
 
 if TYPE_CHECKING:
@@ -165,3 +165,15 @@ async def test_comments_of_fstab_in_any_encoding_stay_as_they_are(host: Host) ->
     for step in undo:
         await step.run(host)
     assert fstab.read_bytes() == before
+
+
+@pytest.mark.parametrize("in_use", [False, True])
+async def test_reset_stops_the_pod_slice_unless_it_is_in_use(host: Host, programs: Programs, in_use: bool) -> None:
+    units = programs.state / "units.json"
+    units.write_text(json.dumps({"kubepods.slice": {"active": "active", "file": "transient"}}))
+    group = host.path("/sys/fs/cgroup/kubepods.slice/kubepods-burstable.slice")
+    group.mkdir(parents=True)
+    if in_use:  # like a cgroup with a process, this directory cannot be removed
+        (group / "cgroup.procs").write_text("4711\n")
+    await cleanup.wipe(host, ())
+    assert json.loads(units.read_text())["kubepods.slice"]["active"] == ("active" if in_use else "inactive")
