@@ -56,12 +56,18 @@ def deploy(operator: Operator, host: Host) -> None:
 
     Its container "web" serves the host's boot id under the runtime's default AppArmor profile; "confined" has PROFILE.
     """
-    serve = "cat /proc/sys/kernel/random/boot_id >/www/index.html && exec httpd -f -p 8080 -h /www"
+    serve = "cat /proc/sys/kernel/random/boot_id >/www/index.html && httpd -p 8080 -h /www"
+    # Process 1 ignores SIGTERM unless it has a handler, and a shutdown would wait 90 s for it.
+    idle = "trap exit TERM; sleep 86400 & wait"
     common = {"image": bundle.TEST_IMAGE, "imagePullPolicy": "Never"}
-    web = {"name": "web", "command": ["/bin/sh", "-c", serve], "resources": {"limits": {"memory": MEMORY_LIMIT}}}
+    web = {
+        "name": "web",
+        "command": ["/bin/sh", "-c", f"{serve} || exit; {idle}"],
+        "resources": {"limits": {"memory": MEMORY_LIMIT}},
+    }
     confined = {
         "name": "confined",
-        "command": ["/bin/sleep", "86400"],
+        "command": ["/bin/sh", "-c", idle],
         "securityContext": {"appArmorProfile": {"type": "Localhost", "localhostProfile": PROFILE}},
     }
     pod = {
