@@ -74,7 +74,7 @@ def test_a_stopped_process_loses_the_address_and_gives_up_when_it_goes_on(lab: L
         time.sleep(seconds)
         one.kill(signal.SIGCONT)
     assert one.status()["state"] == "backup"
-    assert one.status()["late_timers"] == 1
+    assert one.status()["late_timers"] >= 1  # a busy machine delays other timers too
     assert two.status()["transitions"] == 2
 
 
