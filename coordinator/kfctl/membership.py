@@ -144,6 +144,9 @@ async def enrol(ticket: Ticket, address: str, ignored: tuple[str, ...]) -> Membe
             raise readable(error, ticket.address) from error
     fleet = answer.fleet_address or host_port(ticket.host, paths.FLEET_PORT)
     who = Identity(key, answer.certificate, answer.authority or authority)
+    if not answer.member and enrolled() is None:
+        # An interrupted reset can leave another cluster's spec behind. Its term would fence this coordinator.
+        files.remove(paths.SPEC)
     _tell_agent(fleet)
     who.save(paths.IDENTITY)
     files.remove(paths.IDENTITY / _REQUEST_KEY)

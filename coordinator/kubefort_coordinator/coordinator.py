@@ -101,7 +101,7 @@ class Coordinator:
         self._since: dict[str, float] = {}
         self._depth = 0
         self._generations: dict[str, int] = {}
-        self._strays: dict[str, NodeSpec] = {}
+        self._strays: dict[str, tuple[int, NodeSpec | None]] = {}
         self._clients: dict[str, tuple[tuple[str, int], tuple[str, str]]] = {}
 
     def about(self, host: str) -> Changed:
@@ -225,16 +225,18 @@ class Coordinator:
             raise KubefortError(f"{name} has no desired state: there is no cluster")
         return spec
 
-    def meet(self, name: str, generation: int, held: NodeSpec | None) -> None:
-        """A host comes with the spec that it has. Raises Refused where another coordinator took our place.
+    def meet(self, name: str, term: int, generation: int, held: NodeSpec | None) -> None:
+        """Compare the term and generation in an agent's hello with the published spec.
 
-        One that begins anew, because it was reset by force while it was away, gets a newer one: an agent takes no
-        older. Where this coordinator was restored from a backup, and the host was changed since that was made, nobody
-        is led back to it unasked.
+        `held` is the host's spec, or None if it has none or it cannot be decoded. Fencing does not depend on it.
+        Raises Refused if the host has a higher term, which means that this coordinator has been superseded.
+
+        A host that rejoins after a forced reset gets a higher generation, because agents refuse a lower one. A host
+        that changed after the backup from which this coordinator was restored is marked as diverged, and gets no spec.
         """
         spec = self.spec(name)
         self._strays.pop(name, None)
-        if held is not None and held.term > spec.term:
+        if term > spec.term:
             raise Refused(
                 f"{name} follows a coordinator that was restored from a backup of this one, which is out of date",
                 "end this one: `systemctl disable --now kubefort-coordinator`",
@@ -242,8 +244,8 @@ class Coordinator:
         if spec.stage == "enrolled":
             if spec.generation < generation:
                 self._outnumber(name, generation)
-        elif held is not None and held.term < spec.term and held.generation > self.records.need_host(name).inherited:
-            self._strays[name] = held
+        elif term < spec.term and generation > self.records.need_host(name).inherited:
+            self._strays[name] = (generation, held)
             if not self.leads(name):
                 self.event(name, "RecordOutdated", f"waiting for {self.unsettled(name)}", warning=True)
 
@@ -255,16 +257,19 @@ class Coordinator:
         return name not in self._strays
 
     def strayed(self, name: str) -> list[str]:
-        """What a host that we do not lead has otherwise than our record."""
-        held = self._strays.get(name)
-        return changed_since(held, self.spec(name)) if held is not None else []
+        """Return the spec fields in which a diverged host differs, or ["spec"] if its spec cannot be decoded."""
+        if name not in self._strays:
+            return []
+        _, held = self._strays[name]
+        return ["spec"] if held is None else changed_since(held, self.spec(name))
 
     def overrule(self, name: str) -> None:
         """From now on our record counts for a host, but for what is all the newer where the host has it."""
-        held = self._strays.pop(name, None)
-        if held is not None:
-            self.update_host(name, **{field: getattr(held, field) for field in HELD})
-            self._outnumber(name, held.generation)
+        if name in self._strays:
+            generation, held = self._strays.pop(name)
+            if held is not None:
+                self.update_host(name, **{field: getattr(held, field) for field in HELD})
+            self._outnumber(name, generation)
 
     def _outnumber(self, name: str, generation: int) -> None:
         spec = self.spec(name)

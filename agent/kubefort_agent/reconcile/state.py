@@ -59,12 +59,18 @@ class SpecFile:
         self._reached = None
 
     def accept(self, spec: NodeSpec, own_name: str, *, bare: bool = False) -> bool:
-        """Keep a spec; False where it is the one we have. Raises Refused for an older one and for another host's.
+        """Store a spec and return whether it differs from the current one.
 
-        A `bare` host (nothing of a cluster on it) takes any generation: it may belong to a new cluster.
+        Raises Refused if the spec is for another host, or has a lower term or generation than the current one. A `bare`
+        host (one with no managed resources) accepts any term and generation, because it may be joining a new cluster.
         """
         if spec.node.name != own_name:
             raise Refused(f"a spec for the host {spec.node.name} came to {own_name}")
+        if self.spec is not None and spec.term < self.spec.term and not bare:
+            raise Refused(
+                f"the spec has term {spec.term}, but {own_name} follows a coordinator with term {self.spec.term}",
+                "stop the superseded coordinator: run `systemctl disable --now kubefort-coordinator` on its host",
+            )
         if spec.generation < self.generation and not bare:
             raise Refused(f"generation {spec.generation} came after {self.generation}: an older spec is not taken")
         _refuse_paths(spec)

@@ -189,6 +189,7 @@ class Link:
                 version=__version__,
                 protocol=PROTOCOL,
                 generation=held.generation if held else 0,
+                term=held.term if held else 0,
                 time=time.time(),
                 machine_id=report.status().facts.machine_id,
                 spec=encode(held) if held else b"",

@@ -123,10 +123,11 @@ class Fleet(FleetServiceServicer):
     def _meet(self, host: str, hello: wire.Hello) -> None:
         try:
             held = document.decode(hello.spec, NodeSpec, f"spec of {host}") if hello.spec else None
-        except InvalidInput:  # of another version of Kubefort
+        except InvalidInput as error:
+            LOG.warning("cannot decode the spec in an agent's hello", host=host, error=error.message)
             held = None
         try:
-            self._coordinator.meet(host, hello.generation, held)
+            self._coordinator.meet(host, hello.term, hello.generation, held)
         except Refused as error:
             if host not in self._strangers:
                 self._strangers.add(host)

@@ -140,6 +140,7 @@ class Hello(_message.Message):
     HOLDS_FIELD_NUMBER: _builtins.int
     CHECKS_FIELD_NUMBER: _builtins.int
     CHECKS_HEALTH_FIELD_NUMBER: _builtins.int
+    TERM_FIELD_NUMBER: _builtins.int
     version: _builtins.str
     protocol: _builtins.int
     generation: _builtins.int
@@ -154,6 +155,10 @@ class Hello(_message.Message):
     """It knows RunChecks."""
     checks_health: _builtins.bool
     """The agent supports CheckHealth."""
+    term: _builtins.int
+    """The term of the NodeSpec that the host has, or 0. It is outside the JSON so that a coordinator that cannot decode
+    the spec still learns that it has been superseded.
+    """
     def __init__(
         self,
         *,
@@ -166,10 +171,11 @@ class Hello(_message.Message):
         holds: _builtins.bool = ...,
         checks: _builtins.bool = ...,
         checks_health: _builtins.bool = ...,
+        term: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["checks", b"checks", "checks_health", b"checks_health", "generation", b"generation", "holds", b"holds", "machine_id", b"machine_id", "protocol", b"protocol", "spec", b"spec", "time", b"time", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["checks", b"checks", "checks_health", b"checks_health", "generation", b"generation", "holds", b"holds", "machine_id", b"machine_id", "protocol", b"protocol", "spec", b"spec", "term", b"term", "time", b"time", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

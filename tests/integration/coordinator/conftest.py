@@ -150,6 +150,7 @@ class Host:
         )
         if self.remembers and self.specs:
             hello.generation, hello.spec = self.specs[-1].generation, document.encode(self.specs[-1])
+            hello.term = self.specs[-1].term
         await call.write(fleet_pb2.ConnectRequest(hello=hello))
         async for answer in call:
             if answer.HasField("checks"):

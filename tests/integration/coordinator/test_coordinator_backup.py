@@ -3,8 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import time
 
+import grpc
+import pytest
+from kubefort import document
 from kubefort.model.operation import OverruleArguments, SnapshotArguments
+from kubefort.model.spec import NodeSpec
+from kubefort.v1 import fleet_pb2
 from kubefort_coordinator import sealing
 from kubefort_coordinator.backup import take_over
 from kubefort_coordinator.main import restore_backup, write_backup
@@ -58,3 +64,38 @@ async def test_a_host_that_was_away_takes_what_the_restored_one_has_changed_mean
     world.coordinator.update_host("w-1", ignored_checks=("Mem",))
     away.start()
     await world.until(lambda: away.specs[-1].ignored_checks == ("Mem",))
+
+
+def hello_with_undecodable_spec(term: int, generation: int) -> fleet_pb2.ConnectRequest:
+    spec = b'{"fieldOfANewerVersion": true}'
+    hello = fleet_pb2.Hello(protocol=1, time=time.time(), term=term, generation=generation, spec=spec)
+    return fleet_pb2.ConnectRequest(hello=hello)
+
+
+async def test_superseded_coordinator_is_fenced_even_if_it_cannot_decode_the_spec(running: Running) -> None:
+    await running.bootstrap()
+    host = running.world.host_named("w-1")
+    await host.stop()
+    async with host.stub() as stub:
+        call = stub.Connect()
+        await call.write(hello_with_undecodable_spec(term=1, generation=1))
+        with pytest.raises(grpc.aio.AioRpcError):
+            await call.read()
+    assert "CoordinatorReplaced" in [event.reason for event in await events(running)]
+
+
+async def test_restored_coordinator_withholds_its_spec_if_it_cannot_decode_a_newer_one(running: Running) -> None:
+    world = running.world
+    await running.bootstrap()
+    host = world.host_named("w-1")
+    await host.stop()
+    await world.stop()
+    await asyncio.to_thread(take_over, world.folder / "state", "127.0.0.1")
+    await world.start()
+    async with host.stub() as stub:
+        call = stub.Connect()
+        await call.write(hello_with_undecodable_spec(term=0, generation=500))
+        await world.until(lambda: world.coordinator.strayed("w-1") == ["spec"])
+        await running.start("overrule", OverruleArguments("w-1"))
+        first = document.decode((await call.read()).spec, NodeSpec, "spec")
+    assert first.generation == 501

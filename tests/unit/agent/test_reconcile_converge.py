@@ -189,6 +189,16 @@ def test_specs_of_others_and_of_yesterday_are_refused(tmp_path: Path) -> None:
     assert specs.accept(stage(generation=1), "n1", bare=True)
 
 
+def test_spec_with_a_lower_term_is_refused_unless_the_host_is_bare(tmp_path: Path) -> None:
+    SpecFile(tmp_path / "spec.json").accept(stage(generation=3, term=7), "n1")
+    specs, superseded = SpecFile(tmp_path / "spec.json"), stage(generation=9, term=6)
+    with pytest.raises(Refused):
+        specs.accept(superseded, "n1")
+    assert specs.spec == SpecFile(tmp_path / "spec.json").spec == stage(generation=3, term=7)
+    assert specs.accept(stage(generation=4, term=8), "n1")
+    assert specs.accept(superseded, "n1", bare=True)
+
+
 async def test_images_go_only_when_what_replaces_them_is_there(host: Host, tmp_path: Path) -> None:
     await host.containerd.images()
     new = File(Path("/etc/new"), b"")

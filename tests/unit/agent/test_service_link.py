@@ -27,7 +27,7 @@ from kubefort_agent.service.supplies import RemoteSupplies
 from tests.unit.components.specs import W1, make_spec
 
 SPEC = NodeSpec(4, Cluster("v1.36.2"), Node("n1", "192.0.2.1", "worker"), "prepared")
-HELD = msgspec.structs.replace(SPEC, generation=3)
+HELD = msgspec.structs.replace(SPEC, generation=3, term=7)
 
 
 class Coordinator(fleet_pb2_grpc.FleetServiceServicer):
@@ -43,7 +43,7 @@ class Coordinator(fleet_pb2_grpc.FleetServiceServicer):
 
     async def Connect(self, requests: Any, context: Any) -> AsyncIterator[fleet_pb2.ConnectResponse]:
         hello = await requests.__anext__()
-        self.heard.put_nowait(hello.hello.generation)
+        self.heard.put_nowait((hello.hello.term, hello.hello.generation))
         yield fleet_pb2.ConnectResponse(spec=encode(SPEC))
         async for request in requests:
             if request.WhichOneof("message") == "status":
@@ -122,7 +122,7 @@ async def test_hello_spec_status_and_events(coordinator: tuple[Coordinator, str]
     task = asyncio.ensure_future(link.run())
     try:
         assert await within(20, specs.get()) == SPEC
-        assert await within(20, service.heard.get()) == 3
+        assert await within(20, service.heard.get()) == (7, 3)
         assert isinstance(await within(20, service.heard.get()), NodeStatus)
         report.event("DriftRepaired", "a file")
         heard = await within(20, service.heard.get())
@@ -144,10 +144,10 @@ async def test_another_identity_on_disk_means_another_stream(
     link = await running((address,), report, tmp_path, lambda spec: None)
     task = asyncio.ensure_future(link.run())
     try:
-        assert await within(20, service.heard.get()) == 3
+        assert await within(20, service.heard.get()) == (7, 3)
         (tmp_path / "tls.crt").write_text("another")
         report.changed.set()
-        while await within(20, service.heard.get()) != 3:
+        while await within(20, service.heard.get()) != (7, 3):
             pass
     finally:
         task.cancel()
@@ -256,7 +256,7 @@ async def test_a_coordinator_that_was_restored_is_found_on_a_control_plane(
     link = Link(lambda: known, tmp_path, report, lambda _: None, lambda: HELD, no_log, elsewhere=lambda: (address,))
     task = asyncio.create_task(link.run())
     try:
-        assert await within(60, service.heard.get()) == 3
+        assert await within(60, service.heard.get()) == (7, 3)
     finally:
         task.cancel()
 

@@ -142,7 +142,7 @@ def held(coordinator: Coordinator, **changes: object) -> NodeSpec:
 def test_a_host_that_only_has_newer_snapshots_follows_and_keeps_them(next_: Coordinator) -> None:
     copies = (Artifact("snapshot", "s", "0" * 64, 1),)
     next_.publish()
-    next_.meet("cp1", 50, held(next_, generation=50, snapshots=copies, term=0))
+    next_.meet("cp1", 0, 50, held(next_, generation=50, snapshots=copies, term=0))
     assert next_.leads("cp1")
     assert next_.spec("cp1").generation > 50
     assert next_.spec("cp1").snapshots == copies
@@ -153,13 +153,13 @@ def test_a_host_that_was_changed_since_is_not_led_back_unasked(next_: Coordinato
     next_.publish()
     newer = Cluster("v1.37.0")
     theirs = held(next_, generation=generation, cluster=newer, term=0)
-    next_.meet("cp1", generation, theirs)
+    next_.meet("cp1", 0, generation, theirs)
     assert not next_.leads("cp1")
     assert "(cluster), and keeps what it has; `kfctl coordinator overrule cp1`" in next_.records.events()[-1][1].message
     next_.update_cluster(cluster=newer)
     assert next_.leads("cp1"), "the record says the same now"
 
-    next_.meet("cp1", generation, msgspec.structs.replace(theirs, cluster=Cluster("v1.38.0")))
+    next_.meet("cp1", 0, generation, msgspec.structs.replace(theirs, cluster=Cluster("v1.38.0")))
     next_.overrule("cp1")
     assert next_.leads("cp1")
     assert next_.spec("cp1").generation > generation
@@ -168,4 +168,4 @@ def test_a_host_that_was_changed_since_is_not_led_back_unasked(next_: Coordinato
 def test_the_former_coordinator_is_told_that_it_was_replaced(former: Coordinator, next_: Coordinator) -> None:
     next_.publish()
     with pytest.raises(Refused, match="restored from a backup of this one"):
-        former.meet("cp1", 3, next_.spec("cp1"))
+        former.meet("cp1", next_.spec("cp1").term, 3, next_.spec("cp1"))

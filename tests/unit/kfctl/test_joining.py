@@ -63,6 +63,7 @@ def calls(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[tuple[str, bo
         pass
 
     monkeypatch.setattr(paths, "IDENTITY", tmp_path / "identity")
+    monkeypatch.setattr(paths, "SPEC", tmp_path / "spec.json")
     monkeypatch.setattr(paths, "RUN", tmp_path / "run")
     monkeypatch.setattr(paths, "KUBERNETES", tmp_path / "kubernetes")
     monkeypatch.setattr(paths, "ETCD_DATA", tmp_path / "etcd")
@@ -108,6 +109,14 @@ async def test_the_coordinator_hears_whether_the_host_has_something_of_a_cluster
     fake.states = [operation("succeeded")]
     await join(wish(coordinator), 30, "text")
     assert fake.requests("Enrol")[0].bare is (there == "")
+
+
+async def test_joining_a_new_cluster_discards_a_leftover_spec_and_its_term(
+    coordinator: Running, fake: FakeCoordinator, calls: list[tuple[str, bool]], capsys: pytest.CaptureFixture[str]
+) -> None:
+    paths.SPEC.write_text('{"term": 7}')
+    fake.states = [operation("succeeded")]
+    assert not paths.SPEC.exists()
 
 
 async def test_the_same_join_twice_enrols_once(
