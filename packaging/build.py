@@ -19,9 +19,10 @@ from pathlib import Path
 
 from click.testing import CliRunner
 from kfctl.main import cli
-from kubefort import __version__, files
+from kubefort import __version__
 from kubefort.errors import KubefortError
-from kubefort.run import run
+from kubefort.system import files
+from kubefort.system.process import run
 
 from pages import manual
 from wheels import third_party

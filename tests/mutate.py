@@ -48,10 +48,10 @@ class Core(NamedTuple):
 CORES = (
     Core("VRRP codec", "agent/kubefort_agent/vip/codec.py", "vip/test_vip_codec.py"),
     Core("VRRP state machine", "agent/kubefort_agent/vip/machine.py", "vip/test_vip_machine*.py"),
-    Core("quorum guard", "coordinator/kubefort_coordinator/etcd/quorum.py", "kubernetes/test_quorum_guard.py"),
-    Core("versions", "proto/kubefort/kubeadm/versions.py", "components/test_kubeadm_[uv]*.py"),
+    Core("quorum guard", "coordinator/kubefort_coordinator/clients/etcd/quorum.py", "kubernetes/test_quorum_guard.py"),
+    Core("versions", "proto/kubefort/model/versions.py", "components/test_kubeadm_[uv]*.py"),
     Core("skew", "proto/kubefort/kubeadm/upgrades.py", "components/test_kubeadm_upgrades.py"),
-    Core("phase runner", "coordinator/kubefort_coordinator/operations/runner.py", "coordinator/*_runner*.py"),
+    Core("phase runner", "coordinator/kubefort_coordinator/engine/runner.py", "coordinator/*_runner*.py"),
     Core("resources' diffs", "agent/kubefort_agent/resources/*.py", "agent/test_resource_*.py", "diff"),
 )
 

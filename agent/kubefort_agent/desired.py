@@ -6,15 +6,15 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from kubefort.document import encode
-from kubefort.etcd.restore import TOOLS
 from kubefort.kubeadm.addresses import local_api
 from kubefort.kubeadm.certificates import AUTHORITY_FILES, certificates
-from kubefort.kubeadm.keys import SIGNING
 from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS, PROXY
+from kubefort.kubeadm.run_modes import run_modes, runs_proxy
+from kubefort.model.document import encode
+from kubefort.model.keys import SIGNING
 from kubefort.model.spec import NodeSpec, Stage, minor_of
-from kubefort.paths import ETCD_DATA, KUBERNETES, PKI
-from kubefort.runmodes import run_modes, runs_proxy
+from kubefort.system.etcdutl import TOOLS
+from kubefort.system.paths import ETCD_DATA, KUBERNETES, PKI
 
 from kubefort_agent.components import Context, component
 from kubefort_agent.components.coordinator import coordinator
@@ -23,8 +23,8 @@ from kubefort_agent.components.kube_apiserver import ENCRYPTION_CONFIG
 from kubefort_agent.components.kubelet import api_server, digest, kubelet
 from kubefort_agent.components.probes import Probe, probes
 from kubefort_agent.components.runtime import pod_network, runtime
+from kubefort_agent.components.self_upgrade import on_trial
 from kubefort_agent.components.stagger import stagger
-from kubefort_agent.components.trial import on_trial
 from kubefort_agent.components.vip import VipConfig
 from kubefort_agent.host.facts import HostFacts
 from kubefort_agent.resources import (

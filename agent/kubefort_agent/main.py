@@ -7,8 +7,9 @@ import asyncio
 import sys
 from pathlib import Path
 
-from kubefort import __version__, log, paths
+from kubefort import __version__
 from kubefort.errors import KubefortError
+from kubefort.system import log, paths
 
 
 def main(arguments: list[str] | None = None) -> int:
@@ -68,13 +69,13 @@ async def _plan(root: Path) -> int:
 
 
 async def _health(root: Path) -> int:
-    from kubefort.document import encode
+    from kubefort.model.document import encode
 
     from kubefort_agent import desired
     from kubefort_agent.host import Host
     from kubefort_agent.reconcile.healthcheck import check_components
-    from kubefort_agent.reconcile.lastwords import LastWords
     from kubefort_agent.reconcile.state import SpecFile
+    from kubefort_agent.reconcile.termination_log import LastWords
 
     spec = SpecFile(Host(root).path(paths.SPEC)).spec
     conditions = await check_components(spec, desired.probes(spec), root) if spec else ()

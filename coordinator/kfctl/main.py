@@ -8,9 +8,9 @@ import os
 from pathlib import Path
 
 import click
-from kubefort import paths
+from kubefort.system import paths
 
-from kfctl.lazy import Program
+from kfctl.cli.lazy_group import Program
 
 COMMANDS = {
     "init": "Make a cluster; run on its first control-plane host.",

@@ -9,15 +9,18 @@ import signal
 import sys
 from pathlib import Path
 
-from kubefort import files, identity, log, paths
 from kubefort.errors import InvalidInput, KubefortError, Refused
-from kubefort.notify import notify, watchdog
-from kubefort.signing import load_request
+from kubefort.pki import identity
+from kubefort.pki.ca import load_request
+from kubefort.system import files, log, paths
+from kubefort.system.sd_notify import notify, watchdog
 
-from kubefort_coordinator import backup, sealing, snapshots
-from kubefort_coordinator.coordinator import Coordinator
-from kubefort_coordinator.records import OperatorRecord, Settings
-from kubefort_coordinator.tenure import Tenure
+from kubefort_coordinator.cluster import snapshots
+from kubefort_coordinator.context import Coordinator
+from kubefort_coordinator.daemon import backup
+from kubefort_coordinator.daemon.leadership import Tenure
+from kubefort_coordinator.state.records import OperatorRecord, Settings
+from kubefort_coordinator.util import encryption
 
 
 def parser() -> argparse.ArgumentParser:
@@ -55,7 +58,7 @@ def restore_backup(folder: Path, file: Path, secret: str, address: str) -> str:
         content = file.read_bytes()
     except OSError as error:
         raise InvalidInput(f"{file}: {error.strerror}", "name a file that `kfctl coordinator backup` wrote") from error
-    backup.unpack(sealing.unlock(content, secret), folder)
+    backup.unpack(encryption.unlock(content, secret), folder)
     return backup.take_over(folder, address)
 
 

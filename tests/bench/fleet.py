@@ -18,12 +18,12 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
-from kubefort import log
-from kubefort.identity import Identity
 from kubefort.model.operation import GateSettings, UpgradeArguments
-from kubefort_coordinator.coordinator import Coordinator
+from kubefort.pki.identity import Identity
+from kubefort.system import log
+from kubefort_coordinator.context import Coordinator
+from kubefort_coordinator.daemon.server import Server
 from kubefort_coordinator.main import setup
-from kubefort_coordinator.server import Server
 
 from tests.fleet.agents import MadeUpFleet
 from tests.fleet.cluster import NEW, OLD, fakes, names, populate

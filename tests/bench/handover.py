@@ -15,8 +15,8 @@ from pathlib import Path
 
 from kubefort.errors import KubefortError
 from kubefort_agent.host.hold import held
-from kubefort_coordinator.etcd.client import EtcdClient
-from kubefort_coordinator.holds import UNDER_WAY_S
+from kubefort_coordinator.agents.traffic_pause import UNDER_WAY_S
+from kubefort_coordinator.clients.etcd.client import EtcdClient
 
 from tests.integration.clients.members import Members
 from tests.integration.clients.processes import eventually

@@ -5,8 +5,8 @@ from __future__ import annotations
 import secrets
 from dataclasses import dataclass
 
-from kubefort.kubeadm.versions import parse, rules
-from kubefort_coordinator.kubernetes.objects.coredns import corefile
+from kubefort.model.versions import parse, rules
+from kubefort_coordinator.clients.kubernetes.objects.coredns import corefile
 
 from tests.bench import keepalived
 from tests.lab import Host, bundle, each

@@ -17,9 +17,9 @@ import tempfile
 import time
 from pathlib import Path
 
-from kfctl import operator
-from kubefort import log
-from kubefort.waiting import within
+from kfctl.api import credentials
+from kubefort.system import log
+from kubefort.system.retry import within
 
 from tests.cluster.operator import packages
 from tests.integration.coordinator.running import serving
@@ -78,7 +78,7 @@ async def measure(folder: Path, rounds: int) -> dict[str, list[float]]:
     found: dict[str, list[float]] = {name: [] for name in GOALS}
     async with serving(folder) as running:
         await running.bootstrap()
-        operator.save(config, operator.admitted(running.world.fleet_address, running.world.operator))
+        credentials.save(config, credentials.admitted(running.world.fleet_address, running.world.operator))
         identity = running.world.hosts[0].identity
         assert identity is not None
         identity.save(root / "var/lib/kubefort/identity")

@@ -54,8 +54,8 @@ class Halts(Deaths):
 
 def around_journal_entries(deaths: Deaths) -> None:
     """An entry is made when it is committed, which may be later than it was written."""
-    from kubefort_coordinator.records import OperationRecord, Records
-    from kubefort_coordinator.store.sqlite import SqliteStore
+    from kubefort_coordinator.state.records import OperationRecord, Records
+    from kubefort_coordinator.state.store.sqlite import SqliteStore
 
     write, begin = Records.put_operation, SqliteStore.transaction
     written: list[str] = []

@@ -7,7 +7,8 @@ import sys
 import tempfile
 from pathlib import Path
 
-from kubefort import __version__, files
+from kubefort import __version__
+from kubefort.system import files
 
 from tests.cluster.operator import PACKAGES, REPOSITORY, packages
 from tests.lab.shell import run

@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from kubefort_coordinator.kubernetes.client import KubernetesClient
+from kubefort_coordinator.clients.kubernetes.client import KubernetesClient
 
 from tests.integration.clients.authority import Authority
 from tests.integration.clients.processes import etcd_argv, eventually, free_ports, program

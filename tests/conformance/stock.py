@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import yaml
-from kubefort.kubeadm.versions import parse, rules
+from kubefort.model.versions import parse, rules
 
 from tests.lab.artifacts import every_minor, programs
 from tests.lab.shell import run

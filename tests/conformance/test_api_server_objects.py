@@ -13,11 +13,11 @@ import yaml
 from kubefort.errors import Unavailable
 from kubefort.model.cluster import Taint
 from kubefort.model.spec import Node
-from kubefort.run import run
-from kubefort_coordinator.kubernetes.client import ApiError
-from kubefort_coordinator.kubernetes.install import install
-from kubefort_coordinator.kubernetes.marking import mark_node
-from kubefort_coordinator.kubernetes.objects import addon_objects, cluster_objects
+from kubefort.system.process import run
+from kubefort_coordinator.clients.kubernetes.client import ApiError
+from kubefort_coordinator.clients.kubernetes.install import install
+from kubefort_coordinator.clients.kubernetes.node_labels import mark_node
+from kubefort_coordinator.clients.kubernetes.objects import addon_objects, cluster_objects
 
 from tests.conformance import sample
 from tests.conformance.api_server import ApiServer, api_server

@@ -14,8 +14,8 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from kubefort.kubeadm.certificates import AUTHORITY_COMMON_NAMES, AUTHORITY_FILES, certificates
 from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS
 from kubefort.model.spec import NodeSpec
-from kubefort.paths import KUBELET, KUBERNETES, MANIFESTS, PKI
-from kubefort.signing import AUTHORITY_LIFE, LIFE
+from kubefort.pki.ca import AUTHORITY_LIFE, LIFE
+from kubefort.system.paths import KUBELET, KUBERNETES, MANIFESTS, PKI
 from kubefort_agent import desired
 from kubefort_agent.host.facts import HostFacts
 from kubefort_agent.resources import File, Kubeconfig, StaticPod

@@ -13,7 +13,7 @@ from kubefort_agent import desired
 from kubefort_agent.host import Host, Supplies
 from kubefort_agent.host.facts import HostFacts
 from kubefort_agent.resources import CertificateFiles, Kubeconfig, Secret
-from kubefort_coordinator.pki import Pki
+from kubefort_coordinator.pki.keystore import Pki
 
 from tests.conformance.stock import Stock
 from tests.lab.artifacts import programs

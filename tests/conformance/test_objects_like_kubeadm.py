@@ -8,9 +8,9 @@ from typing import Any
 
 import yaml
 from kubefort.kubeadm.certificates import AUTHORITY_FILES
-from kubefort.kubeadm.versions import parse, rules
 from kubefort.model.spec import NodeSpec
-from kubefort_coordinator.kubernetes.objects import addon_objects, cluster_objects
+from kubefort.model.versions import parse, rules
+from kubefort_coordinator.clients.kubernetes.objects import addon_objects, cluster_objects
 
 from tests.conformance.compare import differences, pruned, without
 from tests.conformance.deliberate import expected

@@ -8,7 +8,7 @@ import subprocess
 import msgspec
 import pytest
 from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS
-from kubefort.kubeadm.removed import REMOVED_FLAGS
+from kubefort.model.removed_flags import REMOVED_FLAGS
 from kubefort.model.spec import NodeSpec
 from kubefort_agent.components import Context, component
 from kubefort_agent.components.kubelet import flags

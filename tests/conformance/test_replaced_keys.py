@@ -16,8 +16,8 @@ import msgspec
 import pytest
 from kubefort.errors import Unavailable
 from kubefort.kubeadm.certificates import certificates
-from kubefort.kubeadm.keys import SECRETS, STEPS, KeyStep
 from kubefort.model.cluster import Cluster
+from kubefort.model.keys import SECRETS, STEPS, KeyStep
 from kubefort.model.operation import RotateArguments
 from kubefort.model.spec import EtcdMembership, NodeSpec
 from kubefort.model.status import Facts
@@ -26,13 +26,13 @@ from kubefort_agent.components import Context, component
 from kubefort_agent.host import Host, Supplies
 from kubefort_agent.host.facts import HostFacts
 from kubefort_agent.resources import CertificateFiles, Kubeconfig, Resource, Secret
-from kubefort_coordinator.coordinator import Coordinator
-from kubefort_coordinator.kubernetes.client import KubernetesClient
-from kubefort_coordinator.operations import rotate
-from kubefort_coordinator.phases import DONE, Phase
-from kubefort_coordinator.phases import keyreaders as readers
-from kubefort_coordinator.phases.keys import CompleteRotation, RecordKeyStep
-from kubefort_coordinator.records import ClusterRecord, HostRecord, Settings
+from kubefort_coordinator.clients.kubernetes.client import KubernetesClient
+from kubefort_coordinator.context import Coordinator
+from kubefort_coordinator.engine.phase import DONE, Phase
+from kubefort_coordinator.operations.certs import rotate
+from kubefort_coordinator.operations.certs import rotate_workloads as readers
+from kubefort_coordinator.operations.certs.rotate_hosts import CompleteRotation, RecordKeyStep
+from kubefort_coordinator.state.records import ClusterRecord, HostRecord, Settings
 
 from tests.conformance import sample
 from tests.integration.clients.processes import Process, eventually, free_ports

@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator
 from typing import Any
 
 import pytest
-from kubefort_coordinator.kubernetes import apis, metrics, workloads
+from kubefort_coordinator.clients.kubernetes import apis, metrics, workloads
 
 from tests.conformance.api_server import ApiServer, api_server
 from tests.lab.artifacts import CURRENT, OLDEST

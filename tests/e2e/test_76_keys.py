@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 import yaml
-from kubefort.signing import made_before
+from kubefort.pki.ca import made_before
 
 from tests.cluster import checks
 from tests.cluster.load import Load

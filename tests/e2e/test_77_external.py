@@ -8,8 +8,8 @@ import threading
 from collections.abc import Iterator
 
 import pytest
-from kubefort import identity, signing
 from kubefort.kubeadm.certificates import Certificate
+from kubefort.pki import ca, identity
 
 from tests.cluster import checks
 from tests.cluster.operator import Operator
@@ -27,7 +27,7 @@ def start_etcd(host: Host, authority: Outside) -> str:
     """Its URL."""
     key, url = identity.new_key(), f"https://{host.address}:2379"
     wanted = Certificate("etcd", "etcd", "etcd", (), ("server", "client"), (), (host.address,))
-    pems = {"key": key, "cert": authority.sign(signing.request_for(key, wanted)), "trusted-ca": authority.chain}
+    pems = {"key": key, "cert": authority.sign(ca.request_for(key, wanted)), "trusted-ca": authority.chain}
     for name, pem in pems.items():
         host.write(f"/root/{name}", pem)
     host.put(bundle.ensure(OLD) / "bin/etcd", "/usr/local/bin/etcd", 0o755)

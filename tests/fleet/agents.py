@@ -13,12 +13,12 @@ from pathlib import Path
 from typing import NoReturn
 from unittest import mock
 
-from kubefort import paths
 from kubefort.errors import KubefortError
-from kubefort.identity import Identity
 from kubefort.model.log import LogQuery
 from kubefort.model.spec import NodeSpec
 from kubefort.model.status import Check
+from kubefort.pki.identity import Identity
+from kubefort.system import paths
 from kubefort_agent.components.probes import Probe
 from kubefort_agent.host import Host
 from kubefort_agent.host.facts import HostFacts

@@ -5,14 +5,14 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from kubefort import identity
-from kubefort.identity import Identity
 from kubefort.model.cluster import Cluster
 from kubefort.model.spec import EtcdMembership
 from kubefort.model.status import Facts
-from kubefort_coordinator.coordinator import Coordinator
-from kubefort_coordinator.etcd.client import Member
-from kubefort_coordinator.records import ClusterRecord, HostRecord
+from kubefort.pki import identity
+from kubefort.pki.identity import Identity
+from kubefort_coordinator.clients.etcd.client import Member
+from kubefort_coordinator.context import Coordinator
+from kubefort_coordinator.state.records import ClusterRecord, HostRecord
 
 from tests.integration.coordinator.fakes import FakeKubernetes, Fakes, bundle
 

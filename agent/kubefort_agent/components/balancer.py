@@ -5,7 +5,7 @@ from __future__ import annotations
 from kubefort.errors import InvalidInput
 from kubefort.kubeadm.names import BALANCER_IMAGES, BALANCERS
 from kubefort.model.spec import Balancer, BalancerProgram
-from kubefort.paths import PKI
+from kubefort.system.paths import PKI
 
 from kubefort_agent.components.component import Component, Context, HttpCheck, Mount
 from kubefort_agent.resources import LiveFile

@@ -8,9 +8,9 @@ from pathlib import Path
 from typing import Literal
 
 from kubefort.errors import InvalidInput
-from kubefort.kubeadm.versions import Rules, parse, rules
 from kubefort.model.cluster import ComponentSettings
 from kubefort.model.spec import Artifact, NodeSpec
+from kubefort.model.versions import Rules, parse, rules
 
 from kubefort_agent.host.facts import HostFacts
 from kubefort_agent.resources import Resource

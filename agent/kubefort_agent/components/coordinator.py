@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from kubefort.coordinators import Coordinators
-from kubefort.document import encode
 from kubefort.kubeadm.addresses import host_port
+from kubefort.model.coordinators import Coordinators
+from kubefort.model.document import encode
 from kubefort.model.spec import NodeSpec
-from kubefort.paths import COORDINATORS, PKI
+from kubefort.system.paths import COORDINATORS, PKI
 
 from kubefort_agent.components.etcd import CLIENT_PORT
 from kubefort_agent.resources import BundleCopy, CoordinatorUnit, File, Resource, Secret

@@ -5,9 +5,9 @@ from __future__ import annotations
 from kubefort.errors import InvalidInput
 from kubefort.kubeadm.addresses import host_port
 from kubefort.kubeadm.names import PORTS
-from kubefort.kubeadm.versions import etcd_rules
 from kubefort.model.spec import Node
-from kubefort.paths import ETCD_DATA, PKI
+from kubefort.model.versions import etcd_rules
+from kubefort.system.paths import ETCD_DATA, PKI
 
 from kubefort_agent.components.component import Component, Context, HttpCheck, Mount, arguments
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 from pathlib import Path
 
 from kubefort.kubeadm.addresses import API_PORT, host_port
-from kubefort.paths import KUBERNETES, PKI
+from kubefort.system.paths import KUBERNETES, PKI
 
-from kubefort_agent.components.authorities import authority_mounts
+from kubefort_agent.components.ca import authority_mounts
 from kubefort_agent.components.component import Component, Context, HttpCheck, Mount, arguments
 from kubefort_agent.components.etcd import CLIENT_PORT, loopback_of
 

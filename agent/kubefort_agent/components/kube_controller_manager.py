@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from kubefort.kubeadm.keys import SIGNING
 from kubefort.kubeadm.names import PORTS
-from kubefort.paths import KUBERNETES, PKI
+from kubefort.model.keys import SIGNING
+from kubefort.system.paths import KUBERNETES, PKI
 
-from kubefort_agent.components.authorities import authority_mounts
+from kubefort_agent.components.ca import authority_mounts
 from kubefort_agent.components.component import Component, Context, HttpCheck, Mount, arguments
 
 (PORT,) = PORTS["kube-controller-manager"]

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from kubefort.kubeadm.names import PROXY, PROXY_PORTS
 from kubefort.kubeadm.proxy import proxy_configuration
-from kubefort.paths import KUBERNETES
+from kubefort.system.paths import KUBERNETES
 
 from kubefort_agent.components.component import Component, Context, HttpCheck, Mount, arguments
 from kubefort_agent.components.kubelet import document

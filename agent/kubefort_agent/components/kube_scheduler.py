@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from kubefort.kubeadm.names import PORTS
-from kubefort.paths import KUBERNETES
+from kubefort.system.paths import KUBERNETES
 
 from kubefort_agent.components.component import Component, Context, HttpCheck, Mount, arguments
 

@@ -15,7 +15,7 @@ import yaml
 from kubefort.kubeadm.addresses import dns_address, endpoint, local_api, node_api
 from kubefort.kubeadm.certificates import certificate
 from kubefort.model.cluster import Taint
-from kubefort.paths import CONFIG, KUBELET, KUBERNETES, MANIFESTS, PKI
+from kubefort.system.paths import CONFIG, KUBELET, KUBERNETES, MANIFESTS, PKI
 
 from kubefort_agent.components.component import Context
 from kubefort_agent.components.patch import merge

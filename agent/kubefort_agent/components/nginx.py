@@ -7,7 +7,7 @@ from pathlib import Path
 
 from kubefort.kubeadm.addresses import host_port
 from kubefort.model.spec import Balancer
-from kubefort.paths import KUBERNETES
+from kubefort.system.paths import KUBERNETES
 
 from kubefort_agent.components.balancer import STATUS_PORT, address, balancer, wanted
 from kubefort_agent.components.component import Component, Context

@@ -7,9 +7,9 @@ from pathlib import Path
 
 from kubefort.kubeadm.addresses import host_port, local_api
 from kubefort.kubeadm.names import PORTS, PROXY, PROXY_PORTS
+from kubefort.kubeadm.run_modes import runs_proxy
 from kubefort.model.spec import NodeSpec
-from kubefort.paths import PKI
-from kubefort.runmodes import runs_proxy
+from kubefort.system.paths import PKI
 
 from kubefort_agent.components.balancer import STATUS_PORT
 from kubefort_agent.components.etcd import METRICS_PORT, loopback_of

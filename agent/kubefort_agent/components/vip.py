@@ -5,12 +5,13 @@ from __future__ import annotations
 from dataclasses import dataclass
 from pathlib import Path
 
-from kubefort import files, vipfile
 from kubefort.kubeadm.addresses import host_port, local_api
 from kubefort.kubeadm.names import BALANCERS
+from kubefort.model import vip as vipfile
 from kubefort.model.cluster import VirtualIP
 from kubefort.model.spec import NodeSpec
-from kubefort.paths import PKI
+from kubefort.system import files
+from kubefort.system.paths import PKI
 
 from kubefort_agent.host import Host
 from kubefort_agent.host.netlink import interface_of

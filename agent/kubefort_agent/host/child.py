@@ -13,7 +13,7 @@ from collections.abc import Callable
 from typing import Any
 
 from kubefort.errors import KubefortError
-from kubefort.run import CommandFailed, Dialogue
+from kubefort.system.process import CommandFailed, Dialogue
 
 LINGERS_S = 20.0
 """How long a child waits for more: what was just made is looked at again soon, and each start costs 0.2 s."""

@@ -12,8 +12,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from kubefort.errors import KubefortError
-from kubefort.paths import ARTIFACTS, ETCD_DATA, KUBERNETES
-from kubefort.run import CommandFailed, run
+from kubefort.system.paths import ARTIFACTS, ETCD_DATA, KUBERNETES
+from kubefort.system.process import CommandFailed, run
 
 from kubefort_agent.host import etcdcopies, firewall, hold
 

@@ -10,7 +10,7 @@ from datetime import datetime
 from pathlib import Path
 
 from kubefort.errors import KubefortError
-from kubefort.run import run
+from kubefort.system.process import run
 
 from kubefort_agent.host import processes
 from kubefort_agent.host.digest import fingerprint

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from kubefort.errors import KubefortError, Unavailable
 from kubefort.model.log import LogLine, LogQuery
-from kubefort.run import run as run_program
+from kubefort.system.process import run as run_program
 
 from kubefort_agent.host.digest import fingerprint
 from kubefort_agent.host.loglines import Log, in_thread, moment, portions

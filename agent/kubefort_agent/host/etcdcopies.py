@@ -7,8 +7,8 @@ import os
 import time
 from pathlib import Path
 
-from kubefort import files
 from kubefort.errors import KubefortError
+from kubefort.system import files
 
 MARKER = "kubefort-membership"
 SCRATCH = ".kubefort-restore"

@@ -13,8 +13,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from kubefort.model.status import Facts
-from kubefort.paths import KUBELET
-from kubefort.run import CommandFailed, run
+from kubefort.system.paths import KUBELET
+from kubefort.system.process import CommandFailed, run
 
 CAP_SYS_RESOURCE = 24
 

@@ -9,7 +9,7 @@ import struct
 from collections.abc import Callable, Iterable
 from pathlib import Path
 
-from kubefort import log
+from kubefort.system import log
 
 ATTRIB, CLOSE_WRITE, MOVED_FROM, MOVED_TO, CREATE, DELETE, ONLYDIR = 0x4, 0x8, 0x40, 0x80, 0x100, 0x200, 0x1000000
 """linux/inotify.h"""

@@ -6,7 +6,7 @@ import ipaddress
 import itertools
 from collections.abc import Iterable
 
-from kubefort.run import CommandFailed, run
+from kubefort.system.process import CommandFailed, run
 
 NAT = "KUBEFORT-POSTROUTING"
 FORWARD = "KUBEFORT-FORWARD"

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import AsyncIterator
 
-from kubefort.run import run
+from kubefort.system.process import run
 
 MOST_MS = 1300
 """Then the kernel lets go by itself, whatever became of us. TCP tries again after 0.2, 0.6 and 1.4 s: sooner than an

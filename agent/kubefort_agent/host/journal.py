@@ -8,7 +8,7 @@ from collections.abc import AsyncGenerator
 
 import msgspec
 from kubefort.model.log import LogLine, LogQuery
-from kubefort.run import run, stream
+from kubefort.system.process import run, stream
 
 from kubefort_agent.host.loglines import LONGEST, Log
 

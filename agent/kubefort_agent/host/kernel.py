@@ -5,7 +5,7 @@ from __future__ import annotations
 import platform
 from pathlib import Path
 
-from kubefort.run import CommandFailed, run
+from kubefort.system.process import CommandFailed, run
 
 
 def sysctl_path(name: str, root: Path) -> Path:

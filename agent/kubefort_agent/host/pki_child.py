@@ -10,9 +10,9 @@ from cryptography import x509
 from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives import serialization
 from cryptography.x509.oid import NameOID
-from kubefort import identity, signing
 from kubefort.errors import KubefortError
 from kubefort.kubeadm.certificates import Certificate
+from kubefort.pki import ca, identity
 
 from kubefort_agent.host.child import serve
 
@@ -23,7 +23,7 @@ def key_and_request(wanted: Certificate, algorithm: str) -> tuple[str, str]:
     pem = serialization.load_pem_private_key(key.encode(), None).private_bytes(
         serialization.Encoding.PEM, serialization.PrivateFormat.TraditionalOpenSSL, serialization.NoEncryption()
     )
-    return pem.decode(), signing.request_for(key, wanted)
+    return pem.decode(), ca.request_for(key, wanted)
 
 
 def sign(request: str, authority: str, key: str, wanted: Certificate) -> str:
@@ -39,14 +39,14 @@ def sign(request: str, authority: str, key: str, wanted: Certificate) -> str:
             f"it is {now:%Y-%m-%d} by this host's clock, and {signer.subject.rfc4514_string()} lives from "
             f"{begins:%Y-%m-%d} to {ends:%Y-%m-%d}: nothing is signed with it"
         )
-    return signing.Authority(authority, key).sign(
+    return ca.Authority(authority, key).sign(
         request,
         wanted.common_name,
         wanted.organizations,
         wanted.usages,
         wanted.dns_names,
         wanted.ip_addresses,
-        min(signing.LIFE, ends - now),
+        min(ca.LIFE, ends - now),
     )
 
 
@@ -92,7 +92,7 @@ def faults(pem: bytes, key: bytes, authority: bytes, wanted: Certificate, share:
     lines += _wrong_names(found, wanted)
     if life_left(pem) < share:
         lines.append(f"ends at {found.not_valid_after_utc:%Y-%m-%dT%H:%M:%SZ}, wanted a new one")
-    if signing.made_before(found.not_valid_before_utc.timestamp(), wanted.made_after):
+    if ca.made_before(found.not_valid_before_utc.timestamp(), wanted.made_after):
         lines.append(f"was made at {found.not_valid_before_utc:%Y-%m-%dT%H:%M:%SZ}, wanted a new one")
     if found.not_valid_before_utc > datetime.datetime.now(datetime.timezone.utc):
         lines.append(f"is not valid before {found.not_valid_before_utc:%Y-%m-%dT%H:%M:%SZ}")

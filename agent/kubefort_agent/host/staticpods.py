@@ -12,10 +12,10 @@ import os
 import signal
 import time
 
-from kubefort import files, log
 from kubefort.errors import KubefortError
 from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS
-from kubefort.paths import MANIFESTS
+from kubefort.system import files, log
+from kubefort.system.paths import MANIFESTS
 
 from kubefort_agent.host import processes
 from kubefort_agent.host.host import Host

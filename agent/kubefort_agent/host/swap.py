@@ -7,8 +7,8 @@ import re
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from kubefort import files
-from kubefort.run import CommandFailed, run
+from kubefort.system import files
+from kubefort.system.process import CommandFailed, run
 
 if TYPE_CHECKING:
     from kubefort_agent.host.systemd import Systemd

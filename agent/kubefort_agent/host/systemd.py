@@ -6,7 +6,7 @@ import os
 from dataclasses import dataclass
 from pathlib import Path
 
-from kubefort.run import CommandFailed, run
+from kubefort.system.process import CommandFailed, run
 
 from kubefort_agent.host.digest import fingerprint
 

@@ -10,9 +10,9 @@ import tempfile
 import time
 from pathlib import Path
 
+from kubefort.kubeadm.run_modes import run_modes
 from kubefort.model.spec import NodeSpec
 from kubefort.model.status import Check
-from kubefort.runmodes import run_modes
 
 from kubefort_agent.host import Host, etcdcopies
 

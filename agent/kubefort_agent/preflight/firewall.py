@@ -6,7 +6,7 @@ import re
 
 from kubefort.model.spec import NodeSpec
 from kubefort.model.status import Check
-from kubefort.run import CommandFailed, run
+from kubefort.system.process import CommandFailed, run
 
 from kubefort_agent.host import Host
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from kubefort.model.spec import NodeSpec
 from kubefort.model.status import Check
-from kubefort.run import CommandFailed, run
+from kubefort.system.process import CommandFailed, run
 
 from kubefort_agent.desired import MODULES
 from kubefort_agent.host import Host, facts, kernel, swap

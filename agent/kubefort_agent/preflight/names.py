@@ -7,10 +7,10 @@ import re
 import socket
 from pathlib import Path
 
-from kubefort.clusterrules import is_name
+from kubefort.config.validation import is_name
 from kubefort.model.spec import NodeSpec
 from kubefort.model.status import Check
-from kubefort.run import CommandFailed, run
+from kubefort.system.process import CommandFailed, run
 
 from kubefort_agent.host import Host, facts
 

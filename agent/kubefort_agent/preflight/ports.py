@@ -5,10 +5,10 @@ from __future__ import annotations
 import re
 
 from kubefort.kubeadm.names import PORTS
+from kubefort.kubeadm.run_modes import run_modes
 from kubefort.model.spec import NodeSpec
 from kubefort.model.status import Check
-from kubefort.run import CommandFailed, run
-from kubefort.runmodes import run_modes
+from kubefort.system.process import CommandFailed, run
 
 from kubefort_agent.host import Host
 from kubefort_agent.host.processes import listening

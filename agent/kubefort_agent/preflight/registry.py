@@ -15,7 +15,7 @@ from kubefort_agent.host import Host
 Checker = Callable[[Host, NodeSpec], Awaitable[Iterable[Check]]]
 
 
-MODULES = ("machine", "names", "programs", "runtime", "ports", "disks", "network", "firewall", "virtualip")
+MODULES = ("machine", "names", "binaries", "runtime", "ports", "disks", "network", "firewall", "virtualip")
 OF_BARE_HOSTS = ("DirAvailable", "FileAvailable", "Port", "SubnetOverlap")
 OF_NEWCOMERS = (*OF_BARE_HOSTS, "VirtualIP")
 """A member would find nothing but itself there."""

@@ -8,7 +8,7 @@ from kubefort.errors import KubefortError
 from kubefort.model.cluster import VirtualIP
 from kubefort.model.spec import NodeSpec
 from kubefort.model.status import Check
-from kubefort.vipfile import VipProbe
+from kubefort.model.vip import VipProbe
 
 from kubefort_agent.components.vip import vip_file
 from kubefort_agent.host import Host, facts

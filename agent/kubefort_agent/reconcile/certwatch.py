@@ -16,8 +16,8 @@ from kubefort.kubeadm.addresses import API_PORT
 from kubefort.kubeadm.certificates import AUTHORITY_FILES, Certificate, certificates
 from kubefort.model.spec import NodeSpec
 from kubefort.model.status import CertificateState
-from kubefort.paths import PKI
-from kubefort.waiting import within
+from kubefort.system.paths import PKI
+from kubefort.system.retry import within
 
 from kubefort_agent.components.etcd import CLIENT_PORT, PEER_PORT
 from kubefort_agent.host import Host

@@ -10,11 +10,11 @@ import os
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 
-from kubefort import files, log
 from kubefort.errors import KubefortError, Unavailable
 from kubefort.kubeadm.names import BALANCERS
-from kubefort.paths import ETCD_DATA, KUBELET, KUBERNETES
-from kubefort.vipfile import SOCKET_PATH, VipRequest
+from kubefort.model.vip import SOCKET_PATH, VipRequest
+from kubefort.system import files, log
+from kubefort.system.paths import ETCD_DATA, KUBELET, KUBERNETES
 
 from kubefort_agent.host import Host, cleanup, etcdcopies
 from kubefort_agent.reconcile.ledger import Entry, Ledger

@@ -10,9 +10,9 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-from kubefort.etcd import copies
+from kubefort.model import etcd_copies
 from kubefort.model.status import Check
-from kubefort.paths import ETCD_DATA, KUBELET
+from kubefort.system.paths import ETCD_DATA, KUBELET
 
 from kubefort_agent.host import etcdcopies
 from kubefort_agent.reconcile.report import Report
@@ -64,10 +64,10 @@ def old_data(sizes: Mapping[str, int]) -> tuple[Check, ...]:
     listed = ", ".join(f"{name} ({size >> 20} MiB)" for name, size in sizes.items())
     message = f"{ETCD_DATA} holds old etcd data: {listed}"
     hint = f"rm -r {ETCD_DATA}/NAME    # on that host, once the cluster is healthy and has the data you expect"
-    if len(sizes) < copies.LIMIT:
-        return (Check(copies.FOUND, "warning", message, hint),)
-    message += f"; with {copies.LIMIT} or more copies, this etcd member is not rebuilt automatically"
-    return (Check(copies.LIMIT_REACHED, "warning", message, hint),)
+    if len(sizes) < etcd_copies.LIMIT:
+        return (Check(etcd_copies.FOUND, "warning", message, hint),)
+    message += f"; with {etcd_copies.LIMIT} or more copies, this etcd member is not rebuilt automatically"
+    return (Check(etcd_copies.LIMIT_REACHED, "warning", message, hint),)
 
 
 def _mount(folder: str) -> str:

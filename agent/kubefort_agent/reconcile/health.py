@@ -8,13 +8,13 @@ import contextlib
 from collections.abc import Sequence
 
 from kubefort.model.spec import NodeSpec
-from kubefort.waiting import backoff, within
+from kubefort.system.retry import backoff, within
 
 from kubefort_agent.components.probes import Probe
 from kubefort_agent.reconcile.converge import Outcome
-from kubefort_agent.reconcile.lastwords import LastWords
 from kubefort_agent.reconcile.probes import Prober
 from kubefort_agent.reconcile.report import Report
+from kubefort_agent.reconcile.termination_log import LastWords
 
 WELL = 10.0
 

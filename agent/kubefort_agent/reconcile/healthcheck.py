@@ -11,12 +11,12 @@ from pathlib import Path
 
 import msgspec
 from kubefort.kubeadm.names import PROXY, PROXY_PORTS
+from kubefort.kubeadm.run_modes import VIP, run_modes, runs_proxy
 from kubefort.model.health import PROXY_UNHEALTHY, HostHealth
 from kubefort.model.spec import NodeSpec
 from kubefort.model.status import Check, Condition
-from kubefort.paths import PKI
-from kubefort.runmodes import VIP, run_modes, runs_proxy
-from kubefort.waiting import within
+from kubefort.system.paths import PKI
+from kubefort.system.retry import within
 
 from kubefort_agent.components.kubelet import RUNTIME_ENDPOINT
 from kubefort_agent.components.probes import Probe

@@ -5,9 +5,9 @@ from __future__ import annotations
 from pathlib import Path
 
 import msgspec
-from kubefort import files
-from kubefort.document import decode, encode
 from kubefort.errors import InvalidInput
+from kubefort.model.document import decode, encode
+from kubefort.system import files
 
 from kubefort_agent.resources.undo import Undo
 

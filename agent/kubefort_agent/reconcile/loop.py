@@ -9,11 +9,11 @@ import traceback
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Protocol
 
-from kubefort import log
 from kubefort.errors import KubefortError
 from kubefort.model.spec import NodeSpec
 from kubefort.model.status import Check
-from kubefort.waiting import backoff, within
+from kubefort.system import log
+from kubefort.system.retry import backoff, within
 
 from kubefort_agent.components.probes import Probe
 from kubefort_agent.host import Host, cleanup, facts, memory
@@ -29,13 +29,13 @@ from kubefort_agent.reconcile.converge import (
     remove_all,
     remove_unwanted,
 )
+from kubefort_agent.reconcile.drift_watch import Signs
 from kubefort_agent.reconcile.health import Health
-from kubefort_agent.reconcile.lastwords import LastWords
 from kubefort_agent.reconcile.ledger import Ledger
 from kubefort_agent.reconcile.probes import Prober
 from kubefort_agent.reconcile.report import Report, is_paused
-from kubefort_agent.reconcile.signs import Signs
 from kubefort_agent.reconcile.state import SpecFile
+from kubefort_agent.reconcile.termination_log import LastWords
 from kubefort_agent.resources import Resource
 
 TICK = 15.0

@@ -14,7 +14,7 @@ from urllib.parse import urlsplit
 
 import msgspec
 from kubefort.model.status import Condition
-from kubefort.paths import ETCD_DATA
+from kubefort.system.paths import ETCD_DATA
 
 from kubefort_agent.components.probes import Probe
 

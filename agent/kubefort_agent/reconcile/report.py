@@ -11,10 +11,11 @@ from pathlib import Path
 from typing import Literal
 
 import msgspec
-from kubefort import __version__, log
-from kubefort.causes import explain
+from kubefort import __version__
+from kubefort.model.crash_signatures import explain
 from kubefort.model.spec import LOOKING, NodeSpec
 from kubefort.model.status import CertificateState, Check, Condition, Event, NodeStatus
+from kubefort.system import log
 
 from kubefort_agent.host import facts
 from kubefort_agent.reconcile.converge import Outcome

@@ -16,7 +16,7 @@ from kubefort.kubeadm.addresses import dns_address, host_port, service_address
 from kubefort.model import health
 from kubefort.model.cluster import Cluster
 from kubefort.model.status import Check
-from kubefort.waiting import within
+from kubefort.system.retry import within
 
 from kubefort_agent.host import dns
 

@@ -6,10 +6,10 @@ import hashlib
 import re
 from pathlib import Path
 
-from kubefort import files, log
-from kubefort.document import decode, encode
 from kubefort.errors import InvalidInput, Refused
+from kubefort.model.document import decode, encode
 from kubefort.model.spec import NodeSpec
+from kubefort.system import files, log
 
 _log = log.get("spec")
 

@@ -7,11 +7,11 @@ from kubefort_agent.resources.binary import Binary
 from kubefort_agent.resources.certificate import CertificateFiles
 from kubefort_agent.resources.container import Container
 from kubefort_agent.resources.coordinator import BundleCopy, CoordinatorUnit
+from kubefort_agent.resources.directory import Folder
 from kubefort_agent.resources.docker_image import DockerImage
 from kubefort_agent.resources.etcd_data import EtcdData
 from kubefort_agent.resources.etcd_origin import EtcdOrigin
 from kubefort_agent.resources.file import File
-from kubefort_agent.resources.folder import Folder
 from kubefort_agent.resources.image import Image
 from kubefort_agent.resources.kubeconfig import Kubeconfig
 from kubefort_agent.resources.kubelet_files import KubeletFiles
@@ -26,8 +26,8 @@ from kubefort_agent.resources.program import Program
 from kubefort_agent.resources.route import Route
 from kubefort_agent.resources.secret import Secret
 from kubefort_agent.resources.snapshot import Snapshot
-from kubefort_agent.resources.standstill import Standstill
 from kubefort_agent.resources.static_pod import StaticPod
+from kubefort_agent.resources.stop_barrier import Standstill
 from kubefort_agent.resources.swap import NoSwap
 from kubefort_agent.resources.sysctl import Sysctl
 from kubefort_agent.resources.unit import Unit

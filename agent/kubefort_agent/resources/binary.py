@@ -9,10 +9,10 @@ import shutil
 from dataclasses import dataclass
 from pathlib import Path
 
-from kubefort import files
-from kubefort.files import sha256
 from kubefort.model.spec import Artifact
-from kubefort.paths import ARTIFACTS
+from kubefort.system import files
+from kubefort.system.files import sha256
+from kubefort.system.paths import ARTIFACTS
 
 from kubefort_agent.host import Host, processes
 from kubefort_agent.host.digest import fingerprint

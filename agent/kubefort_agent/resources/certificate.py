@@ -6,8 +6,8 @@ import time
 from dataclasses import dataclass
 from pathlib import Path
 
-from kubefort import files
 from kubefort.kubeadm.certificates import AUTHORITY_FILES, Certificate
+from kubefort.system import files
 
 from kubefort_agent.host import Host
 from kubefort_agent.host.digest import fingerprint

@@ -6,9 +6,9 @@ import asyncio
 from dataclasses import dataclass
 from pathlib import Path
 
-from kubefort import files
 from kubefort.model.spec import Artifact
-from kubefort.paths import COORDINATOR
+from kubefort.system import files
+from kubefort.system.paths import COORDINATOR
 
 from kubefort_agent.host import Host
 from kubefort_agent.resources.base import Resource

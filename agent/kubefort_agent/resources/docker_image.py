@@ -5,9 +5,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 from pathlib import Path
 
-from kubefort import files
 from kubefort.errors import KubefortError
 from kubefort.model.spec import Artifact
+from kubefort.system import files
 
 from kubefort_agent.host import Host, docker
 from kubefort_agent.host.digest import fingerprint

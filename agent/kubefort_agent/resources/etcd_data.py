@@ -10,9 +10,9 @@ import time
 from dataclasses import dataclass
 
 from kubefort.errors import KubefortError
-from kubefort.etcd.copies import LIMIT
-from kubefort.paths import ETCD_DATA
-from kubefort.run import run
+from kubefort.model.etcd_copies import LIMIT
+from kubefort.system.paths import ETCD_DATA
+from kubefort.system.process import run
 
 from kubefort_agent.host import Host, etcdcopies, processes
 from kubefort_agent.host.digest import fingerprint

@@ -9,11 +9,11 @@ import shutil
 from dataclasses import dataclass
 from pathlib import Path
 
-from kubefort import files
 from kubefort.errors import KubefortError
-from kubefort.etcd.restore import restore
 from kubefort.model.spec import EtcdRestore
-from kubefort.paths import ETCD_DATA
+from kubefort.system import files
+from kubefort.system.etcdutl import restore
+from kubefort.system.paths import ETCD_DATA
 
 from kubefort_agent.host import Host, etcdcopies, processes
 from kubefort_agent.host.etcdlog import member_id

@@ -6,7 +6,7 @@ import difflib
 from dataclasses import dataclass
 from pathlib import Path
 
-from kubefort import files
+from kubefort.system import files
 
 from kubefort_agent.host import Host
 from kubefort_agent.resources.base import Resource

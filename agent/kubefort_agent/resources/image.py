@@ -6,8 +6,8 @@ import time
 from dataclasses import dataclass
 
 from kubefort.model.spec import Artifact
-from kubefort.paths import ARTIFACTS
-from kubefort.run import CommandFailed
+from kubefort.system.paths import ARTIFACTS
+from kubefort.system.process import CommandFailed
 
 from kubefort_agent.host import Host
 from kubefort_agent.host.containerd import full_reference

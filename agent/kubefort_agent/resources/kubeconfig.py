@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import Any
 
 import yaml
-from kubefort import files
 from kubefort.kubeadm.certificates import Certificate
+from kubefort.system import files
 
 from kubefort_agent.host import Host
 from kubefort_agent.host.digest import fingerprint

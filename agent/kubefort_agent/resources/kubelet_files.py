@@ -7,8 +7,8 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from kubefort import files
-from kubefort.paths import KUBELET
+from kubefort.system import files
+from kubefort.system.paths import KUBELET
 
 from kubefort_agent.host import Host
 from kubefort_agent.resources.base import Resource

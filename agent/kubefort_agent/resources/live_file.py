@@ -9,7 +9,7 @@ import signal
 from dataclasses import dataclass
 from pathlib import Path
 
-from kubefort import files
+from kubefort.system import files
 
 from kubefort_agent.host import Host, processes
 from kubefort_agent.resources.base import Resource

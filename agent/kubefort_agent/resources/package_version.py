@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 from kubefort.errors import KubefortError
 from kubefort.model.spec import NOT_INSTALLED
-from kubefort.run import CommandFailed
+from kubefort.system.process import CommandFailed
 
 from kubefort_agent.host import Host, packages
 from kubefort_agent.resources.base import Resource

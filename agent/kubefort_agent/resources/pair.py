@@ -6,10 +6,10 @@ import hashlib
 import time
 from pathlib import Path
 
-from kubefort import files, log
-from kubefort.document import decode, encode
 from kubefort.errors import KubefortError, Unavailable
 from kubefort.kubeadm.certificates import AUTHORITY_FILES, Certificate
+from kubefort.model.document import decode, encode
+from kubefort.system import files, log
 
 from kubefort_agent.host import Host
 from kubefort_agent.resources.secret import KEPT

@@ -6,8 +6,8 @@ import hashlib
 from dataclasses import dataclass
 from pathlib import Path
 
-from kubefort import files
 from kubefort.errors import Unavailable
+from kubefort.system import files
 
 from kubefort_agent.host import Host
 from kubefort_agent.resources.base import Resource

@@ -10,11 +10,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import ClassVar
 
-from kubefort import files
 from kubefort.errors import KubefortError, Refused
-from kubefort.files import sha256
 from kubefort.model.spec import Artifact
-from kubefort.paths import ARTIFACTS, SNAPSHOTS
+from kubefort.system import files
+from kubefort.system.files import sha256
+from kubefort.system.paths import ARTIFACTS, SNAPSHOTS
 
 from kubefort_agent.host import Host
 from kubefort_agent.host.digest import fingerprint

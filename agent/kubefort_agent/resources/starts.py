@@ -8,7 +8,7 @@ import hashlib
 from collections.abc import Iterable
 from pathlib import Path
 
-from kubefort import files
+from kubefort.system import files
 
 from kubefort_agent.host import Host
 

@@ -7,9 +7,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import ClassVar
 
-from kubefort import files
 from kubefort.model.spec import REPLACED
-from kubefort.paths import MANIFESTS
+from kubefort.system import files
+from kubefort.system.paths import MANIFESTS
 
 from kubefort_agent.host import Host
 from kubefort_agent.resources.base import Resource

@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from pathlib import Path
 
-from kubefort import files
 from kubefort.errors import KubefortError
+from kubefort.system import files
 
 from kubefort_agent.host import Host, kernel
 from kubefort_agent.resources.base import Resource

@@ -11,9 +11,9 @@ from pathlib import Path
 from typing import Union
 
 import msgspec
-from kubefort import files
-from kubefort.paths import COORDINATOR, RECORD, STATE
-from kubefort.run import CommandFailed
+from kubefort.system import files
+from kubefort.system.paths import COORDINATOR, RECORD, STATE
+from kubefort.system.process import CommandFailed
 
 from kubefort_agent.host import Host, cleanup, docker, firewall, kernel, staticpods, swap
 from kubefort_agent.resources.starts import forget_start

@@ -7,8 +7,8 @@ import time
 from dataclasses import dataclass
 from pathlib import Path
 
-from kubefort import files
 from kubefort.errors import KubefortError
+from kubefort.system import files
 
 from kubefort_agent.host import Host
 from kubefort_agent.host.systemd import UNITS, signs, trace

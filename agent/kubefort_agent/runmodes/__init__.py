@@ -8,10 +8,10 @@ from pathlib import Path
 from typing import Protocol, cast
 
 from kubefort.kubeadm.names import RUN_MODES as NAMES
+from kubefort.kubeadm.run_modes import need_run_mode
 from kubefort.model.cluster import RunMode as Name
 from kubefort.model.log import LogQuery
 from kubefort.model.spec import NodeSpec
-from kubefort.runmodes import need_run_mode
 
 from kubefort_agent.components import Component, Context
 from kubefort_agent.host.loglines import Log

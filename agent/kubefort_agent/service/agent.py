@@ -7,14 +7,15 @@ import signal
 from pathlib import Path
 
 import msgspec
-from kubefort import log, membership, paths
 from kubefort.errors import Unavailable
 from kubefort.kubeadm.addresses import host_port
 from kubefort.model.health import HostHealth
 from kubefort.model.log import LogQuery
 from kubefort.model.spec import NodeSpec, Upgrade
 from kubefort.model.status import Check
-from kubefort.notify import notify, watchdog
+from kubefort.pki import enrolment_state
+from kubefort.system import log, paths
+from kubefort.system.sd_notify import notify, watchdog
 
 from kubefort_agent import runmodes
 from kubefort_agent.components.etcd import CLIENT_PORT
@@ -29,10 +30,10 @@ from kubefort_agent.reconcile.report import Report
 from kubefort_agent.reconcile.state import SpecFile
 from kubefort_agent.reconcile.vipwatch import VipWatch
 from kubefort_agent.service import config
+from kubefort_agent.service.coordinator_client import RemoteSupplies
 from kubefort_agent.service.identity import common_name, ended
 from kubefort_agent.service.link import Link
 from kubefort_agent.service.renewal import keep_valid
-from kubefort_agent.service.supplies import RemoteSupplies
 
 _log = log.get("agent")
 
@@ -77,7 +78,7 @@ class Agent:
         spec = self._specs.spec
         if spec is not None and spec.stage == "absent" and len(self._ledger) == 0:
             _log.info("this host was removed from its fleet; it may join again", host=self.name)
-            membership.forget(self._root)
+            enrolment_state.forget(self._root)
             self._over.set()
 
     def _need_spec(self) -> NodeSpec:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from kubefort.document import Document, decode
 from kubefort.errors import InvalidInput
+from kubefort.model.document import Document, decode
 
 
 class AgentConfig(Document, frozen=True):

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from kubefort.errors import InvalidInput
-from kubefort.membership import readmission
+from kubefort.pki.enrolment_state import readmission
 
 from kubefort_agent.host.digest import fingerprint
 

@@ -10,21 +10,22 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from kubefort import __version__, log
-from kubefort.document import decode, encode
+from kubefort import __version__
 from kubefort.errors import InvalidInput, KubefortError, Refused
+from kubefort.model.document import decode, encode
 from kubefort.model.health import HostHealth
 from kubefort.model.spec import NodeSpec, Upgrade
 from kubefort.model.status import Check
+from kubefort.system import log
+from kubefort.system.retry import backoff, within
 from kubefort.v1 import fleet_pb2
-from kubefort.waiting import backoff, within
 
 from kubefort_agent.host.digest import fingerprint
 from kubefort_agent.reconcile.report import Report
 from kubefort_agent.service import logs
+from kubefort_agent.service.coordinator_client import translated
 from kubefort_agent.service.identity import ended
 from kubefort_agent.service.logs import Read
-from kubefort_agent.service.supplies import translated
 
 if TYPE_CHECKING:
     from kubefort.v1.fleet_pb2_grpc import FleetServiceAsyncStub
@@ -120,7 +121,7 @@ class Link:
 
     async def _stream(self, address: str) -> None:
         """One stream, until it ends, fails, or our identity on disk is another one."""
-        from kubefort.identity import Identity, channel
+        from kubefort.pki.identity import Identity, channel
         from kubefort.v1.fleet_pb2_grpc import FleetServiceStub
 
         print_ = fingerprint(self._identity / "tls.crt")

@@ -11,10 +11,10 @@ import traceback
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from kubefort import log
-from kubefort.document import decode, encode
 from kubefort.errors import KubefortError
+from kubefort.model.document import decode, encode
 from kubefort.model.log import LogQuery
+from kubefort.system import log
 from kubefort.v1.fleet_pb2 import ReadLog, SendLogRequest
 
 from kubefort_agent.host.loglines import Log

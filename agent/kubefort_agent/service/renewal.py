@@ -5,12 +5,12 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
-from kubefort import log
 from kubefort.errors import KubefortError
-from kubefort.waiting import backoff
+from kubefort.system import log
+from kubefort.system.retry import backoff
 
+from kubefort_agent.service.coordinator_client import RemoteSupplies
 from kubefort_agent.service.identity import RENEW_BELOW, common_name, life_left
-from kubefort_agent.service.supplies import RemoteSupplies
 
 LOOK_EVERY = 3600.0
 
@@ -34,8 +34,8 @@ async def keep_valid(folder: Path, supplies: RemoteSupplies) -> None:
 
 async def renew(folder: Path, supplies: RemoteSupplies) -> None:
     """A new certificate for the key that we have: one file changes, so a crash leaves a whole identity."""
-    from kubefort import files
-    from kubefort.identity import Identity, certificate_request
+    from kubefort.pki.identity import Identity, certificate_request
+    from kubefort.system import files
 
     identity = Identity.load(folder)
     certificate = await supplies.renew(certificate_request(identity.key, common_name(folder / "tls.crt")))

@@ -7,7 +7,7 @@ import socket
 import struct
 from collections.abc import Sequence
 
-from kubefort_agent.vip import sieve
+from kubefort_agent.vip import bpf_filter
 from kubefort_agent.vip.codec import checksum, text
 
 _ETH_ARP, _ETH_IPV6 = 0x0806, 0x86DD
@@ -106,7 +106,7 @@ class Detector:
         self._socket = socket.socket(socket.AF_PACKET, socket.SOCK_RAW | socket.SOCK_CLOEXEC, 0)
         self._socket.setblocking(False)
         if kind == _ETH_IPV6:
-            sieve.attach(self._socket, sieve.icmpv6(_NEIGHBOUR_ADVERTISEMENT))
+            bpf_filter.attach(self._socket, bpf_filter.icmpv6(_NEIGHBOUR_ADVERTISEMENT))
         self._socket.bind((interface, kind))
         self.found = ""
 

@@ -6,10 +6,10 @@ import asyncio
 from pathlib import Path
 
 import msgspec
-from kubefort.document import encode
 from kubefort.errors import Unavailable
-from kubefort.vipfile import SOCKET_PATH, VipReply, VipRequest
-from kubefort.waiting import within
+from kubefort.model.document import encode
+from kubefort.model.vip import SOCKET_PATH, VipReply, VipRequest
+from kubefort.system.retry import within
 
 
 async def ask(request: VipRequest, path: Path = SOCKET_PATH, timeout: float = 10.0) -> VipReply:

@@ -18,7 +18,7 @@ import time
 from pathlib import Path
 
 from kubefort.errors import Unavailable
-from kubefort.vipfile import VipFile
+from kubefort.model.vip import VipFile
 
 from kubefort_agent.vip.codec import pack, text
 from kubefort_agent.vip.netlink import Kernel
@@ -184,7 +184,7 @@ class Drain:
             self.finish()
 
     def _run(self, *argv: str, script: str = "") -> None:
-        # Not kubefort.run: it needs asyncio, and this process neither has it nor may wait.
+        # Not kubefort.system.process: it needs asyncio, and this process neither has it nor may wait.
         self.finish()
         read, write = os.pipe()
         os.write(write, script.encode())

@@ -6,7 +6,7 @@ import time
 from collections.abc import Iterable
 
 import msgspec
-from kubefort.vipfile import PeerHeard, VipFile
+from kubefort.model.vip import PeerHeard, VipFile
 
 from kubefort_agent.vip import auth, codec
 from kubefort_agent.vip.codec import Advert, CodecError

@@ -11,7 +11,7 @@ import socket
 import ssl
 
 import msgspec
-from kubefort.vipfile import HealthStatus, VipHealth
+from kubefort.model.vip import HealthStatus, VipHealth
 
 _URL = re.compile(r"(https?)://(\[[0-9a-fA-F:.]+\]|[^/:\[\]\s]+)(?::(\d+))?(/.*)?")
 _FAILED_CHECK = re.compile(r"^\[-\](\S+)", re.MULTILINE)

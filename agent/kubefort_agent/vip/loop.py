@@ -9,21 +9,21 @@ import time
 from collections import deque
 from pathlib import Path
 
-from kubefort import vipfile
 from kubefort.errors import KubefortError, Unavailable
-from kubefort.vipfile import VipReply, VipRequest, VipStatus
+from kubefort.model import vip
+from kubefort.model.vip import VipReply, VipRequest, VipStatus
 
 from kubefort_agent.vip import codec, realtime
 from kubefort_agent.vip.arp import Detector
 from kubefort_agent.vip.drain import Drain
-from kubefort_agent.vip.fitness import Fitness
+from kubefort_agent.vip.eligibility import Fitness
 from kubefort_agent.vip.group import IDENTITY, Group
 from kubefort_agent.vip.machine import Action, Announce, Claim, Machine, Prepare, Release, Send, State, settings
-from kubefort_agent.vip.memory import Memory
 from kubefort_agent.vip.netlink import AddressGone, Kernel, LinkEvent
 from kubefort_agent.vip.ownership import Ownership
 from kubefort_agent.vip.realtime import log, monotonic
 from kubefort_agent.vip.report import Counters, document
+from kubefort_agent.vip.sequence_store import Memory
 from kubefort_agent.vip.sockets import Wire
 from kubefort_agent.vip.status import Client, StatusServer
 
@@ -40,7 +40,7 @@ class Loop:
 
     def __init__(self, path: Path, run_folder: Path, state_folder: Path) -> None:
         self._path = path
-        self._config = vipfile.load(path)
+        self._config = vip.load(path)
         self._memory = Memory(run_folder, state_folder)
         self._kernel = Kernel()
         self._group = Group(self._config)
@@ -317,7 +317,7 @@ class Loop:
         self._file_stamp = self._stamp()
         self._warnings = []
         try:
-            config = vipfile.load(self._path)
+            config = vip.load(self._path)
         except KubefortError as error:
             self._warnings = [f"still with the former settings: {error.message}"]
             log(4, self._warnings[0])

@@ -14,7 +14,7 @@ from __future__ import annotations
 from enum import Enum
 
 import msgspec
-from kubefort.vipfile import VipFile
+from kubefort.model.vip import VipFile
 
 from kubefort_agent.vip.codec import pack
 

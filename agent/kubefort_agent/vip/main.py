@@ -1,4 +1,4 @@
-"""kubefort-vip: holds the cluster's virtual IP by VRRP. See kubefort.vipfile for its input and its status socket."""
+"""kubefort-vip: holds the cluster's virtual IP by VRRP. See kubefort.model.vip for its input and its status socket."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ from pathlib import Path
 sys.modules.setdefault("typing_extensions", None)  # type: ignore[arg-type]
 
 import msgspec  # noqa: E402
-from kubefort import vipfile  # noqa: E402
 from kubefort.errors import KubefortError  # noqa: E402
+from kubefort.model import vip  # noqa: E402
 
 from kubefort_agent.vip.drain import Drain  # noqa: E402
 from kubefort_agent.vip.loop import Loop  # noqa: E402
@@ -33,8 +33,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     # By hand: argparse costs half a megabyte in a process that keeps it for ever.
     words = list(sys.argv[1:] if arguments is None else arguments)
     paths = {
-        "--config": vipfile.CONFIG_PATH,
-        "--run-folder": vipfile.SOCKET_PATH.parent,
+        "--config": vip.CONFIG_PATH,
+        "--run-folder": vip.SOCKET_PATH.parent,
         "--state-folder": Path("/var/lib/kubefort-vip"),
     }
     command, options = (words[0] if words else ""), words[1:]
@@ -52,15 +52,15 @@ def main(arguments: Sequence[str] | None = None) -> int:
         if command == "cleanup":
             cleanup(paths["--config"])
         elif command == "probe":
-            print(msgspec.json.encode(probe(vipfile.load(paths["--config"]), PROBE_FOR)).decode())
+            print(msgspec.json.encode(probe(vip.load(paths["--config"]), PROBE_FOR)).decode())
         elif command == "metrics":
             # Only here: what runs for ever has no use for it.
             import asyncio
 
             from kubefort_agent.vip import client, metrics
 
-            request = vipfile.VipRequest(command="status")
-            reply = asyncio.run(client.ask(request, paths["--run-folder"] / vipfile.SOCKET_PATH.name))
+            request = vip.VipRequest(command="status")
+            reply = asyncio.run(client.ask(request, paths["--run-folder"] / vip.SOCKET_PATH.name))
             print(metrics.text(reply.status) if reply.status else "", end="")
         else:
             Loop(paths["--config"], paths["--run-folder"], paths["--state-folder"]).run()
@@ -75,7 +75,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 def cleanup(path: Path) -> None:
     """Take off what a process that was killed has left; fine when there is nothing."""
-    config = vipfile.load(path)
+    config = vip.load(path)
     kernel = Kernel()
     link = kernel.link(config.interface)
     if link is not None and drop(kernel, link.index, config):

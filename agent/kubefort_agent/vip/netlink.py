@@ -15,7 +15,7 @@ import time
 import msgspec
 from kubefort.errors import Unavailable
 
-from kubefort_agent.vip import sieve
+from kubefort_agent.vip import bpf_filter
 
 _HEADER = struct.Struct("=IHHII")
 _ATTRIBUTE = struct.Struct("=HH")
@@ -68,7 +68,7 @@ class Kernel:
         self._requests.settimeout(2.0)
         self._events = _open(_GROUPS if events else 0)
         self._events.setblocking(False)
-        sieve.attach(self._events, sieve.no_renewals())
+        bpf_filter.attach(self._events, bpf_filter.no_renewals())
         self._sequence = 0
 
     def fileno(self) -> int:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import partial
 
 from kubefort.errors import Unavailable
-from kubefort.vipfile import VipFile
+from kubefort.model.vip import VipFile
 
 from kubefort_agent.vip.arp import Announcer
 from kubefort_agent.vip.codec import pack

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections import deque
 
 import msgspec
-from kubefort.vipfile import VipFile, VipStatus
+from kubefort.model.vip import VipFile, VipStatus
 
 from kubefort_agent.vip import codec
 from kubefort_agent.vip.drain import Drain
-from kubefort_agent.vip.fitness import Fitness
+from kubefort_agent.vip.eligibility import Fitness
 from kubefort_agent.vip.group import Group
 from kubefort_agent.vip.machine import Machine, State
 

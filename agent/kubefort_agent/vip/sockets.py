@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 import msgspec
 
-from kubefort_agent.vip import sieve
+from kubefort_agent.vip import bpf_filter
 from kubefort_agent.vip.codec import PROTOCOL, pack
 
 GROUP_IPV4 = pack("224.0.0.18")
@@ -54,8 +54,8 @@ class Wire:
             if self._ipv6 or vrid is None:
                 self._others.close()
             else:
-                sieve.attach(self._in, sieve.program(vrid, others=False))
-                sieve.attach(self._others, sieve.program(vrid, others=True))
+                bpf_filter.attach(self._in, bpf_filter.program(vrid, others=False))
+                bpf_filter.attach(self._others, bpf_filter.program(vrid, others=True))
             if self._ipv6:
                 self._set_up_ipv6()
                 self._out.bind((socket.inet_ntop(family, source), 0, 0, index))

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 import msgspec
-from kubefort.vipfile import VipReply, VipRequest
+from kubefort.model.vip import VipReply, VipRequest
 
 _MOST_CLIENTS = 16
 _MOST_BYTES = 4096

@@ -5,7 +5,16 @@ from __future__ import annotations
 from pathlib import Path
 
 import click
-from kfctl.options import Output, config_of, dry_run_option, example, ignore_option, output_option, run, timeout_option
+from kfctl.cli.options import (
+    Output,
+    config_of,
+    dry_run_option,
+    example,
+    ignore_option,
+    output_option,
+    run,
+    timeout_option,
+)
 
 
 @click.command(epilog=example("kfctl adopt --bundle /root/bundle"))
@@ -32,6 +41,6 @@ def command(
     Sets up the coordinator here and lets every node join; then `kfctl plan` shows what would change, and --yes does it.
     Static pods that match are not restarted. --dry-run only prints the cluster as a cluster.yaml.
     """
-    from kfctl.adopting import Wish, adopt
+    from kfctl.actions.adopt import Wish, adopt
 
     run(adopt(Wish(config_of(context), config, bundle, ignored, yes), timeout, dry_run, output))

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import click
-from kfctl.options import Output, config_of, dry_run_option, example, output_option, run, timeout_option
+from kfctl.cli.options import Output, config_of, dry_run_option, example, output_option, run, timeout_option
 
 
 @click.command(epilog=example("kfctl apply -f cluster.yaml --dry-run"))
@@ -20,7 +20,7 @@ def command(context: click.Context, file: Path, timeout: float, dry_run: bool, o
     What the file does not name stays as it is. Run modes, components' settings, labels, taints, names of the API and
     the load balancer can change; what cannot is refused before anything is changed.
     """
-    from kfctl.applying import apply, show
+    from kfctl.actions.apply import apply, show
 
     config = config_of(context)
     run(show(config, file, output) if dry_run else apply(config, file, timeout, output))

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import click
-from kfctl.options import Output, config_of, dry_run_option, example, output_option
+from kfctl.cli.options import Output, config_of, dry_run_option, example, output_option
 
 
 @click.group()
@@ -20,9 +20,9 @@ def command() -> None:
 @click.pass_context
 def add(context: click.Context, folder: Path, dry_run: bool, output: Output) -> None:
     """Give the coordinator the bundle in FOLDER, a folder on the coordinator's host."""
-    from kfctl.bundles import verify
-    from kfctl.client import ask
-    from kfctl.text import conclude
+    from kfctl.api.client import ask
+    from kfctl.bundle.verify import verify
+    from kfctl.output.formatting import conclude
 
     if dry_run:
         version = verify(folder).kubernetes_version
@@ -38,8 +38,8 @@ def add(context: click.Context, folder: Path, dry_run: bool, output: Output) -> 
 @click.pass_context
 def list_bundles(context: click.Context, output: Output) -> None:
     """The bundles that the coordinator has."""
-    from kfctl.client import ask
-    from kfctl.text import columns, echo_json, size
+    from kfctl.api.client import ask
+    from kfctl.output.formatting import columns, echo_json, size
 
     found = ask(config_of(context), lambda client: client.bundles())
     if output == "json":
@@ -56,8 +56,8 @@ def list_bundles(context: click.Context, output: Output) -> None:
 @output_option
 def verify(folder: Path, output: Output) -> None:
     """Check every file of the bundle in FOLDER by size and checksum."""
-    from kfctl.bundles import verify
-    from kfctl.text import conclude
+    from kfctl.bundle.verify import verify
+    from kfctl.output.formatting import conclude
 
     manifest = verify(folder)
     version, count = manifest.kubernetes_version, len(manifest.artifacts)
@@ -87,8 +87,8 @@ def create(
     output: Output,
 ) -> None:
     """Download what Kubernetes VERSION (like v1.36.2) needs, checked by checksums. Typed again, it goes on."""
-    from kfctl.bundlemaking import Sources, create
-    from kfctl.text import conclude
+    from kfctl.bundle.create import Sources, create
+    from kfctl.output.formatting import conclude
 
     where = folder or Path(f"bundle-{version}")
     if dry_run:

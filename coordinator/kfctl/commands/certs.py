@@ -7,8 +7,8 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 import click
-from kfctl.options import DURATION, Output, config_of, dry_run_option, example, output_option, run, timeout_option
-from kubefort.kubeadm.keys import STEPS, Key
+from kfctl.cli.options import DURATION, Output, config_of, dry_run_option, example, output_option, run, timeout_option
+from kubefort.model.keys import STEPS, Key
 
 F = TypeVar("F", bound=Callable[..., Any])
 AUTHORITIES: tuple[Key, ...] = ("kubernetes", "etcd", "front-proxy")
@@ -31,9 +31,9 @@ def command() -> None:
 @click.pass_context
 def list_(context: click.Context, hosts: tuple[str, ...], output: Output) -> None:
     """Every certificate on every host: when it ends, who signed it, and whether it is the one that is served."""
-    from kfctl.certificates import page, rows
-    from kfctl.client import ask
-    from kfctl.text import echo_json
+    from kfctl.api.client import ask
+    from kfctl.output.certificates import page, rows
+    from kfctl.output.formatting import echo_json
 
     overview = ask(config_of(context), lambda client: client.overview())
     found = rows(overview, hosts)
@@ -53,9 +53,9 @@ def list_(context: click.Context, hosts: tuple[str, ...], output: Output) -> Non
 @click.pass_context
 def renew(context: click.Context, hosts: tuple[str, ...], timeout: float, dry_run: bool, output: Output) -> None:
     """Make new certificates now, one host after the other. By themselves hosts do so in their last third."""
-    from kfctl.certificates import renewable
-    from kfctl.client import ask
-    from kfctl.watching import perform
+    from kfctl.actions.operation import perform
+    from kfctl.api.client import ask
+    from kfctl.output.certificates import renewable
     from kubefort.model.operation import RenewArguments
 
     config = config_of(context)
@@ -69,9 +69,9 @@ def renew(context: click.Context, hosts: tuple[str, ...], timeout: float, dry_ru
 @click.pass_context
 def requests(context: click.Context, out: Path | None, output: Output) -> None:
     """What waits to be signed by an external CA. Each asks for just what its host may have: that was checked."""
-    from kfctl.client import ask
-    from kfctl.text import columns, echo_json
-    from kubefort import files
+    from kfctl.api.client import ask
+    from kfctl.output.formatting import columns, echo_json
+    from kubefort.system import files
 
     found = ask(config_of(context), lambda client: client.overview()).requests
     if out is not None:
@@ -93,8 +93,8 @@ def requests(context: click.Context, out: Path | None, output: Output) -> None:
 @click.pass_context
 def import_(context: click.Context, paths: tuple[Path, ...], dry_run: bool, output: Output) -> None:
     """Take certificates (PEM) that an external CA has signed; all of them, or none. Hosts go on by themselves."""
-    from kfctl.certificates import read
-    from kfctl.watching import perform
+    from kfctl.actions.operation import perform
+    from kfctl.output.certificates import read
     from kubefort.model.operation import ImportArguments
 
     arguments = ImportArguments({str(path): read(path) for path in paths})
@@ -180,7 +180,7 @@ def _rotate(
     output: Output,
     **more: float,
 ) -> None:
-    from kfctl.watching import perform
+    from kfctl.actions.operation import perform
     from kubefort.model.operation import RotateArguments
 
     arguments = RotateArguments(keys, until, pods, **more)  # type: ignore[arg-type]

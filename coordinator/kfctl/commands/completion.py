@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import click
-from kfctl.options import example
+from kfctl.cli.options import example
 
 
 @click.command(epilog=example("source <(kfctl completion bash)"))

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import click
-from kfctl.options import Output, example, output_option
+from kfctl.cli.options import Output, example, output_option
 
 
 @click.group()
@@ -16,7 +16,7 @@ def command() -> None:
 @command.command("print-defaults", epilog=example("kfctl config print-defaults > cluster.yaml"))
 def print_defaults() -> None:
     """A complete cluster.yaml with every default and what it means."""
-    from kubefort.clusterdefaults import DEFAULTS
+    from kubefort.config.template import DEFAULTS
 
     click.echo(DEFAULTS, nl=False)
 
@@ -26,8 +26,8 @@ def print_defaults() -> None:
 @output_option
 def validate(file: Path, output: Output) -> None:
     """Check FILE: form, names, addresses, subnets. Every mistake with line and column."""
-    from kfctl.text import conclude
-    from kubefort.clusterfile import load
+    from kfctl.output.formatting import conclude
+    from kubefort.config.loader import load
 
     _, warnings = load(file)
     for warning in warnings:
@@ -38,6 +38,6 @@ def validate(file: Path, output: Output) -> None:
 @command.command(epilog=example("kfctl config schema > cluster.schema.json"))
 def schema() -> None:
     """JSON Schema of cluster.yaml, for editors."""
-    from kubefort.clusterfile import schema
+    from kubefort.config.loader import schema
 
     click.echo(schema(), nl=False)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import click
-from kfctl.options import Names, Output, config_of, dry_run_option, example, output_option, run, timeout_option
+from kfctl.cli.options import Names, Output, config_of, dry_run_option, example, output_option, run, timeout_option
 from kubefort.kubeadm.names import PROXY, RUN_MODES, components_of
 
 
@@ -37,10 +37,10 @@ def command(
 
     What was converted can be converted back the same way. etcd keeps its data.
     """
-    from kfctl.client import ask
-    from kfctl.converting import already, arguments
-    from kfctl.progress import reporter
-    from kfctl.watching import perform
+    from kfctl.actions.converting import already, arguments
+    from kfctl.actions.operation import perform
+    from kfctl.api.client import ask
+    from kfctl.output.progress import reporter
 
     config = config_of(context)
     overview = ask(config, lambda client: client.overview())

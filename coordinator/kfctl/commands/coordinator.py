@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import click
-from kfctl.options import Output, config_of, dry_run_option, example, output_option, run, timeout_option
+from kfctl.cli.options import Output, config_of, dry_run_option, example, output_option, run, timeout_option
 from kubefort.model.cluster import StoreKind
 
 
@@ -24,7 +24,7 @@ def backup(file: Path, recipient: str, dry_run: bool, output: Output) -> None:
 
     The passphrase is asked for, or taken from KUBEFORT_PASSPHRASE. Keep FILE on another machine.
     """
-    from kfctl.coordinators import save
+    from kfctl.actions.coordinator import save
 
     run(save(file, recipient, dry_run, output))
 
@@ -43,7 +43,7 @@ def restore(
 
     On a control-plane host all others find it by themselves. Elsewhere, type `kfctl join` on each of them.
     """
-    from kfctl.coordinators import restore
+    from kfctl.actions.coordinator import restore
 
     run(restore(config_of(context), file, identity, address, dry_run, output))
 
@@ -61,7 +61,7 @@ def store(context: click.Context, kind: StoreKind, force: bool, timeout: float, 
     etcd: every control-plane host runs a coordinator; one leads, and another one goes on when it fails. sqlite: the one
     that leads goes on alone. After --force, keep hosts that are off that way until `kfctl etcd restore` is done.
     """
-    from kfctl.coordinators import move
+    from kfctl.actions.coordinator import move
 
     run(move(config_of(context), kind, timeout, dry_run, output, force=force))
 
@@ -74,7 +74,7 @@ def store(context: click.Context, kind: StoreKind, force: bool, timeout: float, 
 @click.pass_context
 def overrule(context: click.Context, host: str, timeout: float, dry_run: bool, output: Output) -> None:
     """Make HOST as the coordinator's record says, although it was changed after the backup of that was made."""
-    from kfctl.watching import perform
+    from kfctl.actions.operation import perform
     from kubefort.model.operation import OverruleArguments
 
     run(perform(config_of(context), "overrule", OverruleArguments(host), timeout, dry_run, output))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import click
-from kfctl.options import Output, config_of, example, output_option, run
+from kfctl.cli.options import Output, config_of, example, output_option, run
 
 
 @click.command(epilog=example("kfctl doctor"))
@@ -11,9 +11,9 @@ from kfctl.options import Output, config_of, example, output_option, run
 @click.pass_context
 def command(context: click.Context, output: Output) -> None:
     """What is wrong, why, and what to type. Exit code 1 where something is."""
-    from kfctl.doctor import examine
-    from kfctl.exits import FAILED
-    from kfctl.text import echo_json
+    from kfctl.actions.doctor import examine
+    from kfctl.cli.exit_codes import FAILED
+    from kfctl.output.formatting import echo_json
 
     found = run(examine(config_of(context)))
     if output == "json":

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import click
-from kfctl.options import Output, config_of, confirm, dry_run_option, example, output_option, run, timeout_option
+from kfctl.cli.options import Output, config_of, confirm, dry_run_option, example, output_option, run, timeout_option
 
 
 @click.group()
@@ -26,7 +26,7 @@ def rebuild(context: click.Context, host: str, force: bool, timeout: float, dry_
     Its old data are kept on HOST, in /var/lib/etcd/member.before-*. A member whose data are lost is rebuilt by itself,
     while the others have the quorum; without a quorum nothing is touched.
     """
-    from kfctl.watching import perform
+    from kfctl.actions.operation import perform
     from kubefort.model.operation import RebuildEtcdArguments
 
     run(perform(config_of(context), "rebuild-etcd", RebuildEtcdArguments(host, force), timeout, dry_run, output))
@@ -42,7 +42,7 @@ def defragment(context: click.Context, timeout: float, dry_run: bool, output: Ou
 
     It also ends the alarm NOSPACE, with which etcd takes no more data; where that is raised, it is done by itself.
     """
-    from kfctl.watching import perform
+    from kfctl.actions.operation import perform
     from kubefort.model.operation import DefragmentEtcdArguments
 
     run(perform(config_of(context), "defragment-etcd", DefragmentEtcdArguments(), timeout, dry_run, output))
@@ -64,7 +64,7 @@ def save(context: click.Context, name: str, timeout: float, dry_run: bool, outpu
 
     A snapshot with a NAME is kept until you delete it. One without expires like the automatic ones.
     """
-    from kfctl.watching import perform
+    from kfctl.actions.operation import perform
     from kubefort.model.operation import SnapshotArguments
 
     run(perform(config_of(context), "etcd-snapshot", SnapshotArguments(name), timeout, dry_run, output))
@@ -79,7 +79,7 @@ def save(context: click.Context, name: str, timeout: float, dry_run: bool, outpu
 @click.pass_context
 def add(context: click.Context, file: Path, name: str, timeout: float, dry_run: bool, output: Output) -> None:
     """Take a snapshot from FILE on the coordinator's host: a copy of one of ours, or one that etcdctl saved."""
-    from kfctl.watching import perform
+    from kfctl.actions.operation import perform
     from kubefort.model.operation import SnapshotArguments
 
     arguments = SnapshotArguments(name, str(file.absolute()))
@@ -94,7 +94,7 @@ def add(context: click.Context, file: Path, name: str, timeout: float, dry_run: 
 @click.pass_context
 def fetch(context: click.Context, name: str, timeout: float, dry_run: bool, output: Output) -> None:
     """Take the snapshot NAME, or the newest, back from the S3 store. --dry-run lists what is there."""
-    from kfctl.watching import perform
+    from kfctl.actions.operation import perform
     from kubefort.model.operation import FetchSnapshotArguments
 
     run(perform(config_of(context), "etcd-snapshot-fetch", FetchSnapshotArguments(name), timeout, dry_run, output))
@@ -105,8 +105,8 @@ def fetch(context: click.Context, name: str, timeout: float, dry_run: bool, outp
 @click.pass_context
 def list_snapshots(context: click.Context, output: Output) -> None:
     """All snapshots, the oldest first. One that was not restored in a test, or could not be, does not count."""
-    from kfctl.client import ask
-    from kfctl.text import clock, columns, echo_json, size
+    from kfctl.api.client import ask
+    from kfctl.output.formatting import clock, columns, echo_json, size
 
     overview = ask(config_of(context), lambda client: client.overview())
     if output == "json":
@@ -130,7 +130,7 @@ def list_snapshots(context: click.Context, output: Output) -> None:
 @click.pass_context
 def verify(context: click.Context, name: str, timeout: float, dry_run: bool, output: Output) -> None:
     """Restore the snapshot NAME in a test once more, as the coordinator has it on its disk."""
-    from kfctl.watching import perform
+    from kfctl.actions.operation import perform
     from kubefort.model.operation import VerifySnapshotArguments
 
     run(perform(config_of(context), "etcd-snapshot-verify", VerifySnapshotArguments(name), timeout, dry_run, output))
@@ -145,7 +145,7 @@ def verify(context: click.Context, name: str, timeout: float, dry_run: bool, out
 @click.pass_context
 def delete(context: click.Context, name: str, yes: bool, timeout: float, dry_run: bool, output: Output) -> None:
     """Delete the snapshot NAME from the coordinator, every control-plane host and the S3 store."""
-    from kfctl.watching import perform
+    from kfctl.actions.operation import perform
     from kubefort.model.operation import DeleteSnapshotArguments
 
     if not yes and not dry_run:
@@ -179,7 +179,7 @@ def restore(
     All control planes that are connected stop, one begins with the data of SNAPSHOT, the others join it. Pods go on.
     The data that the hosts had stay in /var/lib/etcd/member.before-*.
     """
-    from kfctl.restoring import restore
+    from kfctl.actions.etcd_restore import restore
 
     if bool(name) == bool(from_host):
         raise click.UsageError("name a SNAPSHOT, or --from-host HOST")

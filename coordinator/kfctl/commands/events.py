@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import click
-from kfctl.options import Output, config_of, example, output_option, run
+from kfctl.cli.options import Output, config_of, example, output_option, run
 
 
 @click.command(epilog=example("kfctl events -f --host cp1"))
@@ -13,6 +13,6 @@ from kfctl.options import Output, config_of, example, output_option, run
 @click.pass_context
 def command(context: click.Context, follow: bool, host: str, output: Output) -> None:
     """What the agents did and found, oldest first; with the difference that was put right."""
-    from kfctl.following import show_events
+    from kfctl.actions.events import show_events
 
     run(show_events(config_of(context), host, follow, output))

@@ -6,7 +6,16 @@ from pathlib import Path
 from typing import get_args
 
 import click
-from kfctl.options import Output, config_of, dry_run_option, example, ignore_option, output_option, run, timeout_option
+from kfctl.cli.options import (
+    Output,
+    config_of,
+    dry_run_option,
+    example,
+    ignore_option,
+    output_option,
+    run,
+    timeout_option,
+)
 from kubefort.model.cluster import LoadBalancer
 
 
@@ -44,8 +53,8 @@ def command(
     Sets up the coordinator here, gives it the bundles, and makes this host the first member. Typed again after a
     failure, it goes on where it stopped; on a finished cluster it changes nothing.
     """
-    from kfctl.initialising import dry_init, init
-    from kfctl.plans import Wish
+    from kfctl.actions.init import dry_init, init
+    from kfctl.actions.init_config import Wish
 
     wish = Wish(
         operator_config=config_of(context),

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import click
-from kfctl.options import Output, dry_run_option, example, ignore_option, output_option, run, timeout_option
+from kfctl.cli.options import Output, dry_run_option, example, ignore_option, output_option, run, timeout_option
 
 
 @click.command(epilog=example("kfctl join 10.0.0.1 --token abcdef.0123456789abcdef --ca-pin sha256:1f2e..."))
@@ -30,8 +30,8 @@ def command(
     The role is the token's. Returns when the host is a Ready node, and may be typed again at any time: what was done is
     not done twice.
     """
-    from kfctl.joining import Wish, dry_join, join
-    from kfctl.membership import Ticket
+    from kfctl.actions.join import Wish, dry_join, join
+    from kfctl.local.enrolment import Ticket
 
     wish = Wish(Ticket.parse(address, token, ca_pin), advertise_address or "", ignored)
     run(dry_join(wish, output) if dry_run else join(wish, timeout, output))

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import click
-from kfctl.options import config_of, example, run
+from kfctl.cli.options import config_of, example, run
 
 
 @click.command(epilog=example("kfctl kubeconfig --output ~/.kube/config"))
@@ -13,9 +13,9 @@ from kfctl.options import config_of, example, run
 @click.pass_context
 def command(context: click.Context, file: Path | None) -> None:
     """A kubeconfig for the cluster's administrator, with a key that is made here and goes nowhere else."""
-    from kfctl.kubeconfigs import authorities, issue
-    from kubefort import files
+    from kfctl.actions.kubeconfig import authorities, issue
     from kubefort.errors import Refused
+    from kubefort.system import files
 
     content = run(issue(config_of(context)))
     if file is None:

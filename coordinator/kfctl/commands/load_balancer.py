@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import get_args
 
 import click
-from kfctl.options import Output, config_of, dry_run_option, example, output_option, run, timeout_option
+from kfctl.cli.options import Output, config_of, dry_run_option, example, output_option, run, timeout_option
 from kubefort.kubeadm.names import BALANCERS, RUN_MODES
 from kubefort.model.cluster import Cluster, LoadBalancer, RunMode
 from kubefort.model.operation import LoadBalancerArguments, OperationState
@@ -53,9 +53,9 @@ def set_kind(
     none: the virtual IP leads to an API server. haproxy, nginx: on every control-plane host. local: on each worker's
     loopback. external: somebody else balances the endpoint.
     """
-    from kfctl.client import ask
-    from kfctl.progress import reporter
-    from kfctl.watching import perform
+    from kfctl.actions.operation import perform
+    from kfctl.api.client import ask
+    from kfctl.output.progress import reporter
     from kubefort.errors import Refused
 
     config = config_of(context)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import click
-from kfctl.options import DURATION, Output, config_of, example, output_option, run
+from kfctl.cli.options import DURATION, Output, config_of, example, output_option, run
 
 
 @click.command(epilog=example("kfctl logs etcd --host cp1 --since 10m"))
@@ -34,8 +34,8 @@ def command(
     """
     if follow and previous:
         raise click.UsageError("what was said before cannot be followed: give --follow or --previous")
-    from kfctl.exits import FAILED
-    from kfctl.logs import show_logs
+    from kfctl.actions.logs import show_logs
+    from kfctl.cli.exit_codes import FAILED
     from kubefort.model.log import LogQuery
 
     query = LogQuery(component, follow, tail, previous=previous)

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import click
-from kfctl.commands.upgrade import drain_options
-from kfctl.options import (
+from kfctl.cli.options import (
     DURATION,
     Output,
     config_of,
@@ -15,7 +14,8 @@ from kfctl.options import (
     run,
     timeout_option,
 )
-from kubefort.document import Document
+from kfctl.commands.upgrade import drain_options
+from kubefort.model.document import Document
 from kubefort.model.operation import DrainSettings, MarkArguments, NodeArguments, NodeChange, ResetArguments
 
 
@@ -86,7 +86,7 @@ def label(
 
     Unlike those of `kubectl label` they are remembered: HOST has them again when it leaves and joins again.
     """
-    from kfctl.marks import labels_of
+    from kfctl.actions.labels import labels_of
 
     _do(context, "mark", MarkArguments(host, NodeChange(labels_of(labels))), timeout, dry_run, output)
 
@@ -102,7 +102,7 @@ def taint(
     context: click.Context, host: str, taints: tuple[str, ...], timeout: float, dry_run: bool, output: Output
 ) -> None:
     """Set taints of HOST's node, or take them away (KEY-, KEY:EFFECT-), and remember them like labels."""
-    from kfctl.marks import taints_of
+    from kfctl.actions.labels import taints_of
 
     given, gone = taints_of(taints)
     _do(context, "mark", MarkArguments(host, NodeChange({}, given, gone)), timeout, dry_run, output)
@@ -163,7 +163,7 @@ def replace(
     if dry_run:
         _do(context, "reset", arguments, timeout, dry_run, output)
         return
-    from kfctl.replacing import replace as begin
+    from kfctl.actions.replace import replace as begin
 
     if not yes:
         confirm(f"Forget {dead}? It must never start again: what it has of the cluster is void.")
@@ -182,8 +182,8 @@ def revoke(context: click.Context, host: str, yes: bool, dry_run: bool, output: 
     `kfctl node readmit` admits HOST again, with a new key. Certificates of Kubernetes cannot be revoked: where
     these are in strange hands, `kfctl reset HOST` is the better way.
     """
-    from kfctl.client import ask
-    from kfctl.text import conclude
+    from kfctl.api.client import ask
+    from kfctl.output.formatting import conclude
     from kubefort.errors import Refused
 
     config = config_of(context)
@@ -208,7 +208,7 @@ def readmit(context: click.Context, host: str, dry_run: bool, output: Output) ->
 
     It makes a new key, and keeps its name, role, labels and place in etcd.
     """
-    from kfctl.replacing import readmit
+    from kfctl.actions.replace import readmit
 
     run(readmit(config_of(context), host, dry_run, output))
 
@@ -238,8 +238,8 @@ def unpause(context: click.Context, host: str, dry_run: bool, output: Output) ->
 
 
 def _pause(context: click.Context, host: str, seconds: float, dry_run: bool, output: Output) -> None:
-    from kfctl.client import ask
-    from kfctl.text import conclude, duration
+    from kfctl.api.client import ask
+    from kfctl.output.formatting import conclude, duration
     from kubefort.errors import Refused
 
     config = config_of(context)
@@ -255,6 +255,6 @@ def _pause(context: click.Context, host: str, seconds: float, dry_run: bool, out
 
 
 def _do(context: click.Context, kind: str, arguments: Document, timeout: float, dry_run: bool, output: Output) -> None:
-    from kfctl.watching import perform
+    from kfctl.actions.operation import perform
 
     run(perform(config_of(context), kind, arguments, timeout, dry_run, output))

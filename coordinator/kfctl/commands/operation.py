@@ -3,7 +3,16 @@
 from __future__ import annotations
 
 import click
-from kfctl.options import Output, config_of, dry_run_option, example, ignore_option, output_option, run, timeout_option
+from kfctl.cli.options import (
+    Output,
+    config_of,
+    dry_run_option,
+    example,
+    ignore_option,
+    output_option,
+    run,
+    timeout_option,
+)
 
 
 @click.group()
@@ -16,8 +25,8 @@ def command() -> None:
 @click.pass_context
 def list_operations(context: click.Context, output: Output) -> None:
     """All operations, oldest first."""
-    from kfctl.client import ask
-    from kfctl.text import clock, columns, duration, echo_json
+    from kfctl.api.client import ask
+    from kfctl.output.formatting import clock, columns, duration, echo_json
     from kubefort.model.operation import OperationState
 
     def row(o: OperationState) -> tuple[str, ...]:
@@ -42,7 +51,7 @@ def list_operations(context: click.Context, output: Output) -> None:
 @click.pass_context
 def watch(context: click.Context, id: str | None, timeout: float, output: Output) -> None:
     """Follow operation ID to its end; without ID the one that runs."""
-    from kfctl.watching import watch_operation
+    from kfctl.actions.operation import watch_operation
 
     run(watch_operation(config_of(context), id, timeout, output))
 
@@ -54,8 +63,8 @@ def watch(context: click.Context, id: str | None, timeout: float, output: Output
 @click.pass_context
 def abort(context: click.Context, id: str, dry_run: bool, output: Output) -> None:
     """End operation ID where that is safe."""
-    from kfctl.client import ask
-    from kfctl.text import conclude
+    from kfctl.api.client import ask
+    from kfctl.output.formatting import conclude
 
     if dry_run:
         _would(context, "abort", id, output)
@@ -71,8 +80,8 @@ def abort(context: click.Context, id: str, dry_run: bool, output: Output) -> Non
 @click.pass_context
 def pause(context: click.Context, id: str, dry_run: bool, output: Output) -> None:
     """Stop operation ID when the phase that runs now has ended; `resume` goes on."""
-    from kfctl.client import ask
-    from kfctl.text import conclude
+    from kfctl.api.client import ask
+    from kfctl.output.formatting import conclude
 
     if dry_run:
         _would(context, "pause", id, output)
@@ -94,7 +103,7 @@ def resume(
     context: click.Context, id: str, ignored: tuple[str, ...], timeout: float, dry_run: bool, output: Output
 ) -> None:
     """Take operation ID up again where it stopped, and follow it to its end."""
-    from kfctl.watching import resume_operation
+    from kfctl.actions.operation import resume_operation
 
     if dry_run:
         _would(context, "resume", id, output)
@@ -104,8 +113,8 @@ def resume(
 
 def _would(context: click.Context, verb: str, id: str, output: Output) -> None:
     """Say what would become of operation `id`, and which of its phases are left."""
-    from kfctl.client import ask
-    from kfctl.text import conclude
+    from kfctl.api.client import ask
+    from kfctl.output.formatting import conclude
     from kubefort.errors import Refused
 
     overview = ask(config_of(context), lambda client: client.overview())

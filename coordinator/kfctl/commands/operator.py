@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import click
-from kfctl.options import Output, config_of, confirm, dry_run_option, example, output_option
+from kfctl.cli.options import Output, config_of, confirm, dry_run_option, example, output_option
 
 
 @click.group()
@@ -16,8 +16,8 @@ def command() -> None:
 @click.pass_context
 def list_operators(context: click.Context, output: Output) -> None:
     """Operators that the coordinator knows; the one you are has a star."""
-    from kfctl.client import ask
-    from kfctl.text import columns, echo_json
+    from kfctl.api.client import ask
+    from kfctl.output.formatting import columns, echo_json
 
     found = ask(config_of(context), lambda client: client.operators())
     if output == "json":
@@ -35,8 +35,8 @@ def list_operators(context: click.Context, output: Output) -> None:
 @click.pass_context
 def revoke(context: click.Context, name: str, yes: bool, dry_run: bool, output: Output) -> None:
     """Make every key of operator NAME worthless. `kfctl init` on the coordinator's host admits one again."""
-    from kfctl.client import ask
-    from kfctl.text import conclude
+    from kfctl.api.client import ask
+    from kfctl.output.formatting import conclude
     from kubefort.errors import Refused
 
     config = config_of(context)

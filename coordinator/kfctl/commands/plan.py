@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import click
-from kfctl.options import Output, config_of, example, output_option, run
+from kfctl.cli.options import Output, config_of, example, output_option, run
 
 
 @click.command(epilog=example("kfctl plan"))
@@ -17,12 +17,12 @@ def command(context: click.Context, file: Path | None, output: Output) -> None:
 
     Exit code 0: nothing; 3: something is to be changed; 1: nothing is known of some host.
     """
-    from kfctl.client import ask
-    from kfctl.exits import CHANGES, FAILED
-    from kfctl.text import echo_json
+    from kfctl.api.client import ask
+    from kfctl.cli.exit_codes import CHANGES, FAILED
+    from kfctl.output.formatting import echo_json
 
     if file is not None:
-        from kfctl.applying import show
+        from kfctl.actions.apply import show
 
         if run(show(config_of(context), file, output)):
             context.exit(CHANGES)

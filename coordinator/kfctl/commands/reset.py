@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import click
-from kfctl.options import Output, config_of, confirm, dry_run_option, example, output_option, run, timeout_option
+from kfctl.cli.options import Output, config_of, confirm, dry_run_option, example, output_option, run, timeout_option
 
 LOST = "Its containers and pod data are deleted; its etcd data is renamed to /var/lib/etcd/member.reset-*"
 
@@ -35,7 +35,7 @@ def command(
     if local:
         _local(yes, dry_run, timeout, output)
         return
-    from kfctl.watching import perform
+    from kfctl.actions.operation import perform
     from kubefort.model.operation import ResetArguments
 
     if not yes and not dry_run:
@@ -45,8 +45,8 @@ def command(
 
 
 def _local(yes: bool, dry_run: bool, timeout: float, output: Output) -> None:
-    from kfctl.cleaning import clean
-    from kfctl.text import conclude
+    from kfctl.actions.reset_local import clean
+    from kfctl.output.formatting import conclude
 
     if dry_run:
         text = "would: stop everything of Kubefort on this host, and remove what its agent made"

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import click
-from kfctl.options import Output, config_of, dry_run_option, example, output_option, run, timeout_option
+from kfctl.cli.options import Output, config_of, dry_run_option, example, output_option, run, timeout_option
 
 
 @click.command(epilog=example("kfctl restart kube-apiserver --host cp2"))
@@ -21,10 +21,10 @@ def command(
     The virtual IP leaves a host first where its users would notice. COMPONENT: etcd, kube-apiserver,
     kube-controller-manager, kube-scheduler, haproxy, nginx, kubelet, containerd or kubefort-vip.
     """
-    from kfctl.client import ask
-    from kfctl.components import hosts_of
-    from kfctl.virtualip import holders
-    from kfctl.watching import perform
+    from kfctl.actions.components import hosts_of
+    from kfctl.actions.operation import perform
+    from kfctl.api.client import ask
+    from kfctl.output.vip import holders
     from kubefort.model.operation import RestartArguments
 
     config = config_of(context)

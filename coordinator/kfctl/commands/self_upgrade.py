@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import click
-from kfctl.options import DURATION, Output, config_of, dry_run_option, example, output_option, run, timeout_option
+from kfctl.cli.options import DURATION, Output, config_of, dry_run_option, example, output_option, run, timeout_option
 
 
 @click.command(epilog=example("kfctl self-upgrade 0.2.0 --packages /root/0.2.0 --packages /root/0.1.0"))
@@ -41,9 +41,9 @@ def command(
     A host whose new agent does not report in time that all is well installs the former packages again, by itself, and
     the others keep theirs.
     """
-    from kfctl.client import ask
-    from kfctl.upgrades import members
-    from kfctl.watching import perform
+    from kfctl.actions.operation import perform
+    from kfctl.actions.upgrade import members
+    from kfctl.api.client import ask
     from kubefort.model.operation import SelfUpgradeArguments
 
     config = config_of(context)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import click
-from kfctl.options import DURATION, Output, config_of, dry_run_option, example, output_option
+from kfctl.cli.options import DURATION, Output, config_of, dry_run_option, example, output_option
 
 ROLES = ["control-plane", "worker"]
 
@@ -22,8 +22,8 @@ def command() -> None:
 @click.pass_context
 def create(context: click.Context, role: str, ttl: float, uses: int, dry_run: bool, output: Output) -> None:
     """Make a token and print the command that joins a host with it."""
-    from kfctl.client import ask
-    from kfctl.text import conclude, duration, echo_json
+    from kfctl.api.client import ask
+    from kfctl.output.formatting import conclude, duration, echo_json
 
     if dry_run:
         text = f"would make a token for the role {role}, good for {duration(ttl)} and {uses} use(s)"
@@ -41,8 +41,8 @@ def create(context: click.Context, role: str, ttl: float, uses: int, dry_run: bo
 @click.pass_context
 def list_tokens(context: click.Context, output: Output) -> None:
     """Tokens that are still good; their secret half is not kept anywhere."""
-    from kfctl.client import ask
-    from kfctl.text import clock, columns, echo_json
+    from kfctl.api.client import ask
+    from kfctl.output.formatting import clock, columns, echo_json
 
     tokens = ask(config_of(context), lambda client: client.tokens())
     if output == "json":
@@ -59,8 +59,8 @@ def list_tokens(context: click.Context, output: Output) -> None:
 @click.pass_context
 def delete(context: click.Context, id: str, dry_run: bool, output: Output) -> None:
     """Make a token worthless. ID is its public half, six characters; the whole token is taken too."""
-    from kfctl.client import ask
-    from kfctl.text import conclude
+    from kfctl.api.client import ask
+    from kfctl.output.formatting import conclude
     from kubefort.errors import Refused
 
     config, public = config_of(context), id.split(".", 1)[0]

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar, get_args
 
 import click
-from kfctl.options import (
+from kfctl.cli.options import (
     DURATION,
     Names,
     Output,
@@ -23,7 +23,7 @@ from kfctl.options import (
 )
 
 if TYPE_CHECKING:
-    from kfctl.upgrades import Wish
+    from kfctl.actions.upgrade import Wish
     from kubefort.model.operation import Upgradable
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -108,7 +108,7 @@ def turn_options(function: Callable[..., Any]) -> Callable[..., Any]:
     @drain_options
     @functools.wraps(function)
     def with_wish(*args: Any, **given: Any) -> Any:
-        from kfctl.upgrades import Wish
+        from kfctl.actions.upgrade import Wish
         from kubefort.model.operation import DrainSettings, GateSettings
 
         take = given.pop
@@ -171,8 +171,8 @@ def plan(context: click.Context, version: str | None, through: bool, wish: Wish,
 
     Nothing is changed. Exit code 3: there is something to do; 0: nothing; 1: it is not possible.
     """
-    from kfctl.exits import CHANGES
-    from kfctl.upgrades import show_plan
+    from kfctl.actions.upgrade import show_plan
+    from kfctl.cli.exit_codes import CHANGES
 
     if run(show_plan(config_of(context), version or "", wish, output, through=through)):
         context.exit(CHANGES)
@@ -200,7 +200,7 @@ def apply(
     output: Output,
 ) -> None:
     """Bring the cluster to VERSION, one host after the other, while it is used. Typed again, it goes on."""
-    from kfctl.upgrades import apply, show_plan
+    from kfctl.actions.upgrade import apply, show_plan
 
     config = config_of(context)
     if dry_run:
@@ -234,8 +234,8 @@ def component(
     etcd and kubelet become those of the bundle VERSION: etcd one minor at a time, kubelet within the cluster's minor.
     containerd becomes the package VERSION, which each host installs from its own sources.
     """
-    from kfctl.upgrades import of_component
-    from kfctl.watching import perform
+    from kfctl.actions.operation import perform
+    from kfctl.actions.upgrade import of_component
 
     config = config_of(context)
     arguments = run(of_component(config, name, version, wish, () if dry_run else folders))
@@ -253,7 +253,7 @@ def rollback(context: click.Context, wish: Wish, timeout: float, dry_run: bool, 
 
     Refused where etcd's data do not allow it.
     """
-    from kfctl.upgrades import rollback
+    from kfctl.actions.upgrade import rollback
 
     run(rollback(config_of(context), wish, timeout, dry_run, output))
 
@@ -288,9 +288,9 @@ def resume(context: click.Context, timeout: float, dry_run: bool, output: Output
 
 def _on_newest(context: click.Context, verb: str, **values: Any) -> None:
     """What `kfctl operation` does, to the newest upgrade."""
-    from kfctl.client import ask
+    from kfctl.actions.upgrade import newest
+    from kfctl.api.client import ask
     from kfctl.commands import operation
-    from kfctl.upgrades import newest
 
     id = newest(ask(config_of(context), lambda client: client.overview())).id
     context.invoke(getattr(operation, verb), id=id, **values)
@@ -303,7 +303,7 @@ def _on_newest(context: click.Context, verb: str, **values: Any) -> None:
 @click.pass_context
 def status(context: click.Context, watch: bool, timeout: float, output: Output) -> None:
     """The newest upgrade: what was done, what it waits for and since when, what is next; the hosts' versions."""
-    from kfctl.upgrades import show_status
+    from kfctl.actions.upgrade import show_status
 
     if watch:
         _on_newest(context, "watch", timeout=timeout, output=output)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import click
-from kfctl.options import Output, config_of, example, output_option
+from kfctl.cli.options import Output, config_of, example, output_option
 
 
 @click.command(epilog=example("kfctl version"))
@@ -12,12 +12,12 @@ from kfctl.options import Output, config_of, example, output_option
 @click.pass_context
 def command(context: click.Context, only_client: bool, output: Output) -> None:
     """Versions of kfctl, and of coordinator and cluster where they can be asked."""
-    from kfctl.text import columns, echo_json
+    from kfctl.output.formatting import columns, echo_json
     from kubefort import __version__
 
     rows = {"kfctl": __version__}
     if not only_client:
-        from kfctl.client import ask
+        from kfctl.api.client import ask
         from kubefort.errors import KubefortError
 
         try:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import click
-from kfctl.options import Output, config_of, dry_run_option, example, output_option, run, timeout_option
+from kfctl.cli.options import Output, config_of, dry_run_option, example, output_option, run, timeout_option
 
 
 @click.group()
@@ -16,10 +16,10 @@ def command() -> None:
 @click.pass_context
 def status(context: click.Context, output: Output) -> None:
     """Holder, priorities, adverts, authentication, clocks. Exit code 1 where not exactly one host holds it."""
-    from kfctl.client import ask
-    from kfctl.exits import FAILED
-    from kfctl.text import echo_json
-    from kfctl.virtualip import document, holders, page
+    from kfctl.api.client import ask
+    from kfctl.cli.exit_codes import FAILED
+    from kfctl.output.formatting import echo_json
+    from kfctl.output.vip import document, holders, page
 
     overview = ask(config_of(context), lambda client: client.overview())
     if output == "json":
@@ -38,7 +38,7 @@ def status(context: click.Context, output: Output) -> None:
 @click.pass_context
 def move(context: click.Context, host: str, timeout: float, dry_run: bool, output: Output) -> None:
     """Let HOST hold the virtual IP, or the next fit host; connections that are open go on."""
-    from kfctl.watching import perform
+    from kfctl.actions.operation import perform
     from kubefort.model.operation import VipMoveArguments
 
     run(perform(config_of(context), "vip-move", VipMoveArguments(host), timeout, dry_run, output))
@@ -54,7 +54,7 @@ def rotate_key(context: click.Context, timeout: float, dry_run: bool, output: Ou
 
     The coordinator does it by itself every 30 days.
     """
-    from kfctl.watching import perform
+    from kfctl.actions.operation import perform
     from kubefort.model.operation import VipRotateKeyArguments
 
     run(perform(config_of(context), "vip-rotate-key", VipRotateKeyArguments(), timeout, dry_run, output))

@@ -7,10 +7,10 @@ from typing import ClassVar
 
 from kubefort.errors import KubefortError
 
-from kubefort_coordinator import conditions, gates, preflight
-from kubefort_coordinator.coordinator import Coordinator
-from kubefort_coordinator.phases import DONE, Done, Outcome, Phase, Wait, wait_for_all
-from kubefort_coordinator.specs import reaches
+from kubefort_coordinator.cluster import health_gates, host_health, preflight
+from kubefort_coordinator.context import Coordinator
+from kubefort_coordinator.desired.render import reaches
+from kubefort_coordinator.engine.phase import DONE, Done, Outcome, Phase, Wait, wait_for_all
 
 
 @dataclass(frozen=True)
@@ -69,7 +69,7 @@ class PreflightMembers(Phase):
         return f"Check every host for {self.version}"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        waits = [gates.well(coordinator, host.name) for host in conditions.participants(coordinator)]
+        waits = [host_health.well(coordinator, host.name) for host in health_gates.participants(coordinator)]
         if any(waits):  # after a restart of the coordinator nobody is there to be asked
             return wait_for_all(waits)
         return _judged(await preflight.of_members(coordinator, self.version, self.ignored))

@@ -7,13 +7,13 @@ from typing import ClassVar
 
 from kubefort.model.cluster import CONTROL_PLANE
 
-from kubefort_coordinator.coordinator import Coordinator
-from kubefort_coordinator.kubernetes.client import KubernetesClient
-from kubefort_coordinator.kubernetes.marking import mark_node
-from kubefort_coordinator.phases import DONE, Outcome, Phase, Wait, wait_for_all
-from kubefort_coordinator.phases.controlplane import POLL_S
-from kubefort_coordinator.records import HostRecord
-from kubefort_coordinator.specs import marked_node_of, reaches
+from kubefort_coordinator.clients.kubernetes.client import KubernetesClient
+from kubefort_coordinator.clients.kubernetes.node_labels import mark_node
+from kubefort_coordinator.context import Coordinator
+from kubefort_coordinator.desired.render import marked_node_of, reaches
+from kubefort_coordinator.engine.phase import DONE, Outcome, Phase, Wait, wait_for_all
+from kubefort_coordinator.phases.control_plane import POLL_S
+from kubefort_coordinator.state.records import HostRecord
 
 
 @dataclass(frozen=True)

@@ -5,14 +5,14 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import ClassVar
 
-from kubefort.kubeadm.removed import in_version
-from kubefort.manifests import objects
+from kubefort.config.manifests import objects
+from kubefort.model.removed_flags import in_version
 
-from kubefort_coordinator.coordinator import Coordinator
-from kubefort_coordinator.kubernetes.install import install
-from kubefort_coordinator.kubernetes.objects import addon_objects, cluster_objects
-from kubefort_coordinator.phases import DONE, Outcome, Phase
-from kubefort_coordinator.specs import node_of
+from kubefort_coordinator.clients.kubernetes.install import install
+from kubefort_coordinator.clients.kubernetes.objects import addon_objects, cluster_objects
+from kubefort_coordinator.context import Coordinator
+from kubefort_coordinator.desired.render import node_of
+from kubefort_coordinator.engine.phase import DONE, Outcome, Phase
 
 
 @dataclass(frozen=True)

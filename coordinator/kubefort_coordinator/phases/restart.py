@@ -8,11 +8,11 @@ from typing import ClassVar
 
 from kubefort.model.cluster import ComponentSettings
 
-from kubefort_coordinator import gates
-from kubefort_coordinator.coordinator import Coordinator
-from kubefort_coordinator.phases import Outcome, Phase, Wait, wait_for_all
-from kubefort_coordinator.records import HostRecord
-from kubefort_coordinator.specs import with_settings
+from kubefort_coordinator.cluster import host_health
+from kubefort_coordinator.context import Coordinator
+from kubefort_coordinator.desired.render import with_settings
+from kubefort_coordinator.engine.phase import Outcome, Phase, Wait, wait_for_all
+from kubefort_coordinator.state.records import HostRecord
 
 POLL_S = 1.0
 
@@ -43,14 +43,14 @@ class Restart(Phase):
     async def run(self, coordinator: Coordinator) -> Outcome:
         host = coordinator.records.need_host(self.host)
         if host.restarts.get(self.component) != self.asked and not self._has_settings(coordinator, host):
-            obstacle = await gates.may_stop(coordinator, self.host, self.component)
+            obstacle = await host_health.may_stop(coordinator, self.host, self.component)
             if obstacle:
                 return Wait(obstacle, POLL_S)
             changes: dict[str, object] = {"restarts": {**host.restarts, self.component: self.asked}}
             if self.settings is not None:
                 changes["settings"] = {**host.settings, self.component: self.settings}
             coordinator.update_host(self.host, **changes)
-        return wait_for_all([await gates.started(coordinator, self.host, self.component)], POLL_S)
+        return wait_for_all([await host_health.started(coordinator, self.host, self.component)], POLL_S)
 
     def _has_settings(self, coordinator: Coordinator, host: HostRecord) -> bool:
         """Whether the component has the new settings already: then it is left alone."""

@@ -7,12 +7,12 @@ from pathlib import Path
 from typing import ClassVar
 
 from kubefort.errors import KubefortError
-from kubefort.waiting import within
+from kubefort.system.retry import within
 
-from kubefort_coordinator import offsite, snapshots
-from kubefort_coordinator.coordinator import Coordinator
-from kubefort_coordinator.phases import DONE, Done, Outcome, Phase, Wait
-from kubefort_coordinator.phases.leave import GONE_S
+from kubefort_coordinator.cluster import snapshots, snapshots_s3
+from kubefort_coordinator.context import Coordinator
+from kubefort_coordinator.engine.phase import DONE, Done, Outcome, Phase, Wait
+from kubefort_coordinator.operations.lifecycle.reset_phases import GONE_S
 
 PATIENCE_S = 60.0
 """How long the next host waits for its copy while one has not got it."""
@@ -87,7 +87,7 @@ class UploadSnapshots(Phase):
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         try:
-            await within(self.deadline / 2, offsite.upload(coordinator))
+            await within(self.deadline / 2, snapshots_s3.upload(coordinator))
         except KubefortError as error:
             why = f"{error.message}; {error.hint}"
         except TimeoutError:
@@ -113,7 +113,7 @@ class FetchSnapshot(Phase):
         return f"Fetch {self.snapshot or 'the newest copy'} from the S3 store, and restore it in a test"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        record = await offsite.fetch(coordinator, self.snapshot)
+        record = await snapshots_s3.fetch(coordinator, self.snapshot)
         return DONE if self.snapshot else Done(f"the newest copy is {record.name}")
 
 
@@ -132,7 +132,7 @@ class DeleteSnapshot(Phase):
     async def run(self, coordinator: Coordinator) -> Outcome:
         found = snapshots.delete(coordinator, self.snapshot)
         if coordinator.records.need_cluster().cluster.etcd_snapshots.s3 is not None:
-            found |= await offsite.delete(coordinator, self.snapshot)
+            found |= await snapshots_s3.delete(coordinator, self.snapshot)
         if not found:
             return Done(f"no snapshot named {self.snapshot} was found; see `kfctl etcd snapshot list`")
         coordinator.event("", "SnapshotDeleted", f"the snapshot {self.snapshot} was deleted on request")

@@ -13,10 +13,10 @@ from typing import Literal
 
 from kubefort.kubeadm.addresses import LOOPBACK, endpoint, service_address, split_endpoint
 from kubefort.kubeadm.names import PROXY
-from kubefort.kubeadm.versions import Rules, parse, rules
 from kubefort.model.cluster import CONTROL_PLANE, AuthorityName, Cluster
 from kubefort.model.spec import Node
-from kubefort.paths import KUBELET, KUBERNETES, PKI
+from kubefort.model.versions import Rules, parse, rules
+from kubefort.system.paths import KUBELET, KUBERNETES, PKI
 
 Authority = AuthorityName
 Usage = Literal["server", "client"]

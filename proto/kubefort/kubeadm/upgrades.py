@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from math import ceil
 
 from kubefort.errors import InvalidInput
-from kubefort.kubeadm.versions import NEWEST, Version, rules
+from kubefort.model.versions import NEWEST, Version, rules
 
 
 def order(version: Version) -> tuple[int, int, bool, tuple[tuple[bool, int | str], ...]]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Literal
 
-from kubefort.document import Document
+from kubefort.model.document import Document
 
 Role = Literal["control-plane", "worker"]
 RunMode = Literal["static-pod", "systemd", "docker"]

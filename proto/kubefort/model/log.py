@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kubefort.document import Document
+from kubefort.model.document import Document
 
 
 class LogQuery(Document, frozen=True):

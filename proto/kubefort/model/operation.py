@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from typing import Literal
 
-from kubefort.document import Document
-from kubefort.kubeadm.keys import Key, KeyStep
 from kubefort.model.cluster import (
     Cluster,
     ComponentSettings,
@@ -16,6 +14,8 @@ from kubefort.model.cluster import (
     StoreKind,
     Taint,
 )
+from kubefort.model.document import Document
+from kubefort.model.keys import Key, KeyStep
 
 PhaseStatus = Literal["pending", "running", "done", "failed"]
 OperationStatus = Literal["running", "succeeded", "failed", "aborted", "paused"]

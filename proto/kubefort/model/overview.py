@@ -4,14 +4,8 @@ from __future__ import annotations
 
 from typing import Literal
 
-from kubefort.document import Document
-from kubefort.model.cluster import (
-    AuthorityName,
-    Cluster,
-    RunMode,
-    StoreKind,
-    Taint,
-)
+from kubefort.model.cluster import AuthorityName, Cluster, RunMode, StoreKind, Taint
+from kubefort.model.document import Document
 from kubefort.model.health import ClusterHealth
 from kubefort.model.operation import OperationState
 from kubefort.model.spec import Stage

@@ -6,10 +6,10 @@ from typing import Literal
 
 import msgspec
 
-from kubefort.document import Document
-from kubefort.kubeadm.keys import Key
-from kubefort.kubeadm.removed import in_version
 from kubefort.model.cluster import CONTROL_PLANE, Cluster, Role, Taint
+from kubefort.model.document import Document
+from kubefort.model.keys import Key
+from kubefort.model.removed_flags import in_version
 
 Stage = Literal["absent", "enrolled", "prepared", "etcd", "control-plane", "node"]
 """How far a host shall be. Each includes the ones before it:
@@ -149,7 +149,7 @@ class NodeSpec(Document, frozen=True):
 
     peers         the other control planes, and the workers where there are routes to their pods
     vip_keys      every key that adverts may carry; `vip_send_key` the id of the one that ours do (0: the last)
-    vip_auth      as in kubefort.vipfile.VipAuth; off where there are no keys
+    vip_auth      as in kubefort.model.vip.VipAuth; off where there are no keys
     vip_holder    the host that shall take the virtual IP now; "": whoever has it keeps it
     upgrade       the version that shall follow the cluster's and `artifacts`; None: none
     balancer      the load balancer that runs here; None: none
@@ -157,13 +157,13 @@ class NodeSpec(Document, frozen=True):
     restarts      component → when its restart was asked for (RFC 3339), by an operator, or because of other keys or
                   restored data: one that was started for another time, or for none, is started anew
     secrets       name → SHA-256 of the secrets that were replaced since the cluster was made
-    two_keys      the keys of which two versions count at the moment, as in kubefort.kubeadm.keys
+    two_keys      the keys of which two versions count at the moment, as in kubefort.model.keys
     renew_before  certificates that were made before are renewed; seconds since 1970
     snapshots     encrypted copies of etcd's data that this host keeps for the coordinator
     etcd          None on a control plane that is further than "etcd": it stands still, for its member begins anew
     containerd    the version of its package that is to be installed now; "": whichever the host has
     adopted       kubeadm made this host a node: what it left there is ours, and in nobody's way
-    store_epoch   not 0: every control plane runs a coordinator (kubefort.coordinators), and keeps its `bundles`
+    store_epoch   not 0: every control plane runs a coordinator (kubefort.model.coordinators), and keeps its `bundles`
     term          of the coordinator: one that is restored from a backup has a later one than the one before
     """
 

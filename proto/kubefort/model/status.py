@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Literal
 
-from kubefort.document import Document
+from kubefort.model.document import Document
 
 
 class Told(Document, frozen=True, forbid_unknown_fields=False):
@@ -39,7 +39,7 @@ class Check(Told, frozen=True):
 
 class Condition(Told, frozen=True):
     """One thing that is or is not as it should be, in words; named like the component. `since` when it is not ok,
-    seconds since 1970; `log` the lines that say why its program ended, where it did (see kubefort.causes)."""
+    seconds since 1970; `log` the lines that say why its program ended, where it did (see kubefort.model.crash_signatures)."""
 
     name: str
     ok: bool

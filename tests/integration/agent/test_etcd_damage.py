@@ -1,4 +1,4 @@
-"""Members of real etcds, damaged: what they say last, and how they end, is what kubefort.causes knows."""
+"""Members of real etcds, damaged: what they say last, and how they end, is what kubefort.model.crash_signatures knows."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 
 import pytest
-from kubefort.causes import explain, last_words
 from kubefort.errors import KubefortError, Unavailable
-from kubefort_coordinator.etcd.client import EtcdClient
+from kubefort.model.crash_signatures import explain, last_words
+from kubefort_coordinator.clients.etcd.client import EtcdClient
 
 from tests.integration.clients.authority import Authority
 from tests.integration.clients.processes import Process, etcd_argv, eventually, free_ports

@@ -9,16 +9,16 @@ from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 
 import pytest
-from kubefort import files
 from kubefort.errors import KubefortError, Unavailable
-from kubefort.etcd.restore import BUMP, can_bump
 from kubefort.model.spec import Artifact, EtcdRestore
-from kubefort.paths import ETCD_DATA
+from kubefort.system import files
+from kubefort.system.etcdutl import BUMP, can_bump
+from kubefort.system.paths import ETCD_DATA
 from kubefort_agent.host import Host
 from kubefort_agent.host.host import Supplies
 from kubefort_agent.resources import EtcdOrigin
-from kubefort_coordinator.etcd.client import EtcdClient
-from kubefort_coordinator.etcd.snapshots import save
+from kubefort_coordinator.clients.etcd.client import EtcdClient
+from kubefort_coordinator.clients.etcd.snapshots import save
 
 from tests.integration.clients import binaries
 from tests.integration.clients.members import Members

@@ -14,11 +14,11 @@ from typing import Any
 
 import grpc.aio
 import pytest
-from kubefort import files
 from kubefort.model.cluster import Cluster, ComponentSettings
 from kubefort.model.spec import Node, NodeSpec
 from kubefort.model.status import Condition
-from kubefort.run import run
+from kubefort.system import files
+from kubefort.system.process import run
 from kubefort_agent.components.probes import Probe
 from kubefort_agent.host import dns
 from kubefort_agent.reconcile import healthcheck, probes, servicecheck

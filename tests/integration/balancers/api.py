@@ -10,9 +10,9 @@ import time
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from kubefort import identity
 from kubefort.kubeadm.addresses import API_PORT
-from kubefort.signing import Authority
+from kubefort.pki import identity
+from kubefort.pki.ca import Authority
 
 
 def authority(folder: Path) -> Authority:

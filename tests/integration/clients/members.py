@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from kubefort_coordinator.etcd.client import EtcdClient
+from kubefort_coordinator.clients.etcd.client import EtcdClient
 
 from tests.integration.clients import binaries
 from tests.integration.clients.authority import Authority

@@ -6,15 +6,16 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from kubefort import files, identity
 from kubefort.errors import KubefortError, Unavailable
-from kubefort.kubeadm.keys import STEPS, KeyStep
 from kubefort.model.cluster import Cluster
+from kubefort.model.keys import STEPS, KeyStep
 from kubefort.model.status import Facts
-from kubefort_coordinator.etcd.client import EtcdClient
-from kubefort_coordinator.keys import versions
-from kubefort_coordinator.pki import Pki
-from kubefort_coordinator.records import ClusterRecord, HostRecord, Rotation
+from kubefort.pki import identity
+from kubefort.system import files
+from kubefort_coordinator.clients.etcd.client import EtcdClient
+from kubefort_coordinator.desired.key_versions import versions
+from kubefort_coordinator.pki.keystore import Pki
+from kubefort_coordinator.state.records import ClusterRecord, HostRecord, Rotation
 
 from tests.integration.clients import binaries
 from tests.integration.clients.processes import Process, etcd_argv, eventually, free_ports

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 from kubefort.errors import Unavailable
-from kubefort_coordinator.etcd.client import EtcdClient, NotInSync
+from kubefort_coordinator.clients.etcd.client import EtcdClient, NotInSync
 
 from tests.integration.clients.authority import Authority
 from tests.integration.clients.members import Members

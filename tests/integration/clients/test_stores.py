@@ -10,12 +10,12 @@ from typing import Any
 
 import pytest
 from kubefort.errors import KubefortError, Unavailable
-from kubefort_coordinator.etcd import election, keyspace
-from kubefort_coordinator.etcd.election import LEADER, campaign
-from kubefort_coordinator.etcd.keyspace import Keyspace
-from kubefort_coordinator.store import Store, etcd, sqlite
-from kubefort_coordinator.store.etcd import EtcdStore
-from kubefort_coordinator.store.sqlite import SqliteStore
+from kubefort_coordinator.clients.etcd import election, keyspace
+from kubefort_coordinator.clients.etcd.election import LEADER, campaign
+from kubefort_coordinator.clients.etcd.keyspace import Keyspace
+from kubefort_coordinator.state.store import Store, etcd, sqlite
+from kubefort_coordinator.state.store.etcd import EtcdStore
+from kubefort_coordinator.state.store.sqlite import SqliteStore
 
 from tests.integration.clients.members import Members
 from tests.lab.shell import until

@@ -14,21 +14,23 @@ from typing import Any
 
 import grpc.aio
 import pytest
-from kubefort import document, files, identity
 from kubefort.errors import KubefortError
-from kubefort.identity import Identity
 from kubefort.kubeadm.certificates import AUTHORITY_COMMON_NAMES, AUTHORITY_FILES
+from kubefort.model import document
 from kubefort.model.health import HostHealth
 from kubefort.model.spec import NodeSpec
 from kubefort.model.status import CertificateState, Check, Facts, NodeStatus
-from kubefort.signing import key_id
+from kubefort.pki import identity
+from kubefort.pki.ca import key_id
+from kubefort.pki.identity import Identity
+from kubefort.system import files
+from kubefort.system.retry import within
 from kubefort.v1 import control_pb2, fleet_pb2
 from kubefort.v1.control_pb2_grpc import ControlServiceStub
 from kubefort.v1.fleet_pb2_grpc import EnrolmentServiceStub, FleetServiceStub
-from kubefort.waiting import within
-from kubefort_coordinator.coordinator import Coordinator
+from kubefort_coordinator.context import Coordinator
+from kubefort_coordinator.daemon.server import Server
 from kubefort_coordinator.main import setup
-from kubefort_coordinator.server import Server
 
 LONG = 120.0
 

@@ -9,11 +9,11 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from pathlib import Path
 from typing import Any
 
-from kubefort import files
 from kubefort.kubeadm.names import OWN_PROXY
-from kubefort_coordinator.coordinator import Coordinator
-from kubefort_coordinator.etcd.client import Member, MemberStatus, NotInSync
-from kubefort_coordinator.records import HostRecord
+from kubefort.system import files
+from kubefort_coordinator.clients.etcd.client import Member, MemberStatus, NotInSync
+from kubefort_coordinator.context import Coordinator
+from kubefort_coordinator.state.records import HostRecord
 
 ARTIFACTS = {
     "binary": ("kubelet", "kubectl", "kubeadm", "crictl", "etcd", "etcdutl", "kube-apiserver", "kube-scheduler"),

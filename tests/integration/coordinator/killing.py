@@ -6,8 +6,8 @@ import asyncio
 from collections.abc import Callable
 
 from kubefort.model.operation import OperationState
-from kubefort_coordinator.coordinator import Coordinator
-from kubefort_coordinator.records import OperationRecord
+from kubefort_coordinator.context import Coordinator
+from kubefort_coordinator.state.records import OperationRecord
 
 from tests.integration.coordinator.conftest import World
 from tests.integration.coordinator.fakes import Fakes

@@ -9,12 +9,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from kubefort import document
+from kubefort.model import document
 from kubefort.model.cluster import Cluster, HostEntry
 from kubefort.model.operation import BootstrapArguments, OperationState
 from kubefort.model.status import Event
+from kubefort.system.retry import within
 from kubefort.v1 import control_pb2
-from kubefort.waiting import within
 
 from tests.integration.coordinator.conftest import LONG, Host, World
 from tests.integration.coordinator.fakes import Fakes, bundle

@@ -8,17 +8,19 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import cast
 
-from kubefort import document, files, identity
+from kubefort.model import document
 from kubefort.model.cluster import Cluster
 from kubefort.model.spec import NodeSpec
 from kubefort.model.status import Check
-from kubefort.waiting import within
+from kubefort.pki import identity
+from kubefort.system import files
+from kubefort.system.retry import within
 from kubefort_agent.host import Host
 from kubefort_agent.reconcile.loop import Desired
 from kubefort_agent.service.agent import Agent
 from kubefort_agent.service.identity import RENEW_BELOW, life_left
-from kubefort_coordinator.phases.leave import ForgetHost
-from kubefort_coordinator.records import ClusterRecord
+from kubefort_coordinator.operations.lifecycle.reset_phases import ForgetHost
+from kubefort_coordinator.state.records import ClusterRecord
 
 from tests.integration.coordinator.conftest import LONG, World
 

@@ -7,13 +7,13 @@ import time
 
 import grpc
 import pytest
-from kubefort import document
+from kubefort.model import document
 from kubefort.model.operation import OverruleArguments, SnapshotArguments
 from kubefort.model.spec import NodeSpec
 from kubefort.v1 import fleet_pb2
-from kubefort_coordinator import sealing
-from kubefort_coordinator.backup import take_over
+from kubefort_coordinator.daemon.backup import take_over
 from kubefort_coordinator.main import restore_backup, write_backup
+from kubefort_coordinator.util import encryption
 
 from tests.integration.coordinator.running import Running, events, running
 
@@ -21,12 +21,12 @@ __all__ = ["running"]
 
 
 async def test_hosts_follow_the_restored_one_and_keep_what_is_newer(running: Running) -> None:
-    world, key = running.world, sealing.new_key()
+    world, key = running.world, encryption.new_key()
     await running.bootstrap()
     for host in world.hosts:
         host.remembers = True
     file, state = world.folder / "file", world.folder / "state"
-    await asyncio.to_thread(write_backup, state, file, sealing.public(key))
+    await asyncio.to_thread(write_backup, state, file, encryption.public(key))
     assert (await running.end((await running.start("etcd-snapshot", SnapshotArguments("later"))).id)).error == ""
     world.coordinator.update_host("w-1", ignored_checks=("Mem",))
     await world.until(lambda: world.hosts[3].specs[-1].ignored_checks == ("Mem",))

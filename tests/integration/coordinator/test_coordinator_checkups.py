@@ -5,14 +5,14 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from kubefort import document
 from kubefort.errors import InvalidInput
+from kubefort.model import document
 from kubefort.model.operation import OperationState
 from kubefort.model.spec import NodeSpec, Upgrade
 from kubefort.model.status import Check
 from kubefort.v1 import control_pb2
-from kubefort_coordinator import preflight
-from kubefort_coordinator.phases import Wait
+from kubefort_coordinator.cluster import preflight
+from kubefort_coordinator.engine.phase import Wait
 from kubefort_coordinator.phases.hosts import PreflightMembers
 
 from tests.integration.coordinator import test_coordinator_logs

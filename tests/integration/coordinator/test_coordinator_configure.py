@@ -8,7 +8,7 @@ import grpc.aio
 import pytest
 from kubefort.model.cluster import ComponentSettings, HostEntry, Taint
 from kubefort.model.operation import ConfigureArguments, NodeChange
-from kubefort_coordinator.phases import balancers
+from kubefort_coordinator.operations.reconfigure import load_balancer_phases
 
 from tests.integration.coordinator.killing import Killer, live_through
 from tests.integration.coordinator.running import CONTROL_PLANES, Running, arguments, running
@@ -95,7 +95,7 @@ async def test_more_names_of_the_api_are_served_before_it_is_over(
         asked.append((address, name))
         return "" if len(asked) > 3 else f"the API server at {address} to show its certificate"
 
-    monkeypatch.setattr(balancers, "_unnamed", unnamed)
+    monkeypatch.setattr(load_balancer_phases, "_unnamed", unnamed)
     await running.bootstrap()
     wanted = ConfigureArguments(ALL, cert_sans=("*.example",))
     assert (await running.end((await running.start("configure", wanted)).id)).status == "succeeded"

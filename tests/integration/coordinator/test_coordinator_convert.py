@@ -7,8 +7,8 @@ import pytest
 from kubefort.kubeadm.names import OWN_PROXY
 from kubefort.model.cluster import ComponentSettings, RunMode
 from kubefort.model.operation import ConvertArguments
-from kubefort_coordinator.phases.runmodes import RecordRunModes
-from kubefort_coordinator.specs import run_modes
+from kubefort_coordinator.desired.render import run_modes
+from kubefort_coordinator.operations.reconfigure.convert_phases import RecordRunModes
 
 from tests.integration.coordinator.killing import Killer, live_through
 from tests.integration.coordinator.running import CONTROL_PLANES, ENTRIES, Running, arguments, running

@@ -9,14 +9,15 @@ import grpc
 import grpc.aio
 import msgspec
 import pytest
-from kubefort import document, identity
 from kubefort.errors import InvalidInput, KubefortError, Refused
-from kubefort.identity import Identity
+from kubefort.model import document
 from kubefort.model.cluster import Cluster, HostEntry, VirtualIP
-from kubefort.signing import Authority
+from kubefort.pki import identity
+from kubefort.pki.ca import Authority
+from kubefort.pki.identity import Identity
 from kubefort.v1 import control_pb2, fleet_pb2
 from kubefort.v1.fleet_pb2_grpc import FleetServiceStub
-from kubefort_coordinator.records import ClusterRecord
+from kubefort_coordinator.state.records import ClusterRecord
 
 from tests.integration.coordinator.conftest import Host, World
 

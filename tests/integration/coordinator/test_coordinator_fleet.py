@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 from kubefort.model.operation import GateSettings, UpgradeArguments
-from kubefort_coordinator.coordinator import Coordinator
+from kubefort_coordinator.context import Coordinator
 
 from tests.fleet.agents import MadeUpFleet
 from tests.fleet.cluster import NEW, OLD, fakes, names, populate

@@ -9,9 +9,10 @@ import msgspec
 import pytest
 from kubefort.model.operation import GateSettings
 from kubefort.model.status import Check
-from kubefort_coordinator import gates, lingering
-from kubefort_coordinator.etcd.client import MemberStatus
-from kubefort_coordinator.operations.upgrade import look
+from kubefort_coordinator.clients.etcd.client import MemberStatus
+from kubefort_coordinator.cluster import host_health
+from kubefort_coordinator.controllers import kube_proxy_gc
+from kubefort_coordinator.operations.upgrade.cluster import look
 
 from tests.integration.coordinator.running import Running
 from tests.integration.coordinator.test_coordinator_upgrade import ENTRIES, OLD, cluster, pod, running, steps, wish
@@ -45,8 +46,8 @@ async def test_a_member_behind_its_leader_is_waited_for(running: Running, monkey
         return dataclasses.replace(await usual(endpoint), raft_index=applied, raft_applied_index=applied)
 
     monkeypatch.setattr(running.fakes.etcd, "status", status)
-    assert await gates.etcd(running.world.coordinator, "cp-2") == "etcd on cp-2 to catch up (900 entries behind)"
-    assert await gates.etcd(running.world.coordinator, "cp-3") == ""
+    assert await host_health.etcd(running.world.coordinator, "cp-2") == "etcd on cp-2 to catch up (900 entries behind)"
+    assert await host_health.etcd(running.world.coordinator, "cp-3") == ""
 
 
 async def test_proxies_are_hurried_only_in_an_upgrade_of_old_kubelets(
@@ -57,11 +58,11 @@ async def test_proxies_are_hurried_only_in_an_upgrade_of_old_kubelets(
     running.fakes.kubernetes.budgets["web"] = "its budget"
     id = (await running.start("upgrade", wish(("cp-1", "w-1")))).id
     await waits(running, id, "its budget")
-    assert not lingering.is_due(running.world.coordinator)
-    monkeypatch.setattr(lingering, "LAST_PHASE", 99)
-    assert lingering.is_due(running.world.coordinator)
+    assert not kube_proxy_gc.is_due(running.world.coordinator)
+    monkeypatch.setattr(kube_proxy_gc, "LAST_PHASE", 99)
+    assert kube_proxy_gc.is_due(running.world.coordinator)
     running.world.server.runner.abort(id)
-    assert not lingering.is_due(running.world.coordinator)
+    assert not kube_proxy_gc.is_due(running.world.coordinator)
 
 
 async def test_the_plan_tells_what_the_hosts_checks_found(running: Running) -> None:

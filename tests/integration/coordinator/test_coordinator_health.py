@@ -7,17 +7,18 @@ from typing import Any
 
 import msgspec
 import pytest
-from kfctl import health, operator
-from kfctl.client import Client
-from kfctl.overviews import hosts as hosts_table
+from kfctl.api import credentials
+from kfctl.api.client import Client
+from kfctl.output import diagnosis
+from kfctl.output.status import hosts as hosts_table
 from kubefort.errors import Unavailable
 from kubefort.model.cluster import HostEntry
 from kubefort.model.health import HostHealth
 from kubefort.model.operation import OperationState
 from kubefort.model.overview import Overview
 from kubefort.model.status import Check, Condition
-from kubefort_coordinator.health import hosts
-from kubefort_coordinator.phases import addons
+from kubefort_coordinator.cluster.health import hosts
+from kubefort_coordinator.operations.lifecycle import addon_phases
 
 from tests.integration.coordinator.conftest import LONG, World
 from tests.integration.coordinator.fakes import workload
@@ -60,20 +61,20 @@ async def bootstrap(running: Running, manifests: tuple[str, ...] = (), **cluster
 
 
 async def checked(running: Running) -> Overview:
-    async with Client(operator.admitted(running.world.fleet_address, running.world.operator)) as client:
+    async with Client(credentials.admitted(running.world.fleet_address, running.world.operator)) as client:
         return await client.checked_overview()
 
 
 async def reasons(running: Running) -> list[tuple[str, str, str]]:
-    return [(each.reason, each.severity, each.host) for each in health.findings(await checked(running))]
+    return [(each.reason, each.severity, each.host) for each in diagnosis.findings(await checked(running))]
 
 
 @pytest.fixture
 def fast(running: Running, monkeypatch: pytest.MonkeyPatch) -> None:
     """Each reading of the coordinator's clock advances it by a second."""
     running.world.coordinator.monotonic = itertools.count(0.0).__next__
-    monkeypatch.setattr(addons, "POLL_INTERVAL_S", 0.001)
-    monkeypatch.setattr(addons.WaitForAddons, "deadline", 1e6)
+    monkeypatch.setattr(addon_phases, "POLL_INTERVAL_S", 0.001)
+    monkeypatch.setattr(addon_phases.WaitForAddons, "deadline", 1e6)
 
 
 async def test_the_state_of_an_addon_pod_decides_reason_and_severity(running: Running) -> None:
@@ -90,7 +91,7 @@ async def test_the_state_of_an_addon_pod_decides_reason_and_severity(running: Ru
         (UNSCHEDULABLE, 0, ("AddonUnschedulable", "error")),
     ):
         break_addon(running, "coredns", status, ready)
-        (found,) = health.findings(await checked(running))
+        (found,) = diagnosis.findings(await checked(running))
         assert (found.reason, found.severity) == expected
         assert found.why.endswith(LOG_LINE) == (found.reason == "AddonCrashLoop")
         assert found.why.isprintable()

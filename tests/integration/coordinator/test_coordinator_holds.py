@@ -7,9 +7,9 @@ import contextlib
 from collections.abc import AsyncIterator
 
 import pytest
-from kubefort.waiting import within
+from kubefort.system.retry import within
 from kubefort_agent.host import hold
-from kubefort_coordinator import holds
+from kubefort_coordinator.agents import traffic_pause
 
 from tests.integration.coordinator.conftest import LONG, World
 from tests.integration.coordinator.test_coordinator_logs import agent
@@ -30,7 +30,7 @@ async def test_an_agent_holds_from_before_the_hand_over_until_after_it(
         done.put_nowait("let go")
 
     monkeypatch.setattr(hold, "held", held)
-    monkeypatch.setattr(holds, "ANSWER_S", LONG)
+    monkeypatch.setattr(traffic_pause, "ANSWER_S", LONG)
     assert world.coordinator.observer.sight("cp-1").holds
     async with world.coordinator.holds.on(["cp-1"]):
         done.put_nowait("hand over")

@@ -9,11 +9,11 @@ from unittest import mock
 import grpc.aio
 import pytest
 from kubefort.errors import Refused
-from kubefort.kubeadm.keys import SECRETS, STEPS, Key
 from kubefort.model.cluster import HostEntry
+from kubefort.model.keys import SECRETS, STEPS, Key
 from kubefort.model.operation import OperationState, RenewArguments, RotateArguments
-from kubefort_coordinator.phases.keys import RecordKeyStep
-from kubefort_coordinator.records import HostRecord
+from kubefort_coordinator.operations.certs.rotate_hosts import RecordKeyStep
+from kubefort_coordinator.state.records import HostRecord
 
 from tests.integration.coordinator.killing import Killer, live_through
 from tests.integration.coordinator.running import CONTROL_PLANES, ENTRIES, Running, arguments, running

@@ -8,8 +8,9 @@ from types import ModuleType
 import pytest
 from kubefort.errors import KubefortError
 from kubefort.model.operation import ResetArguments
-from kubefort.waiting import within
-from kubefort_coordinator import cordons, schedule
+from kubefort.system.retry import within
+from kubefort_coordinator.cluster import cordon
+from kubefort_coordinator.controllers import scheduler
 
 from tests.integration.coordinator.conftest import LONG, World
 from tests.integration.coordinator.killing import Killer, live_through, live_until_dead
@@ -47,7 +48,7 @@ async def test_killed_at_every_journal_entry_it_ends_with_the_same_cluster(runni
     assert not any(member.is_learner for member in members)
 
 
-@pytest.mark.parametrize("module", [cordons, schedule])
+@pytest.mark.parametrize("module", [cordon, scheduler])
 async def test_whatever_loop_dies_the_coordinator_ends_and_is_started_again(
     folder: Path, monkeypatch: pytest.MonkeyPatch, module: ModuleType
 ) -> None:

@@ -9,14 +9,15 @@ from collections.abc import AsyncIterator
 import grpc.aio
 import msgspec
 import pytest
-from kubefort import document, identity
+from kubefort.model import document
 from kubefort.model.cluster import HostEntry
 from kubefort.model.operation import ResetArguments
 from kubefort.model.spec import NodeSpec
 from kubefort.model.status import Condition
+from kubefort.pki import identity
 from kubefort.v1 import fleet_pb2
-from kubefort_coordinator.services.access import CALLER, Caller
-from kubefort_coordinator.services.fleet import Fleet
+from kubefort_coordinator.api.authorization import CALLER, Caller
+from kubefort_coordinator.api.fleet import Fleet
 
 from tests.integration.coordinator.running import ENTRIES, Running, arguments, events, running
 
@@ -159,7 +160,7 @@ async def test_a_member_that_cannot_be_spared_is_not_even_begun_with(running: Ru
 async def test_a_host_that_is_gone_is_waited_for_until_forced(
     running: Running, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("kubefort_coordinator.phases.leave.GONE_S", 0.0)
+    monkeypatch.setattr("kubefort_coordinator.operations.lifecycle.reset_phases.GONE_S", 0.0)
     await running.bootstrap()
     task = running.world.hosts[3].task
     assert task is not None

@@ -11,12 +11,13 @@ from typing import Any
 import grpc
 import grpc.aio
 import pytest
-from kubefort import document, files
 from kubefort.errors import KubefortError
+from kubefort.model import document
 from kubefort.model.log import LogLine, LogQuery
 from kubefort.model.spec import NodeSpec
+from kubefort.system import files
+from kubefort.system.retry import within
 from kubefort.v1 import control_pb2, fleet_pb2
-from kubefort.waiting import within
 from kubefort_agent import runmodes
 from kubefort_agent.host.loglines import Lines
 from kubefort_agent.service.agent import Agent

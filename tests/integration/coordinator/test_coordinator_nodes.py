@@ -95,7 +95,7 @@ async def test_what_cannot_be_marked_is_refused(running: Running, change: MarkAr
 
 
 async def test_a_dead_control_plane_is_replaced(running: Running, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kubefort_coordinator.phases.leave.GONE_S", 0.0)
+    monkeypatch.setattr("kubefort_coordinator.operations.lifecycle.reset_phases.GONE_S", 0.0)
     await running.bootstrap()
     world, etcd = running.world, running.fakes.etcd
     await running.end((await running.start("mark", MarkArguments("cp-3", NodeChange({"rack": "7"})))).id)

@@ -7,10 +7,11 @@ import asyncio
 import grpc.aio
 import msgspec
 import pytest
-from kubefort import document, identity
+from kubefort.model import document
 from kubefort.model.cluster import HostEntry, VirtualIP
 from kubefort.model.operation import OperationState
 from kubefort.model.status import Check
+from kubefort.pki import identity
 from kubefort.v1 import fleet_pb2
 
 from tests.integration.coordinator.running import ENTRIES, Running, arguments, events, running
@@ -128,7 +129,7 @@ async def test_a_virtual_ip_brings_endpoint_and_key(running: Running) -> None:
 
 
 async def test_an_agent_of_the_minor_version_before_joins(running: Running, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kubefort_coordinator.services.fleet.PROTOCOL", 2)
+    monkeypatch.setattr("kubefort_coordinator.api.fleet.PROTOCOL", 2)
     await running.bootstrap((HostEntry("cp-1", "control-plane"),))
     _, id = await running.join("w-1", "worker", version="0.0.9")
     assert (await running.end(id)).status == "succeeded"

@@ -6,7 +6,7 @@ from typing import Any
 
 import grpc.aio
 import pytest
-from kubefort.document import Document
+from kubefort.model.document import Document
 from kubefort.model.operation import (
     ConvertArguments,
     LoadBalancerArguments,
@@ -15,8 +15,8 @@ from kubefort.model.operation import (
     RestartArguments,
 )
 from kubefort.v1 import control_pb2
-from kubefort_coordinator import gates, virtualip
-from kubefort_coordinator.services import control
+from kubefort_coordinator.api import control
+from kubefort_coordinator.cluster import host_health, vip
 
 from tests.integration.coordinator.conftest import LONG
 from tests.integration.coordinator.running import CONTROL_PLANES, Running, events, running
@@ -36,7 +36,7 @@ async def test_it_answers_when_the_agent_has_heard_and_ends_by_itself(running: R
     spec = running.world.hosts[0].specs[-1]
     assert spec.paused_until == pytest.approx(coordinator.clock() + 600, abs=60)
     assert coordinator.is_paused("cp-1")
-    assert virtualip.obstacle(coordinator, "cp-1") == "cp-1 is paused"
+    assert vip.obstacle(coordinator, "cp-1") == "cp-1 is paused"
     await pause(running, "cp-1", 0.0)
     assert running.world.hosts[0].specs[-1].paused_until == 0.0
     assert not coordinator.is_paused("cp-1")
@@ -110,7 +110,7 @@ async def test_what_does_not_need_its_agent_goes_on(running: Running) -> None:
     for name in ("cp-2", "w-1"):
         await pause(running, name, 600.0)
     coordinator = running.world.coordinator
-    assert gates.well_elsewhere(coordinator, "cp-1") == ""
+    assert host_health.well_elsewhere(coordinator, "cp-1") == ""
     assert (await running.end((await running.start("drain", NodeArguments("w-1"))).id)).status == "succeeded"
     assert (await running.end((await running.start("reset", ResetArguments("w-1"))).id)).status == "succeeded"
     assert coordinator.records.host("w-1") is None

@@ -7,14 +7,15 @@ import datetime
 import grpc.aio
 import msgspec
 import pytest
-from kubefort import document, identity
 from kubefort.errors import Refused
-from kubefort.identity import Identity
+from kubefort.model import document
 from kubefort.model.cluster import Cluster
 from kubefort.model.overview import Overview
+from kubefort.pki import identity
+from kubefort.pki.identity import Identity
 from kubefort.v1 import control_pb2, fleet_pb2
-from kubefort_coordinator.records import ClusterRecord, HostRecord
-from kubefort_coordinator.services import enrolment
+from kubefort_coordinator.api import enrolment
+from kubefort_coordinator.state.records import ClusterRecord, HostRecord
 
 from tests.integration.coordinator.conftest import Host, World
 

@@ -10,10 +10,10 @@ from kubefort.model.cluster import HostEntry
 from kubefort.model.operation import OperationState, RebuildEtcdArguments, RestoreArguments, SnapshotArguments
 from kubefort.model.spec import EtcdRestore
 from kubefort.v1 import fleet_pb2
-from kubefort_coordinator import healing, snapshots
-from kubefort_coordinator.etcd.client import Member
-from kubefort_coordinator.phases import restore
-from kubefort_coordinator.records import HostRecord
+from kubefort_coordinator.clients.etcd.client import Member
+from kubefort_coordinator.cluster import etcd_repair, snapshots
+from kubefort_coordinator.operations.etcd import restore_phases
+from kubefort_coordinator.state.records import HostRecord
 
 from tests.integration.coordinator.conftest import LONG
 from tests.integration.coordinator.fakes import FakeEtcd
@@ -69,7 +69,7 @@ async def perform(running: Running, **changes: object) -> OperationState:
 async def test_the_hosts_that_are_left_get_the_data_back(
     running: Running, monkeypatch: pytest.MonkeyPatch, snapshot: str
 ) -> None:
-    monkeypatch.setattr(restore, "SILENT_S", 0.0)
+    monkeypatch.setattr(restore_phases, "SILENT_S", 0.0)
     await lose_majority(running)
     state = await perform(running, snapshot=snapshot)
     assert (state.status, state.error) == ("succeeded", "")
@@ -86,22 +86,22 @@ async def test_the_hosts_that_are_left_get_the_data_back(
     assert all("kubelet" in host.specs[-1].restarts for host in running.world.hosts if host.name in LEFT)
     # The others stand still as soon as they are back, and then become members of the new one.
     assert records.need_host("cp-1").etcd is None
-    monkeypatch.setattr(healing, "SURE_S", 0.0)
-    assert healing.member_to_rebuild(running.world.coordinator) is None
+    monkeypatch.setattr(etcd_repair, "SURE_S", 0.0)
+    assert etcd_repair.member_to_rebuild(running.world.coordinator) is None
     running.world.hosts[0].start()
     lost = RebuildEtcdArguments("cp-1")
-    await running.world.until(lambda: healing.member_to_rebuild(running.world.coordinator) == lost)
+    await running.world.until(lambda: etcd_repair.member_to_rebuild(running.world.coordinator) == lost)
 
 
 async def test_a_host_that_only_looked_connected_stops_the_restore_before_it_changes_anything(
     running: Running, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(restore, "SILENT_S", LONG)
+    monkeypatch.setattr(restore_phases, "SILENT_S", LONG)
     await lose_majority(running)
     begun = await running.start("etcd-restore", RestoreArguments("cp-2", LEFT, ""))
     next(host.task for host in running.world.hosts if host.name == "w-1" and host.task).cancel()
     await running.world.until(lambda: running.world.coordinator.observer.present == 1)
-    monkeypatch.setattr(restore, "SILENT_S", 0.0)
+    monkeypatch.setattr(restore_phases, "SILENT_S", 0.0)
     assert "w-1 went away" in (await running.end(begun.id)).error
     assert (await perform(running, hosts=("cp-2",), snapshot="")).status == "succeeded"
 
@@ -142,7 +142,7 @@ async def test_the_data_are_only_for_the_host_that_restores_them(running: Runnin
 async def test_the_only_control_plane_comes_back_with_an_empty_disk(
     running: Running, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(restore, "SILENT_S", 0.0)
+    monkeypatch.setattr(restore_phases, "SILENT_S", 0.0)
     await running.bootstrap((HostEntry("cp-1", "control-plane"),))
     assert (await running.end((await running.start("etcd-snapshot", SnapshotArguments("good"))).id)).error == ""
     host, coordinator = running.world.hosts[0], running.world.coordinator

@@ -8,26 +8,26 @@ from pathlib import Path
 
 import msgspec
 import pytest
-from kfctl.health import findings
-from kubefort import files
+from kfctl.output.diagnosis import findings
 from kubefort.errors import InvalidInput, KubefortError, Refused
-from kubefort.etcd import restore
 from kubefort.model.cluster import EtcdSnapshots
 from kubefort.model.operation import OperationState, SnapshotArguments
-from kubefort_coordinator import sealing, snapshots
-from kubefort_coordinator.coordinator import Coordinator
+from kubefort.system import etcdutl, files
+from kubefort_coordinator.api.control import Control
+from kubefort_coordinator.cluster import snapshots
+from kubefort_coordinator.context import Coordinator
+from kubefort_coordinator.engine.runner import Runner
 from kubefort_coordinator.main import restore_backup, write_backup
-from kubefort_coordinator.operations import KINDS
-from kubefort_coordinator.operations.runner import Runner
-from kubefort_coordinator.phases.leave import ClearHost
-from kubefort_coordinator.records import OperationRecord, SnapshotRecord
-from kubefort_coordinator.services.control import Control
+from kubefort_coordinator.operations.lifecycle.reset_phases import ClearHost
+from kubefort_coordinator.operations.registry import KINDS
+from kubefort_coordinator.state.records import OperationRecord, SnapshotRecord
+from kubefort_coordinator.util import encryption
 
 from tests.integration.coordinator.running import Running, running
 
 __all__ = ["running"]
 
-KEY = sealing.new_key()
+KEY = encryption.new_key()
 
 
 @pytest.fixture
@@ -58,7 +58,7 @@ async def test_a_failing_verifier_does_not_mark_an_intact_snapshot_bad(
     tool.chmod(0o755)
     with monkeypatch.context() as patch:
         patch.setattr(coordinator, "restore_tool", lambda: tool)
-        patch.setattr(restore, "TIMEOUT_S", 0.3)
+        patch.setattr(etcdutl, "TIMEOUT_S", 0.3)
         with pytest.raises(KubefortError):
             await snapshots.verify(coordinator, record)
     assert coordinator.records.need_snapshot(record.name) == record
@@ -139,7 +139,7 @@ async def test_the_snapshots_of_an_ended_cluster_are_kept_with_their_key(
     record, retired = await save(running, "a"), coordinator.folder / "retired-1"
     coordinator.pki.retire_cluster()
     key = (retired / "snapshots.key").read_text()
-    sealing.unseal(retired / "snapshots" / record.artifact.name, tmp_path / "plain", key)
+    encryption.unseal(retired / "snapshots" / record.artifact.name, tmp_path / "plain", key)
     assert files.sha256(tmp_path / "plain") == record.data_sha256
 
 
@@ -179,7 +179,7 @@ CHANGES: dict[str, Callable[[Coordinator], object]] = {
     "CA": lambda each: each.pki.make_key("kubernetes", 2, "ECDSA-P256"),
     "service account key": lambda each: each.pki.make_key("service-account", 2, "ECDSA-P256"),
     "encryption key": lambda each: each.pki.make_key("encryption", 2, "ECDSA-P256"),
-    "snapshot key": lambda each: (each.folder / "pki/snapshots.key").write_text(sealing.new_key()),
+    "snapshot key": lambda each: (each.folder / "pki/snapshots.key").write_text(encryption.new_key()),
     "S3 credentials": lambda each: (each.folder / "s3-credentials").write_text("[default]"),
     "hosts": lambda each: each.records.delete_host("w-1"),
 }
@@ -192,7 +192,7 @@ async def test_doctor_reports_a_backup_that_no_longer_covers_a_restore(
     await save(running)
     assert asks_for_backup(coordinator), "snapshots exist, and no backup has their key"
     for name, change in CHANGES.items():
-        write_backup(coordinator.folder, tmp_path / "backup", sealing.public(KEY))
+        write_backup(coordinator.folder, tmp_path / "backup", encryption.public(KEY))
         coordinator.pki.ensure_vip_key(2)
         assert not asks_for_backup(coordinator), name
         change(coordinator)

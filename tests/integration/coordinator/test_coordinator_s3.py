@@ -9,7 +9,7 @@ import msgspec
 import pytest
 from kubefort.model.cluster import S3, EtcdSnapshots
 from kubefort.model.operation import ConfigureArguments, FetchSnapshotArguments, OperationState, SnapshotArguments
-from kubefort_coordinator import offsite, snapshots
+from kubefort_coordinator.cluster import snapshots, snapshots_s3
 from minio import Minio
 from moto.moto_server.threaded_moto_server import ThreadedMotoServer
 
@@ -56,7 +56,7 @@ async def test_the_newest_are_kept_and_come_back_to_a_coordinator_that_knows_non
     for record in coordinator.records.snapshots():
         snapshots.path(coordinator, record).unlink()
         coordinator.records.delete_snapshot(record.name)
-    await offsite.upload(coordinator)
+    await snapshots_s3.upload(coordinator)
     listed = await running.start("etcd-snapshot-fetch", FetchSnapshotArguments(), dry_run=True)
     assert listed.warnings[0].endswith(f"has {older.name}, {newest.name}")
     assert (await do(running, "etcd-snapshot-fetch", FetchSnapshotArguments())).status == "succeeded"
@@ -76,7 +76,7 @@ async def test_a_store_that_fails_stops_nothing_and_is_made_up_for(running: Runn
     assert ("has no keys" in said, "very-secret" in said) == (True, False)
     await use(running, store)
     assert await save(running, "d") == ""
-    assert [*await offsite.stored(running.world.coordinator)] == ["a", "b", "c", "d"]
+    assert [*await snapshots_s3.stored(running.world.coordinator)] == ["a", "b", "c", "d"]
 
 
 async def test_named_snapshots_stay_in_the_store_even_without_a_record(running: Running, store: S3) -> None:
@@ -87,7 +87,7 @@ async def test_named_snapshots_stay_in_the_store_even_without_a_record(running: 
     coordinator.records.delete_snapshot("before-migration")  # as after a restore from an older backup
     for name in ("a", "b", "", "", ""):
         await save(running, name)
-    stored = await offsite.stored(coordinator)
+    stored = await snapshots_s3.stored(coordinator)
     assert ({"before-migration", "a", "b"} <= {*stored}, len(stored)) == (True, 5)
 
 
@@ -96,9 +96,9 @@ async def test_an_object_in_the_store_is_not_overwritten(running: Running, store
     await use(running, store)
     coordinator, earlier = running.world.coordinator, tmp_path / "a.db.gz.age"
     earlier.write_bytes(b"an earlier snapshot")
-    await offsite.bucket(coordinator).put(earlier)
+    await snapshots_s3.bucket(coordinator).put(earlier)
     warning = await save(running, "a")
-    assert (await offsite.stored(coordinator))["a"].size == earlier.stat().st_size
+    assert (await snapshots_s3.stored(coordinator))["a"].size == earlier.stat().st_size
     assert (bool(warning), coordinator.records.need_snapshot("a").uploaded) == (True, False)
 
 
@@ -108,7 +108,7 @@ async def test_an_upload_that_was_not_recorded_is_recognised(running: Running, s
     await save(running, "a")
     records = running.world.coordinator.records
     records.put_snapshot(msgspec.structs.replace(records.need_snapshot("a"), uploaded=False))
-    await offsite.upload(running.world.coordinator)
+    await snapshots_s3.upload(running.world.coordinator)
     assert records.need_snapshot("a").uploaded
 
 
@@ -120,7 +120,7 @@ async def test_delete_removes_one_snapshot_everywhere(running: Running, store: S
         await save(running, name)
     assert (await do(running, "etcd-snapshot-delete", {"name": "a"})).status == "succeeded"
     (left,) = coordinator.records.snapshots()
-    assert [*await offsite.stored(coordinator)] == ["b"]
+    assert [*await snapshots_s3.stored(coordinator)] == ["b"]
     assert [*snapshots.folder(coordinator).glob("*.age")] == [snapshots.path(coordinator, left)]
     assert {coordinator.spec(host.name).snapshots for host in coordinator.control_planes()} == {(left.artifact,)}
 
@@ -131,6 +131,6 @@ async def test_what_somebody_else_put_there_is_not_taken(running: Running, store
     await save(running, "a")
     forged = tmp_path / "forged.db.gz.age"
     forged.write_bytes(b"etcd" * 256)
-    await offsite.bucket(running.world.coordinator).put(forged)
+    await snapshots_s3.bucket(running.world.coordinator).put(forged)
     state = await do(running, "etcd-snapshot-fetch", FetchSnapshotArguments("forged"))
     assert (state.status, "cannot be decrypted" in state.error) == ("failed", True)

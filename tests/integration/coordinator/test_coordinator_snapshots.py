@@ -10,9 +10,10 @@ import pytest
 from kubefort.errors import KubefortError, Unavailable
 from kubefort.model.cluster import Cluster, EtcdSnapshots
 from kubefort.model.operation import SnapshotArguments, VerifySnapshotArguments
-from kubefort_coordinator import schedule, snapshots
-from kubefort_coordinator.coordinator import Coordinator
-from kubefort_coordinator.records import ClusterRecord
+from kubefort_coordinator.cluster import snapshots
+from kubefort_coordinator.context import Coordinator
+from kubefort_coordinator.controllers import scheduler
+from kubefort_coordinator.state.records import ClusterRecord
 
 from tests.integration.clients import binaries
 from tests.integration.clients.members import Members
@@ -77,16 +78,16 @@ async def test_a_damaged_snapshot_is_marked_bad_and_kept_until_it_expires(real: 
 
 async def test_every_control_plane_host_is_given_the_copies(running: Running, monkeypatch: pytest.MonkeyPatch) -> None:
     await running.bootstrap()
-    assert not schedule.snapshot_due(running.world.coordinator)
-    monkeypatch.setattr(schedule, "FIRST_AFTER_S", 0.0)
-    assert schedule.snapshot_due(running.world.coordinator)
+    assert not scheduler.snapshot_due(running.world.coordinator)
+    monkeypatch.setattr(scheduler, "FIRST_AFTER_S", 0.0)
+    assert scheduler.snapshot_due(running.world.coordinator)
     state = await running.end((await running.start("etcd-snapshot", SnapshotArguments("before"))).id)
     assert (state.status, state.error) == ("succeeded", "")
     coordinator = running.world.coordinator
-    assert not schedule.snapshot_due(coordinator)
+    assert not scheduler.snapshot_due(coordinator)
     (record,) = coordinator.records.snapshots()
     coordinator.records.put_snapshot(msgspec.structs.replace(record, encryption=7))
-    assert schedule.snapshot_due(coordinator), "nobody has the key for the Secrets in it any more"
+    assert scheduler.snapshot_due(coordinator), "nobody has the key for the Secrets in it any more"
     coordinator.records.put_snapshot(record)
     given = {host.name: host.specs[-1].snapshots for host in running.world.hosts}
     assert given == {**dict.fromkeys(CONTROL_PLANES, (record.artifact,)), "w-1": ()}
@@ -95,4 +96,4 @@ async def test_every_control_plane_host_is_given_the_copies(running: Running, mo
     snapshots.path(coordinator, record).unlink()
     state = await running.end((await running.start("etcd-snapshot-verify", VerifySnapshotArguments("before"))).id)
     assert (state.status, "is missing" in state.error) == ("failed", True)
-    assert schedule.snapshot_due(coordinator)
+    assert scheduler.snapshot_due(coordinator)

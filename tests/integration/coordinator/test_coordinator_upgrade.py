@@ -11,8 +11,8 @@ import pytest
 from kubefort.model.cluster import ComponentSettings, HostEntry
 from kubefort.model.operation import DrainSettings, GateSettings, NodeArguments, OperationState, UpgradeArguments
 from kubefort.v1 import control_pb2
-from kubefort_coordinator import snapshots
-from kubefort_coordinator.phases import upgradehosts
+from kubefort_coordinator.cluster import snapshots
+from kubefort_coordinator.operations.upgrade import node_phases
 
 from tests.integration.coordinator.conftest import LONG, World
 from tests.integration.coordinator.fakes import Fakes, bundle
@@ -39,8 +39,8 @@ GONE = {
 @pytest.fixture
 async def running(folder: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Running]:
     """A cluster of the old version, and the new one's bundle."""
-    monkeypatch.setattr(upgradehosts, "SETTLED_S", 0.0)
-    monkeypatch.setattr(upgradehosts, "POLL_S", 0.02)
+    monkeypatch.setattr(node_phases, "SETTLED_S", 0.0)
+    monkeypatch.setattr(node_phases, "POLL_S", 0.02)
     world, fakes = World(folder), Fakes()
     world.patch = fakes.install
     await world.start()

@@ -9,15 +9,16 @@ from typing import Any
 
 import grpc
 import grpc.aio
-from kubefort import document, identity
-from kubefort.identity import Identity
+from kubefort.model import document
 from kubefort.model.cluster import HostEntry
 from kubefort.model.status import Event
-from kubefort.signing import Authority
+from kubefort.pki import identity
+from kubefort.pki.ca import Authority
+from kubefort.pki.identity import Identity
 from kubefort.v1 import control_pb2, fleet_pb2
 from kubefort.v1.control_pb2_grpc import ControlServiceStub
 from kubefort.v1.fleet_pb2_grpc import EnrolmentServiceStub, FleetServiceStub
-from kubefort_coordinator.records import OperatorRecord, TokenRecord
+from kubefort_coordinator.state.records import OperatorRecord, TokenRecord
 
 from tests.integration.coordinator.conftest import LONG, World
 from tests.integration.coordinator.running import Running, events, running

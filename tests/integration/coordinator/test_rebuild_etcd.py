@@ -10,21 +10,22 @@ from functools import partial
 from pathlib import Path
 
 import pytest
-from kubefort import identity
-from kubefort.causes import last_words
 from kubefort.errors import KubefortError, Unavailable
 from kubefort.model.cluster import Cluster
+from kubefort.model.crash_signatures import last_words
 from kubefort.model.spec import EtcdMembership, NodeSpec
 from kubefort.model.status import Condition, Facts, NodeStatus
-from kubefort.paths import ETCD_DATA
+from kubefort.pki import identity
+from kubefort.system.paths import ETCD_DATA
 from kubefort_agent.host import Host
 from kubefort_agent.resources import EtcdOrigin
-from kubefort_coordinator import healing, schedule
-from kubefort_coordinator.coordinator import Coordinator
-from kubefort_coordinator.membership import peer_url
-from kubefort_coordinator.operations import KINDS
-from kubefort_coordinator.operations.runner import Runner
-from kubefort_coordinator.records import ClusterRecord, HostRecord, Settings
+from kubefort_coordinator.cluster import etcd_repair
+from kubefort_coordinator.cluster.etcd_members import peer_url
+from kubefort_coordinator.context import Coordinator
+from kubefort_coordinator.controllers import scheduler
+from kubefort_coordinator.engine.runner import Runner
+from kubefort_coordinator.operations.registry import KINDS
+from kubefort_coordinator.state.records import ClusterRecord, HostRecord, Settings
 
 from tests.integration.clients.binaries import etcd
 from tests.integration.clients.processes import Process, eventually
@@ -124,7 +125,7 @@ class Hosts:
         self.coordinator.kubernetes = api.of  # type: ignore[method-assign,assignment]
         self.agents = {name: Agent(self.coordinator, name, folder) for name in NAMES}
         self.runner = Runner(self.coordinator, KINDS)
-        work = (self.runner.run(), schedule.keep(self.coordinator, self.runner, 0.3))
+        work = (self.runner.run(), scheduler.keep(self.coordinator, self.runner, 0.3))
         self.tasks = [asyncio.create_task(each) for each in (*work, *(a.obey() for a in self.agents.values()))]
 
     async def close(self) -> None:
@@ -136,7 +137,7 @@ class Hosts:
         self.coordinator.close()
 
     async def healthy(self) -> None:
-        assert [view.healthy for view in healing.reported(self.coordinator).values()] == [True] * 3
+        assert [view.healthy for view in etcd_repair.reported(self.coordinator).values()] == [True] * 3
 
     async def lose(self, *names: str) -> None:
         """Their databases are cut off behind the first page."""
@@ -152,7 +153,7 @@ class Hosts:
 
 @pytest.fixture
 async def hosts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Hosts]:
-    monkeypatch.setattr(healing, "SURE_S", 1.0)
+    monkeypatch.setattr(etcd_repair, "SURE_S", 1.0)
     made = Hosts(tmp_path)
     try:
         await eventually(made.healthy)
@@ -185,12 +186,12 @@ async def test_a_lost_member_is_rebuilt_and_two_lost_ones_are_not_touched(hosts:
     await hosts.lose("cp1", "cp3")
 
     async def both_lost() -> None:
-        assert healing.damage(coordinator, "cp1")
-        assert healing.damage(coordinator, "cp3")
-        assert min(coordinator.lasted(f"{name} without etcd data") for name in ("cp1", "cp3")) > healing.SURE_S
+        assert etcd_repair.damage(coordinator, "cp1")
+        assert etcd_repair.damage(coordinator, "cp3")
+        assert min(coordinator.lasted(f"{name} without etcd data") for name in ("cp1", "cp3")) > etcd_repair.SURE_S
 
     await eventually(both_lost)
-    assert healing.member_to_rebuild(coordinator) is None
+    assert etcd_repair.member_to_rebuild(coordinator) is None
     assert len(hosts.runner.states()) == 1
     assert all((hosts.agents[name].data / "member/snap/db").exists() for name in NAMES)
     assert not [*hosts.agents["cp1"].data.glob("member.before-*")]

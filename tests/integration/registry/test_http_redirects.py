@@ -6,10 +6,10 @@ import hashlib
 from pathlib import Path
 
 import pytest
-from kfctl import web
+from kfctl.bundle import download
 from kubefort.errors import KubefortError, Refused, Unavailable
 from kubefort.model.cluster import S3
-from kubefort_coordinator.s3 import Bucket
+from kubefort_coordinator.clients.s3 import Bucket
 
 from tests.integration.registry.servers import KeyPair, Reply, Request, Server, redirect, serving
 
@@ -19,7 +19,7 @@ each_code = pytest.mark.parametrize("code", [301, 302, 303, 307, 308])
 
 
 def get(url: str) -> bytes:
-    with web.opened(url, ORDINARY | CREDENTIALS) as response:
+    with download.opened(url, ORDINARY | CREDENTIALS) as response:
         return response.read()
 
 
@@ -62,14 +62,14 @@ def test_a_checksum_file_is_not_fetched_after_a_downgrade_to_http(code: int, key
         serving(lambda _: redirect(target.url, code), keys) as front,
         pytest.raises(Refused),
     ):
-        web.text(front.url)
+        download.text(front.url)
     assert (len(front.requests), target.requests) == (1, [])
 
 
 def test_a_file_with_a_known_checksum_follows_a_downgrade_without_a_token(keys: KeyPair, tmp_path: Path) -> None:
     with serving(content) as target, serving(lambda _: redirect(target.url), keys) as front:
         tokens = {front.url: "front", target.url: "target"}
-        web.download(front.url, tmp_path / "file", hashlib.sha256(b"content").hexdigest(), tokens)
+        download.download(front.url, tmp_path / "file", hashlib.sha256(b"content").hexdigest(), tokens)
     assert (tmp_path / "file").read_bytes() == b"content"
     assert (front.received("Authorization"), target.received("Authorization")) == (["Bearer front"], [None])
 
@@ -88,7 +88,7 @@ def test_a_signed_url_is_requested_unchanged_and_kept_out_of_errors() -> None:
     with (
         serving(lambda _: Reply(403)) as target,
         serving(lambda _: redirect(target.url + signed)) as front,
-        pytest.raises(web.Answer) as raised,
+        pytest.raises(download.Answer) as raised,
     ):
         get(front.url)
     assert [request.path for request in target.requests] == [signed]
@@ -111,7 +111,7 @@ def test_the_body_of_a_redirect_is_not_read() -> None:
 
 @pytest.mark.parametrize("location", ["/loop", "longer/"])
 def test_endless_redirects_fail(location: str) -> None:
-    with serving(lambda _: redirect(location)) as server, pytest.raises(web.Answer) as raised:
+    with serving(lambda _: redirect(location)) as server, pytest.raises(download.Answer) as raised:
         get(server.url)
     assert raised.value.code == 307
     assert len(server.requests) <= 11
@@ -122,7 +122,7 @@ def test_endless_redirects_fail(location: str) -> None:
 )
 def test_an_invalid_location_fails_without_a_retry(location: str | None) -> None:
     with serving(lambda _: redirect(location) if location else Reply(307)) as server, pytest.raises(KubefortError):
-        web.text(server.url)
+        download.text(server.url)
     assert len(server.requests) == 1
 
 

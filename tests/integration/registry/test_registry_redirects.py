@@ -15,10 +15,10 @@ from urllib.parse import parse_qs, urlsplit
 
 import pytest
 from click.testing import CliRunner
-from kfctl.bundles import verify
+from kfctl.bundle.download import Answer
+from kfctl.bundle.registry import Reference, Registry
+from kfctl.bundle.verify import verify
 from kfctl.main import cli
-from kfctl.registry import Reference, Registry
-from kfctl.web import Answer
 from kubefort.errors import Refused
 
 from tests.integration.registry.servers import KeyPair, Reply, Request, Server, docker_registry, redirect, serving

@@ -7,15 +7,15 @@ import sys
 from typing import Any
 
 import pytest
-from kubefort.document import encode
 from kubefort.model.cluster import Cluster, VirtualIP
+from kubefort.model.document import encode
 from kubefort.model.spec import Node, NodeSpec
 
 from tests.netns.hosts import VIP, VIP6, Host, Lab
 
 CHECK = """
 import asyncio, json, sys
-from kubefort.document import decode
+from kubefort.model.document import decode
 from kubefort.model.spec import NodeSpec
 from kubefort_agent.host import Host
 from kubefort_agent.preflight.virtualip import virtual_ip

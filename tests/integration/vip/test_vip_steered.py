@@ -10,20 +10,20 @@ from pathlib import Path
 
 import msgspec
 import pytest
-from kubefort import vipfile
+from kubefort.model import vip
 from kubefort.model.cluster import Cluster, VirtualIP
 from kubefort.model.operation import OperationState, VipMoveArguments, VipRotateKeyArguments
 from kubefort.model.spec import NodeSpec, VipKey
 from kubefort.model.status import Facts, NodeStatus
-from kubefort.waiting import within
+from kubefort.system.retry import within
 from kubefort_agent.components.vip import vip_file
 from kubefort_agent.reconcile.report import Report
 from kubefort_agent.reconcile.vipwatch import VipWatch
 from kubefort_agent.vip import client
-from kubefort_coordinator.coordinator import Coordinator
-from kubefort_coordinator.operations import KINDS
-from kubefort_coordinator.operations.runner import Runner
-from kubefort_coordinator.records import ClusterRecord, HostRecord, Settings
+from kubefort_coordinator.context import Coordinator
+from kubefort_coordinator.engine.runner import Runner
+from kubefort_coordinator.operations.registry import KINDS
+from kubefort_coordinator.state.records import ClusterRecord, HostRecord, Settings
 
 from tests.netns.hosts import VIP, Host, Lab, wait_for
 from tests.netns.traffic import serve, traffic
@@ -65,7 +65,7 @@ class Steered:
         secrets = {key.id: self.coordinator.pki.secret(key.secret).hex() for key in spec.vip_keys}
         made = msgspec.structs.replace(vip_file(spec, VIRTUAL, "eth0", secrets), health=None)
         path = self.hosts[name].config.with_suffix(".new")
-        path.write_bytes(vipfile.encode(made))
+        path.write_bytes(vip.encode(made))
         path.rename(self.hosts[name].config)
         self.taken[name] = spec
 

@@ -8,11 +8,11 @@ from pathlib import Path
 import kubefort
 import msgspec
 import pytest
-from kubefort import files
-from kubefort.document import decode, encode
 from kubefort.model.cluster import Cluster
+from kubefort.model.document import decode, encode
 from kubefort.model.spec import Node, NodeSpec
 from kubefort.model.status import Condition
+from kubefort.system import files
 from kubefort_agent.components.probes import Probe
 from kubefort_agent.host import Host
 from kubefort_agent.main import main
@@ -23,7 +23,7 @@ SPEC = NodeSpec(1, Cluster("v1.36.2"), Node("n1", "192.0.2.1", "worker"), "enrol
 @pytest.fixture(autouse=True)
 def no_log_setup(monkeypatch: pytest.MonkeyPatch) -> None:
     """Loggers would keep this test's captured standard error for the tests after it."""
-    monkeypatch.setattr("kubefort.log.setup", lambda level: None)
+    monkeypatch.setattr("kubefort.system.log.setup", lambda level: None)
 
 
 def test_version(capsys: pytest.CaptureFixture[str]) -> None:
@@ -74,7 +74,7 @@ def test_who_is_not_root_is_told_so(
 def test_what_costs_much_memory_is_not_loaded_with_the_service() -> None:
     script = (
         "import sys, kubefort_agent.main, kubefort_agent.desired, kubefort_agent.preflight.registry, "
-        "kubefort_agent.service.agent, kubefort.identity\n"
+        "kubefort_agent.service.agent, kubefort.pki.identity\n"
         "kubefort_agent.preflight.registry.checkers()\n"
         "print(sorted({'cryptography', 'docker', 'pyroute2', 'rich.console', 'psutil'} & set(sys.modules)))"
     )

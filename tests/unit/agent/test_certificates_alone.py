@@ -10,9 +10,9 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
-from kubefort import signing
 from kubefort.errors import KubefortError, Unavailable
 from kubefort.kubeadm.certificates import Certificate
+from kubefort.pki import ca
 from kubefort_agent.host import Host, Supplies
 from kubefort_agent.resources import CertificateFiles, Kubeconfig
 
@@ -57,9 +57,7 @@ class Authority:
     def pair(self, wanted: Certificate, begins: datetime.datetime, ends: datetime.datetime) -> bytes:
         """Certificate and key in one, as they are kept; for certificates without other names."""
         key = ec.generate_private_key(ec.SECP256R1())
-        pem = self.certificate(
-            signing.subject(wanted.common_name, wanted.organizations), key.public_key(), begins, ends
-        )
+        pem = self.certificate(ca.subject(wanted.common_name, wanted.organizations), key.public_key(), begins, ends)
         return pem + key.private_bytes(
             serialization.Encoding.PEM, serialization.PrivateFormat.TraditionalOpenSSL, serialization.NoEncryption()
         )

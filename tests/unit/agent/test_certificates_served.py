@@ -10,12 +10,12 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from kubefort import identity
 from kubefort.kubeadm.certificates import AUTHORITY_FILES, certificates
 from kubefort.model.cluster import Cluster
 from kubefort.model.spec import Node, NodeSpec
 from kubefort.model.status import CertificateState
-from kubefort.signing import Authority
+from kubefort.pki import identity
+from kubefort.pki.ca import Authority
 from kubefort_agent.host import Host
 from kubefort_agent.reconcile import certwatch
 from kubefort_agent.reconcile.certwatch import CertificateWatch

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 from kubefort.errors import KubefortError
-from kubefort.paths import ETCD_DATA
+from kubefort.system.paths import ETCD_DATA
 from kubefort_agent.host import Host
 from kubefort_agent.host.etcdlog import FIRST
 from kubefort_agent.preflight import disks

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 from kubefort.errors import InvalidInput, KubefortError
-from kubefort.notify import notify
+from kubefort.system.sd_notify import notify
 from kubefort_agent.components.probes import Probe
 from kubefort_agent.host import Host, child, cleanup, facts, firewall, kernel
 from kubefort_agent.host.child import Child

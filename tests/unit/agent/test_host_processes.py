@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 from kubefort.errors import KubefortError
-from kubefort.run import run
-from kubefort.waiting import within
+from kubefort.system.process import run
+from kubefort.system.retry import within
 from kubefort_agent.host import Host
 from kubefort_agent.host.processes import gone, listening, named
 from kubefort_agent.resources import StaticPod

@@ -12,8 +12,8 @@ from kubefort.model.cluster import Cluster, ComponentSettings, RunMode
 from kubefort.model.spec import Node, NodeSpec
 from kubefort.model.status import Condition
 from kubefort_agent.host import Host
-from kubefort_agent.reconcile.lastwords import LastWords
 from kubefort_agent.reconcile.report import SLOW_S, TOLD_S, Report
+from kubefort_agent.reconcile.termination_log import LastWords
 
 from tests.unit.agent.conftest import Programs
 from tests.unit.agent.test_host_processes import process

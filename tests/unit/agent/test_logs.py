@@ -15,11 +15,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from kubefort.errors import InvalidInput
+from kubefort.kubeadm.run_modes import run_modes
 from kubefort.model.cluster import Cluster, ComponentSettings, VirtualIP
 from kubefort.model.log import LogLine, LogQuery
 from kubefort.model.spec import Balancer, Node, NodeSpec
-from kubefort.runmodes import run_modes
-from kubefort.waiting import within
+from kubefort.system.retry import within
 from kubefort_agent import runmodes
 from kubefort_agent.host import docker as edge
 from kubefort_agent.host import journal, podlog

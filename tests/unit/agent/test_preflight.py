@@ -6,13 +6,13 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 import pytest
-from kubefort.document import decode, encode
 from kubefort.model.cluster import Cluster, VirtualIP
+from kubefort.model.document import decode, encode
 from kubefort.model.spec import Node, NodeSpec
 from kubefort.model.status import Check, NodeStatus
 from kubefort_agent.host import Host
+from kubefort_agent.preflight import binaries as program_checks
 from kubefort_agent.preflight import disks, machine, ports, preflight, registry
-from kubefort_agent.preflight import programs as program_checks
 from kubefort_agent.reconcile.converge import Outcome
 from kubefort_agent.reconcile.report import Report
 

@@ -8,7 +8,7 @@ import msgspec
 import pytest
 from kubefort.model.cluster import Cluster, VirtualIP
 from kubefort.model.spec import Node, NodeSpec
-from kubefort.vipfile import Speaker, VipProbe
+from kubefort.model.vip import Speaker, VipProbe
 from kubefort_agent.host import Host
 from kubefort_agent.preflight import firewall, network, virtualip
 

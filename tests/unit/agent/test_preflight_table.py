@@ -6,7 +6,7 @@ import re
 from pathlib import Path
 
 from kubefort_agent.preflight.registry import checkers
-from kubefort_coordinator.preflight import COMPARISONS
+from kubefort_coordinator.cluster.preflight import COMPARISONS
 
 PAGE = Path(__file__).parents[3] / "docs" / "preflight.md"
 

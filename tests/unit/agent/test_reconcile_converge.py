@@ -9,7 +9,7 @@ import pytest
 from kubefort.errors import Refused, Unavailable
 from kubefort.model.spec import Artifact
 from kubefort.model.status import Check
-from kubefort.vipfile import VipReply, VipRequest
+from kubefort.model.vip import VipReply, VipRequest
 from kubefort_agent.host import Host, cleanup
 from kubefort_agent.reconcile import converge
 from kubefort_agent.reconcile.converge import Outcome

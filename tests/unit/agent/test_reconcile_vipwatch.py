@@ -5,8 +5,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from kubefort.document import encode
 from kubefort.model.cluster import Cluster, Role, VirtualIP
+from kubefort.model.document import encode
 from kubefort.model.spec import Node, NodeSpec
 from kubefort_agent.reconcile.report import Report
 from kubefort_agent.reconcile.vipwatch import VipWatch, news

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from kubefort.paths import KUBELET
+from kubefort.system.paths import KUBELET
 from kubefort_agent.host import Host
 from kubefort_agent.resources import KubeletFiles
 

@@ -9,20 +9,20 @@ from typing import Any
 import grpc.aio
 import msgspec
 import pytest
-from kubefort.document import decode, encode
 from kubefort.errors import KubefortError, Unavailable
 from kubefort.model.cluster import Cluster
+from kubefort.model.document import decode, encode
 from kubefort.model.log import LogQuery
 from kubefort.model.spec import Artifact, Node, NodeSpec
 from kubefort.model.status import Event, NodeStatus
+from kubefort.system.retry import within
 from kubefort.v1 import fleet_pb2, fleet_pb2_grpc
-from kubefort.waiting import within
 from kubefort_agent.host.loglines import Log
 from kubefort_agent.reconcile.report import Report
 from kubefort_agent.service import link as link_module
 from kubefort_agent.service.agent import control_planes
+from kubefort_agent.service.coordinator_client import RemoteSupplies
 from kubefort_agent.service.link import Link
-from kubefort_agent.service.supplies import RemoteSupplies
 
 from tests.unit.components.specs import W1, make_spec
 
@@ -100,8 +100,8 @@ async def coordinator(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[tuple[Co
     fleet_pb2_grpc.add_FleetServiceServicer_to_server(service, server)  # type: ignore[no-untyped-call,unused-ignore]
     port = server.add_insecure_port("127.0.0.1:0")
     await server.start()
-    monkeypatch.setattr("kubefort.identity.channel", lambda address, identity: grpc.aio.insecure_channel(address))
-    monkeypatch.setattr("kubefort.identity.Identity.load", lambda folder: None)
+    monkeypatch.setattr("kubefort.pki.identity.channel", lambda address, identity: grpc.aio.insecure_channel(address))
+    monkeypatch.setattr("kubefort.pki.identity.Identity.load", lambda folder: None)
     yield service, f"127.0.0.1:{port}"
     await server.stop(None)
 
@@ -240,7 +240,7 @@ async def test_a_coordinator_that_falls_silent_is_not_waited_for_forever(
     coordinator: tuple[Coordinator, str], supplies: RemoteSupplies, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     service, _ = coordinator
-    monkeypatch.setattr("kubefort_agent.service.supplies.CHUNK_TIMEOUT", 0.05)
+    monkeypatch.setattr("kubefort_agent.service.coordinator_client.CHUNK_TIMEOUT", 0.05)
     service.silent = True
     with pytest.raises(Unavailable, match="nothing of the artifact kubelet came for"):
         await supplies.artifact(artifact_of(service.content))

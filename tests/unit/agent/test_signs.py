@@ -13,8 +13,8 @@ from pathlib import Path
 import pytest
 from kubefort_agent.host import Host
 from kubefort_agent.host.filewatch import FileWatch
-from kubefort_agent.reconcile import loop, signs
-from kubefort_agent.reconcile.signs import Signs
+from kubefort_agent.reconcile import drift_watch, loop
+from kubefort_agent.reconcile.drift_watch import Signs
 from kubefort_agent.resources import Route, Unit
 
 from tests.unit.agent.life import SPEC, Life, Wanted, file
@@ -76,8 +76,8 @@ async def test_a_file_that_is_replaced_changed_and_deleted_is_told_each_time(
 async def life(host: Host, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Life]:
     """A host at rest, whose next look by itself is an hour away."""
     monkeypatch.setattr(loop, "TICK", HOUR)
-    monkeypatch.setattr(signs, "SETTLE", 0.05)
-    monkeypatch.setattr(signs, "APART", 0.05)
+    monkeypatch.setattr(drift_watch, "SETTLE", 0.05)
+    monkeypatch.setattr(drift_watch, "APART", 0.05)
     host.path("/etc/pki").mkdir()
     life = Life(host, Wanted(file("a"), file("pki/b")))
     running = asyncio.ensure_future(life.reconciler.run())
@@ -106,8 +106,8 @@ async def test_a_folder_that_was_removed_is_watched_again(host: Host, life: Life
 
 
 async def test_a_pass_is_no_sign_for_the_next(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(signs, "SETTLE", 0.0)
-    monkeypatch.setattr(signs, "APART", 0.0)
+    monkeypatch.setattr(drift_watch, "SETTLE", 0.0)
+    monkeypatch.setattr(drift_watch, "APART", 0.0)
     woken: list[None] = []
     watched = (file("a"), file("b"))
     found = Signs(host.root, lambda: woken.append(None))
@@ -132,7 +132,7 @@ def test_units_and_routes_have_signs_too(tmp_path: Path) -> None:
     assert Path("/run/systemd/units/invocation:etcd.service") in Unit("etcd.service", "").watched
     code = f"""
 import asyncio, pathlib, subprocess
-from kubefort_agent.reconcile.signs import Signs
+from kubefort_agent.reconcile.drift_watch import Signs
 from kubefort_agent.resources import Route
 async def main():
     woken = asyncio.Event()

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 from kubefort.model.spec import WENT_BACK
-from kubefort_agent.components.trial import INSTALLER
+from kubefort_agent.components.self_upgrade import INSTALLER
 from kubefort_agent.host import Host
 from kubefort_agent.resources import Installed
 

@@ -6,7 +6,7 @@ import re
 from pathlib import Path
 
 import pytest
-from kubefort.causes import CAUSES, LONGEST, explain, last_words
+from kubefort.model.crash_signatures import CAUSES, LONGEST, explain, last_words
 
 PUBLISHED = Path(__file__).parents[3] / "docs" / "crashes.md"
 HEADING = "| component | its log says | because | what to type |\n|---|---|---|---|\n"

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 from kubefort.errors import InvalidInput
-from kubefort.kubeadm.removed import in_version, unknown
 from kubefort.kubeadm.upgrades import at_once, batches, beyond_table, obstacle, order
-from kubefort.kubeadm.versions import parse
 from kubefort.model.cluster import Cluster, ComponentSettings
+from kubefort.model.removed_flags import in_version, unknown
 from kubefort.model.spec import Node, NodeSpec, Upgrade
+from kubefort.model.versions import parse
 
 
 @pytest.mark.parametrize(

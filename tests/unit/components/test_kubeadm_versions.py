@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 from kubefort.errors import InvalidInput
-from kubefort.kubeadm.versions import NEWEST, OLDEST, ROWS, Rules, Version, etcd_rules, parse, rules
+from kubefort.model.versions import NEWEST, OLDEST, ROWS, Rules, Version, etcd_rules, parse, rules
 
 
 @pytest.mark.parametrize(

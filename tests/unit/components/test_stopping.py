@@ -10,8 +10,8 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from kubefort import files
 from kubefort.errors import KubefortError
+from kubefort.system import files
 from kubefort_agent.host import Host, processes, staticpods
 from kubefort_agent.resources import Standstill, StaticPod
 

@@ -4,8 +4,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from kubefort import vipfile
 from kubefort.errors import Unavailable
+from kubefort.model import vip
 from kubefort.model.cluster import VirtualIP
 from kubefort_agent.components.vip import VipConfig, vip_file
 from kubefort_agent.host import Host
@@ -108,7 +108,7 @@ async def test_the_file_is_made_of_kept_secrets_and_then_in_sync(root: Path) -> 
     assert await resource.diff(host) == ()
     path = root / "etc/kubefort/vip.json"
     assert path.stat().st_mode & 0o777 == 0o600
-    made = vipfile.load(path)
+    made = vip.load(path)
     assert made.interface == "eth0"
     assert [key.secret for key in made.auth.keys] == ["01" * 32, "02" * 32]
 

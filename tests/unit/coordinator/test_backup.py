@@ -7,19 +7,20 @@ from pathlib import Path
 
 import msgspec
 import pytest
-from kubefort import files
 from kubefort.errors import InvalidInput, Refused
 from kubefort.model.cluster import Cluster
 from kubefort.model.operation import OperationState
 from kubefort.model.spec import Artifact, EtcdMembership, NodeSpec
 from kubefort.model.status import Facts
-from kubefort_coordinator import backup, sealing
-from kubefort_coordinator.coordinator import Coordinator
+from kubefort.system import files
+from kubefort_coordinator.context import Coordinator
+from kubefort_coordinator.daemon import backup
 from kubefort_coordinator.main import restore_backup, setup, write_backup
-from kubefort_coordinator.records import ClusterRecord, HostRecord, OperationRecord, TokenRecord
+from kubefort_coordinator.state.records import ClusterRecord, HostRecord, OperationRecord, TokenRecord
+from kubefort_coordinator.util import encryption
 
-KEY = sealing.new_key()
-PUBLIC = sealing.public(KEY)
+KEY = encryption.new_key()
+PUBLIC = encryption.public(KEY)
 
 
 def fill(coordinator: Coordinator) -> None:
@@ -96,7 +97,7 @@ def test_nobody_else_reads_it_and_it_replaces_no_coordinator(
 ) -> None:
     assert (tmp_path / "file").stat().st_mode & 0o777 == 0o600
     with pytest.raises(InvalidInput, match="cannot be decrypted"):
-        restore_backup(tmp_path / "third", tmp_path / "file", sealing.new_key(), "192.0.2.2")
+        restore_backup(tmp_path / "third", tmp_path / "file", encryption.new_key(), "192.0.2.2")
     assert not (tmp_path / "third").exists()
     with pytest.raises(Refused, match="has a coordinator's record already"):
         restore_backup(next_.folder, tmp_path / "file", KEY, "192.0.2.2")

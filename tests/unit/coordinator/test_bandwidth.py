@@ -7,9 +7,9 @@ from pathlib import Path
 import msgspec
 import pytest
 from kubefort.model.operation import OperationState, OperationStatus, UpgradeArguments
-from kubefort_coordinator.bandwidth import Pace, limit
-from kubefort_coordinator.records import OperationRecord, Records
-from kubefort_coordinator.store.sqlite import SqliteStore
+from kubefort_coordinator.artifacts.throttle import Pace, limit
+from kubefort_coordinator.state.records import OperationRecord, Records
+from kubefort_coordinator.state.store.sqlite import SqliteStore
 
 
 def test_streams_of_a_host_share_its_rate_and_save_nothing_up() -> None:

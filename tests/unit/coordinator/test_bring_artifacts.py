@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from kubefort_coordinator.phases import DONE, Wait
-from kubefort_coordinator.phases.upgrade import BringArtifacts
+from kubefort_coordinator.engine.phase import DONE, Wait
+from kubefort_coordinator.operations.upgrade.cluster_phases import BringArtifacts
 
 from tests.unit.coordinator.test_virtual_ip import HOSTS, Fleet
 

@@ -7,9 +7,9 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
-from kubefort_coordinator.phases import DONE
-from kubefort_coordinator.phases.upgrade import CompleteUpgrade
-from kubefort_coordinator.records import UpgradeRecord
+from kubefort_coordinator.engine.phase import DONE
+from kubefort_coordinator.operations.upgrade.cluster_phases import CompleteUpgrade
+from kubefort_coordinator.state.records import UpgradeRecord
 
 from tests.unit.coordinator.test_virtual_ip import HOSTS, Fleet
 

@@ -6,15 +6,15 @@ from pathlib import Path
 
 import grpc
 import pytest
-from kubefort import identity
 from kubefort.errors import InvalidInput, KubefortError, Refused, Unavailable
 from kubefort.model.status import Facts
-from kubefort.signing import Authority
+from kubefort.pki import identity
+from kubefort.pki.ca import Authority
 from kubefort.v1 import control_pb2, fleet_pb2
-from kubefort_coordinator.pki import Pki, may_fetch
-from kubefort_coordinator.records import HostRecord, OperatorRecord, Records
-from kubefort_coordinator.services.access import ACCESS, address_of, authorise, status_of
-from kubefort_coordinator.store.sqlite import SqliteStore
+from kubefort_coordinator.api.authorization import ACCESS, address_of, authorise, status_of
+from kubefort_coordinator.pki.keystore import Pki, may_fetch
+from kubefort_coordinator.state.records import HostRecord, OperatorRecord, Records
+from kubefort_coordinator.state.store.sqlite import SqliteStore
 
 
 def methods() -> set[str]:

@@ -12,13 +12,13 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from kubefort import files
 from kubefort.errors import InvalidInput, KubefortError, Refused
 from kubefort.model.cluster import Cluster
 from kubefort.model.status import Facts
-from kubefort_coordinator.bundles import Bundles
-from kubefort_coordinator.coordinator import Coordinator
-from kubefort_coordinator.records import ClusterRecord, HostRecord
+from kubefort.system import files
+from kubefort_coordinator.artifacts.bundles import Bundles
+from kubefort_coordinator.context import Coordinator
+from kubefort_coordinator.state.records import ClusterRecord, HostRecord
 
 
 def bundle(folder: Path, content: bytes = b"kubelet", file: str = "bin/kubelet", version: str = "v1.36.2") -> Path:

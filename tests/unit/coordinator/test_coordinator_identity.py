@@ -10,10 +10,10 @@ from types import SimpleNamespace
 import grpc
 import grpc.aio
 import pytest
-from kubefort import identity
 from kubefort.errors import InvalidInput, KubefortError, Refused, Unavailable
-from kubefort.identity import Identity
-from kubefort_coordinator.pki import Pki
+from kubefort.pki import identity
+from kubefort.pki.identity import Identity
+from kubefort_coordinator.pki.keystore import Pki
 
 
 @pytest.mark.parametrize("algorithm", ["ECDSA-P256", "RSA-2048"])

@@ -5,8 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from kubefort import identity
-from kubefort_coordinator.coordinator import Coordinator
+from kubefort.pki import identity
+from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.main import main, setup
 
 

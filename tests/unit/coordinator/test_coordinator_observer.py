@@ -12,9 +12,9 @@ import pytest
 from kubefort.model.cluster import Cluster
 from kubefort.model.spec import Node, NodeSpec
 from kubefort.model.status import Facts, NodeStatus
-from kubefort_coordinator import observer as observing
-from kubefort_coordinator.observer import Observer, answers_at
-from kubefort_coordinator.signals import Changed
+from kubefort_coordinator.agents import sessions as observing
+from kubefort_coordinator.agents.sessions import Observer, answers_at
+from kubefort_coordinator.util.notifier import Changed
 
 
 def test_a_status_that_says_the_same_again_wakes_nobody() -> None:

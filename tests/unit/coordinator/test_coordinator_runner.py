@@ -10,16 +10,16 @@ from pathlib import Path
 from typing import ClassVar
 
 import pytest
-from kubefort.document import Document
 from kubefort.errors import KubefortError, Refused, Unavailable
+from kubefort.model.document import Document
 from kubefort.model.operation import OperationState
 from kubefort.model.status import Facts
-from kubefort_coordinator.coordinator import Coordinator
-from kubefort_coordinator.operations import KINDS
-from kubefort_coordinator.operations.kind import Kind
-from kubefort_coordinator.operations.runner import Runner
-from kubefort_coordinator.phases import DONE, Outcome, Phase, Wait
-from kubefort_coordinator.records import HostRecord
+from kubefort_coordinator.context import Coordinator
+from kubefort_coordinator.engine.operation import Kind
+from kubefort_coordinator.engine.phase import DONE, Outcome, Phase, Wait
+from kubefort_coordinator.engine.runner import Runner
+from kubefort_coordinator.operations.registry import KINDS
+from kubefort_coordinator.state.records import HostRecord
 
 
 class Arguments(Document, frozen=True):
@@ -113,7 +113,7 @@ async def test_a_waiting_phase_says_for_what_and_is_run_again_on_a_change(bench:
 async def test_what_ended_long_ago_is_forgotten_but_not_how_the_cluster_and_its_hosts_came_to_be(
     bench: Bench, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("kubefort_coordinator.operations.runner.ENDED_KEPT", 2)
+    monkeypatch.setattr("kubefort_coordinator.engine.runner.ENDED_KEPT", 2)
     facts = Facts("old", "machine", "192.0.2.1")
     bench.coordinator.records.put_host(HostRecord("old", "worker", "192.0.2.1", facts, 0))
     for kind, host in (("bootstrap", "first"), ("join", "old"), ("join", "a"), ("join", "b"), ("join", "c")):

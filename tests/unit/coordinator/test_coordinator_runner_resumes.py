@@ -9,9 +9,9 @@ import pytest
 from kubefort.errors import KubefortError, Refused
 from kubefort.model.cluster import Cluster
 from kubefort.model.status import Facts
-from kubefort_coordinator.coordinator import Coordinator
-from kubefort_coordinator.phases import DONE, Outcome, Wait
-from kubefort_coordinator.records import ClusterRecord, HostRecord
+from kubefort_coordinator.context import Coordinator
+from kubefort_coordinator.engine.phase import DONE, Outcome, Wait
+from kubefort_coordinator.state.records import ClusterRecord, HostRecord
 
 from tests.unit.coordinator.test_coordinator_runner import Arguments, Bench, bench
 

@@ -10,9 +10,9 @@ from kubefort.errors import InvalidInput
 from kubefort.model.cluster import Cluster, ComponentSettings, Role
 from kubefort.model.spec import Artifact, EtcdMembership, Stage, Trial, Upgrade, VipKey
 from kubefort.model.status import Facts
-from kubefort_coordinator.coordinator import PRIVATE
-from kubefort_coordinator.records import ClusterRecord, Cordon, HostRecord, Moving
-from kubefort_coordinator.specs import free_pod_index, next_spec, pod_cidrs, render, run_modes
+from kubefort_coordinator.context import PRIVATE
+from kubefort_coordinator.desired.render import free_pod_index, next_spec, pod_cidrs, render, run_modes
+from kubefort_coordinator.state.records import ClusterRecord, Cordon, HostRecord, Moving
 
 from tests.unit.coordinator.test_virtual_ip import HOSTS, Fleet
 

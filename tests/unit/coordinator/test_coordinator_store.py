@@ -5,8 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from kubefort_coordinator.records import Records, Settings
-from kubefort_coordinator.store.sqlite import SqliteStore
+from kubefort_coordinator.state.records import Records, Settings
+from kubefort_coordinator.state.store.sqlite import SqliteStore
 
 
 @pytest.fixture

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 from kubefort.errors import InvalidInput, Refused
-from kubefort_coordinator.records import Records
-from kubefort_coordinator.store.sqlite import SqliteStore
-from kubefort_coordinator.tokens import RateLimit, Tokens
+from kubefort_coordinator.pki.tokens import RateLimit, Tokens
+from kubefort_coordinator.state.records import Records
+from kubefort_coordinator.state.store.sqlite import SqliteStore
 
 
 class Clock:

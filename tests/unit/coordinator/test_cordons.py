@@ -6,11 +6,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from kubefort.document import decode
 from kubefort.errors import KubefortError
+from kubefort.model.document import decode
 from kubefort.model.operation import DrainSettings
-from kubefort_coordinator import cordons
-from kubefort_coordinator.records import Cordon, Moving
+from kubefort_coordinator.cluster import cordon
+from kubefort_coordinator.state.records import Cordon, Moving
 
 from tests.integration.coordinator.fakes import FakeKubernetes
 from tests.unit.coordinator.test_virtual_ip import Fleet
@@ -28,18 +28,18 @@ async def test_a_drain_is_late_by_the_time_that_passed_and_not_by_a_clock_that_w
     kubernetes.coordinators.append(coordinator)
     kubernetes.pods.append(WEB)
     kubernetes.budgets["web"] = "no"
-    await cordons.hold(coordinator, "w1")
+    await cordon.hold(coordinator, "w1")
     settings = DrainSettings(600.0, "delete")
     for change in (0, 3600, -7200):
         fleet.now += change
-        assert await cordons.empty(coordinator, "w1", settings) == "pod shop/web to be evicted (no)"
+        assert await cordon.empty(coordinator, "w1", settings) == "pod shop/web to be evicted (no)"
     fleet.passed += 601
     with pytest.raises(KubefortError, match="not empty after 600 s"):
-        await cordons.empty(coordinator, "w1", DrainSettings(600.0))
-    await cordons.empty(coordinator, "w1", settings)
+        await cordon.empty(coordinator, "w1", DrainSettings(600.0))
+    await cordon.empty(coordinator, "w1", settings)
     assert "delete web" not in kubernetes.log, "who goes on after that has as long again"
     fleet.passed += 601
-    await cordons.empty(coordinator, "w1", settings)
+    await cordon.empty(coordinator, "w1", settings)
     assert kubernetes.log[-1] == "delete web"
     await fleet.close()
 

@@ -9,11 +9,11 @@ from typing import Any
 import pytest
 from kubefort.errors import Unavailable
 from kubefort.model.operation import GateSettings
-from kubefort_coordinator import conditions
-from kubefort_coordinator.kubernetes.metrics import Requests
-from kubefort_coordinator.phases import DONE, Outcome, Pause, Wait
-from kubefort_coordinator.phases.gate import Gate
-from kubefort_coordinator.records import Before
+from kubefort_coordinator.clients.kubernetes.metrics import Requests
+from kubefort_coordinator.cluster import health_gates
+from kubefort_coordinator.engine.phase import DONE, Outcome, Pause, Wait
+from kubefort_coordinator.operations.upgrade.health_gate import Gate
+from kubefort_coordinator.state.records import Before
 
 from tests.unit.coordinator.test_upgrading_hosts import Etcd
 from tests.unit.coordinator.test_virtual_ip import Fleet
@@ -116,7 +116,7 @@ async def test_what_is_ignored_is_not_asked_for(fleet: Fleet, api: Api) -> None:
 )
 def test_so_many_requests_may_fail(failed: int, failing: float, fine: bool) -> None:
     now, then = {"cp1": Requests(1500, failed)}, {"cp1": Requests(500, 0)}
-    assert (conditions.errors(now, then, Before(failing=failing)) == "") is fine
+    assert (health_gates.errors(now, then, Before(failing=failing)) == "") is fine
 
 
 def test_every_condition_can_be_ignored_by_name() -> None:
@@ -124,7 +124,7 @@ def test_every_condition_can_be_ignored_by_name() -> None:
 
     from kubefort.model.operation import GateName
 
-    assert {*get_args(GateName)} == {*conditions.CONDITIONS, "errors"}
+    assert {*get_args(GateName)} == {*health_gates.CONDITIONS, "errors"}
 
 
 async def test_an_operator_s_command_keeps_it_shut_until_it_succeeds(fleet: Fleet, api: Api, tmp_path: Path) -> None:

@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 from kubefort.model.spec import EtcdMembership
-from kubefort_coordinator.phases import DONE, Wait
-from kubefort_coordinator.phases.handover import LeaveVirtualIP
-from kubefort_coordinator.phases.leave import LeaveEtcd
+from kubefort_coordinator.engine.phase import DONE, Wait
+from kubefort_coordinator.operations.lifecycle.reset_phases import LeaveEtcd
+from kubefort_coordinator.phases.shift_traffic import LeaveVirtualIP
 
 from tests.unit.coordinator.test_upgrading_hosts import Etcd
 from tests.unit.coordinator.test_virtual_ip import HOSTS, Fleet

@@ -13,10 +13,10 @@ from kubefort.errors import Refused
 from kubefort.model.operation import RebuildEtcdArguments, VipMoveArguments
 from kubefort.model.spec import EtcdMembership, NodeSpec
 from kubefort.model.status import Check, Condition
-from kubefort_coordinator import healing
-from kubefort_coordinator.etcd.client import Member, MemberStatus
-from kubefort_coordinator.phases import Wait
-from kubefort_coordinator.phases.packages import InstallPackages
+from kubefort_coordinator.clients.etcd.client import Member, MemberStatus
+from kubefort_coordinator.cluster import etcd_repair
+from kubefort_coordinator.engine.phase import Wait
+from kubefort_coordinator.operations.upgrade.self_upgrade_phases import InstallPackages
 
 from tests.integration.coordinator.fakes import FakeKubernetes
 from tests.unit.coordinator.test_upgrading_hosts import Etcd
@@ -48,13 +48,13 @@ class Cluster(Fleet):
             name, msgspec.structs.replace(status, conditions=conditions, warnings=self.warnings)
         )
 
-    def due(self, after: float = healing.SURE_S) -> str:
+    def due(self, after: float = etcd_repair.SURE_S) -> str:
         """The host whose member is rebuilt once everything has stayed so for some seconds."""
         for name in HOSTS:
             self.report(name)
-        healing.member_to_rebuild(self.coordinator)
+        etcd_repair.member_to_rebuild(self.coordinator)
         self.passed += after
-        arguments = healing.member_to_rebuild(self.coordinator)
+        arguments = etcd_repair.member_to_rebuild(self.coordinator)
         return arguments.host if arguments else ""
 
 
@@ -69,7 +69,7 @@ async def cluster(tmp_path: Path) -> AsyncIterator[Cluster]:
 async def test_a_member_is_rebuilt_when_its_data_are_lost_for_sure(cluster: Cluster) -> None:
     assert cluster.due() == ""
     cluster.ended["cp2"] = LOST
-    assert cluster.due(after=healing.SURE_S - 1) == ""
+    assert cluster.due(after=etcd_repair.SURE_S - 1) == ""
     assert cluster.due() == "cp2"
 
 
@@ -106,7 +106,7 @@ async def test_the_only_member_is_never_rebuilt(cluster: Cluster) -> None:
     cluster.ended["cp1"] = LOST
     cluster.report("cp1")
     for _ in range(2):
-        assert healing.member_to_rebuild(cluster.coordinator) is None
+        assert etcd_repair.member_to_rebuild(cluster.coordinator) is None
         cluster.passed += 3600
     with pytest.raises(Refused, match="cp1 has the only etcd member"):
         cluster.runner.begin("rebuild-etcd", RebuildEtcdArguments("cp1", force=True))
@@ -188,10 +188,10 @@ async def test_data_are_put_aside_then_the_member_is_replaced_and_promoted(clust
 
     cluster.ended["cp2"] = LOST
     assert cluster.due() == "", "data that are damaged again at once lie on a bad disk"
-    cluster.now += healing.AGAIN_S["succeeded"] + 1
+    cluster.now += etcd_repair.AGAIN_S["succeeded"] + 1
     assert cluster.due() == "cp2"
 
-    cluster.now -= healing.AGAIN_S["succeeded"]
+    cluster.now -= etcd_repair.AGAIN_S["succeeded"]
     assert cluster.due() == ""
     rebuilt = coordinator.records.need_operation(id)
     restored = msgspec.structs.replace(rebuilt.state, id="etcd-restore-99", kind="etcd-restore", created=cluster.now)
@@ -216,10 +216,10 @@ async def test_data_that_are_older_than_before_are_told_once(cluster: Cluster) -
     etcd, coordinator = Living(), cluster.coordinator
     coordinator.etcd = lambda *_: etcd  # type: ignore[method-assign,assignment]
     for etcd.newest in (1000, 1000, 400, 500):
-        cluster.now += healing.NOTE_S
-        await healing.compare_revision(coordinator)
+        cluster.now += etcd_repair.NOTE_S
+        await etcd_repair.compare_revision(coordinator)
     etcd.newest = 1
-    await healing.compare_revision(coordinator)
+    await etcd_repair.compare_revision(coordinator)
     told = [event.message for _, event in coordinator.records.events() if event.reason == "EtcdOlder"]
     assert [message.partition(".")[0] for message in told] == [
         "etcd's data are older than they were: revision 400, and it was 1000"

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 from kubefort.errors import Refused
-from kubefort_coordinator.operations import GROUPS, KINDS, interruption
-from kubefort_coordinator.operations.interruptions import INTERRUPTIONS, TABLE
-from kubefort_coordinator.phases import Wait
+from kubefort_coordinator.engine.concurrency import INTERRUPTIONS, TABLE
+from kubefort_coordinator.engine.phase import Wait
+from kubefort_coordinator.operations.registry import GROUPS, KINDS, interruption
 
 from tests.unit.coordinator.test_coordinator_runner import Arguments, Bench, bench
 

@@ -9,12 +9,12 @@ import pytest
 import yaml
 from cryptography import x509
 from cryptography.hazmat.primitives import serialization
-from kubefort.kubeadm.keys import READERS, SECRETS, SIGNING, STEPS, KeyStep, restarted_for
 from kubefort.model.cluster import Cluster
+from kubefort.model.keys import READERS, SECRETS, SIGNING, STEPS, KeyStep, restarted_for
 from kubefort.model.status import Facts
-from kubefort_coordinator.keys import replaced, two_keys, versions
-from kubefort_coordinator.pki import Pki
-from kubefort_coordinator.records import ClusterRecord, HostRecord, Rotation
+from kubefort_coordinator.desired.key_versions import replaced, two_keys, versions
+from kubefort_coordinator.pki.keystore import Pki
+from kubefort_coordinator.state.records import ClusterRecord, HostRecord, Rotation
 
 
 def record(done: KeyStep, now: int = 1) -> ClusterRecord:

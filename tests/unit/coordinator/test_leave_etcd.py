@@ -8,10 +8,10 @@ from typing import Any
 
 import pytest
 from kubefort.model.spec import EtcdMembership
-from kubefort_coordinator import membership, virtualip
-from kubefort_coordinator.etcd.client import Member
-from kubefort_coordinator.phases import DONE
-from kubefort_coordinator.phases.leave import LeaveEtcd
+from kubefort_coordinator.clients.etcd.client import Member
+from kubefort_coordinator.cluster import etcd_members, vip
+from kubefort_coordinator.engine.phase import DONE
+from kubefort_coordinator.operations.lifecycle.reset_phases import LeaveEtcd
 
 from tests.unit.coordinator.test_upgrading_hosts import Etcd
 from tests.unit.coordinator.test_virtual_ip import Fleet
@@ -49,11 +49,11 @@ async def test_the_member_behind_the_virtual_ip_is_the_leader_s_heir(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     fleet, etcd = Fleet(tmp_path), Etcd(leader=1)
-    monkeypatch.setattr(virtualip, "holders", lambda _: ["cp3"])
+    monkeypatch.setattr(vip, "holders", lambda _: ["cp3"])
     try:
         coordinator: Any = fleet.coordinator
         coordinator.etcd = lambda *_: etcd
-        assert await membership.spare(coordinator, coordinator.records.need_host("cp1")) == ""
+        assert await etcd_members.spare(coordinator, coordinator.records.need_host("cp1")) == ""
         assert etcd.moves == [3]
     finally:
         await fleet.close()

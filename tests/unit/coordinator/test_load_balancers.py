@@ -10,17 +10,17 @@ from typing import Any
 import msgspec
 import pytest
 from kubefort.errors import InvalidInput, Refused
+from kubefort.kubeadm.run_modes import run_modes
 from kubefort.model.cluster import Cluster, LoadBalancer, Role
 from kubefort.model.operation import LoadBalancerArguments
 from kubefort.model.spec import Balancer, NodeSpec
 from kubefort.model.status import Facts
-from kubefort.runmodes import run_modes
-from kubefort_coordinator.operations.load_balancer import KIND
-from kubefort_coordinator.phases import DONE, Phase
-from kubefort_coordinator.phases.balancers import StartBalancers, StopOldBalancers, wished
-from kubefort_coordinator.phases.handover import DrainApiServer
-from kubefort_coordinator.records import ClusterRecord, HostRecord
-from kubefort_coordinator.specs import render
+from kubefort_coordinator.desired.render import render
+from kubefort_coordinator.engine.phase import DONE, Phase
+from kubefort_coordinator.operations.reconfigure.load_balancer import KIND
+from kubefort_coordinator.operations.reconfigure.load_balancer_phases import StartBalancers, StopOldBalancers, wished
+from kubefort_coordinator.phases.shift_traffic import DrainApiServer
+from kubefort_coordinator.state.records import ClusterRecord, HostRecord
 
 from tests.unit.coordinator.test_virtual_ip import HOSTS, Fleet
 

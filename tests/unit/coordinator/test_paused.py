@@ -7,7 +7,8 @@ from pathlib import Path
 
 import pytest
 from kubefort.errors import Refused
-from kubefort_coordinator import schedule, virtualip
+from kubefort_coordinator.cluster import vip
+from kubefort_coordinator.controllers import scheduler
 
 from tests.unit.coordinator.test_virtual_ip import Fleet
 
@@ -34,8 +35,8 @@ async def test_nobody_waits_long_for_what_a_paused_host_leaves_as_it_is(fleet: F
 
 async def test_a_paused_host_is_not_given_the_virtual_ip_and_no_key_is_changed_without_it(fleet: Fleet) -> None:
     coordinator = fleet.coordinator
-    assert virtualip.successor(coordinator) == "cp2"
+    assert vip.successor(coordinator) == "cp2"
     coordinator.update_host("cp2", paused_until=fleet.now + 40 * 86400)
-    assert virtualip.successor(coordinator) == "cp3"
+    assert vip.successor(coordinator) == "cp3"
     fleet.now += 31 * 86400
-    assert not schedule.rotation_due(coordinator)
+    assert not scheduler.rotation_due(coordinator)

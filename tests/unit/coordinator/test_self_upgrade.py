@@ -7,18 +7,19 @@ from pathlib import Path
 
 import msgspec
 import pytest
-from kubefort import document, files
 from kubefort.errors import InvalidInput, KubefortError, Refused
+from kubefort.model import document
 from kubefort.model.cluster import Cluster
 from kubefort.model.operation import SelfUpgradeArguments
 from kubefort.model.spec import WENT_BACK
 from kubefort.model.status import Condition, Facts, NodeStatus
-from kubefort_coordinator import trials
-from kubefort_coordinator.coordinator import Coordinator
-from kubefort_coordinator.operations import self_upgrade
-from kubefort_coordinator.phases import DONE
-from kubefort_coordinator.phases.packages import InstallPackages
-from kubefort_coordinator.records import ClusterRecord, HostRecord, Settings
+from kubefort.system import files
+from kubefort_coordinator.cluster import self_upgrade as trials
+from kubefort_coordinator.context import Coordinator
+from kubefort_coordinator.engine.phase import DONE
+from kubefort_coordinator.operations.upgrade import self_upgrade
+from kubefort_coordinator.operations.upgrade.self_upgrade_phases import InstallPackages
+from kubefort_coordinator.state.records import ClusterRecord, HostRecord, Settings
 
 HOSTS = ("w1", "cp1", "cp2", "w2")
 FACTS = Facts("", "", "", architecture="x86_64")

@@ -6,10 +6,10 @@ from pathlib import Path
 
 from kubefort.model.cluster import Cluster
 from kubefort.model.status import Facts
-from kubefort_coordinator.coordinator import Coordinator
-from kubefort_coordinator.phases import DONE
+from kubefort_coordinator.context import Coordinator
+from kubefort_coordinator.engine.phase import DONE
 from kubefort_coordinator.phases.nodes import StartNodes
-from kubefort_coordinator.records import ClusterRecord, HostRecord
+from kubefort_coordinator.state.records import ClusterRecord, HostRecord
 
 
 async def test_a_worker_that_is_a_node_already_has_no_api_server_to_wait_for(tmp_path: Path) -> None:

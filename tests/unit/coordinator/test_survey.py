@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from kubefort.errors import Unavailable
 from kubefort.model.status import Condition, NodeStatus
-from kubefort_coordinator.survey import survey
+from kubefort_coordinator.operations.upgrade.compatibility import survey
 
 from tests.unit.coordinator.test_virtual_ip import Fleet
 

@@ -8,18 +8,18 @@ from typing import Any
 
 import msgspec
 import pytest
-from kubefort.bundle import Manifest
 from kubefort.errors import Refused, Unavailable
+from kubefort.model.bundle import Manifest
 from kubefort.model.operation import GateSettings, UpgradeArguments
 from kubefort.model.spec import Artifact, EtcdMembership, UpgradeStep
-from kubefort_coordinator import membership
-from kubefort_coordinator.etcd.client import Member, MemberStatus
-from kubefort_coordinator.operations import rollback
-from kubefort_coordinator.operations.turns import gates, make_plan
-from kubefort_coordinator.phases import Wait
-from kubefort_coordinator.phases.rollback import ReturnNodes
-from kubefort_coordinator.phases.upgradehosts import UpgradeNodes, steady
-from kubefort_coordinator.records import Moving, UpgradeRecord
+from kubefort_coordinator.clients.etcd.client import Member, MemberStatus
+from kubefort_coordinator.cluster import etcd_members as membership
+from kubefort_coordinator.engine.phase import Wait
+from kubefort_coordinator.operations.upgrade import rollback
+from kubefort_coordinator.operations.upgrade.node_phases import UpgradeNodes, steady
+from kubefort_coordinator.operations.upgrade.plan import gates, make_plan
+from kubefort_coordinator.operations.upgrade.rollback_phases import ReturnNodes
+from kubefort_coordinator.state.records import Moving, UpgradeRecord
 
 from tests.unit.coordinator.test_virtual_ip import HOSTS, Fleet
 
@@ -102,7 +102,7 @@ async def test_a_host_stays_well_for_a_moment_whatever_its_clock_is_set_to(
     async def well(*_: object) -> str:
         return ""
 
-    monkeypatch.setattr("kubefort_coordinator.gates.node", well)
+    monkeypatch.setattr("kubefort_coordinator.cluster.host_health.node", well)
     for change in (0, 3600, -7200):
         fleet.now += change
         assert await steady(fleet.coordinator, "w1", NEW) == "w1 to stay well"

@@ -14,13 +14,14 @@ from kubefort.model.cluster import Cluster, VirtualIP
 from kubefort.model.operation import OperationState, ResetArguments, VipMoveArguments, VipRotateKeyArguments
 from kubefort.model.spec import NodeSpec, VipKey
 from kubefort.model.status import Facts, NodeStatus
-from kubefort.vipfile import HealthStatus, VipStatus
-from kubefort.waiting import within
-from kubefort_coordinator import schedule, virtualip
-from kubefort_coordinator.coordinator import Coordinator
-from kubefort_coordinator.operations import KINDS
-from kubefort_coordinator.operations.runner import Runner
-from kubefort_coordinator.records import ClusterRecord, HostRecord, Settings
+from kubefort.model.vip import HealthStatus, VipStatus
+from kubefort.system.retry import within
+from kubefort_coordinator.cluster import vip as virtualip
+from kubefort_coordinator.context import Coordinator
+from kubefort_coordinator.controllers import scheduler
+from kubefort_coordinator.engine.runner import Runner
+from kubefort_coordinator.operations.registry import KINDS
+from kubefort_coordinator.state.records import ClusterRecord, HostRecord, Settings
 
 from tests.unit.vip.said import ACTIVE, BACKUP
 
@@ -212,7 +213,7 @@ async def test_without_a_virtual_ip_there_is_nothing_to_steer(tmp_path: Path) ->
     for kind, arguments in (("vip-move", VipMoveArguments()), ("vip-rotate-key", VipRotateKeyArguments())):
         with pytest.raises(Refused, match="no virtual IP"):
             fleet.runner.begin(kind, arguments)
-    assert not schedule.rotation_due(fleet.coordinator)
+    assert not scheduler.rotation_due(fleet.coordinator)
     await fleet.close()
 
 
@@ -278,21 +279,21 @@ async def test_a_reset_does_not_wait_for_a_change_of_the_key(fleet: Fleet) -> No
 
 
 async def test_the_key_is_due_when_it_is_a_month_old_and_all_are_there(fleet: Fleet) -> None:
-    assert not schedule.rotation_due(fleet.coordinator)
-    fleet.now += schedule.ROTATE_AFTER_S + 1
-    assert schedule.rotation_due(fleet.coordinator)
+    assert not scheduler.rotation_due(fleet.coordinator)
+    fleet.now += scheduler.ROTATE_AFTER_S + 1
+    assert scheduler.rotation_due(fleet.coordinator)
     fleet.coordinator.observer.disconnected("cp2")
-    assert not schedule.rotation_due(fleet.coordinator)
+    assert not scheduler.rotation_due(fleet.coordinator)
     fleet.coordinator.observer.connected("cp2")
     fleet.deaf.add("cp3")
     id = fleet.runner.begin("vip-rotate-key", VipRotateKeyArguments()).id
-    assert not schedule.rotation_due(fleet.coordinator)
+    assert not scheduler.rotation_due(fleet.coordinator)
     fleet.runner.abort(id)
 
 
 async def test_the_schedule_begins_what_is_due(fleet: Fleet) -> None:
-    fleet.now += schedule.ROTATE_AFTER_S + 1
-    task = asyncio.create_task(schedule.keep(fleet.coordinator, fleet.runner, 0.0))
+    fleet.now += scheduler.ROTATE_AFTER_S + 1
+    task = asyncio.create_task(scheduler.keep(fleet.coordinator, fleet.runner, 0.0))
     while fleet.record.vip_send_key != 2 or fleet.runner.states()[-1].status != "succeeded":
         await fleet.coordinator.changed.wait(fleet.coordinator.changed.count, 0.1)
     task.cancel()

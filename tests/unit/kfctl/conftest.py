@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 from click.testing import CliRunner, Result
-from kfctl import operator
+from kfctl.api import credentials
 from kfctl.main import cli
 
 from tests.unit.kfctl.fakes import FakeCoordinator, Running
@@ -30,7 +30,7 @@ Kfctl = Callable[..., Result]
 def kfctl(coordinator: Running, tmp_path: Path) -> Kfctl:
     """Runs kfctl with an operator's identity of the fake coordinator."""
     config = tmp_path / "kfctl.json"
-    operator.save(config, coordinator.operator())
+    credentials.save(config, coordinator.operator())
 
     def run(*arguments: str, input: str | None = None) -> Result:
         return CliRunner().invoke(cli, ["--kfctl-config", str(config), *arguments], input=input)

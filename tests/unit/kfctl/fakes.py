@@ -17,15 +17,16 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
-from kfctl.operator import Operator
-from kubefort import document, identity
+from kfctl.api.credentials import Operator
 from kubefort.errors import KubefortError
-from kubefort.identity import SERVER_NAME, Identity
+from kubefort.model import document
 from kubefort.model.health import ClusterHealth
 from kubefort.model.log import LogLine
 from kubefort.model.operation import OperationState, PhaseState
 from kubefort.model.overview import Overview
 from kubefort.model.status import Event, Facts
+from kubefort.pki import identity
+from kubefort.pki.identity import SERVER_NAME, Identity
 from kubefort.v1 import control_pb2, fleet_pb2
 from kubefort.v1.control_pb2_grpc import ControlServiceServicer, add_ControlServiceServicer_to_server
 from kubefort.v1.fleet_pb2_grpc import (

@@ -13,12 +13,12 @@ from typing import Any
 
 import pytest
 from click.testing import CliRunner
-from kfctl import web
-from kfctl.bundles import verify
+from kfctl.bundle import download
+from kfctl.bundle.registry import Reference, Registry
+from kfctl.bundle.verify import verify
 from kfctl.main import cli
-from kfctl.registry import Reference, Registry
-from kubefort.bundle import read_manifest
 from kubefort.errors import InvalidInput, Unavailable
+from kubefort.model.bundle import read_manifest
 
 TOKEN = "let-me-read"
 
@@ -154,29 +154,29 @@ def test_references_must_be_complete(text: str) -> None:
 def test_a_download_with_another_checksum_leaves_nothing(site: Site, tmp_path: Path) -> None:
     site.files["/a"] = b"other"
     with pytest.raises(InvalidInput, match="expected"):
-        web.download(f"{site.base}/a", tmp_path / "a", sha(b"right"))
+        download.download(f"{site.base}/a", tmp_path / "a", sha(b"right"))
     assert list(tmp_path.iterdir()) == []
 
 
 def test_a_download_that_breaks_off_is_tried_again(site: Site, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    monkeypatch.setattr("kfctl.web.time.sleep", lambda _: None)
+    monkeypatch.setattr("kfctl.bundle.download.time.sleep", lambda _: None)
     site.files["/a"] = b"right"
     site.broken = ["/a", "/a"]
-    web.download(f"{site.base}/a", tmp_path / "a", sha(b"right"))
+    download.download(f"{site.base}/a", tmp_path / "a", sha(b"right"))
     assert site.seen == ["/a"] * 3
 
 
 def test_nobody_there_is_unavailable_after_some_tries(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     pauses: list[float] = []
-    monkeypatch.setattr("kfctl.web.time.sleep", pauses.append)
+    monkeypatch.setattr("kfctl.bundle.download.time.sleep", pauses.append)
     with pytest.raises(Unavailable, match="cannot be fetched"):
-        web.download("http://127.0.0.1:9/a", tmp_path / "a", sha(b""))
-    assert len(pauses) == web.TRIES - 1
+        download.download("http://127.0.0.1:9/a", tmp_path / "a", sha(b""))
+    assert len(pauses) == download.TRIES - 1
 
 
 def test_other_schemes_are_refused(tmp_path: Path) -> None:
     with pytest.raises(InvalidInput, match="is not an http"):
-        web.text(f"file://{tmp_path}/a")
+        download.text(f"file://{tmp_path}/a")
 
 
 KUBEADM = b"""#!/bin/sh

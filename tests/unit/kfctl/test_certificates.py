@@ -5,8 +5,8 @@ from __future__ import annotations
 import json
 
 import pytest
-from kfctl.certificates import page, rows
-from kfctl.health import findings
+from kfctl.output.certificates import page, rows
+from kfctl.output.diagnosis import findings
 from kubefort.errors import Refused
 from kubefort.model.cluster import Cluster
 from kubefort.model.operation import RotateArguments

@@ -8,8 +8,8 @@ from typing import Any
 
 import msgspec
 import pytest
-from kfctl.changes import Changes, changes
-from kubefort import clusterfile
+from kfctl.actions.changes import Changes, changes
+from kubefort.config import loader
 from kubefort.errors import InvalidInput
 from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS
 from kubefort.model.cluster import Cluster, ComponentSettings, Taint, VirtualIP
@@ -52,7 +52,7 @@ def written(folder: Path, settings: dict[str, Any]) -> Path:
 
 def found(folder: Path, overview: Overview = OVERVIEW, **settings: Any) -> Changes:
     path = written(folder, settings)
-    return changes(overview, clusterfile.load(path, overview.cluster)[0], clusterfile.named(path))
+    return changes(overview, loader.load(path, overview.cluster)[0], loader.named(path))
 
 
 def entry(name: str, **more: Any) -> dict[str, Any]:
@@ -145,7 +145,7 @@ def test_what_the_file_does_not_name_is_the_living_cluster_s_also_when_it_is_che
     overview = msgspec.structs.replace(OVERVIEW, cluster=elsewhere, hosts=(plane,))
     assert found(tmp_path, overview, hosts=[entry("cp1", address="10.244.0.1")]) == Changes()
     with pytest.raises(InvalidInput, match=r"10\.244\.0\.1 lies inside podSubnets"):
-        clusterfile.load(tmp_path / "cluster.yaml")
+        loader.load(tmp_path / "cluster.yaml")
 
 
 def test_a_change_that_stopped_half_way_is_ended_also_by_the_file_from_before(tmp_path: Path) -> None:

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 from jsonschema import Draft202012Validator
-from kubefort import clusterfile, shape, strictyaml
-from kubefort.clusterdefaults import DEFAULTS
-from kubefort.clusterfile import ClusterFile
+from kubefort.config import loader, schema_check, strict_yaml
+from kubefort.config.loader import ClusterFile
+from kubefort.config.template import DEFAULTS
 
 from tests.unit.kfctl.test_clusterfile import HEAD, SHAPES
 
@@ -54,8 +54,8 @@ def example() -> str:
 
 @pytest.mark.parametrize("text", [DEFAULTS, example(), HEAD + EVERYTHING, HEAD])
 def test_what_the_parser_takes_the_schema_takes(text: str) -> None:
-    assert clusterfile.problems(text, "c.yaml")[1] == []
-    assert list(SCHEMA.iter_errors(strictyaml.parse(text, "c.yaml").data)) == []
+    assert loader.problems(text, "c.yaml")[1] == []
+    assert list(SCHEMA.iter_errors(strict_yaml.parse(text, "c.yaml").data)) == []
 
 
 @pytest.mark.parametrize(
@@ -71,6 +71,6 @@ def test_what_the_parser_takes_the_schema_takes(text: str) -> None:
     ],
 )
 def test_what_the_parser_refuses_by_its_shape_the_schema_refuses(text: str) -> None:
-    data = strictyaml.parse(text, "c.yaml").data
-    assert shape.problems(data, ClusterFile) != []
+    data = strict_yaml.parse(text, "c.yaml").data
+    assert schema_check.problems(data, ClusterFile) != []
     assert list(SCHEMA.iter_errors(data)) != []

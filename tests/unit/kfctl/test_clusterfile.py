@@ -4,9 +4,9 @@ from pathlib import Path
 
 import msgspec
 import pytest
-from kubefort import clusterfile, strictyaml
-from kubefort.clusterdefaults import DEFAULTS
-from kubefort.clusterfile import ClusterFile
+from kubefort.config import loader, strict_yaml
+from kubefort.config.loader import ClusterFile
+from kubefort.config.template import DEFAULTS
 from kubefort.errors import InvalidInput
 
 HEAD = "apiVersion: kubefort.dev/v1\nkind: Cluster\n"
@@ -14,7 +14,7 @@ ROOT = Path(__file__).parents[3]
 
 
 def errors(text: str) -> list[str]:
-    return clusterfile.problems(HEAD + text, "c.yaml")[1]
+    return loader.problems(HEAD + text, "c.yaml")[1]
 
 
 SHAPES = [
@@ -67,26 +67,26 @@ REFUSED = [
     ("a: " + "9" * 5000, "f:1:4: not a value that can be read"),
     (b"a: \xff", "f: not UTF-8"),
     ("a: \x07", "f: "),
-    ("#" * (strictyaml.MAX_BYTES + 1), "f: larger than 1 MiB"),
+    ("#" * (strict_yaml.MAX_BYTES + 1), "f: larger than 1 MiB"),
 ]
 
 
 @pytest.mark.parametrize(("text", "expected"), REFUSED, ids=range(len(REFUSED)))
 def test_what_is_not_plain_yaml_is_refused(text: str | bytes, expected: str) -> None:
     with pytest.raises(InvalidInput) as caught:
-        strictyaml.parse(text, "f")
+        strict_yaml.parse(text, "f")
     assert str(caught.value).startswith(expected)
 
 
 def test_a_bomb_of_anchors_is_refused_at_its_first_alias() -> None:
     lines = ["a0: &a0 [x, x]"] + [f"a{n}: &a{n} [*a{n - 1}, *a{n - 1}]" for n in range(1, 40)]
     with pytest.raises(InvalidInput, match=r"f:2:10: the alias \*a0"):
-        strictyaml.parse("\n".join(lines), "f")
+        strict_yaml.parse("\n".join(lines), "f")
 
 
 def test_values_of_every_kind_come_through() -> None:
     text = "a: 1\nb: 1.5\nc: yes\nd: ~\ne: 2026-11-30\nf: [x, {g: 'h: i'}]\n"
-    assert strictyaml.parse(text, "f").data == {
+    assert strict_yaml.parse(text, "f").data == {
         "a": 1,
         "b": 1.5,
         "c": True,
@@ -97,7 +97,7 @@ def test_values_of_every_kind_come_through() -> None:
 
 
 def test_the_printed_defaults_are_the_defaults_and_name_every_setting() -> None:
-    file, wrong, warnings = clusterfile.problems(DEFAULTS, "defaults")
+    file, wrong, warnings = loader.problems(DEFAULTS, "defaults")
     assert file == ClusterFile(api_version="kubefort.dev/v1", kind="Cluster")
     assert (wrong, warnings) == ([], [])
     keys = {line.split(":")[0] for line in DEFAULTS.splitlines() if line and line[0].isalpha()}
@@ -114,7 +114,7 @@ def test_the_commented_examples_in_the_defaults_are_valid() -> None:
             continue
         inside = line.startswith(examples) or (inside and line.startswith("#  "))
         text.append(line.removeprefix("# ") if inside else line)
-    file, wrong, _ = clusterfile.problems("\n".join(text), "examples")
+    file, wrong, _ = loader.problems("\n".join(text), "examples")
     assert wrong == []
     assert file is not None
     assert file.vip is not None
@@ -124,13 +124,13 @@ def test_the_commented_examples_in_the_defaults_are_valid() -> None:
 
 def test_the_published_schema_is_up_to_date() -> None:
     published = (ROOT / "docs" / "cluster.schema.json").read_bytes()
-    assert published == clusterfile.schema(), "type: kfctl config schema > docs/cluster.schema.json"
+    assert published == loader.schema(), "type: kfctl config schema > docs/cluster.schema.json"
 
 
 def test_a_loaded_file_gives_the_cluster_with_a_version(tmp_path: Path) -> None:
     path = tmp_path / "cluster.yaml"
     path.write_text(HEAD + "name: prod\nhosts:\n- {name: a, role: control-plane}\n- {name: b, role: control-plane}\n")
-    file, warnings = clusterfile.load(path)
+    file, warnings = loader.load(path)
     assert file.cluster("v1.36.2").kubernetes_version == "v1.36.2"
     assert file.cluster("v1.36.2").name == "prod"
     assert len(warnings) == 1
@@ -143,4 +143,4 @@ def test_a_missing_or_empty_file_is_an_error(tmp_path: Path, content: str | None
     if content is not None:
         path.write_text(content)
     with pytest.raises(InvalidInput, match=r"cluster\.yaml"):
-        clusterfile.load(path)
+        loader.load(path)

@@ -3,7 +3,7 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from kubefort.clusterrules import check_host_name, validate
+from kubefort.config.validation import check_host_name, validate
 from kubefort.errors import InvalidInput
 from kubefort.model.cluster import Cluster, ComponentSettings, HostEntry, Taint, VirtualIP, Volume
 

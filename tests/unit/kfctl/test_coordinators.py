@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 from click.testing import CliRunner, Result
-from kfctl import setup, thishost
+from kfctl.local import coordinator_setup, this_host
 from kfctl.main import cli
 
 from tests.unit.kfctl.conftest import program
@@ -54,8 +54,8 @@ def test_a_restored_coordinator_is_started_and_an_operator_admitted(
     async def check(address: str) -> str:
         return address
 
-    monkeypatch.setattr(setup, "coordinator", coordinator)
-    monkeypatch.setattr(thishost, "check_address", check)
+    monkeypatch.setattr(coordinator_setup, "coordinator", coordinator)
+    monkeypatch.setattr(this_host, "check_address", check)
     (tmp_path / "key").write_text("# public key: age1\nAGE-SECRET-KEY-1ABC\n")
     words = ("restore", "file", "--identity", str(tmp_path / "key"), "--advertise-address", "10.0.0.2")
     assert typed(tmp_path, *words, "--dry-run").exit_code == 0

@@ -6,10 +6,10 @@ import asyncio
 from pathlib import Path
 
 import pytest
-from kfctl import operator
-from kfctl.following import show_events
+from kfctl.actions.events import show_events
+from kfctl.api import credentials
 from kubefort.model.status import Event
-from kubefort.waiting import within
+from kubefort.system.retry import within
 
 from tests.unit.kfctl.fakes import Running
 
@@ -18,7 +18,7 @@ async def test_what_the_coordinator_sends_again_is_not_shown_again(
     coordinator: Running, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     config = tmp_path / "kfctl.json"
-    operator.save(config, coordinator.operator())
+    credentials.save(config, coordinator.operator())
     coordinator.fake.events = [Event(1000.0, "w1", "Drift", "first"), Event(999.5, "w2", "Drift", "second")]
     following = asyncio.create_task(show_events(config, "", True, "text"))
 

@@ -2,8 +2,8 @@ from __future__ import annotations
 
 import msgspec
 import pytest
-from kfctl.health import findings, unwell
-from kfctl.overviews import page
+from kfctl.output.diagnosis import findings, unwell
+from kfctl.output.status import page
 from kubefort.model.cluster import Cluster, EtcdSnapshots, Role, VirtualIP
 from kubefort.model.overview import BackupOverview, HostOverview, Overview, SnapshotOverview
 from kubefort.model.status import Check, Condition, Facts, NodeStatus

@@ -8,17 +8,19 @@ from typing import Any
 
 import msgspec
 import pytest
-from kfctl import membership, operator, setup, thishost
-from kfctl.initialising import dry_init, init
-from kfctl.operator import Operator
-from kfctl.plans import Wish, wished_cluster
-from kubefort import document, paths
-from kubefort.clusterfile import ClusterFile
+from kfctl.actions.init import dry_init, init
+from kfctl.actions.init_config import Wish, wished_cluster
+from kfctl.api import credentials
+from kfctl.api.credentials import Operator
+from kfctl.local import coordinator_setup, enrolment, this_host
+from kubefort.config.loader import ClusterFile
 from kubefort.errors import InvalidInput, KubefortError, Refused
-from kubefort.identity import Identity
+from kubefort.model import document
 from kubefort.model.cluster import Cluster, VirtualIP
 from kubefort.model.operation import BootstrapArguments, OperationState
 from kubefort.model.overview import HostOverview, Overview
+from kubefort.pki.identity import Identity
+from kubefort.system import paths
 
 from tests.unit.kfctl.conftest import json_lines
 from tests.unit.kfctl.fakes import Authority, FakeCoordinator, Running, operation
@@ -60,8 +62,8 @@ def host(coordinator: Running, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) 
     async def set_up(address: str, config: Path) -> Operator:
         did.append(f"setup {address}")
         if not config.exists():
-            operator.save(config, coordinator.operator("root@cp1"))
-        return operator.load(config)
+            credentials.save(config, coordinator.operator("root@cp1"))
+        return credentials.load(config)
 
     async def here() -> str:
         return "127.0.0.1"
@@ -69,12 +71,12 @@ def host(coordinator: Running, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) 
     for name, value in (("IDENTITY", "identity"), ("AGENT_CONFIG", "agent.yaml"), ("RUN", "run")):
         monkeypatch.setattr(paths, name, tmp_path / value)
     monkeypatch.setattr(paths, "ENROLMENT_PORT", coordinator.enrolment_port)
-    monkeypatch.setattr(setup, "coordinator", set_up)
-    monkeypatch.setattr(thishost, "start_service", start)
-    monkeypatch.setattr(thishost, "stop_service", stop)
-    monkeypatch.setattr(thishost, "advertise_address", here)
-    monkeypatch.setattr(thishost, "require_root", lambda _: None)
-    monkeypatch.setattr(thishost, "hostname", lambda: "cp1")
+    monkeypatch.setattr(coordinator_setup, "coordinator", set_up)
+    monkeypatch.setattr(this_host, "start_service", start)
+    monkeypatch.setattr(this_host, "stop_service", stop)
+    monkeypatch.setattr(this_host, "advertise_address", here)
+    monkeypatch.setattr(this_host, "require_root", lambda _: None)
+    monkeypatch.setattr(this_host, "hostname", lambda: "cp1")
     return did
 
 
@@ -88,7 +90,7 @@ async def test_init_sets_up_adds_begins_joins_and_follows(
     host: list[str], fake: FakeCoordinator, wish: Wish, capsys: pytest.CaptureFixture[str]
 ) -> None:
     await init(wish, 30, "text")
-    assert host == ["setup 127.0.0.1", f"restart {membership.AGENT}"]
+    assert host == ["setup 127.0.0.1", f"restart {enrolment.AGENT}"]
     order = [name for name, _ in fake.asked]
     assert order == [
         "GetOverview",

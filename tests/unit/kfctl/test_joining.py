@@ -6,13 +6,16 @@ from pathlib import Path
 import pytest
 import yaml
 from cryptography.x509 import load_pem_x509_csr
-from kfctl import joining, membership, thishost
-from kfctl.joining import Wish, join
-from kfctl.membership import Ticket
-from kubefort import document, identity, paths
+from kfctl.actions import join as joining
+from kfctl.actions.join import Wish, join
+from kfctl.local import enrolment, this_host
+from kfctl.local.enrolment import Ticket
 from kubefort.errors import InvalidInput, KubefortError, Refused
-from kubefort.identity import Identity
+from kubefort.model import document
 from kubefort.model.status import Facts
+from kubefort.pki import identity
+from kubefort.pki.identity import Identity
+from kubefort.system import paths
 
 from tests.unit.kfctl.conftest import program
 from tests.unit.kfctl.fakes import Authority, FakeCoordinator, Running, operation
@@ -68,10 +71,10 @@ def calls(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[tuple[str, bo
     monkeypatch.setattr(paths, "KUBERNETES", tmp_path / "kubernetes")
     monkeypatch.setattr(paths, "ETCD_DATA", tmp_path / "etcd")
     monkeypatch.setattr(paths, "AGENT_CONFIG", tmp_path / "agent.yaml")
-    monkeypatch.setattr(thishost, "start_service", start)
-    monkeypatch.setattr(thishost, "stop_service", stop)
-    monkeypatch.setattr(thishost, "require_root", lambda _: None)
-    monkeypatch.setattr(thishost, "hostname", lambda: "w1")
+    monkeypatch.setattr(this_host, "start_service", start)
+    monkeypatch.setattr(this_host, "stop_service", stop)
+    monkeypatch.setattr(this_host, "require_root", lambda _: None)
+    monkeypatch.setattr(this_host, "hostname", lambda: "w1")
     return started
 
 
@@ -95,7 +98,7 @@ async def test_join_enrols_starts_the_agent_and_waits_for_the_end(
     assert sorted(path.name for path in paths.IDENTITY.iterdir()) == ["ca.crt", "tls.crt", "tls.key"]
     settings = yaml.safe_load(paths.AGENT_CONFIG.read_text())
     assert settings == {"logLevel": "debug", "coordinator": [f"127.0.0.1:{coordinator.port}"]}
-    assert calls == [(membership.AGENT, True)]
+    assert calls == [(enrolment.AGENT, True)]
     assert "w1 is a member of the cluster and Ready." in capsys.readouterr().out
 
 
@@ -126,7 +129,7 @@ async def test_the_same_join_twice_enrols_once(
     await join(wish(coordinator), 30, "text")
     await join(wish(coordinator), 30, "text")
     assert len(fake.requests("Enrol")) == 1
-    assert calls == [(membership.AGENT, True), (membership.AGENT, False)]
+    assert calls == [(enrolment.AGENT, True), (enrolment.AGENT, False)]
     assert "w1 is a member of the cluster already." in capsys.readouterr().out
 
 
@@ -199,7 +202,7 @@ async def test_a_host_whose_identity_ended_is_admitted_again_with_a_new_key(
     assert now.life_left > 0
     assert now.key != ended.key
     assert fake.requests("WatchOwnOperation") == []
-    assert calls == [(membership.AGENT, True)]
+    assert calls == [(enrolment.AGENT, True)]
 
 
 async def test_a_member_of_another_cluster_is_not_touched(
@@ -212,7 +215,7 @@ async def test_a_member_of_another_cluster_is_not_touched(
     assert (calls, fake.asked) == ([], [])
 
 
-STOP = thishost.stop_service
+STOP = this_host.stop_service
 
 
 async def test_without_an_agent_to_stop_no_token_is_sent(
@@ -223,7 +226,7 @@ async def test_without_an_agent_to_stop_no_token_is_sent(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     program(programs, "systemctl", "exit 5")
-    monkeypatch.setattr(thishost, "stop_service", STOP)
+    monkeypatch.setattr(this_host, "stop_service", STOP)
     with pytest.raises(InvalidInput, match="kubefort-agent is not installed"):
         await join(wish(coordinator), 30, "text")
     assert fake.requests("Enrol") == []
@@ -246,7 +249,7 @@ async def test_a_refused_token_leaves_the_host_as_it_was(
     with pytest.raises(Refused, match="expired at T"):
         await join(wish(coordinator), 30, "text")
     assert calls == []
-    assert membership.enrolled() is None
+    assert enrolment.enrolled() is None
     assert not paths.AGENT_CONFIG.exists()
 
 

@@ -9,16 +9,19 @@ from pathlib import Path
 import click
 import msgspec
 import pytest
-from kfctl import adopting, exits, thishost
-from kfctl.kubeadm_cluster import Found
-from kubefort import identity, paths
+from kfctl.actions import adopt
+from kfctl.actions.adopt_config import Found
+from kfctl.cli import exit_codes
+from kfctl.local import this_host
 from kubefort.model.cluster import Cluster, EtcdSnapshots, HostEntry, VirtualIP
 from kubefort.model.health import ClusterHealth, Problem
 from kubefort.model.log import LogLine
 from kubefort.model.operation import OperationState, PhaseState
 from kubefort.model.overview import BackupOverview, HostOverview, Overview, SigningRequest, SnapshotOverview
 from kubefort.model.status import CertificateState, Check, Condition, Event, Facts, NodeStatus
-from kubefort.vipfile import VipStatus
+from kubefort.model.vip import VipStatus
+from kubefort.pki import identity
+from kubefort.system import paths
 
 from tests.unit.kfctl.conftest import Kfctl
 from tests.unit.kfctl.fakes import FakeCoordinator, Running, operation
@@ -147,11 +150,11 @@ def world(fake: FakeCoordinator, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
         return kubeadms()
 
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(adopting, "_look", look)
-    monkeypatch.setattr(thishost, "require_root", lambda _: None)
+    monkeypatch.setattr(adopt, "_look", look)
+    monkeypatch.setattr(this_host, "require_root", lambda _: None)
     Path("signed.crt").write_text("-----BEGIN CERTIFICATE-----\n-----END CERTIFICATE-----")
-    monkeypatch.setattr(thishost, "hostname", lambda: "cp1")
-    monkeypatch.setattr(thishost, "advertise_address", here)
+    monkeypatch.setattr(this_host, "hostname", lambda: "cp1")
+    monkeypatch.setattr(this_host, "advertise_address", here)
     monkeypatch.setattr(paths, "IDENTITY", tmp_path / "identity")
     facts = Facts("cp1", "m", "10.0.0.1", ("10.0.0.1",), time=998.5)
     status = NodeStatus(
@@ -209,5 +212,5 @@ def test_every_command_s_json_has_the_shape_that_programs_know(
 
 def test_the_documented_exit_codes_are_all_there_are() -> None:
     documented = re.findall(r"^\| (\d+) \|", PUBLISHED.with_name("exit-codes.md").read_text(), re.MULTILINE)
-    own = {value for name, value in vars(exits).items() if name.isupper()}
+    own = {value for name, value in vars(exit_codes).items() if name.isupper()}
     assert sorted(map(int, documented)) == sorted({0, click.UsageError.exit_code, *own})

@@ -13,17 +13,18 @@ import msgspec
 import pytest
 import yaml
 from click.testing import CliRunner
-from kfctl import operator
+from kfctl.api import credentials
+from kfctl.api.credentials import Operator
 from kfctl.main import COMMANDS, cli
-from kfctl.operator import Operator
-from kubefort import document, paths
 from kubefort.errors import Refused
-from kubefort.identity import Identity
+from kubefort.model import document
 from kubefort.model.cluster import Cluster, ComponentSettings
 from kubefort.model.operation import PhaseState
 from kubefort.model.overview import HostOverview, Overview
 from kubefort.model.spec import Node, NodeSpec
 from kubefort.model.status import Condition, Event, Facts, NodeStatus
+from kubefort.pki.identity import Identity
+from kubefort.system import paths
 
 from tests.unit.kfctl.conftest import Kfctl, json_lines, program
 from tests.unit.kfctl.fakes import Authority, FakeCoordinator, Running, operation
@@ -53,7 +54,7 @@ def test_a_command_starts_without_what_takes_long_to_import(
     coordinator: Running, tmp_path: Path, typed: str, shown: str, without: set[str]
 ) -> None:
     who = coordinator.operator()
-    operator.save(tmp_path / "kfctl.json", operator.admitted(who.address, who.identity))
+    credentials.save(tmp_path / "kfctl.json", credentials.admitted(who.address, who.identity))
     code = (
         f"import sys\nfrom kfctl.main import cli\ntry:\n    cli({typed.split()})\nexcept SystemExit:\n    pass\n"
         f"print(sorted({without} & set(sys.modules)))"
@@ -89,7 +90,7 @@ def test_a_coordinator_that_is_gone_is_unreachable(tmp_path: Path) -> None:
         taken.bind(("127.0.0.1", 0))  # bound, but nobody listens
         address = f"127.0.0.1:{taken.getsockname()[1]}"
         who = Authority().identity("admin@test")
-        operator.save(tmp_path / "kfctl.json", Operator(address, who))
+        credentials.save(tmp_path / "kfctl.json", Operator(address, who))
         result = CliRunner().invoke(cli, ["--kfctl-config", str(tmp_path / "kfctl.json"), "nodes"])
     assert result.exit_code == 4
     assert result.stderr.startswith(f"error: the coordinator at {address} does not answer")

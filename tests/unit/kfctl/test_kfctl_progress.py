@@ -4,7 +4,7 @@ from collections.abc import AsyncIterator, Callable
 
 import msgspec
 import pytest
-from kfctl.progress import Json, Lines, demand, follow
+from kfctl.output.progress import Json, Lines, demand, follow
 from kubefort.errors import KubefortError, Refused, Unavailable
 from kubefort.model.operation import OperationState, PhaseState
 
@@ -120,7 +120,7 @@ def test_json_has_one_object_for_each_change(capsys: pytest.CaptureFixture[str])
 
 
 def test_a_table_shows_what_is_waited_for() -> None:
-    from kfctl.live import Live
+    from kfctl.output.live_table import Live
     from rich.console import Console
 
     live = Live()
@@ -137,7 +137,7 @@ def test_a_table_shows_what_is_waited_for() -> None:
 
 
 def test_on_a_low_terminal_what_runs_is_seen() -> None:
-    from kfctl.live import Live
+    from kfctl.output.live_table import Live
     from rich.console import Console
 
     phases = tuple(PhaseState(f"p{n}", f"Phase {n}", "done" if n < 28 else "pending") for n in range(30))

@@ -5,14 +5,14 @@ from typing import Any
 
 import msgspec
 import pytest
-from kfctl.health import findings
-from kfctl.virtualip import document, page
+from kfctl.output.diagnosis import findings
+from kfctl.output.vip import document, page
 from kubefort.model.cluster import Cluster, VirtualIP
 from kubefort.model.operation import VipMoveArguments
 from kubefort.model.overview import HostOverview, Overview
 from kubefort.model.status import Condition, Facts, NodeStatus
-from kubefort.vipfile import HealthStatus, VipStatus
-from kubefort.vipstatus import status_of
+from kubefort.model.vip import HealthStatus, VipStatus
+from kubefort.model.vip_status import status_of
 
 from tests.unit.kfctl.conftest import Kfctl
 from tests.unit.kfctl.fakes import FakeCoordinator, operation

@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 import yaml
-from kfctl.kubeadm_cluster import Found, cluster_file
-from kubefort import clusterfile
-from kubefort.clusterfile import ClusterFile
+from kfctl.actions.adopt_config import Found, cluster_file
+from kubefort.config import loader
+from kubefort.config.loader import ClusterFile
 from kubefort.errors import Refused
 from kubefort.model.cluster import Volume
 
@@ -37,7 +37,7 @@ def found(runtime: str = "containerd://1.7.24", port: int = 6443, **changes: Any
 
 
 def read(**changes: Any) -> ClusterFile:
-    file, errors, _ = clusterfile.problems(yaml.safe_dump(cluster_file(found(**changes))), "found")
+    file, errors, _ = loader.problems(yaml.safe_dump(cluster_file(found(**changes))), "found")
     assert file is not None, errors
     assert errors == []
     return file

@@ -10,13 +10,13 @@ import msgspec
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from kfctl.logs import Lines, merged
-from kubefort import document
+from kfctl.actions.logs import Lines, merged
 from kubefort.errors import Refused
+from kubefort.model import document
 from kubefort.model.cluster import Cluster
 from kubefort.model.log import LogLine, LogQuery
 from kubefort.model.overview import HostOverview, Overview
-from kubefort.waiting import within
+from kubefort.system.retry import within
 
 from tests.unit.kfctl.conftest import Kfctl
 from tests.unit.kfctl.fakes import FakeCoordinator

@@ -5,8 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
+from kubefort.config.manifests import objects, read
 from kubefort.errors import InvalidInput
-from kubefort.manifests import objects, read
 
 ONE = "apiVersion: v1\nkind: Namespace\nmetadata: {name: kube-flannel}\n"
 LIST = """\

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from kfctl.marks import labels_of, taints_of
+from kfctl.actions.labels import labels_of, taints_of
 from kubefort.errors import InvalidInput
 from kubefort.model.cluster import Taint
 

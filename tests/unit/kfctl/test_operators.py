@@ -6,7 +6,7 @@ import json
 from pathlib import Path
 
 import pytest
-from kfctl import operator
+from kfctl.api import credentials
 from kubefort.errors import Refused
 from kubefort.model.cluster import Cluster
 from kubefort.model.overview import Overview
@@ -21,7 +21,7 @@ def config(coordinator: Running, kfctl: Kfctl, tmp_path: Path) -> Path:
     path, authority = tmp_path / "kfctl.json", coordinator.fake.authority
     coordinator.fake.overview = Overview("9.9.9", 1000.0, Cluster("v1.36.2"))
     authority.days_used, authority.days_left = 300, 100
-    operator.save(path, operator.admitted(f"127.0.0.1:{coordinator.port}", authority.identity("admin@test")))
+    credentials.save(path, credentials.admitted(f"127.0.0.1:{coordinator.port}", authority.identity("admin@test")))
     authority.days_used, authority.days_left = 0, 365
     return path
 
@@ -29,10 +29,10 @@ def config(coordinator: Running, kfctl: Kfctl, tmp_path: Path) -> Path:
 def test_a_certificate_near_its_end_is_renewed_once_and_keeps_its_key(
     config: Path, kfctl: Kfctl, fake: FakeCoordinator
 ) -> None:
-    before = operator.load(config)
+    before = credentials.load(config)
     assert before.identity.life_left < 1 / 3
     assert kfctl("nodes").exit_code == 0
-    after = operator.load(config)
+    after = credentials.load(config)
     assert after.identity.life_left > 0.9
     assert (after.identity.key, after.identity.common_name) == (before.identity.key, "admin@test")
     assert config.stat().st_mode & 0o777 == 0o600
@@ -55,7 +55,7 @@ def test_a_configuration_that_cannot_be_written_is_a_warning(
     def full(*_: object) -> None:
         raise OSError(28, "No space left on device")
 
-    monkeypatch.setattr(operator, "save", full)
+    monkeypatch.setattr(credentials, "save", full)
     result = kfctl("nodes")
     assert result.exit_code == 0
     assert f"{config}: No space left on device" in result.stderr
@@ -64,8 +64,8 @@ def test_a_configuration_that_cannot_be_written_is_a_warning(
 def test_a_certificate_that_ended_says_where_a_new_one_is_made(
     coordinator: Running, kfctl: Kfctl, fake: FakeCoordinator, tmp_path: Path
 ) -> None:
-    who = operator.admitted(f"127.0.0.1:{coordinator.port}", fake.authority.ended("admin@test"))
-    operator.save(tmp_path / "kfctl.json", who)
+    who = credentials.admitted(f"127.0.0.1:{coordinator.port}", fake.authority.ended("admin@test"))
+    credentials.save(tmp_path / "kfctl.json", who)
     for command in ("nodes", "doctor"):
         result = kfctl(command)
         assert result.exit_code == 1

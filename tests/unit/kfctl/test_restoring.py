@@ -6,9 +6,9 @@ from unittest import mock
 
 import msgspec
 import pytest
-from kfctl.restoring import arguments, roll_call
-from kubefort import document
+from kfctl.actions.etcd_restore import arguments, roll_call
 from kubefort.errors import Refused, Unavailable
+from kubefort.model import document
 from kubefort.model.operation import RestoreArguments
 
 from tests.unit.kfctl.conftest import Kfctl

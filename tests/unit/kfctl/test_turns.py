@@ -6,9 +6,9 @@ import asyncio
 from pathlib import Path
 
 import pytest
-from kfctl import thishost
-from kubefort import paths
+from kfctl.local import this_host
 from kubefort.errors import Refused
+from kubefort.system import paths
 
 
 @pytest.fixture(autouse=True)
@@ -20,7 +20,7 @@ async def test_the_second_waits_for_its_turn() -> None:
     order: list[str] = []
 
     async def one(name: str) -> None:
-        async with thishost.in_turn("join", ""):
+        async with this_host.in_turn("join", ""):
             order.append(f"{name} in")
             await asyncio.sleep(0.05)
             order.append(f"{name} out")
@@ -30,8 +30,8 @@ async def test_the_second_waits_for_its_turn() -> None:
 
 
 async def test_who_waits_for_too_long_is_told_what_to_do(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(thishost, "TURN_S", 0.0)
-    with thishost.alone("join", ""), pytest.raises(Refused, match="another `kfctl join` runs") as raised:
-        async with thishost.in_turn("join", "wait for it"):
+    monkeypatch.setattr(this_host, "TURN_S", 0.0)
+    with this_host.alone("join", ""), pytest.raises(Refused, match="another `kfctl join` runs") as raised:
+        async with this_host.in_turn("join", "wait for it"):
             raise AssertionError
     assert raised.value.hint == "wait for it"

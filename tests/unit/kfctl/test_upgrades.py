@@ -7,13 +7,13 @@ from pathlib import Path
 
 import msgspec
 import pytest
-from kfctl.upgrades import legs, targets, tree, way_through
-from kubefort import document
+from kfctl.actions.upgrade import legs, targets, tree, way_through
 from kubefort.errors import Refused
-from kubefort.kubeadm.versions import parse
+from kubefort.model import document
 from kubefort.model.cluster import Cluster
 from kubefort.model.operation import DrainSettings, GateSettings, NodeArguments, PhaseState, UpgradeArguments
 from kubefort.model.overview import HostOverview, Overview
+from kubefort.model.versions import parse
 
 from tests.unit.kfctl.conftest import Kfctl
 from tests.unit.kfctl.fakes import FakeCoordinator, operation

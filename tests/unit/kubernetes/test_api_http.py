@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 from kubefort.errors import Unavailable
-from kubefort_coordinator.kubernetes import http
-from kubefort_coordinator.kubernetes.client import ApiError, KubernetesClient, readiness
+from kubefort_coordinator.clients.kubernetes import http
+from kubefort_coordinator.clients.kubernetes.client import ApiError, KubernetesClient, readiness
 
 from tests.integration.clients.authority import Authority
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kubefort_coordinator.kubernetes.metrics import DeprecatedApi, Requests, deprecated, requests
+from kubefort_coordinator.clients.kubernetes.metrics import DeprecatedApi, Requests, deprecated, requests
 
 TEXT = """
 # TYPE apiserver_request_total counter

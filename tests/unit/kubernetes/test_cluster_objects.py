@@ -8,11 +8,11 @@ from typing import Any
 import pytest
 import yaml
 from kubefort.errors import InvalidInput
-from kubefort.kubeadm.versions import NEWEST, OLDEST
 from kubefort.model.cluster import Cluster, ComponentSettings, Volume
 from kubefort.model.spec import Artifact, Node
-from kubefort_coordinator.kubernetes.objects import addon_objects, cluster_objects
-from kubefort_coordinator.kubernetes.paths import KNOWN
+from kubefort.model.versions import NEWEST, OLDEST
+from kubefort_coordinator.clients.kubernetes.objects import addon_objects, cluster_objects
+from kubefort_coordinator.clients.kubernetes.paths import KNOWN
 
 MINORS = range(OLDEST, NEWEST + 2)
 IMAGES = tuple(

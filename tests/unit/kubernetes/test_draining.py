@@ -8,11 +8,11 @@ from unittest import mock
 
 import pytest
 from kubefort.errors import Unavailable
-from kubefort.kubeadm.versions import parse
 from kubefort.model.operation import DrainSettings
-from kubefort_coordinator import lingering
-from kubefort_coordinator.kubernetes import drain, http
-from kubefort_coordinator.kubernetes.client import ApiError, KubernetesClient
+from kubefort.model.versions import parse
+from kubefort_coordinator.clients.kubernetes import drain, http
+from kubefort_coordinator.clients.kubernetes.client import ApiError, KubernetesClient
+from kubefort_coordinator.controllers import kube_proxy_gc
 
 EVICTED = {"deletionTimestamp": "now"}
 ENDED = {"phase": "Running", "containerStatuses": [{"state": {"terminated": {"exitCode": 0}}}]}
@@ -160,5 +160,5 @@ async def test_only_a_proxy_that_shall_go_and_has_ended_is_removed_by_force() ->
         pod("unknown", metadata=EVICTED),
         pod("ended", metadata=EVICTED, status=ENDED),
     ]
-    await lingering.remove(kubernetes)
+    await kube_proxy_gc.remove(kubernetes)
     kubernetes.delete.assert_awaited_once_with("Pod", "ended", "kube-system", force=True)

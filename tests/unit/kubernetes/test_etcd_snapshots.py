@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 from kubefort.errors import KubefortError, Unavailable
-from kubefort_coordinator.etcd.snapshots import save
-from kubefort_coordinator.room import need_room
+from kubefort_coordinator.clients.etcd.snapshots import save
+from kubefort_coordinator.util.disk_space import need_room
 
 DATA = os.urandom(512 * 8)
 WHOLE = DATA + hashlib.sha256(DATA).digest()

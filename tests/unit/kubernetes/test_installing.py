@@ -6,10 +6,10 @@ import copy
 from typing import Any
 
 import pytest
-from kubefort.kubeadm.versions import parse, rules
-from kubefort_coordinator.kubernetes.client import KubernetesClient
-from kubefort_coordinator.kubernetes.install import install
-from kubefort_coordinator.kubernetes.objects.coredns import corefile
+from kubefort.model.versions import parse, rules
+from kubefort_coordinator.clients.kubernetes.client import KubernetesClient
+from kubefort_coordinator.clients.kubernetes.install import install
+from kubefort_coordinator.clients.kubernetes.objects.coredns import corefile
 
 Object = dict[str, Any]
 

@@ -8,7 +8,13 @@ import pytest
 from kubefort.model.cluster import Cluster, Role, Taint
 from kubefort.model.operation import NodeChange
 from kubefort.model.spec import Node
-from kubefort_coordinator.kubernetes.marking import CRI_SOCKET, change_marks, mark_node, merge_taints, remember_marks
+from kubefort_coordinator.clients.kubernetes.node_labels import (
+    CRI_SOCKET,
+    change_marks,
+    mark_node,
+    merge_taints,
+    remember_marks,
+)
 
 CONTROL_PLANE = "node-role.kubernetes.io/control-plane"
 MASTER = "node-role.kubernetes.io/master"

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from kubefort_coordinator.etcd.quorum import View, may_add, may_remove, may_stop, quorum
+from kubefort_coordinator.clients.etcd.quorum import View, may_add, may_remove, may_stop, quorum
 
 
 def members(pattern: str) -> list[View]:

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 from kubefort.errors import Unavailable
-from kubefort_coordinator.kubernetes.apis import RemovedApi, kept_in, removed_between, written_in
+from kubefort_coordinator.clients.kubernetes.apis import RemovedApi, kept_in, removed_between, written_in
 
 OLD = "batch/v1beta1"
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from kubefort_coordinator.kubernetes.workloads import counts, missing
+from kubefort_coordinator.clients.kubernetes.workloads import counts, missing
 
 
 @pytest.mark.parametrize(

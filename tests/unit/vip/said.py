@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import msgspec
-from kubefort.vipfile import HealthStatus, VipStatus
+from kubefort.model.vip import HealthStatus, VipStatus
 
 BACKUP = VipStatus(
     state="backup",

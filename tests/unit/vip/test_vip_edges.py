@@ -10,10 +10,10 @@ from typing import Any, cast
 
 import msgspec
 import pytest
-from kubefort.vipfile import VipFile, VipReply, VipRequest
+from kubefort.model.vip import VipFile, VipReply, VipRequest
 from kubefort_agent.vip import arp, auth, codec, drain, netlink
 from kubefort_agent.vip.group import OFFER_MS, Group
-from kubefort_agent.vip.memory import Memory
+from kubefort_agent.vip.sequence_store import Memory
 from kubefort_agent.vip.sockets import Packet
 from kubefort_agent.vip.status import Client, StatusServer
 

@@ -5,9 +5,9 @@ from typing import Any
 
 import msgspec
 import pytest
-from kubefort import vipfile
 from kubefort.errors import InvalidInput
-from kubefort.vipfile import VipFile, VipReply, VipRequest
+from kubefort.model import vip
+from kubefort.model.vip import VipFile, VipReply, VipRequest
 
 GOOD: dict[str, Any] = {
     "interface": "eth0",
@@ -20,13 +20,13 @@ KEY = {"id": 1, "secret": "00" * 32}
 
 
 def decode(**changes: Any) -> VipFile:
-    return vipfile.decode(msgspec.json.encode({**GOOD, **changes}))
+    return vip.decode(msgspec.json.encode({**GOOD, **changes}))
 
 
 def test_defaults_and_the_way_back() -> None:
     document = decode()
     assert (document.interval_ms, document.version, document.auth.mode, document.peers) == (100, 3, "off", ())
-    assert vipfile.decode(vipfile.encode(document)) == document
+    assert vip.decode(vip.encode(document)) == document
 
 
 @pytest.mark.parametrize(
@@ -60,7 +60,7 @@ def test_what_is_wrong_is_named(changes: dict[str, Any], said: str) -> None:
 
 def test_a_file_that_is_not_there(tmp_path: Path) -> None:
     with pytest.raises(InvalidInput, match="cannot be read"):
-        vipfile.load(tmp_path / "vip.json")
+        vip.load(tmp_path / "vip.json")
 
 
 def test_a_key_never_shows_in_an_error() -> None:

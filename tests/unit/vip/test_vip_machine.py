@@ -2,18 +2,8 @@ from __future__ import annotations
 
 import msgspec
 import pytest
-from kubefort.vipfile import VipFile
-from kubefort_agent.vip.machine import (
-    Announce,
-    Claim,
-    Machine,
-    Prepare,
-    Release,
-    Send,
-    Settings,
-    State,
-    settings,
-)
+from kubefort.model.vip import VipFile
+from kubefort_agent.vip.machine import Announce, Claim, Machine, Prepare, Release, Send, Settings, State, settings
 
 A, B, C = b"\x0a\0\0\x01", b"\x0a\0\0\x02", b"\x0a\0\0\x03"
 I = 0.1  # noqa: E741 - the advertisement interval

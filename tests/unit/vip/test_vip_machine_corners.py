@@ -6,16 +6,7 @@ from typing import Any
 
 import msgspec
 import pytest
-from kubefort_agent.vip.machine import (
-    Action,
-    Announce,
-    Claim,
-    Machine,
-    Prepare,
-    Release,
-    Send,
-    State,
-)
+from kubefort_agent.vip.machine import Action, Announce, Claim, Machine, Prepare, Release, Send, State
 
 from tests.unit.vip.test_vip_machine import USUAL, B, I, active, machine, offered
 

@@ -3,7 +3,7 @@ from __future__ import annotations
 import re
 
 import msgspec
-from kubefort.vipfile import HealthStatus, PeerHeard
+from kubefort.model.vip import HealthStatus, PeerHeard
 from kubefort_agent.vip import metrics
 
 from tests.unit.vip.said import BACKUP

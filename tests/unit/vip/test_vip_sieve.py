@@ -3,10 +3,10 @@ from __future__ import annotations
 import struct
 
 import pytest
-from kubefort_agent.vip import sieve
+from kubefort_agent.vip import bpf_filter
 from kubefort_agent.vip.arp import claim_in, gratuitous, solicitation
+from kubefort_agent.vip.bpf_filter import Instruction
 from kubefort_agent.vip.codec import checksum, pack
-from kubefort_agent.vip.sieve import Instruction
 
 
 def run(lines: list[Instruction], packet: bytes) -> bool:
@@ -64,21 +64,21 @@ def packet(kind: int = 0x31, vrid: int = 51, ttl: int = 255, count: int = 1, tai
     ],
 )
 def test_a_packet_goes_to_one_of_the_two_sockets(data: bytes, ours: bool) -> None:
-    assert run(sieve.program(51, others=False), data) is ours
-    assert run(sieve.program(51, others=True), data) is not ours
+    assert run(bpf_filter.program(51, others=False), data) is ours
+    assert run(bpf_filter.program(51, others=True), data) is not ours
 
 
 @pytest.mark.parametrize(("kind", "heard"), [(20, False), (21, True), (16, True)])
 def test_of_addresses_only_those_that_go_are_told(kind: int, heard: bool) -> None:
-    assert run(sieve.no_renewals(), struct.pack("=IHHII", 16, kind, 0, 0, 0)) is heard
+    assert run(bpf_filter.no_renewals(), struct.pack("=IHHII", 16, kind, 0, 0, 0)) is heard
 
 
 def test_only_neighbour_advertisements_reach_the_detector() -> None:
     mac, address = b"\x02\0\0\0\0\1", pack("fd99::100")
     (advertisement,) = gratuitous(mac, address)
-    assert run(sieve.icmpv6(136), advertisement)
+    assert run(bpf_filter.icmpv6(136), advertisement)
     assert claim_in(advertisement) == (mac, address)
-    assert not run(sieve.icmpv6(136), solicitation(mac, address))
+    assert not run(bpf_filter.icmpv6(136), solicitation(mac, address))
     assert claim_in(solicitation(mac, address)) is None
 
 

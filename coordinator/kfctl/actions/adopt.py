@@ -1,0 +1,111 @@
+"""`kfctl adopt` step by step; all of it can be typed again."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import dataclass
+from pathlib import Path
+
+import msgspec
+import yaml
+from kubefort.config import loader
+from kubefort.config.loader import ClusterFile
+from kubefort.errors import InvalidInput, Refused
+from kubefort.model.cluster import CONTROL_PLANE
+from kubefort.model.operation import AdoptArguments
+from kubefort.system import paths
+from kubefort.system.process import CommandFailed, run
+
+from kfctl.actions.adopt_config import Found, Object, cluster_file
+from kfctl.actions.init import call_others, join_first
+from kfctl.api.client import Client
+from kfctl.cli.options import Output
+from kfctl.local import coordinator_setup, this_host
+from kfctl.output.formatting import conclude
+from kfctl.output.progress import demand, follow, reporter
+
+MAY_DIFFER = {"components", "cert_sans", "etcd_snapshots", "key_algorithm", "pod_subnets"}
+"""In a cluster.yaml of the operator's own, from what was found."""
+
+PLANNED = """\
+Nothing of the cluster was changed. Taking it over restarts containerd and kubelet on one host after the other, which
+pods do not notice, and only those static pods that are named above.
+What would change, file by file: kfctl plan
+To take it over:                 the same command with --yes"""
+
+
+@dataclass(frozen=True)
+class Wish:
+    """What the operator typed."""
+
+    operator_config: Path
+    cluster_file: Path | None
+    bundles: tuple[Path, ...]
+    ignored: tuple[str, ...]
+    proceed: bool
+
+
+async def adopt(wish: Wish, timeout: float, dry_run: bool, output: Output) -> None:
+    """Read the cluster, set up a coordinator here, and follow the operation."""
+    this_host.require_root("adopt")
+    found, host = await _look(), this_host.hostname()
+    text = yaml.safe_dump(cluster_file(found), sort_keys=False)
+    if dry_run and wish.cluster_file is None:
+        conclude(output, text, "dry-run", clusterFile=text)
+        return
+    file = _settings(text, wish.cluster_file)
+    address = next((each.address for each in file.hosts if (each.name, each.role) == (host, CONTROL_PLANE)), "")
+    if not address:
+        raise Refused(f"no control-plane node is named like this host, {host}", "nodes must be named like their hosts")
+    if dry_run:
+        conclude(output, f"{wish.cluster_file} fits this cluster", "dry-run", clusterFile=text)
+        return
+    driver = found.kubelet.get("cgroupDriver") or "cgroupfs"
+    arguments = AdoptArguments(file.cluster(), host, file.hosts, wish.ignored, (), driver, wish.proceed)
+    report = reporter(output)
+    try:
+        with this_host.alone("adopt", "wait for it, or watch it: `kfctl operation watch`"):
+            report.note(f"setting up the coordinator on {host} at {address}")
+            async with Client(await coordinator_setup.coordinator(address, wish.operator_config)) as client:
+                for folder in wish.bundles:
+                    report.note(f"the coordinator has the bundle of {await client.add_bundle(str(folder.absolute()))}")
+                operation = await client.start("adopt", arguments)
+                await join_first(client, host, address, wish.ignored, report)
+                there = {each.name for each in (await client.overview()).hosts}
+                await call_others(client, [each for each in file.hosts if each.name not in there], "adoption", report)
+                demand(await follow(lambda: client.states(operation.id), report, timeout))
+        done = "The cluster is adopted; do not type kubeadm here any more. Its state: kfctl status"
+        report.result(done if wish.proceed else PLANNED, status="adopted" if wish.proceed else "planned")
+    finally:
+        report.close()
+
+
+def _settings(text: str, own: Path | None) -> ClusterFile:
+    """What was found, or the operator's own file where that describes the same cluster."""
+    found, errors, _ = loader.problems(text, "cluster.yaml")
+    hint = "`kfctl adopt --dry-run >cluster.yaml`, change that, then `kfctl adopt --config cluster.yaml`"
+    if found is None or (errors and own is None):
+        raise InvalidInput("\n".join(errors), hint)
+    file = loader.load(own)[0] if own else found
+    fixed = [each for each in msgspec.structs.fields(file) if each.name not in MAY_DIFFER]
+    if other := [each.encode_name for each in fixed if getattr(file, each.name) != getattr(found, each.name)]:
+        raise InvalidInput(f"{own}: {', '.join(other)} must be as the cluster has it", hint)
+    if any(each.run_mode != "static-pod" for each in file.components.values()):
+        raise InvalidInput(f"{own}: no runMode changes while a cluster is adopted", "afterwards: `kfctl convert`")
+    return file
+
+
+async def _look() -> Found:
+    maps = {each["metadata"]["name"]: each.get("data") or {} for each in await _list("configmaps")}
+    servers = await _list("pods", "--selector=component=kube-apiserver,tier=control-plane")
+    return Found(maps, await _list("nodes"), servers, {*map(str, paths.PKI.rglob("*"))})
+
+
+async def _list(*what: str) -> list[Object]:
+    config = f"--kubeconfig={paths.KUBERNETES / 'admin.conf'}"
+    try:
+        said = await run("kubectl", config, "get", *what, "--namespace=kube-system", "--output=json")
+    except CommandFailed as error:
+        hint = "type it on a control-plane host of a working cluster that kubeadm made; kubectl is needed there"
+        raise Refused(f"the cluster cannot be read: {error.message}", hint) from error
+    return list(json.loads(said.stdout)["items"])

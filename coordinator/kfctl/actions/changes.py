@@ -1,0 +1,218 @@
+"""From a changed cluster.yaml to the operations that make a living cluster so. Pure.
+
+What the file does not name stays as it is; what it names becomes what it says, whole.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+
+import msgspec
+from kubefort.config.loader import ClusterFile, Named
+from kubefort.errors import InvalidInput, Refused
+from kubefort.kubeadm.names import BALANCERS, components_of
+from kubefort.model.cluster import CONTROL_PLANE, Cluster, ComponentSettings, HostEntry, RunMode, Taint
+from kubefort.model.document import Document
+from kubefort.model.operation import (
+    ConfigureArguments,
+    ConvertArguments,
+    LoadBalancerArguments,
+    NodeChange,
+    StoreArguments,
+)
+from kubefort.model.overview import HostOverview, Overview
+
+from kfctl.actions.converting import run_mode
+from kfctl.output.vip import holders
+
+CHANGEABLE = {"components", "cert_sans", "etcd_snapshots", "load_balancer", "store"}
+"""Settings of a cluster that can change while it lives."""
+
+INSTEAD = {
+    "kubernetes_version": "`kfctl upgrade apply {}` changes it",
+    "endpoint": "`kfctl load-balancer set external --endpoint {}` changes it; otherwise leave that line out",
+}
+"""What to type for others."""
+
+
+@dataclass
+class Changes:
+    """`differences` in lines for people; `operations`: (kind, arguments), in their order."""
+
+    differences: list[str] = field(default_factory=list)
+    operations: list[tuple[str, Document]] = field(default_factory=list)
+
+    def note(self, path: str, old: object, new: object) -> bool:
+        """Whether there is a difference."""
+        if old != new:
+            self.differences.append(f"{path}: {_short(old)} becomes {_short(new)}")
+        return old != new
+
+
+def changes(overview: Overview, file: ClusterFile, named: Named) -> Changes:
+    """What a file changes; `named` is what stands in it. Raises InvalidInput that lists all that cannot be changed."""
+    if overview.cluster is None:
+        raise Refused("there is no cluster yet", "make it with this file: `kfctl init --config FILE`")
+    refusals = [*_fixed(overview.cluster, file, named), *_fixed_hosts(overview, file)]
+    if refusals:
+        raise InvalidInput("\n".join(refusals), "put these back, then type the same command again; nothing was changed")
+    found = Changes()
+    modes = _run_modes(found, overview, file, named)
+    _configure(found, overview, file, named, modes)
+    _load_balancer(found, overview.cluster, file, named)
+    if "store" in named and found.note("store", overview.store, file.store):
+        found.operations.append(("store", StoreArguments(file.store)))
+    return found
+
+
+def _fixed(cluster: Cluster, file: ClusterFile, named: Named) -> Iterator[str]:
+    """Settings that hold for the cluster's life."""
+    external = file.load_balancer == "external" and "loadBalancer" in named
+    for setting in msgspec.structs.fields(Cluster):
+        old, new = getattr(cluster, setting.name), getattr(file, setting.name)
+        unsaid = setting.encode_name not in named or (setting.name in INSTEAD and not new)
+        if setting.name in CHANGEABLE or unsaid or old == new or (setting.name == "endpoint" and external):
+            continue
+        instead = INSTEAD.get(setting.name, "it holds for the cluster's life").format(new)
+        yield f"{setting.encode_name} is {_short(old)} and cannot become {_short(new)}: {instead}"
+
+
+def _fixed_hosts(overview: Overview, file: ClusterFile) -> Iterator[str]:
+    hosts = {host.name: host for host in overview.hosts if host.stage == "node"}
+    for entry in file.hosts:
+        host = hosts.get(entry.name)
+        if host is None:
+            command = f"`kfctl token create --role {entry.role}` prints what to type there"
+            yield f"hosts: {entry.name} is no member of the cluster yet: {command}"
+        elif host.role != entry.role:
+            yield f"hosts: {entry.name} is a {host.role}: `kfctl reset {entry.name}`, then it may join anew"
+        elif entry.address not in ("", host.address):
+            yield f"hosts: {entry.name} has the address {host.address}, which holds as long as it is a member"
+
+
+def _run_modes(found: Changes, overview: Overview, file: ClusterFile, named: Named) -> dict[str, RunMode]:
+    """Conversions; and what of the cluster's own settings they leave to be recorded."""
+    assert overview.cluster is not None
+    members = [host for host in overview.hosts if host.stage == "node"]
+    entries = {entry.name: entry for entry in file.hosts}
+    wanted: dict[tuple[RunMode, tuple[str, ...], bool], list[str]] = {}
+    left: dict[str, RunMode] = {}
+    for name in components_of(CONTROL_PLANE):
+        now = {host.name: mode for host in members if (mode := run_mode(host, name))}
+        planes = [host for host in members if host.name in now]
+        said = file.component(name).run_mode if "runMode" in _settings(named, name) else None
+        modes = {host.name: _mode(entries.get(host.name), name) or said or now[host.name] for host in planes}
+        moving = [host.name for host in planes if found.note(_path(host, name), now[host.name], modes[host.name])]
+        if said is not None and {*modes.values()} == {said} and moving:
+            wanted.setdefault((said, tuple(modes), True), []).append(name)
+            continue
+        for mode in dict.fromkeys(modes[host] for host in moving):
+            hosts = tuple(host for host in moving if modes[host] == mode)
+            wanted.setdefault((mode, hosts, False), []).append(name)
+        if said is not None and found.note(
+            f"components.{name}.runMode, for hosts to come", overview.cluster.component(name).run_mode, said
+        ):
+            left[name] = said
+    found.operations += [
+        ("convert", ConvertArguments(tuple(names), mode, hosts, whole))
+        for (mode, hosts, whole), names in wanted.items()
+    ]
+    return left
+
+
+def _configure(found: Changes, overview: Overview, file: ClusterFile, named: Named, modes: dict[str, RunMode]) -> None:
+    assert overview.cluster is not None
+    members = [host for host in overview.hosts if host.stage == "node"]
+    components: dict[str, ComponentSettings] = {}
+    unfinished = {name: None for host in members for name in host.unfinished}
+    for name in dict.fromkeys((*(named.get("components") or {}), *unfinished)):
+        old, new = overview.cluster.component(name), _component(overview.cluster, file, named, name)
+        differs = [
+            found.note(f"components.{name}.{each.encode_name}", getattr(old, each.name), getattr(new, each.name))
+            for each in msgspec.structs.fields(ComponentSettings)
+            if each.name != "run_mode"
+        ]
+        if name in unfinished:
+            found.differences.append(f"components.{name}: a change that stopped half way is brought to its end")
+        if any(differs) or name in unfinished:
+            components[name] = new
+    names = tuple(name for name in file.cert_sans if name not in overview.cluster.cert_sans)
+    found.differences += [f"certSans: {name} comes to it" for name in names]
+    nodes = dict(_nodes(found, members, file, named))
+    before, after = overview.cluster.etcd_snapshots, file.etcd_snapshots
+    snapshots = after if "etcdSnapshots" in named and found.note("etcdSnapshots", before, after) else None
+    if components or modes or names or nodes or snapshots:
+        # What stopped half way first; then who has the virtual IP last, so that it moves only once; then workers.
+        held = holders(overview)
+        turns = sorted(members, key=lambda host: (host.role != CONTROL_PLANE, not host.unfinished, host.name in held))
+        hosts = tuple(host.name for host in turns)
+        found.operations.append(("configure", ConfigureArguments(hosts, components, modes, names, nodes, snapshots)))
+
+
+def _nodes(
+    found: Changes, members: list[HostOverview], file: ClusterFile, named: Named
+) -> Iterator[tuple[str, NodeChange]]:
+    """Labels and taints that change, by host."""
+    hosts = {host.name: host for host in members}
+    for entry, said in zip(file.hosts, named.get("hosts") or (), strict=True):
+        host = hosts[entry.name]
+        labels = entry.labels if "labels" in said else host.labels
+        taints = entry.taints if "taints" in said else host.taints
+        changed = found.note(f"hosts.{entry.name}.labels", host.labels, labels)
+        if found.note(f"hosts.{entry.name}.taints", host.taints, taints) or changed:
+            yield entry.name, _node_change(host, labels, taints)
+
+
+def _node_change(host: HostOverview, labels: dict[str, str], taints: tuple[Taint, ...]) -> NodeChange:
+    """What makes these a host's labels and taints."""
+    wanted = {(taint.key, taint.effect) for taint in taints}
+    return NodeChange(
+        {key: labels.get(key) for key in {**host.labels, **labels} if labels.get(key) != host.labels.get(key)},
+        tuple(taint for taint in taints if taint not in host.taints),
+        tuple(f"{taint.key}:{taint.effect}" for taint in host.taints if (taint.key, taint.effect) not in wanted),
+    )
+
+
+def _load_balancer(found: Changes, cluster: Cluster, file: ClusterFile, named: Named) -> None:
+    kind = file.load_balancer if "loadBalancer" in named else cluster.load_balancer
+    program = "haproxy" if kind == "local" else kind
+    mode = file.component(program).run_mode if "runMode" in _settings(named, program) else None
+    mode = mode or cluster.component(program).run_mode
+    endpoint = file.endpoint if kind == "external" else ""
+    changed = found.note("loadBalancer", cluster.load_balancer, kind)
+    if kind == "external":
+        changed |= found.note("endpoint", cluster.endpoint, endpoint or cluster.endpoint)
+    if program in BALANCERS:
+        changed |= found.note(f"components.{program}.runMode", cluster.component(program).run_mode, mode)
+    if changed:
+        arguments = LoadBalancerArguments(kind, cluster.load_balancer, endpoint, mode)
+        found.operations.append(("load-balancer", arguments))
+
+
+def _component(cluster: Cluster, file: ClusterFile, named: Named, name: str) -> ComponentSettings:
+    """A component's settings with those that the file names; its run mode is another matter."""
+    said = _settings(named, name)
+    changed = {
+        each.name: getattr(file.component(name), each.name)
+        for each in msgspec.structs.fields(ComponentSettings)
+        if each.name != "run_mode" and each.encode_name in said
+    }
+    return msgspec.structs.replace(cluster.component(name), **changed)
+
+
+def _settings(named: Named, component: str) -> Named:
+    return (named.get("components") or {}).get(component) or {}
+
+
+def _mode(entry: HostEntry | None, component: str) -> RunMode | None:
+    return entry.run_modes.get(component) if entry else None
+
+
+def _path(host: HostOverview, component: str) -> str:
+    return f"{component} of {host.name}"
+
+
+def _short(value: object) -> str:
+    return value if isinstance(value, str) and value else json.dumps(msgspec.to_builtins(value))

@@ -1,0 +1,47 @@
+"""A host's place is taken again: by another host, or by the same one with a new key."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from kubefort.errors import Refused
+from kubefort.model.operation import ResetArguments
+
+from kfctl.actions.init import join_command
+from kfctl.api.client import Client, connect
+from kfctl.cli.options import Output
+from kfctl.output.formatting import conclude
+from kfctl.output.progress import demand, follow, reporter
+
+
+async def replace(config: Path, arguments: ResetArguments, timeout: float, output: Output) -> None:
+    """Forget the dead host, then print the command for its successor, with a token for the role that is free."""
+    dead, successor = arguments.host, arguments.successor
+    async with connect(config) as client:
+        role = await _role(client, dead)
+        operation, report = await client.start("reset", arguments), reporter(output)
+        try:
+            demand(await follow(lambda: client.states(operation.id), report, timeout))
+            command = await join_command(client, role)
+            text = f"{dead} is forgotten. On {successor}, to take its place:\n\n    {command}"
+            report.result(text, id=operation.id, status="succeeded", host=successor, joinCommand=command)
+        finally:
+            report.close()
+
+
+async def readmit(config: Path, host: str, dry_run: bool, output: Output) -> None:
+    """Print the command that gives a member a new identity, with a token for its role."""
+    async with connect(config) as client:
+        role = await _role(client, host)
+        if dry_run:
+            conclude(output, f"would make a token that admits {host} again ({role})", "dry-run", host=host)
+            return
+        command = await join_command(client, role)
+    conclude(output, f"On {host}, as root:\n\n    {command}", "succeeded", host=host, joinCommand=command)
+
+
+async def _role(client: Client, name: str) -> str:
+    role = next((host.role for host in (await client.overview()).hosts if host.name == name), "")
+    if not role:
+        raise Refused(f"there is no host {name}", "see `kfctl nodes`")
+    return role

@@ -1,0 +1,271 @@
+"""What `kfctl upgrade` asks and says."""
+
+from __future__ import annotations
+
+import fnmatch
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+
+import click
+import msgspec
+from kubefort.errors import InvalidInput, Refused
+from kubefort.kubeadm import upgrades as rules
+from kubefort.model.operation import (
+    ComponentUpgradeArguments,
+    DrainSettings,
+    GateSettings,
+    OperationState,
+    Upgradable,
+    UpgradeArguments,
+)
+from kubefort.model.overview import HostOverview, Overview
+from kubefort.model.versions import Version, parse
+
+from kfctl.api.client import Client, connect
+from kfctl.cli.options import Output
+from kfctl.output.formatting import clock, columns, duration, echo_json, taken
+from kfctl.output.progress import demand, follow, reporter
+
+KINDS = ("upgrade", "upgrade-component")
+SIGNS = {"pending": "·", "running": "▶", "done": "✔", "failed": "✘"}
+
+
+def members(overview: Overview) -> list[HostOverview]:
+    """The hosts that an upgrade is about."""
+    return [host for host in overview.hosts if host.stage == "node"]
+
+
+@dataclass(frozen=True)
+class Wish:
+    """How an operator wants hosts to have their turns; `groups`: names or patterns of workers, the canaries first."""
+
+    max_unavailable: str = "1"
+    drain: DrainSettings = field(default_factory=DrainSettings)
+    gate: GateSettings = field(default_factory=GateSettings)
+    groups: tuple[tuple[str, ...], ...] = ()
+    skip_unreachable: bool = False
+    bandwidth: int = 0
+    ignored_checks: tuple[str, ...] = ()
+
+    def arguments(self, overview: Overview, version: str, *, back: bool = False) -> UpgradeArguments:
+        """The document that begins an upgrade of all hosts."""
+        hosts = members(overview)
+        away = [host.name for host in hosts if host.role == "worker" and not host.connected]
+        return UpgradeArguments(
+            version,
+            tuple(host.name for host in hosts),
+            self.max_unavailable,
+            self.drain,
+            self.gate,
+            grouped([host.name for host in hosts if host.role == "worker"], self.groups),
+            tuple(away) if self.skip_unreachable else (),
+            back,
+            self.bandwidth,
+            self.ignored_checks,
+        )
+
+
+def grouped(workers: list[str], groups: tuple[tuple[str, ...], ...]) -> tuple[tuple[str, ...], ...]:
+    """Each worker in the first group that has a pattern for it; raises InvalidInput where a pattern fits none."""
+    left, found = list(workers), []
+    for patterns in groups:
+        for pattern in patterns:
+            if not fnmatch.filter(workers, pattern):
+                raise InvalidInput(f"{pattern} is no worker", f"there are {', '.join(workers) or 'none'}")
+        group = [name for pattern in patterns for name in fnmatch.filter(left, pattern)]
+        found.append(tuple(dict.fromkeys(group)))
+        left = [name for name in left if name not in group]
+    return tuple(group for group in found if group)
+
+
+def newest(overview: Overview) -> OperationState:
+    """The newest upgrade; raises Refused where there was none."""
+    upgrades = [operation for operation in overview.operations if operation.kind in KINDS]
+    if not upgrades:
+        raise Refused("there is no upgrade", "begin one with `kfctl upgrade apply VERSION`")
+    return max(upgrades, key=lambda operation: operation.created)
+
+
+def normal(version: str) -> str:
+    """v1.36.2 of 1.36.2; raises InvalidInput."""
+    return str(parse(version))
+
+
+def targets(current: Version, bundles: list[str]) -> list[tuple[str, str]]:
+    """(version, why the cluster cannot go there, or "") of the bundles that are newer than the cluster."""
+    newer = sorted((parse(each) for each in bundles), key=rules.order)
+    return [(str(each), rules.obstacle(current, each)) for each in newer if rules.order(each) > rules.order(current)]
+
+
+def legs(current: Version, target: Version, bundles: list[str]) -> list[str]:
+    """The versions on the way, one minor after the other, each the newest there is a bundle of. Raises Refused."""
+    way = []
+    for minor in range(current.minor + 1, target.minor):
+        there = sorted((v for v in map(parse, bundles) if v.minor == minor and not v.suffix), key=rules.order)
+        if not there:
+            raise Refused(f"there is no bundle of any v1.{minor}", "add one with `kfctl bundle add FOLDER`")
+        way.append(str(there[-1]))
+    return [*way, str(target)]
+
+
+def way_through(overview: Overview, version: str, bundles: list[str]) -> list[str]:
+    """The same from where the cluster is: an upgrade that has begun is ended first. Raises Refused."""
+    if overview.cluster is None:
+        raise Refused("there is no cluster yet", "make one with `kfctl init`")
+    if version not in bundles:
+        raise Refused(f"there is no bundle of {version}", "add it with `kfctl bundle add FOLDER`")
+    begun = next((host.upgrading_to for host in members(overview) if host.upgrading_to), "")
+    rest = legs(parse(begun or overview.cluster.kubernetes_version), parse(version), bundles)
+    return [begun, *rest] if begun and rules.order(parse(begun)) < rules.order(parse(version)) else rest
+
+
+async def show_plan(config: Path, version: str, wish: Wish, output: Output, *, through: bool = False) -> bool:
+    """Print what would be done; whether there is anything. Of several minors, the first one's steps."""
+    async with connect(config) as client:
+        overview = await client.overview()
+        bundles = [bundle.kubernetes_version for bundle in await client.bundles()]
+        if overview.cluster is None:
+            raise Refused("there is no cluster yet", "make one with `kfctl init`")
+        current = overview.cluster.kubernetes_version
+        choices = targets(parse(current), bundles)
+        if not version:
+            if output == "json":
+                echo_json({"current": current, "targets": [{"version": v, "obstacle": o} for v, o in choices]})
+                return bool(choices)
+            click.echo(f"The cluster has {current}.")
+            for choice, why in choices:
+                click.echo(f"  {choice}: " + (why or f"kfctl upgrade plan {choice}"))
+            if not choices:
+                click.echo("The coordinator has no bundle of a newer version: `kfctl bundle add FOLDER`.")
+            return bool(choices)
+        if {normal(version)} == {current, *(host.kubernetes_version for host in members(overview))}:
+            if output == "json":
+                echo_json({"hosts": [], "phases": [], "warnings": []})
+            else:
+                click.echo(f"The cluster has {current} already: nothing is to be done.")
+            return False
+        first, *later = way_through(overview, normal(version), bundles) if through else [normal(version)]
+        wanted = wish.arguments(overview, first)
+        operation = await client.start("upgrade", wanted, dry_run=True)
+    print_plan(overview, wanted, operation, output, later)
+    return True
+
+
+def print_plan(
+    overview: Overview, wanted: UpgradeArguments, operation: OperationState, output: Output, later: Sequence[str] = ()
+) -> None:
+    """What a dry run said; `later`: the versions that follow."""
+    took, warnings = durations(overview), operation.warnings
+    if later:
+        warnings += (f"the same follows for {', then '.join(later)}; each is checked when its turn has come",)
+    staying = dict.fromkeys(wanted.skipped, "(stays)")
+    hosts = [(h.name, h.role, h.kubernetes_version, staying.get(h.name, wanted.version)) for h in members(overview)]
+    if output == "json":
+        rows = [{"host": n, "role": r, "from": a, "to": b} for n, r, a, b in hosts]
+        phases = [{"title": p.title, "host": p.host, "lastTook": took.get(p.name, 0.0)} for p in operation.phases]
+        echo_json({"hosts": rows, "phases": phases, "warnings": warnings})
+        return
+    click.echo(columns([("HOST", "ROLE", "FROM", "TO"), *hosts]))
+    click.echo("\nIn this order" + (", with the time that such a step took last:" if took else ":"))
+    for number, phase in enumerate(operation.phases, 1):
+        click.echo(f"{number:4}. {phase.title}" + (f" ({duration(took[phase.name])})" if phase.name in took else ""))
+    for warning in warnings:
+        click.echo(f"\nMind: {warning}.")
+    all_in_all = sum(took.get(phase.name, 0.0) for phase in operation.phases)
+    click.echo(f"\nBy that it takes {duration(all_in_all)}." if took else "")
+    target = f"{later[-1]} --through" if later else wanted.version
+    command = "rollback" if wanted.back else f"apply {target}"
+    click.echo(f"Nothing was changed. To do it: kfctl upgrade {command}")
+
+
+def durations(overview: Overview) -> dict[str, float]:
+    """Phase's name → how many seconds the last one of that name took, in an upgrade."""
+    upgrades = sorted((o for o in overview.operations if o.kind == "upgrade"), key=lambda o: o.created)
+    done = (phase for operation in upgrades for phase in operation.phases if phase.status == "done")
+    return {phase.name: phase.ended - phase.started for phase in done}
+
+
+async def apply(
+    config: Path, version: str, wish: Wish, folders: tuple[Path, ...], timeout: float, output: Output, *, through: bool
+) -> None:
+    """Begin an upgrade, or take it up again, and follow it to its end; raises what stopped it."""
+    async with connect(config) as client:
+        for folder in folders:
+            await client.add_bundle(str(folder.absolute()))
+        way = [normal(version)]
+        if through:
+            bundles = [bundle.kubernetes_version for bundle in await client.bundles()]
+            way = way_through(await client.overview(), normal(version), bundles)
+        for leg in way:
+            await _to_the_end(client, wish.arguments(await client.overview(), leg), timeout, output)
+
+
+async def of_component(
+    config: Path, component: Upgradable, version: str, wish: Wish, folders: tuple[Path, ...]
+) -> ComponentUpgradeArguments:
+    """What begins the upgrade of one component; the bundles in `folders` are added."""
+    async with connect(config) as client:
+        for folder in folders:
+            await client.add_bundle(str(folder.absolute()))
+        turns = wish.arguments(await client.overview(), version if component == "containerd" else normal(version))
+    return ComponentUpgradeArguments(**msgspec.structs.asdict(turns), component=component)
+
+
+async def rollback(config: Path, wish: Wish, timeout: float, dry_run: bool, output: Output) -> None:
+    """Return to the version that the newest upgrade came from."""
+    async with connect(config) as client:
+        overview = await client.overview()
+        if not overview.former_version:
+            raise Refused("the cluster was never upgraded, so there is no way back", "see `kfctl upgrade plan`")
+        wanted = wish.arguments(overview, overview.former_version, back=True)
+        if dry_run:
+            print_plan(overview, wanted, await client.start("upgrade", wanted, dry_run=True), output)
+            return
+        await _to_the_end(client, wanted, timeout, output)
+
+
+async def _to_the_end(client: Client, wanted: UpgradeArguments, timeout: float, output: Output) -> None:
+    operation = await client.start("upgrade", wanted)
+    report = reporter(output)
+    try:
+        for warning in operation.warnings:
+            report.note(f"mind: {warning}")
+        operation = await follow(lambda: client.states(operation.id), report, timeout)
+        demand(operation)
+        took = duration(operation.ended - operation.created)
+        report.result(f"The cluster has {wanted.version} ({took}).", id=operation.id, status=operation.status)
+    finally:
+        report.close()
+
+
+async def show_status(config: Path, output: Output) -> None:
+    """Print the newest upgrade and the hosts' versions."""
+    async with connect(config) as client:
+        overview = await client.overview()
+    last = max((o for o in overview.operations if o.kind in KINDS), key=lambda o: o.created, default=None)
+    hosts = members(overview)
+    if output == "json":
+        versions = {h.name: {"version": h.kubernetes_version, "upgradingTo": h.upgrading_to} for h in hosts}
+        echo_json({"operation": last, "hosts": versions})
+        return
+    rows = [(h.name, h.role, h.kubernetes_version, f"→ {h.upgrading_to}" if h.upgrading_to else "") for h in hosts]
+    click.echo(columns([("HOST", "ROLE", "KUBERNETES", ""), *rows]))
+    click.echo("\nThe cluster was never upgraded." if last is None else "\n" + tree(last, overview.time))
+
+
+def tree(operation: OperationState, now: float) -> str:
+    """An operation, its phases below it: done, running (since when, waiting for what), and what is next."""
+    lines = [f"{operation.title} ({operation.id}): {operation.status}, begun {clock(operation.created)}"]
+    for phase in operation.phases:
+        line = f"  {SIGNS[phase.status]} {phase.title}"
+        if phase.status in ("done", "failed"):
+            line += f" ({taken(phase)})"
+        elif phase.status == "running":
+            line += f" (for {duration(now - phase.started)})"
+            if phase.waiting_for and operation.status == "running":
+                line += f"\n      waiting for {phase.waiting_for}"
+        lines.append(line)
+    lines += [f"{operation.error}"] if operation.error else []
+    lines += [f"{operation.hint}"] if operation.hint and operation.status != "succeeded" else []
+    return "\n".join(lines)

@@ -1,0 +1,1 @@
+"""The client of the coordinator's API, and the operator's credentials."""

@@ -1,0 +1,1 @@
+"""Command-line plumbing: command loading, shared options and exit codes."""

@@ -1,0 +1,46 @@
+"""Ask an agent to run checks (preflight or health) and wait for its answer. No spec changes, and nothing is stored."""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+from collections.abc import Callable
+from typing import Generic, TypeVar
+
+from kubefort.errors import InvalidInput
+from kubefort.system.retry import within
+
+from kubefort_coordinator.util.notifier import Changed
+
+Question = TypeVar("Question")
+Answer = TypeVar("Answer")
+
+
+class Checkups(Generic[Question, Answer]):
+    """Brings questions and the calls of agents together; `about` tells a host of a new one."""
+
+    def __init__(self, about: Callable[[str], Changed]) -> None:
+        self._about = about
+        self._open: dict[str, dict[str, tuple[Question, asyncio.Future[Answer]]]] = {}
+
+    def questions(self, host: str) -> dict[str, Question]:
+        """Return the open questions for a host by their id."""
+        return {id: question for id, (question, _) in self._open.get(host, {}).items()}
+
+    async def ask(self, host: str, question: Question, timeout: float) -> Answer:
+        """Return the host's answer. Raises TimeoutError after `timeout` seconds."""
+        id = secrets.token_hex(8)
+        answer: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()
+        self._open.setdefault(host, {})[id] = question, answer
+        self._about(host).notify()
+        try:
+            return await within(timeout, answer)
+        finally:
+            del self._open[host][id]
+
+    def answer(self, host: str, id: str, found: Answer) -> None:
+        """Raises InvalidInput where the host was not asked, or is late."""
+        _, answer = self._open.get(host, {}).get(id, (None, None))
+        if answer is None or answer.done():
+            raise InvalidInput("nobody waits for these checks (any more)")
+        answer.set_result(found)

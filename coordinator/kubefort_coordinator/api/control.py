@@ -1,0 +1,259 @@
+"""What operators ask for."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator, Collection
+from pathlib import Path
+from typing import Any, cast, get_args
+
+import kubefort
+import msgspec
+from kubefort.errors import InvalidInput, Refused, Unavailable
+from kubefort.kubeadm.certificates import certificate
+from kubefort.kubeadm.run_modes import need_run_mode, run_modes
+from kubefort.model import document
+from kubefort.model.cluster import Role
+from kubefort.model.log import LogQuery
+from kubefort.model.overview import HostOverview, Overview, SnapshotOverview
+from kubefort.system.retry import within
+from kubefort.v1 import control_pb2 as wire
+from kubefort.v1.control_pb2_grpc import ControlServiceServicer
+
+from kubefort_coordinator.agents.sessions import answers_at
+from kubefort_coordinator.api.authorization import CALLER
+from kubefort_coordinator.cluster import backup_coverage
+from kubefort_coordinator.cluster.health import cluster as cluster_health
+from kubefort_coordinator.context import Coordinator
+from kubefort_coordinator.desired.render import node_of, running_version
+from kubefort_coordinator.engine.runner import Runner
+from kubefort_coordinator.pki import external_ca
+from kubefort_coordinator.state.records import SnapshotRecord
+from kubefort_coordinator.util import memory
+
+HEARD_S = 20.0
+"""How long an agent may take to hear that it is paused: it ends first what it is just doing."""
+
+
+class Control(ControlServiceServicer):
+    """Served to operators only."""
+
+    def __init__(self, coordinator: Coordinator, runner: Runner) -> None:
+        self._coordinator = coordinator
+        self._runner = runner
+
+    async def StartOperation(self, request: wire.StartOperationRequest, context: Any) -> wire.StartOperationResponse:
+        kind = self._runner.kind(request.kind)
+        arguments = document.decode(request.arguments, kind.arguments, f"arguments of {request.kind}")
+        state = self._runner.begin(request.kind, arguments, dry_run=request.dry_run)
+        if request.dry_run:
+            found = await kind.survey(arguments, self._coordinator)
+            state = msgspec.structs.replace(state, warnings=(*state.warnings, *found))
+        return wire.StartOperationResponse(operation=document.encode(state))
+
+    async def WatchOperation(
+        self, request: wire.WatchOperationRequest, context: Any
+    ) -> AsyncIterator[wire.WatchOperationResponse]:
+        async for state in self._runner.watch(request.id):
+            yield wire.WatchOperationResponse(operation=document.encode(state))
+
+    async def AbortOperation(self, request: wire.AbortOperationRequest, context: Any) -> wire.AbortOperationResponse:
+        state = self._runner.pause(request.id) if request.pause else self._runner.abort(request.id)
+        return wire.AbortOperationResponse(operation=document.encode(state))
+
+    async def ResumeOperation(self, request: wire.ResumeOperationRequest, context: Any) -> wire.ResumeOperationResponse:
+        state = self._runner.resume(request.id, tuple(request.ignored_checks))
+        return wire.ResumeOperationResponse(operation=document.encode(state))
+
+    async def GetOverview(self, request: wire.GetOverviewRequest, context: Any) -> wire.GetOverviewResponse:
+        checked = await cluster_health.check(self._coordinator) if request.check_health else None
+        hosts, observer = self._coordinator.records.hosts(), self._coordinator.observer
+        away = [host for host in hosts if not observer.sight(host.name).connections]
+        answers = await asyncio.gather(*(answers_at(host.address) for host in away))
+        silent = {host.name for host, answer in zip(away, answers, strict=True) if not answer}
+        overview = cluster_health.with_health(self.overview(silent), *checked) if checked else self.overview(silent)
+        return wire.GetOverviewResponse(overview=document.encode(overview))
+
+    def overview(self, silent: Collection[str] = ()) -> Overview:
+        """Everything known, as one document; `silent` hosts do not answer at all."""
+        coordinator = self._coordinator
+        record = coordinator.records.cluster()
+        hosts = []
+        for host in coordinator.records.hosts():
+            sight, spec = coordinator.observer.sight(host.name), coordinator.records.spec(host.name)
+            hosts.append(
+                HostOverview(
+                    name=host.name,
+                    role=host.role,
+                    address=host.address,
+                    stage=host.stage,
+                    generation=spec.generation if spec else 0,
+                    connected=sight.connections > 0,
+                    seen=sight.seen,
+                    status=sight.status,
+                    run_modes=run_modes(spec) if spec else {},
+                    kubernetes_version=running_version(record, host) if record else "",
+                    upgrading_to=host.moving.version if host.moving and not host.moving.done else "",
+                    identity=host.identity(coordinator.clock()),
+                    paused_until=host.paused_until,
+                    labels=host.labels,
+                    taints=host.taints,
+                    unfinished=tuple(sorted(host.settings)),
+                    refused=sight.refused,
+                    strayed=tuple(coordinator.strayed(host.name)),
+                    silent=host.name in silent,
+                )
+            )
+        return Overview(
+            version=kubefort.__version__,
+            time=coordinator.clock(),
+            cluster=record.cluster if record else None,
+            hosts=tuple(hosts),
+            operations=tuple(self._runner.states()),
+            former_version=record.upgrade.old if record and record.upgrade else "",
+            snapshots=tuple(map(_seen, coordinator.records.snapshots())),
+            backup=backup_coverage.last_backup(coordinator.folder, coordinator.records),
+            store=coordinator.store_kind,
+            address=coordinator.records.settings().address,
+            requests=external_ca.waiting(coordinator.records),
+        )
+
+    async def WatchEvents(
+        self, request: wire.WatchEventsRequest, context: Any
+    ) -> AsyncIterator[wire.WatchEventsResponse]:
+        last = 0
+        while True:
+            seen = self._coordinator.changed.count
+            for number, event in self._coordinator.records.events(last):
+                last = number
+                if request.host in ("", event.host):
+                    yield wire.WatchEventsResponse(event=document.encode(event))
+            if not request.follow:
+                return
+            await self._coordinator.changed.wait(seen)
+
+    async def ReadLog(self, request: wire.ReadLogRequest, context: Any) -> AsyncIterator[wire.ReadLogResponse]:
+        query = document.decode(request.query, LogQuery, "the question for a log")
+        need_run_mode(self._coordinator.spec(request.host), query.component)
+        if self._coordinator.observer.sight(request.host).connections <= 0:
+            raise Unavailable(
+                f"the agent of {request.host} is not connected, and its logs are read by it",
+                f"on {request.host}: `systemctl status kubefort-agent`",
+            )
+        async with contextlib.aclosing(self._coordinator.logs.read(request.host, query)) as portions:
+            async for lines in portions:
+                yield wire.ReadLogResponse(lines=lines)
+
+    async def CreateToken(self, request: wire.CreateTokenRequest, context: Any) -> wire.CreateTokenResponse:
+        if request.role not in get_args(Role):
+            raise InvalidInput(f"role {request.role!r} is not one of {', '.join(get_args(Role))}")
+        role = cast(Role, request.role)
+        token = self._coordinator.tokens.create(role, request.lifetime_s, request.uses)
+        settings, pin = self._coordinator.records.settings(), self._coordinator.pki.pin
+        command = f"kfctl join {settings.address} --token {token} --ca-pin {pin}"
+        return wire.CreateTokenResponse(token=token, join_command=command)
+
+    async def ListTokens(self, request: wire.ListTokensRequest, context: Any) -> wire.ListTokensResponse:
+        now = self._coordinator.clock()
+        return wire.ListTokensResponse(
+            tokens=[
+                wire.Token(id=each.id, role=each.role, uses_left=each.uses_left, expires=each.expires)
+                for each in self._coordinator.records.tokens()
+                if each.uses_left > 0 and each.expires > now
+            ]
+        )
+
+    async def DeleteToken(self, request: wire.DeleteTokenRequest, context: Any) -> wire.DeleteTokenResponse:
+        if not self._coordinator.records.delete_token(request.id.partition(".")[0]):
+            raise Refused(f"there is no token {request.id}", "see `kfctl token list`")
+        return wire.DeleteTokenResponse()
+
+    async def ListOperators(self, request: wire.ListOperatorsRequest, context: Any) -> wire.ListOperatorsResponse:
+        own = CALLER.get().name
+        return wire.ListOperatorsResponse(
+            operators=[
+                wire.Operator(name=each.name, keys=len(each.identities), caller=each.name == own)
+                for each in self._coordinator.records.operators()
+            ]
+        )
+
+    async def RevokeOperator(self, request: wire.RevokeOperatorRequest, context: Any) -> wire.RevokeOperatorResponse:
+        if not self._coordinator.records.delete_operator(request.name):
+            raise Refused(f"there is no operator {request.name}", "see `kfctl operator list`")
+        self._coordinator.event("", "OperatorRevoked", f"{CALLER.get().name} revoked {request.name}", warning=True)
+        return wire.RevokeOperatorResponse()
+
+    async def RevokeHost(self, request: wire.RevokeHostRequest, context: Any) -> wire.RevokeHostResponse:
+        self._coordinator.records.need_host(request.name)
+        self._coordinator.update_host(request.name, identities=())
+        message = f"{CALLER.get().name} revoked the identity of {request.name}"
+        self._coordinator.event(request.name, "HostRevoked", message, warning=True)
+        return wire.RevokeHostResponse()
+
+    async def PauseHost(self, request: wire.PauseHostRequest, context: Any) -> wire.PauseHostResponse:
+        coordinator, name, who = self._coordinator, request.name, CALLER.get().name
+        if not coordinator.records.need_host(name).joined:
+            raise Refused(f"{name} is no node of the cluster yet", "see `kfctl nodes`")
+        until = coordinator.clock() + request.seconds if request.seconds > 0 else 0.0
+        coordinator.update_host(name, paused_until=until)
+        what = f"paused {name} for {request.seconds:.0f} s" if until else f"ended the pause of {name}"
+        coordinator.event(name, "Paused" if until else "Unpaused", f"{who} {what}")
+        try:
+            await within(HEARD_S, self._heard(name))
+        except TimeoutError as error:
+            raise Unavailable(
+                f"that is recorded, but the agent of {name} has not heard it yet: it is busy, or not connected",
+                f"it will, by itself; see `kfctl status`, and on {name} `systemctl status kubefort-agent`",
+            ) from error
+        return wire.PauseHostResponse()
+
+    async def _heard(self, name: str) -> None:
+        """Until a host's agent acts by its newest spec."""
+        changed, observer = self._coordinator.changed, self._coordinator.observer
+        while True:
+            seen, sight = changed.count, observer.sight(name)
+            newest = self._coordinator.spec(name).generation
+            if sight.connections and sight.status is not None and sight.status.observed_generation >= newest:
+                return
+            await changed.wait(seen)
+
+    async def IssueKubeconfig(self, request: wire.IssueKubeconfigRequest, context: Any) -> wire.IssueKubeconfigResponse:
+        coordinator = self._coordinator
+        cluster = coordinator.records.need_cluster().cluster
+        control_planes = coordinator.control_planes()
+        if not control_planes or not cluster.endpoint:
+            raise Refused("the cluster has no control plane yet", "wait for `kfctl init` to end")
+        wanted = certificate("admin.conf", cluster, node_of(cluster, control_planes[0]))
+        if wanted is None:
+            raise Refused("there is no administrator's certificate")
+        authority = coordinator.authority("kubernetes")
+        return wire.IssueKubeconfigResponse(
+            certificate=authority.sign(request.certificate_request, wanted.common_name, wanted.organizations),
+            authority=authority.certificate,
+            server=f"https://{cluster.endpoint}",
+            cluster_name=cluster.name,
+        )
+
+    async def AddBundle(self, request: wire.AddBundleRequest, context: Any) -> wire.AddBundleResponse:
+        manifest = await asyncio.to_thread(self._coordinator.bundles.add, Path(request.folder))
+        memory.trim()
+        self._coordinator.publish()
+        return wire.AddBundleResponse(kubernetes_version=manifest.kubernetes_version)
+
+    async def ListBundles(self, request: wire.ListBundlesRequest, context: Any) -> wire.ListBundlesResponse:
+        return wire.ListBundlesResponse(
+            bundles=[
+                wire.Bundle(
+                    kubernetes_version=each.kubernetes_version,
+                    etcd_version=each.etcd_version,
+                    artifacts=len(each.artifacts),
+                    size=each.size,
+                )
+                for each in self._coordinator.bundles.all()
+            ]
+        )
+
+
+def _seen(record: SnapshotRecord) -> SnapshotOverview:
+    return SnapshotOverview(**{name: getattr(record, name) for name in SnapshotOverview.__struct_fields__})

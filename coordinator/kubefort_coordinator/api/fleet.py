@@ -1,0 +1,305 @@
+"""What agents ask for, each for its own host."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+from collections.abc import AsyncIterator, Iterator
+from pathlib import Path
+from typing import Any
+
+import kubefort
+import msgspec
+from kubefort.errors import InvalidInput, Refused
+from kubefort.kubeadm.certificates import certificate
+from kubefort.model import document
+from kubefort.model.health import HostHealth
+from kubefort.model.spec import EtcdRestore, NodeSpec
+from kubefort.model.status import Check, Event, NodeStatus
+from kubefort.pki import identity
+from kubefort.system import log
+from kubefort.v1 import fleet_pb2 as wire
+from kubefort.v1.fleet_pb2_grpc import FleetServiceServicer
+
+from kubefort_coordinator.api.authorization import CALLER, check_key
+from kubefort_coordinator.artifacts import throttle
+from kubefort_coordinator.artifacts.bundles import CHUNK
+from kubefort_coordinator.cluster import self_upgrade, snapshots
+from kubefort_coordinator.cluster.preflight import check_clock
+from kubefort_coordinator.context import Coordinator
+from kubefort_coordinator.engine.runner import Runner
+from kubefort_coordinator.pki import external_ca
+from kubefort_coordinator.pki.keystore import may_fetch
+from kubefort_coordinator.state.records import OperatorRecord
+
+PROTOCOL, OLDEST = 1, 1
+"""What this coordinator speaks, and the oldest protocol of agents that it still understands."""
+
+LOG = log.get("fleet")
+
+
+class Fleet(FleetServiceServicer):
+    """The caller is the host that its certificate names."""
+
+    def __init__(self, coordinator: Coordinator, runner: Runner) -> None:
+        self._coordinator = coordinator
+        self._runner = runner
+        self._strangers: set[str] = set()
+        self._paces: dict[str, throttle.Pace] = {}
+
+    async def Connect(
+        self, request_iterator: AsyncIterator[wire.ConnectRequest], context: Any
+    ) -> AsyncIterator[wire.ConnectResponse]:
+        host = CALLER.get().name
+        hello = await anext(request_iterator, None)
+        if hello is None or hello.WhichOneof("message") != "hello":
+            raise InvalidInput("the first message of a connection is a hello")
+        self._protocol(host, hello.hello)
+        self._machine(host, hello.hello.machine_id)
+        self._disk(host, hello.hello.generation)
+        self._clock(host, hello.hello.time)
+        self._meet(host, hello.hello)
+        sight = self._coordinator.observer.sight(host)
+        sight.holds, sight.checks = hello.hello.holds, hello.hello.checks
+        sight.checks_health = hello.hello.checks_health
+        counted = self._coordinator.observer.connected(host)
+        reader = asyncio.create_task(self._read(host, request_iterator))
+        try:
+            async for message in self._messages(host, reader):
+                yield message
+        finally:
+            # First, for a second cancellation may end what is awaited here: the host would look connected for ever.
+            self._coordinator.observer.disconnected(host, counted)
+            reader.cancel()
+            await asyncio.wait({reader})
+
+    def _protocol(self, host: str, hello: wire.Hello) -> None:
+        """Raises Refused where agent and coordinator do not understand each other; operators are told once."""
+        if OLDEST <= hello.protocol <= PROTOCOL:
+            self._strangers.discard(host)
+            return
+        theirs = f"kubefort-agent {hello.version} of {host} speaks protocol {hello.protocol}"
+        ours = f"this coordinator, {kubefort.__version__}, {OLDEST} to {PROTOCOL}"
+        newer = hello.protocol > PROTOCOL
+        error = Refused(f"{theirs}, {ours}", f"upgrade {'the coordinator' if newer else f'the agent of {host}'}")
+        if host not in self._strangers:
+            self._strangers.add(host)
+            self._coordinator.event(host, "ProtocolMismatch", f"{error.message}: {error.hint}", warning=True)
+        raise error
+
+    def _machine(self, host: str, machine_id: str) -> None:
+        """Raises Refused where another machine shows a host's identity: a copy of its disk would do what it does."""
+        sight, known = (
+            self._coordinator.observer.sight(host),
+            self._coordinator.records.need_host(host).facts.machine_id,
+        )
+        if not machine_id or not known or machine_id == known:
+            sight.refused = ""
+            return
+        error = Refused(
+            f"a machine with the machine-id {machine_id} shows the identity of {host}, whose machine-id is {known}",
+            f"if it is {host}: put the old one back there, `echo {known} >/etc/machine-id`, and reboot\n"
+            f"if it is a copy of {host}: `kfctl reset --local` there, then let it join under a name of its own",
+        )
+        if not sight.refused:
+            self._coordinator.event(host, "HostRefused", f"{error.message}: {error.hint}", warning=True)
+        sight.refused = f"{error.message}\n{error.hint}"
+        raise error
+
+    def _disk(self, host: str, generation: int) -> None:
+        """An agent keeps each spec on its disk before it acts on it: one that has an older spec has an older disk."""
+        reached = self._coordinator.records.need_host(host).reached
+        if 0 < generation < reached:
+            message = (
+                f"{host} came back with an older copy of its disk: it has generation {generation}, and had {reached}. "
+                "What its pods kept there since is lost; an etcd member that lost what it had acknowledged is rebuilt"
+            )
+            self._coordinator.event(host, "HostOlder", message, warning=True)
+            self._coordinator.update_host(host, reached=generation)
+
+    def _reached(self, host: str, status: NodeStatus) -> None:
+        """Note what a member has; on its way there it changes too often for that."""
+        record = self._coordinator.records.host(host)
+        if record is not None and record.joined and status.converged and status.observed_generation > record.reached:
+            self._coordinator.records.put_host(msgspec.structs.replace(record, reached=status.observed_generation))
+
+    def _meet(self, host: str, hello: wire.Hello) -> None:
+        try:
+            held = document.decode(hello.spec, NodeSpec, f"spec of {host}") if hello.spec else None
+        except InvalidInput as error:
+            LOG.warning("cannot decode the spec in an agent's hello", host=host, error=error.message)
+            held = None
+        try:
+            self._coordinator.meet(host, hello.term, hello.generation, held)
+        except Refused as error:
+            if host not in self._strangers:
+                self._strangers.add(host)
+                self._coordinator.event(host, "CoordinatorReplaced", f"{error.message}: {error.hint}", warning=True)
+            raise
+
+    def _clock(self, host: str, time: float) -> None:
+        try:
+            check_clock(host, time, self._coordinator.clock())
+        except Refused as error:
+            self._coordinator.event(host, "ClockSkew", error.message, warning=True)
+
+    async def _messages(self, host: str, reader: asyncio.Task[None]) -> AsyncIterator[wire.ConnectResponse]:
+        """Every new spec, and every question."""
+        changed = self._coordinator.about(host)
+        reader.add_done_callback(lambda _: changed.notify())
+        sent = 0
+        asked: set[str] = set()
+        while not reader.done():
+            seen = changed.count
+            check_key(CALLER.get(), self._coordinator.records)
+            leads = self._coordinator.leads(host)
+            spec = self._coordinator.spec(host)
+            if leads and spec.generation > sent:
+                sent = spec.generation
+                yield wire.ConnectResponse(spec=document.encode(spec))
+                continue
+            questions = dict(self._questions(host))
+            for id, question in questions.items():
+                if id not in asked:
+                    yield question
+            asked = {*questions}
+            await changed.wait(seen)
+        if not reader.cancelled() and (error := reader.exception()) is not None:
+            raise error
+
+    def _questions(self, host: str) -> Iterator[tuple[str, wire.ConnectResponse]]:
+        for id in self._coordinator.holds.wanted(host):
+            yield id, wire.ConnectResponse(hold=wire.HoldRequests(id=id))
+        for id, upgrade in self._coordinator.checkups.questions(host).items():
+            yield id, wire.ConnectResponse(checks=wire.RunChecks(id=id, upgrade=document.encode(upgrade)))
+        for id in self._coordinator.health_checks.questions(host):
+            yield id, wire.ConnectResponse(health=wire.CheckHealth(id=id))
+        for relay in self._coordinator.logs.questions(host):
+            yield relay.id, wire.ConnectResponse(log=relay.question)
+
+    async def _read(self, host: str, messages: AsyncIterator[wire.ConnectRequest]) -> None:
+        async for message in messages:
+            what = message.WhichOneof("message")
+            if what == "status":
+                status = document.decode(message.status, NodeStatus, f"status of {host}")
+                self._coordinator.observer.status(host, status)
+                self._reached(host, status)
+                self_upgrade.judge(self._coordinator, host, status)
+            elif what == "event":
+                event = document.decode(message.event, Event, f"event of {host}")
+                self._coordinator.hear(msgspec.structs.replace(event, host=host))
+
+    async def SignCertificate(self, request: wire.SignCertificateRequest, context: Any) -> wire.SignCertificateResponse:
+        spec = self._coordinator.spec(CALLER.get().name)
+        if not spec.reaches("etcd"):
+            raise Refused(f"{spec.node.name} gets no certificates before it joins the cluster")
+        wanted = certificate(request.name, spec.cluster, spec.node, spec.peers)
+        if wanted is None:
+            raise Refused(f"{spec.node.name} has no certificate named {request.name}")
+        if wanted.authority in spec.cluster.external_authorities:
+            signed = external_ca.ask(self._coordinator.records, spec.node.name, wanted, request.certificate_request)
+            return wire.SignCertificateResponse(certificate=signed)
+        signed = self._coordinator.authority(wanted.authority, spec.node.name).sign(
+            request.certificate_request,
+            wanted.common_name,
+            wanted.organizations,
+            wanted.usages,
+            wanted.dns_names,
+            wanted.ip_addresses,
+        )
+        return wire.SignCertificateResponse(certificate=signed)
+
+    async def FetchSecret(self, request: wire.FetchSecretRequest, context: Any) -> wire.FetchSecretResponse:
+        spec = self._coordinator.spec(CALLER.get().name)
+        if not spec.reaches("etcd") or not may_fetch(spec.node.role, request.name):
+            raise Refused(f"{spec.node.name} ({spec.node.role}) may not have {request.name}")
+        return wire.FetchSecretResponse(content=self._coordinator.secret(request.name, spec.node.name))
+
+    async def FetchArtifact(
+        self, request: wire.FetchArtifactRequest, context: Any
+    ) -> AsyncIterator[wire.FetchArtifactResponse]:
+        rate = throttle.limit(self._coordinator.records)
+        pace = self._paces.setdefault(CALLER.get().name, throttle.Pace())
+        async with self._file(request.sha256) as path:
+            async for chunk in _chunks(path, request.offset):
+                if rate:
+                    await asyncio.sleep(pace.pause(len(chunk), rate, self._coordinator.monotonic()))
+                yield wire.FetchArtifactResponse(chunk=chunk)
+
+    @contextlib.asynccontextmanager
+    async def _file(self, sha256: str) -> AsyncIterator[Path]:
+        """An artifact. The data of etcd, which hold every secret, are only for the host that shall restore them."""
+        coordinator = self._coordinator
+        for record in coordinator.records.snapshots():
+            if sha256 == record.sha256:
+                if not snapshots.path(coordinator, record).exists():
+                    lost = f"this coordinator has no file of the snapshot {record.name}, which another one made"
+                    coordinator.event(CALLER.get().name, "SnapshotMissing", lost, warning=True)
+                    raise Refused(lost)
+                if not record.checked:
+                    raise Refused(f"the coordinator's file of the snapshot {record.name} failed verification")
+                yield snapshots.path(coordinator, record)
+                return
+            membership = coordinator.spec(CALLER.get().name).etcd
+            if sha256 == record.data_sha256 and membership and membership.restore == EtcdRestore(record.data):
+                async with snapshots.opened(coordinator, record) as plain:
+                    yield plain
+                return
+        yield coordinator.packages.find(sha256) or coordinator.bundles.find(sha256)
+
+    async def SendLog(self, request_iterator: AsyncIterator[wire.SendLogRequest], context: Any) -> wire.SendLogResponse:
+        await self._coordinator.logs.take(CALLER.get().name, request_iterator)
+        return wire.SendLogResponse()
+
+    async def Holding(self, request: wire.HoldingRequest, context: Any) -> wire.HoldingResponse:
+        await self._coordinator.holds.holding(CALLER.get().name, request.id)
+        return wire.HoldingResponse()
+
+    async def ReportChecks(self, request: wire.ReportChecksRequest, context: Any) -> wire.ReportChecksResponse:
+        host = CALLER.get().name
+        found = document.decode(request.checks, tuple[Check, ...], f"checks of {host}")
+        self._coordinator.checkups.answer(host, request.id, found)
+        return wire.ReportChecksResponse()
+
+    async def ReportHealth(self, request: wire.ReportHealthRequest, context: Any) -> wire.ReportHealthResponse:
+        host = CALLER.get().name
+        found = document.decode(request.health, HostHealth, f"health of {host}")
+        self._coordinator.health_checks.answer(host, request.id, found)
+        return wire.ReportHealthResponse()
+
+    async def RenewIdentity(self, request: wire.RenewIdentityRequest, context: Any) -> wire.RenewIdentityResponse:
+        caller, coordinator = CALLER.get(), self._coordinator
+        signed = coordinator.pki.fleet.sign(request.certificate_request, caller.name, (caller.organization,))
+        pin = identity.pin(signed)
+        if caller.organization == identity.OPERATORS:
+            operator = coordinator.records.operator(caller.name)
+            known = operator.identities if operator else ()
+            coordinator.records.put_operator(OperatorRecord(caller.name, tuple(dict.fromkeys((pin, *known)))))
+        else:
+            host = coordinator.records.need_host(caller.name)
+            # The one before stays good until the agent has written the new one and shown it.
+            known = tuple(dict.fromkeys((pin, *host.identities)))[:2]
+            coordinator.update_host(host.name, identities=known, identity_ends=identity.ends(signed))
+        return wire.RenewIdentityResponse(certificate=signed)
+
+    async def WatchOwnOperation(
+        self, request: wire.WatchOwnOperationRequest, context: Any
+    ) -> AsyncIterator[wire.WatchOwnOperationResponse]:
+        name = CALLER.get().name
+        while (record := self._coordinator.records.operation_of(name)) is None:
+            await self._coordinator.changed.wait(self._coordinator.changed.count)
+        if request.resume and record.state.kind == "join" and record.state.status in ("failed", "aborted"):
+            self._runner.resume(record.state.id, tuple(request.ignored_checks))
+        async for state in self._runner.watch(record.state.id):
+            yield wire.WatchOwnOperationResponse(operation=document.encode(state))
+
+
+async def _chunks(path: Path, offset: int) -> AsyncIterator[bytes]:
+    descriptor = await asyncio.to_thread(os.open, path, os.O_RDONLY)
+    try:
+        while chunk := await asyncio.to_thread(os.pread, descriptor, CHUNK, offset):
+            yield chunk
+            offset += len(chunk)
+    finally:
+        os.close(descriptor)

@@ -1,0 +1,1 @@
+"""Bundles and packages that the coordinator serves to agents."""

@@ -1,0 +1,1 @@
+"""Clients of etcd, the Kubernetes API and S3."""

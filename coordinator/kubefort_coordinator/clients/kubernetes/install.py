@@ -1,0 +1,48 @@
+"""Applying objects to a cluster, with the exceptions that kubeadm makes for what operators are known to change."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Iterable
+from typing import Any
+
+from kubefort_coordinator.clients.kubernetes.client import KubernetesClient
+from kubefort_coordinator.clients.kubernetes.objects.coredns import is_default_corefile
+
+Object = dict[str, Any]
+
+
+async def install(api: KubernetesClient, objects: Iterable[Object]) -> None:
+    """Apply each in order; may be repeated. Raises what the client raises, at the first object that fails.
+
+    An edited Corefile and the number of CoreDNS replicas are kept. An unedited Corefile follows the CoreDNS version.
+    """
+    for wanted in objects:
+        kind, name = wanted["kind"], wanted["metadata"]["name"]
+        if (kind, name) == ("ConfigMap", "coredns"):
+            await _install_corefile(api, wanted)
+            continue
+        if kind == "Deployment":
+            wanted = await _keep_replicas(api, wanted)
+        await api.apply(wanted)
+
+
+async def _install_corefile(api: KubernetesClient, wanted: Object) -> None:
+    metadata = wanted["metadata"]
+    present = await api.get("ConfigMap", metadata["name"], metadata.get("namespace", ""))
+    if present is None:
+        await api.create_if_missing(wanted)
+        return
+    corefile = (present.get("data") or {}).get("Corefile", "")
+    if is_default_corefile(corefile) and corefile != wanted["data"]["Corefile"]:
+        await api.apply(wanted)
+
+
+async def _keep_replicas(api: KubernetesClient, wanted: Object) -> Object:
+    metadata = wanted["metadata"]
+    present = await api.get("Deployment", metadata["name"], metadata.get("namespace", ""), wanted["apiVersion"])
+    if present is None or "replicas" not in present.get("spec", {}):
+        return wanted
+    kept = copy.deepcopy(wanted)
+    kept["spec"]["replicas"] = present["spec"]["replicas"]
+    return kept

@@ -1,0 +1,99 @@
+"""Labels, taints, annotation and pod networks of nodes, as kubeadm sets them (phases/markcontrolplane, patchnode)."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from kubefort.model.cluster import CONTROL_PLANE, Cluster, Taint
+from kubefort.model.operation import NodeChange
+from kubefort.model.spec import Node
+from kubefort.model.versions import parse, rules
+
+Object = dict[str, Any]
+
+CRI_SOCKET = {"kubeadm.alpha.kubernetes.io/cri-socket": "unix:///run/containerd/containerd.sock"}
+
+
+def change_marks(current: Object, change: NodeChange) -> Object:
+    """A merge patch as from `mark_node`, for what an operator changes about the node `current`."""
+    present = current["metadata"].get("labels") or {}
+    labels = {key: value for key, value in change.labels.items() if present.get(key) != value}
+    taints = list((current.get("spec") or {}).get("taints") or [])
+    left = [taint for taint in taints if not _named(taint["key"], taint["effect"], change.untaint)]
+    merged = merge_taints(left, [_object(taint) for taint in change.taints])
+    return _patch(current, {"labels": labels} if labels else {}, {"taints": merged} if merged != taints else {})
+
+
+def remember_marks(
+    labels: dict[str, str], taints: tuple[Taint, ...], change: NodeChange
+) -> tuple[dict[str, str], tuple[Taint, ...]]:
+    """Labels and taints that a node shall have after the change."""
+    changed = {key: value for key, value in (labels | change.labels).items() if value is not None}
+    kept = {(t.key, t.effect): t for t in taints if not _named(t.key, t.effect, change.untaint)}
+    return changed, tuple((kept | {(t.key, t.effect): t for t in change.taints}).values())
+
+
+def _named(key: str, effect: str, names: tuple[str, ...]) -> bool:
+    return key in names or f"{key}:{effect}" in names
+
+
+def _object(taint: Taint) -> Object:
+    return {"key": taint.key, "effect": taint.effect} | ({"value": taint.value} if taint.value else {})
+
+
+def mark_node(current: Object, node: Node, cluster: Cluster) -> Object:
+    """A merge patch for KubernetesClient.patch_node; {} when the node (`current`, from get) is as it should be.
+
+    What others put on the node stays. The patch names the version it was made for: when the node changed meanwhile,
+    patch_node raises Unavailable, and the caller reads the node and tries again.
+    """
+    table = rules(parse(cluster.kubernetes_version))
+    is_control_plane = node.role == CONTROL_PLANE
+    labels = dict.fromkeys(table.control_plane_labels, "") if is_control_plane else {}
+    annotations = CRI_SOCKET if table.cri_socket_annotation else {}
+    metadata: Object = {}
+    for key, wanted in (("labels", labels | node.labels), ("annotations", annotations)):
+        changes = _missing(current["metadata"].get(key) or {}, wanted)
+        if changes:
+            metadata[key] = changes
+    wanted_taints: list[Object] = [
+        {"key": key, "effect": "NoSchedule"} for key in (table.control_plane_taints if is_control_plane else ())
+    ]
+    wanted_taints += [_object(taint) for taint in node.taints]
+    return _patch(current, metadata, _spec(current.get("spec") or {}, wanted_taints, node.pod_cidrs))
+
+
+def _patch(current: Object, metadata: Object, spec: Object) -> Object:
+    if not metadata and not spec:
+        return {}
+    version = current["metadata"].get("resourceVersion")
+    if version:
+        metadata = metadata | {"resourceVersion": version}
+    return ({"metadata": metadata} if metadata else {}) | ({"spec": spec} if spec else {})
+
+
+def _missing(present: Object, wanted: dict[str, str]) -> Object:
+    return {key: value for key, value in wanted.items() if present.get(key) != value}
+
+
+def _spec(present: Object, wanted_taints: list[Object], pod_cidrs: tuple[str, ...]) -> Object:
+    spec: Object = {}
+    taints = list(present.get("taints") or [])
+    merged = merge_taints(taints, wanted_taints)
+    if merged != taints:
+        spec["taints"] = merged
+    # The API lets it be set once and never changed.
+    if pod_cidrs and not present.get("podCIDR"):
+        spec |= {"podCIDR": pod_cidrs[0], "podCIDRs": list(pod_cidrs)}
+    return spec
+
+
+def merge_taints(present: list[Object], wanted: list[Object]) -> list[Object]:
+    """`present` with those of `wanted` that are missing or have another value; key and effect are what identifies."""
+    by_identity = {(t["key"], t["effect"]): t for t in wanted}
+    kept: list[Object] = []
+    for taint in present:
+        replacement = by_identity.pop((taint["key"], taint["effect"]), None)
+        differs = replacement is not None and replacement.get("value", "") != taint.get("value", "")
+        kept.append(replacement if replacement is not None and differs else taint)
+    return [*kept, *by_identity.values()]

@@ -1,0 +1,1 @@
+"""Queries and actions on the running cluster."""

@@ -1,0 +1,65 @@
+"""What the last coordinator backup holds, compared with what a restore would need now.
+
+A backup leaves a receipt in the coordinator's directory: a digest of each thing that cannot be recreated.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Mapping
+from pathlib import Path
+
+from kubefort.errors import InvalidInput
+from kubefort.model import document
+from kubefort.model.overview import BackupOverview
+
+from kubefort_coordinator.state.records import Records
+
+RECEIPT = "last-backup.json"
+
+_KEYS = ("pki/fleet-ca.", "pki/snapshots.key", "pki/cluster/", "secrets/", "s3-credentials")
+_REPLACEABLE = ("secrets/vip-key-", "secrets/store-key-")
+"""A restored coordinator can rotate these without losing data."""
+
+
+class Receipt(document.Document, frozen=True):
+    """A backup: `taken` in seconds since 1970; `keys` (file name) and `state` (subject) map to SHA-256 digests."""
+
+    taken: float
+    keys: dict[str, str]
+    state: dict[str, str]
+
+
+def receipt(contents: Mapping[str, bytes], records: Records, now: float) -> Receipt:
+    """Describe a coordinator by its files (relative path → content) and its stored state."""
+    record = records.cluster()
+    state: dict[str, object] = {"hosts": sorted(host.name for host in records.hosts())}
+    if record is not None:
+        state["Kubernetes version"] = record.cluster.kubernetes_version
+        state["keys in use"] = (record.key_versions, record.rotation and (record.rotation.keys, record.rotation.done))
+        state["S3 settings"] = record.cluster.etcd_snapshots.s3
+    return Receipt(
+        now,
+        {name: hashlib.sha256(content).hexdigest() for name, content in contents.items() if _is_key(name)},
+        {name: hashlib.sha256(document.encode(value)).hexdigest() for name, value in state.items()},
+    )
+
+
+def last_backup(folder: Path, records: Records) -> BackupOverview | None:
+    """Compare the last backup with the coordinator in `folder`; None if there is no readable receipt."""
+    try:
+        then = document.decode((folder / RECEIPT).read_bytes(), Receipt, RECEIPT)
+    except (OSError, InvalidInput):
+        return None
+    paths = (*folder.glob("pki/**/*"), *folder.glob("secrets/**/*"), folder / "s3-credentials")
+    names = (path.relative_to(folder).as_posix() for path in paths if path.is_file())
+    now = receipt({name: (folder / name).read_bytes() for name in names if _is_key(name)}, records, 0.0)
+    return BackupOverview(then.taken, _differing(now.keys, then.keys), _differing(now.state, then.state))
+
+
+def _is_key(name: str) -> bool:
+    return name.startswith(_KEYS) and not name.startswith(_REPLACEABLE) and not name.endswith(".tmp")
+
+
+def _differing(now: Mapping[str, str], then: Mapping[str, str]) -> tuple[str, ...]:
+    return tuple(sorted(name for name, digest in now.items() if then.get(name) != digest))

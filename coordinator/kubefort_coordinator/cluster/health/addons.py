@@ -1,0 +1,193 @@
+"""Check the workloads that Kubefort installs, and the nodes, through the Kubernetes API."""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from typing import Any, Literal
+
+from kubefort.config import manifests
+from kubefort.errors import KubefortError
+from kubefort.kubeadm.names import PROXY
+from kubefort.model import health
+from kubefort.model.crash_signatures import last_words
+from kubefort.model.health import Problem
+from kubefort.system.retry import within
+
+from kubefort_coordinator.clients.kubernetes import workloads
+from kubefort_coordinator.clients.kubernetes.client import KubernetesClient, readiness
+from kubefort_coordinator.cluster.host_health import pod_ready
+from kubefort_coordinator.context import Coordinator
+from kubefort_coordinator.engine.phase import listed
+
+Object = dict[str, Any]
+
+SYSTEM = "kube-system"
+LOG_TIMEOUT_S = 3.0
+MAX_DETAIL = 400
+
+_CANNOT_START = (
+    *("ErrImagePull", "ImagePullBackOff", "ErrImageNeverPull", "InvalidImageName"),
+    *("CreateContainerConfigError", "CreateContainerError", "RunContainerError"),
+)
+_WORST_FIRST = (health.ADDON_CRASH_LOOP, health.ADDON_CANNOT_START, health.ADDON_NOT_READY, health.ADDON_UNSCHEDULABLE)
+
+
+@dataclass(frozen=True)
+class Addon:
+    """A workload to check. `if_missing` is the severity if it does not exist; None if the cluster may do without it."""
+
+    kind: str
+    namespace: str
+    name: str
+    if_missing: Literal["error", "warning"] | None = "warning"
+
+    def __str__(self) -> str:
+        return f"{self.kind} {self.namespace}/{self.name}"
+
+
+COREDNS = Addon("Deployment", SYSTEM, "coredns")
+
+
+@dataclass(frozen=True)
+class AddonState:
+    """`ready` is the number of ready pods; None if the workload does not exist."""
+
+    addon: Addon
+    ready: int | None
+    problem: Problem | None = None
+
+
+@dataclass(frozen=True)
+class PodFault:
+    """Why a pod is not ready. `container` is the one whose log explains it, if any."""
+
+    reason: str
+    pod: str
+    state: str
+    container: str = ""
+
+
+async def installed(coordinator: Coordinator) -> tuple[Addon, ...]:
+    """List the pod network's workloads, kube-proxy and CoreDNS: each depends on those before it."""
+    # Another pod network may replace kube-proxy. The routed one cannot.
+    routed = coordinator.records.need_cluster().cluster.pod_network == "routed"
+    proxy = Addon("DaemonSet", SYSTEM, PROXY, "error" if routed else None)
+    origins = [each for each in coordinator.records.operations() if each.state.kind in ("bootstrap", "adopt")]
+    given = origins[-1].arguments.get("manifests") if origins else None
+    network = await asyncio.to_thread(_workloads, tuple(given)) if isinstance(given, list) else ()
+    return (*network, proxy, COREDNS)
+
+
+@functools.lru_cache(maxsize=1)
+def _workloads(contents: tuple[str, ...]) -> tuple[Addon, ...]:
+    return tuple(
+        Addon(each["kind"], each["metadata"].get("namespace") or "default", each["metadata"]["name"])
+        for content in contents
+        for each in manifests.objects(content, "podNetworkManifests")
+        if each["kind"] in workloads.KINDS and each["apiVersion"] == "apps/v1"
+    )
+
+
+async def check(api: KubernetesClient, addon: Addon, node: str = "") -> AddonState:
+    """Read a workload, and its pods only if some are not ready. Raises what the client raises.
+
+    With `node`, check only what that node needs: its own pod of a DaemonSet, and one ready pod of other workloads.
+    """
+    workload = await api.get(addon.kind, addon.name, addon.namespace, "apps/v1")
+    if workload is None:
+        command = f"kubectl -n {addon.namespace} get {addon.kind.lower()}s"
+        missing = Problem(
+            health.ADDON_MISSING, f"{addon} does not exist", "", command, (), addon.if_missing or "warning"
+        )
+        return AddonState(addon, None, missing if addon.if_missing else None)
+    ready, wanted = workloads.counts(workload)
+    status, own = workload.get("status") or {}, bool(node) and addon.kind == "DaemonSet"
+    unavailable = status.get("unavailableReplicas") or status.get("numberUnavailable")
+    if not status.get("observedGeneration"):
+        message, command = f"{addon} has no pods yet", "kfctl logs kube-controller-manager --tail 50"
+        return AddonState(addon, 0, Problem(health.ADDON_NOT_READY, message, "", command))
+    if (ready >= wanted and not unavailable) or (node and not own and ready):
+        return AddonState(addon, ready)
+    labels = ",".join(f"{key}={value}" for key, value in workload["spec"]["selector"].get("matchLabels", {}).items())
+    fields = f"spec.nodeName={node}" if own else ""
+    pods = await api.list("Pod", addon.namespace, labels=labels, fields=fields) if labels else []
+    fault = min(filter(None, map(pod_fault, pods)), key=lambda each: _WORST_FIRST.index(each.reason), default=None)
+    if fault is None and own:
+        return AddonState(addon, ready)
+    if fault is not None and fault.container and (line := await _last_log_line(api, addon.namespace, fault)):
+        fault = replace(fault, state=f"{fault.state}; last log line: {line}")
+    return AddonState(addon, ready, _problem(addon, ready, wanted, fault))
+
+
+def _problem(addon: Addon, ready: int, wanted: int, fault: PodFault | None) -> Problem:
+    """Pods that fail are an error. Pods that are only starting or pending are a warning while another one is ready."""
+    reason, kubectl = fault.reason if fault else health.ADDON_NOT_READY, f"kubectl -n {addon.namespace}"
+    workload = f"{addon.kind.lower()}/{addon.name}"
+    commands = [f"{kubectl} describe {f'pod/{fault.pod}' if fault else workload}"]
+    if fault is not None and fault.container:
+        commands = [f"{kubectl} logs {fault.pod} -c {fault.container}"]
+        commands += [f"{kubectl} edit configmap coredns    # if the Corefile is the cause"] if addon == COREDNS else []
+        commands += [f"{kubectl} rollout restart {workload}    # after you have fixed the cause"]
+    failing = reason in (health.ADDON_CRASH_LOOP, health.ADDON_CANNOT_START)
+    return Problem(
+        reason,
+        f"{addon} has {ready} of {wanted} pods ready",
+        f"pod {fault.pod}: {fault.state}" if fault else "",
+        "\n".join(commands),
+        severity="error" if failing or not ready else "warning",
+    )
+
+
+def pod_fault(pod: Object) -> PodFault | None:
+    """Explain why a pod is not ready; None if it is ready, has finished or is being deleted."""
+    name, status = pod["metadata"].get("name", ""), pod.get("status") or {}
+    if pod_ready(pod) or pod["metadata"].get("deletionTimestamp") or status.get("phase") in ("Succeeded", "Failed"):
+        return None
+    for condition in status.get("conditions") or ():
+        if condition.get("reason") == "Unschedulable":
+            return PodFault(health.ADDON_UNSCHEDULABLE, name, _one_line(f"Pending: {condition.get('message', '')}"))
+    node, state = pod.get("spec", {}).get("nodeName"), "not ready" if status.get("phase") == "Running" else "Pending"
+    where = f" on {node}" if node else ""
+    for container in (*status.get("initContainerStatuses", ()), *status.get("containerStatuses", ())):
+        current = container.get("state") or {}
+        waiting, restarts = current.get("waiting") or {}, container.get("restartCount", 0)
+        # Between two back-offs the container shows as terminated.
+        if waiting.get("reason") == "CrashLoopBackOff" or (restarts and current.get("terminated", {}).get("exitCode")):
+            last = current.get("terminated") or (container.get("lastState") or {}).get("terminated") or {}
+            cause = f"{last.get('reason', 'Error')}, exit code {last.get('exitCode')}"
+            said = f": {last['message']}" if last.get("message") else ""
+            text = f"CrashLoopBackOff{where} ({cause}, restarts: {restarts}){said}"
+            return PodFault(health.ADDON_CRASH_LOOP, name, _one_line(text), container["name"])
+        if waiting.get("reason") in _CANNOT_START:
+            text = f"{waiting['reason']}{where}: {waiting.get('message', '')}"
+            return PodFault(health.ADDON_CANNOT_START, name, _one_line(text))
+        state = waiting.get("reason") or state
+    return PodFault(health.ADDON_NOT_READY, name, _one_line(state + where))
+
+
+async def _last_log_line(api: KubernetesClient, namespace: str, fault: PodFault) -> str:
+    """Empty if the log cannot be read: the pod's state is reported either way."""
+    try:
+        log = await within(LOG_TIMEOUT_S, api.pod_log(namespace, fault.pod, fault.container))
+    except (KubefortError, TimeoutError):
+        return ""
+    return _one_line("".join(last_words(fault.container, log.splitlines())[-1:]))
+
+
+def _one_line(text: str) -> str:
+    """Pods write this text, so bound it and remove terminal control characters."""
+    return "".join(each for each in " ".join(text.split())[:MAX_DETAIL] if each.isprintable())
+
+
+async def check_nodes(api: KubernetesClient, names: Sequence[str]) -> list[Problem]:
+    """Report the nodes that are not Ready, for example because they have no pod network."""
+    states = {node["metadata"]["name"]: readiness(node) async for page in api.pages("Node") for node in page}
+    hosts = tuple(name for name in names if name not in states or not states[name][0])
+    if not hosts:
+        return []
+    detail = states[hosts[0]][1] if hosts[0] in states else f"the Node {hosts[0]} does not exist"
+    command = f"kubectl describe node {hosts[0]}\nkfctl logs kubelet --host {hosts[0]} --tail 50"
+    return [Problem(health.NODE_NOT_READY, f"nodes are not Ready: {listed(hosts)}", _one_line(detail), command, hosts)]

@@ -1,0 +1,150 @@
+"""Gates: what of a host must be so before the next one's turn. Each returns what is waited for, "" where it is so."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from kubefort.kubeadm.certificates import AUTHORITY_FILES, AUTHORITY_NAMES
+from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS
+from kubefort.model.cluster import CONTROL_PLANE
+from kubefort.pki.ca import key_id, made_before
+
+from kubefort_coordinator.clients.kubernetes.client import readiness
+from kubefort_coordinator.cluster.etcd_members import member_of, spare, views
+from kubefort_coordinator.context import Coordinator
+from kubefort_coordinator.desired import version_overrides
+from kubefort_coordinator.desired.render import running_version
+
+Object = dict[str, Any]
+
+MOST_BEHIND = 200
+"""Raft entries that a member may be behind its leader and still count as in sync."""
+
+
+def well(coordinator: Coordinator, host: str) -> str:
+    """The host is connected, as its spec wants it, and its components are healthy."""
+    absent = "" if coordinator.observer.sight(host).connections else f"the agent of {host} to connect"
+    return absent or settled(coordinator, host)
+
+
+def settled(coordinator: Coordinator, host: str) -> str:
+    """The host is as its spec wants it, and its components are healthy by its agent's last look."""
+    status = coordinator.observer.sight(host).status
+    bad = [each for each in status.conditions if not each.ok] if status else []
+    unhealthy = f"{bad[0].name} of {host} to be healthy ({bad[0].message})" if bad else ""
+    return coordinator.unsettled(host) or unhealthy
+
+
+def certificates(coordinator: Coordinator, host: str) -> str:
+    """All certificates of the host are of the authorities in use, young enough, and those that are served."""
+    record, status = coordinator.records.need_host(host), coordinator.observer.sight(host).status
+    # An external CA need not name its key in what it signs.
+    signers = {"", *(key_id(coordinator.authority(name, host).certificate) for name in AUTHORITY_FILES)}
+    reported = status.certificates if status else ()
+    found = [each for each in reported if each.name.partition(" ")[0] not in AUTHORITY_NAMES]
+    for each in found:
+        too_old = each.name != "kubelet" and made_before(each.begins, record.renew_before)
+        if each.signer not in signers or too_old:
+            return f"{host} to renew its certificate {each.name}"
+        if each.served == "another":
+            return f"{host} to serve its new certificate {each.name}"
+    return "" if found else f"{host} to report its certificates"
+
+
+def well_elsewhere(coordinator: Coordinator, host: str) -> str:
+    """Another control-plane host can carry the cluster for a moment, or there is no other."""
+    others = [each.name for each in coordinator.control_planes() if each.name != host]
+    waits = [f"{name}, which is paused" if coordinator.is_paused(name) else well(coordinator, name) for name in others]
+    return "" if not waits or not all(waits) else waits[0]
+
+
+async def may_stop(coordinator: Coordinator, host: str, component: str) -> str:
+    """The others can do without a component of the host for a moment; of etcd, its member leads no more. Raises Refused
+    where the host is paused."""
+    coordinator.need_agents(host)
+    if component not in CONTROL_PLANE_COMPONENTS:
+        return ""
+    wait = well_elsewhere(coordinator, host)
+    return wait or (await spare(coordinator, coordinator.records.need_host(host)) if component == "etcd" else "")
+
+
+async def started(coordinator: Coordinator, host: str, component: str) -> str:
+    """The host is as its spec wants it, and well, with a component that has just been started: etcd's member and the
+    API server answer."""
+    wait = settled(coordinator, host)
+    record = coordinator.records.need_host(host)
+    if wait or record.role != CONTROL_PLANE:
+        return wait
+    if component == "etcd":
+        async with coordinator.etcd() as client:
+            own = member_of(await client.members(), record)
+            if own is None or not all(view.healthy for view in await views(client, [own])):
+                return f"the etcd member of {host} to be healthy"
+    ready, why = await coordinator.kubernetes(host).ready()
+    return "" if ready else f"the API server of {host} to be ready ({why})"
+
+
+async def api_server(coordinator: Coordinator, host: str, version: str) -> str:
+    """The host's own API server is ready, in this version."""
+    kubernetes = coordinator.kubernetes(host)
+    ready, why = await kubernetes.ready()
+    if not ready:
+        return f"the API server of {host} to be ready ({why})"
+    found = await kubernetes.version()
+    if found != version:
+        return f"the API server of {host} to be {version} (it is {found})"
+    return ""
+
+
+async def etcd(coordinator: Coordinator, host: str) -> str:
+    """The host's member is healthy and no more than a moment behind its leader, and so are all others."""
+    record = coordinator.records.need_host(host)
+    async with coordinator.etcd() as client:
+        members = await client.members()
+        sick = [view.name for view in await views(client, members) if not view.healthy or view.learner]
+        if sick:
+            return f"etcd on {', '.join(sick)} to be well"
+        own = member_of(members, record)
+        if own is None:
+            external = coordinator.records.need_cluster().cluster.external_etcd
+            return "" if external else f"etcd to list the member of {host}"
+        status = await client.status(own.client_urls[0])
+        leader = next((member for member in members if member.id == status.leader), own)
+        ahead = (await client.status(leader.client_urls[0])).raft_index
+        if ahead - status.raft_applied_index > MOST_BEHIND:
+            return f"etcd on {host} to catch up ({ahead - status.raft_applied_index} entries behind)"
+    return ""
+
+
+async def kubelet(coordinator: Coordinator, host: str, version: str) -> str:
+    """The node is Ready with the kubelet that it has at `version`, the host as its spec wants it."""
+    wait = coordinator.unsettled(host)
+    if wait:
+        return wait
+    version = version_overrides.source(
+        coordinator.bundles, version, coordinator.records.need_host(host).borrowed, "kubelet"
+    )
+    found = await coordinator.kubernetes().get("Node", host)
+    reported = ((found or {}).get("status") or {}).get("nodeInfo", {}).get("kubeletVersion", "none")
+    if found is None or reported != version:
+        return f"the kubelet of {host} to report {version} (it reports {reported})"
+    return readiness(found)[1]
+
+
+async def node(coordinator: Coordinator, host: str, version: str) -> str:
+    """The same, all of the host is healthy, and a control plane works."""
+    wait = settled(coordinator, host)
+    if not wait and coordinator.records.need_host(host).role == CONTROL_PLANE:
+        wait = await api_server(coordinator, host, version) or await etcd(coordinator, host)
+    return wait or await kubelet(coordinator, host, version)
+
+
+async def with_keys(coordinator: Coordinator, host: str) -> str:
+    """The host is well, and all of it runs with the keys and certificates that count there."""
+    version = running_version(coordinator.records.need_cluster(), coordinator.records.need_host(host))
+    return await node(coordinator, host, version) or certificates(coordinator, host)
+
+
+def pod_ready(pod: Object) -> bool:
+    conditions = (pod.get("status") or {}).get("conditions") or []
+    return any(each.get("type") == "Ready" and each.get("status") == "True" for each in conditions)

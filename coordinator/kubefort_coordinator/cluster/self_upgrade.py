@@ -1,0 +1,29 @@
+"""The end of a host's trial of another version of Kubefort; it comes also where the operation was aborted."""
+
+from __future__ import annotations
+
+from kubefort.model.spec import WENT_BACK
+from kubefort.model.status import NodeStatus
+
+from kubefort_coordinator.cluster import vip
+from kubefort_coordinator.context import Coordinator
+
+
+def version_of(coordinator: Coordinator, name: str) -> str:
+    """Of a host's agent, as it said last; "" where it said nothing."""
+    status = coordinator.observer.sight(name).status
+    return status.version if status else ""
+
+
+def judge(coordinator: Coordinator, name: str, status: NodeStatus) -> None:
+    """End the trial where the host is well with the new version, or has gone back by itself."""
+    host = coordinator.records.host(name)
+    if host is None or host.trial is None or status.observed_generation < coordinator.spec(name).generation:
+        return
+    silent = host in vip.candidates(coordinator) and vip.reported(coordinator, name) is None
+    if failure := next((line for line in status.pending if WENT_BACK in line), ""):
+        coordinator.update_host(name, trial=None, trial_failed=failure)
+        coordinator.event(name, "SelfUpgradeFailed", f"{name} {failure}", warning=True)
+    elif status.version == host.trial.version and status.healthy and not silent:
+        coordinator.update_host(name, trial=None)
+        coordinator.event(name, "SelfUpgraded", f"{name} has Kubefort {status.version}")

@@ -1,0 +1,98 @@
+"""Copies of etcd's data in an S3-compatible store, encrypted as they are: for the day on which all hosts are lost."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+
+import msgspec
+from kubefort.errors import Refused
+from kubefort.system import files
+
+from kubefort_coordinator.clients.s3 import Bucket, Stored
+from kubefort_coordinator.cluster import snapshots
+from kubefort_coordinator.context import Coordinator
+from kubefort_coordinator.state import retention
+from kubefort_coordinator.state.records import SNAPSHOT_SUFFIX, SnapshotRecord
+
+
+def bucket(coordinator: Coordinator) -> Bucket:
+    """The cluster's own folder: clusters that share a bucket, and a name, remove nothing of each other's. Raises
+    Refused where there is no store."""
+    cluster = coordinator.records.need_cluster().cluster
+    if cluster.etcd_snapshots.s3 is None:
+        raise Refused("this cluster has no S3 store", "name one as etcdSnapshots.s3: `kfctl apply -f cluster.yaml`")
+    folder = f"{cluster.name}-{coordinator.pki.pin[-12:]}"
+    return Bucket(cluster.etcd_snapshots.s3, folder, coordinator.folder / "s3-credentials")
+
+
+async def stored(coordinator: Coordinator) -> dict[str, Stored]:
+    """The copies that the store has, by name, the oldest first."""
+    found = (each for each in await bucket(coordinator).contents() if each.name.endswith(SNAPSHOT_SUFFIX))
+    return {each.name.removesuffix(SNAPSHOT_SUFFIX): each for each in found}
+
+
+async def upload(coordinator: Coordinator) -> None:
+    """Upload the verified snapshots that the store lacks, then delete the expired ones from it.
+
+    No object is overwritten. Raises Refused, after the rest is done, if a different snapshot there has a local name.
+    """
+    store, there, conflicts = bucket(coordinator), await stored(coordinator), []
+    for record in coordinator.records.snapshots():
+        file = snapshots.path(coordinator, record)
+        if not record.checked or not file.exists() or (record.uploaded and record.name in there):
+            continue
+        if record.name not in there:
+            await store.put(file)
+        elif not await _is_same(coordinator, record, there[record.name]):
+            conflicts.append(record.name)
+            continue
+        _note(coordinator, record)
+    count = coordinator.records.need_cluster().cluster.etcd_snapshots.retention
+    records, there = coordinator.records.snapshots(), await stored(coordinator)
+    safe = (record.name for record in records if record.checked and record.name in there)
+    for name in sorted(retention.expired(there, safe, count) - {record.name for record in records}):
+        await store.remove(there[name].name)
+    if conflicts:
+        raise Refused(
+            f"{store} already has a different snapshot named {', '.join(conflicts)}",
+            "rename that object in the store, or save the snapshot under another name",
+        )
+
+
+async def delete(coordinator: Coordinator, name: str) -> bool:
+    """Delete a snapshot from the store, and return whether it was there. Raises KubefortError if the store fails."""
+    found = (await stored(coordinator)).get(name)
+    if found is not None:
+        await bucket(coordinator).remove(found.name)
+    return found is not None
+
+
+async def _is_same(coordinator: Coordinator, record: SnapshotRecord, found: Stored) -> bool:
+    if found.size != record.size:
+        return False
+    snapshots.need_room_for(coordinator, found.size)
+    async with snapshots.workspace(coordinator) as work:
+        await bucket(coordinator).get(found.name, work / "fetched")
+        return await asyncio.to_thread(files.sha256, work / "fetched") == record.sha256
+
+
+async def fetch(coordinator: Coordinator, name: str = "") -> SnapshotRecord:
+    """Take a copy ("": the newest) back, restored in a test like any other. Raises Refused where there is none."""
+    store, there = bucket(coordinator), await stored(coordinator)
+    name = name or next(reversed(there), "")
+    if name not in there:
+        raise Refused(f"{store} has no snapshot {name}".strip(), f"it has {', '.join(there) or 'none'}")
+    snapshots.need_room_for(coordinator, there[name].size)
+    async with snapshots.workspace(coordinator) as work:
+        file = work / "fetched"
+        await store.get(there[name].name, file)
+        os.utime(file, (there[name].time, there[name].time))
+        record = await snapshots.add(coordinator, file, name, sealed_only=True)
+    _note(coordinator, record)
+    return record
+
+
+def _note(coordinator: Coordinator, record: SnapshotRecord) -> None:
+    if record in coordinator.records.snapshots():  # and was not dropped, or found damaged, meanwhile
+        coordinator.records.put_snapshot(msgspec.structs.replace(record, uploaded=True))

@@ -1,0 +1,1 @@
+"""Background loops that act without a request from an operator."""

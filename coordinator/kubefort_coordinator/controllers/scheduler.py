@@ -1,0 +1,97 @@
+"""What the coordinator begins by itself, when its time has come."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Awaitable, Callable
+
+from kubefort.errors import KubefortError, Unavailable
+from kubefort.model.document import Document
+from kubefort.model.operation import SnapshotArguments, VipRotateKeyArguments
+from kubefort.system import log
+
+from kubefort_coordinator.cluster import etcd_repair, vip
+from kubefort_coordinator.context import Coordinator
+from kubefort_coordinator.desired.key_versions import versions
+from kubefort_coordinator.engine.runner import Runner
+
+LOG = log.get("schedule")
+
+ROTATE_AFTER_S = 30 * 86400.0
+LOOK_EVERY_S = 15.0
+FIRST_AFTER_S = 600.0
+"""So long a new cluster has peace before its etcd is copied for the first time."""
+AGAIN_AFTER_S = 3600.0
+"""A copy of etcd's data that failed is tried again no sooner."""
+
+
+def rotation_due(coordinator: Coordinator) -> bool:
+    """Whether the virtual IP's key is old enough (or there is none), nothing else is going on, and every host is there
+    to take another."""
+    record = coordinator.records.cluster()
+    if record is None or record.cluster.vip is None or not record.bootstrapped:
+        return False
+    if record.vip_keys and coordinator.clock() - record.vip_rotated < ROTATE_AFTER_S:
+        return False
+    if any(each.state.status == "running" for each in coordinator.records.operations()):
+        return False
+    hosts = [each.name for each in vip.candidates(coordinator)]
+    if any(coordinator.is_paused(name) for name in hosts):
+        return False
+    settled = not any(coordinator.unsettled(name) for name in hosts)
+    return bool(hosts) and settled and all(vip.reported(coordinator, name) for name in hosts)
+
+
+def snapshot_due(coordinator: Coordinator) -> bool:
+    """Whether the newest copy of etcd's data that counts is old enough, or there is none whose Secrets can be read."""
+    record, now = coordinator.records.cluster(), coordinator.clock()
+    if record is None or not record.bootstrapped or not record.cluster.etcd_snapshots.interval_hours:
+        return False
+    states = [each.state for each in coordinator.records.operations()]
+    if any(each.kind == "bootstrap" and 0 <= now - (each.ended or now) < FIRST_AFTER_S for each in states):
+        return False
+    tries = [each for each in states if each.kind == "etcd-snapshot"]
+    if tries and (tries[-1].status == "running" or (tries[-1].error and 0 <= now - tries[-1].ended < AGAIN_AFTER_S)):
+        return False
+    readable = versions(record, "encryption")
+    found = [each for each in coordinator.records.snapshots() if each.checked and each.encryption in readable]
+    newest = max((each.taken for each in found), default=0.0)
+    return not 0 <= now - newest < record.cluster.etcd_snapshots.interval_hours * 3600.0
+
+
+async def _rebuild(coordinator: Coordinator) -> Document | None:
+    return etcd_repair.member_to_rebuild(coordinator)
+
+
+async def _snapshot(coordinator: Coordinator) -> Document | None:
+    return SnapshotArguments() if snapshot_due(coordinator) else None
+
+
+async def _rotate(coordinator: Coordinator) -> Document | None:
+    return VipRotateKeyArguments() if rotation_due(coordinator) else None
+
+
+JOBS: tuple[tuple[str, Callable[[Coordinator], Awaitable[Document | None]]], ...] = (
+    ("defragment-etcd", etcd_repair.space_to_free),
+    ("rebuild-etcd", _rebuild),
+    ("etcd-snapshot", _snapshot),
+    ("vip-rotate-key", _rotate),
+)
+"""Kind of operation, and what gives the arguments with which it is due now; None: it is not."""
+
+
+async def keep(coordinator: Coordinator, runner: Runner, every: float = LOOK_EVERY_S) -> None:
+    """For ever."""
+    while True:
+        await asyncio.sleep(every)
+        with contextlib.suppress(KubefortError):  # etcd does not answer, which others tell
+            await etcd_repair.compare_revision(coordinator)
+        for kind, due in JOBS:
+            try:
+                if (arguments := await due(coordinator)) is not None:
+                    LOG.info("an operation is due", operation=runner.begin(kind, arguments).id)
+            except Unavailable as error:
+                LOG.debug("whether an operation is due is not known", operation=kind, why=error.message)
+            except KubefortError as error:
+                LOG.warning("an operation that is due was not begun", operation=kind, why=error.message)

@@ -1,0 +1,1 @@
+"""The coordinator process: gRPC listeners, leader election, replication, backup and restore."""

@@ -1,0 +1,158 @@
+"""A backup of the coordinator: its record, authorities and secrets, which nobody can make again.
+
+Not in it: bundles, packages, and the copies of etcd's data, which control-plane hosts have too; the key of those is.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import io
+import sqlite3
+import tarfile
+import tempfile
+import time
+from collections.abc import Iterator, Mapping
+from pathlib import Path, PurePosixPath
+
+import msgspec
+from kubefort.errors import InvalidInput, KubefortError, Refused
+from kubefort.model import document
+from kubefort.system import files, paths
+
+from kubefort_coordinator.cluster import backup_coverage, snapshots
+from kubefort_coordinator.context import Coordinator
+from kubefort_coordinator.state.records import Records, Settings
+from kubefort_coordinator.state.store.sqlite import SqliteStore
+from kubefort_coordinator.util import encryption
+
+RECORD, REPLICA = paths.RECORD.name, paths.REPLICA.name
+_LEFT_OUT = {"bundles", "packages", "snapshots", *(a + b for a in (RECORD, REPLICA) for b in ("", "-wal", "-shm"))}
+
+
+def write(folder: Path, file: Path, secret: str) -> None:
+    """Write an encrypted backup of a coordinator, running or not, then record what it covers.
+
+    `secret` is a passphrase or an age public key. Raises Refused if `file` exists and is not an age file, and
+    KubefortError if there is no coordinator in `folder`.
+    """
+    if file.exists() and not _is_replaceable(file):
+        raise Refused(f"{file} exists and is not a backup", "choose another file, or move that one away")
+    if (folder / RECORD).exists():  # one of several coordinators gets its keys from the leader
+        with contextlib.closing(Coordinator(folder)) as coordinator:
+            snapshots.ensure_key(coordinator)
+    contents = _contents(folder)
+    files.write(file.absolute(), encryption.lock(_archive(contents), secret), 0o600)
+    files.write(folder / backup_coverage.RECEIPT, contents[backup_coverage.RECEIPT], 0o600)
+
+
+def _is_replaceable(file: Path) -> bool:
+    if not file.is_file():
+        return False
+    with file.open("rb") as reader:
+        return reader.read(len(encryption.MAGIC)) in (b"", encryption.MAGIC)
+
+
+def pack(folder: Path) -> bytes:
+    """The backup of a coordinator's folder, also of one that runs; raises KubefortError where there is none."""
+    return _archive(_contents(folder))
+
+
+def _contents(folder: Path) -> dict[str, bytes]:
+    record = next((folder / name for name in (RECORD, REPLICA) if (folder / name).exists()), None)
+    if record is None:
+        raise KubefortError(f"there is no coordinator's record in {folder}", "run this on the coordinator's host")
+    # Keys come and go with the record: those of before and of after it hold all that it names.
+    found = dict(_files(folder))
+    found[RECORD] = _record(record)
+    found |= {name: content for name, content in _files(folder) if name not in found}
+    with tempfile.TemporaryDirectory(dir=folder, prefix=".backup-") as temporary:
+        files.write(Path(temporary) / RECORD, found[RECORD], 0o600)
+        with contextlib.closing(SqliteStore(Path(temporary) / RECORD)) as store:
+            found[backup_coverage.RECEIPT] = document.encode(
+                backup_coverage.receipt(found, Records(store), time.time())
+            )
+    return found
+
+
+def _archive(found: Mapping[str, bytes]) -> bytes:
+    archive = io.BytesIO()
+    with tarfile.open(fileobj=archive, mode="w:gz") as tar:
+        for name, content in sorted(found.items()):
+            info = tarfile.TarInfo(name)
+            info.size, info.mode, info.mtime = len(content), 0o600, int(time.time())
+            tar.addfile(info, io.BytesIO(content))
+    return archive.getvalue()
+
+
+def _files(folder: Path) -> Iterator[tuple[str, bytes]]:
+    for path in folder.rglob("*"):
+        relative = path.relative_to(folder)
+        if not _LEFT_OUT & {*relative.parts} and path.is_file():
+            yield relative.as_posix(), path.read_bytes()
+
+
+def _record(path: Path) -> bytes:
+    """The database as of one moment, whoever writes to it."""
+    with tempfile.TemporaryDirectory(dir=path.parent, prefix=".backup-") as temporary:
+        copy = Path(temporary) / RECORD
+        source, target = sqlite3.connect(path, timeout=30.0), sqlite3.connect(copy)
+        try:
+            source.backup(target)
+        except sqlite3.Error as error:
+            raise KubefortError(
+                f"{path} cannot be copied: {error}", "see whether the disk is full or damaged"
+            ) from error
+        finally:
+            source.close()
+            target.close()
+        return copy.read_bytes()
+
+
+def unpack(archive: bytes, folder: Path) -> None:
+    """Make a coordinator's folder of a backup; the record comes last, so that half a folder is none."""
+    if (folder / RECORD).exists() or (folder / REPLICA).exists():
+        raise Refused(
+            f"{folder} has a coordinator's record already",
+            f"where it is worth nothing: `systemctl stop kubefort-coordinator`, `mv {folder} {folder}.old`",
+        )
+    try:
+        with tarfile.open(fileobj=io.BytesIO(archive), mode="r:gz") as tar:
+            found = {each.name: tar.extractfile(each) for each in tar}
+            contents = {name: stream.read() for name, stream in found.items() if stream is not None}
+    except (tarfile.TarError, EOFError, OSError) as error:
+        raise InvalidInput(f"that is no backup of a coordinator: {error}") from error
+    if RECORD not in contents or any(PurePosixPath(n).is_absolute() or ".." in n.split("/") for n in contents):
+        raise InvalidInput("that is no backup of a coordinator", "make one with `kfctl coordinator backup`")
+    files.make_folder(folder, 0o700)
+    for name in sorted(contents, key=lambda name: name == RECORD):
+        files.make_folder((folder / name).parent, 0o700)
+        if (folder / name).is_file() and (folder / name).read_bytes() != contents[name]:  # may be a newer key
+            files.set_aside(folder / name, f"{PurePosixPath(name).name}.replaced")
+        files.write(folder / name, contents[name], 0o600)
+
+
+def take_over(folder: Path, address: str) -> str:
+    """Let the coordinator in a restored folder take the place of the one before; returns its authority's pin.
+
+    What ran when the backup was made has ended or not since, nobody knows: it does not go on by itself.
+    """
+    coordinator = Coordinator(folder)
+    try:
+        records, now = coordinator.records, coordinator.clock()
+        snapshots.ensure_key(coordinator)
+        with records.transaction():
+            records.put_settings(Settings(address))
+            for operation in records.operations():
+                if operation.state.status == "running":
+                    hint = f"where it is still wanted: `kfctl operation resume {operation.state.id}`"
+                    state = msgspec.structs.replace(operation.state, status="aborted", ended=now, hint=hint)
+                    records.put_operation(msgspec.structs.replace(operation, state=state))
+            for host in records.hosts():
+                if (spec := records.spec(host.name)) is not None:
+                    records.put_host(msgspec.structs.replace(host, inherited=spec.generation))
+            if (cluster := records.cluster()) is not None:
+                records.put_cluster(msgspec.structs.replace(cluster, term=max(int(now), cluster.term + 1)))
+        coordinator.event("", "CoordinatorRestored", f"this coordinator was restored from a backup at {address}")
+        return coordinator.pki.pin
+    finally:
+        coordinator.close()

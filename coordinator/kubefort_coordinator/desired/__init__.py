@@ -1,0 +1,1 @@
+"""Desired state: render stored records into NodeSpecs and publish them."""

@@ -1,0 +1,211 @@
+"""From records to each host's NodeSpec; pure, and the only place that decides what a host is told."""
+
+from __future__ import annotations
+
+import ipaddress
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+import msgspec
+from kubefort.errors import InvalidInput
+from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS, OWN_PROXY, PROXY, components_of
+from kubefort.model.cluster import CONTROL_PLANE, Cluster, ComponentSettings, RunMode
+from kubefort.model.removed_flags import in_version
+from kubefort.model.spec import STAGES, Artifact, Node, NodeSpec, Stage, Upgrade
+
+from kubefort_coordinator.desired.key_versions import two_keys
+from kubefort_coordinator.desired.load_balancers import balancer_mode, balancer_of
+from kubefort_coordinator.state.records import ClusterRecord, HostRecord
+
+_WORKERS_BINARIES = ("kubelet", "kubectl", "kubeadm", "crictl")
+
+
+def reaches(host: HostRecord, stage: Stage) -> bool:
+    """Whether a host shall be at least at `stage`."""
+    return STAGES.index(host.stage) >= STAGES.index(stage)
+
+
+def pod_cidrs(cluster: Cluster, index: int) -> tuple[str, ...]:
+    """Host number `index`'s part of each pod subnet: a /24 (IPv4) or /64 (IPv6), smaller in a small subnet.
+
+    Empty where something else than us gives pods their addresses. Raises InvalidInput where the subnet is used up.
+    """
+    if cluster.pod_network != "routed":
+        return ()
+    return tuple(str(_part(ipaddress.ip_network(subnet), index)) for subnet in cluster.pod_subnets)
+
+
+def _part(
+    subnet: ipaddress.IPv4Network | ipaddress.IPv6Network, index: int
+) -> ipaddress.IPv4Network | ipaddress.IPv6Network:
+    usual, smallest = (24, 28) if subnet.version == 4 else (64, 120)
+    prefix = min(max(usual, subnet.prefixlen + 4), max(smallest, subnet.prefixlen))
+    if index >= 1 << (prefix - subnet.prefixlen):
+        raise InvalidInput(f"pod subnet {subnet} has no /{prefix} left for another host", "use a larger pod subnet")
+    size = 1 << (subnet.max_prefixlen - prefix)
+    return ipaddress.ip_network(f"{subnet.network_address + index * size}/{prefix}")
+
+
+def free_pod_index(hosts: Iterable[HostRecord]) -> int:
+    """The smallest index that no host has."""
+    taken = {host.pod_index for host in hosts}
+    return next(index for index in range(len(taken) + 1) if index not in taken)
+
+
+def node_of(cluster: Cluster, host: HostRecord) -> Node:
+    """The Kubernetes node that a host is or becomes."""
+    return Node(
+        name=host.name,
+        address=host.address,
+        role=host.role,
+        pod_cidrs=pod_cidrs(cluster, host.pod_index),
+        labels=host.labels,
+        taints=host.taints,
+        second_address=second_address(cluster, host) or "",
+    )
+
+
+def marked_node_of(cluster: Cluster, host: HostRecord) -> Node:
+    """The same with the label that keeps the DaemonSet's kube-proxy away, where the host runs its own."""
+    node = node_of(cluster, host)
+    own = run_modes(cluster, host)[PROXY] != "static-pod"
+    return msgspec.structs.replace(node, labels={**node.labels, OWN_PROXY: ""}) if own else node
+
+
+def second_address(cluster: Cluster, host: HostRecord) -> str | None:
+    """The host's address of the other IP family, where pods have addresses of both; "": not needed, None: missing."""
+    if len({":" in subnet for subnet in cluster.pod_subnets}) < 2:
+        return ""
+    virtual = cluster.vip.address if cluster.vip else ""
+    others = (each for each in host.facts.addresses if (":" in each) != (":" in host.address) and each != virtual)
+    return next(others, None)
+
+
+def run_modes(cluster: Cluster, host: HostRecord) -> dict[str, RunMode]:
+    """How the components of a host run there; a worker has but kube-proxy."""
+    return {name: host.run_modes.get(name) or cluster.component(name).run_mode for name in components_of(host.role)}
+
+
+def with_run_modes(cluster: Cluster, modes: Mapping[str, RunMode]) -> Cluster:
+    """The cluster with other run modes of some components."""
+    changed = {
+        name: msgspec.structs.replace(cluster.component(name), run_mode=mode)
+        for name, mode in modes.items()
+        if cluster.component(name).run_mode != mode
+    }
+    return msgspec.structs.replace(cluster, components={**cluster.components, **changed}) if changed else cluster
+
+
+def with_settings(cluster: Cluster, settings: Mapping[str, ComponentSettings]) -> Cluster:
+    """The cluster with other settings of some components, but for their run modes."""
+    changed = {
+        name: msgspec.structs.replace(new, run_mode=cluster.component(name).run_mode) for name, new in settings.items()
+    }
+    return msgspec.structs.replace(cluster, components={**cluster.components, **changed}) if changed else cluster
+
+
+def artifacts_for(cluster: Cluster, host: HostRecord, artifacts: Iterable[Artifact]) -> tuple[Artifact, ...]:
+    """Those artifacts of a bundle that a host needs: components' programs only where they run as units."""
+    modes = run_modes(cluster, host)
+    if host.role == CONTROL_PLANE:
+        return tuple(
+            artifact
+            for artifact in artifacts
+            if artifact.kind == "image" or modes.get(artifact.name, "systemd") == "systemd"
+        )
+    return tuple(
+        artifact
+        for artifact in artifacts
+        if (
+            artifact.name in _WORKERS_BINARIES or modes.get(artifact.name) == "systemd"
+            if artifact.kind == "binary"
+            else artifact.name not in CONTROL_PLANE_COMPONENTS
+        )
+    )
+
+
+def version_of(record: ClusterRecord, host: HostRecord) -> str:
+    """The version of Kubernetes that a host has, or leaves, until the upgrade of all hosts has ended."""
+    return host.version or record.cluster.kubernetes_version
+
+
+def running_version(record: ClusterRecord, host: HostRecord) -> str:
+    """The version of Kubernetes that runs on a host; while it is on its way, the one it leaves."""
+    return host.moving.version if host.moving is not None and host.moving.done else version_of(record, host)
+
+
+def known_to_all(cluster: Cluster, hosts: Iterable[HostRecord]) -> tuple[HostRecord, ...]:
+    """Those of whom every host is told. Workers only for the routes to their pods: n hosts have n² of these."""
+    return tuple(host for host in hosts if host.role == CONTROL_PLANE or cluster.pod_network == "routed")
+
+
+def render(
+    record: ClusterRecord,
+    hosts: Iterable[HostRecord],
+    host: HostRecord,
+    artifacts: Iterable[Artifact],
+    upcoming: Iterable[Artifact] = (),
+    secrets: Mapping[str, str] | None = None,
+    bundles: Mapping[str, tuple[Artifact, ...]] | None = None,
+) -> NodeSpec:
+    """A host's spec, with generation 0. `artifacts` are of the host's version, `upcoming` of the one it moves to;
+    `secrets` and `bundles` as in NodeSpec."""
+    cluster = msgspec.structs.replace(with_settings(record.cluster, host.settings), store="sqlite")  # see store_epoch
+    record = msgspec.structs.replace(record, cluster=in_version(cluster, version_of(record, host)))
+    hosts, moving = tuple(hosts), host.moving
+    peers = sorted(
+        (other for other in hosts if other.name != host.name and reaches(other, "prepared")),
+        key=lambda other: other.name,
+    )
+    return NodeSpec(
+        generation=0,
+        cluster=with_run_modes(record.cluster, {**run_modes(record.cluster, host), **balancer_mode(host)}),
+        node=node_of(record.cluster, host),
+        stage=host.stage,
+        peers=tuple(node_of(record.cluster, other) for other in peers),
+        etcd=host.etcd if host.role == CONTROL_PLANE else None,
+        artifacts=artifacts_for(record.cluster, host, artifacts),
+        ignored_checks=tuple(dict.fromkeys((*record.ignored_checks, *host.ignored_checks))),
+        balancer=balancer_of(record, host, hosts),
+        paused_until=host.paused_until,
+        restarts=host.restarts,
+        secrets=dict(secrets or {}),
+        two_keys=two_keys(record, host),
+        renew_before=host.renew_before,
+        upgrade=Upgrade(moving.version, artifacts_for(cluster, host, upcoming), moving.step) if moving else None,
+        snapshots=host.snapshots,
+        term=record.term,
+        adopted=host.adopted,
+        store_epoch=record.store_epoch,
+        bundles=dict(bundles or {}) if host.role == CONTROL_PLANE else {},
+        trial=host.trial,
+        containerd=host.containerd,
+        **(_virtual_ip(record) if host.role == CONTROL_PLANE else {}),
+    )
+
+
+def _virtual_ip(record: ClusterRecord) -> dict[str, Any]:
+    return {name: getattr(record, name) for name in ("vip_keys", "vip_send_key", "vip_auth", "vip_holder")}
+
+
+HELD = ("paused_until", "renew_before", "restarts", "snapshots")
+"""Fields of a spec that a record may take over from the host where it was restored from a backup."""
+
+
+_STORE = ("store_epoch", "bundles")
+
+
+def changed_since(held: NodeSpec, ours: NodeSpec) -> list[str]:
+    """What is another in the spec that a host has than in ours, by the names of its fields; those of HELD, and who told
+    it, do not count."""
+    fields = [name for name in NodeSpec.__struct_fields__ if name not in ("generation", "term", *_STORE, *HELD)]
+    return [name for name in fields if getattr(held, name) != getattr(ours, name)]
+
+
+def next_spec(published: NodeSpec | None, rendered: NodeSpec, *, force: bool = False) -> NodeSpec | None:
+    """What to publish: `rendered` with the next generation, or None where nothing changed."""
+    if published is None:
+        return msgspec.structs.replace(rendered, generation=1)
+    if not force and msgspec.structs.replace(published, generation=0) == rendered:
+        return None
+    return msgspec.structs.replace(rendered, generation=published.generation + 1)

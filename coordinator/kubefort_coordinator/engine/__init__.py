@@ -1,0 +1,1 @@
+"""The engine that runs and journals operations. It knows no feature."""

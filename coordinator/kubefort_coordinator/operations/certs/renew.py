@@ -1,0 +1,33 @@
+"""Renew: certificates are made anew before their time, one host after the other."""
+
+from __future__ import annotations
+
+from kubefort.errors import Refused
+from kubefort.model.operation import RenewArguments
+
+from kubefort_coordinator.context import Coordinator
+from kubefort_coordinator.engine.operation import Kind
+from kubefort_coordinator.operations.certs.renew_phases import RenewCertificates
+
+
+def check(arguments: RenewArguments, coordinator: Coordinator) -> None:
+    """Raises Refused where a host has no certificates that we renew."""
+    coordinator.records.need_whole_cluster()
+    running = [host.name for host in coordinator.control_planes() if host.joined]
+    others = [name for name in arguments.hosts if name not in running]
+    if others or not arguments.hosts:
+        raise Refused(
+            f"{', '.join(others) or 'no host'}: no control-plane host of this cluster",
+            f"there are {', '.join(running)}; a worker has kubelet's certificate only, which kubelet renews itself",
+        )
+
+
+KIND = Kind(
+    name="renew",
+    arguments=RenewArguments,
+    title=lambda arguments: f"Renew the certificates of {', '.join(arguments.hosts)}",
+    hosts=lambda arguments: arguments.hosts,
+    phases=lambda arguments, _: tuple(RenewCertificates(host) for host in arguments.hosts),
+    check=check,
+    begin=lambda _, coordinator: coordinator.update_cluster(renew_before=coordinator.clock()),
+)

@@ -1,0 +1,29 @@
+"""The phase that renews certificates."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import ClassVar
+
+from kubefort_coordinator.cluster import host_health
+from kubefort_coordinator.context import Coordinator
+from kubefort_coordinator.engine.phase import Outcome, Phase, Wait, wait_for_all
+
+
+@dataclass(frozen=True)
+class RenewCertificates(Phase):
+    """The host's agent makes new keys and has them signed; done when the new certificates are those that are served."""
+
+    name: ClassVar[str] = "renew-certificates"
+
+    @property
+    def title(self) -> str:
+        return f"Renew the certificates of {self.host}"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        time = coordinator.records.need_cluster().renew_before
+        if coordinator.records.need_host(self.host).renew_before < time:
+            if wait := await host_health.may_stop(coordinator, self.host, "kube-apiserver"):
+                return Wait(wait, 1.0)
+            coordinator.update_host(self.host, renew_before=time)
+        return wait_for_all([await host_health.with_keys(coordinator, self.host)], 1.0)

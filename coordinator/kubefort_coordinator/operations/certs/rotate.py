@@ -1,0 +1,152 @@
+"""Rotate: authorities, the service accounts' key or the one for encryption at rest are replaced, and nobody notices.
+
+Every control-plane host in turn accepts the new keys, then everybody uses them, then the old ones are dropped.
+"""
+
+from __future__ import annotations
+
+import msgspec
+from kubefort.errors import InvalidInput, Refused
+from kubefort.model.cluster import CONTROL_PLANE
+from kubefort.model.keys import SECRETS, STEPS, KeyStep
+from kubefort.model.operation import RotateArguments
+from kubefort.model.versions import parse
+
+from kubefort_coordinator.cluster import vip
+from kubefort_coordinator.context import Coordinator
+from kubefort_coordinator.desired.render import reaches
+from kubefort_coordinator.engine.operation import Kind
+from kubefort_coordinator.engine.phase import Phase
+from kubefort_coordinator.operations.certs.rotate_hosts import (
+    CompleteRotation,
+    FinishKeyStep,
+    RecordKeyStep,
+    TakeKeys,
+    TakeKeysOnWorkers,
+)
+from kubefort_coordinator.operations.certs.rotate_workloads import (
+    AwaitTokens,
+    ForgetAuthorities,
+    PublishAuthorities,
+    RenewTokens,
+    RestartPods,
+    SealSecrets,
+)
+from kubefort_coordinator.phases.objects import ApplyObjects
+from kubefort_coordinator.phases.shift_traffic import make_way, who_notices
+from kubefort_coordinator.state.records import Rotation
+
+PROJECTED_TOKENS = 21
+"""The minor from which on pods have tokens that end."""
+
+
+def phases(arguments: RotateArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
+    rotation = coordinator.records.need_cluster().rotation or _new(arguments, coordinator)
+    steps = STEPS[STEPS.index(rotation.begun) + 1 : STEPS.index(arguments.until) + 1]
+    return tuple(phase for step in steps for phase in _step(step, arguments, rotation, coordinator))
+
+
+def _step(step: KeyStep, arguments: RotateArguments, rotation: Rotation, coordinator: Coordinator) -> tuple[Phase, ...]:
+    planes = [host.name for host in coordinator.control_planes()]  # others than at the beginning, where it was resumed
+    hosts = sorted(planes, key=lambda name: rotation.hosts.index(name) if name in rotation.hosts else len(planes))
+    workers = tuple(host.name for host in coordinator.members() if host.role != CONTROL_PLANE)
+    api = "kubernetes" in rotation.keys
+    return (
+        *((AwaitTokens(seconds=arguments.tokens_s),) if step == "drop" and "service-account" in rotation.keys else ()),
+        *(phase for host in hosts for phase in (*make_way(coordinator, host), TakeKeys(host, step))),
+        *((TakeKeysOnWorkers(step=step, hosts=workers),) if api and workers else ()),
+        RecordKeyStep(step=step),
+        *((ApplyObjects(), PublishAuthorities()) if api else ()),
+        *(_after(step, arguments, rotation)),
+        CompleteRotation() if step == "drop" else FinishKeyStep(step=step),
+    )
+
+
+def _after(step: KeyStep, arguments: RotateArguments, rotation: Rotation) -> tuple[Phase, ...]:
+    """What is done once every host has taken the step, for those who are no host."""
+    if step == "accept":
+        return (RestartPods(),) if "kubernetes" in rotation.keys and arguments.pods == "restart" else ()
+    if step == "use":
+        return (
+            *((SealSecrets(),) if "encryption" in rotation.keys else ()),
+            *((RenewTokens(),) if "service-account" in rotation.keys else ()),
+        )
+    shown = {"kubernetes", "front-proxy"} & {*rotation.keys}
+    return (ForgetAuthorities(),) if shown else ()
+
+
+def _new(arguments: RotateArguments, coordinator: Coordinator) -> Rotation:
+    """The virtual IP's holder has its turn last: so the address moves only once."""
+    held = vip.holders(coordinator)
+    hosts = sorted((host.name for host in coordinator.control_planes()), key=lambda name: (name in held, name))
+    return Rotation(arguments.keys, tuple(hosts))
+
+
+def check(arguments: RotateArguments, coordinator: Coordinator) -> None:
+    """Raises where these keys cannot be replaced now."""
+    record = coordinator.records.need_whole_cluster()
+    if not arguments.keys or len({*arguments.keys}) != len(arguments.keys):
+        raise InvalidInput("no key is named, or one twice", f"there are {', '.join(SECRETS)}")
+    theirs = {*record.cluster.external_authorities, *(("etcd",) if record.cluster.external_etcd else ())}
+    if named := sorted(theirs.intersection(arguments.keys)):
+        raise Refused(
+            f"{', '.join(named)}: an external authority is not replaced from here", "name others: --authority"
+        )
+    if "encryption" in arguments.keys and not record.cluster.encryption_at_rest:
+        raise Refused("Secrets are not encrypted at rest in this cluster", "`encryptionAtRest` in cluster.yaml says so")
+    if "service-account" in arguments.keys and parse(record.cluster.kubernetes_version).minor < PROJECTED_TOKENS:
+        raise Refused(
+            f"in {record.cluster.kubernetes_version} pods have tokens that never end, and would lose the API",
+            f"upgrade to v1.{PROJECTED_TOKENS} or newer first",
+        )
+    if record.upgrade is not None and not record.upgrade.done:
+        raise Refused(f"the upgrade to {record.upgrade.new} is not finished", "see `kfctl upgrade status`")
+    half = [host.name for host in coordinator.records.hosts() if reaches(host, "prepared") and not host.joined]
+    if half:
+        raise Refused(f"{', '.join(half)} has not joined yet", "wait for that, or `kfctl reset` it")
+    _check_step(arguments, record.rotation)
+
+
+def _check_step(arguments: RotateArguments, rotation: Rotation | None) -> None:
+    if rotation is None:
+        return
+    if {*rotation.keys} != {*arguments.keys}:
+        raise Refused(f"{', '.join(rotation.keys)} is being replaced, which is not finished", "go on with that first")
+    if STEPS.index(arguments.until) <= STEPS.index(rotation.finished):
+        raise Refused(f"every host has taken the step {rotation.finished} already", "go on with --until use or drop")
+
+
+def begin(arguments: RotateArguments, coordinator: Coordinator) -> None:
+    record = coordinator.records.need_cluster()
+    if record.rotation is not None:
+        coordinator.update_cluster(rotation=msgspec.structs.replace(record.rotation, begun=record.rotation.finished))
+        return
+    for key in arguments.keys:
+        coordinator.pki.make_key(key, record.key_versions.get(key, 1) + 1, record.cluster.key_algorithm)
+    coordinator.update_cluster(rotation=_new(arguments, coordinator))
+
+
+def warnings(arguments: RotateArguments, coordinator: Coordinator) -> tuple[str, ...]:
+    """What the operator should know before."""
+    found = who_notices(coordinator)
+    if "kubernetes" in arguments.keys:
+        found.append(
+            "kubeconfigs that you gave away end with the old authority: stop at --until accept, hand out new ones "
+            "(`kfctl kubeconfig`), then go on"
+        )
+    if "service-account" in arguments.keys and arguments.tokens_s < RotateArguments(()).tokens_s:
+        found.append("pods that still have a token of the old key at `drop` lose the API until they get a new one")
+    return tuple(found)
+
+
+KIND = Kind(
+    name="rotate",
+    arguments=RotateArguments,
+    title=lambda arguments: f"Replace keys: {', '.join(arguments.keys)}",
+    hosts=lambda arguments: (),
+    phases=phases,
+    check=check,
+    begin=begin,
+    ended=vip.let_go,
+    warnings=warnings,
+)

@@ -1,0 +1,145 @@
+"""Phases in which hosts take up another version of the cluster's keys: accept it, use it, drop the one before.
+
+Each does nothing where no keys are replaced any more: then the rotation has ended, and only its journal lagged behind.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+from typing import ClassVar
+
+import msgspec
+from kubefort.kubeadm.run_modes import run_modes
+from kubefort.model.keys import STEPS, Key, KeyStep, restarted_for
+
+from kubefort_coordinator.cluster import host_health
+from kubefort_coordinator.context import Coordinator
+from kubefort_coordinator.desired.key_versions import taken
+from kubefort_coordinator.engine.phase import DONE, Outcome, Phase, Wait, listed, wait_for_all
+from kubefort_coordinator.operations.upgrade.node_phases import together
+from kubefort_coordinator.phases.restart import now
+
+POLL_S = 1.0
+
+WORDS: dict[KeyStep, str] = {
+    "accept": "accept the new keys beside the old ones",
+    "use": "use the new keys",
+    "drop": "accept the new keys only",
+}
+
+
+@dataclass(frozen=True)
+class TakeKeys(Phase):
+    """A control-plane host takes a step; done when all that reads the keys runs with them, and is well."""
+
+    step: KeyStep = "accept"
+    name: ClassVar[str] = "take-keys"
+
+    @property
+    def title(self) -> str:
+        return f"Let {self.host} {WORDS[self.step]}"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        rotation, host = coordinator.records.need_cluster().rotation, coordinator.records.need_host(self.host)
+        if rotation is None:
+            return DONE
+        if not taken(host, self.step):
+            stops = "etcd" if "etcd" in rotation.keys else "kube-apiserver"
+            if wait := await host_health.may_stop(coordinator, self.host, stops):
+                return Wait(wait, POLL_S)
+            _take(coordinator, self.host, self.step, rotation.keys)
+        return wait_for_all([await host_health.with_keys(coordinator, self.host)], POLL_S)
+
+
+def _take(coordinator: Coordinator, name: str, step: KeyStep, keys: Iterable[Key]) -> None:
+    """Bring a host to a step, and have everything restarted there that reads the keys only at its start."""
+    there = run_modes(coordinator.spec(name))
+    due = [component for component in restarted_for(keys) if component in there]
+    restarts = {**coordinator.records.need_host(name).restarts, **dict.fromkeys(due, now(coordinator))}
+    coordinator.update_host(name, key_step=step, restarts=restarts)
+
+
+@dataclass(frozen=True)
+class TakeKeysOnWorkers(Phase):
+    """All workers take a step at once: only kubelet starts again, and pods do not notice that."""
+
+    step: KeyStep = "accept"
+    hosts: tuple[str, ...] = ()
+    name: ClassVar[str] = "take-keys-on-workers"
+
+    @property
+    def title(self) -> str:
+        return f"Let {listed(self.hosts)} {WORDS[self.step]}"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        rotation = coordinator.records.need_cluster().rotation
+        if rotation is None:
+            return DONE
+        with coordinator.transaction():
+            for name in self.hosts:
+                if not taken(coordinator.records.need_host(name), self.step):
+                    _take(coordinator, name, self.step, rotation.keys)
+        return await together(host_health.with_keys(coordinator, name) for name in self.hosts)
+
+
+@dataclass(frozen=True)
+class RecordKeyStep(Phase):
+    """Every host has taken the step: who talks to all of them, and who joins, goes by it from now on."""
+
+    step: KeyStep = "accept"
+    name: ClassVar[str] = "record-key-step"
+
+    @property
+    def title(self) -> str:
+        return f"Record that all hosts {WORDS[self.step]}"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        rotation = coordinator.records.need_cluster().rotation
+        if rotation is not None and STEPS.index(rotation.done) < STEPS.index(self.step):
+            changed = msgspec.structs.replace(rotation, done=self.step, done_at=coordinator.clock())
+            with coordinator.transaction():
+                coordinator.update_cluster(rotation=changed)
+                for host in coordinator.records.hosts():  # those left have no keys yet: they wait to join
+                    coordinator.update_host(host.name, key_step=self.step)
+        return DONE
+
+
+@dataclass(frozen=True)
+class FinishKeyStep(Phase):
+    """Only from here on may another operation begin with the next step: no key is dropped that a Secret still needs."""
+
+    step: KeyStep = "accept"
+    name: ClassVar[str] = "finish-key-step"
+
+    @property
+    def title(self) -> str:
+        return f"Record that the step {self.step} is finished"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        rotation = coordinator.records.need_cluster().rotation
+        if rotation is not None and rotation.done == self.step:
+            coordinator.update_cluster(rotation=msgspec.structs.replace(rotation, finished=self.step))
+        return DONE
+
+
+@dataclass(frozen=True)
+class CompleteRotation(Phase):
+    """The new version is the one that counts; the old one is kept on the coordinator's disk, and nobody accepts it."""
+
+    name: ClassVar[str] = "complete-rotation"
+
+    @property
+    def title(self) -> str:
+        return "Record that the old keys are gone"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        record = coordinator.records.need_cluster()
+        if record.rotation is not None:
+            newer = {key: record.key_versions.get(key, 1) + 1 for key in record.rotation.keys}
+            with coordinator.transaction():
+                for host in coordinator.records.hosts():
+                    coordinator.update_host(host.name, key_step="")
+                coordinator.update_cluster(key_versions={**record.key_versions, **newer}, rotation=None)
+            coordinator.event("", "KeysReplaced", f"replaced: {', '.join(record.rotation.keys)}")
+        return DONE

@@ -1,0 +1,1 @@
+"""Snapshot, restore, rebuild and defragment etcd."""

@@ -1,0 +1,97 @@
+"""Restore: a cluster whose etcd lost its majority for good gets its data back, and its control planes one by one."""
+
+from __future__ import annotations
+
+import time
+
+from kubefort.errors import InvalidInput, Refused
+from kubefort.model.cluster import CONTROL_PLANE
+from kubefort.model.operation import RestoreArguments
+
+from kubefort_coordinator.context import Coordinator
+from kubefort_coordinator.desired.key_versions import versions
+from kubefort_coordinator.engine.operation import Kind
+from kubefort_coordinator.engine.phase import Phase
+from kubefort_coordinator.operations.etcd.restore_phases import NeedLostQuorum, RestoreEtcd, StopControlPlanes
+from kubefort_coordinator.operations.ha.store import need_alone
+from kubefort_coordinator.phases.control_plane import JoinEtcd, StartControlPlane, WaitForApiServer
+from kubefort_coordinator.phases.nodes import RegisterNodes, StartNodes
+from kubefort_coordinator.phases.objects import ApplyAddons, ApplyObjects
+
+
+def phases(arguments: RestoreArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
+    first = arguments.host
+    others = tuple(name for name in _planes(arguments, coordinator) if name != first)
+    return (
+        *(() if arguments.discard else (NeedLostQuorum(hosts=arguments.hosts),)),
+        StopControlPlanes(hosts=(first, *others)),
+        RestoreEtcd(first, snapshot=arguments.snapshot),
+        WaitForApiServer(first),
+        ApplyObjects(),
+        StartNodes(hosts=(first,)),
+        *(phase for host in others for phase in (JoinEtcd(host), StartControlPlane(host))),
+        *((StartNodes(hosts=others),) if others else ()),
+        ApplyAddons(),
+        RegisterNodes(hosts=arguments.hosts),
+    )
+
+
+def _planes(arguments: RestoreArguments, coordinator: Coordinator) -> list[str]:
+    hosts = [coordinator.records.host(name) for name in arguments.hosts]
+    return [host.name for host in hosts if host is not None and host.role == CONTROL_PLANE]
+
+
+def check(arguments: RestoreArguments, coordinator: Coordinator) -> None:
+    """Raises where there is nothing to restore from, or nobody to restore it on."""
+    coordinator.records.need_own_etcd()
+    need_alone(coordinator, "the restore would stop it")
+    coordinator.restore_tool()
+    if arguments.host not in _planes(arguments, coordinator):
+        raise InvalidInput(f"{arguments.host} is no control-plane host among those that take part", "see `kfctl nodes`")
+    away = [name for name in arguments.hosts if coordinator.observer.sight(name).connections <= 0]
+    if away:
+        raise Refused(f"the agent of {', '.join(away)} is not connected", "see `kfctl doctor`, or leave them out")
+    if not arguments.snapshot:
+        if coordinator.records.need_host(arguments.host).etcd is None:
+            raise Refused(f"{arguments.host} has no member of etcd", "name a snapshot: `kfctl etcd snapshot list`")
+    elif not coordinator.records.need_snapshot(arguments.snapshot).checked:
+        raise Refused(
+            f"{arguments.snapshot} could not be restored in a test",
+            f"run `kfctl etcd snapshot verify {arguments.snapshot}`, or choose another: `kfctl etcd snapshot list`",
+        )
+
+
+def warnings(arguments: RestoreArguments, coordinator: Coordinator) -> tuple[str, ...]:
+    """What the operator should know before."""
+    found = []
+    away = [host for host in coordinator.control_planes() if host.name not in arguments.hosts]
+    if away:
+        names = ", ".join(host.name for host in away)
+        found.append(f"{names}: keep them off until this is done, or they could go on as a cluster of their own")
+    if arguments.snapshot:
+        record, cluster = coordinator.records.need_snapshot(arguments.snapshot), coordinator.records.need_cluster()
+        version = cluster.cluster.kubernetes_version
+        taken = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(record.taken))
+        found.append(f"what was written after {taken} is lost")
+        if record.kubernetes_version != version:
+            found.append(f"the snapshot is of Kubernetes {record.kubernetes_version}, the hosts have {version}")
+        if cluster.cluster.encryption_at_rest and record.encryption not in versions(cluster, "encryption"):
+            found.append("Secrets in the snapshot cannot be read: the key that they need was replaced since")
+    return tuple(found)
+
+
+def begin(arguments: RestoreArguments, coordinator: Coordinator) -> None:
+    token = time.strftime("restored-%Y%m%dT%H%M%SZ", time.gmtime(coordinator.clock()))
+    coordinator.update_cluster(etcd_token=token)
+
+
+KIND = Kind(
+    name="etcd-restore",
+    arguments=RestoreArguments,
+    title=lambda arguments: f"Restore etcd from {arguments.snapshot or f'the data of {arguments.host}'}",
+    hosts=lambda arguments: arguments.hosts,
+    phases=phases,
+    check=check,
+    begin=begin,
+    warnings=warnings,
+)

@@ -1,0 +1,86 @@
+"""Copies of etcd's data: one more, one from the S3 store, or whether one is good."""
+
+from __future__ import annotations
+
+from kubefort.errors import Refused
+from kubefort.model.operation import (
+    DeleteSnapshotArguments,
+    FetchSnapshotArguments,
+    SnapshotArguments,
+    VerifySnapshotArguments,
+)
+
+from kubefort_coordinator.cluster import snapshots, snapshots_s3
+from kubefort_coordinator.context import Coordinator
+from kubefort_coordinator.engine.operation import Kind
+from kubefort_coordinator.phases.snapshots import DeleteSnapshot, FetchSnapshot, SaveSnapshot, VerifySnapshot, spread
+
+
+def check(arguments: SnapshotArguments, coordinator: Coordinator) -> None:
+    """Raises where there is nothing to copy, nothing to check a copy with, or the name is no good."""
+    coordinator.records.need_whole_cluster()
+    coordinator.restore_tool()
+    if arguments.name:
+        snapshots.check_name(arguments.name, coordinator)
+
+
+SAVE = Kind(
+    name="etcd-snapshot",
+    arguments=SnapshotArguments,
+    title=lambda arguments: f"Snapshot of etcd {arguments.name}".strip(),
+    hosts=lambda arguments: (),
+    phases=lambda arguments, coordinator: (
+        SaveSnapshot(snapshot=arguments.name, file=arguments.file),
+        *spread(coordinator),
+    ),
+    check=check,
+)
+
+VERIFY = Kind(
+    name="etcd-snapshot-verify",
+    arguments=VerifySnapshotArguments,
+    title=lambda arguments: f"Check of the snapshot {arguments.name}",
+    hosts=lambda arguments: (),
+    phases=lambda arguments, _: (VerifySnapshot(snapshot=arguments.name),),
+    check=lambda arguments, coordinator: _exists(arguments.name, coordinator),
+)
+
+
+async def _stored(arguments: FetchSnapshotArguments, coordinator: Coordinator) -> tuple[str, ...]:
+    return (
+        f"{snapshots_s3.bucket(coordinator)} has {', '.join(await snapshots_s3.stored(coordinator)) or 'no snapshot'}",
+    )
+
+
+FETCH = Kind(
+    name="etcd-snapshot-fetch",
+    arguments=FetchSnapshotArguments,
+    title=lambda arguments: f"Snapshot from the S3 store {arguments.name}".strip(),
+    hosts=lambda arguments: (),
+    phases=lambda arguments, _: (FetchSnapshot(snapshot=arguments.name),),
+    check=lambda arguments, coordinator: check(SnapshotArguments(), coordinator),
+    survey=_stored,
+)
+
+
+def _check_delete(arguments: DeleteSnapshotArguments, coordinator: Coordinator) -> None:
+    coordinator.records.need_cluster()
+    snapshots.check_syntax(arguments.name)
+    if arguments.name in snapshots.being_restored(coordinator):
+        raise Refused(
+            f"an unfinished restore needs the snapshot {arguments.name}", "finish it first: `kfctl operation list`"
+        )
+
+
+DELETE = Kind(
+    name="etcd-snapshot-delete",
+    arguments=DeleteSnapshotArguments,
+    title=lambda arguments: f"Delete the snapshot {arguments.name}",
+    hosts=lambda arguments: (),
+    phases=lambda arguments, _: (DeleteSnapshot(snapshot=arguments.name),),
+    check=_check_delete,
+)
+
+
+def _exists(name: str, coordinator: Coordinator) -> None:
+    coordinator.records.need_snapshot(name)

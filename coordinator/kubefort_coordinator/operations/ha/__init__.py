@@ -1,0 +1,1 @@
+"""Replicate the coordinator, and resolve differences after it was restored."""

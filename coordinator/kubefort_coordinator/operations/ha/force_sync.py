@@ -1,0 +1,46 @@
+"""Overrule: after the record was restored from a backup, a host that has changed since is led back to it."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import ClassVar
+
+from kubefort.errors import Refused
+from kubefort.model.operation import OverruleArguments
+
+from kubefort_coordinator.context import Coordinator
+from kubefort_coordinator.engine.operation import Kind
+from kubefort_coordinator.engine.phase import DONE, Outcome, Phase, Wait
+
+
+@dataclass(frozen=True)
+class Overrule(Phase):
+    """What the record says of the host is what counts."""
+
+    name: ClassVar[str] = "overrule"
+
+    @property
+    def title(self) -> str:
+        return f"Make {self.host} as the record says"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        coordinator.overrule(self.host)
+        wait = coordinator.unsettled(self.host)
+        return Wait(wait) if wait else DONE
+
+
+def check(arguments: OverruleArguments, coordinator: Coordinator) -> None:
+    """Raises Refused where the host follows the record already, or is not there."""
+    coordinator.records.need_host(arguments.host)
+    if not coordinator.strayed(arguments.host):
+        raise Refused(f"{arguments.host} is not connected, or follows the record already", "see `kfctl doctor`")
+
+
+KIND = Kind(
+    name="overrule",
+    arguments=OverruleArguments,
+    title=lambda arguments: f"Overrule {arguments.host}",
+    hosts=lambda arguments: (arguments.host,),
+    phases=lambda arguments, _: (Overrule(arguments.host),),
+    check=check,
+)

@@ -1,0 +1,59 @@
+"""Store: from one coordinator to one on each control-plane host, and back."""
+
+from __future__ import annotations
+
+from kubefort.errors import Refused
+from kubefort.model.cluster import StoreKind
+from kubefort.model.operation import StoreArguments
+
+from kubefort_coordinator.context import Coordinator
+from kubefort_coordinator.engine.operation import Kind
+from kubefort_coordinator.engine.phase import Phase
+from kubefort_coordinator.operations.ha.store_phases import MoveRecord, StartCoordinators
+
+
+def phases(to: StoreKind) -> tuple[Phase, ...]:
+    return (*((StartCoordinators(),) if to == "etcd" else ()), MoveRecord(to=to))
+
+
+def need_three(control_planes: int) -> None:
+    if control_planes < 3:
+        raise Refused(
+            f"store etcd needs three control-plane hosts, not {control_planes}: of fewer, none may fail",
+            "let more join, then `kfctl coordinator store etcd`",
+        )
+
+
+def need_alone(coordinator: Coordinator, why: str) -> None:
+    """Raises Refused where the record lies in etcd."""
+    if coordinator.store_kind == "etcd":
+        raise Refused(
+            f"not while the coordinators' record is in etcd: {why}",
+            "`kfctl coordinator store sqlite` before, and `kfctl coordinator store etcd` afterwards",
+        )
+
+
+def check(arguments: StoreArguments, coordinator: Coordinator) -> None:
+    coordinator.records.need_whole_cluster()
+    if arguments.to == "etcd":
+        planes, own = coordinator.control_planes("node"), coordinator.records.settings().address
+        need_three(len(planes))
+        if own not in [host.address for host in planes]:
+            raise Refused(f"the coordinator, at {own}, is on no control-plane host", "see `kfctl coordinator restore`")
+
+
+def begin(arguments: StoreArguments, coordinator: Coordinator) -> None:
+    """A record that was taken out of etcd by force, or restored, does not go on in the log that it had."""
+    if coordinator.store_kind == "sqlite" and arguments.to == "etcd":
+        coordinator.update_cluster(store_epoch=0)
+
+
+KIND = Kind(
+    name="store",
+    arguments=StoreArguments,
+    title=lambda arguments: f"Keep the coordinator's record in {arguments.to}",
+    hosts=lambda arguments: (),
+    phases=lambda arguments, _: phases(arguments.to),
+    check=check,
+    begin=begin,
+)

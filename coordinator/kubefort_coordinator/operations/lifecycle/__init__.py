@@ -1,0 +1,1 @@
+"""Bootstrap or adopt a cluster; join and reset hosts."""

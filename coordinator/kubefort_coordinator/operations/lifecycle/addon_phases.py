@@ -1,0 +1,101 @@
+"""The phase that ends `init` and `join`: wait until the add-ons run, and cluster DNS and Services respond."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import ClassVar
+
+from kubefort.errors import KubefortError
+from kubefort.model import health
+from kubefort.model.health import ADDONS_CHECK, Problem
+
+from kubefort_coordinator.cluster.health import cluster, hosts
+from kubefort_coordinator.cluster.health.addons import COREDNS
+from kubefort_coordinator.context import Coordinator
+from kubefort_coordinator.engine.phase import Done, Outcome, Phase, Wait, listed
+
+POLL_INTERVAL_S = 0.5
+
+TIMEOUTS_S = {
+    # Long enough for two more restarts of a container that failed only because it started too early.
+    health.ADDON_CRASH_LOOP: 40.0,
+    health.ADDON_CANNOT_START: 90.0,
+    health.ADDON_MISSING: 0.0,
+    # The scheduler needs a moment to notice that a node has become Ready.
+    health.ADDON_UNSCHEDULABLE: 20.0,
+    # Pods may be pulling images.
+    health.ADDON_NOT_READY: 300.0,
+    health.NOT_SUPPORTED: 0.0,
+    health.NO_SERVICE_ROUTE: 0.0,
+}
+"""Reason → seconds after which the phase stops waiting: it fails for an error, and continues for a warning."""
+ERROR_TIMEOUT_S, WARNING_TIMEOUT_S = 120.0, 20.0
+"""For all other reasons."""
+RESOLVED_S = 30.0
+"""A reason that was not seen for this long gets a new timer. Shorter gaps occur while a pod is crash-looping."""
+
+_FATAL = {health.ADDON_NOT_READY: True, health.ADDON_UNSCHEDULABLE: False}
+"""Reasons whose severity does not decide. Unschedulable pods may need a node that can only join after `init`."""
+
+
+@dataclass(frozen=True)
+class WaitForAddons(Phase):
+    """Check DNS and Services from each of `hosts`. With `joining`, ignore add-on pods that the one host does not need,
+    so that a broken node does not prevent its replacement from joining.
+
+    The timers start again whenever the operation is resumed.
+    """
+
+    hosts: tuple[str, ...] = ()
+    joining: bool = False
+    _seen: dict[str, tuple[float, float]] = field(default_factory=dict, compare=False)
+    _passed: set[str] = field(default_factory=set, compare=False)
+    name: ClassVar[str] = "wait-for-addons"
+    deadline: ClassVar[float] = 600.0
+
+    @property
+    def title(self) -> str:
+        return f"Wait for add-ons, cluster DNS and Services on {listed(self.hosts)}"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        ignored = {each.lower() for name in self.hosts[:1] for each in coordinator.spec(name).ignored_checks}
+        if ADDONS_CHECK.lower() in ignored:
+            return Done("add-ons, cluster DNS and Services were not checked; run `kfctl doctor`")
+        states = await cluster.check_addons(coordinator, self.hosts[0] if self.joining else "")
+        problems = [state.problem for state in states if state.problem]
+        if wait := self._wait(coordinator, problems):
+            return wait
+        remaining = [name for name in self.hosts if name not in self._passed]
+        if away := [name for name in remaining if not coordinator.observer.sight(name).connections]:
+            return Wait(f"the agent on {listed(away)} to connect", POLL_INTERVAL_S)
+        answers = await hosts.ask(coordinator, remaining)
+        if len(answers.answered) + len(answers.timed_out) + len(answers.unsupported) < len(remaining):
+            return Wait("an agent to reconnect", POLL_INTERVAL_S)
+        self._passed.update(name for name, answer in answers.answered.items() if not answer.checks)
+        failed = await cluster.weigh(coordinator, states, hosts.failed_checks(answers.answered))
+        if any(state.addon == COREDNS and state.ready == 0 and state.problem for state in states):
+            # CoreDNS is unschedulable, which is reported already.
+            failed = [each for each in failed if each.reason not in (health.DNS_TIMEOUT, health.DNS_FAILED)]
+        failed += hosts.unchecked(answers)
+        return self._wait(coordinator, failed) or Done("\n".join(map(_sentence, (*problems, *failed))))
+
+    def _wait(self, coordinator: Coordinator, problems: Sequence[Problem]) -> Wait | None:
+        """Return None if only warnings remain and their time is up. Raises KubefortError for such an error."""
+        now, waiting = coordinator.monotonic(), []
+        for problem in problems:
+            fatal = _FATAL.get(problem.reason, problem.severity == "error")
+            timeout = TIMEOUTS_S.get(problem.reason, ERROR_TIMEOUT_S if fatal else WARNING_TIMEOUT_S)
+            first, last = self._seen.get(problem.reason, (now, now))
+            first = first if now - last < RESOLVED_S else now
+            self._seen[problem.reason] = first, now
+            if now - first < timeout:
+                waiting.append(problem)
+            elif fatal:
+                skip = f"to continue without this check, add --ignore-preflight-errors={ADDONS_CHECK} when you resume"
+                raise KubefortError(_sentence(problem), f"{problem.command}\n{skip}")
+        return Wait(f"the cluster to be healthy: {_sentence(waiting[0])}", POLL_INTERVAL_S) if waiting else None
+
+
+def _sentence(problem: Problem) -> str:
+    return f"[{problem.reason}] {problem.message}" + (f" ({problem.detail})" if problem.detail else "")

@@ -1,0 +1,62 @@
+"""Adopt: a cluster that kubeadm made becomes ours, with its authorities, its data, and the pods that it runs."""
+
+from __future__ import annotations
+
+from kubefort.errors import InvalidInput, Refused
+from kubefort.model.operation import AdoptArguments
+from kubefort.system.paths import PKI
+
+from kubefort_coordinator.context import Coordinator
+from kubefort_coordinator.desired.render import reaches
+from kubefort_coordinator.engine.operation import Kind
+from kubefort_coordinator.engine.phase import Phase
+from kubefort_coordinator.operations.lifecycle import bootstrap
+from kubefort_coordinator.operations.lifecycle.adopt_phases import CompareHosts, NoteOrigin, TakeOver
+from kubefort_coordinator.phases.hosts import Preflight, WaitForHosts
+from kubefort_coordinator.phases.nodes import CompleteBootstrap
+from kubefort_coordinator.phases.snapshots import SaveSnapshot
+
+
+def phases(arguments: AdoptArguments, _: Coordinator) -> tuple[Phase, ...]:
+    hosts = tuple(each.name for each in bootstrap.entries(arguments))
+    return (
+        WaitForHosts(hosts=hosts),
+        NoteOrigin(hosts=hosts, cgroup_driver=arguments.cgroup_driver),
+        Preflight(hosts=hosts),
+        CompareHosts(hosts=hosts),
+        *((SaveSnapshot(), *map(TakeOver, hosts), CompleteBootstrap()) if arguments.proceed else ()),
+    )
+
+
+def check(arguments: AdoptArguments, coordinator: Coordinator) -> None:
+    """Raises where the settings make no sense, or are others than hosts run with already."""
+    record, hosts = coordinator.records.cluster(), coordinator.records.hosts()
+    taken = [host for host in hosts if reaches(host, "prepared") and not coordinator.is_paused(host.name)]
+    if record is not None and (record.bootstrapped or not all(host.adopted for host in taken)):
+        raise Refused("this coordinator has a cluster already", "see `kfctl status`")
+    if record is not None and taken and record.cluster != arguments.cluster:
+        raise Refused(
+            f"{', '.join(host.name for host in taken)}: taken over already, with other settings",
+            "finish with those (`kfctl operation resume`), then change them with `kfctl apply`",
+        )
+    bootstrap.check_settings(arguments, coordinator)
+    coordinator.bundles.restore_tool(arguments.cluster.kubernetes_version)
+
+
+def begin(arguments: AdoptArguments, coordinator: Coordinator) -> None:
+    try:
+        coordinator.pki.take("pki/sa.key", (PKI / "sa.key").read_text())
+    except OSError as error:
+        raise InvalidInput(f"{error.filename}: {error.strerror}", "type it on a control-plane host") from error
+    bootstrap.begin(arguments, coordinator)
+
+
+KIND = Kind(
+    name="adopt",
+    arguments=AdoptArguments,
+    title=lambda arguments: f"{'Adopt' if arguments.proceed else 'Plan the adoption of'} {arguments.cluster.name}",
+    hosts=bootstrap.KIND.hosts,
+    phases=phases,
+    check=check,
+    begin=begin,
+)

@@ -1,0 +1,99 @@
+"""Phases by which nodes that kubeadm made become hosts of ours."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import ClassVar
+
+from kubefort.errors import Refused
+from kubefort.model.cluster import CONTROL_PLANE
+from kubefort.model.spec import LOOKING, REPLACED, EtcdMembership
+
+from kubefort_coordinator.cluster import health_gates
+from kubefort_coordinator.cluster.etcd_members import peer_url
+from kubefort_coordinator.context import Coordinator
+from kubefort_coordinator.engine.phase import DONE, Done, Outcome, Phase, Wait
+from kubefort_coordinator.operations.upgrade.node_phases import POLL_S, steady
+from kubefort_coordinator.state.records import Before
+
+UNDECIDED_S = 3650 * 86400.0
+"""Hosts stay paused until somebody has read the plan, however long that takes."""
+
+
+@dataclass(frozen=True)
+class NoteOrigin(Phase):
+    """Hosts are told that they are nodes already. Pods do not survive another cgroup driver, so that must be ours."""
+
+    hosts: tuple[str, ...] = ()
+    cgroup_driver: str = ""
+    name: ClassVar[str] = "note-origin"
+
+    @property
+    def title(self) -> str:
+        return "Tell the hosts that they are nodes already"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        with coordinator.transaction():
+            for name in self.hosts:
+                version = coordinator.records.need_host(name).facts.cgroup_version
+                ours = "cgroupfs" if version == 1 else "systemd"
+                if ours != self.cgroup_driver:
+                    raise Refused(
+                        f"the kubelets use {self.cgroup_driver}, and with cgroup v{version} of {name} ours use {ours}",
+                        'change that first: kubernetes.io, "Configuring a cgroup driver"',
+                    )
+                coordinator.update_host(name, adopted=True)
+        return DONE
+
+
+@dataclass(frozen=True)
+class CompareHosts(Phase):
+    """Hosts get the whole spec of a node, but are paused: they say what differs, and change nothing."""
+
+    hosts: tuple[str, ...] = ()
+    name: ClassVar[str] = "compare-hosts"
+
+    @property
+    def title(self) -> str:
+        return "Let the hosts find out what would change"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        hosts = [coordinator.records.need_host(name) for name in self.hosts]
+        external = coordinator.records.need_cluster().cluster.external_etcd
+        members = [host for host in hosts if host.role == CONTROL_PLANE and not external]
+        membership = EtcdMembership(tuple((host.name, peer_url(host)) for host in members), "existing")
+        with coordinator.transaction():
+            for host in hosts:
+                if host.stage == "enrolled":
+                    etcd, until = membership if host in members else None, coordinator.clock() + UNDECIDED_S
+                    coordinator.update_host(host.name, stage="node", etcd=etcd, paused_until=until)
+        restarted = []
+        for name in self.hosts:
+            status = coordinator.observer.sight(name).status
+            old = status is None or status.observed_generation < coordinator.spec(name).generation
+            if status is None or old or any(LOOKING in line for line in status.pending):
+                return Wait(f"{name} to compare")
+            restarted += [f"{name}: {line}" for line in status.pending if REPLACED in line]
+        return Done("\n".join(restarted))
+
+
+@dataclass(frozen=True)
+class TakeOver(Phase):
+    """A host's agent makes it as its spec says, while etcd is whole; done when it is well."""
+
+    name: ClassVar[str] = "take-over"
+    deadline: ClassVar[float] = 1800.0
+
+    @property
+    def title(self) -> str:
+        return f"Take {self.host} over"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        if coordinator.is_paused(self.host):
+            if wait := await health_gates.etcd(coordinator, Before()):
+                return Wait(wait, 2.0)
+            coordinator.update_host(self.host, paused_until=0.0)
+        if wait := await steady(coordinator, self.host, coordinator.records.need_cluster().cluster.kubernetes_version):
+            return Wait(wait, POLL_S)
+        coordinator.update_host(self.host, joined=True)
+        return DONE

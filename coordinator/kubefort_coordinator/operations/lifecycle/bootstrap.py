@@ -1,0 +1,144 @@
+"""Bootstrap: from hosts that joined to a cluster."""
+
+from __future__ import annotations
+
+import contextlib
+
+import msgspec
+from kubefort.config.validation import validate
+from kubefort.errors import InvalidInput, Refused, Unavailable
+from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS, components_of
+from kubefort.model.cluster import CONTROL_PLANE, WORKER, HostEntry
+from kubefort.model.operation import BootstrapArguments
+from kubefort.model.removed_flags import unknown
+from kubefort.model.spec import VipKey
+
+from kubefort_coordinator.context import Coordinator
+from kubefort_coordinator.desired.load_balancers import need_image
+from kubefort_coordinator.desired.render import reaches
+from kubefort_coordinator.engine.operation import Kind
+from kubefort_coordinator.engine.phase import Phase
+from kubefort_coordinator.operations.ha import store
+from kubefort_coordinator.operations.lifecycle.addon_phases import WaitForAddons
+from kubefort_coordinator.phases.control_plane import StartControlPlane, StartFirstControlPlane, WaitForApiServer
+from kubefort_coordinator.phases.hosts import Preflight, PrepareHosts, WaitForHosts
+from kubefort_coordinator.phases.nodes import CompleteBootstrap, RegisterNodes, StartNodes
+from kubefort_coordinator.phases.objects import ApplyAddons, ApplyObjects, ApplyPodNetwork
+from kubefort_coordinator.pki import external_ca
+from kubefort_coordinator.state.records import ClusterRecord
+
+NEEDED = ("kubelet", *CONTROL_PLANE_COMPONENTS, "kube-proxy", "coredns", "pause")
+
+
+def entries(arguments: BootstrapArguments) -> tuple[HostEntry, ...]:
+    """All expected hosts, the first one first."""
+    first = next((each for each in arguments.hosts if each.name == arguments.first), None)
+    others = tuple(each for each in arguments.hosts if each.name != arguments.first)
+    return (first or HostEntry(arguments.first, CONTROL_PLANE), *others)
+
+
+def phases(arguments: BootstrapArguments, _: Coordinator) -> tuple[Phase, ...]:
+    expected = entries(arguments)
+    everybody = tuple(each.name for each in expected)
+    first = arguments.first
+    others = tuple(each.name for each in expected if each.role == CONTROL_PLANE and each.name != first)
+    workers = tuple(each.name for each in expected if each.role == WORKER)
+    return (
+        WaitForHosts(hosts=everybody),
+        Preflight(hosts=everybody),
+        PrepareHosts(hosts=everybody, needed=(first,)),
+        StartFirstControlPlane(first, others=others),
+        *((PrepareHosts(hosts=(*others, *workers)),) if others or workers else ()),
+        WaitForApiServer(first),
+        *(StartControlPlane(host) for host in others),
+        ApplyObjects(),
+        StartNodes(hosts=(first, *workers)),
+        ApplyAddons(),
+        *((ApplyPodNetwork(manifests=arguments.manifests),) if arguments.manifests else ()),
+        *((StartNodes(hosts=others),) if others else ()),
+        RegisterNodes(hosts=everybody),
+        *((ApplyObjects(),) if others else ()),
+        WaitForAddons(hosts=everybody),
+        CompleteBootstrap(),
+        *(store.phases("etcd") if arguments.cluster.store == "etcd" else ()),
+    )
+
+
+def check(arguments: BootstrapArguments, coordinator: Coordinator) -> None:
+    """Raises Refused where hosts already run a cluster, or no bundle has its version."""
+    used = [each.name for each in coordinator.records.hosts() if reaches(each, "etcd")]
+    if used:
+        raise Refused(
+            f"there is a cluster already on {', '.join(used)}",
+            "go on with `kfctl operation resume`, or remove it with `kfctl reset` on each host",
+        )
+    check_settings(arguments, coordinator)
+
+
+def check_settings(arguments: BootstrapArguments, coordinator: Coordinator) -> None:
+    """Raises where they make no sense, or the bundle lacks something for them."""
+    if entries(arguments)[0].role != CONTROL_PLANE:
+        raise Refused(
+            f"{arguments.first} is the first host and must be a control plane", "change its role in cluster.yaml"
+        )
+    problems = [each for each in validate(arguments.cluster, entries(arguments)) if each.severity == "error"]
+    if problems:
+        raise InvalidInput("; ".join(map(str, problems)), "mend cluster.yaml and check it: `kfctl config validate`")
+    if len(arguments.manifests) != len(arguments.cluster.pod_network_manifests):
+        raise InvalidInput("the manifests of the pod network did not come along", "type `kfctl init` again")
+    if arguments.cluster.store == "etcd":
+        store.need_three(sum(each.role == CONTROL_PLANE for each in entries(arguments)))
+    for given in arguments.cluster.authorities.values():
+        external_ca.read(given)
+    version = arguments.cluster.kubernetes_version
+    if gone := unknown(arguments.cluster, version):
+        raise InvalidInput(f"{version} does not know {', '.join(gone)}", "take it out of cluster.yaml")
+    artifacts = coordinator.bundles.artifacts(version)
+    found = {each.name for each in artifacts if each.kind == "image" or each.name not in components_of(CONTROL_PLANE)}
+    missing = [name for name in NEEDED if name not in found]
+    if missing:
+        raise Refused(f"the bundle of {version} lacks {', '.join(missing)}", "make it again with `kfctl bundle create`")
+    need_image(arguments.cluster, artifacts)
+    modes = {name: {arguments.cluster.component(name).run_mode} for name in components_of(CONTROL_PLANE)}
+    for name, mode in (each for entry in arguments.hosts for each in entry.run_modes.items()):
+        modes[name].add(mode)
+    coordinator.bundles.need_programs(version, [name for name, some in modes.items() if "systemd" in some])
+
+
+def begin(arguments: BootstrapArguments, coordinator: Coordinator) -> None:
+    given = {name: external_ca.read(each) for name, each in arguments.cluster.authorities.items()}
+    coordinator.pki.make_cluster(arguments.cluster.key_algorithm, given)
+    keys = (VipKey(1, coordinator.pki.ensure_vip_key(1)),) if arguments.cluster.vip else ()
+    coordinator.records.put_cluster(
+        ClusterRecord(
+            cluster=arguments.cluster,
+            first=arguments.first,
+            expected=entries(arguments),
+            ignored_checks=arguments.ignored_checks,
+            vip_keys=keys,
+            vip_rotated=coordinator.clock(),
+        )
+    )
+    if arguments.cluster.external_authorities:
+        for client in (coordinator.kubernetes, coordinator.etcd):
+            with contextlib.suppress(Unavailable):  # its own requests are among the first
+                client()
+    for host in coordinator.records.hosts():
+        entry = next((each for each in entries(arguments) if each.name == host.name), None)
+        if entry is not None:
+            coordinator.records.put_host(
+                msgspec.structs.replace(
+                    host, role=entry.role, labels=entry.labels, taints=entry.taints, run_modes=entry.run_modes
+                )
+            )
+
+
+KIND = Kind(
+    name="bootstrap",
+    arguments=BootstrapArguments,
+    title=lambda arguments: f"Bootstrap {arguments.cluster.name} ({arguments.cluster.kubernetes_version})",
+    hosts=lambda arguments: tuple(each.name for each in entries(arguments)),
+    phases=phases,
+    check=check,
+    begin=begin,
+)

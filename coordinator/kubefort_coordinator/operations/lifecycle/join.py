@@ -1,0 +1,52 @@
+"""Join: one host becomes a member of a running cluster."""
+
+from __future__ import annotations
+
+from kubefort.model.cluster import CONTROL_PLANE
+from kubefort.model.operation import JoinArguments
+
+from kubefort_coordinator.context import Coordinator
+from kubefort_coordinator.engine.operation import Kind
+from kubefort_coordinator.engine.phase import Phase
+from kubefort_coordinator.operations.lifecycle.addon_phases import WaitForAddons
+from kubefort_coordinator.phases.control_plane import JoinEtcd, StartControlPlane
+from kubefort_coordinator.phases.hosts import Preflight, PrepareHosts
+from kubefort_coordinator.phases.nodes import RegisterNode, RegisterNodes, StartNodes
+from kubefort_coordinator.phases.objects import ApplyObjects
+
+
+def phases(arguments: JoinArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
+    host = arguments.host
+    if coordinator.records.need_host(host).role == CONTROL_PLANE:
+        member = () if coordinator.records.need_cluster().cluster.external_etcd else (JoinEtcd(host),)
+        start: tuple[Phase, ...] = (RegisterNode(host), *member, StartControlPlane(host))
+        finish: tuple[Phase, ...] = (ApplyObjects(),)
+    else:
+        start, finish = (), ()
+    return (
+        Preflight(hosts=(host,)),
+        PrepareHosts(hosts=(host,)),
+        *start,
+        StartNodes(hosts=(host,)),
+        RegisterNodes(hosts=(host,)),
+        *finish,
+        WaitForAddons(hosts=(host,), joining=True),
+    )
+
+
+def check(arguments: JoinArguments, coordinator: Coordinator) -> None:
+    """Raises Refused where there is nobody to join."""
+    coordinator.records.need_host(arguments.host)
+    running = [each.state.kind for each in coordinator.records.operations() if each.state.status == "running"]
+    if "bootstrap" not in running:
+        coordinator.records.need_whole_cluster()
+
+
+KIND = Kind(
+    name="join",
+    arguments=JoinArguments,
+    title=lambda arguments: f"Join {arguments.host}",
+    hosts=lambda arguments: (arguments.host,),
+    phases=phases,
+    check=check,
+)

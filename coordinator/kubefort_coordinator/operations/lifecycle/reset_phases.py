@@ -1,0 +1,179 @@
+"""Phases by which a host leaves the cluster."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import ClassVar
+
+import msgspec
+from kubefort.errors import Refused
+from kubefort.model.cluster import CONTROL_PLANE
+from kubefort.model.operation import DrainSettings
+
+from kubefort_coordinator.clients.etcd.quorum import may_remove, without_quorum
+from kubefort_coordinator.cluster import cordon, snapshots
+from kubefort_coordinator.cluster.etcd_members import member_of, stop_leading, views
+from kubefort_coordinator.context import Coordinator
+from kubefort_coordinator.desired.render import reaches
+from kubefort_coordinator.engine.phase import DONE, Outcome, Phase, Wait
+from kubefort_coordinator.phases.drain import POLL_S
+from kubefort_coordinator.phases.shift_traffic import LeaveVirtualIP
+from kubefort_coordinator.state.records import HostRecord, Marks
+
+FORCE = "let another control plane join first, or accept that: `kfctl reset {} --force`"
+
+
+GONE_S = 15.0
+"""A host of which nothing was heard for so long is not waited for; an agent dials again within 10 seconds."""
+
+
+@dataclass(frozen=True)
+class EmptyHost(Phase):
+    """Move the host's pods. Where it is gone, Kubernetes does so when the node is deleted."""
+
+    settings: DrainSettings = field(default_factory=DrainSettings)
+    force: bool = False
+    name: ClassVar[str] = "empty-host"
+    deadline: ClassVar[float] = 86400.0
+
+    @property
+    def title(self) -> str:
+        return f"Move the pods of {self.host} to other nodes"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        host = coordinator.records.host(self.host)
+        if host is None or not host.joined or (self.force and coordinator.observer.silence(self.host) > GONE_S):
+            return DONE
+        await cordon.hold(coordinator, self.host)
+        wait = await cordon.empty(coordinator, self.host, self.settings)
+        return Wait(wait, POLL_S) if wait else DONE
+
+
+@dataclass(frozen=True)
+class LeaveEtcd(Phase):
+    """Take the host's etcd member out, where the rest then still holds the cluster; done when the rest does."""
+
+    force: bool = False
+    name: ClassVar[str] = "leave-etcd"
+    alone: ClassVar[bool] = True
+
+    @property
+    def title(self) -> str:
+        return f"Take {self.host} out of etcd"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        host = coordinator.records.host(self.host)
+        others = [each for each in coordinator.control_planes("etcd") if each.name != self.host]
+        if host is None or (host.etcd is None and not (others and _may_have_member(coordinator, host))):
+            return DONE
+        if not others:
+            left = [each.name for each in coordinator.members() if each.name != self.host]
+            if left and not self.force:
+                raise Refused(
+                    f"{self.host} has the last member of etcd: without it the cluster is gone",
+                    f"reset {', '.join(left)} first, or use --force",
+                )
+            return DONE
+        async with coordinator.etcd(*others) as etcd:
+            members = await etcd.members()
+            own, seen = member_of(members, host), await views(etcd, members)
+            if own is not None:
+                obstacle = may_remove(seen, own.id, self.force)
+                if obstacle:
+                    hopeless = may_remove(seen, own.id, forced=True)
+                    raise Refused(obstacle, "mend the others: `kfctl doctor`" if hopeless else FORCE.format(self.host))
+                # Its API server answers nobody without its member.
+                outcome = await LeaveVirtualIP(self.host).run(coordinator)
+                if isinstance(outcome, Wait) and not self.force:
+                    return outcome
+                await stop_leading(coordinator, etcd, own, seen)
+                await etcd.remove(own.id)
+                seen = await views(etcd, [member for member in await etcd.members() if member.id != own.id])
+        lost = without_quorum(seen)
+        return Wait(f"etcd to go on without {self.host} ({lost})", 1.0) if lost else DONE
+
+
+def _may_have_member(coordinator: Coordinator, host: HostRecord) -> bool:
+    """Whether etcd may list a member of a host that has none by its record: one of its earlier life, or a learner that
+    a join added right before it ended."""
+    return host.role == CONTROL_PLANE and coordinator.records.need_cluster().bootstrapped
+
+
+@dataclass(frozen=True)
+class ClearHost(Phase):
+    """Remove everything of ours from the host; with `force`, one that is gone for good is forgotten as it is."""
+
+    force: bool = False
+    name: ClassVar[str] = "clear-host"
+
+    @property
+    def title(self) -> str:
+        return f"Clear {self.host}"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        host = coordinator.records.host(self.host)
+        if host is None:
+            return DONE
+        if not self.force or coordinator.observer.silence(self.host) <= GONE_S:  # a dead host deletes nothing
+            await snapshots.collect(coordinator, host)
+        coordinator.update_host(self.host, stage="absent", paused_until=0.0)
+        wait = coordinator.unsettled(self.host)
+        sight = coordinator.observer.sight(self.host)
+        if wait and self.force and coordinator.observer.silence(self.host) > GONE_S:
+            return DONE
+        if wait and not sight.connections:
+            wait += "; where it is gone for good: `kfctl reset --force`"
+        return Wait(wait) if wait else DONE
+
+
+@dataclass(frozen=True)
+class DeleteNode(Phase):
+    """Delete the Node object."""
+
+    name: ClassVar[str] = "delete-node"
+
+    @property
+    def title(self) -> str:
+        return f"Delete node {self.host}"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        if any(reaches(each, "control-plane") for each in coordinator.control_planes() if each.name != self.host):
+            await coordinator.kubernetes().delete_node(self.host)
+        return DONE
+
+
+@dataclass(frozen=True)
+class ForgetHost(Phase):
+    """Forget the host and what it may show; with the last one, the cluster.
+
+    Its labels and taints are for itself, should it come back, or for its `successor`.
+    """
+
+    successor: str = ""
+    name: ClassVar[str] = "forget-host"
+
+    @property
+    def title(self) -> str:
+        return f"Forget {self.host}"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        with coordinator.transaction():
+            host = coordinator.records.host(self.host)
+            if host is not None:
+                self._keep_marks(coordinator, host)
+                coordinator.records.delete_host(self.host)
+                coordinator.event(self.host, "HostRemoved", f"{self.host} was removed")
+            if not coordinator.records.hosts():
+                coordinator.records.delete_cluster()
+        if coordinator.records.cluster() is None:
+            coordinator.pki.retire_cluster()
+        coordinator.observer.forget(self.host)
+        return DONE
+
+    def _keep_marks(self, coordinator: Coordinator, host: HostRecord) -> None:
+        record, heir = coordinator.records.cluster(), self.successor or self.host
+        if record is None:
+            return
+        left = {name: marks for name, marks in record.marks.items() if name != heir}
+        record, marks = msgspec.structs.replace(record, marks=left), Marks(host.labels, host.taints)
+        coordinator.update_cluster(marks=left if record.marks_of(heir) == marks else {**left, heir: marks})

@@ -1,0 +1,35 @@
+"""Cordon, uncordon and drain a node, because an operator says so."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from kubefort.errors import Refused
+from kubefort.model.operation import NodeArguments
+
+from kubefort_coordinator.context import Coordinator
+from kubefort_coordinator.engine.operation import Kind
+from kubefort_coordinator.engine.phase import Phase
+from kubefort_coordinator.phases.drain import CordonNode, DrainNode, UncordonNode
+
+
+def need_node(name: str, coordinator: Coordinator) -> None:
+    """Raises Refused where the host is no node."""
+    if not coordinator.records.need_host(name).joined:
+        raise Refused(f"{name} is no node of the cluster yet", "see `kfctl nodes`")
+
+
+def _kind(name: str, phase: Callable[[NodeArguments], Phase]) -> Kind:
+    return Kind(
+        name=name,
+        arguments=NodeArguments,
+        title=lambda arguments: f"{name.capitalize()} {arguments.host}",
+        hosts=lambda arguments: (arguments.host,),
+        phases=lambda arguments, _: (phase(arguments),),
+        check=lambda arguments, coordinator: need_node(arguments.host, coordinator),
+    )
+
+
+CORDON = _kind("cordon", lambda arguments: CordonNode(arguments.host))
+DRAIN = _kind("drain", lambda arguments: DrainNode(arguments.host, arguments.drain))
+UNCORDON = _kind("uncordon", lambda arguments: UncordonNode(arguments.host))

@@ -1,0 +1,99 @@
+"""Convert: components change how they run, on a live cluster, one control-plane host at a time."""
+
+from __future__ import annotations
+
+from kubefort.config.validation import validate
+from kubefort.errors import InvalidInput, Refused
+from kubefort.kubeadm.names import PROXY, components_of
+from kubefort.model.cluster import CONTROL_PLANE
+from kubefort.model.operation import ConvertArguments
+
+from kubefort_coordinator.cluster import vip
+from kubefort_coordinator.context import Coordinator
+from kubefort_coordinator.desired.render import with_run_modes
+from kubefort_coordinator.engine.operation import Kind
+from kubefort_coordinator.engine.phase import Phase
+from kubefort_coordinator.operations.reconfigure.convert_phases import Convert, RecordRunModes
+from kubefort_coordinator.operations.reconfigure.kube_proxy_phases import ConvertProxy
+from kubefort_coordinator.phases.objects import ApplyAddons
+from kubefort_coordinator.phases.shift_traffic import make_way
+
+SERVING = frozenset({"etcd", "kube-apiserver"})
+"""A host on which one of these stops answers no request of the API's."""
+
+
+ORDER = ("kube-apiserver", "etcd", "kube-controller-manager", "kube-scheduler")
+"""The API server first: connections that outlive the move of the virtual IP end with it, in good order, and no request
+of theirs meets an API server whose etcd is away."""
+
+
+def phases(arguments: ConvertArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
+    return (
+        *((ApplyAddons(),) if PROXY in arguments.components else ()),  # a DaemonSet of before knows no node to keep off
+        *(phase for host in arguments.hosts for phase in _one(arguments, coordinator, host)),
+        *((RecordRunModes(components=_ordered(arguments), to=arguments.to),) if arguments.whole else ()),
+    )
+
+
+def _one(arguments: ConvertArguments, coordinator: Coordinator, host: str) -> tuple[Phase, ...]:
+    """The phases of one host."""
+    there = components_of(coordinator.records.need_host(host).role)
+    chosen = [name for name in _ordered(arguments) if name in there]
+    serving = tuple(name for name in chosen if name in SERVING)
+    controllers = tuple(name for name in chosen if name not in (*SERVING, PROXY))
+    return (
+        *(make_way(coordinator, host) if serving else ()),
+        *(Convert(host, together, arguments.to) for together in (serving, controllers) if together),
+        *((ConvertProxy(host, arguments.to),) if PROXY in chosen else ()),
+    )
+
+
+def _ordered(arguments: ConvertArguments) -> tuple[str, ...]:
+    return tuple(name for name in (*ORDER, PROXY) if name in arguments.components)
+
+
+def check(arguments: ConvertArguments, coordinator: Coordinator) -> None:
+    """Raises where there is nothing to convert, or the bundle lacks what the run mode needs."""
+    known = components_of(CONTROL_PLANE)
+    unknown = [name for name in arguments.components if name not in known]
+    if unknown:
+        raise InvalidInput(
+            f"{', '.join(unknown)} cannot be converted: kubelet is a service always, CoreDNS is a Deployment",
+            f"convert some of {', '.join(known)}",
+        )
+    if not arguments.components or not arguments.hosts:
+        raise InvalidInput("nothing is named that could be converted", "name a component and a host")
+    record = coordinator.records.need_whole_cluster()
+    if "etcd" in arguments.components:
+        coordinator.records.need_own_etcd()
+    running = [host.name for host in coordinator.members() if {*arguments.components} & {*components_of(host.role)}]
+    strangers = [name for name in arguments.hosts if name not in running]
+    if strangers:
+        raise Refused(
+            f"{', '.join(strangers)}: no host of this cluster that runs {', '.join(arguments.components)}",
+            f"there are {', '.join(running)}",
+        )
+    if arguments.whole and set(running) - set(arguments.hosts):
+        raise Refused(f"{', '.join(sorted(set(running) - set(arguments.hosts)))} joined meanwhile", "try again")
+    wanted = with_run_modes(record.cluster, dict.fromkeys(arguments.components, arguments.to))
+    if problems := [str(each) for each in validate(wanted) if each.severity == "error"]:
+        raise InvalidInput("; ".join(problems), "mend that first, or take another run mode")
+    coordinator.need_agents(*arguments.hosts)
+    if arguments.to == "systemd":
+        coordinator.bundles.need_programs(record.cluster.kubernetes_version, arguments.components)
+
+
+def title(arguments: ConvertArguments) -> str:
+    where = "" if arguments.whole else f" on {', '.join(arguments.hosts)}"
+    return f"Convert {', '.join(arguments.components)} to {arguments.to}{where}"
+
+
+KIND = Kind(
+    name="convert",
+    arguments=ConvertArguments,
+    title=title,
+    hosts=lambda arguments: arguments.hosts,
+    phases=phases,
+    check=check,
+    ended=vip.let_go,
+)

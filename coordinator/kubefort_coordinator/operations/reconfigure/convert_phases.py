@@ -1,0 +1,75 @@
+"""Phases that change how a host runs its components."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import ClassVar
+
+import msgspec
+from kubefort.model.cluster import RunMode
+
+from kubefort_coordinator.cluster import host_health
+from kubefort_coordinator.context import Coordinator
+from kubefort_coordinator.desired.render import run_modes, with_run_modes
+from kubefort_coordinator.engine.phase import DONE, Outcome, Phase, Wait, wait_for_all
+from kubefort_coordinator.phases.control_plane import POLL_S
+
+
+@dataclass(frozen=True)
+class Convert(Phase):
+    """Components of one host run in another mode, and are healthy in it. etcd keeps its data and its member id."""
+
+    components: tuple[str, ...] = ()
+    to: RunMode = "static-pod"
+    name: ClassVar[str] = "convert"
+    deadline: ClassVar[float] = 600.0
+    alone: ClassVar[bool] = True
+
+    @property
+    def title(self) -> str:
+        return f"Run {' and '.join(self.components)} of {self.host} as {self.to}"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        host = coordinator.records.need_host(self.host)
+        now = run_modes(coordinator.records.need_cluster().cluster, host)
+        changing = {name: self.to for name in self.components if now[name] != self.to}
+        for name in changing:
+            if obstacle := await host_health.may_stop(coordinator, self.host, name):
+                return Wait(obstacle, POLL_S * 3)
+        coordinator.update_host(self.host, run_modes={**host.run_modes, **changing})
+        return wait_for_all(
+            [await host_health.started(coordinator, self.host, name) for name in self.components], POLL_S * 3
+        )
+
+
+@dataclass(frozen=True)
+class RecordRunModes(Phase):
+    """What all hosts do now is the cluster's setting: further hosts do the same.
+
+    A host that joined meanwhile was not converted, and is not by this either: all its components would stop at once.
+    """
+
+    components: tuple[str, ...] = ()
+    to: RunMode = "static-pod"
+    name: ClassVar[str] = "record-run-modes"
+
+    @property
+    def title(self) -> str:
+        return f"Record that {', '.join(self.components)} run as {self.to}"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        record_run_modes(coordinator, dict.fromkeys(self.components, self.to))
+        return DONE
+
+
+def record_run_modes(coordinator: Coordinator, modes: Mapping[str, RunMode]) -> None:
+    """Make run modes the cluster's settings; every host goes on running its components as it does."""
+    record = coordinator.records.need_cluster()
+    with coordinator.transaction():
+        for host in coordinator.records.hosts():
+            now = run_modes(record.cluster, host)
+            left = {name: mode for name, mode in host.run_modes.items() if name not in modes}
+            left |= {name: now[name] for name, mode in modes.items() if now.get(name, mode) != mode}
+            coordinator.records.put_host(msgspec.structs.replace(host, run_modes=left))
+        coordinator.update_cluster(cluster=with_run_modes(record.cluster, modes))

@@ -1,0 +1,58 @@
+"""The phase that changes who runs kube-proxy on a node: its host, or the cluster's DaemonSet."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import ClassVar
+
+from kubefort.kubeadm.names import OWN_PROXY, PROXY
+from kubefort.model.cluster import RunMode
+from kubefort.model.operation import NodeChange
+
+from kubefort_coordinator.clients.kubernetes.node_labels import change_marks
+from kubefort_coordinator.cluster import host_health
+from kubefort_coordinator.context import Coordinator
+from kubefort_coordinator.desired.render import run_modes
+from kubefort_coordinator.engine.phase import Outcome, Phase, Wait, wait_for_all
+from kubefort_coordinator.phases.control_plane import POLL_S
+
+
+@dataclass(frozen=True)
+class ConvertProxy(Phase):
+    """The new one comes before the old one leaves. For a moment there are two, which write the same rules."""
+
+    to: RunMode = "static-pod"
+    name: ClassVar[str] = "convert-proxy"
+    deadline: ClassVar[float] = 600.0
+
+    @property
+    def title(self) -> str:
+        how = "a pod of its DaemonSet" if self.to == "static-pod" else self.to
+        return f"Run {PROXY} of {self.host} as {how}"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        host = coordinator.records.need_host(self.host)
+        if self.to == "static-pod" and (wait := await self._pod(coordinator, wanted=True)):
+            return Wait(wait, POLL_S)
+        if run_modes(coordinator.records.need_cluster().cluster, host)[PROXY] != self.to:
+            coordinator.need_agents(self.host)
+            coordinator.update_host(self.host, run_modes={**host.run_modes, PROXY: self.to})
+        wait = host_health.settled(coordinator, self.host)
+        if not wait and self.to != "static-pod":
+            wait = await self._pod(coordinator, wanted=False)
+        return wait_for_all([wait], POLL_S)
+
+    async def _pod(self, coordinator: Coordinator, *, wanted: bool) -> str:
+        """Let the DaemonSet have a pod on the node or not; what is waited for."""
+        kubernetes = coordinator.kubernetes()
+        node = await kubernetes.get("Node", self.host)
+        if node is None:
+            return f"the node {self.host}"
+        patch = change_marks(node, NodeChange(labels={OWN_PROXY: None if wanted else ""}))
+        if patch:
+            await kubernetes.patch_node(self.host, patch)
+        chosen = {"labels": f"k8s-app={PROXY}", "fields": f"spec.nodeName={self.host}"}
+        pods = await kubernetes.list("Pod", "kube-system", **chosen)
+        if not wanted:
+            return f"the DaemonSet's {PROXY} to leave {self.host}" if pods else ""
+        return "" if any(map(host_health.pod_ready, pods)) else f"the DaemonSet's {PROXY} to run on {self.host}"

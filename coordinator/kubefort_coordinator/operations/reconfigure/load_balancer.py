@@ -1,0 +1,98 @@
+"""Load balancer: what stands before the API servers changes on a live cluster. Certificates first, then the balancers,
+then clients, and the old way is taken away when nobody goes it any more."""
+
+from __future__ import annotations
+
+from typing import Literal
+
+from kubefort.config.validation import validate
+from kubefort.errors import InvalidInput, Refused
+from kubefort.kubeadm.names import BALANCERS
+from kubefort.model.operation import LoadBalancerArguments
+from kubefort.model.spec import BalancerProgram
+
+from kubefort_coordinator.cluster import vip
+from kubefort_coordinator.context import Coordinator
+from kubefort_coordinator.desired.load_balancers import need_image, program_for, program_of, program_on
+from kubefort_coordinator.engine.operation import Kind
+from kubefort_coordinator.engine.phase import Phase
+from kubefort_coordinator.operations.reconfigure.load_balancer_phases import (
+    AcceptNames,
+    FollowProxies,
+    StartBalancers,
+    StopOldBalancers,
+    UseLoadBalancer,
+    wished,
+)
+from kubefort_coordinator.phases.objects import ApplyAddons, ApplyObjects
+from kubefort_coordinator.phases.shift_traffic import LeaveVirtualIP
+
+
+def phases(arguments: LoadBalancerArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
+    return (
+        AcceptNames(arguments=arguments),
+        *_balancers(arguments, coordinator),
+        UseLoadBalancer(arguments=arguments),
+        ApplyObjects(),
+        ApplyAddons(),
+        FollowProxies(),
+        StopOldBalancers(),
+    )
+
+
+def _balancers(arguments: LoadBalancerArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
+    """One program takes the other's place, and port, on one host after the other; else all start at once."""
+    hosts = tuple(host.name for host in coordinator.members() if program_for(arguments.to, host.role))
+    program = program_of(arguments.to)
+    if program is None or not hosts:
+        return ()
+    if arguments.was not in BALANCERS or arguments.to not in BALANCERS:
+        return (StartBalancers(program=program, arguments=arguments, hosts=hosts),)
+    moves = coordinator.records.need_cluster().cluster.vip is not None
+    return tuple(
+        phase
+        for name in hosts
+        for phase in (
+            *((LeaveVirtualIP(name),) if moves else ()),
+            StartBalancers(name, program, arguments, (name,)),
+        )
+    )
+
+
+def check(arguments: LoadBalancerArguments, coordinator: Coordinator) -> None:
+    """Raises where the cluster is not so far, or lacks what the new kind needs."""
+    record = coordinator.records.need_whole_cluster()
+    if record.cluster.load_balancer != arguments.was:
+        raise Refused(
+            f"the load balancer is {record.cluster.load_balancer} meanwhile, not {arguments.was}", "try again"
+        )
+    coordinator.need_agents(*(host.name for host in coordinator.members()))
+    if arguments.to == "external" and not arguments.endpoint:
+        raise InvalidInput("it is not said where the external load balancer is", "add --endpoint HOST:PORT")
+    changed = wished(coordinator, arguments)
+    problems = [each for each in validate(changed) if each.severity == "error"]
+    if problems:
+        raise InvalidInput("; ".join(map(str, problems)), "give another --endpoint HOST:PORT")
+    need_image(changed, coordinator.artifacts())
+
+
+def begin(_: LoadBalancerArguments, coordinator: Coordinator) -> None:
+    """Every host keeps what it has until its turn comes."""
+    record = coordinator.records.need_cluster()
+    for host in coordinator.members():
+        program = program_on(record, host)
+        kept: BalancerProgram | Literal["none"] = program or "none"
+        modes = {program: record.cluster.component(program).run_mode, **host.run_modes} if program else host.run_modes
+        coordinator.update_host(host.name, balancer=kept, run_modes=modes)
+
+
+KIND = Kind(
+    name="load-balancer",
+    arguments=LoadBalancerArguments,
+    title=lambda arguments: f"Change the load balancer from {arguments.was} to {arguments.to}",
+    hosts=lambda arguments: (),
+    phases=phases,
+    check=check,
+    begin=begin,
+    ended=vip.let_go,
+)

@@ -1,0 +1,179 @@
+"""Phases that put load balancers before the API servers, and take them away, while clients go on."""
+
+from __future__ import annotations
+
+import asyncio
+import ssl
+from collections.abc import Iterable
+from dataclasses import dataclass
+from typing import ClassVar
+
+import msgspec
+from kubefort.errors import Unavailable
+from kubefort.kubeadm.addresses import API_PORT, LOOPBACK, endpoint, host_port, public_port, split_endpoint
+from kubefort.kubeadm.names import BALANCERS
+from kubefort.model.cluster import CONTROL_PLANE, Cluster
+from kubefort.model.operation import LoadBalancerArguments
+from kubefort.model.spec import BalancerProgram
+from kubefort.system.retry import within
+
+from kubefort_coordinator.clients.kubernetes.workloads import unfinished
+from kubefort_coordinator.cluster import host_health
+from kubefort_coordinator.context import Coordinator
+from kubefort_coordinator.desired.load_balancers import program_of
+from kubefort_coordinator.desired.render import node_of, with_run_modes
+from kubefort_coordinator.engine.phase import Outcome, Phase, wait_for_all
+
+POLL_S = 1.0
+UNCHANGED = LoadBalancerArguments("none", "none")
+
+
+def wished(coordinator: Coordinator, arguments: LoadBalancerArguments) -> Cluster:
+    """The cluster's settings with another load balancer; the same again once they are so.
+
+    Clients keep the address they know, with the port that now belongs to it; what others balanced was theirs.
+    """
+    cluster = coordinator.records.need_cluster().cluster
+    program = program_of(arguments.to)
+    changed = with_run_modes(cluster, {program: arguments.run_mode} if program else {})
+    changed = msgspec.structs.replace(changed, load_balancer=arguments.to)
+    host, port = split_endpoint(cluster.endpoint)
+    if arguments.endpoint:
+        address = host_port(*split_endpoint(arguments.endpoint))
+    elif arguments.was == "external":
+        first, *others = (node_of(cluster, each) for each in coordinator.control_planes())
+        address = endpoint(msgspec.structs.replace(changed, endpoint=""), first, tuple(others))
+    else:
+        address = host_port(host, public_port(changed) if port == public_port(cluster) else port)
+    return msgspec.structs.replace(changed, endpoint=address)
+
+
+@dataclass(frozen=True)
+class AcceptNames(Phase):
+    """Certificates of all API servers are good for the old and the new way to them, and these are the ones served."""
+
+    arguments: LoadBalancerArguments = UNCHANGED
+    name: ClassVar[str] = "accept-names"
+    deadline: ClassVar[float] = 300.0
+
+    @property
+    def title(self) -> str:
+        return "Let the API servers' certificates name every address that clients use"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        record = coordinator.records.need_cluster()
+        old, new = (split_endpoint(each.endpoint)[0] for each in (record.cluster, wished(coordinator, self.arguments)))
+        needed = {old, new} if old != new else set()
+        needed |= {LOOPBACK} if self.arguments.to == "local" else set()
+        return await accept_names(coordinator, needed)
+
+
+async def accept_names(coordinator: Coordinator, names: Iterable[str]) -> Outcome:
+    """Done when the certificates that all API servers show are good for these names and addresses as well."""
+    needed, cluster = sorted({*names}), coordinator.records.need_cluster().cluster
+    sans = (*cluster.cert_sans, *(name for name in needed if name not in cluster.cert_sans))
+    coordinator.update_cluster(cluster=msgspec.structs.replace(cluster, cert_sans=sans))
+    hosts = coordinator.control_planes()
+    waits = [coordinator.unsettled(host.name) for host in hosts]
+    if any(waits):
+        return wait_for_all(waits, POLL_S)
+    context = ssl.create_default_context(cadata=coordinator.authority("kubernetes").certificate)
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # as in kubernetes.http
+    examples = [name.replace("*", "any") for name in needed]
+    return wait_for_all([await _unnamed(context, host.address, name) for host in hosts for name in examples], POLL_S)
+
+
+async def _unnamed(context: ssl.SSLContext, address: str, name: str) -> str:
+    """ "" when the API server at `address` shows a certificate for `name`."""
+    try:
+        _, writer = await within(5.0, asyncio.open_connection(address, API_PORT, ssl=context, server_hostname=name))
+    except ssl.SSLCertVerificationError:
+        return f"the API server at {address} to show its certificate for {name}"
+    except (OSError, TimeoutError) as error:
+        raise Unavailable(f"the API server at {address} does not answer: {error or 'too late'}") from error
+    writer.transport.abort()
+    return ""
+
+
+@dataclass(frozen=True)
+class StartBalancers(Phase):
+    """The program runs on the hosts, in the place of another one if there was one."""
+
+    program: BalancerProgram = "haproxy"
+    arguments: LoadBalancerArguments = UNCHANGED
+    hosts: tuple[str, ...] = ()
+    name: ClassVar[str] = "start-balancers"
+
+    @property
+    def title(self) -> str:
+        return f"Run {self.program} as {self.arguments.run_mode} on {', '.join(self.hosts)}"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        with coordinator.transaction():
+            for name in self.hosts:
+                modes = coordinator.records.need_host(name).run_modes
+                modes = {**modes, self.program: self.arguments.run_mode}
+                coordinator.update_host(name, balancer=self.program, run_modes=modes)
+        return _settled(coordinator, self.hosts)
+
+
+@dataclass(frozen=True)
+class UseLoadBalancer(Phase):
+    """Nodes and the virtual IP's health check go the new way; the old one is still there."""
+
+    arguments: LoadBalancerArguments = UNCHANGED
+    name: ClassVar[str] = "use-load-balancer"
+
+    @property
+    def title(self) -> str:
+        return "Lead every host's kubelet to the API by the new way"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        coordinator.update_cluster(cluster=wished(coordinator, self.arguments))
+        return _settled(coordinator, [host.name for host in coordinator.members()])
+
+
+@dataclass(frozen=True)
+class FollowProxies(Phase):
+    """kube-proxy's pods are new ones, on every node."""
+
+    name: ClassVar[str] = "follow-proxies"
+
+    @property
+    def title(self) -> str:
+        return "Wait for kube-proxy to use the new way"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        proxy = await coordinator.kubernetes().get("DaemonSet", "kube-proxy", "kube-system", "apps/v1")
+        return wait_for_all([unfinished(proxy)] if proxy else [], POLL_S)
+
+
+@dataclass(frozen=True)
+class StopOldBalancers(Phase):
+    """What the cluster's settings do not ask for any more goes away: nobody uses it."""
+
+    name: ClassVar[str] = "stop-old-balancers"
+
+    @property
+    def title(self) -> str:
+        return "Take away what stood before the API servers"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        hosts = coordinator.members()
+        with coordinator.transaction():
+            for host in hosts:
+                modes = {name: mode for name, mode in host.run_modes.items() if name not in BALANCERS}
+                coordinator.update_host(host.name, balancer="", run_modes=modes)
+        return _settled(coordinator, [host.name for host in hosts])
+
+
+def _settled(coordinator: Coordinator, names: Iterable[str]) -> Outcome:
+    """Done when hosts are as they shall be, and well. A worker that is away follows when it comes back."""
+
+    def waited_for(name: str) -> str:
+        away = coordinator.observer.sight(name).connections <= 0
+        if away and coordinator.records.need_host(name).role != CONTROL_PLANE:
+            return ""
+        return host_health.settled(coordinator, name)
+
+    return wait_for_all([waited_for(name) for name in names], POLL_S)

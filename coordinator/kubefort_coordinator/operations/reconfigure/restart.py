@@ -1,0 +1,73 @@
+"""Restart: a component is started anew, on one host after the other."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from kubefort.errors import InvalidInput, Refused
+from kubefort.kubeadm.names import BALANCERS
+from kubefort.kubeadm.run_modes import VIP, need_run_mode
+from kubefort.model.cluster import CONTROL_PLANE
+from kubefort.model.operation import RestartArguments
+
+from kubefort_coordinator.cluster import vip
+from kubefort_coordinator.context import Coordinator
+from kubefort_coordinator.engine.operation import Kind
+from kubefort_coordinator.engine.phase import Phase
+from kubefort_coordinator.operations.reconfigure.convert import SERVING
+from kubefort_coordinator.phases.restart import Restart, now
+from kubefort_coordinator.phases.shift_traffic import make_way
+
+USED = SERVING | {*BALANCERS, VIP}
+"""Clients of the virtual IP notice when one of these stops on its holder."""
+
+
+def phases(arguments: RestartArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
+    component = arguments.component
+    asked = coordinator.records.need_cluster().restarts.get(component, "")
+    return tuple(
+        phase
+        for host in arguments.hosts
+        for phase in (*leave(coordinator, host, [component]), Restart(host, component, asked))
+    )
+
+
+def leave(coordinator: Coordinator, host: str, components: Iterable[str]) -> tuple[Phase, ...]:
+    """What is to be done before components of a host are started anew."""
+    used = USED & {*components} and coordinator.records.need_host(host).role == CONTROL_PLANE
+    return make_way(coordinator, host) if used else ()
+
+
+def ask(coordinator: Coordinator, *components: str) -> None:
+    """Note that components are to be started anew from now on; hosts are told in their phase."""
+    restarts = {**coordinator.records.need_cluster().restarts, **dict.fromkeys(components, now(coordinator))}
+    coordinator.update_cluster(restarts=restarts)
+
+
+def check(arguments: RestartArguments, coordinator: Coordinator) -> None:
+    """Raises where a host does not run the component, or its agent would have to restart itself."""
+    coordinator.records.need_whole_cluster()
+    if not arguments.hosts:
+        raise InvalidInput("no host is named", "name one: `kfctl nodes`")
+    for name in arguments.hosts:
+        need_run_mode(coordinator.spec(name), arguments.component)
+        if not coordinator.records.need_host(name).joined:
+            raise Refused(f"{name} is no node of the cluster yet", "see `kfctl nodes`")
+    coordinator.need_agents(*arguments.hosts)
+    if arguments.component == "kubefort-agent":
+        raise InvalidInput(
+            "an agent does not restart itself",
+            "`systemctl restart kubefort-agent` on the host does; nothing else is interrupted by that",
+        )
+
+
+KIND = Kind(
+    name="restart",
+    arguments=RestartArguments,
+    title=lambda arguments: f"Restart {arguments.component} on {', '.join(arguments.hosts)}",
+    hosts=lambda arguments: arguments.hosts,
+    phases=phases,
+    check=check,
+    begin=lambda arguments, coordinator: ask(coordinator, arguments.component),
+    ended=vip.let_go,
+)

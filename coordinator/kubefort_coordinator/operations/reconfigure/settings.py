@@ -1,0 +1,97 @@
+"""Configure: settings change on a live cluster, one host after the other."""
+
+from __future__ import annotations
+
+import msgspec
+from kubefort.config.validation import validate
+from kubefort.errors import InvalidInput, Refused
+from kubefort.kubeadm.names import BALANCERS
+from kubefort.kubeadm.run_modes import run_modes
+from kubefort.model.cluster import Cluster
+from kubefort.model.operation import ConfigureArguments, MarkArguments
+from kubefort.model.removed_flags import unknown
+
+from kubefort_coordinator.cluster import vip
+from kubefort_coordinator.context import Coordinator
+from kubefort_coordinator.desired.render import with_run_modes, with_settings
+from kubefort_coordinator.engine.operation import Kind
+from kubefort_coordinator.engine.phase import Phase
+from kubefort_coordinator.operations.node import labels
+from kubefort_coordinator.operations.node.label_phases import MarkNode
+from kubefort_coordinator.operations.reconfigure import convert, restart
+from kubefort_coordinator.operations.reconfigure.load_balancer_phases import FollowProxies
+from kubefort_coordinator.operations.reconfigure.settings_phases import NameApiServers, RecordSettings
+from kubefort_coordinator.phases.objects import ApplyAddons, ApplyObjects
+from kubefort_coordinator.phases.restart import Restart
+
+ORDER = (*convert.ORDER, *BALANCERS, "kubelet")
+ADDONS = frozenset({"kube-proxy", "coredns"})
+"""Pods on all nodes, which Kubernetes itself replaces."""
+
+
+def phases(arguments: ConfigureArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
+    recorded = arguments.components or arguments.run_modes
+    return (
+        *(MarkNode(name, change) for name, change in arguments.nodes.items()),
+        *((NameApiServers(names=arguments.cert_sans),) if arguments.cert_sans else ()),
+        *(phase for host in arguments.hosts for phase in _restarts(arguments, coordinator, host)),
+        *((RecordSettings(components=arguments.components, run_modes=arguments.run_modes),) if recorded else ()),
+        ApplyObjects(),
+        *((ApplyAddons(), FollowProxies()) if ADDONS & {*arguments.components} else ()),
+    )
+
+
+def _restarts(arguments: ConfigureArguments, coordinator: Coordinator, host: str) -> tuple[Phase, ...]:
+    there, asked = run_modes(coordinator.spec(host)), coordinator.records.need_cluster().restarts
+    chosen = [name for name in ORDER if name in arguments.components and name in there]
+    return (
+        *restart.leave(coordinator, host, chosen),
+        *(Restart(host, name, asked.get(name, ""), arguments.components[name]) for name in chosen),
+    )
+
+
+def _changed(arguments: ConfigureArguments, cluster: Cluster) -> Cluster:
+    changed = with_run_modes(with_settings(cluster, arguments.components), arguments.run_modes)
+    names, snapshots = (*cluster.cert_sans, *arguments.cert_sans), arguments.snapshots or cluster.etcd_snapshots
+    return msgspec.structs.replace(changed, cert_sans=names, etcd_snapshots=snapshots)
+
+
+def check(arguments: ConfigureArguments, coordinator: Coordinator) -> None:
+    """Raises where the settings make no sense, or not for all hosts."""
+    record, members = coordinator.records.need_whole_cluster(), [host.name for host in coordinator.members()]
+    if {*members} != {*arguments.hosts} or len(members) != len(arguments.hosts):
+        raise Refused(f"settings are of all hosts, and these are {', '.join(members)}", "try again")
+    for name, change in arguments.nodes.items():
+        labels.check(MarkArguments(name, change), coordinator)
+    coordinator.need_agents(*arguments.hosts)
+    changed = _changed(arguments, record.cluster)
+    problems = [str(each) for each in validate(changed) if each.severity == "error"]
+    if problems:
+        raise InvalidInput("; ".join(problems), "mend cluster.yaml, then type the same command again")
+    if gone := unknown(changed, changed.kubernetes_version):
+        raise InvalidInput(f"{changed.kubernetes_version} does not know {', '.join(gone)}", "take it out")
+
+
+def begin(arguments: ConfigureArguments, coordinator: Coordinator) -> None:
+    restart.ask(coordinator, *arguments.components)
+    if arguments.snapshots is not None:
+        cluster = coordinator.records.need_cluster().cluster
+        coordinator.update_cluster(cluster=msgspec.structs.replace(cluster, etcd_snapshots=arguments.snapshots))
+
+
+def title(arguments: ConfigureArguments) -> str:
+    what = [*dict.fromkeys((*arguments.components, *arguments.run_modes)), *arguments.nodes]
+    what += ["etcd's snapshots"] if arguments.snapshots else []
+    return f"Change settings of {', '.join(what) or 'the API servers'}"
+
+
+KIND = Kind(
+    name="configure",
+    arguments=ConfigureArguments,
+    title=title,
+    hosts=lambda arguments: arguments.hosts,
+    phases=phases,
+    check=check,
+    begin=begin,
+    ended=vip.let_go,
+)

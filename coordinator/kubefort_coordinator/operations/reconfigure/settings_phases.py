@@ -1,0 +1,54 @@
+"""Phases that change the cluster's settings while it lives."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import ClassVar
+
+from kubefort.model.cluster import ComponentSettings, RunMode
+
+from kubefort_coordinator.context import Coordinator
+from kubefort_coordinator.desired.render import with_settings
+from kubefort_coordinator.engine.phase import DONE, Outcome, Phase
+from kubefort_coordinator.operations.reconfigure.convert_phases import record_run_modes
+from kubefort_coordinator.operations.reconfigure.load_balancer_phases import accept_names
+
+
+@dataclass(frozen=True)
+class NameApiServers(Phase):
+    """The API servers' certificates name more; those that are there stay, for somebody may use them."""
+
+    names: tuple[str, ...] = ()
+    name: ClassVar[str] = "name-api-servers"
+    deadline: ClassVar[float] = 300.0
+
+    @property
+    def title(self) -> str:
+        return f"Let the API servers' certificates name {', '.join(self.names)}"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        return await accept_names(coordinator, self.names)
+
+
+@dataclass(frozen=True)
+class RecordSettings(Phase):
+    """What all hosts have now is the cluster's: hosts that join later get the same."""
+
+    components: Mapping[str, ComponentSettings] = field(default_factory=dict)
+    run_modes: Mapping[str, RunMode] = field(default_factory=dict)
+    name: ClassVar[str] = "record-settings"
+
+    @property
+    def title(self) -> str:
+        return f"Record the settings of {', '.join(dict.fromkeys((*self.components, *self.run_modes)))}"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        with coordinator.transaction():
+            cluster = with_settings(coordinator.records.need_cluster().cluster, self.components)
+            for host in coordinator.records.hosts():
+                left = {name: own for name, own in host.settings.items() if name not in self.components}
+                coordinator.update_host(host.name, settings=left)
+            coordinator.update_cluster(cluster=cluster)
+            record_run_modes(coordinator, self.run_modes)
+        return DONE

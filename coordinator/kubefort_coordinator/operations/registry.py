@@ -1,0 +1,59 @@
+"""Operations: lists of phases that read aloud as what happens, and the table of all of them."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from kubefort_coordinator.engine.concurrency import INTERRUPTIONS, Interruption
+from kubefort_coordinator.engine.operation import Kind
+from kubefort_coordinator.operations.certs import import_signed, renew, rotate
+from kubefort_coordinator.operations.etcd import defragment, rebuild, restore, snapshot
+from kubefort_coordinator.operations.ha import force_sync, store
+from kubefort_coordinator.operations.lifecycle import adopt, bootstrap, join, reset
+from kubefort_coordinator.operations.node import drain, labels
+from kubefort_coordinator.operations.reconfigure import convert, load_balancer, restart, settings
+from kubefort_coordinator.operations.upgrade import cluster, component, self_upgrade
+from kubefort_coordinator.operations.vip import move, rotate_key
+
+GROUPS: Mapping[str, tuple[Kind, ...]] = {
+    # row and column of `interruptions.TABLE` → the kinds for which it speaks
+    "bootstrap": (bootstrap.KIND, adopt.KIND),
+    "join": (join.KIND, rebuild.KIND),
+    "reset": (reset.KIND,),
+    "upgrade": (cluster.KIND, component.KIND),
+    "rolling": (
+        convert.KIND,
+        restart.KIND,
+        settings.KIND,
+        load_balancer.KIND,
+        renew.KIND,
+        rotate.KIND,
+        self_upgrade.KIND,
+        store.KIND,
+    ),
+    "vip": (move.KIND, rotate_key.KIND),
+    "drain": (drain.DRAIN,),
+    "cordon": (drain.CORDON, drain.UNCORDON),
+    "mark": (labels.KIND,),
+    "snapshot": (
+        snapshot.SAVE,
+        snapshot.VERIFY,
+        snapshot.FETCH,
+        snapshot.DELETE,
+        defragment.KIND,
+        # What any other one may wait for.
+        import_signed.KIND,
+        force_sync.KIND,
+    ),
+    "restore": (restore.KIND,),
+}
+KINDS: Mapping[str, Kind] = {kind.name: kind for kinds in GROUPS.values() for kind in kinds}
+
+_GROUP_OF = {kind.name: group for group, kinds in GROUPS.items() for kind in kinds}
+
+
+def interruption(running: str, new: str, *, same_host: bool) -> Interruption:
+    """What becomes of an operation of kind `new` while one of kind `running` runs; one of a kind that is not known (any
+    more) is waited for."""
+    words = INTERRUPTIONS.get((_GROUP_OF.get(running, ""), _GROUP_OF.get(new, "")), ("queue", "queue"))
+    return words[0 if same_host else 1]

@@ -1,0 +1,178 @@
+"""Upgrade: a cluster goes to another version of Kubernetes, host by host, while it is used."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from kubefort.errors import Refused
+from kubefort.kubeadm import upgrades
+from kubefort.model.cluster import CONTROL_PLANE
+from kubefort.model.operation import UpgradeArguments
+from kubefort.model.removed_flags import in_version, unknown
+from kubefort.model.versions import parse
+
+from kubefort_coordinator.cluster import vip
+from kubefort_coordinator.context import Coordinator
+from kubefort_coordinator.desired import version_overrides
+from kubefort_coordinator.desired.load_balancers import need_image
+from kubefort_coordinator.desired.render import run_modes, version_of
+from kubefort_coordinator.engine.operation import Kind
+from kubefort_coordinator.engine.phase import Phase
+from kubefort_coordinator.operations.lifecycle.bootstrap import NEEDED
+from kubefort_coordinator.operations.upgrade import plan as turns
+from kubefort_coordinator.operations.upgrade import rollback
+from kubefort_coordinator.operations.upgrade.cluster_phases import (
+    AdoptVersion,
+    AllowNewVersion,
+    BringArtifacts,
+    CheckCluster,
+    CompleteUpgrade,
+    SaveEtcd,
+)
+from kubefort_coordinator.operations.upgrade.compatibility import checks, survey
+from kubefort_coordinator.operations.upgrade.etcd_phases import before_etcd
+from kubefort_coordinator.operations.upgrade.health_gate import Gate
+from kubefort_coordinator.operations.upgrade.node_phases import UpgradeNodes
+from kubefort_coordinator.phases.hosts import PreflightMembers
+from kubefort_coordinator.phases.objects import ApplyAddons, ApplyObjects
+from kubefort_coordinator.phases.shift_traffic import make_way, who_notices
+from kubefort_coordinator.phases.snapshots import spread
+
+
+def phases(arguments: UpgradeArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
+    turns.need_everybody(arguments, coordinator)
+    if arguments.back:
+        return rollback.phases(arguments, coordinator)
+    plan, version = turns.plan_for(arguments, coordinator), arguments.version
+    drain, (*gates, last) = arguments.drain, turns.gates(arguments, plan)
+    return (
+        CheckCluster(version=version),
+        PreflightMembers(version=version, ignored=arguments.ignored_checks),
+        BringArtifacts(version=version),
+        SaveEtcd(),
+        *spread(coordinator),
+        *before_etcd(*_etcd(arguments, coordinator, plan.old)),
+        AllowNewVersion(version=version),
+        *(
+            phase
+            for host in plan.control_planes
+            for phase in (
+                Gate(host, (host,), version, arguments.gate),
+                *make_way(coordinator, host, version),
+                UpgradeNodes(host, version, (host,), drain),
+            )
+        ),
+        AdoptVersion(version=version),
+        ApplyObjects(),
+        ApplyAddons(),
+        *(
+            phase
+            for batch, gate in zip(plan.workers, gates, strict=True)
+            for phase in (
+                Gate(turns.only(batch), batch, version, gate),
+                UpgradeNodes(turns.only(batch), version, batch, drain),
+            )
+        ),
+        Gate(settings=last),
+        CompleteUpgrade(),
+    )
+
+
+def check(arguments: UpgradeArguments, coordinator: Coordinator) -> None:
+    """Raises Refused where the cluster may not go there, InvalidInput where the arguments make no sense."""
+    record, target = coordinator.records.need_whole_cluster(), parse(arguments.version)
+    members = coordinator.members()
+    turns.check(arguments, coordinator)
+    coordinator.need_agents(*(name for name in arguments.hosts if name not in arguments.skipped))
+    if arguments.back:
+        rollback.check(arguments, coordinator)
+        return
+    unfinished = record.upgrade is not None and not record.upgrade.done
+    if record.upgrade is not None and unfinished and record.upgrade.new != arguments.version:
+        raise Refused(
+            f"the upgrade to {record.upgrade.new} is not finished", f"`kfctl upgrade apply {record.upgrade.new}` first"
+        )
+    if not unfinished and all(version_of(record, host) == arguments.version for host in members):
+        raise Refused(f"the cluster has {arguments.version} already", "see `kfctl upgrade plan`")
+    kubelets = [(host.name, parse(version_of(record, host))) for host in members]
+    obstacle = upgrades.obstacle(parse(record.cluster.kubernetes_version), target, kubelets)
+    if obstacle:
+        back = record.upgrade is not None and record.upgrade.old == arguments.version
+        hint = "`kfctl upgrade rollback` goes back there" if back else "see `kfctl upgrade plan`"
+        raise Refused(f"the cluster cannot go to {arguments.version}: {obstacle}", hint)
+    coordinator.restore_tool()
+    if obstacle := version_overrides.etcd_obstacle(*_etcd(arguments, coordinator)):
+        raise Refused(f"the cluster cannot go to {arguments.version}: {obstacle}", "see `kfctl upgrade component -h`")
+    artifacts = coordinator.bundles.artifacts(arguments.version)
+    found = {artifact.name for artifact in artifacts}
+    missing = [name for name in NEEDED if name not in found]
+    if missing:
+        raise Refused(f"the bundle of {arguments.version} lacks {', '.join(missing)}", "make it again, then add it")
+    modes = [run_modes(record.cluster, host) for host in members]
+    units = {name: None for each in modes for name, mode in each.items() if mode == "systemd"}
+    coordinator.bundles.need_programs(arguments.version, units)
+    need_image(in_version(record.cluster, arguments.version), artifacts)
+
+
+def _etcd(arguments: UpgradeArguments, coordinator: Coordinator, old: str = "") -> tuple[str, ...]:
+    """etcd's version before (at `old`, or now) and after; an external one stays."""
+    record = coordinator.records.need_cluster()
+    now = old or record.cluster.kubernetes_version
+    both = (now, now if record.cluster.external_etcd else arguments.version)
+    return tuple(version_overrides.etcd_version(coordinator.bundles, each, record.borrowed) for each in both)
+
+
+def warnings(arguments: UpgradeArguments, coordinator: Coordinator) -> tuple[str, ...]:
+    """What the operator should know before."""
+    if arguments.back:
+        return rollback.warnings(arguments, coordinator)
+    record = coordinator.records.need_cluster()
+    found = [upgrades.beyond_table(parse(arguments.version)), *_absent(arguments, coordinator)]
+    found.append(version_overrides.etcd_warning(*_etcd(arguments, coordinator)))
+    if gone := unknown(record.cluster, arguments.version):
+        found.append(f"{arguments.version} does not know {', '.join(gone)}: that is left out from then on")
+    return tuple(filter(None, [*found, *who_notices(coordinator)]))
+
+
+def _absent(arguments: UpgradeArguments, coordinator: Coordinator) -> Iterator[str]:
+    """What becomes of hosts whose agent does not answer."""
+    record = coordinator.records.need_cluster()
+    for host in coordinator.members():
+        if host.name in arguments.skipped:
+            later = f"`kfctl upgrade apply {arguments.version}` takes it along when it is back"
+            yield f"{host.name} stays at {version_of(record, host)}; {later}"
+        elif not coordinator.observer.sight(host.name).connections:
+            without = "; --unreachable=skip goes without it" if host.role != CONTROL_PLANE else ""
+            yield f"{host.name} does not answer, and is waited for before anything is changed{without}"
+
+
+async def look(arguments: UpgradeArguments, coordinator: Coordinator) -> tuple[str, ...]:
+    """More of that, from the hosts and the cluster. No check keeps anybody from going back."""
+    of_hosts = () if arguments.back else await checks(coordinator, arguments.version, arguments.ignored_checks)
+    return (*of_hosts, *await survey(coordinator, arguments.version))
+
+
+def begin(arguments: UpgradeArguments, coordinator: Coordinator) -> None:
+    if arguments.back:
+        rollback.begin(arguments, coordinator)
+        return
+    record = coordinator.records.need_cluster()
+    before = record.before if record.upgrade and not record.upgrade.done else None
+    coordinator.update_cluster(upgrade=turns.make_plan(arguments, coordinator), before=before)
+    for host in coordinator.members():
+        # The cluster's version becomes the new one while workers still have the old.
+        coordinator.update_host(host.name, version=version_of(record, host))
+
+
+KIND = Kind(
+    name="upgrade",
+    arguments=UpgradeArguments,
+    title=lambda arguments: f"{'Return' if arguments.back else 'Upgrade'} to {arguments.version}",
+    hosts=lambda arguments: arguments.hosts,
+    phases=phases,
+    check=check,
+    begin=begin,
+    ended=vip.let_go,
+    warnings=warnings,
+    survey=look,
+)

@@ -1,0 +1,95 @@
+"""What an operator should know of the cluster before it goes to another version of Kubernetes. Changes nothing."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+
+from kubefort.errors import KubefortError
+from kubefort.model.versions import Version, parse
+
+from kubefort_coordinator.clients.kubernetes import apis, metrics
+from kubefort_coordinator.cluster import host_health, preflight
+from kubefort_coordinator.context import Coordinator
+from kubefort_coordinator.engine.phase import listed
+
+LAST_FOR_CONTAINERD_1 = 36
+"""The last minor whose kubelet works with containerd 1.7 (kubernetes/website#55932)."""
+
+
+async def asked_for(coordinator: Coordinator, current: Version, target: Version) -> list[str]:
+    """APIs that go, and that somebody used since the API servers began."""
+    texts = await asyncio.gather(
+        *(coordinator.kubernetes(host.name).metrics() for host in coordinator.control_planes())
+    )
+    found = {api for text in texts for api in metrics.deprecated(text)}
+    return [
+        f"somebody uses {api.resource} of {api.api_version}, which {api.removed} removes: an audit log says who"
+        for api in sorted(found, key=lambda api: (api.removed, api.api_version, api.resource))
+        if int(api.removed.partition(".")[2]) <= target.minor
+    ]
+
+
+async def kept(coordinator: Coordinator, current: Version, target: Version) -> list[str]:
+    """Objects whose manifests or charts name an API that goes."""
+    found = []
+    for api in apis.removed_between(current.minor, target.minor):
+        if names := await apis.kept_in(coordinator.kubernetes(), api):
+            then = f"change their manifests to {api.successor}" if api.successor else "nothing takes its place"
+            found.append(
+                f"{api.kind} {listed(names)}: written as {api.api_version}, which 1.{api.minor} removes; {then}"
+            )
+    return found
+
+
+async def nodes(coordinator: Coordinator, current: Version, target: Version) -> list[str]:
+    """Hosts without room, and those whose container runtime is too old."""
+    found, old = [], []
+    for node in await coordinator.kubernetes().list("Node"):
+        name, status = node["metadata"]["name"], node.get("status") or {}
+        for condition in status.get("conditions") or []:
+            if condition["type"] == "DiskPressure" and condition["status"] == "True":
+                found.append(f"{name} is short of disk: its kubelet may remove the new images again")
+        if (status.get("nodeInfo") or {}).get("containerRuntimeVersion", "").startswith("containerd://1."):
+            old.append(name)
+    if old and target.minor > LAST_FOR_CONTAINERD_1:
+        found.append(f"{listed(old)}: kubelet {target} needs containerd 2.0 or newer; install that first")
+    return found
+
+
+async def unwell(coordinator: Coordinator, current: Version, target: Version) -> list[str]:
+    """What the upgrade would wait for before it changes anything."""
+    connected = [host.name for host in coordinator.members() if coordinator.observer.sight(host.name).connections]
+    waits = [host_health.settled(coordinator, name) for name in connected]
+    return [f"nothing is changed before this is so: {wait}" for wait in waits if wait]
+
+
+async def checks(coordinator: Coordinator, version: str, ignored: tuple[str, ...]) -> list[str]:
+    """What preflight finds on the members, a sentence for each check; errors first."""
+    found = preflight.by_check(await preflight.of_members(coordinator, version, ignored))
+    return [
+        f"{begin}{listed(names)}: {preflight.sentence(check)}"
+        for severity, begin in (("error", "the upgrade would stop at "), ("warning", ""))
+        for check, names in found.items()
+        if check.severity == severity
+    ]
+
+
+LOOKS: tuple[Callable[[Coordinator, Version, Version], Awaitable[list[str]]], ...] = (
+    asked_for,
+    kept,
+    nodes,
+    unwell,
+)
+
+
+async def survey(coordinator: Coordinator, version: str) -> tuple[str, ...]:
+    """Sentences for the operator; one where the cluster could not be asked."""
+    current = parse(coordinator.records.need_cluster().cluster.kubernetes_version)
+    found: list[str] = []
+    try:
+        for look in LOOKS:
+            found += await look(coordinator, current, parse(version))
+    except KubefortError as error:
+        found.append(f"whether the cluster uses what {version} removes could not be seen: {error.message}")
+    return tuple(found)

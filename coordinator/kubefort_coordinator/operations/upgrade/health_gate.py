@@ -1,0 +1,115 @@
+"""The gate between two hosts' turns: the cluster is well, and stays so for a while; else the operation pauses."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import dataclass, field
+from datetime import datetime
+from typing import ClassVar
+
+from kubefort.errors import Unavailable
+from kubefort.model.operation import GateSettings
+
+from kubefort_coordinator.clients.kubernetes.metrics import Requests
+from kubefort_coordinator.cluster import health_gates
+from kubefort_coordinator.context import Coordinator
+from kubefort_coordinator.engine.phase import DONE, Outcome, Pause, Phase, Wait, listed
+from kubefort_coordinator.operations.upgrade import windows
+from kubefort_coordinator.state.records import Before
+
+LOOK_S = 2.0
+SOON_S = 0.5
+"""Between looks at what is not well, at first: mostly it is a pod that is just starting."""
+
+
+@dataclass
+class Watch:
+    """What a gate has seen since it was reached, by the monotonic clock; a coordinator that restarts begins anew.
+
+    next       when to look again; `waits`: what was seen last
+    well       since when everything is well; None: it is not
+    requests   what the API servers had answered at that moment
+    """
+
+    begun: float | None = None
+    next: float = 0.0
+    waits: str = ""
+    well: float | None = None
+    requests: dict[str, Requests] = field(default_factory=dict)
+
+
+@dataclass(frozen=True)
+class Gate(Phase):
+    """Before the turn of `hosts`, unless they have `version`; without hosts, before an end."""
+
+    hosts: tuple[str, ...] = ()
+    version: str = ""
+    settings: GateSettings = field(default_factory=GateSettings)
+    watch: Watch = field(default_factory=Watch, compare=False, repr=False)
+    name: ClassVar[str] = "gate"
+    deadline: ClassVar[float] = 30 * 86400.0
+
+    @property
+    def title(self) -> str:
+        return "Wait until the cluster is well" + (f", before {listed(self.hosts)}" if self.hosts else "")
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        if self.hosts and all(coordinator.has_version(name, self.version) for name in self.hosts):
+            return DONE
+        if opening := self._opening(coordinator):
+            return Wait(f"the maintenance window that opens on {opening:%A at %H:%M}", 30.0)
+        watch, now = self.watch, coordinator.monotonic()
+        if watch.begun is None:
+            watch.begun = now
+        if now >= watch.next:  # and not at every change: lists of everything are no light thing to ask for
+            watch.waits = await self._look(coordinator)
+            after = coordinator.monotonic()
+            due = (
+                after + SOON_S + (now - watch.begun) / 10 if watch.well is None else watch.well + self.settings.settle_s
+            )
+            watch.next = min(due, after + LOOK_S)
+        if not watch.waits:
+            return DONE
+        if now - watch.begun < self.settings.timeout_s + self.settings.settle_s:
+            return Wait(watch.waits, max(0.0, watch.next - coordinator.monotonic()))
+        return Pause(
+            f"the cluster is not well: after {self.settings.timeout_s:.0f} s still waiting for {watch.waits}",
+            "see `kfctl doctor` and `kubectl get pods -A`; then `kfctl upgrade resume`. What may stay as it is, "
+            "`kfctl upgrade apply` is told with --ignore-gates",
+        )
+
+    def _opening(self, coordinator: Coordinator) -> datetime | None:
+        if not self.hosts or self.watch.begun is not None:
+            return None
+        allowed = [windows.parse(text) for text in self.settings.windows]
+        return windows.next_opening(allowed, datetime.fromtimestamp(coordinator.clock()))
+
+    async def _look(self, coordinator: Coordinator) -> str:
+        try:
+            return await self._waits(coordinator)
+        except Unavailable as error:
+            self.watch.well = None
+            return error.message
+
+    async def _waits(self, coordinator: Coordinator) -> str:
+        record, watch, ignored = coordinator.records.need_cluster(), self.watch, self.settings.ignored
+        before = record.before or Before()
+        looks = (
+            condition(coordinator, before) for name, condition in health_gates.CONDITIONS.items() if name not in ignored
+        )
+        if wait := next(filter(None, await asyncio.gather(*looks)), ""):
+            watch.well = None
+            return wait
+        if self.settings.command and (wait := await health_gates.command(self.settings.command, self.hosts)):
+            watch.well = None
+            return wait
+        counted, looked = "errors" not in ignored, coordinator.monotonic()
+        if watch.well is None:
+            watch.well = looked  # from one question for the metrics to the next, however long the answers take
+            if counted:
+                watch.requests = await health_gates.requests(coordinator)
+        if looked - watch.well < self.settings.settle_s:
+            return "the cluster to stay well"
+        wait = health_gates.errors(await health_gates.requests(coordinator), watch.requests, before) if counted else ""
+        watch.well = None if wait else watch.well
+        return wait

@@ -1,0 +1,113 @@
+"""The turn of hosts in an upgrade: their pods leave, they change over, and are well again.
+
+In which order programs stop and start on a host is its agent's business (kubefort_agent.desired): once told, it gets
+there without a coordinator.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Iterable
+from dataclasses import dataclass, field
+from typing import ClassVar
+
+from kubefort.errors import Unavailable
+from kubefort.model.operation import DrainSettings
+from kubefort.model.removed_flags import in_version
+
+from kubefort_coordinator.clients.kubernetes.node_labels import mark_node
+from kubefort_coordinator.cluster import cordon, etcd_members, host_health
+from kubefort_coordinator.context import Coordinator
+from kubefort_coordinator.desired.render import marked_node_of
+from kubefort_coordinator.engine.phase import Outcome, Phase, listed, wait_for_all
+from kubefort_coordinator.state.records import Moving
+
+POLL_S = 0.5
+SETTLED_S = 0.5
+"""Well at two looks in a row. For how long all must stay so is the next gate's to say (--settle)."""
+
+
+def change_over(coordinator: Coordinator, name: str, moving: Moving) -> None:
+    """Tell a host which version shall run. Raises Refused where it is paused."""
+    coordinator.need_agents(name)
+    coordinator.update_host(name, moving=moving)
+
+
+def changed_over(coordinator: Coordinator, name: str) -> bool:
+    """Whether a host was told to run the version that it moves to."""
+    moving = coordinator.records.need_host(name).moving
+    return moving is not None and moving.step == "node"
+
+
+async def vacate(coordinator: Coordinator, name: str, settings: DrainSettings) -> str:
+    """Cordon and drain a node, and let etcd spare its member: what is waited for before the host may change."""
+    await cordon.hold(coordinator, name)
+    wait = await cordon.empty(coordinator, name, settings)
+    host = coordinator.records.need_host(name)
+    if not wait and host.etcd is not None:  # only now: a drain may take hours
+        wait = await etcd_members.spare(coordinator, host)
+    return wait
+
+
+async def steady(coordinator: Coordinator, name: str, version: str) -> str:
+    """What is waited for until a host runs `version`, is well, and has stayed so for a moment."""
+    try:
+        wait = await host_health.node(coordinator, name, version)
+    except Unavailable as error:
+        wait = error.message
+    lasted = coordinator.lasted(f"{name} is well", so=not wait)
+    return wait or (f"{name} to stay well" if lasted < SETTLED_S else "")
+
+
+async def mark(coordinator: Coordinator, name: str, version: str) -> None:
+    """Give a node the labels and taints that it has in a version."""
+    cluster = in_version(coordinator.records.need_cluster().cluster, version)
+    current = await coordinator.kubernetes().get("Node", name)
+    if current is not None:
+        patch = mark_node(current, marked_node_of(cluster, coordinator.records.need_host(name)), cluster)
+        if patch:
+            await coordinator.kubernetes().patch_node(name, patch)
+
+
+async def together(work: Iterable[Awaitable[str]]) -> Outcome:
+    """Hosts that have their turn at the same time; one whose API does not answer keeps no other up."""
+    waits = []
+    for result in await asyncio.gather(*work, return_exceptions=True):
+        if isinstance(result, BaseException) and not isinstance(result, Unavailable):
+            raise result
+        waits.append(result.message if isinstance(result, Unavailable) else result)
+    return wait_for_all(waits, POLL_S)
+
+
+@dataclass(frozen=True)
+class UpgradeNodes(Phase):
+    """Cordon, drain, another version of everything, and back to how the node was: on all of `hosts` at once.
+
+    Whether they stay well, the gate after it sees.
+    """
+
+    version: str = ""
+    hosts: tuple[str, ...] = ()
+    settings: DrainSettings = field(default_factory=DrainSettings)
+    name: ClassVar[str] = "upgrade-nodes"
+    deadline: ClassVar[float] = 86400.0
+
+    @property
+    def title(self) -> str:
+        return f"Drain and upgrade {listed(self.hosts)} to {self.version}"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        return await together(self._one(coordinator, name) for name in self.hosts)
+
+    async def _one(self, coordinator: Coordinator, name: str) -> str:
+        if not coordinator.has_version(name, self.version):
+            if not changed_over(coordinator, name):
+                if wait := await vacate(coordinator, name, self.settings):
+                    return wait
+                change_over(coordinator, name, Moving(self.version, "node"))
+            if wait := await host_health.node(coordinator, name, self.version):
+                return wait
+            await mark(coordinator, name, self.version)
+            coordinator.update_host(name, moving=Moving(self.version, "node", done=True))
+        await cordon.release(coordinator, name)
+        return ""

@@ -1,0 +1,80 @@
+"""Self-upgrade: Kubefort's own packages are replaced, the coordinator's first. Kubernetes runs on meanwhile."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import kubefort
+from kubefort.errors import InvalidInput, Refused
+from kubefort.kubeadm import upgrades
+from kubefort.model.cluster import CONTROL_PLANE
+from kubefort.model.operation import SelfUpgradeArguments
+
+from kubefort_coordinator.artifacts import packages
+from kubefort_coordinator.cluster import vip
+from kubefort_coordinator.cluster.self_upgrade import version_of
+from kubefort_coordinator.context import Coordinator
+from kubefort_coordinator.engine.operation import Kind
+from kubefort_coordinator.engine.phase import Phase
+from kubefort_coordinator.operations.ha.store import need_alone
+from kubefort_coordinator.operations.upgrade.plan import only
+from kubefort_coordinator.operations.upgrade.self_upgrade_phases import AddPackages, InstallPackages
+from kubefort_coordinator.phases.shift_traffic import make_way
+
+
+def phases(arguments: SelfUpgradeArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
+    planes = [name for name in arguments.hosts if coordinator.records.need_host(name).role == CONTROL_PLANE]
+    singly = dict.fromkeys((*_own(arguments, coordinator), *planes))
+    workers = [name for name in arguments.hosts if name not in singly]
+
+    def install(*hosts: str) -> Phase:
+        return InstallPackages(only(hosts), hosts, arguments.version, arguments.patience_s)
+
+    return (
+        AddPackages(version=arguments.version, folders=arguments.folders),
+        *(phase for host in singly for phase in (*make_way(coordinator, host), install(host))),
+        *(install(*batch) for batch in upgrades.batches(workers, arguments.max_unavailable)),
+    )
+
+
+def _own(arguments: SelfUpgradeArguments, coordinator: Coordinator) -> list[str]:
+    """The coordinator's host, where it has a turn."""
+    address, hosts = coordinator.records.settings().address, map(coordinator.records.need_host, arguments.hosts)
+    return [host.name for host in hosts if address in (host.address, *host.facts.addresses)]
+
+
+def check(arguments: SelfUpgradeArguments, coordinator: Coordinator) -> None:
+    """Raises where packages are missing, new ones or those to go back to, or the coordinator would stay behind."""
+    coordinator.records.need_whole_cluster()
+    need_alone(coordinator, "an older coordinator may not understand what a newer one has written")
+    coordinator.need_agents(*arguments.hosts)
+    upgrades.at_once(arguments.max_unavailable, len(arguments.hosts))
+    if not 10 <= arguments.patience_s <= 900:
+        raise InvalidInput(f"--patience is {arguments.patience_s} s", "give a new agent between 10s and 15m")
+    if not _own(arguments, coordinator) and arguments.version != kubefort.__version__:
+        raise Refused(
+            f"the coordinator has {kubefort.__version__} and goes first, but its host has no turn",
+            f"name that host too; where it is no member, install the packages of {arguments.version} there by hand",
+        )
+    there = coordinator.packages.versions() | {packages.read(Path(folder))[0] for folder in arguments.folders}
+    for version in (arguments.version, *(version_of(coordinator, name) for name in arguments.hosts)):
+        if version and version not in there:
+            raise packages.missing(version)
+
+
+def ended(coordinator: Coordinator) -> None:
+    """What failed has been told: the next operation tries again."""
+    vip.let_go(coordinator)
+    for host in coordinator.members():
+        coordinator.update_host(host.name, trial_failed="")
+
+
+KIND = Kind(
+    name="self-upgrade",
+    arguments=SelfUpgradeArguments,
+    title=lambda arguments: f"Upgrade Kubefort to {arguments.version}",
+    hosts=lambda arguments: arguments.hosts,
+    phases=phases,
+    check=check,
+    ended=ended,
+)

@@ -1,0 +1,1 @@
+"""Move the virtual IP and rotate its authentication key."""

@@ -1,0 +1,158 @@
+"""Phases that start control planes: those that a cluster begins with, and each further one through an etcd learner."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import ClassVar
+
+import msgspec
+from kubefort.errors import KubefortError, Refused, Unavailable
+from kubefort.kubeadm.addresses import endpoint
+from kubefort.model.spec import EtcdMembership
+
+from kubefort_coordinator.clients.etcd.client import EtcdClient, Member, NotInSync
+from kubefort_coordinator.clients.etcd.quorum import may_add, may_remove
+from kubefort_coordinator.cluster.etcd_members import member_of, peer_url, views
+from kubefort_coordinator.context import Coordinator
+from kubefort_coordinator.desired.render import node_of
+from kubefort_coordinator.engine.phase import DONE, Outcome, Phase, Wait, listed
+
+POLL_S = 0.3
+
+
+@dataclass(frozen=True)
+class StartFirstControlPlane(Phase):
+    """etcd's members, here and on `others`, and the first API server: they find each other, so they start together.
+
+    Done when etcd answers, for which it needs a majority; the API server starts meanwhile. Others may still fetch their
+    images, so it is as patient as PrepareHosts.
+    """
+
+    others: tuple[str, ...] = ()
+
+    name: ClassVar[str] = "start-first-control-plane"
+    deadline: ClassVar[float] = 1800.0
+
+    @property
+    def title(self) -> str:
+        more = f", and etcd on {listed(self.others)}" if self.others else ""
+        return f"Start the control plane on {self.host}{more}"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        cluster = coordinator.records.need_cluster().cluster
+        first, *others = hosts = [coordinator.records.need_host(name) for name in (self.host, *self.others)]
+        membership = EtcdMembership(tuple((host.name, peer_url(host)) for host in hosts), "new")
+        with coordinator.transaction():
+            address = endpoint(cluster, node_of(cluster, first))
+            coordinator.update_cluster(cluster=msgspec.structs.replace(cluster, endpoint=address))
+            for host in hosts:
+                if host.etcd is None and not cluster.external_etcd:
+                    coordinator.update_host(host.name, etcd=membership)
+            for host in others:
+                coordinator.raise_stage(host.name, "etcd")
+            coordinator.raise_stage(first.name, "control-plane")
+        async with coordinator.etcd(first) as etcd:
+            try:
+                await etcd.members()
+            except Unavailable as error:
+                return Wait(f"etcd of {first.name} ({error.message})", POLL_S)
+        return DONE
+
+
+@dataclass(frozen=True)
+class JoinEtcd(Phase):
+    """A new etcd member: added as a learner, started, promoted when in sync."""
+
+    name: ClassVar[str] = "join-etcd"
+    alone: ClassVar[bool] = True
+
+    @property
+    def title(self) -> str:
+        return f"Add {self.host} to etcd"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        host = coordinator.records.need_host(self.host)
+        others = [each for each in coordinator.control_planes("etcd") if each.name != host.name]
+        if not others and coordinator.records.need_cluster().bootstrapped:
+            return Wait("the data of etcd, which are lost, to be brought back: `kfctl etcd restore`")
+        if not others:
+            raise KubefortError("no control plane has etcd yet", "run `kfctl init` again, so that it is finished first")
+        async with coordinator.etcd(*others) as etcd:
+            members = await etcd.members()
+            own = member_of(members, host)
+            if own is not None and host.etcd is None and await _is_stale(etcd, members, own):
+                await etcd.remove(own.id)
+                coordinator.event(host.name, "EtcdMemberRemoved", f"the member that {host.name} had before is removed")
+                members, own = await etcd.members(), None
+            if own is None:
+                obstacle = may_add(await views(etcd, members))
+                if obstacle:
+                    return Wait(f"etcd to take another member ({obstacle})", 1.0)
+                own = await etcd.add_learner([peer_url(host)])
+                members = await etcd.members()
+            if host.etcd is None:
+                named = [(member.name, url) for member in members for url in member.peer_urls if member.id != own.id]
+                first = coordinator.records.need_cluster().first
+                initial = sorted((*named, (host.name, peer_url(host))), key=lambda each: each[0] != first)
+                coordinator.update_host(host.name, etcd=EtcdMembership((*initial,), "existing", f"{own.id:x}"))
+            coordinator.raise_stage(host.name, "etcd")
+            if not own.is_learner:
+                return DONE
+            if not own.started:
+                return Wait(coordinator.unsettled(host.name) or f"etcd on {host.name} to start", POLL_S)
+            try:
+                await etcd.promote(own.id)
+            except NotInSync as error:
+                return Wait(f"etcd on {host.name} to be in sync ({error.message})", POLL_S)
+        return DONE
+
+
+async def _is_stale(etcd: EtcdClient, members: Sequence[Member], own: Member) -> bool:
+    """Whether a member is of a host's earlier life: its data are lost, so it neither answers nor may start again.
+
+    Raises Refused where it may not be removed.
+    """
+    seen = await views(etcd, members)
+    view = next(each for each in seen if each.id == own.id)
+    if view.healthy or not view.started:
+        return False
+    obstacle = may_remove(seen, own.id)
+    if obstacle:
+        raise Refused(
+            f"etcd still has the member that {view.name} had before, and it may not be removed now: {obstacle}",
+            "mend the other members first: `kfctl doctor`",
+        )
+    return True
+
+
+@dataclass(frozen=True)
+class StartControlPlane(Phase):
+    """The API server, controller manager and scheduler of a further control plane; others may go on meanwhile."""
+
+    name: ClassVar[str] = "start-control-plane"
+
+    @property
+    def title(self) -> str:
+        return f"Start the control plane on {self.host}"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        coordinator.raise_stage(self.host, "control-plane")
+        return DONE
+
+
+@dataclass(frozen=True)
+class WaitForApiServer(Phase):
+    """Until the API server of a host says it is ready."""
+
+    name: ClassVar[str] = "wait-for-api-server"
+
+    @property
+    def title(self) -> str:
+        return f"Wait for the API server of {self.host}"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        ready, why = await coordinator.kubernetes(self.host).ready()
+        if ready:
+            return DONE
+        return Wait(f"the API server of {self.host} to be ready ({why or coordinator.unsettled(self.host)})", POLL_S)

@@ -1,0 +1,82 @@
+"""Phases that come before a host's API server stops: whoever uses it goes elsewhere, until the operation ends."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import ClassVar
+
+from kubefort_coordinator.cluster import vip
+from kubefort_coordinator.context import Coordinator
+from kubefort_coordinator.desired.load_balancers import balanced
+from kubefort_coordinator.engine.phase import DONE, Outcome, Phase, Wait, wait_for_all
+
+
+def make_way(coordinator: Coordinator, host: str, version: str = "") -> tuple[Phase, ...]:
+    """What is to be done before; nothing where the host has `version` already."""
+    record = coordinator.records.need_cluster()
+    moves = record.cluster.vip is not None and len(coordinator.control_planes()) > 1
+    return (
+        *((LeaveVirtualIP(host, version),) if moves else ()),
+        *((DrainApiServer(host, version),) if balanced(record) else ()),
+    )
+
+
+def who_notices(coordinator: Coordinator) -> list[str]:
+    """Who is not served when the control planes restart one after the other, in sentences."""
+    record, planes = coordinator.records.need_cluster(), coordinator.control_planes()
+    if len(planes) == 1:
+        return [f"{planes[0].name} is the only control plane: the API is away while it restarts, up to a minute"]
+    found = []
+    if len(planes) == 2 and not record.cluster.external_etcd:
+        found.append("etcd has two members: no write is answered while one of them restarts, some seconds each")
+    if record.cluster.vip is None:
+        found.append(f"there is no virtual IP: who uses {record.cluster.endpoint} notices when its host restarts")
+    return found
+
+
+@dataclass(frozen=True)
+class LeaveVirtualIP(Phase):
+    """Another fit host has the address, or takes it, and is to keep it. Without another host, it stays."""
+
+    version: str = ""
+    name: ClassVar[str] = "leave-vip"
+    deadline: ClassVar[float] = 300.0
+
+    @property
+    def title(self) -> str:
+        return f"Take the virtual IP away from {self.host}"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        others = [each.name for each in vip.candidates(coordinator) if each.name != self.host]
+        if not others or coordinator.has_version(self.host, self.version):
+            return DONE
+        held, chosen = vip.holders(coordinator), coordinator.records.need_cluster().vip_holder
+        obstacles = {name: vip.obstacle(coordinator, name) for name in others}
+        fit = [name for name in others if not obstacles[name]]
+        keeper = next((name for name in (*held, chosen, *fit) if name in fit), "")
+        if not keeper:
+            return Wait(f"another host to be fit for the virtual IP ({next(iter(obstacles.values()))})", 1.0)
+        coordinator.update_cluster(vip_holder=keeper)
+        return DONE if held == [keeper] else Wait(f"{keeper} to take the virtual IP from {self.host}", 0.5)
+
+
+@dataclass(frozen=True)
+class DrainApiServer(Phase):
+    """New connections go to the other API servers; those that are open go on."""
+
+    version: str = ""
+    name: ClassVar[str] = "drain-api-server"
+    deadline: ClassVar[float] = 120.0
+
+    @property
+    def title(self) -> str:
+        return f"Let load balancers send nobody new to {self.host}"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        if coordinator.has_version(self.host, self.version):
+            return DONE
+        coordinator.update_cluster(drained=self.host)
+        specs = {host.name: coordinator.spec(host.name) for host in coordinator.records.hosts()}
+        used = [name for name, spec in specs.items() if spec.balancer and name != self.host]
+        there = [name for name in used if coordinator.observer.sight(name).connections > 0]
+        return wait_for_all([coordinator.unsettled(name) for name in there], 1.0)

@@ -1,0 +1,1 @@
+"""CAs, keys and join tokens."""

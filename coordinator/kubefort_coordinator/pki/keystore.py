@@ -1,0 +1,254 @@
+"""The coordinator's folder of keys and secrets: which authorities there are, and who may have what of them."""
+
+from __future__ import annotations
+
+import base64
+import ipaddress
+import os
+import re
+import secrets
+import socket
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import cached_property
+from pathlib import Path
+from typing import Any
+
+import yaml
+from cryptography.hazmat.primitives import serialization
+from kubefort.errors import KubefortError
+from kubefort.kubeadm.certificates import AUTHORITY_COMMON_NAMES
+from kubefort.kubeadm.certificates import Authority as AuthorityName
+from kubefort.model.cluster import CONTROL_PLANE, KeyAlgorithm, Role
+from kubefort.model.keys import SECRETS, SIGNING, Key
+from kubefort.pki import identity
+from kubefort.pki.ca import AUTHORITY_LIFE, Authority
+from kubefort.system import files
+from kubefort.system.paths import HOSTS_OPERATOR
+
+from kubefort_coordinator.util import encryption
+
+_FLEET = "pki/fleet-ca"
+_CLUSTER: dict[AuthorityName, str] = {"kubernetes": "ca", "etcd": "etcd/ca", "front-proxy": "front-proxy-ca"}
+_EVERYBODY = ("pki/ca.crt",)
+_CONTROL_PLANE = (
+    *_EVERYBODY,
+    "pki/ca.key",
+    SIGNING,
+    "pki/etcd/ca.crt",
+    "pki/etcd/ca.key",
+    "pki/front-proxy-ca.crt",
+    "pki/front-proxy-ca.key",
+    "pki/sa.key",
+    "pki/sa.pub",
+    "encryption-config",
+)
+
+
+def may_fetch(role: Role, secret: str) -> bool:
+    """Whether a host of that role needs the secret of that name."""
+    if role == CONTROL_PLANE:
+        return secret in _CONTROL_PLANE or re.fullmatch(r"(vip|store)-key-[0-9]+", secret) is not None
+    return secret in _EVERYBODY
+
+
+class Pki:
+    """Authorities and secrets below the coordinator's folder.
+
+    What hosts trust, or etcd's data are encrypted with, is made once, by `make_fleet` and `make_cluster`. From then on
+    it is only read, and KubefortError says where it is lost: another one in its place would be worse than none.
+    """
+
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder
+
+    def make_fleet(self) -> Authority:
+        """The authority of agents', operators' and the coordinator's own identities, made where there is none."""
+        return self._make_authority(_FLEET, "kubefort-fleet-ca")
+
+    def make_cluster(self, algorithm: KeyAlgorithm, given: Mapping[AuthorityName, Authority] | None = None) -> None:
+        """A cluster's authorities and secrets, made where they are missing; only while no host has any of them."""
+        for name, stem in _CLUSTER.items():
+            key_file = self._folder / _place(f"pki/{stem}.key", 1)
+            if given and name in given:
+                self.take(f"pki/{stem}.key", given[name].key)
+                self.take(f"pki/{stem}.crt", given[name].certificate)
+            elif key_file.exists() and not key_file.read_bytes():  # an earlier try named an external one
+                files.remove(key_file.with_suffix(".crt"))
+                files.remove(key_file)
+        for key in SECRETS:
+            self.make_key(key, 1, algorithm)
+
+    def take(self, name: str, content: str) -> None:
+        """Store a secret that was created elsewhere. A different one in its place is renamed to NAME.replaced."""
+        path = self._folder / _place(name, 1)
+        if path.exists() and path.read_bytes() != content.encode():
+            files.set_aside(path, f"{path.name}.replaced")
+        self._make(_place(name, 1), lambda: content)
+
+    def client_key(self, name: AuthorityName, algorithm: KeyAlgorithm) -> str:
+        """The key of the coordinator's own certificate from an external authority."""
+        place = f"pki/cluster/coordinator-{name}.key"
+        self._make(place, lambda: identity.new_key(algorithm))
+        return self._read(place).decode()
+
+    def make_key(self, key: Key, version: int, algorithm: KeyAlgorithm) -> None:
+        """A version of one of the cluster's keys, where it is missing. Those before stay: nothing is overwritten."""
+        if key == "service-account":
+            self._make(_place("pki/sa.key", version), lambda: identity.new_key(algorithm))
+        elif key == "encryption":
+            self._make(_place("encryption-config", version), lambda: _encryption_config([_encryption_key(version)]))
+        else:
+            stem = _place(f"pki/{_CLUSTER[key]}", version)
+            self._make_authority(stem, AUTHORITY_COMMON_NAMES[key], algorithm)
+
+    @cached_property
+    def fleet(self) -> Authority:
+        return self._authority(_FLEET)
+
+    @property
+    def pin(self) -> str:
+        return identity.pin(self.fleet.certificate)
+
+    def cluster(self, name: AuthorityName, versions: Sequence[int] = (1,)) -> Authority:
+        """One of the cluster's authorities: the first of `versions` signs, the certificates are those of all."""
+        stem = f"pki/{_CLUSTER[name]}"
+        return Authority(self.secret(f"{stem}.crt", versions).decode(), self.secret(f"{stem}.key", versions).decode())
+
+    def retire_cluster(self) -> None:
+        """Put the cluster's authorities, secrets and etcd's copies aside, because its last host is gone; nothing is
+        deleted."""
+        number = next(n for n in range(1, 10_000) if not (self._folder / f"retired-{n}").exists())
+        key = self._folder / "pki/snapshots.key"
+        if key.exists() and any(self._folder.glob("snapshots/*.age")):  # joining other coordinators replaces the key
+            files.make_folder(self._folder / f"retired-{number}", 0o700)
+            files.write(self._folder / f"retired-{number}" / key.name, key.read_bytes(), 0o600)
+        for path in (self._folder / "pki/cluster", self._folder / "secrets", self._folder / "snapshots"):
+            if path.is_dir():
+                target = self._folder / f"retired-{number}" / path.name
+                files.make_folder(target.parent, 0o700)
+                os.replace(path, target)
+                files.sync_folder(target.parent)
+                files.sync_folder(path.parent)
+
+    def server(self, address: str) -> tuple[str, str]:
+        """Key and certificate chain (PEM) of the coordinator's servers; only the key is kept on disk."""
+        self._make("pki/server.key", identity.new_key)
+        key = self._read("pki/server.key").decode()
+        dns = [identity.SERVER_NAME, "localhost", socket.gethostname().lower()]
+        addresses = ["127.0.0.1", "::1"]
+        try:
+            addresses.append(str(ipaddress.ip_address(address)))
+        except ValueError:
+            dns.append(address)
+        request = identity.certificate_request(key, identity.SERVER_NAME)
+        leaf = self.fleet.sign(
+            request, identity.SERVER_NAME, usages=("server",), dns_names=dict.fromkeys(dns), ip_addresses=addresses
+        )
+        return key, leaf + self.fleet.certificate
+
+    def secret(self, name: str, versions: Sequence[int] = (1,)) -> bytes:
+        """The content of a secret of the cluster; `may_fetch` knows their names. Of `versions` the first is used."""
+        if name == "pki/sa.pub":
+            return b"".join(_public(self._read(_place("pki/sa.key", version))) for version in versions)
+        if name == SIGNING:
+            return self.secret("pki/ca.crt", versions[:1])
+        if name == "encryption-config" and len(versions) > 1:
+            configs = [yaml.safe_load(self._read(_place(name, version))) for version in versions]
+            return _encryption_config([key for config in configs for key in _encryption_keys(config)]).encode()
+        if name.endswith(".crt"):
+            return b"".join(self._read(_place(name, version)) for version in versions)
+        return self._read(_place(name, versions[0]))
+
+    def ensure_vip_key(self, id: int) -> str:
+        """The name of the secret that holds the key `id` of the virtual IP's adverts, made where missing."""
+        name = f"vip-key-{id}"
+        self._make(f"secrets/{name}", lambda: secrets.token_bytes(32))
+        return name
+
+    def make_for_several(self, epoch: int, operator: str) -> str:
+        """What several coordinators need: the key of their record in etcd, and an identity for root on their hosts, who
+        has the fleet's authority anyway. Returns the pin of that."""
+        self._make(f"secrets/store-key-{epoch}", lambda: secrets.token_bytes(32))
+        key = identity.new_key()
+        request = identity.certificate_request(key, operator)
+        certificate = self.fleet.sign(request, operator, (identity.OPERATORS,), lifetime=AUTHORITY_LIFE)
+        if not (self._folder / HOSTS_OPERATOR / "tls.crt").exists():
+            identity.Identity(key, certificate, self.fleet.certificate).save(self._folder / HOSTS_OPERATOR)
+        return identity.pin(identity.Identity.load(self._folder / HOSTS_OPERATOR).certificate)
+
+    def keep_vip_key(self, id: int) -> None:
+        """Remove every other key of the virtual IP's adverts: an id that comes round again gets a new secret."""
+        for path in (self._folder / "secrets").glob("vip-key-*"):
+            if path.name != f"vip-key-{id}":
+                files.remove(path)
+
+    def make_snapshot_key(self) -> bool:
+        """Create the snapshot encryption key if it is missing; return whether it was. See `snapshots.ensure_key`."""
+        missing = not (self._folder / "pki/snapshots.key").exists()
+        self._make("pki/snapshots.key", encryption.new_key)
+        return missing
+
+    @property
+    def snapshot_key(self) -> str:
+        return self._read("pki/snapshots.key").decode()
+
+    def _make(self, name: str, content: Callable[[], bytes | str]) -> None:
+        path = self._folder / name
+        if not path.exists():
+            files.make_folder(path.parent, 0o700)
+            files.write(path, content(), 0o600)
+
+    def _read(self, name: str) -> bytes:
+        path = self._folder / name
+        try:
+            return path.read_bytes()
+        except FileNotFoundError as error:
+            raise KubefortError(
+                f"{path} is missing, and another one in its place would not do",
+                "put it back from a copy; control-plane hosts have the cluster's in /var/lib/kubefort/secrets",
+            ) from error
+
+    def _make_authority(self, stem: str, common_name: str, algorithm: KeyAlgorithm = "ECDSA-P256") -> Authority:
+        """A key without its certificate is what a crash leaves: it is kept. The other way round the key is lost."""
+        if not (self._folder / f"{stem}.crt").exists():
+            self._make(f"{stem}.key", lambda: identity.new_key(algorithm))
+            self._make(f"{stem}.crt", lambda: Authority.of(self._read(f"{stem}.key").decode(), common_name).certificate)
+        return self._authority(stem)
+
+    def _authority(self, stem: str) -> Authority:
+        return Authority(self._read(f"{stem}.crt").decode(), self._read(f"{stem}.key").decode())
+
+
+def _place(name: str, version: int) -> str:
+    """Where a version of a secret lies; the first one beside those that have no versions."""
+    folder, rest = ("pki/cluster", name[4:]) if name.startswith("pki/") else ("secrets", name)
+    return f"{folder}/{rest}" if version == 1 else f"{folder}/version-{version}/{rest}"
+
+
+def _public(key: bytes) -> bytes:
+    public = serialization.load_pem_private_key(key, None).public_key()
+    return public.public_bytes(serialization.Encoding.PEM, serialization.PublicFormat.SubjectPublicKeyInfo)
+
+
+def _encryption_key(version: int) -> tuple[str, str]:
+    return f"key{version}", base64.b64encode(secrets.token_bytes(32)).decode()
+
+
+def _encryption_keys(config: Any) -> list[tuple[str, str]]:
+    return [(key["name"], key["secret"]) for key in config["resources"][0]["providers"][0]["secretbox"]["keys"]]
+
+
+def _encryption_config(keys: Iterable[tuple[str, str]]) -> str:
+    """An API server's settings: the first key seals, each opens."""
+    lines = "".join(f"      - name: {name}\n        secret: {secret}\n" for name, secret in keys)
+    return (
+        "apiVersion: apiserver.config.k8s.io/v1\n"
+        "kind: EncryptionConfiguration\n"
+        "resources:\n"
+        "- resources: [secrets]\n"
+        "  providers:\n"
+        "  - secretbox:\n"
+        "      keys:\n"
+        f"{lines}"
+        "  - identity: {}\n"
+    )

@@ -1,0 +1,1 @@
+"""Persistent coordinator state: records, events and the stores that hold them."""

@@ -1,0 +1,231 @@
+"""Documents into the store and out of it, each kind with its type."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from typing import TypeVar
+
+from kubefort.errors import KubefortError, Refused
+from kubefort.model.document import Document, decode, encode
+from kubefort.model.spec import NodeSpec
+from kubefort.model.status import Event
+
+from kubefort_coordinator.state.records.documents import (
+    ClusterRecord,
+    HostRecord,
+    OperationRecord,
+    OperatorRecord,
+    RequestRecord,
+    Settings,
+    SnapshotRecord,
+    TokenRecord,
+)
+from kubefort_coordinator.state.store import Store
+
+D = TypeVar("D", bound=Document)
+
+
+class Records:
+    """Typed access to the store. Calls `on_change` with kind and name after every write that changes something; others
+    are left out, for a phase that waits is run again at every change."""
+
+    def __init__(self, store: Store, on_change: Callable[[str, str], None] = lambda kind, name: None) -> None:
+        self.store = store
+        self.on_change = on_change
+        self._hosts: dict[str, tuple[bytes, HostRecord]] = {}
+
+    def transaction(self) -> AbstractContextManager[None]:
+        return self.store.transaction()
+
+    def _get(self, kind: str, name: str, type_: type[D]) -> D | None:
+        body = self.store.get(kind, name)
+        return None if body is None else decode(body, type_, f"record {kind}/{name}")
+
+    def _put(self, kind: str, name: str, document: Document) -> None:
+        body = encode(document)
+        if self.store.get(kind, name) != body:
+            self.store.put(kind, name, body)
+            self.on_change(kind, name)
+
+    def _all(self, kind: str, type_: type[D]) -> list[D]:
+        return [decode(body, type_, f"record {kind}/{name}") for name, body in self.store.items(kind)]
+
+    def _delete(self, kind: str, name: str) -> bool:
+        found = self.store.delete(kind, name)
+        self.on_change(kind, name)
+        return found
+
+    def settings(self) -> Settings:
+        """Raises KubefortError before `setup`."""
+        settings = self._get("settings", "settings", Settings)
+        if settings is None:
+            raise KubefortError("the coordinator is not set up", "run `kfctl init` on this host")
+        return settings
+
+    def put_settings(self, settings: Settings) -> None:
+        self._put("settings", "settings", settings)
+
+    def cluster(self) -> ClusterRecord | None:
+        return self._get("cluster", "cluster", ClusterRecord)
+
+    def need_cluster(self) -> ClusterRecord:
+        """Raises Refused before `kfctl init`."""
+        record = self.cluster()
+        if record is None:
+            raise Refused("there is no cluster yet", "run `kfctl init` on the coordinator's host")
+        return record
+
+    def need_whole_cluster(self) -> ClusterRecord:
+        """Raises Refused before the cluster's bootstrap has ended well."""
+        record = self.need_cluster()
+        if not record.bootstrapped:
+            raise Refused(
+                "the cluster's bootstrap has not ended well",
+                "see `kfctl operation list`, and run `kfctl init` again on the first host",
+            )
+        return record
+
+    def need_own_etcd(self) -> ClusterRecord:
+        """As need_whole_cluster, and raises Refused where others run etcd."""
+        record = self.need_whole_cluster()
+        if record.cluster.external_etcd:
+            raise Refused("this cluster's etcd is an external one, which Kubefort never changes", "do it with etcdctl")
+        return record
+
+    def put_cluster(self, record: ClusterRecord) -> None:
+        self._put("cluster", "cluster", record)
+
+    def delete_cluster(self) -> None:
+        """With the copies of its data: no other cluster can be made of these."""
+        with self.transaction():
+            for snapshot in self.snapshots():
+                self.delete_snapshot(snapshot.name)
+            self.delete_requests("")
+            self._delete("cluster", "cluster")
+
+    def hosts(self) -> list[HostRecord]:
+        """All hosts, in the order of their enrolment."""
+        return [self._host(name, body) for name, body in self.store.items("host")]
+
+    def host(self, name: str) -> HostRecord | None:
+        body = self.store.get("host", name)
+        return None if body is None else self._host(name, body)
+
+    def _host(self, name: str, body: bytes) -> HostRecord:
+        """Hosts are many and asked for all the time: each is decoded once."""
+        kept = self._hosts.get(name)
+        if kept is None or kept[0] != body:
+            kept = self._hosts[name] = body, decode(body, HostRecord, f"record host/{name}")
+        return kept[1]
+
+    def need_host(self, name: str) -> HostRecord:
+        """Raises Refused where there is no such host."""
+        record = self.host(name)
+        if record is None:
+            raise Refused(f"there is no host {name}", "see `kfctl nodes`")
+        return record
+
+    def put_host(self, record: HostRecord) -> None:
+        self._put("host", record.name, record)
+
+    def delete_host(self, name: str) -> None:
+        with self.transaction():
+            self._delete("host", name)
+            self._delete("spec", name)
+            self.delete_requests(name)
+            self._hosts.pop(name, None)
+
+    def spec(self, host: str) -> NodeSpec | None:
+        """The spec that was last published for a host."""
+        return self._get("spec", host, NodeSpec)
+
+    def put_spec(self, spec: NodeSpec) -> None:
+        self._put("spec", spec.node.name, spec)
+
+    def operator(self, name: str) -> OperatorRecord | None:
+        return self._get("operator", name, OperatorRecord)
+
+    def operators(self) -> list[OperatorRecord]:
+        return self._all("operator", OperatorRecord)
+
+    def delete_operator(self, name: str) -> bool:
+        return self._delete("operator", name)
+
+    def put_operator(self, record: OperatorRecord) -> None:
+        self._put("operator", record.name, record)
+
+    def tokens(self) -> list[TokenRecord]:
+        return self._all("token", TokenRecord)
+
+    def token(self, id: str) -> TokenRecord | None:
+        return self._get("token", id, TokenRecord)
+
+    def put_token(self, record: TokenRecord) -> None:
+        self._put("token", record.id, record)
+
+    def delete_token(self, id: str) -> bool:
+        return self._delete("token", id)
+
+    def operations(self) -> list[OperationRecord]:
+        """All operations, in the order in which they were begun or last resumed."""
+        return self._all("operation", OperationRecord)
+
+    def operation(self, id: str) -> OperationRecord | None:
+        return self._get("operation", id, OperationRecord)
+
+    def need_operation(self, id: str) -> OperationRecord:
+        """Raises Refused where there is no such operation."""
+        record = self.operation(id)
+        if record is None:
+            raise Refused(f"there is no operation {id}", "see `kfctl operation list`")
+        return record
+
+    def put_operation(self, record: OperationRecord) -> None:
+        self._put("operation", record.state.id, record)
+
+    def delete_operation(self, id: str) -> bool:
+        return self._delete("operation", id)
+
+    def snapshots(self) -> list[SnapshotRecord]:
+        """All copies of etcd's data, the oldest first."""
+        return sorted(self._all("snapshot", SnapshotRecord), key=lambda record: record.taken)
+
+    def need_snapshot(self, name: str) -> SnapshotRecord:
+        """Raises Refused where there is none of that name."""
+        record = self._get("snapshot", name, SnapshotRecord)
+        if record is None:
+            raise Refused(f"there is no snapshot {name}", "see `kfctl etcd snapshot list`")
+        return record
+
+    def put_snapshot(self, record: SnapshotRecord) -> None:
+        self._put("snapshot", record.name, record)
+
+    def delete_snapshot(self, name: str) -> bool:
+        return self._delete("snapshot", name)
+
+    def requests(self) -> list[RequestRecord]:
+        return self._all("request", RequestRecord)
+
+    def request(self, name: str) -> RequestRecord | None:
+        return self._get("request", name, RequestRecord)
+
+    def put_request(self, record: RequestRecord) -> None:
+        self._put("request", record.asked.name, record)
+
+    def delete_requests(self, host: str) -> None:
+        for record in self.requests():
+            if record.host == host:
+                self._delete("request", record.asked.name)
+
+    def operation_of(self, host: str) -> OperationRecord | None:
+        """The newest operation that changes a host."""
+        return next((record for record in reversed(self.operations()) if host in record.hosts), None)
+
+    def add_event(self, event: Event) -> None:
+        self.store.add_event(encode(event))
+        self.on_change("event", "")
+
+    def events(self, after: int = 0) -> list[tuple[int, Event]]:
+        """Events behind the one with number `after`, with their numbers."""
+        return [(number, decode(body, Event, f"event {number}")) for number, body in self.store.events(after)]

@@ -1,0 +1,1 @@
+"""Load and validate cluster.yaml and the manifests it names."""

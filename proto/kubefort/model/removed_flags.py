@@ -1,0 +1,208 @@
+"""What an operator may have told a component, and a newer minor no longer knows: with it, the component does not start.
+
+Sources are Kubernetes' change logs and its list of removed feature gates. What we have not dated stands at the oldest
+minor that was seen to refuse it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+
+import msgspec
+
+from kubefort.model.cluster import Cluster, ComponentSettings
+from kubefort.model.versions import parse
+
+_LOGGING = dict.fromkeys(  # kubernetes#112120
+    (
+        "add-dir-header",
+        "alsologtostderr",
+        "log-backtrace-at",
+        "log-dir",
+        "log-file",
+        "log-file-max-size",
+        "logtostderr",
+        "one-output",
+        "skip-headers",
+        "skip-log-headers",
+        "stderrthreshold",
+    ),
+    26,
+)
+
+
+def _gone(minor: int, names: str) -> dict[str, int]:
+    return dict.fromkeys(names.split(), minor)
+
+
+REMOVED_FLAGS: Mapping[str, Mapping[str, int]] = {
+    # component → flag → the minor that ends at once when it is given
+    "kube-apiserver": {
+        **_LOGGING,
+        **_gone(24, "insecure-port insecure-bind-address kubelet-https"),
+        **_gone(35, "cloud-config cloud-provider cloud-provider-gce-l7lb-src-cidrs experimental-logging-sanitization"),
+        **_gone(35, "identity-lease-duration-seconds identity-lease-renew-interval-seconds master-service-namespace"),
+    },
+    "kube-controller-manager": {
+        **_LOGGING,
+        **_gone(24, "port address"),
+        **_gone(25, "experimental-cluster-signing-duration"),
+        **_gone(27, "enable-taint-manager pod-eviction-timeout"),
+        **_gone(35, "deployment-controller-sync-period experimental-logging-sanitization"),
+        **_gone(35, "volume-host-allow-local-loopback volume-host-cidr-denylist"),
+    },
+    "kube-scheduler": {
+        **_LOGGING,
+        **_gone(23, "algorithm-provider policy-config-file policy-configmap policy-configmap-namespace"),
+        **_gone(23, "use-legacy-policy-config"),
+        **_gone(24, "port address"),
+        **_gone(35, "experimental-logging-sanitization hard-pod-affinity-symmetric-weight"),
+        **_gone(35, "lock-object-name lock-object-namespace scheduler-name"),
+    },
+    "kubelet": {
+        **_LOGGING,
+        **_gone(24, "cni-bin-dir cni-cache-dir cni-conf-dir network-plugin network-plugin-mtu"),
+        **_gone(24, "dynamic-config-dir image-pull-progress-deadline"),
+        **_gone(27, "container-runtime"),
+        **_gone(35, "azure-container-registry-config chaos-chance cloud-config docker docker-endpoint"),
+        **_gone(35, "docker-env-metadata-whitelist docker-only docker-root docker-tls docker-tls-ca docker-tls-cert"),
+        **_gone(35, "docker-tls-key enable-cadvisor-json-endpoints experimental-bootstrap-kubeconfig"),
+        **_gone(35, "experimental-check-node-capabilities-before-mount experimental-kernel-memcg-notification"),
+        **_gone(35, "experimental-logging-sanitization iptables-drop-bit iptables-masquerade-bit"),
+        **_gone(35, "keep-terminated-pod-volumes master-service-namespace non-masquerade-cidr"),
+        **_gone(35, "pod-infra-container-image really-crash-for-testing redirect-container-streaming"),
+        **_gone(35, "register-schedulable seccomp-profile-root"),
+    },
+    "kube-proxy": {**_LOGGING, **_gone(35, "proxy-port-range udp-timeout"), **_gone(36, "port cleanup-ipvs")},
+}
+
+_FEATURE_GATES = {
+    21: """
+        HyperVContainer ServiceLoadBalancerFinalizer SupportIPVSProxyMode TaintBasedEvictions WindowsGMSA
+        WindowsRunAsUserName
+    """,
+    22: """
+        AttachVolumeLimit BlockVolume CSIBlockVolume CSIDriverRegistry CSIMigrationAWSComplete
+        CSIMigrationAzureDiskComplete CSIMigrationAzureFileComplete CSIMigrationGCEComplete
+        CSIMigrationOpenStackComplete EvenPodsSpread RotateKubeletClientCertificate TokenRequest TokenRequestProjection
+        VolumePVCDataSource
+    """,
+    23: """
+        BalanceAttachedNodeVolumes CRIContainerLogRotation CSIMigrationvSphereComplete CSINodeInfo
+        ExternalPolicyForExternalIP LegacyNodeRoleBehavior NodeDisruptionExclusion RootCAConfigMap RunAsGroup
+        SCTPSupport ServiceAppProtocol ServiceNodeExclusion ServiceTopology Sysctls VolumeSnapshotDataSource
+    """,
+    24: """
+        BoundServiceAccountTokenVolume CronJobControllerV2 EnableEquivalenceClassCache NamespaceDefaultLabelName
+        NodeLease ServiceAccountIssuerDiscovery StartupProbe SupportNodePidsLimit SupportPodPidsLimit
+    """,
+    25: """
+        CSIServiceAccountToken EndpointSlice EndpointSliceNodeName EndpointSliceProxying GenericEphemeralVolume
+        HugePageStorageMediumSize IPv6DualStack ImmutableEphemeralVolumes IngressClassNamespacedParams RuntimeClass
+        SetHostnameAsFQDN StorageObjectInUseProtection StreamingProxyRedirects TTLAfterFinished ValidateProxyRedirects
+        VolumeSubpath VolumeSubpathEnvExpansion WarningHeaders WindowsEndpointSliceProxying
+    """,
+    26: """
+        AllowInsecureBackendProxy CSIMigrationOpenStack CSIVolumeFSGroupPolicy CSRDuration ConfigurableFSGroupPolicy
+        DefaultPodTopologySpread DynamicKubeletConfig IndexedJob NonPreemptingPriority PodAffinityNamespaceSelector
+        PodDisruptionBudget PodOverhead PreferNominatedNode SelectorIndex ServiceLBNodePortControl
+        ServiceLoadBalancerClass SuspendJob
+    """,
+    27: """
+        CSIInlineVolume CSIMigration CSIMigrationAWS CSIMigrationAzureDisk ControllerManagerLeaderMigration
+        EphemeralContainers ExpandCSIVolumes ExpandInUsePersistentVolumes ExpandPersistentVolumes IdentifyPodOS
+        LocalStorageCapacityIsolation NetworkPolicyEndPort StatefulSetMinReadySeconds
+    """,
+    28: """
+        AdvancedAuditing CSIMigrationGCE CSIStorageCapacity DelegateFSGroupToCSIDriver DevicePlugins
+        DisableAcceleratorUsageMetrics DryRun EndpointSliceTerminatingCondition MixedProtocolLBService
+        NetworkPolicyStatus PodHasNetworkCondition PodSecurity ServiceIPStaticSubrange ServiceInternalTrafficPolicy
+        UserNamespacesStatelessPodsSupport WindowsHostProcessContainers
+    """,
+    29: """
+        CSIMigrationvSphere CronJobTimeZone DaemonSetUpdateSurge DownwardAPIHugePages GRPCContainerProbe
+        JobMutableNodeSchedulingDirectives JobTrackingWithFinalizers KubeletCredentialProviders
+        LegacyServiceAccountTokenNoAutoGeneration MultiCIDRRangeAllocator OpenAPIV3 ProbeTerminationGracePeriod
+        RetroactiveDefaultStorageClass SeccompDefault TopologyManager
+    """,
+    35: """
+        APIListChunking APIPriorityAndFairness APISelfSubjectReview AdmissionWebhookMatchConditions
+        AggregatedDiscoveryEndpoint AllowServiceLBStatusOnNonLB AppArmor AppArmorFields CPUManager CSIMigrationAzureFile
+        CSIMigrationRBD CSINodeExpandSecret CloudDualStackNodeIPs ComponentSLIs ConsistentHTTPGetHandlers
+        CustomResourceValidationExpressions DRAControlPlaneController DefaultHostNetworkHostPortsInPodTemplates
+        DevicePluginCDIDevices DisableCloudProviders DisableKubeletCloudCredentialProviders EfficientWatchResumption
+        ElasticIndexedJob ExpandedDNSConfig ExperimentalHostUserNamespaceDefaulting HPAContainerMetrics
+        IPTablesOwnershipCleanup InTreePluginAWSUnregister InTreePluginAzureDiskUnregister
+        InTreePluginAzureFileUnregister InTreePluginGCEUnregister InTreePluginOpenStackUnregister
+        InTreePluginRBDUnregister InTreePluginvSphereUnregister JobPodFailurePolicy JobReadyPods KMSv2 KMSv2KDF
+        KubeProxyDrainingTerminatingNodes KubeletConfigDropInDir KubeletPodResources KubeletPodResourcesGetAllocatable
+        LegacyServiceAccountTokenCleanUp LegacyServiceAccountTokenTracking LegacySidecarContainers LoadBalancerIPMode
+        MinDomainsInPodTopologySpread MinimizeIPTablesRestore NewVolumeManagerReconstruction
+        NodeOutOfServiceVolumeDetach PDBUnhealthyPodEvictionPolicy PersistentVolumeLastPhaseTransitionTime
+        PodDisruptionConditions PodHostIPs PodIndexLabel ProxyTerminatingEndpoints ReadWriteOncePod RemainingItemCount
+        RemoveSelfLink SecurityContextDeny ServerSideApply ServerSideFieldValidation ServiceNodePortStaticSubrange
+        SizeMemoryBackedVolumes SkipReadOnlyValidationGCE StableLoadBalancerNodeSet StatefulSetAutoDeletePVC
+        StatefulSetStartOrdinal StrictCostEnforcementForVAP StrictCostEnforcementForWebhooks ValidatingAdmissionPolicy
+        VolumeCapacityPriority WatchBookmark ZeroLimitedNominalConcurrencyShares
+    """,
+    36: """
+        CSIMigrationPortworx HonorPVReclaimPolicy InTreePluginPortworxUnregister MemoryManager
+        ServiceTrafficDistribution StructuredAuthorizationConfiguration TopologyAwareHints
+    """,
+}
+_ADMISSION_PLUGINS = {  # kubernetes#98669, #124505
+    21: "DenyEscalatingExec DenyExecOnPrivileged",
+    25: "PodSecurityPolicy",
+    30: "SecurityContextDeny",
+    31: "PersistentVolumeLabel",
+}
+
+
+def _by_name(table: Mapping[int, str]) -> dict[str, int]:
+    return {name: minor for minor, names in table.items() for name in names.split()}
+
+
+REMOVED_VALUES: Mapping[str, Mapping[str, int]] = {
+    # flag that takes a list → what it may name → the minor that ends at once when it does
+    "feature-gates": _by_name(_FEATURE_GATES),
+    "enable-admission-plugins": _by_name(_ADMISSION_PLUGINS),
+    "disable-admission-plugins": _by_name(_ADMISSION_PLUGINS),
+}
+
+
+def in_version(cluster: Cluster, version: str) -> Cluster:
+    """The cluster in a version of Kubernetes: without those of the operator's settings that it no longer knows."""
+    minor = parse(version).minor
+    components = {name: _known(name, settings, minor) for name, settings in cluster.components.items()}
+    return msgspec.structs.replace(cluster, kubernetes_version=version, components=components)
+
+
+def unknown(cluster: Cluster, version: str) -> list[str]:
+    """The operator's settings that a version no longer knows, in words."""
+    minor = parse(version).minor
+    return [
+        f"--{flag}{part and '='}{part} of {name}"
+        for name, settings in cluster.components.items()
+        for flag, part in _unknown(name, settings, minor)
+    ]
+
+
+def _unknown(component: str, settings: ComponentSettings, minor: int) -> Iterator[tuple[str, str]]:
+    """Flags, and parts of their lists, that are gone; "" stands for the whole flag."""
+    for flag, value in settings.extra_args.items():
+        if REMOVED_FLAGS.get(component, {}).get(flag, minor + 1) <= minor:
+            yield flag, ""
+        for part in value.split(","):
+            if REMOVED_VALUES.get(flag, {}).get(part.partition("=")[0].strip(), minor + 1) <= minor:
+                yield flag, part
+
+
+def _known(component: str, settings: ComponentSettings, minor: int) -> ComponentSettings:
+    gone = set(_unknown(component, settings, minor))
+    left = {
+        flag: ",".join(part for part in value.split(",") if (flag, part) not in gone)
+        for flag, value in settings.extra_args.items()
+        if (flag, "") not in gone
+    }
+    extra_args = {flag: value for flag, value in left.items() if value or not settings.extra_args[flag]}
+    return msgspec.structs.replace(settings, extra_args=extra_args)

@@ -1,0 +1,1 @@
+"""Keys, CSRs, CAs and client certificates."""

@@ -1,0 +1,1 @@
+"""The edges to the operating system: files, subprocesses, logs and systemd."""
