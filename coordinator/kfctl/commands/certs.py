@@ -7,8 +7,9 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 import click
-from kfctl.cli.options import DURATION, Output, config_of, dry_run_option, example, output_option, run, timeout_option
 from kubefort.model.keys import STEPS, Key
+
+from kfctl.cli.options import DURATION, Output, config_of, dry_run_option, example, output_option, run, timeout_option
 
 F = TypeVar("F", bound=Callable[..., Any])
 AUTHORITIES: tuple[Key, ...] = ("kubernetes", "etcd", "front-proxy")
@@ -53,10 +54,11 @@ def list_(context: click.Context, hosts: tuple[str, ...], output: Output) -> Non
 @click.pass_context
 def renew(context: click.Context, hosts: tuple[str, ...], timeout: float, dry_run: bool, output: Output) -> None:
     """Make new certificates now, one host after the other. By themselves hosts do so in their last third."""
+    from kubefort.model.operation import RenewArguments
+
     from kfctl.actions.operation import perform
     from kfctl.api.client import ask
     from kfctl.output.certificates import renewable
-    from kubefort.model.operation import RenewArguments
 
     config = config_of(context)
     arguments = RenewArguments(renewable(ask(config, lambda client: client.overview()), hosts))
@@ -69,9 +71,10 @@ def renew(context: click.Context, hosts: tuple[str, ...], timeout: float, dry_ru
 @click.pass_context
 def requests(context: click.Context, out: Path | None, output: Output) -> None:
     """What waits to be signed by an external CA. Each asks for just what its host may have: that was checked."""
+    from kubefort.system import files
+
     from kfctl.api.client import ask
     from kfctl.output.formatting import columns, echo_json
-    from kubefort.system import files
 
     found = ask(config_of(context), lambda client: client.overview()).requests
     if out is not None:
@@ -93,9 +96,10 @@ def requests(context: click.Context, out: Path | None, output: Output) -> None:
 @click.pass_context
 def import_(context: click.Context, paths: tuple[Path, ...], dry_run: bool, output: Output) -> None:
     """Take certificates (PEM) that an external CA has signed; all of them, or none. Hosts go on by themselves."""
+    from kubefort.model.operation import ImportArguments
+
     from kfctl.actions.operation import perform
     from kfctl.output.certificates import read
-    from kubefort.model.operation import ImportArguments
 
     arguments = ImportArguments({str(path): read(path) for path in paths})
     run(perform(config_of(context), "import-certificates", arguments, 60.0, dry_run, output))
@@ -180,8 +184,9 @@ def _rotate(
     output: Output,
     **more: float,
 ) -> None:
-    from kfctl.actions.operation import perform
     from kubefort.model.operation import RotateArguments
+
+    from kfctl.actions.operation import perform
 
     arguments = RotateArguments(keys, until, pods, **more)  # type: ignore[arg-type]
     run(perform(config_of(context), "rotate", arguments, timeout, dry_run, output))

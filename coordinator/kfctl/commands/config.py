@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import click
+
 from kfctl.cli.options import Output, example, output_option
 
 
@@ -26,8 +27,9 @@ def print_defaults() -> None:
 @output_option
 def validate(file: Path, output: Output) -> None:
     """Check FILE: form, names, addresses, subnets. Every mistake with line and column."""
-    from kfctl.output.formatting import conclude
     from kubefort.config.loader import load
+
+    from kfctl.output.formatting import conclude
 
     _, warnings = load(file)
     for warning in warnings:

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import click
-from kfctl.cli.options import Names, Output, config_of, dry_run_option, example, output_option, run, timeout_option
 from kubefort.kubeadm.names import PROXY, RUN_MODES, components_of
+
+from kfctl.cli.options import Names, Output, config_of, dry_run_option, example, output_option, run, timeout_option
 
 
 @click.command(epilog=example("kfctl convert --component etcd --to systemd --dry-run"))

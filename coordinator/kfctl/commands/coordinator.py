@@ -5,8 +5,9 @@ from __future__ import annotations
 from pathlib import Path
 
 import click
-from kfctl.cli.options import Output, config_of, dry_run_option, example, output_option, run, timeout_option
 from kubefort.model.cluster import StoreKind
+
+from kfctl.cli.options import Output, config_of, dry_run_option, example, output_option, run, timeout_option
 
 
 @click.group()
@@ -74,7 +75,8 @@ def store(context: click.Context, kind: StoreKind, force: bool, timeout: float, 
 @click.pass_context
 def overrule(context: click.Context, host: str, timeout: float, dry_run: bool, output: Output) -> None:
     """Make HOST as the coordinator's record says, although it was changed after the backup of that was made."""
-    from kfctl.actions.operation import perform
     from kubefort.model.operation import OverruleArguments
+
+    from kfctl.actions.operation import perform
 
     run(perform(config_of(context), "overrule", OverruleArguments(host), timeout, dry_run, output))

@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import click
+
 from kfctl.cli.options import Output, config_of, confirm, dry_run_option, example, output_option, run, timeout_option
 
 
@@ -26,8 +27,9 @@ def rebuild(context: click.Context, host: str, force: bool, timeout: float, dry_
     Its old data are kept on HOST, in /var/lib/etcd/member.before-*. A member whose data are lost is rebuilt by itself,
     while the others have the quorum; without a quorum nothing is touched.
     """
-    from kfctl.actions.operation import perform
     from kubefort.model.operation import RebuildEtcdArguments
+
+    from kfctl.actions.operation import perform
 
     run(perform(config_of(context), "rebuild-etcd", RebuildEtcdArguments(host, force), timeout, dry_run, output))
 
@@ -42,8 +44,9 @@ def defragment(context: click.Context, timeout: float, dry_run: bool, output: Ou
 
     It also ends the alarm NOSPACE, with which etcd takes no more data; where that is raised, it is done by itself.
     """
-    from kfctl.actions.operation import perform
     from kubefort.model.operation import DefragmentEtcdArguments
+
+    from kfctl.actions.operation import perform
 
     run(perform(config_of(context), "defragment-etcd", DefragmentEtcdArguments(), timeout, dry_run, output))
 
@@ -64,8 +67,9 @@ def save(context: click.Context, name: str, timeout: float, dry_run: bool, outpu
 
     A snapshot with a NAME is kept until you delete it. One without expires like the automatic ones.
     """
-    from kfctl.actions.operation import perform
     from kubefort.model.operation import SnapshotArguments
+
+    from kfctl.actions.operation import perform
 
     run(perform(config_of(context), "etcd-snapshot", SnapshotArguments(name), timeout, dry_run, output))
 
@@ -79,8 +83,9 @@ def save(context: click.Context, name: str, timeout: float, dry_run: bool, outpu
 @click.pass_context
 def add(context: click.Context, file: Path, name: str, timeout: float, dry_run: bool, output: Output) -> None:
     """Take a snapshot from FILE on the coordinator's host: a copy of one of ours, or one that etcdctl saved."""
-    from kfctl.actions.operation import perform
     from kubefort.model.operation import SnapshotArguments
+
+    from kfctl.actions.operation import perform
 
     arguments = SnapshotArguments(name, str(file.absolute()))
     run(perform(config_of(context), "etcd-snapshot", arguments, timeout, dry_run, output))
@@ -94,8 +99,9 @@ def add(context: click.Context, file: Path, name: str, timeout: float, dry_run: 
 @click.pass_context
 def fetch(context: click.Context, name: str, timeout: float, dry_run: bool, output: Output) -> None:
     """Take the snapshot NAME, or the newest, back from the S3 store. --dry-run lists what is there."""
-    from kfctl.actions.operation import perform
     from kubefort.model.operation import FetchSnapshotArguments
+
+    from kfctl.actions.operation import perform
 
     run(perform(config_of(context), "etcd-snapshot-fetch", FetchSnapshotArguments(name), timeout, dry_run, output))
 
@@ -130,8 +136,9 @@ def list_snapshots(context: click.Context, output: Output) -> None:
 @click.pass_context
 def verify(context: click.Context, name: str, timeout: float, dry_run: bool, output: Output) -> None:
     """Restore the snapshot NAME in a test once more, as the coordinator has it on its disk."""
-    from kfctl.actions.operation import perform
     from kubefort.model.operation import VerifySnapshotArguments
+
+    from kfctl.actions.operation import perform
 
     run(perform(config_of(context), "etcd-snapshot-verify", VerifySnapshotArguments(name), timeout, dry_run, output))
 
@@ -145,8 +152,9 @@ def verify(context: click.Context, name: str, timeout: float, dry_run: bool, out
 @click.pass_context
 def delete(context: click.Context, name: str, yes: bool, timeout: float, dry_run: bool, output: Output) -> None:
     """Delete the snapshot NAME from the coordinator, every control-plane host and the S3 store."""
-    from kfctl.actions.operation import perform
     from kubefort.model.operation import DeleteSnapshotArguments
+
+    from kfctl.actions.operation import perform
 
     if not yes and not dry_run:
         confirm(f"Delete every copy of the snapshot {name}?")

@@ -6,6 +6,8 @@ from pathlib import Path
 from typing import get_args
 
 import click
+from kubefort.model.cluster import LoadBalancer
+
 from kfctl.cli.options import (
     Output,
     config_of,
@@ -16,7 +18,6 @@ from kfctl.cli.options import (
     run,
     timeout_option,
 )
-from kubefort.model.cluster import LoadBalancer
 
 
 @click.command(epilog=example("kfctl init --bundle /root/bundle --vip 10.0.0.100"))

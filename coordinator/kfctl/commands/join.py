@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import click
+
 from kfctl.cli.options import Output, dry_run_option, example, ignore_option, output_option, run, timeout_option
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import click
+
 from kfctl.cli.options import config_of, example, run
 
 
@@ -13,9 +14,10 @@ from kfctl.cli.options import config_of, example, run
 @click.pass_context
 def command(context: click.Context, file: Path | None) -> None:
     """A kubeconfig for the cluster's administrator, with a key that is made here and goes nowhere else."""
-    from kfctl.actions.kubeconfig import authorities, issue
     from kubefort.errors import Refused
     from kubefort.system import files
+
+    from kfctl.actions.kubeconfig import authorities, issue
 
     content = run(issue(config_of(context)))
     if file is None:

@@ -6,10 +6,11 @@ from collections.abc import Sequence
 from typing import get_args
 
 import click
-from kfctl.cli.options import Output, config_of, dry_run_option, example, output_option, run, timeout_option
 from kubefort.kubeadm.names import BALANCERS, RUN_MODES
 from kubefort.model.cluster import Cluster, LoadBalancer, RunMode
 from kubefort.model.operation import LoadBalancerArguments, OperationState
+
+from kfctl.cli.options import Output, config_of, dry_run_option, example, output_option, run, timeout_option
 
 
 def already(wished: LoadBalancerArguments, cluster: Cluster, operations: Sequence[OperationState]) -> bool:
@@ -53,10 +54,11 @@ def set_kind(
     none: the virtual IP leads to an API server. haproxy, nginx: on every control-plane host. local: on each worker's
     loopback. external: somebody else balances the endpoint.
     """
+    from kubefort.errors import Refused
+
     from kfctl.actions.operation import perform
     from kfctl.api.client import ask
     from kfctl.output.progress import reporter
-    from kubefort.errors import Refused
 
     config = config_of(context)
     overview = ask(config, lambda client: client.overview())

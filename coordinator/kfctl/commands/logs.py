@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import click
+
 from kfctl.cli.options import DURATION, Output, config_of, example, output_option, run
 
 
@@ -34,9 +35,10 @@ def command(
     """
     if follow and previous:
         raise click.UsageError("what was said before cannot be followed: give --follow or --previous")
+    from kubefort.model.log import LogQuery
+
     from kfctl.actions.logs import show_logs
     from kfctl.cli.exit_codes import FAILED
-    from kubefort.model.log import LogQuery
 
     query = LogQuery(component, follow, tail, previous=previous)
     chosen = tuple(dict.fromkeys(hosts))

@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import click
+from kubefort.model.document import Document
+from kubefort.model.operation import DrainSettings, MarkArguments, NodeArguments, NodeChange, ResetArguments
+
 from kfctl.cli.options import (
     DURATION,
     Output,
@@ -15,8 +18,6 @@ from kfctl.cli.options import (
     timeout_option,
 )
 from kfctl.commands.upgrade import drain_options
-from kubefort.model.document import Document
-from kubefort.model.operation import DrainSettings, MarkArguments, NodeArguments, NodeChange, ResetArguments
 
 
 @click.group()
@@ -182,9 +183,10 @@ def revoke(context: click.Context, host: str, yes: bool, dry_run: bool, output: 
     `kfctl node readmit` admits HOST again, with a new key. Certificates of Kubernetes cannot be revoked: where
     these are in strange hands, `kfctl reset HOST` is the better way.
     """
+    from kubefort.errors import Refused
+
     from kfctl.api.client import ask
     from kfctl.output.formatting import conclude
-    from kubefort.errors import Refused
 
     config = config_of(context)
     if not dry_run:
@@ -238,9 +240,10 @@ def unpause(context: click.Context, host: str, dry_run: bool, output: Output) ->
 
 
 def _pause(context: click.Context, host: str, seconds: float, dry_run: bool, output: Output) -> None:
+    from kubefort.errors import Refused
+
     from kfctl.api.client import ask
     from kfctl.output.formatting import conclude, duration
-    from kubefort.errors import Refused
 
     config = config_of(context)
     if not dry_run:

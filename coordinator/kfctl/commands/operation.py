@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import click
+
 from kfctl.cli.options import (
     Output,
     config_of,
@@ -25,9 +26,10 @@ def command() -> None:
 @click.pass_context
 def list_operations(context: click.Context, output: Output) -> None:
     """All operations, oldest first."""
+    from kubefort.model.operation import OperationState
+
     from kfctl.api.client import ask
     from kfctl.output.formatting import clock, columns, duration, echo_json
-    from kubefort.model.operation import OperationState
 
     def row(o: OperationState) -> tuple[str, ...]:
         took = duration((o.ended or overview.time) - o.created)
@@ -113,9 +115,10 @@ def resume(
 
 def _would(context: click.Context, verb: str, id: str, output: Output) -> None:
     """Say what would become of operation `id`, and which of its phases are left."""
+    from kubefort.errors import Refused
+
     from kfctl.api.client import ask
     from kfctl.output.formatting import conclude
-    from kubefort.errors import Refused
 
     overview = ask(config_of(context), lambda client: client.overview())
     operation = next((each for each in overview.operations if each.id == id), None)

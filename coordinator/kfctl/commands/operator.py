@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import click
+
 from kfctl.cli.options import Output, config_of, confirm, dry_run_option, example, output_option
 
 
@@ -35,9 +36,10 @@ def list_operators(context: click.Context, output: Output) -> None:
 @click.pass_context
 def revoke(context: click.Context, name: str, yes: bool, dry_run: bool, output: Output) -> None:
     """Make every key of operator NAME worthless. `kfctl init` on the coordinator's host admits one again."""
+    from kubefort.errors import Refused
+
     from kfctl.api.client import ask
     from kfctl.output.formatting import conclude
-    from kubefort.errors import Refused
 
     config = config_of(context)
     if not dry_run:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import click
+
 from kfctl.cli.options import Output, config_of, example, output_option, run
 
 

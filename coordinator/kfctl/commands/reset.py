@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import click
+
 from kfctl.cli.options import Output, config_of, confirm, dry_run_option, example, output_option, run, timeout_option
 
 LOST = "Its containers and pod data are deleted; its etcd data is renamed to /var/lib/etcd/member.reset-*"
@@ -35,8 +36,9 @@ def command(
     if local:
         _local(yes, dry_run, timeout, output)
         return
-    from kfctl.actions.operation import perform
     from kubefort.model.operation import ResetArguments
+
+    from kfctl.actions.operation import perform
 
     if not yes and not dry_run:
         confirm(f"Remove {host} from the cluster? {LOST}.")

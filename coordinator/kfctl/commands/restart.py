@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import click
+
 from kfctl.cli.options import Output, config_of, dry_run_option, example, output_option, run, timeout_option
 
 
@@ -21,11 +22,12 @@ def command(
     The virtual IP leaves a host first where its users would notice. COMPONENT: etcd, kube-apiserver,
     kube-controller-manager, kube-scheduler, haproxy, nginx, kubelet, containerd or kubefort-vip.
     """
+    from kubefort.model.operation import RestartArguments
+
     from kfctl.actions.components import hosts_of
     from kfctl.actions.operation import perform
     from kfctl.api.client import ask
     from kfctl.output.vip import holders
-    from kubefort.model.operation import RestartArguments
 
     config = config_of(context)
     overview = ask(config, lambda client: client.overview())

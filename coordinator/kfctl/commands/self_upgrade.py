@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import click
+
 from kfctl.cli.options import DURATION, Output, config_of, dry_run_option, example, output_option, run, timeout_option
 
 
@@ -41,10 +42,11 @@ def command(
     A host whose new agent does not report in time that all is well installs the former packages again, by itself, and
     the others keep theirs.
     """
+    from kubefort.model.operation import SelfUpgradeArguments
+
     from kfctl.actions.operation import perform
     from kfctl.actions.upgrade import members
     from kfctl.api.client import ask
-    from kubefort.model.operation import SelfUpgradeArguments
 
     config = config_of(context)
     chosen = dict.fromkeys(hosts) or [host.name for host in members(ask(config, lambda client: client.overview()))]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import click
+
 from kfctl.cli.options import DURATION, Output, config_of, dry_run_option, example, output_option
 
 ROLES = ["control-plane", "worker"]
@@ -59,9 +60,10 @@ def list_tokens(context: click.Context, output: Output) -> None:
 @click.pass_context
 def delete(context: click.Context, id: str, dry_run: bool, output: Output) -> None:
     """Make a token worthless. ID is its public half, six characters; the whole token is taken too."""
+    from kubefort.errors import Refused
+
     from kfctl.api.client import ask
     from kfctl.output.formatting import conclude
-    from kubefort.errors import Refused
 
     config, public = config_of(context), id.split(".", 1)[0]
     if not dry_run:

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar, get_args
 
 import click
+
 from kfctl.cli.options import (
     DURATION,
     Names,
@@ -23,8 +24,9 @@ from kfctl.cli.options import (
 )
 
 if TYPE_CHECKING:
-    from kfctl.actions.upgrade import Wish
     from kubefort.model.operation import Upgradable
+
+    from kfctl.actions.upgrade import Wish
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -108,8 +110,9 @@ def turn_options(function: Callable[..., Any]) -> Callable[..., Any]:
     @drain_options
     @functools.wraps(function)
     def with_wish(*args: Any, **given: Any) -> Any:
-        from kfctl.actions.upgrade import Wish
         from kubefort.model.operation import DrainSettings, GateSettings
+
+        from kfctl.actions.upgrade import Wish
 
         take = given.pop
         drain = DrainSettings(take("drain_timeout"), take("late"), take("local_data"), take("unmanaged_pods"))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import click
+
 from kfctl.cli.options import Output, config_of, example, output_option
 
 
@@ -12,13 +13,15 @@ from kfctl.cli.options import Output, config_of, example, output_option
 @click.pass_context
 def command(context: click.Context, only_client: bool, output: Output) -> None:
     """Versions of kfctl, and of coordinator and cluster where they can be asked."""
-    from kfctl.output.formatting import columns, echo_json
     from kubefort import __version__
+
+    from kfctl.output.formatting import columns, echo_json
 
     rows = {"kfctl": __version__}
     if not only_client:
-        from kfctl.api.client import ask
         from kubefort.errors import KubefortError
+
+        from kfctl.api.client import ask
 
         try:
             overview = ask(config_of(context), lambda client: client.overview())

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import click
+
 from kfctl.cli.options import Output, config_of, dry_run_option, example, output_option, run, timeout_option
 
 
@@ -38,8 +39,9 @@ def status(context: click.Context, output: Output) -> None:
 @click.pass_context
 def move(context: click.Context, host: str, timeout: float, dry_run: bool, output: Output) -> None:
     """Let HOST hold the virtual IP, or the next fit host; connections that are open go on."""
-    from kfctl.actions.operation import perform
     from kubefort.model.operation import VipMoveArguments
+
+    from kfctl.actions.operation import perform
 
     run(perform(config_of(context), "vip-move", VipMoveArguments(host), timeout, dry_run, output))
 
@@ -54,7 +56,8 @@ def rotate_key(context: click.Context, timeout: float, dry_run: bool, output: Ou
 
     The coordinator does it by itself every 30 days.
     """
-    from kfctl.actions.operation import perform
     from kubefort.model.operation import VipRotateKeyArguments
+
+    from kfctl.actions.operation import perform
 
     run(perform(config_of(context), "vip-rotate-key", VipRotateKeyArguments(), timeout, dry_run, output))

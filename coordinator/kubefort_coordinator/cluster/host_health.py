@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from kubefort.errors import Unavailable
 from kubefort.kubeadm.certificates import AUTHORITY_FILES, AUTHORITY_NAMES
 from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS
 from kubefort.model.cluster import CONTROL_PLANE
@@ -19,6 +20,10 @@ Object = dict[str, Any]
 
 MOST_BEHIND = 200
 """Raft entries that a member may be behind its leader and still count as in sync."""
+SETTLED_S = 0.5
+"""Seconds that a host must stay healthy: two polls in a row. The health gate enforces the longer --settle."""
+GONE_S = 15.0
+"""Seconds of silence after which a host is no longer waited for. An agent reconnects within 10 seconds."""
 
 
 def well(coordinator: Coordinator, host: str) -> str:
@@ -148,3 +153,13 @@ async def with_keys(coordinator: Coordinator, host: str) -> str:
 def pod_ready(pod: Object) -> bool:
     conditions = (pod.get("status") or {}).get("conditions") or []
     return any(each.get("type") == "Ready" and each.get("status") == "True" for each in conditions)
+
+
+async def steady(coordinator: Coordinator, name: str, version: str) -> str:
+    """What is waited for until a host runs `version`, is well, and has stayed so for a moment."""
+    try:
+        wait = await node(coordinator, name, version)
+    except Unavailable as error:
+        wait = error.message
+    lasted = coordinator.lasted(f"{name} is well", so=not wait)
+    return wait or (f"{name} to stay well" if lasted < SETTLED_S else "")

@@ -21,7 +21,7 @@ from kubefort_coordinator.cluster import cordon, snapshots
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.controllers import kube_proxy_gc, scheduler
 from kubefort_coordinator.engine.runner import Runner
-from kubefort_coordinator.operations.registry import KINDS
+from kubefort_coordinator.operations.registry import KINDS, interruption
 
 LOG = log.get("server")
 
@@ -46,7 +46,7 @@ class Server:
 
     def __init__(self, coordinator: Coordinator) -> None:
         self._coordinator = coordinator
-        self.runner = Runner(coordinator, KINDS)
+        self.runner = Runner(coordinator, KINDS, interruption)
         gate = Gate(coordinator.records)
         # Everybody may talk to the one, so it listens to nothing long.
         self._enrolment = grpc.aio.server(interceptors=(gate,), options=(*_OPTIONS, (_LENGTH, 256 << 10)))

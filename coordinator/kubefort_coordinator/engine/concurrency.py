@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Literal, cast, get_args
+from typing import Literal, Protocol, cast, get_args
 
 Interruption = Literal["beside", "queue", "refuse", "interrupt"]
 """beside: both run (what must not overlap says so itself, Phase.alone); queue: the new one waits; refuse: it does not
@@ -25,6 +25,12 @@ TABLE = """\
 | restore | refuse | queue | queue | refuse | refuse | queue | queue | queue | queue | beside | refuse |
 """  # noqa: E501
 """Two words: where both are about the same host, and where they are not."""
+
+
+class Policy(Protocol):
+    """Decide what happens to a new operation of kind `new` while one of kind `running` runs."""
+
+    def __call__(self, running: str, new: str, *, same_host: bool) -> Interruption: ...
 
 
 def _read(table: str) -> Mapping[tuple[str, str], tuple[Interruption, Interruption]]:

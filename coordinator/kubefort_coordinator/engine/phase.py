@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 from abc import ABC, abstractmethod
-from collections.abc import Sequence
+from collections.abc import Awaitable, Iterable
 from dataclasses import dataclass
 from typing import ClassVar
+
+from kubefort.errors import Unavailable
 
 from kubefort_coordinator.context import Coordinator
 
@@ -62,12 +65,6 @@ class Phase(ABC):
         """Do what can be done now."""
 
 
-def listed(names: Sequence[str], most: int = 5) -> str:
-    """Names for a title: all, or the first and how many more."""
-    more = f" and {len(names) - most} more" if len(names) > most else ""
-    return ", ".join(names[:most]) + more
-
-
 def wait_for_all(sentences: list[str], retry_after: float = 5.0) -> Outcome:
     """Done when no sentence is left of those that say what is waited for."""
     left = [sentence for sentence in sentences if sentence]
@@ -75,3 +72,13 @@ def wait_for_all(sentences: list[str], retry_after: float = 5.0) -> Outcome:
         return DONE
     more = f" (and {len(left) - 1} more)" if len(left) > 1 else ""
     return Wait(left[0] + more, retry_after)
+
+
+async def together(work: Iterable[Awaitable[str]], retry_after: float = 0.5) -> Outcome:
+    """Hosts that have their turn at the same time; one whose API does not answer keeps no other up."""
+    waits = []
+    for result in await asyncio.gather(*work, return_exceptions=True):
+        if isinstance(result, BaseException) and not isinstance(result, Unavailable):
+            raise result
+        waits.append(result.message if isinstance(result, Unavailable) else result)
+    return wait_for_all(waits, retry_after)

@@ -15,9 +15,9 @@ from kubefort.system import log
 from kubefort.system.retry import within
 
 from kubefort_coordinator.context import Coordinator
+from kubefort_coordinator.engine.concurrency import Policy
 from kubefort_coordinator.engine.operation import Kind
 from kubefort_coordinator.engine.phase import Done, Outcome, Pause, Phase, Wait
-from kubefort_coordinator.operations.registry import interruption
 from kubefort_coordinator.state.records import OperationRecord
 from kubefort_coordinator.util import memory
 
@@ -35,10 +35,11 @@ class Runner:
     Journalled is each phase's beginning and end. What a phase waits for is kept in memory only.
     """
 
-    def __init__(self, coordinator: Coordinator, kinds: Mapping[str, Kind]) -> None:
+    def __init__(self, coordinator: Coordinator, kinds: Mapping[str, Kind], policy: Policy) -> None:
         self._coordinator = coordinator
         self._records = coordinator.records
         self._kinds = kinds
+        self._policy = policy
         self._waiting: dict[str, str] = {}
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._alone = asyncio.Lock()
@@ -205,7 +206,7 @@ class Runner:
             if other.state.id == record.state.id:
                 return None
             same_host = bool(set(other.hosts) & set(record.hosts))
-            if interruption(other.state.kind, record.state.kind, same_host=same_host) != "beside":
+            if self._policy(other.state.kind, record.state.kind, same_host=same_host) != "beside":
                 return other.state
         return None
 
@@ -214,7 +215,7 @@ class Runner:
         interrupted = []
         for running in self._running():
             same_host = bool(set(running.hosts) & set(hosts))
-            what = interruption(running.state.kind, kind_name, same_host=same_host)
+            what = self._policy(running.state.kind, kind_name, same_host=same_host)
             if what == "refuse":
                 raise Refused(
                     f"{running.state.title} is running ({running.state.id})",

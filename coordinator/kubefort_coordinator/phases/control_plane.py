@@ -16,7 +16,8 @@ from kubefort_coordinator.clients.etcd.quorum import may_add, may_remove
 from kubefort_coordinator.cluster.etcd_members import member_of, peer_url, views
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired.render import node_of
-from kubefort_coordinator.engine.phase import DONE, Outcome, Phase, Wait, listed
+from kubefort_coordinator.engine.phase import DONE, Outcome, Phase, Wait
+from kubefort_coordinator.util.text import listed
 
 POLL_S = 0.3
 

@@ -10,9 +10,9 @@ from kubefort.errors import KubefortError
 from kubefort.system.retry import within
 
 from kubefort_coordinator.cluster import snapshots, snapshots_s3
+from kubefort_coordinator.cluster.host_health import GONE_S
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.engine.phase import DONE, Done, Outcome, Phase, Wait
-from kubefort_coordinator.operations.lifecycle.reset_phases import GONE_S
 
 PATIENCE_S = 60.0
 """How long the next host waits for its copy while one has not got it."""

@@ -39,7 +39,7 @@ class Check(Told, frozen=True):
 
 class Condition(Told, frozen=True):
     """One thing that is or is not as it should be, in words; named like the component. `since` when it is not ok,
-    seconds since 1970; `log` the lines that say why its program ended, where it did (see kubefort.model.crash_signatures)."""
+    seconds since 1970; `log` the lines that say why its program ended, where it did (see crash_signatures.py)."""
 
     name: str
     ok: bool

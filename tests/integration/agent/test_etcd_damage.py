@@ -1,4 +1,4 @@
-"""Members of real etcds, damaged: what they say last, and how they end, is what kubefort.model.crash_signatures knows."""
+"""Members of real etcds, damaged: what they say last, and how they end, matches the crash signatures."""
 
 from __future__ import annotations
 

@@ -19,7 +19,7 @@ from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.engine.runner import Runner
 from kubefort_coordinator.main import restore_backup, write_backup
 from kubefort_coordinator.operations.lifecycle.reset_phases import ClearHost
-from kubefort_coordinator.operations.registry import KINDS
+from kubefort_coordinator.operations.registry import KINDS, interruption
 from kubefort_coordinator.state.records import OperationRecord, SnapshotRecord
 from kubefort_coordinator.util import encryption
 
@@ -171,7 +171,7 @@ async def test_a_missing_snapshot_key_is_created_at_start_unless_snapshots_need_
 
 
 def asks_for_backup(coordinator: Coordinator) -> bool:
-    overview = Control(coordinator, Runner(coordinator, KINDS)).overview()
+    overview = Control(coordinator, Runner(coordinator, KINDS, interruption)).overview()
     return any(each.command.startswith("kfctl coordinator backup") for each in findings(overview))
 
 

@@ -39,7 +39,7 @@ GONE = {
 @pytest.fixture
 async def running(folder: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Running]:
     """A cluster of the old version, and the new one's bundle."""
-    monkeypatch.setattr(node_phases, "SETTLED_S", 0.0)
+    monkeypatch.setattr("kubefort_coordinator.cluster.host_health.SETTLED_S", 0.0)
     monkeypatch.setattr(node_phases, "POLL_S", 0.02)
     world, fakes = World(folder), Fakes()
     world.patch = fakes.install

@@ -18,7 +18,7 @@ from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.engine.operation import Kind
 from kubefort_coordinator.engine.phase import DONE, Outcome, Phase, Wait
 from kubefort_coordinator.engine.runner import Runner
-from kubefort_coordinator.operations.registry import KINDS
+from kubefort_coordinator.operations.registry import KINDS, interruption
 from kubefort_coordinator.state.records import HostRecord
 
 
@@ -68,7 +68,7 @@ class Bench:
             )
             for name in KINDS
         }
-        self.runner = Runner(self.coordinator, table)
+        self.runner = Runner(self.coordinator, table, interruption)
         self.task = asyncio.create_task(self.runner.run())
 
     async def close(self) -> None:

@@ -14,9 +14,10 @@ from kubefort.model.operation import GateSettings, UpgradeArguments
 from kubefort.model.spec import Artifact, EtcdMembership, UpgradeStep
 from kubefort_coordinator.clients.etcd.client import Member, MemberStatus
 from kubefort_coordinator.cluster import etcd_members as membership
+from kubefort_coordinator.cluster.host_health import steady
 from kubefort_coordinator.engine.phase import Wait
 from kubefort_coordinator.operations.upgrade import rollback
-from kubefort_coordinator.operations.upgrade.node_phases import UpgradeNodes, steady
+from kubefort_coordinator.operations.upgrade.node_phases import UpgradeNodes
 from kubefort_coordinator.operations.upgrade.plan import gates, make_plan
 from kubefort_coordinator.operations.upgrade.rollback_phases import ReturnNodes
 from kubefort_coordinator.state.records import Moving, UpgradeRecord

@@ -20,7 +20,7 @@ from kubefort_coordinator.cluster import vip as virtualip
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.controllers import scheduler
 from kubefort_coordinator.engine.runner import Runner
-from kubefort_coordinator.operations.registry import KINDS
+from kubefort_coordinator.operations.registry import KINDS, interruption
 from kubefort_coordinator.state.records import ClusterRecord, HostRecord, Settings
 
 from tests.unit.vip.said import ACTIVE, BACKUP
@@ -57,7 +57,7 @@ class Fleet:
         self.deaf: set[str] = set()
         self.sick: set[str] = set()
         self.history: list[tuple[str, tuple[int, ...], int | None, str]] = []
-        self.runner = Runner(self.coordinator, KINDS)
+        self.runner = Runner(self.coordinator, KINDS, interruption)
         self.tasks = [asyncio.create_task(self.runner.run()), asyncio.create_task(self.obey())]
 
     async def close(self) -> None:

@@ -20,7 +20,7 @@ from kubefort_coordinator.clients.kubernetes import workloads
 from kubefort_coordinator.clients.kubernetes.client import KubernetesClient, readiness
 from kubefort_coordinator.cluster.host_health import pod_ready
 from kubefort_coordinator.context import Coordinator
-from kubefort_coordinator.engine.phase import listed
+from kubefort_coordinator.util.text import listed
 
 Object = dict[str, Any]
 

@@ -11,7 +11,7 @@ from kubefort.model.health import HostHealth, Problem
 from kubefort.model.status import Check
 
 from kubefort_coordinator.context import Coordinator
-from kubefort_coordinator.engine.phase import listed
+from kubefort_coordinator.util.text import listed
 
 ANSWER_TIMEOUT_S = 8.0
 REQUEST_INTERVAL_S, MAX_SPREAD_S = 0.002, 10.0

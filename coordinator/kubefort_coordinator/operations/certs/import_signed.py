@@ -12,9 +12,10 @@ from kubefort.pki.ca import load_request
 
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.engine.operation import Kind
-from kubefort_coordinator.engine.phase import DONE, Outcome, Phase, listed
+from kubefort_coordinator.engine.phase import DONE, Outcome, Phase
 from kubefort_coordinator.pki import external_ca
 from kubefort_coordinator.state.records import RequestRecord
+from kubefort_coordinator.util.text import listed
 
 
 @dataclass(frozen=True)

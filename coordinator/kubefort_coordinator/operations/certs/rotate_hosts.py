@@ -16,9 +16,9 @@ from kubefort.model.keys import STEPS, Key, KeyStep, restarted_for
 from kubefort_coordinator.cluster import host_health
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired.key_versions import taken
-from kubefort_coordinator.engine.phase import DONE, Outcome, Phase, Wait, listed, wait_for_all
-from kubefort_coordinator.operations.upgrade.node_phases import together
+from kubefort_coordinator.engine.phase import DONE, Outcome, Phase, Wait, together, wait_for_all
 from kubefort_coordinator.phases.restart import now
+from kubefort_coordinator.util.text import listed
 
 POLL_S = 1.0
 

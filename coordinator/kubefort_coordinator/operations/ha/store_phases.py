@@ -38,7 +38,7 @@ class StartCoordinators(Phase):
 
 @dataclass(frozen=True)
 class MoveRecord(Phase):
-    """This coordinator ends (kubefort_coordinator.daemon.leadership), and the one that has the record afterwards goes on here."""
+    """This coordinator ends, and the one that has the record afterwards goes on here."""
 
     to: StoreKind = "etcd"
     name: ClassVar[str] = "move-record"

@@ -13,7 +13,8 @@ from kubefort.model.health import ADDONS_CHECK, Problem
 from kubefort_coordinator.cluster.health import cluster, hosts
 from kubefort_coordinator.cluster.health.addons import COREDNS
 from kubefort_coordinator.context import Coordinator
-from kubefort_coordinator.engine.phase import Done, Outcome, Phase, Wait, listed
+from kubefort_coordinator.engine.phase import Done, Outcome, Phase, Wait
+from kubefort_coordinator.util.text import listed
 
 POLL_INTERVAL_S = 0.5
 

@@ -11,10 +11,12 @@ from kubefort.model.spec import LOOKING, REPLACED, EtcdMembership
 
 from kubefort_coordinator.cluster import health_gates
 from kubefort_coordinator.cluster.etcd_members import peer_url
+from kubefort_coordinator.cluster.host_health import steady
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.engine.phase import DONE, Done, Outcome, Phase, Wait
-from kubefort_coordinator.operations.upgrade.node_phases import POLL_S, steady
 from kubefort_coordinator.state.records import Before
+
+POLL_S = 0.5
 
 UNDECIDED_S = 3650 * 86400.0
 """Hosts stay paused until somebody has read the plan, however long that takes."""

@@ -13,6 +13,7 @@ from kubefort.model.operation import DrainSettings
 from kubefort_coordinator.clients.etcd.quorum import may_remove, without_quorum
 from kubefort_coordinator.cluster import cordon, snapshots
 from kubefort_coordinator.cluster.etcd_members import member_of, stop_leading, views
+from kubefort_coordinator.cluster.host_health import GONE_S
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired.render import reaches
 from kubefort_coordinator.engine.phase import DONE, Outcome, Phase, Wait
@@ -21,10 +22,6 @@ from kubefort_coordinator.phases.shift_traffic import LeaveVirtualIP
 from kubefort_coordinator.state.records import HostRecord, Marks
 
 FORCE = "let another control plane join first, or accept that: `kfctl reset {} --force`"
-
-
-GONE_S = 15.0
-"""A host of which nothing was heard for so long is not waited for; an agent dials again within 10 seconds."""
 
 
 @dataclass(frozen=True)

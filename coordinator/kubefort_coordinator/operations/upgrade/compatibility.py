@@ -11,7 +11,7 @@ from kubefort.model.versions import Version, parse
 from kubefort_coordinator.clients.kubernetes import apis, metrics
 from kubefort_coordinator.cluster import host_health, preflight
 from kubefort_coordinator.context import Coordinator
-from kubefort_coordinator.engine.phase import listed
+from kubefort_coordinator.util.text import listed
 
 LAST_FOR_CONTAINERD_1 = 36
 """The last minor whose kubelet works with containerd 1.7 (kubernetes/website#55932)."""

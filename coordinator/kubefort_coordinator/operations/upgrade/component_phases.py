@@ -10,12 +10,13 @@ from kubefort.model.operation import DrainSettings
 from kubefort.model.spec import NOT_INSTALLED
 
 from kubefort_coordinator.cluster import cordon, health_gates, host_health
+from kubefort_coordinator.cluster.host_health import steady
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired import version_overrides
 from kubefort_coordinator.desired.render import running_version
-from kubefort_coordinator.engine.phase import DONE, Outcome, Phase, listed
-from kubefort_coordinator.operations.upgrade.node_phases import steady, together
+from kubefort_coordinator.engine.phase import DONE, Outcome, Phase, together
 from kubefort_coordinator.state.records import Before, HostRecord
+from kubefort_coordinator.util.text import listed
 
 
 @dataclass(frozen=True)

@@ -13,9 +13,10 @@ from kubefort.model.operation import GateSettings
 from kubefort_coordinator.clients.kubernetes.metrics import Requests
 from kubefort_coordinator.cluster import health_gates
 from kubefort_coordinator.context import Coordinator
-from kubefort_coordinator.engine.phase import DONE, Outcome, Pause, Phase, Wait, listed
+from kubefort_coordinator.engine.phase import DONE, Outcome, Pause, Phase, Wait
 from kubefort_coordinator.operations.upgrade import windows
 from kubefort_coordinator.state.records import Before
+from kubefort_coordinator.util.text import listed
 
 LOOK_S = 2.0
 SOON_S = 0.5

@@ -6,12 +6,9 @@ there without a coordinator.
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Awaitable, Iterable
 from dataclasses import dataclass, field
 from typing import ClassVar
 
-from kubefort.errors import Unavailable
 from kubefort.model.operation import DrainSettings
 from kubefort.model.removed_flags import in_version
 
@@ -19,12 +16,11 @@ from kubefort_coordinator.clients.kubernetes.node_labels import mark_node
 from kubefort_coordinator.cluster import cordon, etcd_members, host_health
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired.render import marked_node_of
-from kubefort_coordinator.engine.phase import Outcome, Phase, listed, wait_for_all
+from kubefort_coordinator.engine.phase import Outcome, Phase, together
 from kubefort_coordinator.state.records import Moving
+from kubefort_coordinator.util.text import listed
 
 POLL_S = 0.5
-SETTLED_S = 0.5
-"""Well at two looks in a row. For how long all must stay so is the next gate's to say (--settle)."""
 
 
 def change_over(coordinator: Coordinator, name: str, moving: Moving) -> None:
@@ -49,16 +45,6 @@ async def vacate(coordinator: Coordinator, name: str, settings: DrainSettings) -
     return wait
 
 
-async def steady(coordinator: Coordinator, name: str, version: str) -> str:
-    """What is waited for until a host runs `version`, is well, and has stayed so for a moment."""
-    try:
-        wait = await host_health.node(coordinator, name, version)
-    except Unavailable as error:
-        wait = error.message
-    lasted = coordinator.lasted(f"{name} is well", so=not wait)
-    return wait or (f"{name} to stay well" if lasted < SETTLED_S else "")
-
-
 async def mark(coordinator: Coordinator, name: str, version: str) -> None:
     """Give a node the labels and taints that it has in a version."""
     cluster = in_version(coordinator.records.need_cluster().cluster, version)
@@ -67,16 +53,6 @@ async def mark(coordinator: Coordinator, name: str, version: str) -> None:
         patch = mark_node(current, marked_node_of(cluster, coordinator.records.need_host(name)), cluster)
         if patch:
             await coordinator.kubernetes().patch_node(name, patch)
-
-
-async def together(work: Iterable[Awaitable[str]]) -> Outcome:
-    """Hosts that have their turn at the same time; one whose API does not answer keeps no other up."""
-    waits = []
-    for result in await asyncio.gather(*work, return_exceptions=True):
-        if isinstance(result, BaseException) and not isinstance(result, Unavailable):
-            raise result
-        waits.append(result.message if isinstance(result, Unavailable) else result)
-    return wait_for_all(waits, POLL_S)
 
 
 @dataclass(frozen=True)
@@ -97,7 +73,7 @@ class UpgradeNodes(Phase):
         return f"Drain and upgrade {listed(self.hosts)} to {self.version}"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        return await together(self._one(coordinator, name) for name in self.hosts)
+        return await together((self._one(coordinator, name) for name in self.hosts), POLL_S)
 
     async def _one(self, coordinator: Coordinator, name: str) -> str:
         if not coordinator.has_version(name, self.version):

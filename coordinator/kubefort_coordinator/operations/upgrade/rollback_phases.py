@@ -13,10 +13,11 @@ from kubefort.model.operation import DrainSettings
 
 from kubefort_coordinator.cluster import cordon, etcd_members, host_health
 from kubefort_coordinator.context import Coordinator
-from kubefort_coordinator.engine.phase import Outcome, Phase, listed
+from kubefort_coordinator.engine.phase import Outcome, Phase, together
 from kubefort_coordinator.operations.upgrade.cluster_phases import BringArtifacts, plan_of
-from kubefort_coordinator.operations.upgrade.node_phases import change_over, changed_over, mark, together, vacate
+from kubefort_coordinator.operations.upgrade.node_phases import change_over, changed_over, mark, vacate
 from kubefort_coordinator.state.records import HostRecord, Moving
+from kubefort_coordinator.util.text import listed
 
 
 @dataclass(frozen=True)

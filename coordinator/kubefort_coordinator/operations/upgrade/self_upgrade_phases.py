@@ -14,7 +14,8 @@ from kubefort_coordinator.clients.etcd.quorum import may_stop
 from kubefort_coordinator.cluster import etcd_repair, host_health
 from kubefort_coordinator.cluster.self_upgrade import version_of
 from kubefort_coordinator.context import Coordinator
-from kubefort_coordinator.engine.phase import DONE, Outcome, Phase, listed, wait_for_all
+from kubefort_coordinator.engine.phase import DONE, Outcome, Phase, wait_for_all
+from kubefort_coordinator.util.text import listed
 
 
 @dataclass(frozen=True)
