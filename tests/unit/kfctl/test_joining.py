@@ -119,6 +119,7 @@ async def test_joining_a_new_cluster_discards_a_leftover_spec_and_its_term(
 ) -> None:
     paths.SPEC.write_text('{"term": 7}')
     fake.states = [operation("succeeded")]
+    await join(wish(coordinator), 30, "text")
     assert not paths.SPEC.exists()
 
 
