@@ -25,7 +25,7 @@ SETTLE = 60.0
 GOALS = {
     "agent_rss_mb": 64.0,
     "agent_cpu_percent": 0.3,
-    "coordinator_rss_mb": 80.0,
+    "coordinator_rss_mb": 110.0,
     "coordinator_cpu_percent": 0.3,
 }
 

@@ -213,6 +213,6 @@ async def test_a_dead_server_is_passed_over(server: ApiServer) -> None:
     alone = server.client_of("kubefort", "system:masters", dead)
     ok, why = await alone.ready()
     assert not ok
-    assert why.startswith(f"{dead} does not answer")
-    with pytest.raises(Unavailable, match="does not answer"):
+    assert dead in why
+    with pytest.raises(Unavailable, match=dead):
         await alone.version()

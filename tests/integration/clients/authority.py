@@ -29,7 +29,7 @@ class Pair:
 
 
 class Authority:
-    """Issues certificates for 127.0.0.1 and localhost that serve as server's and client's alike."""
+    """Issues certificates for 127.0.0.1, ::1 and localhost that serve as server's and client's alike."""
 
     def __init__(self, name: str = "test-ca") -> None:
         self._key = ec.generate_private_key(ec.SECP256R1())
@@ -50,7 +50,7 @@ class Authority:
     def issue(self, common_name: str, organization: str = "") -> Pair:
         """A leaf certificate, one day long."""
         key = ec.generate_private_key(ec.SECP256R1())
-        names = [x509.DNSName("localhost"), x509.IPAddress(ipaddress.ip_address("127.0.0.1"))]
+        names = [x509.DNSName("localhost"), *(x509.IPAddress(ipaddress.ip_address(a)) for a in ("127.0.0.1", "::1"))]
         usages = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
         certificate = (
             _builder(_name(common_name, organization), self._name, key.public_key())

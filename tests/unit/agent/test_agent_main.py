@@ -76,7 +76,7 @@ def test_what_costs_much_memory_is_not_loaded_with_the_service() -> None:
         "import sys, kubefort_agent.main, kubefort_agent.desired, kubefort_agent.preflight.registry, "
         "kubefort_agent.service.agent, kubefort.pki.identity\n"
         "kubefort_agent.preflight.registry.checkers()\n"
-        "print(sorted({'cryptography', 'docker', 'pyroute2', 'rich.console', 'psutil'} & set(sys.modules)))"
+        "print(sorted({'cryptography', 'docker', 'httpx', 'pyroute2', 'rich.console', 'psutil'} & set(sys.modules)))"
     )
     ran = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, timeout=60, check=True)
     assert ran.stdout.strip() == "[]"

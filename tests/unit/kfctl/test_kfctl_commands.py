@@ -39,7 +39,7 @@ def with_status(**changes: object) -> Overview:
     return msgspec.structs.replace(FINE, hosts=(host,))
 
 
-SLOW = {"rich", "cryptography", "yaml"}
+SLOW = {"httpx", "rich", "cryptography", "yaml"}
 
 
 @pytest.mark.parametrize(

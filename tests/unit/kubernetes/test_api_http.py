@@ -4,14 +4,19 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import errno
 import json
+import os
 import socket
 import ssl
+import subprocess
+import sys
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 
 import pytest
 from kubefort.errors import Unavailable
+from kubefort.system.retry import within
 from kubefort_coordinator.clients.kubernetes import http
 from kubefort_coordinator.clients.kubernetes.client import ApiError, KubernetesClient, readiness
 
@@ -21,7 +26,9 @@ Respond = Callable[[str, bytes], bytes]
 
 
 @contextlib.asynccontextmanager
-async def serving(folder: Path, respond: Respond, timeout: float = 20.0) -> AsyncIterator[KubernetesClient]:
+async def serving(
+    folder: Path, respond: Respond, timeout: float = 20.0, address: str = "127.0.0.1"
+) -> AsyncIterator[KubernetesClient]:
     """A client of a server that answers each request (its head, its body) with these bytes, then closes."""
     authority = Authority()
     certificate, key = authority.issue("server").write(folder, "server")
@@ -37,13 +44,12 @@ async def serving(folder: Path, respond: Respond, timeout: float = 20.0) -> Asyn
         await writer.drain()
         writer.close()
 
-    server = await asyncio.start_server(answer, "127.0.0.1", 0, ssl=context)
+    server = await asyncio.start_server(answer, address, 0, ssl=context)
     port = server.sockets[0].getsockname()[1]
+    host = f"[{address}]" if ":" in address else address
     user = authority.issue("client")
     try:
-        yield KubernetesClient(
-            [f"https://127.0.0.1:{port}"], authority.certificate, user.certificate, user.key, timeout
-        )
+        yield KubernetesClient([f"https://{host}:{port}"], authority.certificate, user.certificate, user.key, timeout)
     finally:
         server.close()
 
@@ -76,7 +82,7 @@ async def test_bodies(raw: bytes, body: bytes, tmp_path: Path) -> None:
         b"HTTP/1.1 200 OK\r\nContent-Length: 20\r\n\r\n{",
         b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\nzz\r\n",
         b"HTTP/1.1 200 OK\r\nContent-Length: -1\r\n\r\n",
-        b"HTTP/1.1 200 OK\r\n" + b"a: b\r\n" * 200 + b"\r\n",
+        pytest.param(b"HTTP/1.1 200 OK\r\n" + b"a: b\r\n" * 50_000 + b"\r\n", id="oversized headers"),
         b"HTTP/1.1 200 OK\r\nContent-Length: 3\r\n\r\nnot",
         b"HTTP/1.1 503 Busy\r\nContent-Length: 3\r\n\r\nnot",
     ],
@@ -87,21 +93,119 @@ async def test_what_is_no_whole_answer_is_unavailable(raw: bytes, tmp_path: Path
             await client.get("Node", "m1")
 
 
-async def test_a_server_that_never_answers_times_out(tmp_path: Path) -> None:
-    with contextlib.closing(socket.create_server(("127.0.0.1", 0))) as silent:
-        async with serving(tmp_path, lambda *_: b"") as client:
-            address = f"https://127.0.0.1:{silent.getsockname()[1]}"
-            with pytest.raises(Unavailable, match=r"did not answer within 0\.2 s"):
-                await http.request(client._context, address, "GET", "/", timeout=0.2)
+@pytest.mark.parametrize("cancelled", [False, True])
+async def test_a_stalled_tls_handshake_is_closed_on_timeout_and_on_cancellation(cancelled: bool) -> None:
+    loop = asyncio.get_running_loop()
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        listener.setblocking(False)
+        server = f"https://127.0.0.1:{listener.getsockname()[1]}"
+        timeout = 60 if cancelled else 2
+        request = asyncio.create_task(http.request(ssl.create_default_context(), server, "GET", "/", timeout=timeout))
+        connection, _ = await loop.sock_accept(listener)
+        with connection:
+            assert await loop.sock_recv(connection, 65536)  # the ClientHello
+            if cancelled:
+                request.cancel()
+            with pytest.raises(asyncio.CancelledError if cancelled else Unavailable):
+                await request
+            assert connection.recv(1) == b""
 
 
-async def test_a_server_of_another_authority_is_named_as_such(tmp_path: Path) -> None:
+async def test_the_deadline_covers_a_response_that_keeps_trickling_in(tmp_path: Path) -> None:
+    authority = Authority()
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(*authority.issue("server").write(tmp_path, "server"))
+    user, closed = authority.issue("client"), asyncio.Event()
+
+    async def trickle(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        writer.write(b"HTTP/1.1 200 OK\r\n\r\n")
+        while not writer.is_closing():
+            writer.write(b" ")
+            await asyncio.sleep(0.05)
+        closed.set()
+
+    async with await asyncio.start_server(trickle, "127.0.0.1", 0, ssl=context) as listener:
+        server = f"https://127.0.0.1:{listener.sockets[0].getsockname()[1]}"
+        with pytest.raises(Unavailable) as error:
+            await KubernetesClient([server], authority.certificate, user.certificate, user.key, timeout=2).version()
+        assert isinstance(error.value.__cause__, TimeoutError)
+        await within(10, closed.wait())
+
+
+@pytest.mark.parametrize(
+    "framing",
+    [
+        b"Content-Length: 10\r\n\r\n%s%s",
+        b"Transfer-Encoding: chunked\r\n\r\n5\r\n%s\r\n5\r\n%s\r\n0\r\n\r\n",
+        b"\r\n%s%s",
+    ],
+)
+async def test_the_size_limit_applies_to_the_whole_body(
+    framing: bytes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with serving(tmp_path, lambda *_: b"HTTP/1.1 200 OK\r\n" + framing % (b"01234", b"56789")) as client:
+        monkeypatch.setattr(http, "MAX_RESPONSE_BYTES", 10)
+        assert await client.metrics() == "0123456789"
+        monkeypatch.setattr(http, "MAX_RESPONSE_BYTES", 9)
+        with pytest.raises(Unavailable, match="9 bytes"):
+            await client.metrics()
+
+
+async def test_an_untrusted_certificate_is_rejected_even_if_the_environment_trusts_its_ca(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async with serving(tmp_path, lambda *_: said(200, {})) as client:
+        (ca,) = client._context.get_ca_certs(binary_form=True)
+        (tmp_path / "trusted.pem").write_text(ssl.DER_cert_to_PEM_cert(ca))
+        monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "trusted.pem"))
         other = Authority("other")
         user = other.issue("client")
-        stranger = KubernetesClient(client.servers, other.certificate, user.certificate, user.key)
-        with pytest.raises(Unavailable, match="a certificate that is not to be trusted"):
-            await stranger.version()
+        with pytest.raises(Unavailable, match="certificate"):
+            await KubernetesClient(client.servers, other.certificate, user.certificate, user.key).version()
+
+
+async def test_proxies_in_the_environment_are_ignored(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in ("https_proxy", "all_proxy"):
+        monkeypatch.setenv(name, "http://127.0.0.1:9")
+    monkeypatch.setenv("no_proxy", "")
+    async with serving(tmp_path, lambda *_: said(200, {"gitVersion": "v1.36.2"})) as client:
+        assert await client.version() == "v1.36.2"
+
+
+async def test_requests_are_not_logged(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level("INFO")
+    async with serving(tmp_path, lambda *_: said(200, {})) as client:
+        await client.get("Node", "m1")
+    assert not caplog.records
+
+
+async def test_a_refused_connection_names_the_server_and_the_socket_error() -> None:
+    with pytest.raises(Unavailable, match=rf"127\.0\.0\.1:9 .*{os.strerror(errno.ECONNREFUSED)}"):
+        await http.request(ssl.create_default_context(), "https://127.0.0.1:9", "GET", "/")
+
+
+async def test_a_server_is_reached_over_ipv6(tmp_path: Path) -> None:
+    async with serving(tmp_path, lambda head, _: said(200, {"head": head}), address="::1") as client:
+        assert "\r\nHost: [::1]:" in (await client.request("GET", "/"))["head"]
+
+
+@pytest.mark.parametrize("raw", [b"", b"HTTP/1.1 307 X\r\nLocation: /elsewhere\r\nContent-Length: 0\r\n\r\n"])
+async def test_a_request_is_sent_once_with_its_path_unchanged(raw: bytes, tmp_path: Path) -> None:
+    seen: list[str] = []
+
+    def respond(head: str, _: bytes) -> bytes:
+        seen.append(head.splitlines()[0])
+        return raw
+
+    async with serving(tmp_path, respond) as client:
+        with contextlib.suppress(Unavailable):
+            await client.delete("Pod", "..", "shop")
+    assert seen == ["DELETE /api/v1/namespaces/shop/pods/.. HTTP/1.1"]
+
+
+def test_importing_the_client_does_not_load_the_httpx_command_line_tool() -> None:
+    code = f"import sys, {http.__name__}; print(sorted({{'httpx', 'rich.console', 'pygments'}} & set(sys.modules)))"
+    assert subprocess.check_output([sys.executable, "-c", code], text=True).strip() == "['httpx']"
 
 
 async def test_refusals_carry_code_and_reason(tmp_path: Path) -> None:

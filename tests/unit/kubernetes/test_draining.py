@@ -72,12 +72,14 @@ class Server:
         self.answers = list(answers)
         self.asked: list[tuple[str, str, dict[str, Any]]] = []
 
-    async def request(self, _: object, server: str, method: str, path: str, body: bytes = b"", *__: Any) -> http.Answer:
+    async def request(
+        self, _: object, server: str, method: str, path: str, body: bytes = b"", *__: Any
+    ) -> http.Response:
         self.asked.append((f"{method} {path}", server, json.loads(body)))
         answer = self.answers.pop(0)
         if isinstance(answer, Exception):
             raise answer
-        return http.Answer(answer[0], json.dumps(answer[1]).encode())
+        return http.Response(answer[0], json.dumps(answer[1]).encode())
 
 
 def client(monkeypatch: pytest.MonkeyPatch, *answers: tuple[int, Any] | Exception) -> tuple[Any, Server]:

@@ -69,7 +69,7 @@ class KubernetesClient:
 
     async def _ask(
         self,
-        read: Callable[[str, http.Answer], T],
+        read: Callable[[str, http.Response], T],
         method: str,
         path: str,
         body: bytes = b"",
@@ -250,12 +250,12 @@ def readiness(node: Object) -> tuple[bool, str]:
     return False, f"the node {name} is not Ready: {why}"
 
 
-def _readyz(server: str, answer: http.Answer) -> None:
+def _readyz(server: str, answer: http.Response) -> None:
     if answer.code != 200:
         raise Unavailable(f"{server} is not ready: {_failed_checks(answer)}")
 
 
-def _eviction(server: str, answer: http.Answer) -> str:
+def _eviction(server: str, answer: http.Response) -> str:
     """Why the pod does not go now; "" where it is going or gone."""
     try:
         said = json.loads(answer.body)
@@ -277,14 +277,14 @@ def _eviction(server: str, answer: http.Answer) -> str:
     return ""
 
 
-def _text(server: str, answer: http.Answer) -> str:
+def _text(server: str, answer: http.Response) -> str:
     if answer.code != 200:
         _document(server, answer)
         raise Unavailable(f"{server} answered {answer.code}")
     return answer.body.decode(errors="replace")
 
 
-def _document(server: str, answer: http.Answer) -> Object:
+def _document(server: str, answer: http.Response) -> Object:
     try:
         document = json.loads(answer.body) if answer.body else {}
     except ValueError:
@@ -310,7 +310,7 @@ def _not_yet(error: ApiError) -> KubefortError:
     return error
 
 
-def _failed_checks(answer: http.Answer) -> str:
+def _failed_checks(answer: http.Response) -> str:
     lines = answer.body.decode(errors="replace").splitlines()
     failed = [line[3:].split(" ", 1)[0] for line in lines if line.startswith("[-]")]
     return ", ".join(failed) or f"{answer.code} {' '.join(lines)[:200]}"

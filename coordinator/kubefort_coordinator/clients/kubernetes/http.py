@@ -1,38 +1,56 @@
-"""One HTTPS request to an API server and its answer: HTTP/1.1 over asyncio's streams, a connection for each request.
+"""Send one HTTPS request to one API server with httpx, with a deadline and a limit on the size of the response.
 
-So little is needed of HTTP here that a client library, or a thread for each request, would cost more than this file.
+Each request has its own connection, so callers have nothing to close and never reuse a connection to a dead server.
+This module does not retry or follow redirects, and it ignores proxies, CAs and credentials in the environment.
 """
 
 from __future__ import annotations
 
-import asyncio
+import contextlib
+import logging
 import os
 import ssl
+import sys
 from dataclasses import dataclass
-from urllib.parse import urlsplit
+from typing import Any
 
 from kubefort.errors import Unavailable
 from kubefort.system.retry import within
 
-_MOST_HEADERS = 100
-_MOST_BODY = 256 * 1024 * 1024
+# httpx imports its own command line tool if click and rich are installed. That would cost 5 MB of memory.
+sys.modules.setdefault("httpx._main", None)  # type: ignore[arg-type]
+import httpx  # noqa: E402
+
+logging.getLogger("httpx").setLevel(logging.WARNING)  # httpx logs every request at level INFO.
+
+MAX_RESPONSE_BYTES = 256 * 1024 * 1024
+# No compression: a small compressed body could expand far beyond MAX_RESPONSE_BYTES.
+_HEADERS = {
+    "Accept": "application/json",
+    "Accept-Encoding": "identity",
+    "Connection": "close",
+    "User-Agent": "kubefort-coordinator",
+}
 
 
 @dataclass(frozen=True)
-class Answer:
-    """Status code and body of an HTTP response."""
+class Response:
+    """The status code and the complete body of an HTTP response."""
 
     code: int
     body: bytes
 
 
-def client_context(authority_pem: bytes, certificate_pem: bytes, key_pem: bytes) -> ssl.SSLContext:
-    """A TLS context that trusts only this authority and shows this certificate; the key never touches a disk."""
-    context = ssl.create_default_context(cadata=authority_pem.decode())
+def client_context(ca_pem: bytes, certificate_pem: bytes, key_pem: bytes) -> ssl.SSLContext:
+    """Build a TLS context that trusts only this CA and presents this client certificate.
+
+    The private key is never written to disk.
+    """
+    context = ssl.create_default_context(cadata=ca_pem.decode())
     context.minimum_version = ssl.TLSVersion.TLSv1_2
-    # Default from Python 3.13 on; it asks for extensions that certificates made by Go and kubeadm need not have.
+    # Python 3.13 sets this flag by default. It requires extensions that certificates from Go and kubeadm may lack.
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT
-    # The ssl module loads keys from files only: this one is in memory, and gone when closed.
+    # The ssl module loads keys only from files, so use a file that exists only in memory.
     descriptor = os.memfd_create("kubernetes-client")
     try:
         os.write(descriptor, certificate_pem.rstrip() + b"\n" + key_pem)
@@ -50,73 +68,53 @@ async def request(
     body: bytes = b"",
     content_type: str = "application/json",
     timeout: float = 10.0,
-) -> Answer:
-    """Send one request to `server` ("https://host:port"); `timeout` in seconds is for all of it.
+) -> Response:
+    """Send one request to `server` ("https://host:port") and read the whole response, whatever its status code.
 
-    Raises Unavailable where no whole answer came, whatever the reason.
+    `path` is percent-encoded and includes the query. `timeout` is the deadline in seconds for the whole exchange.
+    Raises Unavailable if no complete response arrives; the server may have applied the request anyway.
     """
     try:
-        return await within(timeout, _exchange(context, server, method, path, body, content_type))
-    except TimeoutError as error:
-        raise Unavailable(f"{server} did not answer within {timeout:g} s") from error
-    except ssl.SSLCertVerificationError as error:
-        raise Unavailable(f"{server} shows a certificate that is not to be trusted: {error.verify_message}") from error
-    except (OSError, EOFError, ValueError, asyncio.LimitOverrunError) as error:
-        raise Unavailable(f"{server} does not answer: {error or type(error).__name__}") from error
+        return await within(timeout, _send(context, server, method, path, body, content_type, timeout))
+    except (TimeoutError, httpx.TimeoutException) as error:
+        raise Unavailable(f"request to {server} timed out after {timeout:g} s") from error
+    except (httpx.HTTPError, httpx.InvalidURL, OSError) as error:  # httpx does not wrap every ssl.SSLError.
+        raise Unavailable(f"request to {server} failed: {_describe(error)}") from error
 
 
-async def _exchange(
-    context: ssl.SSLContext, server: str, method: str, path: str, body: bytes, content_type: str
-) -> Answer:
-    url = urlsplit(server)
-    host, port = url.hostname or "", url.port or 443
-    reader, writer = await asyncio.open_connection(host, port, ssl=context, server_hostname=host, limit=1024 * 1024)
-    try:
-        head = [f"{method} {path} HTTP/1.1", f"Host: {url.netloc}", "Accept: application/json", "Connection: close"]
-        head += ["User-Agent: kubefort-coordinator"]
-        if body or method in ("POST", "PUT", "PATCH"):
-            head += [f"Content-Type: {content_type}", f"Content-Length: {len(body)}"]
-        writer.write("\r\n".join([*head, "", ""]).encode() + body)
-        await writer.drain()
-        return await _answer(reader)
-    finally:
-        # Not a graceful end: a server that hangs must not hold us up.
-        writer.transport.abort()
+async def _send(
+    context: ssl.SSLContext, server: str, method: str, path: str, body: bytes, content_type: str, timeout: float
+) -> Response:
+    async with contextlib.AsyncExitStack() as cleanup:
+
+        async def trace(event: str, info: dict[str, Any]) -> None:
+            # httpx leaves the socket open if the request is cancelled during the TLS handshake.
+            if event == "connection.connect_tcp.complete":
+                cleanup.push_async_callback(info["return_value"].aclose)
+
+        client = httpx.AsyncClient(verify=context, trust_env=False, timeout=timeout, headers=_HEADERS)
+        await cleanup.enter_async_context(client)
+        headers = {"Content-Type": content_type} if body else {}
+        # "target" sends the path verbatim. httpx would resolve an object named ".." to the namespace that contains it.
+        extensions = {"target": path.encode(), "trace": trace}
+        async with client.stream(method, server, content=body, headers=headers, extensions=extensions) as response:
+            chunks: list[bytes] = []
+            async for chunk in response.aiter_raw():
+                if response.num_bytes_downloaded > MAX_RESPONSE_BYTES:
+                    raise Unavailable(f"the response from {server} exceeds the limit of {MAX_RESPONSE_BYTES} bytes")
+                chunks.append(chunk)
+            return Response(response.status_code, b"".join(chunks))
 
 
-async def _answer(reader: asyncio.StreamReader) -> Answer:
-    status = (await _line(reader)).split(" ", 2)
-    if len(status) < 2 or not status[0].startswith("HTTP/1."):
-        raise ValueError("what answers does not speak HTTP")
-    headers: dict[str, str] = {}
-    for _ in range(_MOST_HEADERS):
-        line = await _line(reader)
-        if not line:
-            break
-        name, _, value = line.partition(":")
-        headers[name.strip().lower()] = value.strip()
-    else:
-        raise ValueError("too many headers")
-    return Answer(int(status[1]), await _body(reader, headers))
-
-
-async def _body(reader: asyncio.StreamReader, headers: dict[str, str]) -> bytes:
-    if headers.get("transfer-encoding", "").lower() == "chunked":
-        chunks: list[bytes] = []
-        while size := int((await _line(reader)).split(";")[0], 16):
-            if size > _MOST_BODY:
-                raise ValueError("the answer is too large")
-            chunks.append(await reader.readexactly(size))
-            await reader.readexactly(2)
-        return b"".join(chunks)
-    if "content-length" in headers:
-        size = int(headers["content-length"])
-        if not 0 <= size <= _MOST_BODY:
-            raise ValueError("the answer is too large")
-        return await reader.readexactly(size)
-    return await reader.read()
-
-
-async def _line(reader: asyncio.StreamReader) -> str:
-    line = await reader.readuntil(b"\n")
-    return line.decode("latin-1").rstrip("\r\n")
+def _describe(error: BaseException) -> str:
+    """Describe the TLS or socket error behind an httpx error, whose own message is often generic or empty."""
+    cause: BaseException | None = error
+    while cause:
+        if isinstance(cause, ssl.SSLCertVerificationError):
+            return f"cannot verify the server certificate: {cause.verify_message}"
+        if isinstance(cause, ssl.SSLError):
+            return str(cause)
+        if isinstance(cause, OSError) and cause.errno:
+            return os.strerror(cause.errno) if cause.errno > 0 else str(cause)  # Resolver errors are negative.
+        cause = cause.__cause__ or cause.__context__
+    return str(error) or type(error).__name__
