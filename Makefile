@@ -103,7 +103,7 @@ test: lint unit integration ## lint, unit, integration, no lab: 5 minutes
 
 .PHONY: mutate
 mutate: $(READY) ## do the pure cores' tests find small faults in them? CORE=quorum: only there
-	ulimit -S -d 4194304 && nice $(PYTHON) -m tests.mutate
+	ulimit -S -d 4194304 && nice $(PYTHON) -m tests.tools.mutate
 
 .PHONY: conformance
 conformance: $(READY) ## what we write, beside what the real kubeadm writes, version by version (root)
@@ -128,7 +128,7 @@ e2e-all: packages ## every end-to-end test, whole matrices too (root, hours)
 .PHONY: soak
 soak: packages ## random power cuts under a writer, again and again: CUTS (30), MODE (static-pod), SEED
 	$(NEEDS_ROOT)
-	$(PYTHON) -m tests.e2e.soak
+	$(PYTHON) -m tests.tools.soak
 
 .PHONY: bench
 bench: $(addprefix bench-,$(subst _,-,$(BENCHES))) ## every benchmark, one after another
@@ -137,7 +137,7 @@ bench-%: packages ## one benchmark; its last line is one JSON object
 	$(NEEDS_ROOT)
 	@$(PYTHON) -m tests.bench.$(subst -,_,$*)
 
-bench-vip bench-handover: apt-test
+bench-vip bench-etcd-leader-transfer: apt-test
 
 ## Showing
 
@@ -145,11 +145,11 @@ bench-vip bench-handover: apt-test
 demo: $(READY) ## five real hosts, a cluster, a power cut, and what came back (root)
 	$(NEEDS_ROOT)
 	@$(MAKE) --no-print-directory -j2 TOGETHER=1 lab-prepare packages
-	@$(PYTHON) -m tests.e2e.demo up
+	@$(PYTHON) -m tests.tools.demo up
 
 demo-down: $(READY) ## take the demo's hosts down
 	$(NEEDS_ROOT)
-	@$(PYTHON) -m tests.e2e.demo down
+	@$(PYTHON) -m tests.tools.demo down
 
 .PHONY: clean
 clean: ## remove dist/, build/ and caches (not .venv)

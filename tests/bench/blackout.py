@@ -12,14 +12,14 @@ import statistics
 import sys
 import time
 
-from tests.bench.prepared import for_kubeadm
-from tests.cluster import blackout, checks
-from tests.cluster.modes import MODES, convert
-from tests.cluster.operator import Operator
-from tests.cluster.probe import Probe
 from tests.lab import Lab, each
 from tests.lab.artifacts import CURRENT
 from tests.lab.shell import say
+from tests.support.cluster import blackout, checks
+from tests.support.cluster.operator import Operator
+from tests.support.cluster.probe import Probe
+from tests.support.cluster.run_modes import MODES, convert
+from tests.support.kubeadm.preload import for_kubeadm
 
 VERSION = CURRENT
 PATIENCE = 300.0

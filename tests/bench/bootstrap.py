@@ -17,12 +17,12 @@ import sys
 import time
 from typing import Any
 
-from tests.bench.prepared import for_kubeadm, give
-from tests.cluster.checks import condition
-from tests.cluster.operator import ADMIN, Operator
 from tests.lab import Host, Lab, bundle, each
 from tests.lab.artifacts import CURRENT
 from tests.lab.shell import LabError, say, until
+from tests.support.cluster.checks import condition
+from tests.support.cluster.operator import ADMIN, Operator
+from tests.support.kubeadm.preload import for_kubeadm, give
 
 VERSION = CURRENT
 NODES = 4

@@ -10,7 +10,7 @@ import sys
 import time
 from collections.abc import Iterator
 
-from tests.mortal import MORTAL
+from tests.support.pdeathsig import MORTAL
 
 NAP = 0.002
 NOTED = 0.010

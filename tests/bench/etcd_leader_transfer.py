@@ -1,4 +1,4 @@
-"""make bench-handover: writes that fail when etcd's leader hands over, with the agents' hold and without (etcdctl).
+"""make bench-etcd-leader-transfer: count failed writes during a leader transfer, with and without a traffic pause.
 
 Three real members on loopback; each of the two that follow gets 100 writes a second. ROUNDS: hand-overs of a kind (15).
 """
@@ -18,8 +18,8 @@ from kubefort_agent.host.hold import held
 from kubefort_coordinator.agents.traffic_pause import UNDER_WAY_S
 from kubefort_coordinator.clients.etcd.client import EtcdClient
 
-from tests.integration.clients.members import Members
-from tests.integration.clients.processes import eventually
+from tests.support.servers.etcd import Members
+from tests.support.servers.processes import eventually
 
 ROUNDS = int(os.environ.get("ROUNDS") or "15")
 

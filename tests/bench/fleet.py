@@ -25,9 +25,9 @@ from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.daemon.server import Server
 from kubefort_coordinator.main import setup
 
-from tests.fleet.agents import MadeUpFleet
-from tests.fleet.cluster import NEW, OLD, fakes, names, populate
-from tests.mortal import MORTAL
+from tests.support.fleet.agents import MadeUpFleet
+from tests.support.fleet.cluster import NEW, OLD, fakes, names, populate
+from tests.support.pdeathsig import MORTAL
 
 HOSTS = "10,100,500,2000"
 

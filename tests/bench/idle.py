@@ -14,11 +14,11 @@ import sys
 import time
 from dataclasses import dataclass
 
-from tests.cluster import checks
-from tests.cluster.operator import Operator
 from tests.lab import Host, Lab
 from tests.lab.artifacts import CURRENT
 from tests.lab.shell import say
+from tests.support.cluster import checks
+from tests.support.cluster.operator import Operator
 
 VERSION = CURRENT
 SETTLE = 60.0

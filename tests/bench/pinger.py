@@ -13,7 +13,8 @@ import subprocess
 import sys
 import time
 
-from tests.netns.hosts import ROOT, Host
+from tests.support.netns.hosts import Host
+from tests.support.paths import REPOSITORY
 
 PERIOD = 0.001
 NOTED = 0.002
@@ -29,7 +30,7 @@ class Pinger:
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,
-            cwd=ROOT,
+            cwd=REPOSITORY,
         )
 
     def gaps(self) -> tuple[list[tuple[float, float]], float]:

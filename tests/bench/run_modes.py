@@ -1,4 +1,4 @@
-"""make bench-runmodes: what it costs to run the control plane as static pods, as units, or as Docker's containers.
+"""make bench-run-modes: what it costs to run the control plane as static pods, as units, or as Docker's containers.
 
 A cluster in each run mode is upgraded by a minor (upgrade: s of `kfctl upgrade apply`). Then, on one of its hosts,
 for each component:
@@ -19,13 +19,13 @@ import statistics
 import sys
 import time
 
-from tests.cluster import checks
-from tests.cluster.modes import COMPONENTS, MODES, build, resident
-from tests.cluster.operator import BUNDLE, Operator
-from tests.cluster.probe import Health
 from tests.lab import Host, Lab, bundle
 from tests.lab.artifacts import CURRENT, PREVIOUS_MINOR
 from tests.lab.shell import say
+from tests.support.cluster import checks
+from tests.support.cluster.operator import BUNDLE, Operator
+from tests.support.cluster.probe import Health
+from tests.support.cluster.run_modes import COMPONENTS, MODES, build, resident
 
 OLD, VERSION = PREVIOUS_MINOR, CURRENT
 SETTLE = 20.0
@@ -115,7 +115,7 @@ def main() -> int:
     rounds, planes = int(os.environ.get("BENCH_ROUNDS", "3")), int(os.environ.get("BENCH_CONTROL_PLANES", "3"))
     found: dict[str, Figures] = {}
     for mode in MODES:
-        with Lab("bench-runmodes") as lab:
+        with Lab("bench-run-modes") as lab:
             operator = Operator.with_hosts(lab, "trixie", OLD, planes, 0, with_vip=planes > 1)
             build(operator, mode)
             found[mode] = measure(operator, rounds)

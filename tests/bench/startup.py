@@ -1,4 +1,4 @@
-"""make bench-start: `kfctl --help`, `kfctl status`, and an agent until it tells systemd that it is ready.
+"""make bench-startup: `kfctl --help`, `kfctl status`, and an agent until it tells systemd that it is ready.
 
 The packages' own programs on this machine's Python, unpacked into a folder. Four hosts are connected to the
 coordinator, which listens on loopback. The agent has joined and has no spec yet, so that it leaves this machine alone.
@@ -21,9 +21,9 @@ from kfctl.api import credentials
 from kubefort.system import log
 from kubefort.system.retry import within
 
-from tests.cluster.operator import packages
-from tests.integration.coordinator.running import serving
 from tests.lab.shell import LabError, run
+from tests.support.cluster.operator import packages
+from tests.support.coordinator.running import serving
 
 GOALS = {"kfctl --help": 150.0, "kfctl status": 300.0, "agent ready": 1500.0}
 """Milliseconds."""

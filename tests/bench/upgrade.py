@@ -17,12 +17,12 @@ from collections.abc import Callable, Iterator
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
-from tests.bench.prepared import for_kubeadm, give
-from tests.cluster import checks, modes, web
-from tests.cluster.load import Available, Load
-from tests.cluster.operator import Operator
 from tests.lab import Host, Lab, bundle, each
 from tests.lab.artifacts import CURRENT, PREVIOUS_MINOR, PREVIOUS_PATCH
+from tests.support.cluster import checks, run_modes, web
+from tests.support.cluster.load import Available, Load
+from tests.support.cluster.operator import Operator
+from tests.support.kubeadm.preload import for_kubeadm, give
 
 STEPS = {"minor": PREVIOUS_MINOR, "patch": PREVIOUS_PATCH}
 SUITE, OLD, NEW = "trixie", STEPS[os.environ.get("STEP") or "minor"], CURRENT
@@ -79,7 +79,7 @@ def is_new(operator: Operator, name: str) -> bool:
 def ours(mode: str) -> Found:
     with watched_lab() as lab:
         operator = Operator.with_hosts(lab, SUITE, OLD, 3, 2)
-        modes.build(operator, mode)
+        run_modes.build(operator, mode)
         with operator.steps.step("binaries and images to every host"):
             each(lambda host: give(host, f"/opt/kubefort/bin/{NEW}", NEW), operator.hosts)
             operator.add_bundle(bundle.ensure(NEW))
@@ -123,7 +123,7 @@ def replace(host: Host, *programs: str) -> None:
 
 
 def main() -> int:
-    mode = os.environ.get("MODE") or modes.MODES[0]
+    mode = os.environ.get("MODE") or run_modes.MODES[0]
     mine, theirs = ours(mode), peer()
     for name, found in (("kfctl", mine), ("kubeadm", theirs)):
         print(f"{name:8} {'  '.join(f'{title} {value}' for title, value in asdict(found).items())}")

@@ -16,8 +16,8 @@ from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
-from tests.bench.pair import BUSY, OURS, PEER, Pair, Program, at_hand, busy
-from tests.bench.standstill import standstills
+from tests.bench.cpu_stalls import standstills
+from tests.bench.vip_pair import BUSY, OURS, PEER, Pair, Program, at_hand, busy
 
 ROUNDS = max(1, int(os.environ.get("BENCH_ROUNDS", "20")))
 PAIRS = 5

@@ -9,9 +9,9 @@ from kubefort.model.cluster import Cluster
 from kubefort.model.spec import EtcdMembership, Node, NodeSpec
 from kubefort_agent.host.facts import HostFacts
 
-from tests.conformance import sample
-from tests.conformance.stock import ADDRESS, ENDPOINT, NODE, VERSIONS, Stock, stock
 from tests.lab.artifacts import prefetch
+from tests.support.conformance import sample
+from tests.support.conformance.kubeadm_output import ADDRESS, ENDPOINT, NODE, VERSIONS, Stock, stock
 
 
 @pytest.fixture(scope="session", autouse=True)

@@ -19,10 +19,10 @@ from kubefort_coordinator.clients.kubernetes.install import install
 from kubefort_coordinator.clients.kubernetes.node_labels import mark_node
 from kubefort_coordinator.clients.kubernetes.objects import addon_objects, cluster_objects
 
-from tests.conformance import sample
-from tests.conformance.api_server import ApiServer, api_server
-from tests.integration.clients.processes import eventually, free_ports, program
 from tests.lab.artifacts import CURRENT, OLDEST, programs
+from tests.support.conformance import sample
+from tests.support.conformance.api_server import ApiServer, api_server
+from tests.support.servers.processes import eventually, free_ports, program
 
 pytestmark = pytest.mark.timeout(300)
 

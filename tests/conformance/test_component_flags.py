@@ -14,9 +14,9 @@ from kubefort_agent.components import Context, component
 from kubefort_agent.components.kubelet import flags
 from kubefort_agent.host.facts import HostFacts
 
-from tests.conformance import sample
-from tests.conformance.stock import VERSIONS, Stock
 from tests.lab.artifacts import programs
+from tests.support.conformance import sample
+from tests.support.conformance.kubeadm_output import VERSIONS, Stock
 
 
 @pytest.mark.parametrize("name", [*CONTROL_PLANE_COMPONENTS, "kubelet"])

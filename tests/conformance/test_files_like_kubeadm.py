@@ -20,9 +20,9 @@ from kubefort_agent import desired
 from kubefort_agent.host.facts import HostFacts
 from kubefort_agent.resources import File, Kubeconfig, StaticPod
 
-from tests.conformance.compare import differences, pod, pruned
-from tests.conformance.deliberate import expected
-from tests.conformance.stock import Stock
+from tests.support.conformance.compare import differences, pod, pruned
+from tests.support.conformance.known_differences import expected
+from tests.support.conformance.kubeadm_output import Stock
 
 USAGES = {ExtendedKeyUsageOID.SERVER_AUTH: "server", ExtendedKeyUsageOID.CLIENT_AUTH: "client"}
 

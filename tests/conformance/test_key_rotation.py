@@ -34,9 +34,9 @@ from kubefort_coordinator.operations.certs import rotate_workloads as readers
 from kubefort_coordinator.operations.certs.rotate_hosts import CompleteRotation, RecordKeyStep
 from kubefort_coordinator.state.records import ClusterRecord, HostRecord, Settings
 
-from tests.conformance import sample
-from tests.integration.clients.processes import Process, eventually, free_ports
 from tests.lab.artifacts import CURRENT, programs
+from tests.support.conformance import sample
+from tests.support.servers.processes import Process, eventually, free_ports
 
 pytestmark = pytest.mark.timeout(900)
 

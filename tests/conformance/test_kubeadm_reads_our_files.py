@@ -15,9 +15,9 @@ from kubefort_agent.host.facts import HostFacts
 from kubefort_agent.resources import CertificateFiles, Kubeconfig, Secret
 from kubefort_coordinator.pki.keystore import Pki
 
-from tests.conformance.stock import Stock
 from tests.lab.artifacts import programs
 from tests.lab.shell import run
+from tests.support.conformance.kubeadm_output import Stock
 
 
 class Answers(Supplies):

@@ -12,9 +12,9 @@ from kubefort.model.spec import NodeSpec
 from kubefort.model.versions import parse, rules
 from kubefort_coordinator.clients.kubernetes.objects import addon_objects, cluster_objects
 
-from tests.conformance.compare import differences, pruned, without
-from tests.conformance.deliberate import expected
-from tests.conformance.stock import Stock
+from tests.support.conformance.compare import differences, pruned, without
+from tests.support.conformance.known_differences import expected
+from tests.support.conformance.kubeadm_output import Stock
 
 TOKEN = re.compile(r"Secret bootstrap-token-\w+")
 HASH = "kubeadm.kubernetes.io/component-config.hash"

@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 from kubefort_coordinator.clients.kubernetes import apis, metrics, workloads
 
-from tests.conformance.api_server import ApiServer, api_server
 from tests.lab.artifacts import CURRENT, OLDEST
+from tests.support.conformance.api_server import ApiServer, api_server
 
 pytestmark = pytest.mark.timeout(300)
 

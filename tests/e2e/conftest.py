@@ -4,14 +4,20 @@ from __future__ import annotations
 
 import re
 from collections.abc import Generator, Iterator
-from pathlib import Path
 
 import pytest
 
 from tests.lab import Lab
+from tests.support.paths import REPOSITORY
 
-LOGS = Path(__file__).parents[2] / "build" / "logs"
+LOGS = REPOSITORY / "build" / "logs"
 _failed = pytest.StashKey[bool]()
+
+
+@pytest.hookimpl(trylast=True)
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    """Run smoke tests first. The sort is stable, so the tests of a module stay together and in order."""
+    items.sort(key=lambda item: item.get_closest_marker("smoke") is None)
 
 
 @pytest.hookimpl(wrapper=True)
@@ -27,7 +33,7 @@ def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestR
 @pytest.fixture(scope="module")
 def lab(request: pytest.FixtureRequest) -> Iterator[Lab]:
     """A lab of the module's own, empty at first."""
-    name = re.sub(r"[^a-z0-9]+", "-", request.module.__name__.rsplit(".", 1)[-1].removeprefix("test_").lower())
+    name = re.sub(r"[^a-z0-9]+", "-", f"{request.path.parent.name}-{request.path.stem.removeprefix('test_')}")
     with Lab(name) as lab:
         yield lab
         if request.node.stash.get(_failed, False):

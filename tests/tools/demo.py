@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import sys
 
-from tests.cluster import blackout, checks, holder_cut
-from tests.cluster.operator import Operator
 from tests.lab import Lab
 from tests.lab.artifacts import CURRENT
 from tests.lab.shell import LabError
+from tests.support.cluster import blackout, checks, vip_failover
+from tests.support.cluster.operator import Operator
 
 LAB = "demo"
 VERSION = CURRENT
@@ -24,7 +24,7 @@ def up() -> None:
         with operator.steps.step("check the cluster"):
             checks.whole(operator)
             checks.nothing_to_change(operator)
-        holder_cut.survive(operator)
+        vip_failover.survive(operator)
         blackout.survive(operator)
     finally:
         print(f"\n{operator.steps.table()}\n")
@@ -41,7 +41,7 @@ def main() -> int:
         Lab(LAB).down()
         return 0
     if sys.argv[1:] != ["up"]:
-        print("usage: python -m tests.e2e.demo up|down", file=sys.stderr)
+        print("usage: python -m tests.tools.demo up|down", file=sys.stderr)
         return 2
     try:
         up()

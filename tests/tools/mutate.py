@@ -37,7 +37,11 @@ SAME = {
 
 
 class Core(NamedTuple):
-    """`functions`: a part of their names, where only some functions of the files belong to the core."""
+    """Source files to mutate, and the tests that must detect the mutants.
+
+    `tests` holds glob patterns below tests/unit, separated by spaces. If `functions` is set, only functions whose name
+    contains it are mutated.
+    """
 
     name: str
     files: str
@@ -46,13 +50,19 @@ class Core(NamedTuple):
 
 
 CORES = (
-    Core("VRRP codec", "agent/kubefort_agent/vip/codec.py", "vip/test_vip_codec.py"),
-    Core("VRRP state machine", "agent/kubefort_agent/vip/machine.py", "vip/test_vip_machine*.py"),
-    Core("quorum guard", "coordinator/kubefort_coordinator/clients/etcd/quorum.py", "kubernetes/test_quorum_guard.py"),
-    Core("versions", "proto/kubefort/model/versions.py", "components/test_kubeadm_[uv]*.py"),
-    Core("skew", "proto/kubefort/kubeadm/upgrades.py", "components/test_kubeadm_upgrades.py"),
-    Core("phase runner", "coordinator/kubefort_coordinator/engine/runner.py", "coordinator/*_runner*.py"),
-    Core("resources' diffs", "agent/kubefort_agent/resources/*.py", "agent/test_resource_*.py", "diff"),
+    Core("VRRP codec", "agent/kubefort_agent/vip/codec.py", "vip/test_codec.py"),
+    Core("VRRP state machine", "agent/kubefort_agent/vip/machine.py", "vip/test_machine*.py"),
+    Core(
+        "quorum guard",
+        "coordinator/kubefort_coordinator/clients/etcd/quorum.py",
+        "coordinator/clients/etcd/test_quorum.py",
+    ),
+    Core(
+        "versions", "proto/kubefort/model/versions.py", "shared/model/test_versions.py shared/kubeadm/test_upgrades.py"
+    ),
+    Core("skew", "proto/kubefort/kubeadm/upgrades.py", "shared/kubeadm/test_upgrades.py"),
+    Core("phase runner", "coordinator/kubefort_coordinator/engine/runner.py", "coordinator/engine/test_runner*.py"),
+    Core("resources' diffs", "agent/kubefort_agent/resources/*.py", "agent/resources/test_*.py", "diff"),
 )
 
 PAIRS: tuple[tuple[type[ast.AST], type[ast.AST]], ...] = (
@@ -239,7 +249,7 @@ def main() -> int:
             continue
         print(f"{core.name}, survivors:", flush=True)
         trial, parent = Trial(core), os.getpid()
-        tests = [str(path) for path in sorted(Path("tests/unit").glob(core.tests))]
+        tests = [str(path) for pattern in core.tests.split() for path in sorted(Path("tests/unit").glob(pattern))]
         with open(os.devnull, "w") as nowhere, contextlib.redirect_stdout(nowhere):
             status = pytest.main(
                 ["-xqsp", "no:cacheprovider", "--tb=no", "--timeout=0", "--hypothesis-profile=mutate", *tests], [trial]

@@ -16,12 +16,13 @@ import random
 import sys
 import time
 
-from tests.cluster import blackout, checks, modes
-from tests.cluster.load import Load
-from tests.cluster.operator import REPOSITORY, Operator
 from tests.lab import Host, Lab
 from tests.lab.artifacts import CURRENT
 from tests.lab.shell import LabError
+from tests.support.cluster import blackout, checks, run_modes
+from tests.support.cluster.load import Load
+from tests.support.cluster.operator import Operator
+from tests.support.paths import REPOSITORY
 
 LOGS = REPOSITORY / "build" / "logs" / "soak"
 
@@ -61,9 +62,9 @@ def series(hosts: list[Host], cuts: int, dice: random.Random) -> list[list[Host]
 
 def main() -> int:
     cuts, seed = int(os.environ.get("CUTS") or "30"), int(os.environ.get("SEED") or random.randrange(10**6))
-    mode = os.environ.get("MODE") or modes.MODES[0]
-    if mode not in (*modes.MODES, modes.MIXED):
-        print(f"error: MODE={mode}: there are {', '.join((*modes.MODES, modes.MIXED))}", file=sys.stderr)
+    mode = os.environ.get("MODE") or run_modes.MODES[0]
+    if mode not in (*run_modes.MODES, run_modes.MIXED):
+        print(f"error: MODE={mode}: there are {', '.join((*run_modes.MODES, run_modes.MIXED))}", file=sys.stderr)
         return 2
     repeat = f"make soak MODE={mode} CUTS={cuts} SEED={seed}"
     print(repeat, flush=True)
@@ -71,7 +72,7 @@ def main() -> int:
     with Lab("soak") as lab:
         operator = Operator.with_hosts(lab, "trixie", os.environ.get("VERSION") or CURRENT, 3, 1)
         try:
-            modes.build(operator, mode, dice)
+            run_modes.build(operator, mode, dice)
             checks.deploy_echo(operator)
             checks.whole(operator)
             planned = enumerate(series(operator.hosts, cuts, dice), 1)

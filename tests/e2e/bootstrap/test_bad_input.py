@@ -10,12 +10,12 @@ import re
 
 import pytest
 
-from tests.cluster import checks
-from tests.cluster.operator import BUNDLE, CLUSTER_FILE, JOIN, Operator
-from tests.cluster.typed import Typed
 from tests.lab import Host, Lab, bundle
 from tests.lab.artifacts import CURRENT
 from tests.lab.shell import LabError
+from tests.support.cluster import checks
+from tests.support.cluster.background_command import Typed
+from tests.support.cluster.operator import BUNDLE, CLUSTER_FILE, JOIN, Operator
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
 VERSION = CURRENT

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from tests.cluster import blackout, checks
-from tests.cluster.operator import Operator
 from tests.lab import Lab
 from tests.lab.artifacts import OLDEST
+from tests.support.cluster import blackout, checks
+from tests.support.cluster.operator import Operator
 
 pytestmark = pytest.mark.timeout(1500)
 

@@ -6,10 +6,10 @@ import json
 
 import pytest
 
-from tests.cluster import checks
-from tests.cluster.operator import Operator
 from tests.lab import Lab
 from tests.lab.artifacts import CURRENT
+from tests.support.cluster import checks
+from tests.support.cluster.operator import Operator
 
 pytestmark = pytest.mark.timeout(900)
 

@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster import checks, leftovers
-from tests.cluster.operator import PACKAGES, Operator
-from tests.cluster.releases import release
 from tests.lab import Host, Lab
 from tests.lab.artifacts import CURRENT, OLDEST
+from tests.support.cluster import checks, leftovers
+from tests.support.cluster.operator import PACKAGES, Operator
+from tests.support.cluster.releases import release
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
 NEWER = "0.1.0+newer"

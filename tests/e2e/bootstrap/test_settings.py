@@ -7,11 +7,11 @@ from typing import Any
 
 import pytest
 
-from tests.cluster import checks
-from tests.cluster.operator import BUNDLE, CLUSTER_FILE, Operator
-from tests.cluster.patience import bootstrap
 from tests.lab import Lab, bundle
 from tests.lab.artifacts import CURRENT
+from tests.support.cluster import checks
+from tests.support.cluster.operator import BUNDLE, CLUSTER_FILE, Operator
+from tests.support.cluster.retry import bootstrap
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1200)]
 VERSION = CURRENT

@@ -11,12 +11,12 @@ import pytest
 from kubefort.kubeadm.certificates import Certificate
 from kubefort.pki import ca, identity
 
-from tests.cluster import checks
-from tests.cluster.operator import Operator
-from tests.cluster.outside import Outside
 from tests.lab import Host, Lab, bundle
 from tests.lab.artifacts import CURRENT, PREVIOUS_MINOR
 from tests.lab.shell import LabError
+from tests.support.cluster import checks
+from tests.support.cluster.external_ca import Outside
+from tests.support.cluster.operator import Operator
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
 

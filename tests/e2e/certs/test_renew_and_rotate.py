@@ -14,12 +14,12 @@ import pytest
 import yaml
 from kubefort.pki.ca import made_before
 
-from tests.cluster import checks
-from tests.cluster.load import Load
-from tests.cluster.operator import ADMIN, BUNDLE, CLUSTER_FILE, Operator
-from tests.cluster.patience import bootstrap
 from tests.lab import Lab, bundle
 from tests.lab.artifacts import CURRENT
+from tests.support.cluster import checks
+from tests.support.cluster.load import Load
+from tests.support.cluster.operator import ADMIN, BUNDLE, CLUSTER_FILE, Operator
+from tests.support.cluster.retry import bootstrap
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(3600)]
 

@@ -6,11 +6,11 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.cluster import checks, leftovers
-from tests.cluster.drift import LATER, Case, is_put_right
-from tests.cluster.operator import BUNDLE, Operator
 from tests.lab import Host, Lab
 from tests.lab.artifacts import CURRENT
+from tests.support.cluster import checks, leftovers
+from tests.support.cluster.drift import LATER, Case, is_put_right
+from tests.support.cluster.operator import BUNDLE, Operator
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
 

@@ -6,11 +6,11 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.cluster import checks
-from tests.cluster.drift import Case, is_put_right
-from tests.cluster.operator import Operator
 from tests.lab import Lab
 from tests.lab.artifacts import CURRENT
+from tests.support.cluster import checks
+from tests.support.cluster.drift import Case, is_put_right
+from tests.support.cluster.operator import Operator
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
 

@@ -7,12 +7,12 @@ from __future__ import annotations
 
 import pytest
 
-from tests.cluster import checks
-from tests.cluster.deaths import around, deaths, dying_around_every_resource, journal_entries, mortal
-from tests.cluster.operator import BUNDLE, CLUSTER_FILE, Operator
-from tests.cluster.patience import bootstrap, rejoin, reset, type_until_done
 from tests.lab import Lab, bundle
 from tests.lab.artifacts import CURRENT
+from tests.support.cluster import checks
+from tests.support.cluster.crash_injection import around, deaths, dying_around_every_resource, journal_entries, mortal
+from tests.support.cluster.operator import BUNDLE, CLUSTER_FILE, Operator
+from tests.support.cluster.retry import bootstrap, rejoin, reset, type_until_done
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
 VERSION = CURRENT

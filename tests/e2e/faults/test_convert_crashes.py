@@ -10,14 +10,14 @@ import time
 
 import pytest
 
-from tests.cluster import checks
-from tests.cluster.deaths import around, deaths, dying_around_every_resource, journal_entries, mortal
-from tests.cluster.load import Load
-from tests.cluster.modes import COMPONENTS, ways
-from tests.cluster.operator import Operator
-from tests.cluster.patience import type_until_done
 from tests.lab import Lab
 from tests.lab.artifacts import CURRENT
+from tests.support.cluster import checks
+from tests.support.cluster.crash_injection import around, deaths, dying_around_every_resource, journal_entries, mortal
+from tests.support.cluster.load import Load
+from tests.support.cluster.operator import Operator
+from tests.support.cluster.retry import type_until_done
+from tests.support.cluster.run_modes import COMPONENTS, ways
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(3000)]
 

@@ -6,12 +6,12 @@ import json
 
 import pytest
 
-from tests.cluster import checks
-from tests.cluster.operator import BUNDLE, Operator
-from tests.cluster.typed import Typed
-from tests.e2e.test_60_bad_input import FAILED, fails
+from tests.e2e.bootstrap.test_bad_input import FAILED, fails
 from tests.lab import Lab
 from tests.lab.artifacts import CURRENT
+from tests.support.cluster import checks
+from tests.support.cluster.background_command import Typed
+from tests.support.cluster.operator import BUNDLE, Operator
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1200)]
 VERSION, NEXT = CURRENT, "v1.34.99"

@@ -10,12 +10,12 @@ import time
 
 import pytest
 
-from tests.cluster import blackout, checks
-from tests.cluster.modes import COMPONENTS, MODES, PROCESSES, one_in_each, running, ways
-from tests.cluster.operator import ADMIN, JOIN, Operator
 from tests.lab import Host, Lab, each
 from tests.lab.artifacts import CURRENT
 from tests.lab.shell import run
+from tests.support.cluster import blackout, checks
+from tests.support.cluster.operator import ADMIN, JOIN, Operator
+from tests.support.cluster.run_modes import COMPONENTS, MODES, PROCESSES, one_in_each, running, ways
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
 

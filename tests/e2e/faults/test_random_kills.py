@@ -12,14 +12,14 @@ import time
 
 import pytest
 
-from tests.cluster import checks, faults
-from tests.cluster.faults import kill_agent, kill_coordinator
-from tests.cluster.operator import BUNDLE, CLUSTER_FILE, Operator
-from tests.cluster.patience import bootstrap, rejoin, reset
-from tests.cluster.storm import Storm, Strike
 from tests.lab import Host, Lab, bundle, each
 from tests.lab.artifacts import CURRENT
 from tests.lab.shell import say
+from tests.support.cluster import checks, faults
+from tests.support.cluster.chaos import Storm, Strike
+from tests.support.cluster.faults import kill_agent, kill_coordinator
+from tests.support.cluster.operator import BUNDLE, CLUSTER_FILE, Operator
+from tests.support.cluster.retry import bootstrap, rejoin, reset
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(4 * 3600)]
 INSTANTS = int(os.environ.get("KUBEFORT_INSTANTS", "3"))

@@ -21,15 +21,15 @@ from typing import Any
 import pytest
 
 from tests.bench.upgrade import NEW, OLD, SUITE
-from tests.cluster import checks, faults
-from tests.cluster.blackout import heartbeats
-from tests.cluster.halting import Halting
-from tests.cluster.load import Load
-from tests.cluster.operator import Operator
-from tests.cluster.storm import Strike
-from tests.cluster.typed import Typed
 from tests.lab import Lab, bundle
 from tests.lab.shell import LabError, say
+from tests.support.cluster import checks, faults
+from tests.support.cluster.background_command import Typed
+from tests.support.cluster.blackout import heartbeats
+from tests.support.cluster.breakpoints import Halting
+from tests.support.cluster.chaos import Strike
+from tests.support.cluster.load import Load
+from tests.support.cluster.operator import Operator
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(12 * 3600)]
 CELLS = int(os.environ.get("KUBEFORT_CELLS") or "30")

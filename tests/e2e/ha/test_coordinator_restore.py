@@ -7,12 +7,12 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster import checks
-from tests.cluster.operator import BUNDLE, Operator
-from tests.cluster.typed import Typed
 from tests.lab import Host, Lab, bundle
 from tests.lab.artifacts import CURRENT
 from tests.lab.shell import LabError
+from tests.support.cluster import checks
+from tests.support.cluster.background_command import Typed
+from tests.support.cluster.operator import BUNDLE, Operator
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(3000)]
 

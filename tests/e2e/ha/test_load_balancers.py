@@ -8,11 +8,11 @@ import re
 import pytest
 from kubefort.kubeadm.names import BALANCER_IMAGES
 
-from tests.cluster import checks
-from tests.cluster.load import Load
-from tests.cluster.operator import BUNDLE, Operator
 from tests.lab import Lab, balancers
 from tests.lab.artifacts import CURRENT
+from tests.support.cluster import checks
+from tests.support.cluster.load import Load
+from tests.support.cluster.operator import BUNDLE, Operator
 
 pytestmark = [pytest.mark.timeout(1800), pytest.mark.slow]
 

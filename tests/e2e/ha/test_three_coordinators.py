@@ -7,11 +7,11 @@ import time
 
 import pytest
 
-from tests.cluster import checks
-from tests.cluster.operator import Operator
-from tests.cluster.typed import Typed
 from tests.lab import Host, Lab
 from tests.lab.artifacts import CURRENT
+from tests.support.cluster import checks
+from tests.support.cluster.background_command import Typed
+from tests.support.cluster.operator import Operator
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
 

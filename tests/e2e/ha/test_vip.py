@@ -15,16 +15,16 @@ from collections.abc import Callable
 
 import pytest
 
-from tests.cluster import checks
-from tests.cluster.claims import Claims
-from tests.cluster.load import Load
-from tests.cluster.operator import ADMIN, Operator
-from tests.cluster.probe import Probe
-from tests.cluster.typed import Typed
 from tests.lab import Host, Lab
 from tests.lab.artifacts import CURRENT
 from tests.lab.shell import say, until
-from tests.netns.holding import BOTH_AT_MOST
+from tests.support.cluster import checks
+from tests.support.cluster.background_command import Typed
+from tests.support.cluster.load import Load
+from tests.support.cluster.operator import ADMIN, Operator
+from tests.support.cluster.probe import Probe
+from tests.support.cluster.vip_monitor import Claims
+from tests.support.netns.address_monitor import BOTH_AT_MOST
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(3600)]
 KILLS = int(os.environ.get("KUBEFORT_KILLS", "50"))

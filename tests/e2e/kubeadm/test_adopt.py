@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from tests.bench.prepared import for_kubeadm
-from tests.cluster import checks, web
-from tests.cluster.operator import BUNDLE, JOIN, Operator
-from tests.cluster.typed import Typed
 from tests.lab import Host, Lab, bundle, each
 from tests.lab.artifacts import CURRENT, PREVIOUS_MINOR
+from tests.support.cluster import checks, web
+from tests.support.cluster.background_command import Typed
+from tests.support.cluster.operator import BUNDLE, JOIN, Operator
+from tests.support.kubeadm.preload import for_kubeadm
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(2400)]
 

@@ -5,11 +5,11 @@ from __future__ import annotations
 import pytest
 
 from tests.bench.bootstrap import VERSION
-from tests.bench.kubeadm_peer import Peer
-from tests.bench.prepared import give
-from tests.cluster import checks
-from tests.cluster.operator import Operator
 from tests.lab import Lab
+from tests.support.cluster import checks
+from tests.support.cluster.operator import Operator
+from tests.support.kubeadm.cluster import Peer
+from tests.support.kubeadm.preload import give
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1200)]
 

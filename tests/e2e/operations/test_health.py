@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
-from tests.cluster.operator import ADMIN, BUNDLE, Operator
-from tests.cluster.typed import Typed
 from tests.lab import Lab, artifacts, bundle
+from tests.support.cluster.background_command import Typed
+from tests.support.cluster.operator import ADMIN, BUNDLE, Operator
 
 pytestmark = pytest.mark.timeout(600)
 

@@ -6,11 +6,11 @@ import json
 
 import pytest
 
-from tests.cluster import checks, web
-from tests.cluster.load import Available, Load
-from tests.cluster.operator import JOIN, Operator
 from tests.lab import Lab
 from tests.lab.artifacts import CURRENT
+from tests.support.cluster import checks, web
+from tests.support.cluster.load import Available, Load
+from tests.support.cluster.operator import JOIN, Operator
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
 

@@ -8,12 +8,12 @@ import json
 
 import pytest
 
-from tests.cluster import checks
-from tests.cluster.load import Load
-from tests.cluster.operator import Operator
-from tests.cluster.typed import Typed
 from tests.lab import Lab
 from tests.lab.artifacts import CURRENT
+from tests.support.cluster import checks
+from tests.support.cluster.background_command import Typed
+from tests.support.cluster.load import Load
+from tests.support.cluster.operator import Operator
 
 pytestmark = [pytest.mark.timeout(2400), pytest.mark.slow]
 

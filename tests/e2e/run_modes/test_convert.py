@@ -10,12 +10,12 @@ from collections.abc import Callable
 
 import pytest
 
-from tests.cluster import blackout, checks
-from tests.cluster.load import Load
-from tests.cluster.modes import COMPONENTS, ways
-from tests.cluster.operator import Operator
 from tests.lab import Lab
 from tests.lab.artifacts import CURRENT
+from tests.support.cluster import blackout, checks
+from tests.support.cluster.load import Load
+from tests.support.cluster.operator import Operator
+from tests.support.cluster.run_modes import COMPONENTS, ways
 
 pytestmark = [pytest.mark.timeout(3000), pytest.mark.slow]
 

@@ -1,4 +1,4 @@
-"""The lab itself: what every other test of this folder relies on."""
+"""The lab itself: what every other end-to-end test relies on."""
 
 from __future__ import annotations
 
@@ -8,6 +8,8 @@ import pytest
 
 from tests.lab import CommandError, Host, HostOff, Lab
 from tests.lab.shell import until
+
+pytestmark = pytest.mark.smoke
 
 
 @pytest.fixture(scope="module")

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from tests.cluster import blackout, checks, holder_cut
-from tests.cluster.operator import ADMIN, Operator
 from tests.lab import Lab
 from tests.lab.artifacts import CURRENT
+from tests.support.cluster import blackout, checks, vip_failover
+from tests.support.cluster.operator import ADMIN, Operator
 
-pytestmark = pytest.mark.timeout(1500)
+pytestmark = [pytest.mark.smoke, pytest.mark.timeout(1500)]
 
 
 @pytest.fixture(scope="module")
@@ -54,7 +54,7 @@ def test_kubeadm_reads_the_certificates(operator: Operator) -> None:
 
 
 def test_the_holders_power_cut_costs_little(operator: Operator) -> None:
-    outage = holder_cut.survive(operator)
+    outage = vip_failover.survive(operator)
     assert outage < 5, "a bound that a busy machine keeps; the figure itself is measured by the demo and the benchmarks"
 
 

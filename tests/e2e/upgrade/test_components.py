@@ -6,10 +6,10 @@ import re
 
 import pytest
 
-from tests.cluster import checks, modes, web
-from tests.cluster.operator import Operator
 from tests.lab import Lab, bundle, debian, each
 from tests.lab.artifacts import CURRENT, PREVIOUS_MINOR, PREVIOUS_PATCH
+from tests.support.cluster import checks, run_modes, web
+from tests.support.cluster.operator import Operator
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(2400)]
 
@@ -32,7 +32,7 @@ def operator(lab: Lab) -> Operator:
         host.put(debian.archive("bookworm", "containerd"), "/root/containerd.deb")
         host.put(debian.archive("trixie", "containerd"), "/srv/repository/new.deb")
     each(lambda host: host.run("dpkg", "--install", "/root/containerd.deb", timeout=180), operator.hosts)
-    modes.one_in_each(operator)
+    run_modes.one_in_each(operator)
     operator.build_from_file(bundle.ensure(OLD, etcd_suite="bookworm"))
     web.deploy(operator)
     return operator

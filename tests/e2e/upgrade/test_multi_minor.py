@@ -6,11 +6,11 @@ import json
 
 import pytest
 
-from tests.cluster import checks, modes, web
-from tests.cluster.operator import Operator
-from tests.cluster.typed import Typed
 from tests.lab import Lab, bundle
 from tests.lab.artifacts import CURRENT, PREVIOUS_MINOR
+from tests.support.cluster import checks, run_modes, web
+from tests.support.cluster.background_command import Typed
+from tests.support.cluster.operator import Operator
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(2400)]
 
@@ -21,7 +21,7 @@ NSENTER = "/usr/bin/nsenter"
 @pytest.fixture(scope="module")
 def operator(lab: Lab) -> Operator:
     operator = Operator.with_hosts(lab, "trixie", OLD, 3, 1)
-    modes.one_in_each(operator)
+    run_modes.one_in_each(operator)
     operator.build_from_file()
     web.deploy(operator)
     operator.add_bundle(bundle.ensure(PATCH))
@@ -64,6 +64,6 @@ def test_nobody_notices_two_minors_with_a_pause_in_the_first(operator: Operator)
     ended = [each["title"] for each in operations if (each["kind"], each["status"]) == ("upgrade", "succeeded")]
     assert sorted(ended) == [f"Upgrade to {version}" for version in (PATCH, BETWEEN, NEW)]
     assert checks.kubelets(operator) == {NEW}
-    for host, mode in zip(operator.control_planes, modes.MODES, strict=True):
-        assert [modes.ways(host, name) for name in modes.COMPONENTS] == [[mode]] * 4
+    for host, mode in zip(operator.control_planes, run_modes.MODES, strict=True):
+        assert [run_modes.ways(host, name) for name in run_modes.COMPONENTS] == [[mode]] * 4
     checks.healthy(operator)

@@ -6,10 +6,10 @@ import json
 
 import pytest
 
-from tests.cluster import checks, web
-from tests.cluster.operator import Operator
 from tests.lab import Lab, bundle
 from tests.lab.artifacts import CURRENT, PREVIOUS_MINOR
+from tests.support.cluster import checks, web
+from tests.support.cluster.operator import Operator
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(2400)]
 

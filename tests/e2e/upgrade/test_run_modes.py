@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from tests.cluster import checks, modes, web
-from tests.cluster.operator import Operator
 from tests.lab import Lab, bundle
 from tests.lab.artifacts import CURRENT, PREVIOUS_MINOR
+from tests.support.cluster import checks, run_modes, web
+from tests.support.cluster.operator import Operator
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(2400)]
 
@@ -17,7 +17,7 @@ TURNS = "/var/lib/kubefort/turns"
 
 def test_nobody_notices_and_etcd_knows_no_way_back(lab: Lab) -> None:
     operator = Operator.with_hosts(lab, "trixie", OLD, 3, 0)
-    modes.one_in_each(operator)
+    run_modes.one_in_each(operator)
     operator.build_from_file(bundle.ensure(OLD, etcd_suite="bookworm"))
     web.deploy(operator)
     operator.add_bundle(bundle.ensure(NEW, etcd_suite="trixie"))
@@ -28,8 +28,8 @@ def test_nobody_notices_and_etcd_knows_no_way_back(lab: Lab) -> None:
     assert "no way back" in said
     assert {*operator.first.read(TURNS).split()} == {"cp1", "cp2", "cp3"}
     assert (checks.kubelets(operator), checks.etcd_minors(operator)) == ({NEW}, {"3.5"})
-    for host, mode in zip(operator.hosts, modes.MODES, strict=True):
-        assert [modes.ways(host, name) for name in modes.COMPONENTS] == [[mode]] * 4
+    for host, mode in zip(operator.hosts, run_modes.MODES, strict=True):
+        assert [run_modes.ways(host, name) for name in run_modes.COMPONENTS] == [[mode]] * 4
     checks.healthy(operator)
     code, said = operator.first.run_coded("kfctl", "upgrade", "rollback", check=False)
     assert (code, "does not read what they store" in said) == (1, True), said

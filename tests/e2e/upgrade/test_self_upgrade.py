@@ -7,12 +7,13 @@ from pathlib import Path
 import pytest
 from kubefort import __version__
 
-from tests.cluster import checks
-from tests.cluster.operator import PACKAGES, REPOSITORY, Operator
-from tests.cluster.releases import release
-from tests.cluster.typed import Typed
 from tests.lab import Host, Lab
 from tests.lab.artifacts import CURRENT
+from tests.support.cluster import checks
+from tests.support.cluster.background_command import Typed
+from tests.support.cluster.operator import PACKAGES, Operator
+from tests.support.cluster.releases import release
+from tests.support.paths import REPOSITORY
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
 

@@ -6,9 +6,9 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.cluster import checks, kernel
-from tests.cluster.operator import BUNDLE, CLUSTER_FILE, Operator
 from tests.lab import Lab, artifacts, bundle
+from tests.support.cluster import checks, kernel
+from tests.support.cluster.operator import BUNDLE, CLUSTER_FILE, Operator
 
 pytestmark = [pytest.mark.vm, pytest.mark.slow, pytest.mark.timeout(3600)]
 

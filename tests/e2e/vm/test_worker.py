@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster import kernel, leftovers
-from tests.cluster.operator import Operator
 from tests.lab import CommandError, Host, HostOff, Lab, artifacts, until
+from tests.support.cluster import kernel, leftovers
+from tests.support.cluster.operator import Operator
 
 pytestmark = [pytest.mark.vm, pytest.mark.timeout(3600)]
 

@@ -13,9 +13,9 @@ from kubefort.errors import KubefortError, Unavailable
 from kubefort.model.crash_signatures import explain, last_words
 from kubefort_coordinator.clients.etcd.client import EtcdClient
 
-from tests.integration.clients.authority import Authority
-from tests.integration.clients.processes import Process, etcd_argv, eventually, free_ports
 from tests.lab import debian
+from tests.support.servers.ca import Authority
+from tests.support.servers.processes import Process, etcd_argv, eventually, free_ports
 
 pytestmark = pytest.mark.timeout(600)
 

@@ -20,9 +20,9 @@ from kubefort_agent.resources import EtcdOrigin
 from kubefort_coordinator.clients.etcd.client import EtcdClient
 from kubefort_coordinator.clients.etcd.snapshots import save
 
-from tests.integration.clients import binaries
-from tests.integration.clients.members import Members
-from tests.integration.clients.processes import eventually
+from tests.support.servers import binaries
+from tests.support.servers.etcd import Members
+from tests.support.servers.processes import eventually
 
 TOOL = Path("/etcdutl")
 

@@ -11,8 +11,8 @@ from kubefort_agent.host import Host
 from kubefort_agent.host.etcdlog import FIRST
 from kubefort_agent.resources import EtcdData
 
-from tests.integration.clients.binaries import etcd
-from tests.integration.clients.processes import Process, eventually, free_ports
+from tests.support.servers.binaries import etcd
+from tests.support.servers.processes import Process, eventually, free_ports
 
 
 class Member:

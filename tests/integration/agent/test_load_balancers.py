@@ -16,8 +16,8 @@ from kubefort_agent.components.nginx import settings as nginx_settings
 from kubefort_agent.host import Host
 from kubefort_agent.resources import LiveFile
 
-from tests.integration.balancers.api import Crowd, Server, authority, connect, who
 from tests.lab.shell import until
+from tests.support.servers.fake_api import Crowd, Server, authority, connect, who
 
 ONE, TWO = "127.77.0.1", "127.77.0.2"
 PORT = 18443

@@ -7,7 +7,9 @@ from pathlib import Path
 
 import pytest
 
-SCRIPTS = Path(__file__).parents[3] / "packaging/scripts"
+from tests.support.paths import REPOSITORY
+
+SCRIPTS = REPOSITORY / "packaging/scripts"
 PLACES = ("etc", "run", "var/lib", "usr/lib/kubefort")
 STATE, COORDINATOR = "var/lib/kubefort", "var/lib/kubefort/coordinator"
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.netns.hosts import Lab
+from tests.support.netns.hosts import Lab
 
 
 @pytest.fixture

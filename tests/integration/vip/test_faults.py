@@ -9,10 +9,10 @@ from typing import Any
 
 import pytest
 
-from tests.bench.switch import inside
-from tests.netns.holding import measured
-from tests.netns.hosts import VIP, VIP6, Host, Lab, sh, wait_for
-from tests.netns.relay import Relay
+from tests.support.netns.address_monitor import measured
+from tests.support.netns.hosts import VIP, VIP6, Host, Lab, sh, wait_for
+from tests.support.netns.relay import Relay
+from tests.support.netns.switch import inside
 
 KEY = {"id": 7, "secret": "000102030405060708090a0b0c0d0e0f101112131415161718191a1b1c1d1e1f"}
 OTHER = {"id": 8, "secret": "ff" * 32}

@@ -10,9 +10,10 @@ from typing import Any
 
 import pytest
 
-from tests.netns.hosts import ROOT, VIP, VIP6, Host, Lab, wait_for
+from tests.support.netns.hosts import VIP, VIP6, Host, Lab, wait_for
+from tests.support.paths import REPOSITORY
 
-CAPTURES = json.loads((ROOT / "tests/unit/vip/vectors.json").read_text())
+CAPTURES = json.loads((REPOSITORY / "tests/unit/vip/vectors.json").read_text())
 # Sends one packet, IP header included, from eth0. Arguments: the destination, and the packet in hexadecimal.
 SEND = """
 import socket, sys

@@ -25,8 +25,8 @@ from kubefort_coordinator.engine.runner import Runner
 from kubefort_coordinator.operations.registry import KINDS, interruption
 from kubefort_coordinator.state.records import ClusterRecord, HostRecord, Settings
 
-from tests.netns.hosts import VIP, Host, Lab, wait_for
-from tests.netns.traffic import serve, traffic
+from tests.support.netns.hosts import VIP, Host, Lab, wait_for
+from tests.support.netns.traffic import serve, traffic
 
 VIRTUAL = VirtualIP(VIP)
 

@@ -9,9 +9,9 @@ import time
 
 import pytest
 
-from tests.bench.switch import inside
-from tests.netns.hosts import VIP, VIP6, Lab, wait_for
-from tests.netns.traffic import serve, traffic
+from tests.support.netns.hosts import VIP, VIP6, Lab, wait_for
+from tests.support.netns.switch import inside
+from tests.support.netns.traffic import serve, traffic
 
 pytestmark = pytest.mark.alone
 

@@ -11,7 +11,7 @@ from kubefort.model.cluster import Cluster, VirtualIP
 from kubefort.model.document import encode
 from kubefort.model.spec import Node, NodeSpec
 
-from tests.netns.hosts import VIP, VIP6, Host, Lab
+from tests.support.netns.hosts import VIP, VIP6, Host, Lab
 
 CHECK = """
 import asyncio, json, sys

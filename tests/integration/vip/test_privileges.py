@@ -6,9 +6,10 @@ import configparser
 
 import pytest
 
-from tests.netns.hosts import ROOT, Lab, wait_for
+from tests.support.netns.hosts import Lab, wait_for
+from tests.support.paths import REPOSITORY
 
-UNIT = ROOT / "packaging/systemd/kubefort-vip.service"
+UNIT = REPOSITORY / "packaging/systemd/kubefort-vip.service"
 
 
 def capabilities() -> set[str]:

@@ -13,10 +13,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.mortal import MORTAL
-from tests.netns import flood
-from tests.netns.holding import measured
-from tests.netns.hosts import VIP6, Host, Lab, wait_for
+from tests.support.netns import flood
+from tests.support.netns.address_monitor import measured
+from tests.support.netns.hosts import VIP6, Host, Lab, wait_for
+from tests.support.pdeathsig import MORTAL
 
 pytestmark = pytest.mark.alone
 KEY = {"id": 7, "secret": "000102030405060708090a0b0c0d0e0f101112131415161718191a1b1c1d1e1f"}

@@ -5,9 +5,9 @@ from __future__ import annotations
 import time
 from datetime import datetime, timezone
 
-from tests.cluster import checks
-from tests.cluster.operator import Operator
 from tests.lab.shell import LabError
+from tests.support.cluster import checks
+from tests.support.cluster.operator import Operator
 
 WITNESS = "written-before-the-blackout"
 

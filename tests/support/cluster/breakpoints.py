@@ -5,10 +5,10 @@ from __future__ import annotations
 import contextlib
 from pathlib import Path
 
-from tests.cluster import dying
-from tests.cluster.deaths import DYING, deaths_file
 from tests.lab import Host
 from tests.lab.shell import LabError
+from tests.support.cluster import crash_wrapper
+from tests.support.cluster.crash_injection import DYING, deaths_file
 
 UNIT = "kubefort-coordinator"
 FOLDER = f"/etc/systemd/system/{UNIT}.service.d"
@@ -27,7 +27,7 @@ class Halting:
         self._host = host
 
     def __enter__(self) -> Halting:
-        self._host.put(Path(dying.__file__), DYING)
+        self._host.put(Path(crash_wrapper.__file__), DYING)
         self._host.run("rm", "-f", deaths_file(UNIT))
         self._host.write(f"{FOLDER}/halting.conf", DROP_IN)
         self._host.run("sync")

@@ -11,9 +11,9 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from types import TracebackType
 
-from tests.cluster.operator import Operator
 from tests.lab import Host
 from tests.lab.shell import say
+from tests.support.cluster.operator import Operator
 
 Strike = tuple[Callable[[Host], None], Host]
 A_RUN = 2

@@ -6,9 +6,9 @@ import json
 import re
 from typing import Any
 
-from tests.cluster.operator import Operator
 from tests.lab import bundle, each
 from tests.lab.shell import LabError
+from tests.support.cluster.operator import Operator
 
 ECHO = "echo"
 

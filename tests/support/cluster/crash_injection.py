@@ -8,11 +8,11 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from tests.cluster import dying
-from tests.cluster.operator import Operator
 from tests.lab import Host
+from tests.support.cluster import crash_wrapper
+from tests.support.cluster.operator import Operator
 
-DYING = "/root/dying.py"
+DYING = "/root/crash_wrapper.py"
 
 
 @contextmanager
@@ -20,9 +20,9 @@ def mortal(host: Host, program: str) -> Iterator[None]:
     """Let a daemon die at each of its steps, from its next start on; at the end it lives as ever."""
     folder = f"/run/systemd/system/{program}.service.d"
     start = f"ExecStart=\nExecStart=/usr/bin/python3 -IBS {DYING} {program} run"
-    host.put(Path(dying.__file__), DYING)
+    host.put(Path(crash_wrapper.__file__), DYING)
     host.run("rm", "-f", deaths_file(program))
-    host.write(f"{folder}/dying.conf", f"[Service]\n{start}\nRestartSec=100ms\n")
+    host.write(f"{folder}/crash-wrapper.conf", f"[Service]\n{start}\nRestartSec=100ms\n")
     host.run("systemctl", "daemon-reload")
     host.run("systemctl", "try-restart", program)
     try:

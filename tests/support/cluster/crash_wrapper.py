@@ -1,9 +1,9 @@
 """Run on a host in a daemon's place: the daemon, which kills itself once before and once after each different step.
 
-`python3 -IBS dying.py kubefort-coordinator run` dies around each entry of its journal, `kubefort-agent` around each
-resource that it applies. Every death is a line in /run/kubefort/deaths-PROGRAM, so that it happens only once.
-`dying.py halting kubefort-coordinator run` does not die, but stops between any two phases of an upgrade until it gets
-SIGCONT.
+`python3 -IBS crash_wrapper.py kubefort-coordinator run` dies around each entry of its journal, `kubefort-agent` around
+each resource that it applies. Every death is a line in /run/kubefort/deaths-PROGRAM, so that it happens only once.
+`crash_wrapper.py halting kubefort-coordinator run` does not die, but stops between any two phases of an upgrade until
+it gets SIGCONT.
 """
 
 from __future__ import annotations

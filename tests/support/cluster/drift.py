@@ -5,8 +5,8 @@ from __future__ import annotations
 import time
 from dataclasses import dataclass
 
-from tests.cluster.operator import Operator
 from tests.lab import Host
+from tests.support.cluster.operator import Operator
 
 SOON, LATER = 10.0, 60.0
 """Goals in seconds: for what files and systemd tell at once, and for what the agent looks for."""

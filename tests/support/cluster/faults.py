@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from tests.cluster.modes import PROCESSES, running
 from tests.lab import Host
+from tests.support.cluster.run_modes import PROCESSES, running
 
 
 def kill_coordinator(host: Host) -> None:

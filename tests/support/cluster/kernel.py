@@ -5,9 +5,9 @@ from __future__ import annotations
 import json
 from typing import Any
 
-from tests.cluster import blackout, checks
-from tests.cluster.operator import Operator
 from tests.lab import Host, LabError, bundle
+from tests.support.cluster import blackout, checks
+from tests.support.cluster.operator import Operator
 
 NAME = "on-vm"
 MODULES = {"overlay", "br_netfilter"}

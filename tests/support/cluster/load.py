@@ -24,7 +24,7 @@ from typing import Any
 
 import yaml
 
-from tests.cluster.operator import ADMIN, Operator
+from tests.support.cluster.operator import ADMIN, Operator
 
 
 @dataclass

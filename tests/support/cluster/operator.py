@@ -8,12 +8,12 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from tests.cluster.steps import Steps
-from tests.cluster.typed import Typed
 from tests.lab import Host, Lab, bundle, each
 from tests.lab.shell import LabError, until
+from tests.support.cluster.background_command import Typed
+from tests.support.cluster.steps import Steps
+from tests.support.paths import REPOSITORY
 
-REPOSITORY = Path(__file__).parents[2]
 PACKAGES = ("kubefort-common", "kubefort-agent", "kubefort-coordinator", "kfctl")
 ADMIN = "/etc/kubernetes/admin.conf"
 BUNDLE = "/root/bundle"

@@ -9,8 +9,8 @@ import threading
 import time
 from pathlib import Path
 
-from tests.cluster import asking
 from tests.lab import Host
+from tests.support.cluster import health_poller
 
 HEALTH = {
     "etcd": "http://127.0.0.1:2381/health",
@@ -53,7 +53,7 @@ class Health:
 
     def __enter__(self) -> Health:
         wanted = (f"{name}={HEALTH[name]}" for name in self.of)
-        self._process = self._host.popen("python3", "-IBSc", Path(asking.__file__).read_text(), *wanted)
+        self._process = self._host.popen("python3", "-IBSc", Path(health_poller.__file__).read_text(), *wanted)
         self._thread = threading.Thread(target=self._read, daemon=True)
         self._thread.start()
         return self

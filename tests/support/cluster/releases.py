@@ -10,8 +10,9 @@ from pathlib import Path
 from kubefort import __version__
 from kubefort.system import files
 
-from tests.cluster.operator import PACKAGES, REPOSITORY, packages
 from tests.lab.shell import run
+from tests.support.cluster.operator import PACKAGES, packages
+from tests.support.paths import REPOSITORY
 
 BEFORE_ANY_RELEASE = "5f14ea3"
 """The commit that stands in until there is a tag."""

@@ -5,10 +5,10 @@ from __future__ import annotations
 import time
 from collections.abc import Iterable
 
-from tests.cluster.operator import BUNDLE, CLUSTER_FILE, JOIN, Operator
-from tests.cluster.typed import Typed
 from tests.lab import Host, each
 from tests.lab.shell import LabError, say, until
+from tests.support.cluster.background_command import Typed
+from tests.support.cluster.operator import BUNDLE, CLUSTER_FILE, JOIN, Operator
 
 INIT = ("kfctl", "init", f"--config={CLUSTER_FILE}", f"--bundle={BUNDLE}")
 TRIES = 10

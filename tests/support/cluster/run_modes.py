@@ -6,9 +6,9 @@ import random
 from collections import defaultdict
 from pathlib import PurePath
 
-from tests.cluster import checks
-from tests.cluster.operator import Operator
 from tests.lab import Host
+from tests.support.cluster import checks
+from tests.support.cluster.operator import Operator
 
 COMPONENTS = ("etcd", "kube-apiserver", "kube-controller-manager", "kube-scheduler")
 MODES = ("static-pod", "systemd", "docker")

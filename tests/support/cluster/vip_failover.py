@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import time
 
-from tests.cluster import checks
-from tests.cluster.load import Load
-from tests.cluster.operator import Operator
-from tests.cluster.probe import Probe
 from tests.lab.shell import LabError, until
+from tests.support.cluster import checks
+from tests.support.cluster.load import Load
+from tests.support.cluster.operator import Operator
+from tests.support.cluster.probe import Probe
 
 
 def survive(operator: Operator) -> float:

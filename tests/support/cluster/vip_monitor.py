@@ -6,10 +6,10 @@ import contextlib
 import threading
 import time
 
-from tests.cluster.operator import Operator
-from tests.cluster.probe import Probe
 from tests.lab import Host
-from tests.netns.holding import WATCH, Holding
+from tests.support.cluster.operator import Operator
+from tests.support.cluster.probe import Probe
+from tests.support.netns.address_monitor import WATCH, Holding
 
 FIT_FOR = 1.5
 

@@ -7,9 +7,9 @@ import json
 import time
 from collections.abc import Iterator
 
-from tests.cluster.load import Available, Load
-from tests.cluster.operator import Operator
 from tests.lab import bundle
+from tests.support.cluster.load import Available, Load
+from tests.support.cluster.operator import Operator
 
 NAME = "web"
 ROLES = ("control-plane", "master")

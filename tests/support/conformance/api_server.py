@@ -9,9 +9,9 @@ from pathlib import Path
 
 from kubefort_coordinator.clients.kubernetes.client import KubernetesClient
 
-from tests.integration.clients.authority import Authority
-from tests.integration.clients.processes import etcd_argv, eventually, free_ports, program
 from tests.lab.artifacts import programs
+from tests.support.servers.ca import Authority
+from tests.support.servers.processes import etcd_argv, eventually, free_ports, program
 
 SECONDS_PER_REQUEST = 30.0
 

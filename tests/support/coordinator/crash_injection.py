@@ -9,8 +9,8 @@ from kubefort.model.operation import OperationState
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.state.records import OperationRecord
 
-from tests.integration.coordinator.conftest import World
-from tests.integration.coordinator.fakes import Fakes
+from tests.support.coordinator.fakes import Fakes
+from tests.support.coordinator.world import World
 
 
 class Killed(BaseException):

@@ -16,8 +16,8 @@ from kubefort.model.status import Event
 from kubefort.system.retry import within
 from kubefort.v1 import control_pb2
 
-from tests.integration.coordinator.conftest import LONG, Host, World
-from tests.integration.coordinator.fakes import Fakes, bundle
+from tests.support.coordinator.fakes import Fakes, bundle
+from tests.support.coordinator.world import LONG, Host, World
 
 CONTROL_PLANES = ("cp-1", "cp-2", "cp-3")
 ENTRIES = (

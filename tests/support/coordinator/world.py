@@ -13,7 +13,6 @@ from pathlib import Path
 from typing import Any
 
 import grpc.aio
-import pytest
 from kubefort.errors import KubefortError
 from kubefort.kubeadm.certificates import AUTHORITY_COMMON_NAMES, AUTHORITY_FILES
 from kubefort.model import document
@@ -263,17 +262,3 @@ class World:
                 await self.coordinator.changed.wait(seen, 0.5)
 
         await within(LONG, wait())
-
-
-@pytest.fixture
-def folder(tmp_path: Path) -> Path:
-    return tmp_path
-
-
-@pytest.fixture
-async def world(folder: Path) -> AsyncIterator[World]:
-    """A coordinator without a cluster."""
-    result = World(folder)
-    await result.start()
-    yield result
-    await result.close()

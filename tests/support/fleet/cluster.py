@@ -14,7 +14,7 @@ from kubefort_coordinator.clients.etcd.client import Member
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.state.records import ClusterRecord, HostRecord
 
-from tests.integration.coordinator.fakes import FakeKubernetes, Fakes, bundle
+from tests.support.coordinator.fakes import FakeKubernetes, Fakes, bundle
 
 OLD, NEW = "v1.35.6", "v1.36.2"
 PLANES = 3

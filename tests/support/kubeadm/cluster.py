@@ -8,8 +8,8 @@ from dataclasses import dataclass
 from kubefort.model.versions import parse, rules
 from kubefort_coordinator.clients.kubernetes.objects.coredns import corefile
 
-from tests.bench import keepalived
 from tests.lab import Host, bundle, each
+from tests.support.kubeadm import keepalived
 
 SOCKET = "unix:///run/containerd/containerd.sock"
 CONTAINERD = """version = 2

@@ -5,9 +5,9 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
-from tests.bench.kubeadm_peer import Peer
-from tests.cluster.operator import Operator
 from tests.lab import Host, bundle, each
+from tests.support.cluster.operator import Operator
+from tests.support.kubeadm.cluster import Peer
 
 KEPT = ("io.cri-containerd.pinned=pinned", "kubefort.io/import=durable")
 

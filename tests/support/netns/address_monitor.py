@@ -10,8 +10,8 @@ import time
 from collections.abc import Iterator
 from datetime import datetime
 
-from tests.mortal import MORTAL
-from tests.netns.hosts import VIP, Host, Lab, wait_for
+from tests.support.netns.hosts import VIP, Host, Lab, wait_for
+from tests.support.pdeathsig import MORTAL
 
 WATCH = ("ip", "-ts", "-o", "monitor", "address")
 BOTH_AT_MOST = 2.3

@@ -15,10 +15,9 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
-from tests.mortal import MORTAL
+from tests.support.pdeathsig import MORTAL
 
 VIP, VIP6 = "10.99.0.100", "fd99::100"
-ROOT = Path(__file__).parents[2]
 
 _LABS = itertools.count()
 

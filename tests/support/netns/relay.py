@@ -10,8 +10,8 @@ import socket
 import threading
 import time
 
-from tests.bench.switch import inside
-from tests.netns.hosts import Host, Lab
+from tests.support.netns.hosts import Host, Lab
+from tests.support.netns.switch import inside
 
 _VRRP, _OUTGOING = 112, 4
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import subprocess
 import sys
 
-from tests.mortal import MORTAL
-from tests.netns.hosts import Host, wait_for
+from tests.support.netns.hosts import Host, wait_for
+from tests.support.pdeathsig import MORTAL
 
 SERVER = """
 import socket, socketserver, sys

@@ -6,9 +6,9 @@ from pathlib import Path
 
 from kubefort_coordinator.clients.etcd.client import EtcdClient
 
-from tests.integration.clients import binaries
-from tests.integration.clients.authority import Authority
-from tests.integration.clients.processes import Process, etcd_argv, free_ports
+from tests.support.servers import binaries
+from tests.support.servers.ca import Authority
+from tests.support.servers.processes import Process, etcd_argv, free_ports
 
 SECONDS_PER_CALL = 10.0
 

@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from pathlib import Path
 from typing import TypeVar
 
-from tests.mortal import MORTAL
+from tests.support.pdeathsig import MORTAL
 
 T = TypeVar("T")
 

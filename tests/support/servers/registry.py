@@ -20,8 +20,8 @@ from typing import Any
 
 import pytest
 
-from tests.integration.clients.processes import program
-from tests.netns.hosts import wait_for
+from tests.support.netns.hosts import wait_for
+from tests.support.servers.processes import program
 
 
 @dataclass(frozen=True)

@@ -10,7 +10,7 @@ from kubefort_agent.desired import probes, resources
 from kubefort_agent.host.facts import HostFacts
 from kubefort_agent.resources import CertificateFiles, Kubeconfig, Masquerade, Resource, Route, Secret, StaticPod, Unit
 
-from tests.unit.components.specs import CP1, CP2, EXISTING, KEYS, VIP, W1, make_cluster, make_context, make_spec
+from tests.support.agent.specs import CP1, CP2, EXISTING, KEYS, VIP, W1, make_cluster, make_context, make_spec
 
 FACTS = HostFacts(containerd_version="1.7.24")
 

@@ -15,7 +15,7 @@ from kubefort_agent.host.facts import HostFacts
 from kubefort_agent.resources import Binary, DockerImage, File, Image, Link, Resource, Standstill, StaticPod, Unit
 from kubefort_agent.runmodes import RUN_MODES
 
-from tests.unit.components.specs import W1, make_cluster, make_spec
+from tests.support.agent.specs import W1, make_cluster, make_spec
 
 OLD, NEW = "v1.35.6", "v1.36.2"
 FACTS = HostFacts(containerd_version="1.7.24")

@@ -9,7 +9,7 @@ from click.testing import CliRunner, Result
 from kfctl.api import credentials
 from kfctl.main import cli
 
-from tests.unit.kfctl.fakes import FakeCoordinator, Running
+from tests.support.kfctl.fake_coordinator import FakeCoordinator, Running
 
 
 @pytest.fixture

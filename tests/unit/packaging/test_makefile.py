@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import re
 import subprocess
-from pathlib import Path
 
 import pytest
+
+from tests.support.paths import REPOSITORY
 
 
 @pytest.mark.parametrize(("target", "tools"), [("unit", {"ip", "journalctl"}), ("integration", {"ip", "sysctl"})])
 def test_a_target_installs_its_tools_first(target: str, tools: set[str]) -> None:
-    top = Path(__file__).parents[3]
-    plan = subprocess.run(["make", "--dry-run", target], cwd=top, capture_output=True, text=True, check=True).stdout
+    plan = subprocess.run(
+        ["make", "--dry-run", target], cwd=REPOSITORY, capture_output=True, text=True, check=True
+    ).stdout
     assert tools <= set(re.findall(r"(\S+)=\S+", plan.partition("pytest")[0]))

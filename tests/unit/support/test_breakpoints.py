@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from tests.cluster.dying import Halts
-from tests.cluster.halting import before_next
+from tests.support.cluster.breakpoints import before_next
+from tests.support.cluster.crash_wrapper import Halts
 
 
 @pytest.mark.parametrize(

@@ -6,7 +6,7 @@ import random
 
 import pytest
 
-from tests.cluster.modes import COMPONENTS, MODES, family, mixture
+from tests.support.cluster.run_modes import COMPONENTS, MODES, family, mixture
 
 LISTING = """\
       1       0 10000 /sbin/init

@@ -6,7 +6,7 @@ import msgspec
 from kubefort.model.vip import HealthStatus, PeerHeard
 from kubefort_agent.vip import metrics
 
-from tests.unit.vip.said import BACKUP
+from tests.support.vip.status import BACKUP
 
 STATUS = msgspec.structs.replace(
     BACKUP,

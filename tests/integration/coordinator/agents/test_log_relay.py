@@ -22,8 +22,8 @@ from kubefort_agent import runmodes
 from kubefort_agent.host.loglines import Lines
 from kubefort_agent.service.agent import Agent
 
-from tests.integration.coordinator.conftest import LONG, World
-from tests.integration.coordinator.test_coordinator_agent import CLUSTER, NOTHING, no_checks
+from tests.integration.coordinator.agents.test_real_agent import CLUSTER, NOTHING, no_checks
+from tests.support.coordinator.world import LONG, World
 
 
 @pytest.fixture

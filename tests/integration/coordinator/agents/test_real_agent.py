@@ -22,7 +22,7 @@ from kubefort_agent.service.identity import RENEW_BELOW, life_left
 from kubefort_coordinator.operations.lifecycle.reset_phases import ForgetHost
 from kubefort_coordinator.state.records import ClusterRecord
 
-from tests.integration.coordinator.conftest import LONG, World
+from tests.support.coordinator.world import LONG, World
 
 CLUSTER = ClusterRecord(Cluster("v1.36.2", endpoint="192.0.2.1:6443"), "cp-1", bootstrapped=True)
 NOTHING = cast(Desired, SimpleNamespace(resources=lambda spec, facts: (), probes=lambda spec: ()))

@@ -15,11 +15,19 @@ from kubefort_coordinator.cluster import preflight
 from kubefort_coordinator.engine.phase import Wait
 from kubefort_coordinator.phases.hosts import PreflightMembers
 
-from tests.integration.coordinator import test_coordinator_logs
-from tests.integration.coordinator.conftest import LONG, World
-from tests.integration.coordinator.running import Running
-from tests.integration.coordinator.test_coordinator_logs import agent
-from tests.integration.coordinator.test_coordinator_upgrade import NEW, OLD, cluster, running, steps, upgrade, wish
+from tests.integration.coordinator.agents import test_log_relay
+from tests.integration.coordinator.agents.test_log_relay import agent
+from tests.integration.coordinator.operations.upgrade.test_cluster import (
+    NEW,
+    OLD,
+    cluster,
+    running,
+    steps,
+    upgrade,
+    wish,
+)
+from tests.support.coordinator.running import Running
+from tests.support.coordinator.world import LONG, World
 
 __all__ = ["agent", "running"]
 
@@ -91,7 +99,7 @@ def telling(monkeypatch: pytest.MonkeyPatch) -> None:
     async def checks(_: object, spec: NodeSpec) -> tuple[Check, ...]:
         return (Check("Version", "warning", spec.cluster.kubernetes_version),)
 
-    monkeypatch.setattr(test_coordinator_logs, "no_checks", checks)
+    monkeypatch.setattr(test_log_relay, "no_checks", checks)
 
 
 @pytest.mark.usefixtures("telling", "agent")

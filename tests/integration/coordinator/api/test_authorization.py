@@ -20,8 +20,8 @@ from kubefort.v1.control_pb2_grpc import ControlServiceStub
 from kubefort.v1.fleet_pb2_grpc import EnrolmentServiceStub, FleetServiceStub
 from kubefort_coordinator.state.records import OperatorRecord, TokenRecord
 
-from tests.integration.coordinator.conftest import LONG, World
-from tests.integration.coordinator.running import Running, events, running
+from tests.support.coordinator.running import Running, events, running
+from tests.support.coordinator.world import LONG, World
 
 __all__ = ["running"]
 

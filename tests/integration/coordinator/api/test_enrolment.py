@@ -19,7 +19,7 @@ from kubefort.v1 import control_pb2, fleet_pb2
 from kubefort.v1.fleet_pb2_grpc import FleetServiceStub
 from kubefort_coordinator.state.records import ClusterRecord
 
-from tests.integration.coordinator.conftest import Host, World
+from tests.support.coordinator.world import Host, World
 
 CLUSTER = ClusterRecord(Cluster("v1.36.2", endpoint="192.0.2.1:6443"), "cp-1", bootstrapped=True)
 

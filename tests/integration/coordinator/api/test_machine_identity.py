@@ -6,8 +6,8 @@ import asyncio
 
 from kubefort.model.status import Event
 
-from tests.integration.coordinator.conftest import Host, World
-from tests.integration.coordinator.test_coordinator_readmission import node, seen
+from tests.integration.coordinator.api.test_reenrolment import node, seen
+from tests.support.coordinator.world import Host, World
 
 
 def told(world: World, reason: str) -> list[Event]:

@@ -17,7 +17,7 @@ from kubefort.v1 import control_pb2, fleet_pb2
 from kubefort_coordinator.api import enrolment
 from kubefort_coordinator.state.records import ClusterRecord, HostRecord
 
-from tests.integration.coordinator.conftest import Host, World
+from tests.support.coordinator.world import Host, World
 
 CLUSTER = ClusterRecord(Cluster("v1.36.2", endpoint="192.0.2.1:6443"), "cp-1", bootstrapped=True)
 SECRET = fleet_pb2.FetchSecretRequest(name="pki/ca.crt")

@@ -10,9 +10,9 @@ import pytest
 from kubefort.errors import Unavailable
 from kubefort_coordinator.clients.etcd.client import EtcdClient, NotInSync
 
-from tests.integration.clients.authority import Authority
-from tests.integration.clients.members import Members
-from tests.integration.clients.processes import eventually
+from tests.support.servers.ca import Authority
+from tests.support.servers.etcd import Members
+from tests.support.servers.processes import eventually
 
 
 @pytest.fixture

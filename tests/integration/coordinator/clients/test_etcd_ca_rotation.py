@@ -17,8 +17,8 @@ from kubefort_coordinator.desired.key_versions import versions
 from kubefort_coordinator.pki.keystore import Pki
 from kubefort_coordinator.state.records import ClusterRecord, HostRecord, Rotation
 
-from tests.integration.clients import binaries
-from tests.integration.clients.processes import Process, etcd_argv, eventually, free_ports
+from tests.support.servers import binaries
+from tests.support.servers.processes import Process, etcd_argv, eventually, free_ports
 
 SECONDS_PER_CALL = 10.0
 NAMES = ("m0", "m1", "m2")

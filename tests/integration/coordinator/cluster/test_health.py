@@ -20,10 +20,10 @@ from kubefort.model.status import Check, Condition
 from kubefort_coordinator.cluster.health import hosts
 from kubefort_coordinator.operations.lifecycle import addon_phases
 
-from tests.integration.coordinator.conftest import LONG, World
-from tests.integration.coordinator.fakes import workload
-from tests.integration.coordinator.running import Running, arguments, running
-from tests.integration.coordinator.test_coordinator_logs import agent
+from tests.integration.coordinator.agents.test_log_relay import agent
+from tests.support.coordinator.fakes import workload
+from tests.support.coordinator.running import Running, arguments, running
+from tests.support.coordinator.world import LONG, World
 
 __all__ = ["agent", "running"]
 

@@ -23,7 +23,7 @@ from kubefort_coordinator.operations.registry import KINDS, interruption
 from kubefort_coordinator.state.records import OperationRecord, SnapshotRecord
 from kubefort_coordinator.util import encryption
 
-from tests.integration.coordinator.running import Running, running
+from tests.support.coordinator.running import Running, running
 
 __all__ = ["running"]
 

@@ -13,7 +13,7 @@ from kubefort_coordinator.cluster import snapshots, snapshots_s3
 from minio import Minio
 from moto.moto_server.threaded_moto_server import ThreadedMotoServer
 
-from tests.integration.coordinator.running import ENTRIES, Running, running
+from tests.support.coordinator.running import ENTRIES, Running, running
 
 __all__ = ["running"]
 

@@ -15,7 +15,7 @@ from kubefort_coordinator.daemon.backup import take_over
 from kubefort_coordinator.main import restore_backup, write_backup
 from kubefort_coordinator.util import encryption
 
-from tests.integration.coordinator.running import Running, events, running
+from tests.support.coordinator.running import Running, events, running
 
 __all__ = ["running"]
 

@@ -12,9 +12,9 @@ from kubefort.system.retry import within
 from kubefort_coordinator.cluster import cordon
 from kubefort_coordinator.controllers import scheduler
 
-from tests.integration.coordinator.conftest import LONG, World
-from tests.integration.coordinator.killing import Killer, live_through, live_until_dead
-from tests.integration.coordinator.running import ENTRIES, Running, arguments, running
+from tests.support.coordinator.crash_injection import Killer, live_through, live_until_dead
+from tests.support.coordinator.running import ENTRIES, Running, arguments, running
+from tests.support.coordinator.world import LONG, World
 
 __all__ = ["running"]
 

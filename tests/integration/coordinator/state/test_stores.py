@@ -17,8 +17,8 @@ from kubefort_coordinator.state.store import Store, etcd, sqlite
 from kubefort_coordinator.state.store.etcd import EtcdStore
 from kubefort_coordinator.state.store.sqlite import SqliteStore
 
-from tests.integration.clients.members import Members
 from tests.lab.shell import until
+from tests.support.servers.etcd import Members
 
 Next = Callable[[], Store]
 """The store as the next coordinator finds it: after a restart, or on another host."""

@@ -4,7 +4,7 @@ import os
 
 import pytest
 
-from tests.integration.registry.servers import KeyPair
+from tests.support.servers.registry import KeyPair
 
 
 @pytest.fixture(scope="session")

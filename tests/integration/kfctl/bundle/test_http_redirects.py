@@ -11,7 +11,7 @@ from kubefort.errors import KubefortError, Refused, Unavailable
 from kubefort.model.cluster import S3
 from kubefort_coordinator.clients.s3 import Bucket
 
-from tests.integration.registry.servers import KeyPair, Reply, Request, Server, redirect, serving
+from tests.support.servers.registry import KeyPair, Reply, Request, Server, redirect, serving
 
 ORDINARY = {"Accept": "application/json", "Range": "bytes=5-", "If-Range": '"v1"'}
 CREDENTIALS = {"Authorization": "Bearer secret", "Cookie": "session=secret"}

@@ -21,7 +21,7 @@ from kfctl.bundle.verify import verify
 from kfctl.main import cli
 from kubefort.errors import Refused
 
-from tests.integration.registry.servers import KeyPair, Reply, Request, Server, docker_registry, redirect, serving
+from tests.support.servers.registry import KeyPair, Reply, Request, Server, docker_registry, redirect, serving
 
 _OCI, _DOCKER = "application/vnd.oci.image", "application/vnd.docker"
 # repository → media types of its index, manifests, configs and layers

@@ -9,7 +9,7 @@ from kubefort.model.spec import Node
 from kubefort_agent.components import Component, Context, component
 from kubefort_agent.host.facts import HostFacts
 
-from tests.unit.components.specs import CP2, EXISTING, make_cluster, make_context, make_spec
+from tests.support.agent.specs import CP2, EXISTING, make_cluster, make_context, make_spec
 
 API, MANAGER, SCHEDULER = "kube-apiserver", "kube-controller-manager", "kube-scheduler"
 

@@ -13,7 +13,7 @@ from kubefort_agent.components.kubelet import configuration, flags, kubelet
 from kubefort_agent.host.facts import HostFacts
 from kubefort_agent.resources import File, Kubeconfig, Unit
 
-from tests.unit.components.specs import CP1, W1, make_cluster, make_context, make_spec
+from tests.support.agent.specs import CP1, W1, make_cluster, make_context, make_spec
 
 CONFIG, FLAGS, INSTANCE = (
     Path("/var/lib/kubelet") / name for name in ("config.yaml", "kubeadm-flags.env", "instance-config.yaml")

@@ -17,7 +17,7 @@ from kubefort_agent.host.facts import HostFacts
 from kubefort_agent.resources import Container, LiveFile, Program, Resource, StaticPod, Unit
 from kubefort_agent.runmodes import run
 
-from tests.unit.components.specs import CP1, W1, make_cluster, make_spec
+from tests.support.agent.specs import CP1, W1, make_cluster, make_spec
 
 FACTS = HostFacts(containerd_version="1.7.24")
 SERVERS = ("10.30.0.11", "10.30.0.12")

@@ -12,7 +12,7 @@ from kubefort_agent.components.runtime import cni_config, containerd_config, pod
 from kubefort_agent.host.facts import HostFacts
 from kubefort_agent.resources import File, Link, Unit
 
-from tests.unit.components.specs import make_context, make_spec
+from tests.support.agent.specs import make_context, make_spec
 
 tomllib = pytest.importorskip("tomllib", reason="Python 3.11 and newer read TOML")
 

@@ -7,7 +7,7 @@ from kubefort.model.spec import Node
 from kubefort_agent.components.stagger import stagger
 from kubefort_agent.resources import File
 
-from tests.unit.components.specs import make_cluster, make_spec
+from tests.support.agent.specs import make_cluster, make_spec
 
 
 def test_each_waits_longer_than_the_next_and_workers_do_not_count() -> None:

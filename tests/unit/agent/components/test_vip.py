@@ -11,7 +11,7 @@ from kubefort_agent.components.vip import VipConfig, vip_file
 from kubefort_agent.host import Host
 from kubefort_agent.host.netlink import interface_of
 
-from tests.unit.components.specs import CP1, CP2, EXISTING, KEYS, VIP, make_cluster, make_spec
+from tests.support.agent.specs import CP1, CP2, EXISTING, KEYS, VIP, make_cluster, make_spec
 
 ROUTES = """\
 Iface	Destination	Gateway 	Flags	RefCnt	Use	Metric	Mask		MTU	Window	IRTT

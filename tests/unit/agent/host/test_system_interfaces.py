@@ -21,7 +21,7 @@ from kubefort_agent.reconcile.probes import Prober
 from kubefort_agent.service import config
 from kubefort_agent.service.identity import common_name, life_left
 
-from tests.unit.agent.test_host_processes import until
+from tests.unit.agent.host.test_processes import until
 
 if TYPE_CHECKING:
     from tests.unit.agent.conftest import Programs
@@ -202,7 +202,7 @@ def test_systemd_is_told(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Non
 
 
 def test_the_identitys_name_and_life(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    from tests.unit.agent.test_resource_certificates import Signer
+    from tests.unit.agent.resources.test_certificates import Signer
 
     (tmp_path / "tls.crt").write_bytes(Signer().certificate)
     assert common_name(tmp_path / "tls.crt") == "kubernetes"

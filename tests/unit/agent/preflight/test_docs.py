@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import re
-from pathlib import Path
 
 from kubefort_agent.preflight.registry import checkers
 from kubefort_coordinator.cluster.preflight import COMPARISONS
 
-PAGE = Path(__file__).parents[3] / "docs" / "preflight.md"
+from tests.support.paths import REPOSITORY
+
+PAGE = REPOSITORY / "docs" / "preflight.md"
 
 
 def test_the_tables_and_the_registries_name_the_same_checks() -> None:

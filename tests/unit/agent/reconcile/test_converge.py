@@ -19,7 +19,7 @@ from kubefort_agent.reconcile.state import SpecFile
 from kubefort_agent.resources import File, Image, Resource
 from kubefort_agent.resources.undo import Undo
 
-from tests.unit.agent.life import SPEC, Broken, Eager, Life, Wanted, file, stage
+from tests.support.agent.reconciler import SPEC, Broken, Eager, Life, Wanted, file, stage
 
 
 async def test_a_spec_is_brought_about_and_a_second_pass_changes_nothing(host: Host) -> None:

@@ -27,8 +27,8 @@ from kubefort_agent.resources import (
     Unit,
 )
 
-from tests.unit.agent.life import SPEC, Life, Wanted
-from tests.unit.agent.test_resource_certificates import ADMIN, AUTHORITY, CLIENT, Signer
+from tests.support.agent.reconciler import SPEC, Life, Wanted
+from tests.unit.agent.resources.test_certificates import ADMIN, AUTHORITY, CLIENT, Signer
 
 if TYPE_CHECKING:
     from tests.unit.agent.conftest import Programs

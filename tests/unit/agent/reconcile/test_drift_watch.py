@@ -17,7 +17,7 @@ from kubefort_agent.reconcile import drift_watch, loop
 from kubefort_agent.reconcile.drift_watch import Signs
 from kubefort_agent.resources import Route, Unit
 
-from tests.unit.agent.life import SPEC, Life, Wanted, file
+from tests.support.agent.reconciler import SPEC, Life, Wanted, file
 
 HOUR = 3600.0
 

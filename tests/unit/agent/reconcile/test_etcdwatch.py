@@ -10,7 +10,7 @@ from kubefort_agent.reconcile import etcdwatch
 from kubefort_agent.reconcile.etcdwatch import LOOKS, EtcdWatch, Metrics, warnings
 from kubefort_agent.reconcile.report import Report
 
-from tests.unit.components.specs import make_spec
+from tests.support.agent.specs import make_spec
 
 MIB = 2**20
 SERVED = """\

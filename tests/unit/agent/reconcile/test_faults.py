@@ -18,7 +18,7 @@ from kubefort_agent.reconcile.state import SpecFile
 from kubefort_agent.resources import File, Resource
 from kubefort_agent.resources.undo import RestoreFile, Undo
 
-from tests.unit.agent.life import SPEC, Broken, Eager, Life, Wanted, file, stage
+from tests.support.agent.reconciler import SPEC, Broken, Eager, Life, Wanted, file, stage
 
 
 class Stuck(File):

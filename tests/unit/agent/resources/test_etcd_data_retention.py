@@ -17,8 +17,8 @@ from kubefort_agent.reconcile.report import Report
 from kubefort_agent.resources import EtcdData, EtcdOrigin, Folder
 from kubefort_agent.resources.undo import DismissCoordinator
 
-from tests.unit.agent.life import SPEC, Life, Wanted, file, stage
-from tests.unit.agent.test_preflight import MASTER
+from tests.support.agent.reconciler import SPEC, Life, Wanted, file, stage
+from tests.unit.agent.preflight.test_checks import MASTER
 
 Place = Callable[[str, str], Path]
 DB = "/var/lib/etcd/member/snap/db"

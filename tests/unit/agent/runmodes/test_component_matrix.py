@@ -19,7 +19,7 @@ from kubefort_agent.host.facts import HostFacts
 from kubefort_agent.resources import Container, DockerImage, File, Kubeconfig, Resource, StaticPod, Unit
 from kubefort_agent.runmodes import RUN_MODES, docker, run, systemd
 
-from tests.unit.components.specs import CP1, W1, make_cluster, make_context, make_spec
+from tests.support.agent.specs import CP1, W1, make_cluster, make_context, make_spec
 
 FACTS = HostFacts(containerd_version="1.7.24")
 COMPONENTS = components_of("control-plane")

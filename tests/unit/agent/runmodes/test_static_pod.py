@@ -11,7 +11,7 @@ from kubefort_agent.components import component
 from kubefort_agent.resources import StaticPod
 from kubefort_agent.runmodes.static_pod import resources
 
-from tests.unit.components.specs import make_context
+from tests.support.agent.specs import make_context
 
 
 def pod(name: str, version: str = "v1.36.2", **cluster: Any) -> dict[str, Any]:

@@ -24,7 +24,7 @@ from kubefort_agent.service.agent import control_planes
 from kubefort_agent.service.coordinator_client import RemoteSupplies
 from kubefort_agent.service.link import Link
 
-from tests.unit.components.specs import W1, make_spec
+from tests.support.agent.specs import W1, make_spec
 
 SPEC = NodeSpec(4, Cluster("v1.36.2"), Node("n1", "192.0.2.1", "worker"), "prepared")
 HELD = msgspec.structs.replace(SPEC, generation=3, term=7)

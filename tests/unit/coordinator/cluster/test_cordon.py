@@ -12,8 +12,8 @@ from kubefort.model.operation import DrainSettings
 from kubefort_coordinator.cluster import cordon
 from kubefort_coordinator.state.records import Cordon, Moving
 
-from tests.integration.coordinator.fakes import FakeKubernetes
-from tests.unit.coordinator.test_virtual_ip import Fleet
+from tests.support.coordinator.fakes import FakeKubernetes
+from tests.unit.coordinator.operations.vip.test_move_and_rotate_key import Fleet
 
 WEB: dict[str, Any] = {
     "metadata": {"name": "web", "namespace": "shop", "ownerReferences": [{"kind": "ReplicaSet", "controller": True}]},

@@ -10,7 +10,7 @@ from kubefort.errors import Refused
 from kubefort_coordinator.cluster import vip
 from kubefort_coordinator.controllers import scheduler
 
-from tests.unit.coordinator.test_virtual_ip import Fleet
+from tests.unit.coordinator.operations.vip.test_move_and_rotate_key import Fleet
 
 
 @pytest.fixture

@@ -16,6 +16,8 @@ from kubefort_coordinator.desired.key_versions import replaced, two_keys, versio
 from kubefort_coordinator.pki.keystore import Pki
 from kubefort_coordinator.state.records import ClusterRecord, HostRecord, Rotation
 
+from tests.support.paths import REPOSITORY
+
 
 def record(done: KeyStep, now: int = 1) -> ClusterRecord:
     rotation = Rotation(("kubernetes", "etcd"), ("cp1",), done=done)
@@ -95,7 +97,7 @@ def test_only_who_reads_a_secret_at_its_start_starts_again_for_it() -> None:
 
 
 def test_the_operators_handbook_has_the_table_of_readers() -> None:
-    text = (Path(__file__).parents[3] / "docs/operations.md").read_text()
+    text = (REPOSITORY / "docs/operations.md").read_text()
     rows = re.findall(r"^\| (.+?) \| `(.+?)` \| (.+?) \| (.+?) \|$", text, re.MULTILINE)
     assert [(each.name, each.secret, each.use, each.learns) for each in READERS] == [
         row for row in rows if row[1] in {each.secret for each in READERS}

@@ -14,7 +14,7 @@ from kubefort_coordinator.context import PRIVATE
 from kubefort_coordinator.desired.render import free_pod_index, next_spec, pod_cidrs, render, run_modes
 from kubefort_coordinator.state.records import ClusterRecord, Cordon, HostRecord, Moving
 
-from tests.unit.coordinator.test_virtual_ip import HOSTS, Fleet
+from tests.unit.coordinator.operations.vip.test_move_and_rotate_key import HOSTS, Fleet
 
 ARTIFACTS = (
     *(Artifact("binary", name, "0", 1) for name in ("kubelet", "kubectl", "kubeadm", "crictl", "etcdctl")),

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 from itertools import product
-from pathlib import Path
 
 import pytest
 from kubefort.errors import Refused
@@ -12,7 +11,8 @@ from kubefort_coordinator.engine.concurrency import INTERRUPTIONS, TABLE
 from kubefort_coordinator.engine.phase import Wait
 from kubefort_coordinator.operations.registry import GROUPS, KINDS, interruption
 
-from tests.unit.coordinator.test_coordinator_runner import Arguments, Bench, bench
+from tests.support.paths import REPOSITORY
+from tests.unit.coordinator.engine.test_runner import Arguments, Bench, bench
 
 __all__ = ["bench"]
 
@@ -53,7 +53,7 @@ def test_what_another_version_began_is_waited_for() -> None:
 
 
 def test_the_operators_handbook_has_the_same_table_and_says_what_its_words_stand_for() -> None:
-    text = (Path(__file__).parents[3] / "docs/operations.md").read_text()
+    text = (REPOSITORY / "docs/operations.md").read_text()
     assert TABLE in text
     explained = dict(re.findall(r"^- `([a-z]+)`: (.+)$", text.partition(TABLE)[2].partition("\n## ")[0], re.MULTILINE))
     assert {group: re.findall(r"`([a-z-]+)`", words) for group, words in explained.items()} == {

@@ -13,7 +13,7 @@ from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.engine.phase import DONE, Outcome, Wait
 from kubefort_coordinator.state.records import ClusterRecord, HostRecord
 
-from tests.unit.coordinator.test_coordinator_runner import Arguments, Bench, bench
+from tests.unit.coordinator.engine.test_runner import Arguments, Bench, bench
 
 __all__ = ["bench"]
 

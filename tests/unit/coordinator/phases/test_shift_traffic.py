@@ -13,8 +13,8 @@ from kubefort_coordinator.engine.phase import DONE, Wait
 from kubefort_coordinator.operations.lifecycle.reset_phases import LeaveEtcd
 from kubefort_coordinator.phases.shift_traffic import LeaveVirtualIP
 
-from tests.unit.coordinator.test_upgrading_hosts import Etcd
-from tests.unit.coordinator.test_virtual_ip import HOSTS, Fleet
+from tests.unit.coordinator.operations.upgrade.test_node_phases import Etcd
+from tests.unit.coordinator.operations.vip.test_move_and_rotate_key import HOSTS, Fleet
 
 
 @pytest.fixture

@@ -1,4 +1,4 @@
-"""What only the store in SQLite has; the contract of all is in tests/integration/clients/test_stores.py."""
+"""What only the store in SQLite has; the contract of all is in tests/integration/coordinator/state/test_stores.py."""
 
 from __future__ import annotations
 

@@ -11,7 +11,7 @@ from kfctl.api import credentials
 from kubefort.model.status import Event
 from kubefort.system.retry import within
 
-from tests.unit.kfctl.fakes import Running
+from tests.support.kfctl.fake_coordinator import Running
 
 
 async def test_what_the_coordinator_sends_again_is_not_shown_again(

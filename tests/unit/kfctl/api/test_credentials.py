@@ -11,8 +11,8 @@ from kubefort.errors import Refused
 from kubefort.model.cluster import Cluster
 from kubefort.model.overview import Overview
 
+from tests.support.kfctl.fake_coordinator import FakeCoordinator, Running
 from tests.unit.kfctl.conftest import Kfctl
-from tests.unit.kfctl.fakes import FakeCoordinator, Running
 
 
 @pytest.fixture

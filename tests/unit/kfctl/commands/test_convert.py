@@ -7,8 +7,8 @@ from kubefort.model.cluster import Cluster, RunMode
 from kubefort.model.operation import ConvertArguments, PhaseState
 from kubefort.model.overview import HostOverview, Overview
 
+from tests.support.kfctl.fake_coordinator import FakeCoordinator, operation
 from tests.unit.kfctl.conftest import Kfctl
-from tests.unit.kfctl.fakes import FakeCoordinator, operation
 
 PODS: dict[str, RunMode] = dict.fromkeys(CONTROL_PLANE_COMPONENTS, "static-pod")
 HOSTS = (

@@ -11,9 +11,9 @@ from kubefort.errors import Refused, Unavailable
 from kubefort.model import document
 from kubefort.model.operation import RestoreArguments
 
+from tests.support.kfctl.fake_coordinator import FakeCoordinator, operation
 from tests.unit.kfctl.conftest import Kfctl
-from tests.unit.kfctl.fakes import FakeCoordinator, operation
-from tests.unit.kfctl.test_health import host, overview
+from tests.unit.kfctl.output.test_diagnosis import host, overview
 
 CP1, CP2, W1 = host("cp1"), host("cp2"), host("w1", role="worker")
 GONE = msgspec.structs.replace(CP1, connected=False)

@@ -13,8 +13,8 @@ from kfctl.main import cli
 from kubefort.model.overview import Overview
 
 from pages import manual, walk
+from tests.support.kfctl.fake_coordinator import FakeCoordinator, operation
 from tests.unit.kfctl.conftest import Kfctl
-from tests.unit.kfctl.fakes import FakeCoordinator, operation
 
 PROGRAM = click.Context(cli, info_name="kfctl")
 COMMANDS = {

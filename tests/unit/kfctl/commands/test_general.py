@@ -26,8 +26,8 @@ from kubefort.model.status import Condition, Event, Facts, NodeStatus
 from kubefort.pki.identity import Identity
 from kubefort.system import paths
 
+from tests.support.kfctl.fake_coordinator import Authority, FakeCoordinator, Running, operation
 from tests.unit.kfctl.conftest import Kfctl, json_lines, program
-from tests.unit.kfctl.fakes import Authority, FakeCoordinator, Running, operation
 
 STATUS = NodeStatus(3, True, Facts("cp1", "m", "10.0.0.1"), (Condition("etcd", True),), version="9.9.9")
 HOST = HostOverview("cp1", "control-plane", "10.0.0.1", "node", 3, True, 998.0, STATUS)

@@ -16,8 +16,8 @@ from kubefort.pki import identity
 from kubefort.pki.identity import Identity
 from kubefort.system import paths
 
+from tests.support.kfctl.fake_coordinator import Authority, FakeCoordinator, Running
 from tests.unit.kfctl.conftest import program
-from tests.unit.kfctl.fakes import Authority, FakeCoordinator, Running
 
 COUNTS = coordinator_setup._counts
 

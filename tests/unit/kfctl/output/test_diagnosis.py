@@ -8,7 +8,7 @@ from kubefort.model.cluster import Cluster, EtcdSnapshots, Role, VirtualIP
 from kubefort.model.overview import BackupOverview, HostOverview, Overview, SnapshotOverview
 from kubefort.model.status import Check, Condition, Facts, NodeStatus
 
-from tests.unit.kfctl.fakes import operation
+from tests.support.kfctl.fake_coordinator import operation
 
 
 def host(name: str, holder: bool = False, role: Role = "control-plane", **changes: object) -> HostOverview:

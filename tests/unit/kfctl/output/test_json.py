@@ -23,13 +23,14 @@ from kubefort.model.vip import VipStatus
 from kubefort.pki import identity
 from kubefort.system import paths
 
+from tests.support.kfctl.fake_coordinator import FakeCoordinator, Running, operation
+from tests.support.paths import REPOSITORY
+from tests.support.vip.status import ACTIVE
+from tests.unit.kfctl.actions.test_adopt_config import found as kubeadms
+from tests.unit.kfctl.commands.test_examples import COMMANDS as ALL
 from tests.unit.kfctl.conftest import Kfctl
-from tests.unit.kfctl.fakes import FakeCoordinator, Running, operation
-from tests.unit.kfctl.test_examples import COMMANDS as ALL
-from tests.unit.kfctl.test_kubeadm_cluster import found as kubeadms
-from tests.unit.vip.said import ACTIVE
 
-PUBLISHED = Path(__file__).parents[3] / "docs" / "json-output.txt"
+PUBLISHED = REPOSITORY / "docs" / "json-output.txt"
 OWN_FORM = {"config print-defaults", "config schema", "kubeconfig", "completion"}
 """What these print is a document of its own."""
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import re
-from pathlib import Path
 
 import pytest
 from jsonschema import Draft202012Validator
@@ -12,9 +11,10 @@ from kubefort.config import loader, schema_check, strict_yaml
 from kubefort.config.loader import ClusterFile
 from kubefort.config.template import DEFAULTS
 
-from tests.unit.kfctl.test_clusterfile import HEAD, SHAPES
+from tests.support.paths import REPOSITORY
+from tests.unit.shared.config.test_loader import HEAD, SHAPES
 
-DOCS = Path(__file__).parents[3] / "docs"
+DOCS = REPOSITORY / "docs"
 SCHEMA = Draft202012Validator(json.loads((DOCS / "cluster.schema.json").read_text()))
 
 EVERYTHING = """

@@ -9,8 +9,9 @@ from kubefort.config.loader import ClusterFile
 from kubefort.config.template import DEFAULTS
 from kubefort.errors import InvalidInput
 
+from tests.support.paths import REPOSITORY
+
 HEAD = "apiVersion: kubefort.dev/v1\nkind: Cluster\n"
-ROOT = Path(__file__).parents[3]
 
 
 def errors(text: str) -> list[str]:
@@ -123,7 +124,7 @@ def test_the_commented_examples_in_the_defaults_are_valid() -> None:
 
 
 def test_the_published_schema_is_up_to_date() -> None:
-    published = (ROOT / "docs" / "cluster.schema.json").read_bytes()
+    published = (REPOSITORY / "docs" / "cluster.schema.json").read_bytes()
     assert published == loader.schema(), "type: kfctl config schema > docs/cluster.schema.json"
 
 

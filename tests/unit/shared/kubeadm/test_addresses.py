@@ -6,7 +6,7 @@ from kubefort.kubeadm.addresses import dns_address, endpoint, host_port, local_a
 from kubefort.model.cluster import Cluster, VirtualIP
 from kubefort.model.spec import Node
 
-from tests.unit.components.specs import CP1, CP2, W1
+from tests.support.agent.specs import CP1, CP2, W1
 
 
 @pytest.mark.parametrize(

@@ -4,7 +4,7 @@ import pytest
 from kubefort.kubeadm.certificates import AUTHORITY_FILES, Certificate, certificate, certificates
 from kubefort.model.spec import Node
 
-from tests.unit.components.specs import CP1, CP2, VIP, W1, make_cluster
+from tests.support.agent.specs import CP1, CP2, VIP, W1, make_cluster
 
 CONTROL_PLANES = [
     "apiserver",

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import re
-from pathlib import Path
 
 import pytest
 from kubefort.model.crash_signatures import CAUSES, LONGEST, explain, last_words
 
-PUBLISHED = Path(__file__).parents[3] / "docs" / "crashes.md"
+from tests.support.paths import REPOSITORY
+
+PUBLISHED = REPOSITORY / "docs" / "crashes.md"
 HEADING = "| component | its log says | because | what to type |\n|---|---|---|---|\n"
 
 TRACE = """\

@@ -15,9 +15,9 @@ from kubefort.pki import ca, identity
 from kubefort.v1 import fleet_pb2
 from kubefort_coordinator.pki import external_ca
 
-from tests.cluster.outside import Outside
-from tests.integration.coordinator.conftest import LONG
-from tests.integration.coordinator.running import Running, arguments, running
+from tests.support.cluster.external_ca import Outside
+from tests.support.coordinator.running import Running, arguments, running
+from tests.support.coordinator.world import LONG
 
 __all__ = ["running"]
 

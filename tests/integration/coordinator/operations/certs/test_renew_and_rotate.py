@@ -15,8 +15,8 @@ from kubefort.model.operation import OperationState, RenewArguments, RotateArgum
 from kubefort_coordinator.operations.certs.rotate_hosts import RecordKeyStep
 from kubefort_coordinator.state.records import HostRecord
 
-from tests.integration.coordinator.killing import Killer, live_through
-from tests.integration.coordinator.running import CONTROL_PLANES, ENTRIES, Running, arguments, running
+from tests.support.coordinator.crash_injection import Killer, live_through
+from tests.support.coordinator.running import CONTROL_PLANES, ENTRIES, Running, arguments, running
 
 __all__ = ["running"]
 

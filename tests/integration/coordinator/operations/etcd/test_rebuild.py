@@ -27,9 +27,9 @@ from kubefort_coordinator.engine.runner import Runner
 from kubefort_coordinator.operations.registry import KINDS, interruption
 from kubefort_coordinator.state.records import ClusterRecord, HostRecord, Settings
 
-from tests.integration.clients.binaries import etcd
-from tests.integration.clients.processes import Process, eventually
-from tests.integration.coordinator.fakes import FakeKubernetes
+from tests.support.coordinator.fakes import FakeKubernetes
+from tests.support.servers.binaries import etcd
+from tests.support.servers.processes import Process, eventually
 
 NAMES = ("cp1", "cp2", "cp3")
 VALUE = b"x" * 1000

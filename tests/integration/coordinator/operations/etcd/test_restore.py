@@ -15,9 +15,9 @@ from kubefort_coordinator.cluster import etcd_repair, snapshots
 from kubefort_coordinator.operations.etcd import restore_phases
 from kubefort_coordinator.state.records import HostRecord
 
-from tests.integration.coordinator.conftest import LONG
-from tests.integration.coordinator.fakes import FakeEtcd
-from tests.integration.coordinator.running import Running, running
+from tests.support.coordinator.fakes import FakeEtcd
+from tests.support.coordinator.running import Running, running
+from tests.support.coordinator.world import LONG
 
 __all__ = ["running"]
 

@@ -15,11 +15,11 @@ from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.controllers import scheduler
 from kubefort_coordinator.state.records import ClusterRecord
 
-from tests.integration.clients import binaries
-from tests.integration.clients.members import Members
-from tests.integration.clients.processes import eventually
-from tests.integration.coordinator.fakes import bundle
-from tests.integration.coordinator.running import CONTROL_PLANES, Running, running
+from tests.support.coordinator.fakes import bundle
+from tests.support.coordinator.running import CONTROL_PLANES, Running, running
+from tests.support.servers import binaries
+from tests.support.servers.etcd import Members
+from tests.support.servers.processes import eventually
 
 __all__ = ["running"]
 

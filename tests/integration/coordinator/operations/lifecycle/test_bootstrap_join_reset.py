@@ -14,7 +14,7 @@ from kubefort.model.status import Check
 from kubefort.pki import identity
 from kubefort.v1 import fleet_pb2
 
-from tests.integration.coordinator.running import ENTRIES, Running, arguments, events, running
+from tests.support.coordinator.running import ENTRIES, Running, arguments, events, running
 
 __all__ = ["running"]
 

@@ -19,7 +19,7 @@ from kubefort.v1 import fleet_pb2
 from kubefort_coordinator.api.authorization import CALLER, Caller
 from kubefort_coordinator.api.fleet import Fleet
 
-from tests.integration.coordinator.running import ENTRIES, Running, arguments, events, running
+from tests.support.coordinator.running import ENTRIES, Running, arguments, events, running
 
 __all__ = ["running"]
 

@@ -10,7 +10,7 @@ import pytest
 from kubefort.model.cluster import HostEntry, Taint
 from kubefort.model.operation import DrainSettings, MarkArguments, NodeChange, ResetArguments
 
-from tests.integration.coordinator.running import ENTRIES, Running, running
+from tests.support.coordinator.running import ENTRIES, Running, running
 
 __all__ = ["running"]
 

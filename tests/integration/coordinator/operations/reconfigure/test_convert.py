@@ -10,8 +10,8 @@ from kubefort.model.operation import ConvertArguments
 from kubefort_coordinator.desired.render import run_modes
 from kubefort_coordinator.operations.reconfigure.convert_phases import RecordRunModes
 
-from tests.integration.coordinator.killing import Killer, live_through
-from tests.integration.coordinator.running import CONTROL_PLANES, ENTRIES, Running, arguments, running
+from tests.support.coordinator.crash_injection import Killer, live_through
+from tests.support.coordinator.running import CONTROL_PLANES, ENTRIES, Running, arguments, running
 
 __all__ = ["running"]
 

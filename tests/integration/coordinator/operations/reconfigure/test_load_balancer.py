@@ -7,7 +7,7 @@ import itertools
 from kubefort.model.cluster import LoadBalancer
 from kubefort.model.operation import LoadBalancerArguments
 
-from tests.integration.coordinator.running import CONTROL_PLANES, Running, running
+from tests.support.coordinator.running import CONTROL_PLANES, Running, running
 
 __all__ = ["running"]
 

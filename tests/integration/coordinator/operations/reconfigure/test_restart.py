@@ -6,8 +6,8 @@ import grpc.aio
 import pytest
 from kubefort.model.operation import RestartArguments
 
-from tests.integration.coordinator.killing import Killer, live_through
-from tests.integration.coordinator.running import CONTROL_PLANES, Running, running
+from tests.support.coordinator.crash_injection import Killer, live_through
+from tests.support.coordinator.running import CONTROL_PLANES, Running, running
 
 __all__ = ["running"]
 

@@ -10,8 +10,8 @@ from kubefort.model.cluster import ComponentSettings, HostEntry, Taint
 from kubefort.model.operation import ConfigureArguments, NodeChange
 from kubefort_coordinator.operations.reconfigure import load_balancer_phases
 
-from tests.integration.coordinator.killing import Killer, live_through
-from tests.integration.coordinator.running import CONTROL_PLANES, Running, arguments, running
+from tests.support.coordinator.crash_injection import Killer, live_through
+from tests.support.coordinator.running import CONTROL_PLANES, Running, arguments, running
 
 __all__ = ["running"]
 

@@ -14,10 +14,10 @@ from kubefort.v1 import control_pb2
 from kubefort_coordinator.cluster import snapshots
 from kubefort_coordinator.operations.upgrade import node_phases
 
-from tests.integration.coordinator.conftest import LONG, World
-from tests.integration.coordinator.fakes import Fakes, bundle
-from tests.integration.coordinator.killing import Killer, live_through
-from tests.integration.coordinator.running import Running, arguments
+from tests.support.coordinator.crash_injection import Killer, live_through
+from tests.support.coordinator.fakes import Fakes, bundle
+from tests.support.coordinator.running import Running, arguments
+from tests.support.coordinator.world import LONG, World
 
 OLD, NEW = "v1.35.6", "v1.36.2"
 PLANES = ("cp-1", "cp-2", "cp-3")

@@ -8,9 +8,17 @@ import grpc.aio
 import pytest
 from kubefort.model.operation import ComponentUpgradeArguments, GateSettings, Upgradable
 
-from tests.integration.coordinator.fakes import bundle
-from tests.integration.coordinator.running import Running
-from tests.integration.coordinator.test_coordinator_upgrade import EVERYBODY, NEW, OLD, cluster, running, upgrade, wish
+from tests.integration.coordinator.operations.upgrade.test_cluster import (
+    EVERYBODY,
+    NEW,
+    OLD,
+    cluster,
+    running,
+    upgrade,
+    wish,
+)
+from tests.support.coordinator.fakes import bundle
+from tests.support.coordinator.running import Running
 
 __all__ = ["running"]
 

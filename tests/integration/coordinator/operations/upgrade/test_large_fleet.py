@@ -10,10 +10,10 @@ import pytest
 from kubefort.model.operation import GateSettings, UpgradeArguments
 from kubefort_coordinator.context import Coordinator
 
-from tests.fleet.agents import MadeUpFleet
-from tests.fleet.cluster import NEW, OLD, fakes, names, populate
-from tests.integration.coordinator.conftest import World
-from tests.integration.coordinator.running import Running
+from tests.support.coordinator.running import Running
+from tests.support.coordinator.world import World
+from tests.support.fleet.agents import MadeUpFleet
+from tests.support.fleet.cluster import NEW, OLD, fakes, names, populate
 
 HOSTS = 40
 

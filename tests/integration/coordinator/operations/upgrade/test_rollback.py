@@ -6,8 +6,7 @@ import grpc.aio
 import pytest
 from kubefort.errors import Refused
 
-from tests.integration.coordinator.running import Running
-from tests.integration.coordinator.test_coordinator_upgrade import (
+from tests.integration.coordinator.operations.upgrade.test_cluster import (
     ENTRIES,
     EVERYBODY,
     NEW,
@@ -21,6 +20,7 @@ from tests.integration.coordinator.test_coordinator_upgrade import (
     upgrade,
     wish,
 )
+from tests.support.coordinator.running import Running
 
 __all__ = ["running"]
 

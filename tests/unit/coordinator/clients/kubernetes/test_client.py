@@ -20,7 +20,7 @@ from kubefort.system.retry import within
 from kubefort_coordinator.clients.kubernetes import http
 from kubefort_coordinator.clients.kubernetes.client import ApiError, KubernetesClient, readiness
 
-from tests.integration.clients.authority import Authority
+from tests.support.servers.ca import Authority
 
 Respond = Callable[[str, bytes], bytes]
 

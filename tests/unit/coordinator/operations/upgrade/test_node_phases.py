@@ -22,7 +22,7 @@ from kubefort_coordinator.operations.upgrade.plan import gates, make_plan
 from kubefort_coordinator.operations.upgrade.rollback_phases import ReturnNodes
 from kubefort_coordinator.state.records import Moving, UpgradeRecord
 
-from tests.unit.coordinator.test_virtual_ip import HOSTS, Fleet
+from tests.unit.coordinator.operations.vip.test_move_and_rotate_key import HOSTS, Fleet
 
 NEW = "v1.37.0"
 

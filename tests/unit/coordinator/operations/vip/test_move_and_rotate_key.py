@@ -23,7 +23,7 @@ from kubefort_coordinator.engine.runner import Runner
 from kubefort_coordinator.operations.registry import KINDS, interruption
 from kubefort_coordinator.state.records import ClusterRecord, HostRecord, Settings
 
-from tests.unit.vip.said import ACTIVE, BACKUP
+from tests.support.vip.status import ACTIVE, BACKUP
 
 HOSTS = ("cp1", "cp2", "cp3")
 

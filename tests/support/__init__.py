@@ -1,0 +1,1 @@
+"""Builders, fakes and checks that test suites, benchmarks and tools share."""
