@@ -37,7 +37,7 @@ COMMANDS = {
     "kubeconfig": "A kubeconfig for the cluster's administrator.",
     "convert": "Change how components run: static-pod, systemd, docker.",
     "restart": "Start a component anew, host by host.",
-    "coordinator": "The coordinator itself: backup, restore, store, overrule.",
+    "coordinator": "The coordinator itself: backup, restore, store, force-sync.",
     "operator": "Operators: list, revoke.",
     "reset": "Remove a host from the cluster and clean it.",
     "completion": "A script that completes kfctl's commands in a shell.",

@@ -288,7 +288,7 @@ class Coordinator:
         """
         if strayed := self.strayed(name):
             what = f"{name} was changed after this record was made ({', '.join(strayed)})"
-            return f"a decision: {what}, and keeps what it has; `kfctl coordinator overrule {name}`"
+            return f"a decision: {what}, and keeps what it has; `kfctl coordinator force-sync {name}`"
         generation = self._generations.get(name)
         if generation is None:
             generation = self._generations[name] = self.spec(name).generation

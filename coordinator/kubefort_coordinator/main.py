@@ -26,13 +26,15 @@ from kubefort_coordinator.util import encryption
 def parser() -> argparse.ArgumentParser:
     """The command line."""
     result = argparse.ArgumentParser(prog="kubefort-coordinator", description="Decides what Kubefort's hosts do.")
-    result.add_argument("--folder", type=Path, default=paths.COORDINATOR, help="state (default: %(default)s)")
+    result.add_argument("--state-dir", type=Path, default=paths.COORDINATOR, help="state (default: %(default)s)")
     result.add_argument("--log-level", default="info", choices=("debug", "info", "warning", "error"))
     commands = result.add_subparsers(dest="command", required=True)
     setup = commands.add_parser("setup", help="make the authority and the store; a second time: keep them")
     setup.add_argument("--address", required=True, help="where agents reach this host")
-    setup.add_argument("--operator-request", type=Path, help="an operator's certificate request to sign")
-    setup.add_argument("--operator-out", type=Path, help="where to write the certificate, and its authority after it")
+    setup.add_argument("--operator-csr", type=Path, help="an operator's certificate request to sign")
+    setup.add_argument(
+        "--operator-cert-out", type=Path, help="where to write the certificate, and its authority after it"
+    )
     run = commands.add_parser("run", help="serve agents and operators")
     run.add_argument("--listen", default="[::]", help="address to listen on (default: all)")
     run.add_argument("--enrolment-port", type=int, default=paths.ENROLMENT_PORT)
@@ -114,13 +116,13 @@ def main() -> None:
     log.setup(arguments.log_level)
     try:
         if arguments.command == "setup":
-            print(setup(arguments.folder, arguments.address, arguments.operator_request, arguments.operator_out))
+            print(setup(arguments.state_dir, arguments.address, arguments.operator_csr, arguments.operator_cert_out))
         elif arguments.command == "backup":
-            write_backup(arguments.folder, arguments.file, _secret())
+            write_backup(arguments.state_dir, arguments.file, _secret())
         elif arguments.command == "restore":
-            print(restore_backup(arguments.folder, arguments.file, _secret(), arguments.address))
+            print(restore_backup(arguments.state_dir, arguments.file, _secret(), arguments.address))
         else:
-            asyncio.run(run(arguments.folder, arguments.listen, arguments.enrolment_port, arguments.fleet_port))
+            asyncio.run(run(arguments.state_dir, arguments.listen, arguments.enrolment_port, arguments.fleet_port))
     except KubefortError as error:
         sys.exit(f"kubefort-coordinator: {error}")
 

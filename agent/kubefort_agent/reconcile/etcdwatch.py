@@ -60,7 +60,7 @@ def warnings(before: Metrics, now: Metrics) -> tuple[Check, ...]:
     if now.quota and now.size > FULL_PART * now.quota:
         message = f"etcd's database takes {now.size / 2**20:.0f} of at most {now.quota / 2**20:.0f} MiB"
         hint = (
-            "kfctl etcd defragment\n"
+            "kfctl etcd defrag\n"
             "where that does not help: delete what fills it, or set quota-backend-bytes in etcd's extraArgs"
         )
         result.append(Check("EtcdSpace", "warning", message, hint))

@@ -20,7 +20,7 @@ from kubefort_agent.vip.ownership import drop  # noqa: E402
 from kubefort_agent.vip.probe import PROBE_FOR, probe  # noqa: E402
 from kubefort_agent.vip.realtime import log  # noqa: E402
 
-USAGE = """usage: kubefort-vip run|cleanup|probe|metrics [--config FILE] [--run-folder FOLDER] [--state-folder FOLDER]
+USAGE = """usage: kubefort-vip run|cleanup|probe|metrics [--config FILE] [--run-dir FOLDER] [--state-dir FOLDER]
 
 run       hold the virtual IP whenever it is this host's turn, until SIGTERM
 cleanup   take off an address that a killed process has left
@@ -34,8 +34,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     words = list(sys.argv[1:] if arguments is None else arguments)
     paths = {
         "--config": vip.CONFIG_PATH,
-        "--run-folder": vip.SOCKET_PATH.parent,
-        "--state-folder": Path("/var/lib/kubefort-vip"),
+        "--run-dir": vip.SOCKET_PATH.parent,
+        "--state-dir": Path("/var/lib/kubefort-vip"),
     }
     command, options = (words[0] if words else ""), words[1:]
     names, values = options[::2], options[1::2]
@@ -60,10 +60,10 @@ def main(arguments: Sequence[str] | None = None) -> int:
             from kubefort_agent.vip import client, metrics
 
             request = vip.VipRequest(command="status")
-            reply = asyncio.run(client.ask(request, paths["--run-folder"] / vip.SOCKET_PATH.name))
+            reply = asyncio.run(client.ask(request, paths["--run-dir"] / vip.SOCKET_PATH.name))
             print(metrics.text(reply.status) if reply.status else "", end="")
         else:
-            Loop(paths["--config"], paths["--run-folder"], paths["--state-folder"]).run()
+            Loop(paths["--config"], paths["--run-dir"], paths["--state-dir"]).run()
     except KubefortError as error:
         log(3, str(error))
         return 1

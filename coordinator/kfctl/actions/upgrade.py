@@ -174,7 +174,7 @@ def print_plan(
         click.echo(f"\nMind: {warning}.")
     all_in_all = sum(took.get(phase.name, 0.0) for phase in operation.phases)
     click.echo(f"\nBy that it takes {duration(all_in_all)}." if took else "")
-    target = f"{later[-1]} --through" if later else wanted.version
+    target = f"{later[-1]} --multi-minor" if later else wanted.version
     command = "rollback" if wanted.back else f"apply {target}"
     click.echo(f"Nothing was changed. To do it: kfctl upgrade {command}")
 

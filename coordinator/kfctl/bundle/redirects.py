@@ -56,7 +56,7 @@ class Redirects(HTTPRedirectHandler):
         if downgraded and not self._allow_downgrade:
             raise Refused(
                 f"{self.origins[-1]} redirects to {target}, which is not encrypted; expected an https URL",
-                "fix the redirect on that server, or name a mirror with --downloads, --registry or --github",
+                "fix the redirect on that server, or name a mirror with --binaries-url, --registry or --github-url",
             )
         self.origins.append(target)
         if target in self._tokens and not downgraded:

@@ -15,6 +15,7 @@ F = TypeVar("F", bound=Callable[..., Any])
 T = TypeVar("T")
 Output = Literal["text", "json"]
 
+SKIP_PROMPT = "Skip the confirmation prompt."
 _UNITS = {"s": 1.0, "m": 60.0, "h": 3600.0, "d": 86400.0}
 
 
@@ -63,9 +64,18 @@ def output_option(function: F) -> F:
     return click.option("-o", "--output", type=choice, default="text", show_default=True, help=text)(function)
 
 
-def dry_run_option(function: F) -> F:
-    """--dry-run"""
-    return click.option("--dry-run", is_flag=True, help="Say what would be done, change nothing.")(function)
+def mutating(
+    *, yes: str = "", dry_run: str = "Print what would be done, without changing anything."
+) -> Callable[[F], F]:
+    """Add --dry-run and -y/--yes, which every command that changes something accepts.
+
+    The arguments are the help texts of the two flags. A command that acts on --yes passes `yes` and receives the flag
+    as a parameter. The other commands accept and ignore it, so that scripts can pass it everywhere.
+    """
+    yes_help = yes or "Accepted for use in scripts. This command does not ask for confirmation."
+    yes_option = click.option("-y", "--yes", is_flag=True, expose_value=bool(yes), help=yes_help)
+    dry_run_option = click.option("--dry-run", is_flag=True, help=dry_run)
+    return lambda function: dry_run_option(yes_option(function))
 
 
 def timeout_option(default: str) -> Callable[[F], F]:

@@ -9,9 +9,9 @@ import click
 from kfctl.cli.options import (
     Output,
     config_of,
-    dry_run_option,
     example,
     ignore_option,
+    mutating,
     output_option,
     run,
     timeout_option,
@@ -21,10 +21,9 @@ from kfctl.cli.options import (
 @click.command(epilog=example("kfctl adopt --bundle /root/bundle"))
 @click.option("--bundle", type=click.Path(path_type=Path), multiple=True, help="The bundle of the cluster's version.")
 @click.option("--config", type=click.Path(path_type=Path), help="What --dry-run printed, with your changes.")
-@click.option("--yes", is_flag=True, help="Take the hosts over; without it they only find out what would change.")
 @ignore_option
 @timeout_option("4h")
-@dry_run_option
+@mutating(yes="Take the hosts over; without it they only find out what would change.")
 @output_option
 @click.pass_context
 def command(

@@ -6,13 +6,13 @@ from pathlib import Path
 
 import click
 
-from kfctl.cli.options import Output, config_of, dry_run_option, example, output_option, run, timeout_option
+from kfctl.cli.options import Output, config_of, example, mutating, output_option, run, timeout_option
 
 
 @click.command(epilog=example("kfctl apply -f cluster.yaml --dry-run"))
 @click.option("-f", "--file", type=click.Path(path_type=Path), required=True, help="cluster.yaml.")
 @timeout_option("60m")
-@dry_run_option
+@mutating()
 @output_option
 @click.pass_context
 def command(context: click.Context, file: Path, timeout: float, dry_run: bool, output: Output) -> None:

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import click
 
-from kfctl.cli.options import Output, config_of, dry_run_option, example, output_option
+from kfctl.cli.options import Output, config_of, example, mutating, output_option
 
 
 @click.group()
@@ -16,7 +16,7 @@ def command() -> None:
 
 @command.command(epilog=example("kfctl bundle add /root/bundle"))
 @click.argument("folder", type=click.Path(path_type=Path))
-@dry_run_option
+@mutating()
 @output_option
 @click.pass_context
 def add(context: click.Context, folder: Path, dry_run: bool, output: Output) -> None:
@@ -66,16 +66,20 @@ def verify(folder: Path, output: Output) -> None:
     conclude(output, text, "verified", kubernetesVersion=version, files=count)
 
 
-@command.command(epilog=example("kfctl bundle create v1.36.2 --output /root/bundle"))
+@command.command(epilog=example("kfctl bundle create v1.36.2 --output-dir /root/bundle"))
 @click.argument("version")
-@click.option("--output", "folder", type=click.Path(path_type=Path), help="Where; default: ./bundle-VERSION.")
-@click.option("--architecture", default="amd64", show_default=True)
+@click.option("--output-dir", "folder", type=click.Path(path_type=Path), help="Where; default: ./bundle-VERSION.")
+@click.option("--architecture", default="amd64", show_default=True, help="CPU architecture of the cluster hosts.")
 @click.option("--registry", default="https://registry.k8s.io", show_default=True, help="Where images come from.")
-@click.option("--downloads", default="https://dl.k8s.io", show_default=True, help="Where binaries come from.")
-@click.option("--github", default="https://github.com", show_default=True, help="Where crictl and etcd come from.")
+@click.option(
+    "--binaries-url", "downloads", default="https://dl.k8s.io", show_default=True, help="Where binaries come from."
+)
+@click.option(
+    "--github-url", "github", default="https://github.com", show_default=True, help="Where crictl and etcd come from."
+)
 @click.option("--image", "images", multiple=True, metavar="REF", help="One more image; may be repeated.")
-@click.option("-o", "output", type=click.Choice(["text", "json"]), default="text", help="For people, or for programs.")
-@dry_run_option
+@mutating()
+@output_option
 def create(
     version: str,
     folder: Path | None,

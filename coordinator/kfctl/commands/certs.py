@@ -9,7 +9,7 @@ from typing import Any, TypeVar
 import click
 from kubefort.model.keys import STEPS, Key
 
-from kfctl.cli.options import DURATION, Output, config_of, dry_run_option, example, output_option, run, timeout_option
+from kfctl.cli.options import DURATION, Output, config_of, example, mutating, output_option, run, timeout_option
 
 F = TypeVar("F", bound=Callable[..., Any])
 AUTHORITIES: tuple[Key, ...] = ("kubernetes", "etcd", "front-proxy")
@@ -49,7 +49,7 @@ def list_(context: click.Context, hosts: tuple[str, ...], output: Output) -> Non
     "--host", "hosts", multiple=True, help="Only of this host; may be repeated. Without: of all control planes."
 )
 @timeout_option("30m")
-@dry_run_option
+@mutating()
 @output_option
 @click.pass_context
 def renew(context: click.Context, hosts: tuple[str, ...], timeout: float, dry_run: bool, output: Output) -> None:
@@ -65,11 +65,16 @@ def renew(context: click.Context, hosts: tuple[str, ...], timeout: float, dry_ru
     run(perform(config, "renew", arguments, timeout, dry_run, output))
 
 
-@command.command(epilog=example("kfctl certs requests --out /root/requests"))
-@click.option("--out", type=click.Path(path_type=Path, file_okay=False), help="Write them as AUTHORITY/NAME.csr there.")
+@command.command(epilog=example("kfctl certs csr --output-dir /root/requests"))
+@click.option(
+    "--output-dir",
+    "out",
+    type=click.Path(path_type=Path, file_okay=False),
+    help="Write them as AUTHORITY/NAME.csr there.",
+)
 @output_option
 @click.pass_context
-def requests(context: click.Context, out: Path | None, output: Output) -> None:
+def csr(context: click.Context, out: Path | None, output: Output) -> None:
     """What waits to be signed by an external CA. Each asks for just what its host may have: that was checked."""
     from kubefort.system import files
 
@@ -91,7 +96,7 @@ def requests(context: click.Context, out: Path | None, output: Output) -> None:
 
 @command.command("import", epilog=example("kfctl certs import /root/signed/cp1.apiserver.crt"))
 @click.argument("paths", metavar="FILE...", nargs=-1, required=True, type=click.Path(path_type=Path))
-@dry_run_option
+@mutating()
 @output_option
 @click.pass_context
 def import_(context: click.Context, paths: tuple[Path, ...], dry_run: bool, output: Output) -> None:
@@ -107,7 +112,7 @@ def import_(context: click.Context, paths: tuple[Path, ...], dry_run: bool, outp
 
 @command.command("rotate-ca", epilog=example("kfctl certs rotate-ca --until accept"))
 @click.option(
-    "--authority",
+    "--ca",
     "authorities",
     type=click.Choice(AUTHORITIES),
     multiple=True,
@@ -115,21 +120,20 @@ def import_(context: click.Context, paths: tuple[Path, ...], dry_run: bool, outp
 )
 @until_option
 @click.option(
-    "--pods",
-    type=click.Choice(["restart", "leave"]),
-    default="restart",
+    "--restart-workloads/--no-restart-workloads",
+    default=True,
     show_default=True,
     help="Let workloads replace their pods after `accept`: they learn whom to trust at their start. Or do it yourself.",
 )
 @timeout_option("6h")
-@dry_run_option
+@mutating()
 @output_option
 @click.pass_context
 def rotate_ca(
     context: click.Context,
     authorities: tuple[Key, ...],
     until: str,
-    pods: str,
+    restart_workloads: bool,
     timeout: float,
     dry_run: bool,
     output: Output,
@@ -140,7 +144,7 @@ def rotate_ca(
     trusts the old ones any more. Kubeconfigs that you gave away must be made anew after `accept`.
     """
     chosen = tuple(name for name in AUTHORITIES if name in authorities) or AUTHORITIES
-    _rotate(context, chosen, until, pods, timeout, dry_run, output)
+    _rotate(context, chosen, until, "restart" if restart_workloads else "leave", timeout, dry_run, output)
 
 
 @command.command("rotate-sa-key", epilog=example("kfctl certs rotate-sa-key"))
@@ -149,7 +153,7 @@ def rotate_ca(
     "--grace-period", type=DURATION, default="65m", show_default=True, help="How long old tokens count after `use`."
 )
 @timeout_option("4h")
-@dry_run_option
+@mutating()
 @output_option
 @click.pass_context
 def rotate_sa_key(
@@ -166,7 +170,7 @@ def rotate_sa_key(
 @command.command("rotate-encryption-key", epilog=example("kfctl certs rotate-encryption-key"))
 @until_option
 @timeout_option("4h")
-@dry_run_option
+@mutating()
 @output_option
 @click.pass_context
 def rotate_encryption_key(context: click.Context, until: str, timeout: float, dry_run: bool, output: Output) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import click
 from kubefort.kubeadm.names import PROXY, RUN_MODES, components_of
 
-from kfctl.cli.options import Names, Output, config_of, dry_run_option, example, output_option, run, timeout_option
+from kfctl.cli.options import Names, Output, config_of, example, mutating, output_option, run, timeout_option
 
 
 @click.command(epilog=example("kfctl convert --component etcd --to systemd --dry-run"))
@@ -22,7 +22,7 @@ from kfctl.cli.options import Names, Output, config_of, dry_run_option, example,
     "--host", "hosts", multiple=True, help="Only on this host; may be repeated. Without: on all, and later ones."
 )
 @timeout_option("60m")
-@dry_run_option
+@mutating()
 @output_option
 @click.pass_context
 def command(

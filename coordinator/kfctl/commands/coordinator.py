@@ -7,18 +7,18 @@ from pathlib import Path
 import click
 from kubefort.model.cluster import StoreKind
 
-from kfctl.cli.options import Output, config_of, dry_run_option, example, output_option, run, timeout_option
+from kfctl.cli.options import Output, config_of, example, mutating, output_option, run, timeout_option
 
 
 @click.group()
 def command() -> None:
-    """The coordinator itself: backup, restore, store, overrule."""
+    """The coordinator itself: backup, restore, store, force-sync."""
 
 
 @command.command(epilog=example("kfctl coordinator backup /root/coordinator.age"))
 @click.argument("file", type=click.Path(path_type=Path, dir_okay=False))
 @click.option("--recipient", default="", metavar="age1...", help="Encrypt to this public key, not with a passphrase.")
-@dry_run_option
+@mutating()
 @output_option
 def backup(file: Path, recipient: str, dry_run: bool, output: Output) -> None:
     """Save the coordinator's record, authorities and keys in FILE, encrypted; on its host, also while it works.
@@ -34,7 +34,7 @@ def backup(file: Path, recipient: str, dry_run: bool, output: Output) -> None:
 @click.argument("file", type=click.Path(path_type=Path, dir_okay=False))
 @click.option("--identity", type=click.Path(path_type=Path), help="File with the private key of the --recipient.")
 @click.option("--advertise-address", "address", default="", metavar="ADDRESS", help="Where other hosts reach this one.")
-@dry_run_option
+@mutating()
 @output_option
 @click.pass_context
 def restore(
@@ -53,7 +53,7 @@ def restore(
 @click.argument("kind", type=click.Choice(["sqlite", "etcd"]))
 @click.option("--force", is_flag=True, help="With sqlite, where etcd is lost: go on with this host's copy.")
 @timeout_option("30m")
-@dry_run_option
+@mutating()
 @output_option
 @click.pass_context
 def store(context: click.Context, kind: StoreKind, force: bool, timeout: float, dry_run: bool, output: Output) -> None:
@@ -67,16 +67,16 @@ def store(context: click.Context, kind: StoreKind, force: bool, timeout: float, 
     run(move(config_of(context), kind, timeout, dry_run, output, force=force))
 
 
-@command.command(epilog=example("kfctl coordinator overrule cp2"))
+@command.command("force-sync", epilog=example("kfctl coordinator force-sync cp2"))
 @click.argument("host")
 @timeout_option("30m")
-@dry_run_option
+@mutating()
 @output_option
 @click.pass_context
-def overrule(context: click.Context, host: str, timeout: float, dry_run: bool, output: Output) -> None:
+def force_sync(context: click.Context, host: str, timeout: float, dry_run: bool, output: Output) -> None:
     """Make HOST as the coordinator's record says, although it was changed after the backup of that was made."""
     from kubefort.model.operation import OverruleArguments
 
     from kfctl.actions.operation import perform
 
-    run(perform(config_of(context), "overrule", OverruleArguments(host), timeout, dry_run, output))
+    run(perform(config_of(context), "force-sync", OverruleArguments(host), timeout, dry_run, output))

@@ -6,7 +6,17 @@ from pathlib import Path
 
 import click
 
-from kfctl.cli.options import Output, config_of, confirm, dry_run_option, example, output_option, run, timeout_option
+from kfctl.cli.options import (
+    SKIP_PROMPT,
+    Output,
+    config_of,
+    confirm,
+    example,
+    mutating,
+    output_option,
+    run,
+    timeout_option,
+)
 
 
 @click.group()
@@ -18,7 +28,7 @@ def command() -> None:
 @click.argument("host")
 @click.option("--force", is_flag=True, help="Also a member that is well, because its data are wrong.")
 @timeout_option("20m")
-@dry_run_option
+@mutating()
 @output_option
 @click.pass_context
 def rebuild(context: click.Context, host: str, force: bool, timeout: float, dry_run: bool, output: Output) -> None:
@@ -34,12 +44,12 @@ def rebuild(context: click.Context, host: str, force: bool, timeout: float, dry_
     run(perform(config_of(context), "rebuild-etcd", RebuildEtcdArguments(host, force), timeout, dry_run, output))
 
 
-@command.command(epilog=example("kfctl etcd defragment"))
+@command.command(epilog=example("kfctl etcd defrag"))
 @timeout_option("60m")
-@dry_run_option
+@mutating()
 @output_option
 @click.pass_context
-def defragment(context: click.Context, timeout: float, dry_run: bool, output: Output) -> None:
+def defrag(context: click.Context, timeout: float, dry_run: bool, output: Output) -> None:
     """Let etcd forget old revisions, and give the space back, one member at a time.
 
     It also ends the alarm NOSPACE, with which etcd takes no more data; where that is raised, it is done by itself.
@@ -59,7 +69,7 @@ def snapshot() -> None:
 @snapshot.command(epilog=example("kfctl etcd snapshot save before-the-big-change"))
 @click.argument("name", required=False, default="")
 @timeout_option("30m")
-@dry_run_option
+@mutating()
 @output_option
 @click.pass_context
 def save(context: click.Context, name: str, timeout: float, dry_run: bool, output: Output) -> None:
@@ -78,7 +88,7 @@ def save(context: click.Context, name: str, timeout: float, dry_run: bool, outpu
 @click.argument("file", type=click.Path(path_type=Path))
 @click.argument("name", required=False, default="")
 @timeout_option("30m")
-@dry_run_option
+@mutating()
 @output_option
 @click.pass_context
 def add(context: click.Context, file: Path, name: str, timeout: float, dry_run: bool, output: Output) -> None:
@@ -94,7 +104,7 @@ def add(context: click.Context, file: Path, name: str, timeout: float, dry_run: 
 @snapshot.command(epilog=example("kfctl etcd snapshot fetch etcd-20261222T060000Z"))
 @click.argument("name", required=False, default="")
 @timeout_option("60m")
-@dry_run_option
+@mutating()
 @output_option
 @click.pass_context
 def fetch(context: click.Context, name: str, timeout: float, dry_run: bool, output: Output) -> None:
@@ -131,7 +141,7 @@ def list_snapshots(context: click.Context, output: Output) -> None:
 @snapshot.command(epilog=example("kfctl etcd snapshot verify before-the-big-change"))
 @click.argument("name")
 @timeout_option("30m")
-@dry_run_option
+@mutating()
 @output_option
 @click.pass_context
 def verify(context: click.Context, name: str, timeout: float, dry_run: bool, output: Output) -> None:
@@ -145,9 +155,8 @@ def verify(context: click.Context, name: str, timeout: float, dry_run: bool, out
 
 @snapshot.command(epilog=example("kfctl etcd snapshot delete before-the-big-change --yes"))
 @click.argument("name")
-@click.option("-y", "--yes", is_flag=True, help="Do not ask.")
 @timeout_option("30m")
-@dry_run_option
+@mutating(yes=SKIP_PROMPT)
 @output_option
 @click.pass_context
 def delete(context: click.Context, name: str, yes: bool, timeout: float, dry_run: bool, output: Output) -> None:
@@ -166,9 +175,8 @@ def delete(context: click.Context, name: str, yes: bool, timeout: float, dry_run
 @click.option("--from-host", default="", metavar="HOST", help="Not from a snapshot, but from the data that HOST has.")
 @click.option("--host", default="", help="Where the first member is made; default: the first host that is there.")
 @click.option("--discard-current-data", "discard", is_flag=True, help="Also where etcd works: what is newer is lost.")
-@click.option("--yes", is_flag=True, help="Do not ask.")
 @timeout_option("60m")
-@dry_run_option
+@mutating(yes=SKIP_PROMPT)
 @output_option
 @click.pass_context
 def restore(

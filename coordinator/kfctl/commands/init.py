@@ -11,9 +11,9 @@ from kubefort.model.cluster import LoadBalancer
 from kfctl.cli.options import (
     Output,
     config_of,
-    dry_run_option,
     example,
     ignore_option,
+    mutating,
     output_option,
     run,
     timeout_option,
@@ -31,7 +31,7 @@ from kfctl.cli.options import (
 @click.option("--service-cidr", metavar="CIDR[,CIDR]", help="Subnets of Services.")
 @ignore_option
 @timeout_option("30m")
-@dry_run_option
+@mutating()
 @output_option
 @click.pass_context
 def command(

@@ -9,8 +9,10 @@ import click
 from kfctl.cli.options import config_of, example, run
 
 
-@click.command(epilog=example("kfctl kubeconfig --output ~/.kube/config"))
-@click.option("--output", "file", type=click.Path(path_type=Path, dir_okay=False), help="Write it there, mode 0600.")
+@click.command(epilog=example("kfctl kubeconfig --output-file ~/.kube/config"))
+@click.option(
+    "--output-file", "file", type=click.Path(path_type=Path, dir_okay=False), help="Write it there, mode 0600."
+)
 @click.pass_context
 def command(context: click.Context, file: Path | None) -> None:
     """A kubeconfig for the cluster's administrator, with a key that is made here and goes nowhere else."""

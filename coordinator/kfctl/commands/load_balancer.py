@@ -10,7 +10,7 @@ from kubefort.kubeadm.names import BALANCERS, RUN_MODES
 from kubefort.model.cluster import Cluster, LoadBalancer, RunMode
 from kubefort.model.operation import LoadBalancerArguments, OperationState
 
-from kfctl.cli.options import Output, config_of, dry_run_option, example, output_option, run, timeout_option
+from kfctl.cli.options import Output, config_of, example, mutating, output_option, run, timeout_option
 
 
 def already(wished: LoadBalancerArguments, cluster: Cluster, operations: Sequence[OperationState]) -> bool:
@@ -37,7 +37,7 @@ def command() -> None:
     "--run-mode", type=click.Choice(RUN_MODES), default="static-pod", show_default=True, help="Its program's."
 )
 @timeout_option("30m")
-@dry_run_option
+@mutating()
 @output_option
 @click.pass_context
 def set_kind(

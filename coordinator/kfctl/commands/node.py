@@ -8,11 +8,12 @@ from kubefort.model.operation import DrainSettings, MarkArguments, NodeArguments
 
 from kfctl.cli.options import (
     DURATION,
+    SKIP_PROMPT,
     Output,
     config_of,
     confirm,
-    dry_run_option,
     example,
+    mutating,
     output_option,
     run,
     timeout_option,
@@ -28,7 +29,7 @@ def command() -> None:
 @command.command(epilog=example("kfctl node cordon w1"))
 @click.argument("host")
 @timeout_option("2m")
-@dry_run_option
+@mutating()
 @output_option
 @click.pass_context
 def cordon(context: click.Context, host: str, timeout: float, dry_run: bool, output: Output) -> None:
@@ -39,7 +40,7 @@ def cordon(context: click.Context, host: str, timeout: float, dry_run: bool, out
 @command.command(epilog=example("kfctl node uncordon w1"))
 @click.argument("host")
 @timeout_option("2m")
-@dry_run_option
+@mutating()
 @output_option
 @click.pass_context
 def uncordon(context: click.Context, host: str, timeout: float, dry_run: bool, output: Output) -> None:
@@ -47,11 +48,11 @@ def uncordon(context: click.Context, host: str, timeout: float, dry_run: bool, o
     _do(context, "uncordon", NodeArguments(host), timeout, dry_run, output)
 
 
-@command.command(epilog=example("kfctl node drain w1 --drain-timeout 5m --late ignore"))
+@command.command(epilog=example("kfctl node drain w1 --drain-timeout 5m --on-drain-timeout ignore"))
 @click.argument("host")
 @drain_options
 @timeout_option("2h")
-@dry_run_option
+@mutating()
 @output_option
 @click.pass_context
 def drain(
@@ -77,7 +78,7 @@ def drain(
 @click.argument("host")
 @click.argument("labels", nargs=-1, required=True, metavar="KEY=VALUE|KEY- ...")
 @timeout_option("2m")
-@dry_run_option
+@mutating()
 @output_option
 @click.pass_context
 def label(
@@ -96,7 +97,7 @@ def label(
 @click.argument("host")
 @click.argument("taints", nargs=-1, required=True, metavar="KEY[=VALUE]:EFFECT|KEY[:EFFECT]- ...")
 @timeout_option("2m")
-@dry_run_option
+@mutating()
 @output_option
 @click.pass_context
 def taint(
@@ -111,7 +112,6 @@ def taint(
 
 @command.command(epilog=example("kfctl node remove w1"))
 @click.argument("host")
-@click.option("-y", "--yes", is_flag=True, help="Do not ask.")
 @click.option(
     "--force",
     is_flag=True,
@@ -119,7 +119,7 @@ def taint(
 )
 @drain_options
 @timeout_option("2h")
-@dry_run_option
+@mutating(yes=SKIP_PROMPT)
 @output_option
 @click.pass_context
 def remove(
@@ -148,9 +148,8 @@ def remove(
 @command.command(epilog=example("kfctl node replace cp2 --with cp4"))
 @click.argument("dead")
 @click.option("--with", "successor", required=True, metavar="NEW", help="The host name of the one that will join.")
-@click.option("-y", "--yes", is_flag=True, help="Do not ask.")
 @timeout_option("20m")
-@dry_run_option
+@mutating(yes=SKIP_PROMPT)
 @output_option
 @click.pass_context
 def replace(
@@ -173,8 +172,7 @@ def replace(
 
 @command.command(epilog=example("kfctl node revoke w1"))
 @click.argument("host")
-@click.option("-y", "--yes", is_flag=True, help="Do not ask.")
-@dry_run_option
+@mutating(yes=SKIP_PROMPT)
 @output_option
 @click.pass_context
 def revoke(context: click.Context, host: str, yes: bool, dry_run: bool, output: Output) -> None:
@@ -202,7 +200,7 @@ def revoke(context: click.Context, host: str, yes: bool, dry_run: bool, output: 
 
 @command.command(epilog=example("kfctl node readmit w1"))
 @click.argument("host")
-@dry_run_option
+@mutating()
 @output_option
 @click.pass_context
 def readmit(context: click.Context, host: str, dry_run: bool, output: Output) -> None:
@@ -215,10 +213,10 @@ def readmit(context: click.Context, host: str, dry_run: bool, output: Output) ->
     run(readmit(config_of(context), host, dry_run, output))
 
 
-@command.command(epilog=example("kfctl node pause cp1 --for 2h"))
+@command.command(epilog=example("kfctl node pause cp1 --duration 2h"))
 @click.argument("host")
-@click.option("--for", "seconds", type=DURATION, default="1h", show_default=True, help="It ends by itself.")
-@dry_run_option
+@click.option("--duration", "seconds", type=DURATION, default="1h", show_default=True, help="It ends by itself.")
+@mutating()
 @output_option
 @click.pass_context
 def pause(context: click.Context, host: str, seconds: float, dry_run: bool, output: Output) -> None:
@@ -231,7 +229,7 @@ def pause(context: click.Context, host: str, seconds: float, dry_run: bool, outp
 
 @command.command(epilog=example("kfctl node unpause cp1"))
 @click.argument("host")
-@dry_run_option
+@mutating()
 @output_option
 @click.pass_context
 def unpause(context: click.Context, host: str, dry_run: bool, output: Output) -> None:

@@ -7,9 +7,9 @@ import click
 from kfctl.cli.options import (
     Output,
     config_of,
-    dry_run_option,
     example,
     ignore_option,
+    mutating,
     output_option,
     run,
     timeout_option,
@@ -60,7 +60,7 @@ def watch(context: click.Context, id: str | None, timeout: float, output: Output
 
 @command.command(epilog=example("kfctl operation abort join-4"))
 @click.argument("id")
-@dry_run_option
+@mutating()
 @output_option
 @click.pass_context
 def abort(context: click.Context, id: str, dry_run: bool, output: Output) -> None:
@@ -77,7 +77,7 @@ def abort(context: click.Context, id: str, dry_run: bool, output: Output) -> Non
 
 @command.command(epilog=example("kfctl operation pause upgrade-7"))
 @click.argument("id")
-@dry_run_option
+@mutating()
 @output_option
 @click.pass_context
 def pause(context: click.Context, id: str, dry_run: bool, output: Output) -> None:
@@ -98,7 +98,7 @@ def pause(context: click.Context, id: str, dry_run: bool, output: Output) -> Non
 @click.argument("id")
 @ignore_option
 @timeout_option("60m")
-@dry_run_option
+@mutating()
 @output_option
 @click.pass_context
 def resume(

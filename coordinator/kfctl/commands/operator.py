@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import click
 
-from kfctl.cli.options import Output, config_of, confirm, dry_run_option, example, output_option
+from kfctl.cli.options import SKIP_PROMPT, Output, config_of, confirm, example, mutating, output_option
 
 
 @click.group()
@@ -30,8 +30,7 @@ def list_operators(context: click.Context, output: Output) -> None:
 
 @command.command(epilog=example("kfctl operator revoke admin@laptop"))
 @click.argument("name")
-@click.option("-y", "--yes", is_flag=True, help="Do not ask.")
-@dry_run_option
+@mutating(yes=SKIP_PROMPT)
 @output_option
 @click.pass_context
 def revoke(context: click.Context, name: str, yes: bool, dry_run: bool, output: Output) -> None:

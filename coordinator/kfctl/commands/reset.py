@@ -4,7 +4,17 @@ from __future__ import annotations
 
 import click
 
-from kfctl.cli.options import Output, config_of, confirm, dry_run_option, example, output_option, run, timeout_option
+from kfctl.cli.options import (
+    SKIP_PROMPT,
+    Output,
+    config_of,
+    confirm,
+    example,
+    mutating,
+    output_option,
+    run,
+    timeout_option,
+)
 
 LOST = "Its containers and pod data are deleted; its etcd data is renamed to /var/lib/etcd/member.reset-*"
 
@@ -12,12 +22,11 @@ LOST = "Its containers and pod data are deleted; its etcd data is renamed to /va
 @click.command(epilog=example("kfctl reset w1 --yes"))
 @click.argument("host", required=False)
 @click.option("--local", is_flag=True, help="Clean this host without asking a coordinator, for one that is gone.")
-@click.option("-y", "--yes", is_flag=True, help="Do not ask.")
 @click.option(
     "--force", is_flag=True, help="Also where the host does not answer, or where etcd could then lose no other member."
 )
 @timeout_option("20m")
-@dry_run_option
+@mutating(yes=SKIP_PROMPT)
 @output_option
 @click.pass_context
 def command(

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import click
 
-from kfctl.cli.options import Output, config_of, dry_run_option, example, output_option, run, timeout_option
+from kfctl.cli.options import Output, config_of, example, mutating, output_option, run, timeout_option
 
 
 @click.command(epilog=example("kfctl restart kube-apiserver --host cp2"))
 @click.argument("component")
 @click.option("--host", "hosts", multiple=True, help="Only on this host; may be repeated. Without: on all that run it.")
 @timeout_option("30m")
-@dry_run_option
+@mutating()
 @output_option
 @click.pass_context
 def command(

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import click
 
-from kfctl.cli.options import DURATION, Output, config_of, dry_run_option, example, output_option, run, timeout_option
+from kfctl.cli.options import DURATION, Output, config_of, example, mutating, output_option, run, timeout_option
 
 
 @click.command(epilog=example("kfctl self-upgrade 0.2.0 --packages /root/0.2.0 --packages /root/0.1.0"))
@@ -20,10 +20,12 @@ from kfctl.cli.options import DURATION, Output, config_of, dry_run_option, examp
     help="A release's packages and SHA256SUMS, on the coordinator's host. The first time also those installed now.",
 )
 @click.option("--host", "hosts", multiple=True, help="Only on this host; may be repeated.")
-@click.option("--patience", type=DURATION, default="2m", show_default=True, help="Until a host goes back by itself.")
+@click.option(
+    "--rollback-timeout", type=DURATION, default="2m", show_default=True, help="Until a host goes back by itself."
+)
 @click.option("--max-unavailable", default="1", show_default=True, metavar="N|P%", help="Workers at once.")
 @timeout_option("4h")
-@dry_run_option
+@mutating()
 @output_option
 @click.pass_context
 def command(
@@ -31,7 +33,7 @@ def command(
     version: str,
     folders: tuple[Path, ...],
     hosts: tuple[str, ...],
-    patience: float,
+    rollback_timeout: float,
     max_unavailable: str,
     timeout: float,
     dry_run: bool,
@@ -51,5 +53,7 @@ def command(
     config = config_of(context)
     chosen = dict.fromkeys(hosts) or [host.name for host in members(ask(config, lambda client: client.overview()))]
     places = tuple(str(folder.absolute()) for folder in folders)
-    arguments = SelfUpgradeArguments(version.removeprefix("v"), tuple(chosen), places, int(patience), max_unavailable)
+    arguments = SelfUpgradeArguments(
+        version.removeprefix("v"), tuple(chosen), places, int(rollback_timeout), max_unavailable
+    )
     run(perform(config, "self-upgrade", arguments, timeout, dry_run, output))

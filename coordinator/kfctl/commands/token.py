@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import click
 
-from kfctl.cli.options import DURATION, Output, config_of, dry_run_option, example, output_option
+from kfctl.cli.options import DURATION, Output, config_of, example, mutating, output_option
 
 ROLES = ["control-plane", "worker"]
 
@@ -18,7 +18,7 @@ def command() -> None:
 @click.option("--role", type=click.Choice(ROLES), default="worker", show_default=True, help="What hosts become.")
 @click.option("--ttl", type=DURATION, default="24h", show_default=True, help="How long it is good.")
 @click.option("--uses", type=click.IntRange(1, 10000), default=1, show_default=True, help="For how many hosts.")
-@dry_run_option
+@mutating()
 @output_option
 @click.pass_context
 def create(context: click.Context, role: str, ttl: float, uses: int, dry_run: bool, output: Output) -> None:
@@ -55,7 +55,7 @@ def list_tokens(context: click.Context, output: Output) -> None:
 
 @command.command(epilog=example("kfctl token delete abcdef"))
 @click.argument("id")
-@dry_run_option
+@mutating()
 @output_option
 @click.pass_context
 def delete(context: click.Context, id: str, dry_run: bool, output: Output) -> None:

@@ -15,9 +15,9 @@ from kfctl.cli.options import (
     Names,
     Output,
     config_of,
-    dry_run_option,
     example,
     ignore_option,
+    mutating,
     output_option,
     run,
     timeout_option,
@@ -37,14 +37,22 @@ def drain_options(function: F) -> F:
     options = (
         click.option("--drain-timeout", type=DURATION, default="10m", show_default=True, help="How long pods have."),
         click.option(
-            "--late",
+            "--on-drain-timeout",
+            "late",
             type=late,
             default="stop",
             show_default=True,
             help="After that: stop the operation, delete pods whatever their budget, or go on with them on the host.",
         ),
-        click.option("--local-data", is_flag=True, help="Pods with an emptyDir may go, and lose what is in it."),
-        click.option("--unmanaged-pods", is_flag=True, help="Pods that nobody will start again may go."),
+        click.option(
+            "--delete-emptydir-data",
+            "local_data",
+            is_flag=True,
+            help="Pods with an emptyDir may go, and lose what is in it.",
+        ),
+        click.option(
+            "--delete-unmanaged-pods", "unmanaged_pods", is_flag=True, help="Pods that nobody will start again may go."
+        ),
     )
     for option in reversed(options):
         function = option(function)
@@ -55,7 +63,14 @@ def gate_options(function: F) -> F:
     """What the cluster must be like before the next host's turn."""
     ignored = "Do not wait for these between hosts: nodes (Ready), etcd, pods (ready again), errors (of the API)."
     options = (
-        click.option("--settle", type=DURATION, default="2s", show_default=True, help="How long all must stay well."),
+        click.option(
+            "--min-healthy-time",
+            "settle",
+            type=DURATION,
+            default="2s",
+            show_default=True,
+            help="How long all must stay well.",
+        ),
         click.option(
             "--gate-timeout",
             type=DURATION,
@@ -97,7 +112,8 @@ def turn_options(function: Callable[..., Any]) -> Callable[..., Any]:
 
     @click.option("--max-unavailable", default="1", show_default=True, metavar="N|P%", help="Workers at once.")
     @click.option(
-        "--unreachable",
+        "--on-unreachable",
+        "unreachable",
         type=click.Choice(["wait", "skip"]),
         default="wait",
         show_default=True,
@@ -151,9 +167,9 @@ def bundle_option(function: F) -> F:
 
 
 def through_option(function: F) -> F:
-    """--through"""
+    """--multi-minor"""
     text = "Also where VERSION is several minors away: one after the other."
-    return click.option("--through", is_flag=True, help=text)(function)
+    return click.option("--multi-minor", "through", is_flag=True, help=text)(function)
 
 
 @click.group()
@@ -189,7 +205,7 @@ def plan(context: click.Context, version: str | None, through: bool, wish: Wish,
 @turn_options
 @bundle_option
 @timeout_option("4h")
-@dry_run_option
+@mutating()
 @output_option
 @click.pass_context
 def apply(
@@ -219,7 +235,7 @@ def apply(
 @turn_options
 @bundle_option
 @timeout_option("4h")
-@dry_run_option
+@mutating()
 @output_option
 @click.pass_context
 def component(
@@ -248,7 +264,7 @@ def component(
 @command.command(epilog=example("kfctl upgrade rollback --dry-run"))
 @turn_options
 @timeout_option("4h")
-@dry_run_option
+@mutating()
 @output_option
 @click.pass_context
 def rollback(context: click.Context, wish: Wish, timeout: float, dry_run: bool, output: Output) -> None:
@@ -262,7 +278,7 @@ def rollback(context: click.Context, wish: Wish, timeout: float, dry_run: bool, 
 
 
 @command.command(epilog=example("kfctl upgrade pause"))
-@dry_run_option
+@mutating()
 @output_option
 @click.pass_context
 def pause(context: click.Context, dry_run: bool, output: Output) -> None:
@@ -271,7 +287,7 @@ def pause(context: click.Context, dry_run: bool, output: Output) -> None:
 
 
 @command.command(epilog=example("kfctl upgrade abort"))
-@dry_run_option
+@mutating()
 @output_option
 @click.pass_context
 def abort(context: click.Context, dry_run: bool, output: Output) -> None:
@@ -281,7 +297,7 @@ def abort(context: click.Context, dry_run: bool, output: Output) -> None:
 
 @command.command(epilog=example("kfctl upgrade resume"))
 @timeout_option("4h")
-@dry_run_option
+@mutating()
 @output_option
 @click.pass_context
 def resume(context: click.Context, timeout: float, dry_run: bool, output: Output) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import click
 
-from kfctl.cli.options import Output, config_of, dry_run_option, example, output_option, run, timeout_option
+from kfctl.cli.options import Output, config_of, example, mutating, output_option, run, timeout_option
 
 
 @click.group()
@@ -34,7 +34,7 @@ def status(context: click.Context, output: Output) -> None:
 @command.command(epilog=example("kfctl vip move cp2"))
 @click.argument("host", required=False, default="")
 @timeout_option("3m")
-@dry_run_option
+@mutating()
 @output_option
 @click.pass_context
 def move(context: click.Context, host: str, timeout: float, dry_run: bool, output: Output) -> None:
@@ -48,7 +48,7 @@ def move(context: click.Context, host: str, timeout: float, dry_run: bool, outpu
 
 @command.command("rotate-key", epilog=example("kfctl vip rotate-key"))
 @timeout_option("15m")
-@dry_run_option
+@mutating()
 @output_option
 @click.pass_context
 def rotate_key(context: click.Context, timeout: float, dry_run: bool, output: Output) -> None:

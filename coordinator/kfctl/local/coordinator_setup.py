@@ -62,7 +62,7 @@ async def _admit(address: str) -> Operator:
         request, answer = Path(folder) / "operator.csr", Path(folder) / "operator.pem"
         key = identity.new_key()
         files.write(request, identity.certificate_request(key, _name()), 0o600)
-        await _setup(address, "--operator-request", str(request), "--operator-out", str(answer))
+        await _setup(address, "--operator-csr", str(request), "--operator-cert-out", str(answer))
         return _operator(host_port(address, paths.FLEET_PORT), key, answer)
 
 

@@ -103,7 +103,7 @@ def _problems(overview: Overview) -> Iterator[Finding]:
 def _requests(overview: Overview) -> Iterator[Finding]:
     if overview.requests:
         what = f"{len(overview.requests)} certificate(s) wait to be signed by the external CA"
-        yield Finding(what, "nothing renews them by itself", "kfctl certs requests --out FOLDER", severity="warning")
+        yield Finding(what, "nothing renews them by itself", "kfctl certs csr --output-dir FOLDER", severity="warning")
 
 
 def _quorum(overview: Overview) -> Iterator[Finding]:
@@ -268,7 +268,7 @@ def _host(host: HostOverview, overview: Overview) -> Iterator[Finding]:
         yield Finding(what, why, f"kfctl node unpause {name}", name, "warning")
     elif host.strayed:
         why = f"it keeps what it has ({', '.join(host.strayed)}): the coordinator was restored from a backup"
-        yield Finding("it was changed after this record was made", why, f"kfctl coordinator overrule {name}", name)
+        yield Finding("it was changed after this record was made", why, f"kfctl coordinator force-sync {name}", name)
     elif not status.converged or status.observed_generation != host.generation:
         if status.observed_generation != host.generation:
             why = f"generation {host.generation} is wanted, {status.observed_generation} is there"

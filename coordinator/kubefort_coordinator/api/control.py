@@ -151,7 +151,7 @@ class Control(ControlServiceServicer):
         role = cast(Role, request.role)
         token = self._coordinator.tokens.create(role, request.lifetime_s, request.uses)
         settings, pin = self._coordinator.records.settings(), self._coordinator.pki.pin
-        command = f"kfctl join {settings.address} --token {token} --ca-pin {pin}"
+        command = f"kfctl join {settings.address} --token {token} --ca-cert-hash {pin}"
         return wire.CreateTokenResponse(token=token, join_command=command)
 
     async def ListTokens(self, request: wire.ListTokensRequest, context: Any) -> wire.ListTokensResponse:

@@ -75,7 +75,7 @@ async def empty(coordinator: Coordinator, name: str, settings: DrainSettings) ->
         coordinator.lasted(f"drain of {name}", so=False)
         raise KubefortError(
             f"{name} is not empty after {settings.deadline_s:.0f} s, still waiting for {_first(waits)}",
-            "help these pods (another replica, another budget), or say --late=delete or --late=ignore; then go on",
+            "add replicas or relax the PodDisruptionBudget, or pass --on-drain-timeout=delete or =ignore; then resume",
         )
     return _first(waits)
 

@@ -21,7 +21,7 @@ Object = dict[str, Any]
 MOST_BEHIND = 200
 """Raft entries that a member may be behind its leader and still count as in sync."""
 SETTLED_S = 0.5
-"""Seconds that a host must stay healthy: two polls in a row. The health gate enforces the longer --settle."""
+"""Seconds that a host must stay healthy: two polls in a row. The health gate enforces the longer --min-healthy-time."""
 GONE_S = 15.0
 """Seconds of silence after which a host is no longer waited for. An agent reconnects within 10 seconds."""
 

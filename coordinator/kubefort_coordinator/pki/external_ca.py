@@ -20,7 +20,7 @@ from kubefort.pki.ca import Authority, asks_for, load_request
 
 from kubefort_coordinator.state.records import Records, RequestRecord
 
-HINT = "`kfctl certs requests --out FOLDER`, have them signed, then `kfctl certs import FILE...`"
+HINT = "`kfctl certs csr --output-dir FOLDER`, have them signed, then `kfctl certs import FILE...`"
 
 
 def read(given: GivenAuthority) -> Authority:
@@ -61,7 +61,7 @@ def ask(records: Records, host: str, wanted: Certificate, request: str) -> str:
         known = RequestRecord(host, SigningRequest(name, wanted.authority, request))
         records.put_request(known)
     if not known.certificate:
-        raise Unavailable(f"a signature of the external CA is needed for {name} (`kfctl certs requests`)", HINT)
+        raise Unavailable(f"a signature of the external CA is needed for {name} (`kfctl certs csr`)", HINT)
     return known.certificate
 
 

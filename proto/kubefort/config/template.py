@@ -44,7 +44,7 @@ podNetworkManifests: []
 keyAlgorithm: ECDSA-P256
 
 # Certificate authorities of your own (kubernetes, etcd, front-proxy): files on the coordinator's host. One without
-# keyFile is an external CA: you sign what `kfctl certs requests` gives you.
+# keyFile is an external CA: you sign what `kfctl certs csr` gives you.
 authorities: {}
 # authorities:
 #   kubernetes: {certFile: /root/ca.crt}

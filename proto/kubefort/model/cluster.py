@@ -87,7 +87,7 @@ class EtcdSnapshots(Document, frozen=True):
 class GivenAuthority(Document, frozen=True):
     """A certificate authority that is there already: PEM files on the coordinator's host, read once.
 
-    Without its key it is an external CA: requests are signed outside (`kfctl certs requests`).
+    Without its key it is an external CA: requests are signed outside (`kfctl certs csr`).
     """
 
     cert_file: str

@@ -175,7 +175,7 @@ def test_a_wrong_token_and_an_expired_one(two: Host, operator: Operator) -> None
 
 
 def test_a_wrong_pin(two: Host, operator: Operator) -> None:
-    wrong = changed(operator.token(), "--ca-pin", "sha256:" + "0" * 64)
+    wrong = changed(operator.token(), "--ca-cert-hash", "sha256:" + "0" * 64)
     fails(two, *wrong, says=("not the coordinator you expect", "copy the join command again"))
     assert not two.exists("/var/lib/kubefort/identity/tls.crt")
 
@@ -295,4 +295,4 @@ def test_the_cluster_is_whole_after_all_that(operator: Operator) -> None:
 
 def test_a_member_of_another_cluster_is_not_taken(two: Host, operator: Operator) -> None:
     with pytest.raises(LabError, match="member of another cluster"):
-        two.run(*changed(operator.token(), "--ca-pin", "sha256:" + "1" * 64))
+        two.run(*changed(operator.token(), "--ca-cert-hash", "sha256:" + "1" * 64))

@@ -40,7 +40,7 @@ def clerk(host: Host, authorities: dict[str, Outside], stop: threading.Event) ->
     """Carries requests out and certificates in."""
     while not stop.wait(4):
         with contextlib.suppress(LabError):  # there is no coordinator yet
-            asked = json.loads(host.run("kfctl", "certs", "requests", "--output=json"))
+            asked = json.loads(host.run("kfctl", "certs", "csr", "--output=json"))
             for each in asked:
                 host.write(f"/root/{each['name']}.crt", authorities[each["authority"]].sign(each["request"]))
             if asked:

@@ -31,7 +31,7 @@ def test_a_node_leaves_unnoticed_and_comes_back_with_its_marks(operator: Operato
     operator.first.run("kfctl", "node", "taint", leaving.name, "slow:PreferNoSchedule")
     with Load(operator) as load, Available(load, web.NAME) as available:
         with operator.steps.step(f"kfctl node remove {leaving.name} under load"):
-            operator.first.run("kfctl", "node", "remove", leaving.name, "--yes", "--local-data", timeout=600)
+            operator.first.run("kfctl", "node", "remove", leaving.name, "--yes", "--delete-emptydir-data", timeout=600)
         load.settle()
         print(load.summary(), load.reasons(), sep="\n")
         assert (load.failed, load.missed()) == ([], 0)
@@ -46,7 +46,9 @@ def test_a_node_leaves_unnoticed_and_comes_back_with_its_marks(operator: Operato
 
 
 def test_a_member_that_cannot_be_spared_stays(operator: Operator) -> None:
-    code, said = operator.first.run_coded("kfctl", "node", "remove", "cp3", "--yes", "--local-data", check=False)
+    code, said = operator.first.run_coded(
+        "kfctl", "node", "remove", "cp3", "--yes", "--delete-emptydir-data", check=False
+    )
     assert code != 0
     assert "none could be lost any more" in said
     assert not operator.get("node", "cp3")["spec"].get("unschedulable")

@@ -87,7 +87,7 @@ def test_a_restart_on_all_hosts_is_noticed_by_nobody(operator: Operator, compone
 def test_a_paused_host_is_left_alone_until_the_pause_ends(operator: Operator) -> None:
     host = operator.control_planes[1]
     manifest = "/etc/kubernetes/manifests/kube-controller-manager.yaml"
-    operator.first.run("kfctl", "node", "pause", host.name, "--for=1h")
+    operator.first.run("kfctl", "node", "pause", host.name, "--duration=1h")
     host.run("rm", manifest)
     host.run("systemctl", "restart", "kubefort-agent")
     operator.retry("the difference is told", lambda: manifest in _plan(operator), 60)
@@ -97,7 +97,7 @@ def test_a_paused_host_is_left_alone_until_the_pause_ends(operator: Operator) ->
     code, said = operator.first.run_coded("kfctl", "restart", "etcd", check=False)
     assert (code, f"kfctl node unpause {host.name}" in said) == (1, True)
     assert "paused" in operator.first.run_coded("kfctl", "status", check=False)[1]
-    operator.first.run("kfctl", "node", "pause", host.name, "--for=5s")
+    operator.first.run("kfctl", "node", "pause", host.name, "--duration=5s")
     operator.retry("the manifest is put back", lambda: host.exists(manifest), 60)
     checks.whole(operator)
     checks.nothing_to_change(operator)

@@ -51,7 +51,7 @@ def test_nobody_notices_a_patch_release(operator: Operator) -> None:
 def test_nobody_notices_two_minors_with_a_pause_in_the_first(operator: Operator) -> None:
     for version in (BETWEEN, NEW):
         operator.add_bundle(bundle.ensure(version))
-    through = ("upgrade", "apply", NEW, "--through")
+    through = ("upgrade", "apply", NEW, "--multi-minor")
     assert f"the same follows for {NEW}" in operator.kfctl(*through, "--dry-run")
     with web.unnoticed(operator, f"{BETWEEN} and {NEW}"):
         with Typed(operator.first, "kfctl", *through) as typed:

@@ -35,7 +35,7 @@ def installed(host: Host) -> set[str]:
 def test_a_coordinator_that_does_not_start_is_taken_back(operator: Operator, tmp_path: Path) -> None:
     release(tmp_path, BAD, broken="kubefort-coordinator")
     operator.first.put(tmp_path, "/root/bad")
-    command = ("kfctl", "self-upgrade", BAD, "--packages=/root/bad", "--patience=10s")
+    command = ("kfctl", "self-upgrade", BAD, "--packages=/root/bad", "--rollback-timeout=10s")
     assert f"no packages of Kubefort {__version__}" in operator.first.run(*command, check=False)
     code, said = operator.first.run_coded(*command, "--packages=/root/former", check=False, timeout=400)
     assert (code, "cp1 went back to its former packages: agent and" in said) == (1, True), said

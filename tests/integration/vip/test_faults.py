@@ -334,6 +334,6 @@ def test_a_stranger_with_our_vrid_and_another_address_changes_nothing(lab: Lab) 
 
 def test_metrics_are_printed_for_the_running_process(lab: Lab) -> None:
     one, _ = lab.pair()
-    said = one.inside(sys.executable, "-m", "kubefort_agent.vip.main", "metrics", "--run-folder", str(one.run_folder))
+    said = one.inside(sys.executable, "-m", "kubefort_agent.vip.main", "metrics", "--run-dir", str(one.run_folder))
     assert "kubefort_vip_holder 1\n" in said
     assert 'kubefort_vip_state{state="active"} 1\n' in said

@@ -18,7 +18,7 @@ PACKAGES = ("kubefort-common", "kubefort-agent", "kubefort-coordinator", "kfctl"
 ADMIN = "/etc/kubernetes/admin.conf"
 BUNDLE = "/root/bundle"
 CLUSTER_FILE = "/root/cluster.yaml"
-JOIN = re.compile(r"kfctl join \S+ --token \S+ --ca-pin \S+")
+JOIN = re.compile(r"kfctl join \S+ --token \S+ --ca-cert-hash \S+")
 
 
 def packages(kind: str = "deb") -> list[Path]:

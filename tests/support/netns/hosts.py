@@ -79,7 +79,7 @@ class Host:
     def start(self) -> Host:
         """kubefort-vip with the file that was written."""
         (self.run_folder / "vip.sock").unlink(missing_ok=True)
-        folders = ("--run-folder", str(self.run_folder), "--state-folder", str(self.folder / f"state{self.number}"))
+        folders = ("--run-dir", str(self.run_folder), "--state-dir", str(self.folder / f"state{self.number}"))
         self.spawn(*self.program, "run", "--config", str(self.config), *folders)
         wait_for(lambda: (self.run_folder / "vip.sock").exists(), f"status socket of {self.namespace}: {self.said()}")
         return self

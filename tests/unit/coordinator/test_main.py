@@ -36,6 +36,6 @@ def test_an_operator_keeps_access_when_another_key_of_his_is_admitted(tmp_path: 
 
 def test_run_before_setup_says_what_to_type(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     ports = ["--enrolment-port", "0", "--fleet-port", "0"]
-    monkeypatch.setattr("sys.argv", ["kubefort-coordinator", "--folder", str(tmp_path), "run", *ports])
+    monkeypatch.setattr("sys.argv", ["kubefort-coordinator", "--state-dir", str(tmp_path), "run", *ports])
     with pytest.raises(SystemExit, match="not set up\nrun `kfctl init`"):
         main()

@@ -68,9 +68,11 @@ def refusal(pod: Object, settings: DrainSettings) -> str:
     if "deletionTimestamp" in pod["metadata"]:
         return ""
     if not _owner(pod) and not settings.unmanaged:
-        return f"pod {full_name(pod)} belongs to nobody who would start it again (allow it with --unmanaged-pods)"
+        return (
+            f"pod {full_name(pod)} belongs to nobody who would start it again (allow it with --delete-unmanaged-pods)"
+        )
     if _has(pod, "emptyDir") and not settings.local_data:
-        return f"pod {full_name(pod)} has data on the node (emptyDir) that would be lost (allow it with --local-data)"
+        return f"pod {full_name(pod)} would lose the data in its emptyDir volume (allow it with --delete-emptydir-data)"
     return ""
 
 

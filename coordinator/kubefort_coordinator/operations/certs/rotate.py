@@ -89,9 +89,7 @@ def check(arguments: RotateArguments, coordinator: Coordinator) -> None:
         raise InvalidInput("no key is named, or one twice", f"there are {', '.join(SECRETS)}")
     theirs = {*record.cluster.external_authorities, *(("etcd",) if record.cluster.external_etcd else ())}
     if named := sorted(theirs.intersection(arguments.keys)):
-        raise Refused(
-            f"{', '.join(named)}: an external authority is not replaced from here", "name others: --authority"
-        )
+        raise Refused(f"{', '.join(named)}: an external authority is not replaced from here", "name others: --ca")
     if "encryption" in arguments.keys and not record.cluster.encryption_at_rest:
         raise Refused("Secrets are not encrypted at rest in this cluster", "`encryptionAtRest` in cluster.yaml says so")
     if "service-account" in arguments.keys and parse(record.cluster.kubernetes_version).minor < PROJECTED_TOKENS:

@@ -17,7 +17,7 @@ from kubefort_coordinator.engine.phase import DONE, Outcome, Phase, Wait
 class Overrule(Phase):
     """What the record says of the host is what counts."""
 
-    name: ClassVar[str] = "overrule"
+    name: ClassVar[str] = "force-sync"
 
     @property
     def title(self) -> str:
@@ -37,7 +37,7 @@ def check(arguments: OverruleArguments, coordinator: Coordinator) -> None:
 
 
 KIND = Kind(
-    name="overrule",
+    name="force-sync",
     arguments=OverruleArguments,
     title=lambda arguments: f"Overrule {arguments.host}",
     hosts=lambda arguments: (arguments.host,),

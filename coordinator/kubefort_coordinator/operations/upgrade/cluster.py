@@ -142,7 +142,7 @@ def _absent(arguments: UpgradeArguments, coordinator: Coordinator) -> Iterator[s
             later = f"`kfctl upgrade apply {arguments.version}` takes it along when it is back"
             yield f"{host.name} stays at {version_of(record, host)}; {later}"
         elif not coordinator.observer.sight(host.name).connections:
-            without = "; --unreachable=skip goes without it" if host.role != CONTROL_PLANE else ""
+            without = "; --on-unreachable=skip goes without it" if host.role != CONTROL_PLANE else ""
             yield f"{host.name} does not answer, and is waited for before anything is changed{without}"
 
 

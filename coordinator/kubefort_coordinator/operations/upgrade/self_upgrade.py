@@ -50,7 +50,7 @@ def check(arguments: SelfUpgradeArguments, coordinator: Coordinator) -> None:
     coordinator.need_agents(*arguments.hosts)
     upgrades.at_once(arguments.max_unavailable, len(arguments.hosts))
     if not 10 <= arguments.patience_s <= 900:
-        raise InvalidInput(f"--patience is {arguments.patience_s} s", "give a new agent between 10s and 15m")
+        raise InvalidInput(f"--rollback-timeout is {arguments.patience_s} s", "give a new agent between 10s and 15m")
     if not _own(arguments, coordinator) and arguments.version != kubefort.__version__:
         raise Refused(
             f"the coordinator has {kubefort.__version__} and goes first, but its host has no turn",

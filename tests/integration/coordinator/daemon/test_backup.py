@@ -47,8 +47,8 @@ async def test_hosts_follow_the_restored_one_and_keep_what_is_newer(running: Run
 
     await world.until(lambda: world.coordinator.strayed("w-1") == ["ignored_checks"])
     assert world.hosts[3].specs[-1].ignored_checks == ("Mem",)
-    assert any("kfctl coordinator overrule w-1" in event.message for event in await events(running))
-    assert (await running.end((await running.start("overrule", OverruleArguments("w-1"))).id)).error == ""
+    assert any("kfctl coordinator force-sync w-1" in event.message for event in await events(running))
+    assert (await running.end((await running.start("force-sync", OverruleArguments("w-1"))).id)).error == ""
     assert len(world.hosts[3].specs[-1].ignored_checks) == 0
 
 
@@ -96,6 +96,6 @@ async def test_restored_coordinator_withholds_its_spec_if_it_cannot_decode_a_new
         call = stub.Connect()
         await call.write(hello_with_undecodable_spec(term=0, generation=500))
         await world.until(lambda: world.coordinator.strayed("w-1") == ["spec"])
-        await running.start("overrule", OverruleArguments("w-1"))
+        await running.start("force-sync", OverruleArguments("w-1"))
         first = document.decode((await call.read()).spec, NodeSpec, "spec")
     assert first.generation == 501

@@ -156,7 +156,9 @@ def test_a_host_that_was_changed_since_is_not_led_back_unasked(next_: Coordinato
     theirs = held(next_, generation=generation, cluster=newer, term=0)
     next_.meet("cp1", 0, generation, theirs)
     assert not next_.leads("cp1")
-    assert "(cluster), and keeps what it has; `kfctl coordinator overrule cp1`" in next_.records.events()[-1][1].message
+    assert (
+        "(cluster), and keeps what it has; `kfctl coordinator force-sync cp1`" in next_.records.events()[-1][1].message
+    )
     next_.update_cluster(cluster=newer)
     assert next_.leads("cp1"), "the record says the same now"
 

@@ -204,8 +204,8 @@ def release(site: Site) -> Site:
 
 
 def create(site: Site, folder: Path) -> Any:
-    sources = [f"--{name}={site.base}" for name in ("registry", "downloads", "github")]
-    return CliRunner().invoke(cli, ["bundle", "create", "v1.36.2", "--output", str(folder), *sources])
+    sources = [f"--{name}={site.base}" for name in ("registry", "binaries-url", "github-url")]
+    return CliRunner().invoke(cli, ["bundle", "create", "v1.36.2", "--output-dir", str(folder), *sources])
 
 
 def test_a_bundle_is_made_verified_and_not_fetched_twice(release: Site, tmp_path: Path) -> None:

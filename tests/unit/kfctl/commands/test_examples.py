@@ -22,9 +22,10 @@ COMMANDS = {
     for command, context in walk(cli, PROGRAM)
     if not isinstance(command, click.Group)
 }
+PRINTS_A_DOCUMENT = {"config print-defaults", "config schema", "kubeconfig", "completion"}
 ONLY_LOOK = {
     "token list",
-    "certs requests",
+    "certs csr",
     "status",
     "nodes",
     "events",
@@ -68,9 +69,36 @@ def test_the_manual_page_has_them_too() -> None:
     assert "\n.nf\n  kfctl vip move cp2\n.fi" in manual(cli, "kfctl", "1")
 
 
-@pytest.mark.parametrize("path", sorted(COMMANDS.keys() - ONLY_LOOK))
-def test_what_changes_something_can_be_rehearsed(path: str) -> None:
-    assert "--dry-run" in {name for parameter in COMMANDS[path][0].params for name in parameter.opts}
+def flags(path: str) -> dict[str, click.Option]:
+    """Map each spelling of the command's options to the option."""
+    return {name: each for each in COMMANDS[path][0].params if isinstance(each, click.Option) for name in each.opts}
+
+
+@pytest.mark.parametrize("path", sorted(COMMANDS))
+def test_exactly_the_mutating_commands_accept_yes_and_dry_run(path: str) -> None:
+    shared = {"-y", "--yes", "--dry-run"}
+    assert shared & flags(path).keys() == (set() if path in ONLY_LOOK else shared)
+
+
+@pytest.mark.parametrize("path", sorted(COMMANDS))
+def test_output_flag_always_selects_the_format(path: str) -> None:
+    found = flags(path)
+    if path in PRINTS_A_DOCUMENT:
+        assert not {"-o", "--output"} & found.keys()
+    else:
+        assert found["-o"] is found["--output"]
+        assert isinstance(found["-o"].type, click.Choice)
+        assert list(found["-o"].type.choices) == ["text", "json"]
+
+
+@pytest.mark.parametrize("path", sorted(COMMANDS))
+def test_every_option_has_a_help_sentence(path: str) -> None:
+    assert [name for name, option in flags(path).items() if not (option.help or "").endswith(".")] == []
+
+
+def test_yes_is_accepted_by_a_command_that_does_not_prompt(kfctl: Kfctl, fake: FakeCoordinator) -> None:
+    assert kfctl("token", "create", "--yes").exit_code == 0
+    assert len(fake.requests("CreateToken")) == 1
 
 
 @pytest.mark.parametrize(

@@ -46,7 +46,7 @@ SLOW = {"httpx", "rich", "cryptography", "yaml"}
     ("typed", "shown", "without"),
     [
         ("--help", "  init ", SLOW | {"grpc", "asyncio", "msgspec"}),
-        ("join --help", "--ca-pin", SLOW | {"grpc", "asyncio", "msgspec"}),
+        ("join --help", "--ca-cert-hash", SLOW | {"grpc", "asyncio", "msgspec"}),
         ("status", "No cluster yet", SLOW),
     ],
 )
@@ -235,7 +235,7 @@ def test_no_event_is_left_out_where_one_host_is_behind_another(kfctl: Kfctl, fak
 
 def test_kubeconfig_has_a_key_that_fits_the_certificate(kfctl: Kfctl, fake: FakeCoordinator, tmp_path: Path) -> None:
     target = tmp_path / "admin.conf"
-    assert kfctl("kubeconfig", "--output", str(target)).exit_code == 0
+    assert kfctl("kubeconfig", "--output-file", str(target)).exit_code == 0
     assert target.stat().st_mode & 0o777 == 0o600
     content = yaml.safe_load(target.read_text())
     assert content["clusters"][0]["cluster"]["server"] == "https://10.0.0.100:6443"
@@ -248,26 +248,26 @@ def test_kubeconfig_has_a_key_that_fits_the_certificate(kfctl: Kfctl, fake: Fake
 def test_kubeconfig_does_not_overwrite_something_else(kfctl: Kfctl, tmp_path: Path) -> None:
     target = tmp_path / "notes.txt"
     target.write_text("precious")
-    assert kfctl("kubeconfig", "--output", str(target)).exit_code == 1
+    assert kfctl("kubeconfig", "--output-file", str(target)).exit_code == 1
     assert target.read_text() == "precious"
 
 
 def test_kubeconfig_renews_its_own_file_and_keeps_one_that_leads_elsewhere_too(kfctl: Kfctl, tmp_path: Path) -> None:
     target = tmp_path / "config"
-    assert kfctl("kubeconfig", "--output", str(target)).exit_code == 0
+    assert kfctl("kubeconfig", "--output-file", str(target)).exit_code == 0
     before = target.read_text()
-    assert kfctl("kubeconfig", "--output", str(target)).exit_code == 0
+    assert kfctl("kubeconfig", "--output-file", str(target)).exit_code == 0
     assert target.read_text() != before
     both = yaml.safe_load(before)
     both["clusters"].append({"name": "work", "cluster": {"certificate-authority-data": "another"}})
     target.write_text(yaml.safe_dump(both))
-    result = kfctl("kubeconfig", "--output", str(target))
+    result = kfctl("kubeconfig", "--output-file", str(target))
     assert (result.exit_code, "choose another file" in result.stderr) == (1, True)
     assert yaml.safe_load(target.read_text()) == both
 
 
 def test_a_file_that_cannot_be_written_is_named(kfctl: Kfctl) -> None:
-    result = kfctl("kubeconfig", "--output", "/dev/null/admin.conf")
+    result = kfctl("kubeconfig", "--output-file", "/dev/null/admin.conf")
     assert (result.exit_code, result.stderr.startswith("error: /dev/null/")) == (1, True)
 
 

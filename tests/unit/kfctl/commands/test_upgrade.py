@@ -71,7 +71,17 @@ def test_only_newer_bundles_are_targets() -> None:
 
 
 def test_apply_adds_the_bundle_and_follows(kfctl: Kfctl, fake: FakeCoordinator, tmp_path: Path) -> None:
-    said = kfctl("upgrade", "apply", "v1.36.2", "--bundle", str(tmp_path), "--drain-timeout", "90s", "--late", "delete")
+    said = kfctl(
+        "upgrade",
+        "apply",
+        "v1.36.2",
+        "--bundle",
+        str(tmp_path),
+        "--drain-timeout",
+        "90s",
+        "--on-drain-timeout",
+        "delete",
+    )
     assert said.exit_code == 0, said.output
     assert fake.requests("AddBundle")[0].folder == str(tmp_path)
     assert asked(fake).drain == DrainSettings(90.0, "delete")
@@ -102,7 +112,7 @@ def test_what_is_no_version_is_refused(kfctl: Kfctl, wrong: tuple[str, ...]) -> 
 def test_turns_are_given_by_patterns(kfctl: Kfctl, fake: FakeCoordinator) -> None:
     workers = (host(name, "worker") for name in ("a-1", "a-2", "b-1", "b-2", "c-1", "away"))
     fake.overview = Overview("9.9.9", 1000.0, Cluster("v1.35.6"), (host("cp1"), *workers))
-    words = "--canary b-2 --soak 1h --group b-*,a-2 --window 22:00-04:00 --ignore-gates pods --unreachable skip"
+    words = "--canary b-2 --soak 1h --group b-*,a-2 --window 22:00-04:00 --ignore-gates pods --on-unreachable skip"
     assert kfctl("upgrade", "apply", "v1.36.2", *words.split()).exit_code == 0
     wanted = asked(fake)
     assert wanted.groups == (("b-2",), ("b-1", "a-2"))
@@ -127,14 +137,14 @@ def test_a_plan_says_how_long_such_steps_took_last(kfctl: Kfctl, fake: FakeCoord
 
 
 def test_several_minors_are_taken_one_after_the_other(kfctl: Kfctl, fake: FakeCoordinator) -> None:
-    assert "no bundle of v1.37.1" in kfctl("upgrade", "apply", "v1.37.1", "--through").output
+    assert "no bundle of v1.37.1" in kfctl("upgrade", "apply", "v1.37.1", "--multi-minor").output
     fake.versions.append("v1.37.1")
-    planned = kfctl("upgrade", "apply", "v1.37.1", "--through", "--dry-run").output
+    planned = kfctl("upgrade", "apply", "v1.37.1", "--multi-minor", "--dry-run").output
     assert "the same follows for v1.37.1" in planned
-    assert "To do it: kfctl upgrade apply v1.37.1 --through" in planned
+    assert "To do it: kfctl upgrade apply v1.37.1 --multi-minor" in planned
     assert asked(fake).version == "v1.36.2"
     fake.asked.clear()
-    assert kfctl("upgrade", "apply", "v1.37.1", "--through").exit_code == 0
+    assert kfctl("upgrade", "apply", "v1.37.1", "--multi-minor").exit_code == 0
     versions = [
         document.decode(request.arguments, UpgradeArguments, "arguments").version
         for request in fake.requests("StartOperation")
@@ -229,7 +239,11 @@ def test_nothing_was_upgraded_yet(kfctl: Kfctl) -> None:
     [
         (("cordon", "w1"), "cordon", DrainSettings()),
         (("uncordon", "w1"), "uncordon", DrainSettings()),
-        (("drain", "w1", "--local-data", "--late", "ignore"), "drain", DrainSettings(600.0, "ignore", True)),
+        (
+            ("drain", "w1", "--delete-emptydir-data", "--on-drain-timeout", "ignore"),
+            "drain",
+            DrainSettings(600.0, "ignore", True),
+        ),
     ],
 )
 def test_nodes(kfctl: Kfctl, fake: FakeCoordinator, words: tuple[str, ...], kind: str, settings: DrainSettings) -> None:

@@ -58,7 +58,7 @@ async def test_setup_keeps_the_operator_that_it_made(programs: Path, tmp_path: P
     assert config.stat().st_mode & 0o777 == 0o600
     assert "systemctl start kubefort-coordinator.service" in calls(tmp_path)
     assert await coordinator_setup.coordinator("10.0.0.1", config) == credentials.load(config) == who
-    assert sum("--operator-request" in call for call in calls(tmp_path)) == 1
+    assert sum("--operator-csr" in call for call in calls(tmp_path)) == 1
 
 
 async def test_an_operator_of_an_earlier_coordinator_is_replaced(

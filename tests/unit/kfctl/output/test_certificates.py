@@ -60,7 +60,7 @@ def test_doctor_speaks_of_certificates_that_need_somebody(certificate: Certifica
 
 def test_a_rotation_begins_with_what_was_typed(kfctl: Kfctl, fake: FakeCoordinator) -> None:
     fake.states = [operation("succeeded", warnings=("the API is away",))]
-    result = kfctl("certs", "rotate-ca", "--authority=etcd", "--until=accept")
+    result = kfctl("certs", "rotate-ca", "--ca=etcd", "--until=accept")
     assert (result.exit_code, "Mind: the API is away." in result.stderr) == (0, True), result.output
     (request,) = fake.requests("StartOperation")
     assert request.kind == "rotate"

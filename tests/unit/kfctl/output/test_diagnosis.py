@@ -208,6 +208,6 @@ def test_a_host_that_a_restored_record_does_not_know_any_more_is_named_with_the_
     (found,) = findings(overview(msgspec.structs.replace(host("cp1"), strayed=("etcd", "peers")), vip=False))
     assert (found.what, found.command) == (
         "it was changed after this record was made",
-        "kfctl coordinator overrule cp1",
+        "kfctl coordinator force-sync cp1",
     )
     assert "etcd, peers" in found.why
