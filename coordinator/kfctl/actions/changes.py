@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 import msgspec
 from kubefort.config.loader import ClusterFile, Named
 from kubefort.errors import InvalidInput, Refused
-from kubefort.kubeadm.names import BALANCERS, components_of
+from kubefort.kubeadm.names import BALANCERS, PROXY, components_of
 from kubefort.model.cluster import CONTROL_PLANE, Cluster, ComponentSettings, HostEntry, RunMode, Taint
 from kubefort.model.document import Document
 from kubefort.model.operation import (
@@ -23,9 +23,6 @@ from kubefort.model.operation import (
     StoreArguments,
 )
 from kubefort.model.overview import HostOverview, Overview
-
-from kfctl.actions.converting import run_mode
-from kfctl.output.vip import holders
 
 CHANGEABLE = {"components", "cert_sans", "etcd_snapshots", "load_balancer", "store"}
 """Settings of a cluster that can change while it lives."""
@@ -100,7 +97,11 @@ def _run_modes(found: Changes, overview: Overview, file: ClusterFile, named: Nam
     wanted: dict[tuple[RunMode, tuple[str, ...], bool], list[str]] = {}
     left: dict[str, RunMode] = {}
     for name in components_of(CONTROL_PLANE):
-        now = {host.name: mode for host in members if (mode := run_mode(host, name))}
+        now = {
+            host.name: mode
+            for host in members
+            if (mode := host.run_modes.get(name, "static-pod" if name == PROXY else None))
+        }
         planes = [host for host in members if host.name in now]
         said = file.component(name).run_mode if "runMode" in _settings(named, name) else None
         modes = {host.name: _mode(entries.get(host.name), name) or said or now[host.name] for host in planes}
@@ -144,11 +145,7 @@ def _configure(found: Changes, overview: Overview, file: ClusterFile, named: Nam
     before, after = overview.cluster.etcd_snapshots, file.etcd_snapshots
     snapshots = after if "etcdSnapshots" in named and found.note("etcdSnapshots", before, after) else None
     if components or modes or names or nodes or snapshots:
-        # What stopped half way first; then who has the virtual IP last, so that it moves only once; then workers.
-        held = holders(overview)
-        turns = sorted(members, key=lambda host: (host.role != CONTROL_PLANE, not host.unfinished, host.name in held))
-        hosts = tuple(host.name for host in turns)
-        found.operations.append(("configure", ConfigureArguments(hosts, components, modes, names, nodes, snapshots)))
+        found.operations.append(("configure", ConfigureArguments(components, modes, names, nodes, snapshots)))
 
 
 def _nodes(

@@ -48,12 +48,17 @@ async def perform(
     """
     async with connect(config) as client:
         operation = await client.start(kind, arguments, dry_run or ask is not None)
-        if not dry_run:
+        if not operation.id:
+            reporter(output).result(f"{operation.title}: nothing to change.", status="unchanged")
+        elif not dry_run:
             for warning in operation.warnings if ask is not None or output == "text" else ():
                 click.echo(f"Mind: {warning}.", err=True)
             if ask is not None:
                 ask(f"{operation.title}?")
-                operation = await client.start(kind, arguments)
+                confirmed, operation = operation, await client.start(kind, arguments)
+                for warning in operation.warnings:
+                    if warning not in confirmed.warnings:  # for example, a host failed during the prompt
+                        click.echo(f"Warning: {warning}.", err=True)
             await _to_the_end(client, operation.id, timeout, output)
         elif output == "json":
             echo_json(operation)

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import fnmatch
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, fields
 from pathlib import Path
 
 import click
 import msgspec
-from kubefort.errors import InvalidInput, Refused
+from kubefort.errors import Refused
 from kubefort.kubeadm import upgrades as rules
 from kubefort.model.operation import (
     ComponentUpgradeArguments,
@@ -48,35 +47,9 @@ class Wish:
     bandwidth: int = 0
     ignored_checks: tuple[str, ...] = ()
 
-    def arguments(self, overview: Overview, version: str, *, back: bool = False) -> UpgradeArguments:
-        """The document that begins an upgrade of all hosts."""
-        hosts = members(overview)
-        away = [host.name for host in hosts if host.role == "worker" and not host.connected]
-        return UpgradeArguments(
-            version,
-            tuple(host.name for host in hosts),
-            self.max_unavailable,
-            self.drain,
-            self.gate,
-            grouped([host.name for host in hosts if host.role == "worker"], self.groups),
-            tuple(away) if self.skip_unreachable else (),
-            back,
-            self.bandwidth,
-            self.ignored_checks,
-        )
-
-
-def grouped(workers: list[str], groups: tuple[tuple[str, ...], ...]) -> tuple[tuple[str, ...], ...]:
-    """Each worker in the first group that has a pattern for it; raises InvalidInput where a pattern fits none."""
-    left, found = list(workers), []
-    for patterns in groups:
-        for pattern in patterns:
-            if not fnmatch.filter(workers, pattern):
-                raise InvalidInput(f"{pattern} is no worker", f"there are {', '.join(workers) or 'none'}")
-        group = [name for pattern in patterns for name in fnmatch.filter(left, pattern)]
-        found.append(tuple(dict.fromkeys(group)))
-        left = [name for name in left if name not in group]
-    return tuple(group for group in found if group)
+    def arguments(self, version: str, *, back: bool = False) -> UpgradeArguments:
+        """Return the request to upgrade all hosts to `version`."""
+        return UpgradeArguments(version, back=back, **{each.name: getattr(self, each.name) for each in fields(self)})
 
 
 def newest(overview: Overview) -> OperationState:
@@ -146,7 +119,7 @@ async def show_plan(config: Path, version: str, wish: Wish, output: Output, *, t
                 click.echo(f"The cluster has {current} already: nothing is to be done.")
             return False
         first, *later = way_through(overview, normal(version), bundles) if through else [normal(version)]
-        wanted = wish.arguments(overview, first)
+        wanted = wish.arguments(first)
         operation = await client.start("upgrade", wanted, dry_run=True)
     print_plan(overview, wanted, operation, output, later)
     return True
@@ -159,7 +132,8 @@ def print_plan(
     took, warnings = durations(overview), operation.warnings
     if later:
         warnings += (f"the same follows for {', then '.join(later)}; each is checked when its turn has come",)
-    staying = dict.fromkeys(wanted.skipped, "(stays)")
+    unreachable = [host.name for host in members(overview) if host.role == "worker" and not host.connected]
+    staying = dict.fromkeys(unreachable if wanted.skip_unreachable else (), "(stays)")
     hosts = [(h.name, h.role, h.kubernetes_version, staying.get(h.name, wanted.version)) for h in members(overview)]
     if output == "json":
         rows = [{"host": n, "role": r, "from": a, "to": b} for n, r, a, b in hosts]
@@ -198,7 +172,7 @@ async def apply(
             bundles = [bundle.kubernetes_version for bundle in await client.bundles()]
             way = way_through(await client.overview(), normal(version), bundles)
         for leg in way:
-            await _to_the_end(client, wish.arguments(await client.overview(), leg), timeout, output)
+            await _to_the_end(client, wish.arguments(leg), timeout, output)
 
 
 async def of_component(
@@ -208,7 +182,7 @@ async def of_component(
     async with connect(config) as client:
         for folder in folders:
             await client.add_bundle(str(folder.absolute()))
-        turns = wish.arguments(await client.overview(), version if component == "containerd" else normal(version))
+        turns = wish.arguments(version if component == "containerd" else normal(version))
     return ComponentUpgradeArguments(**msgspec.structs.asdict(turns), component=component)
 
 
@@ -218,7 +192,7 @@ async def rollback(config: Path, wish: Wish, timeout: float, dry_run: bool, outp
         overview = await client.overview()
         if not overview.former_version:
             raise Refused("the cluster was never upgraded, so there is no way back", "see `kfctl upgrade plan`")
-        wanted = wish.arguments(overview, overview.former_version, back=True)
+        wanted = wish.arguments(overview.former_version, back=True)
         if dry_run:
             print_plan(overview, wanted, await client.start("upgrade", wanted, dry_run=True), output)
             return

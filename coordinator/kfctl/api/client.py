@@ -32,6 +32,8 @@ from kfctl.cli.options import run
 T = TypeVar("T")
 
 QUICK_S = 30.0
+START_S = 90.0
+"""Before an etcd restore, the coordinator checks for up to 60 s which hosts are alive."""
 COPY_S = 900.0
 
 
@@ -96,7 +98,7 @@ class Client:
 
     async def start(self, kind: str, arguments: Document, dry_run: bool = False) -> OperationState:
         request = wire.StartOperationRequest(kind=kind, arguments=document.encode(arguments), dry_run=dry_run)
-        answer = await self._call(self._stub.StartOperation(request, timeout=QUICK_S))
+        answer = await self._call(self._stub.StartOperation(request, timeout=START_S))
         return _operation(answer.operation)
 
     async def abort(self, id: str) -> OperationState:

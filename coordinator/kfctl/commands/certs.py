@@ -57,12 +57,8 @@ def renew(context: click.Context, hosts: tuple[str, ...], timeout: float, dry_ru
     from kubefort.model.operation import RenewArguments
 
     from kfctl.actions.operation import perform
-    from kfctl.api.client import ask
-    from kfctl.output.certificates import renewable
 
-    config = config_of(context)
-    arguments = RenewArguments(renewable(ask(config, lambda client: client.overview()), hosts))
-    run(perform(config, "renew", arguments, timeout, dry_run, output))
+    run(perform(config_of(context), "renew", RenewArguments(hosts), timeout, dry_run, output))
 
 
 @command.command(epilog=example("kfctl certs csr --output-dir /root/requests"))

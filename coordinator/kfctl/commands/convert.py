@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
+
 import click
 from kubefort.kubeadm.names import PROXY, RUN_MODES, components_of
 
 from kfctl.cli.options import Names, Output, config_of, example, mutating, output_option, run, timeout_option
+
+if TYPE_CHECKING:
+    from kubefort.model.cluster import RunMode
 
 
 @click.command(epilog=example("kfctl convert --component etcd --to systemd --dry-run"))
@@ -28,7 +33,7 @@ from kfctl.cli.options import Names, Output, config_of, example, mutating, outpu
 def command(
     context: click.Context,
     components: tuple[str, ...],
-    to: str,
+    to: RunMode,
     hosts: tuple[str, ...],
     timeout: float,
     dry_run: bool,
@@ -38,17 +43,8 @@ def command(
 
     What was converted can be converted back the same way. etcd keeps its data.
     """
-    from kfctl.actions.converting import already, arguments
-    from kfctl.actions.operation import perform
-    from kfctl.api.client import ask
-    from kfctl.output.progress import reporter
+    from kubefort.model.operation import ConvertArguments
 
-    config = config_of(context)
-    overview = ask(config, lambda client: client.overview())
-    wanted = arguments(overview, components, to, hosts)
-    if already(wanted, overview):
-        what, where = ", ".join(wanted.components), ", ".join(wanted.hosts)
-        text = f"Run mode of {what} on {where} is {to} already: nothing is to be changed."
-        reporter(output).result(text, status="unchanged")
-        return
-    run(perform(config, "convert", wanted, timeout, dry_run, output))
+    from kfctl.actions.operation import perform
+
+    run(perform(config_of(context), "convert", ConvertArguments(components, to, hosts), timeout, dry_run, output))

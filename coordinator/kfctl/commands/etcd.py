@@ -195,9 +195,13 @@ def restore(
     All control planes that are connected stop, one begins with the data of SNAPSHOT, the others join it. Pods go on.
     The data that the hosts had stay in /var/lib/etcd/member.before-*.
     """
-    from kfctl.actions.etcd_restore import restore
+    from kubefort.model.operation import RestoreArguments
+
+    from kfctl.actions.operation import perform
 
     if bool(name) == bool(from_host):
         raise click.UsageError("name a SNAPSHOT, or --from-host HOST")
     ask = None if yes or dry_run else confirm
-    run(restore(config_of(context), name, from_host or host, discard, ask, timeout, dry_run, output))
+    arguments = RestoreArguments(from_host or host, snapshot=name, discard=discard)
+    click.echo("Checking which hosts are alive. This takes a few seconds.", err=True)
+    run(perform(config_of(context), "etcd-restore", arguments, timeout, dry_run, output, ask))

@@ -24,14 +24,6 @@ def command(
     """
     from kubefort.model.operation import RestartArguments
 
-    from kfctl.actions.components import hosts_of
     from kfctl.actions.operation import perform
-    from kfctl.api.client import ask
-    from kfctl.output.vip import holders
 
-    config = config_of(context)
-    overview = ask(config, lambda client: client.overview())
-    chosen = tuple(dict.fromkeys(hosts)) or hosts_of(overview, component)
-    held = holders(overview)  # last, so that the virtual IP moves only once
-    arguments = RestartArguments(component, tuple(sorted(chosen, key=lambda name: name in held)))
-    run(perform(config, "restart", arguments, timeout, dry_run, output))
+    run(perform(config_of(context), "restart", RestartArguments(component, hosts), timeout, dry_run, output))

@@ -47,13 +47,8 @@ def command(
     from kubefort.model.operation import SelfUpgradeArguments
 
     from kfctl.actions.operation import perform
-    from kfctl.actions.upgrade import members
-    from kfctl.api.client import ask
 
     config = config_of(context)
-    chosen = dict.fromkeys(hosts) or [host.name for host in members(ask(config, lambda client: client.overview()))]
     places = tuple(str(folder.absolute()) for folder in folders)
-    arguments = SelfUpgradeArguments(
-        version.removeprefix("v"), tuple(chosen), places, int(rollback_timeout), max_unavailable
-    )
+    arguments = SelfUpgradeArguments(version.removeprefix("v"), hosts, places, int(rollback_timeout), max_unavailable)
     run(perform(config, "self-upgrade", arguments, timeout, dry_run, output))

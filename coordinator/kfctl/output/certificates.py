@@ -6,7 +6,6 @@ import re
 from pathlib import Path
 
 from kubefort.errors import InvalidInput, Refused
-from kubefort.model.cluster import CONTROL_PLANE
 from kubefort.model.overview import Overview
 from kubefort.model.status import CertificateState
 
@@ -43,12 +42,6 @@ def served(certificate: CertificateState) -> str:
     if certificate.served == "another":
         return f"another one, which ends {clock(certificate.served_ends)}"
     return {"": "-", "this": "yes", "nothing": "nobody answers"}[certificate.served]
-
-
-def renewable(overview: Overview, hosts: tuple[str, ...]) -> tuple[str, ...]:
-    """The hosts to renew: those named, or all control planes."""
-    planes = tuple(host.name for host in overview.hosts if host.role == CONTROL_PLANE and host.stage == "node")
-    return hosts or planes
 
 
 def read(path: Path) -> str:

@@ -46,6 +46,7 @@ class Control(ControlServiceServicer):
     async def StartOperation(self, request: wire.StartOperationRequest, context: Any) -> wire.StartOperationResponse:
         kind = self._runner.kind(request.kind)
         arguments = document.decode(request.arguments, kind.arguments, f"arguments of {request.kind}")
+        await kind.precheck(self._coordinator)
         state = self._runner.begin(request.kind, arguments, dry_run=request.dry_run)
         if request.dry_run:
             found = await kind.survey(arguments, self._coordinator)

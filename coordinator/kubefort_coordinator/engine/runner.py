@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Mapping
-from typing import Literal
+from typing import Any, Literal, cast
 
 import msgspec
 from kubefort.errors import InvalidInput, KubefortError, Refused, Unavailable
@@ -61,8 +61,9 @@ class Runner:
         new one where it shall begin `anew`. Raises Refused.
         """
         kind = self.kind(kind_name)
+        arguments = kind.resolve(arguments, self._coordinator)
         raw = msgspec.json.decode(encode(arguments), type=dict[str, object])
-        alike = [each for each in self._records.operations() if (each.state.kind, each.arguments) == (kind_name, raw)]
+        alike = [each for each in self._records.operations() if each.state.kind == kind_name and _same(each, raw)]
         same = alike[-1] if alike else None
         if same is not None and anew:
             self.abort(same.state.id)
@@ -72,6 +73,8 @@ class Runner:
             if same.state.status in _RESUMABLE and not self._outdated(same):
                 return self.resume(same.state.id)
         kind.check(arguments, self._coordinator)
+        if kind.satisfied(arguments, self._coordinator):
+            return OperationState("", kind_name, kind.title(arguments), "succeeded", ())
         hosts = kind.hosts(arguments)
         interrupted = self._make_way(kind_name, hosts)
         number = max((_number(each.state.id) for each in self._records.operations()), default=0) + 1
@@ -358,6 +361,12 @@ class Runner:
         phases = list(state.phases)
         phases[index] = msgspec.structs.replace(phases[index], waiting_for=waiting)
         return msgspec.structs.replace(state, phases=tuple(phases))
+
+
+def _same(record: OperationRecord, arguments: Mapping[str, Any]) -> bool:
+    """Compare arguments, ignoring the order of hosts: it depends on which host holds the VIP."""
+    one, other = ({**each, "hosts": sorted(cast(Any, each.get("hosts", ())))} for each in (record.arguments, arguments))
+    return one == other
 
 
 def _number(id: str) -> int:

@@ -47,20 +47,24 @@ class JoinArguments(Document, frozen=True):
 
 
 class ConvertArguments(Document, frozen=True):
-    """Components change their run mode on `hosts`, one after the other; `whole`: these are all control-plane hosts, and
-    further ones shall do the same."""
+    """Change the run mode of components, one host at a time.
+
+    components   "all" stands for the control-plane components
+    hosts        empty: every host that runs one of the components, which implies `whole`
+    whole        convert every host, and make `to` the run mode of hosts that join later
+    """
 
     components: tuple[str, ...]
     to: RunMode
-    hosts: tuple[str, ...]
+    hosts: tuple[str, ...] = ()
     whole: bool = False
 
 
 class RestartArguments(Document, frozen=True):
-    """A component is started anew on `hosts`, one after the other."""
+    """Restart a component, one host at a time. Empty `hosts` means every host that runs it."""
 
     component: str
-    hosts: tuple[str, ...]
+    hosts: tuple[str, ...] = ()
 
 
 class NodeChange(Document, frozen=True):
@@ -75,20 +79,20 @@ class NodeChange(Document, frozen=True):
 class ConfigureArguments(Document, frozen=True):
     """Settings change on a live cluster.
 
-    hosts        all of the cluster's, in the order of their turn
     components   component's name → its new settings; its run mode is not one of them
     run_modes    component's name → how hosts run it that join later
     cert_sans    further names for the API servers' certificates
     nodes        host's name → what changes about its labels and taints
     snapshots    how copies of etcd's data are made from now on; None: as before
+    hosts        set by the coordinator: all hosts, in rollout order
     """
 
-    hosts: tuple[str, ...]
     components: dict[str, ComponentSettings] = {}
     run_modes: dict[str, RunMode] = {}
     cert_sans: tuple[str, ...] = ()
     nodes: dict[str, NodeChange] = {}
     snapshots: EtcdSnapshots | None = None
+    hosts: tuple[str, ...] = ()
 
 
 class RebuildEtcdArguments(Document, frozen=True):
@@ -104,12 +108,14 @@ class DefragmentEtcdArguments(Document, frozen=True):
 
 class LoadBalancerArguments(Document, frozen=True):
     """What stands before the API servers becomes `to` where it is `was`; `endpoint`: host:port for clients, "" for the
-    one that follows from the cluster's settings; `run_mode`: of the program."""
+    one that follows from the cluster's settings; `run_mode`: of the program. The coordinator sets `hosts` to the
+    rollout order."""
 
     to: LoadBalancer
     was: LoadBalancer
     endpoint: str = ""
     run_mode: RunMode = "static-pod"
+    hosts: tuple[str, ...] = ()
 
 
 class VipMoveArguments(Document, frozen=True):
@@ -151,12 +157,13 @@ class FetchSnapshotArguments(Document, frozen=True):
 class RestoreArguments(Document, frozen=True):
     """etcd gets its data back, first on `host`, from a snapshot ("": from the data that this host has).
 
-    hosts     all that take part, workers among them: those that are connected
+    host      empty: the first control-plane host that takes part
+    hosts     the hosts that take part, including workers; empty: all hosts that pass the liveness check
     discard   also where etcd works, and loses what was written since
     """
 
-    host: str
-    hosts: tuple[str, ...]
+    host: str = ""
+    hosts: tuple[str, ...] = ()
     snapshot: str = ""
     discard: bool = False
 
@@ -227,17 +234,18 @@ class ResetArguments(Document, frozen=True):
 class UpgradeArguments(Document, frozen=True):
     """The cluster goes to another version of Kubernetes.
 
-    hosts             all of the cluster's
+    hosts             all hosts of the cluster; if empty, the coordinator fills them in
     max_unavailable   how many workers at once: "2", "25%"
-    groups            workers in the order of their turn, those of one group before any of the next; last, all others
+    groups            names or shell patterns of workers, upgraded group by group; all other workers go last
     skipped           workers that stay as they are
     back              the version is the one that the last upgrade came from
     bandwidth         bytes a second at which each host fetches artifacts; 0: as fast as it can
     ignored_checks    preflight checks whose errors do not stop it, beside those that were ignored when a host joined
+    skip_unreachable  also skip workers whose agent is not connected when the upgrade starts
     """
 
     version: str
-    hosts: tuple[str, ...]
+    hosts: tuple[str, ...] = ()
     max_unavailable: str = "1"
     drain: DrainSettings = DrainSettings()
     gate: GateSettings = GateSettings()
@@ -246,6 +254,7 @@ class UpgradeArguments(Document, frozen=True):
     back: bool = False
     bandwidth: int = 0
     ignored_checks: tuple[str, ...] = ()
+    skip_unreachable: bool = False
 
 
 Upgradable = Literal["etcd", "kubelet", "containerd"]
@@ -258,7 +267,7 @@ class ComponentUpgradeArguments(UpgradeArguments, frozen=True, kw_only=True):
 
 
 class SelfUpgradeArguments(Document, frozen=True):
-    """Kubefort itself goes to another version on `hosts`.
+    """Kubefort itself goes to another version on `hosts` (empty: all hosts).
 
     folders           on the coordinator's host, each with a version's packages and their SHA256SUMS
     patience_s        how long a new agent has to report that its host is well
@@ -266,7 +275,7 @@ class SelfUpgradeArguments(Document, frozen=True):
     """
 
     version: str
-    hosts: tuple[str, ...]
+    hosts: tuple[str, ...] = ()
     folders: tuple[str, ...] = ()
     patience_s: int = 120
     max_unavailable: str = "1"
@@ -287,9 +296,9 @@ class MarkArguments(Document, frozen=True):
 
 
 class RenewArguments(Document, frozen=True):
-    """Control-plane hosts get new certificates, one after the other."""
+    """Renew the certificates of control-plane hosts, one at a time. Empty `hosts` means all of them."""
 
-    hosts: tuple[str, ...]
+    hosts: tuple[str, ...] = ()
 
 
 class RotateArguments(Document, frozen=True):
@@ -324,7 +333,10 @@ class PhaseState(Document, frozen=True):
 
 
 class OperationState(Document, frozen=True):
-    """An operation and its phases in order. `error` and `hint` where it failed; `warnings` before it begins."""
+    """An operation and its phases in order. `error` and `hint` where it failed; `warnings` before it begins.
+
+    An empty `id` means that there was nothing to change, so no operation was journalled.
+    """
 
     id: str
     kind: str

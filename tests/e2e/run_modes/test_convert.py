@@ -86,7 +86,7 @@ def test_all_components_are_converted_under_load(
 
 def test_a_second_conversion_changes_nothing(operator: Operator) -> None:
     said = operator.first.run("kfctl", "convert", "--component=all", "--to=static-pod", timeout=60)
-    assert "nothing is to be changed" in said
+    assert "nothing to change" in said
 
 
 def test_mixed_modes_survive_a_power_cut_of_all_hosts(operator: Operator) -> None:

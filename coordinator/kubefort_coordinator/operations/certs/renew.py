@@ -5,9 +5,16 @@ from __future__ import annotations
 from kubefort.errors import Refused
 from kubefort.model.operation import RenewArguments
 
+from kubefort_coordinator.cluster.rollout_order import rollout_order
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.engine.operation import Kind
 from kubefort_coordinator.operations.certs.renew_phases import RenewCertificates
+
+
+def resolve(arguments: RenewArguments, coordinator: Coordinator) -> RenewArguments:
+    """Choose the hosts and their order."""
+    hosts = arguments.hosts or [host.name for host in coordinator.control_planes() if host.joined]
+    return RenewArguments(rollout_order(coordinator, hosts))
 
 
 def check(arguments: RenewArguments, coordinator: Coordinator) -> None:
@@ -28,6 +35,7 @@ KIND = Kind(
     title=lambda arguments: f"Renew the certificates of {', '.join(arguments.hosts)}",
     hosts=lambda arguments: arguments.hosts,
     phases=lambda arguments, _: tuple(RenewCertificates(host) for host in arguments.hosts),
+    resolve=resolve,
     check=check,
     begin=lambda _, coordinator: coordinator.update_cluster(renew_before=coordinator.clock()),
 )

@@ -13,6 +13,7 @@ from kubefort.model.operation import RotateArguments
 from kubefort.model.versions import parse
 
 from kubefort_coordinator.cluster import vip
+from kubefort_coordinator.cluster.rollout_order import in_journalled_order, rollout_order
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired.render import reaches
 from kubefort_coordinator.engine.operation import Kind
@@ -47,8 +48,7 @@ def phases(arguments: RotateArguments, coordinator: Coordinator) -> tuple[Phase,
 
 
 def _step(step: KeyStep, arguments: RotateArguments, rotation: Rotation, coordinator: Coordinator) -> tuple[Phase, ...]:
-    planes = [host.name for host in coordinator.control_planes()]  # others than at the beginning, where it was resumed
-    hosts = sorted(planes, key=lambda name: rotation.hosts.index(name) if name in rotation.hosts else len(planes))
+    hosts = in_journalled_order((host.name for host in coordinator.control_planes()), rotation.hosts)
     workers = tuple(host.name for host in coordinator.members() if host.role != CONTROL_PLANE)
     api = "kubernetes" in rotation.keys
     return (
@@ -76,10 +76,8 @@ def _after(step: KeyStep, arguments: RotateArguments, rotation: Rotation) -> tup
 
 
 def _new(arguments: RotateArguments, coordinator: Coordinator) -> Rotation:
-    """The virtual IP's holder has its turn last: so the address moves only once."""
-    held = vip.holders(coordinator)
-    hosts = sorted((host.name for host in coordinator.control_planes()), key=lambda name: (name in held, name))
-    return Rotation(arguments.keys, tuple(hosts))
+    planes = sorted(host.name for host in coordinator.control_planes())
+    return Rotation(arguments.keys, rollout_order(coordinator, planes))
 
 
 def check(arguments: RotateArguments, coordinator: Coordinator) -> None:

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
 
-from kubefort.errors import InvalidInput, Refused
+import msgspec
+from kubefort.errors import InvalidInput, Refused, Unavailable
 from kubefort.model.cluster import CONTROL_PLANE
 from kubefort.model.operation import RestoreArguments
 
@@ -17,6 +19,38 @@ from kubefort_coordinator.operations.ha.store import need_alone
 from kubefort_coordinator.phases.control_plane import JoinEtcd, StartControlPlane, WaitForApiServer
 from kubefort_coordinator.phases.nodes import RegisterNodes, StartNodes
 from kubefort_coordinator.phases.objects import ApplyAddons, ApplyObjects
+
+LIVENESS_TIMEOUT_S = 60.0
+"""An agent reports every 10 s, and the connection of a dead host is closed within 15 s."""
+POLL_INTERVAL_S = 0.2
+
+
+async def check_liveness(coordinator: Coordinator) -> None:
+    """Wait until every connected agent has reported again or has disconnected.
+
+    A dead host looks connected for some seconds, and a restore that included it would wait for it with etcd stopped.
+    Raises Unavailable if an agent stays connected without reporting.
+    """
+    session = coordinator.observer.sight
+    last_seen = {host.name: session(host.name).seen for host in coordinator.records.hosts()}
+    deadline = coordinator.monotonic() + LIVENESS_TIMEOUT_S
+    while silent := [name for name, at in last_seen.items() if session(name).connections and session(name).seen == at]:
+        if coordinator.monotonic() > deadline:
+            raise Unavailable(
+                f"{', '.join(silent)}: the agent is connected but has not reported for {LIVENESS_TIMEOUT_S:.0f} s",
+                "run `systemctl restart kubefort-agent` on the host or power it off, then re-run this command",
+            )
+        await asyncio.sleep(POLL_INTERVAL_S)
+
+
+def resolve(arguments: RestoreArguments, coordinator: Coordinator) -> RestoreArguments:
+    """Default to all connected hosts, and to the first control-plane host among them for the first etcd member."""
+    connected = [host.name for host in coordinator.records.hosts() if coordinator.observer.sight(host.name).connections]
+    arguments = msgspec.structs.replace(arguments, hosts=arguments.hosts or tuple(connected))
+    planes = _planes(arguments, coordinator)
+    if not planes:
+        raise Refused("no control-plane host is connected", "join a new one: `kfctl token create --role control-plane`")
+    return msgspec.structs.replace(arguments, host=arguments.host or planes[0])
 
 
 def phases(arguments: RestoreArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
@@ -91,6 +125,8 @@ KIND = Kind(
     title=lambda arguments: f"Restore etcd from {arguments.snapshot or f'the data of {arguments.host}'}",
     hosts=lambda arguments: arguments.hosts,
     phases=phases,
+    precheck=check_liveness,
+    resolve=resolve,
     check=check,
     begin=begin,
     warnings=warnings,

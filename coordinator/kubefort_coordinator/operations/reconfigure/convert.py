@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import msgspec
 from kubefort.config.validation import validate
 from kubefort.errors import InvalidInput, Refused
 from kubefort.kubeadm.names import PROXY, components_of
+from kubefort.kubeadm.run_modes import control_plane_of
 from kubefort.model.cluster import CONTROL_PLANE
 from kubefort.model.operation import ConvertArguments
 
 from kubefort_coordinator.cluster import vip
+from kubefort_coordinator.cluster.rollout_order import rollout_order
 from kubefort_coordinator.context import Coordinator
-from kubefort_coordinator.desired.render import with_run_modes
+from kubefort_coordinator.desired.render import run_modes, with_run_modes
 from kubefort_coordinator.engine.operation import Kind
 from kubefort_coordinator.engine.phase import Phase
 from kubefort_coordinator.operations.reconfigure.convert_phases import Convert, RecordRunModes
@@ -25,6 +28,29 @@ SERVING = frozenset({"etcd", "kube-apiserver"})
 ORDER = ("kube-apiserver", "etcd", "kube-controller-manager", "kube-scheduler")
 """The API server first: connections that outlive the move of the virtual IP end with it, in good order, and no request
 of theirs meets an API server whose etcd is away."""
+
+
+def resolve(arguments: ConvertArguments, coordinator: Coordinator) -> ConvertArguments:
+    """Expand the component "all", and choose the hosts and their order."""
+    cluster = coordinator.records.need_whole_cluster().cluster
+    named = (*(control_plane_of(cluster) if "all" in arguments.components else ()), *arguments.components)
+    components = tuple(dict.fromkeys(name for name in named if name != "all"))
+    whole = arguments.whole or not arguments.hosts
+    hosts = rollout_order(coordinator, _hosts_running(components, coordinator) if whole else arguments.hosts)
+    return msgspec.structs.replace(arguments, components=components, hosts=hosts, whole=whole)
+
+
+def _hosts_running(components: tuple[str, ...], coordinator: Coordinator) -> list[str]:
+    return [host.name for host in coordinator.members() if {*components} & {*components_of(host.role)}]
+
+
+def satisfied(arguments: ConvertArguments, coordinator: Coordinator) -> bool:
+    """Return whether the components already have the run mode, and for `whole`, whether new hosts would get it."""
+    cluster = coordinator.records.need_cluster().cluster
+    hosts = [run_modes(cluster, coordinator.records.need_host(name)) for name in arguments.hosts]
+    modes = {each[name] for each in hosts for name in arguments.components if name in each}
+    defaults = {cluster.component(name).run_mode for name in arguments.components if arguments.whole}
+    return modes | defaults == {arguments.to}
 
 
 def phases(arguments: ConvertArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
@@ -66,15 +92,13 @@ def check(arguments: ConvertArguments, coordinator: Coordinator) -> None:
     record = coordinator.records.need_whole_cluster()
     if "etcd" in arguments.components:
         coordinator.records.need_own_etcd()
-    running = [host.name for host in coordinator.members() if {*arguments.components} & {*components_of(host.role)}]
+    running = _hosts_running(arguments.components, coordinator)
     strangers = [name for name in arguments.hosts if name not in running]
     if strangers:
         raise Refused(
             f"{', '.join(strangers)}: no host of this cluster that runs {', '.join(arguments.components)}",
             f"there are {', '.join(running)}",
         )
-    if arguments.whole and set(running) - set(arguments.hosts):
-        raise Refused(f"{', '.join(sorted(set(running) - set(arguments.hosts)))} joined meanwhile", "try again")
     wanted = with_run_modes(record.cluster, dict.fromkeys(arguments.components, arguments.to))
     if problems := [str(each) for each in validate(wanted) if each.severity == "error"]:
         raise InvalidInput("; ".join(problems), "mend that first, or take another run mode")
@@ -94,6 +118,8 @@ KIND = Kind(
     title=title,
     hosts=lambda arguments: arguments.hosts,
     phases=phases,
+    resolve=resolve,
+    satisfied=satisfied,
     check=check,
     ended=vip.let_go,
 )

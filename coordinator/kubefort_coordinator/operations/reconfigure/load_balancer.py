@@ -5,6 +5,7 @@ from __future__ import annotations
 
 from typing import Literal
 
+import msgspec
 from kubefort.config.validation import validate
 from kubefort.errors import InvalidInput, Refused
 from kubefort.kubeadm.names import BALANCERS
@@ -12,6 +13,7 @@ from kubefort.model.operation import LoadBalancerArguments
 from kubefort.model.spec import BalancerProgram
 
 from kubefort_coordinator.cluster import vip
+from kubefort_coordinator.cluster.rollout_order import in_journalled_order, rollout_order
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired.load_balancers import need_image, program_for, program_of, program_on
 from kubefort_coordinator.engine.operation import Kind
@@ -28,6 +30,12 @@ from kubefort_coordinator.phases.objects import ApplyAddons, ApplyObjects
 from kubefort_coordinator.phases.shift_traffic import LeaveVirtualIP
 
 
+def resolve(arguments: LoadBalancerArguments, coordinator: Coordinator) -> LoadBalancerArguments:
+    """Choose the order of the hosts."""
+    hosts = rollout_order(coordinator, (host.name for host in coordinator.members()))
+    return msgspec.structs.replace(arguments, hosts=hosts)
+
+
 def phases(arguments: LoadBalancerArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
     return (
         AcceptNames(arguments=arguments),
@@ -42,7 +50,8 @@ def phases(arguments: LoadBalancerArguments, coordinator: Coordinator) -> tuple[
 
 def _balancers(arguments: LoadBalancerArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
     """One program takes the other's place, and port, on one host after the other; else all start at once."""
-    hosts = tuple(host.name for host in coordinator.members() if program_for(arguments.to, host.role))
+    running = (host.name for host in coordinator.members() if program_for(arguments.to, host.role))
+    hosts = in_journalled_order(running, arguments.hosts)
     program = program_of(arguments.to)
     if program is None or not hosts:
         return ()
@@ -92,6 +101,7 @@ KIND = Kind(
     title=lambda arguments: f"Change the load balancer from {arguments.was} to {arguments.to}",
     hosts=lambda arguments: (),
     phases=phases,
+    resolve=resolve,
     check=check,
     begin=begin,
     ended=vip.let_go,

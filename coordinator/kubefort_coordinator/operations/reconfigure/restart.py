@@ -6,11 +6,12 @@ from collections.abc import Iterable
 
 from kubefort.errors import InvalidInput, Refused
 from kubefort.kubeadm.names import BALANCERS
-from kubefort.kubeadm.run_modes import VIP, need_run_mode
+from kubefort.kubeadm.run_modes import VIP, need_run_mode, run_modes
 from kubefort.model.cluster import CONTROL_PLANE
 from kubefort.model.operation import RestartArguments
 
 from kubefort_coordinator.cluster import vip
+from kubefort_coordinator.cluster.rollout_order import rollout_order
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.engine.operation import Kind
 from kubefort_coordinator.engine.phase import Phase
@@ -20,6 +21,19 @@ from kubefort_coordinator.phases.shift_traffic import make_way
 
 USED = SERVING | {*BALANCERS, VIP}
 """Clients of the virtual IP notice when one of these stops on its holder."""
+
+
+def resolve(arguments: RestartArguments, coordinator: Coordinator) -> RestartArguments:
+    """Choose the hosts and their order. Raises InvalidInput if no host runs the component."""
+    coordinator.records.need_whole_cluster()
+    component, hosts = arguments.component, arguments.hosts
+    if not hosts:
+        running = {host.name: run_modes(coordinator.spec(host.name)) for host in coordinator.members()}
+        hosts = tuple(name for name, components in running.items() if component in components)
+        if not hosts:
+            known = dict.fromkeys(name for components in running.values() for name in components)
+            raise InvalidInput(f"no host runs {component}", f"choose from {', '.join(known)}; for pods, use kubectl")
+    return RestartArguments(component, rollout_order(coordinator, hosts))
 
 
 def phases(arguments: RestartArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
@@ -47,8 +61,6 @@ def ask(coordinator: Coordinator, *components: str) -> None:
 def check(arguments: RestartArguments, coordinator: Coordinator) -> None:
     """Raises where a host does not run the component, or its agent would have to restart itself."""
     coordinator.records.need_whole_cluster()
-    if not arguments.hosts:
-        raise InvalidInput("no host is named", "name one: `kfctl nodes`")
     for name in arguments.hosts:
         need_run_mode(coordinator.spec(name), arguments.component)
         if not coordinator.records.need_host(name).joined:
@@ -67,6 +79,7 @@ KIND = Kind(
     title=lambda arguments: f"Restart {arguments.component} on {', '.join(arguments.hosts)}",
     hosts=lambda arguments: arguments.hosts,
     phases=phases,
+    resolve=resolve,
     check=check,
     begin=lambda arguments, coordinator: ask(coordinator, arguments.component),
     ended=vip.let_go,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 from kubefort.config.validation import validate
-from kubefort.errors import InvalidInput, Refused
+from kubefort.errors import InvalidInput
 from kubefort.kubeadm.names import BALANCERS
 from kubefort.kubeadm.run_modes import run_modes
 from kubefort.model.cluster import Cluster
@@ -12,6 +12,7 @@ from kubefort.model.operation import ConfigureArguments, MarkArguments
 from kubefort.model.removed_flags import unknown
 
 from kubefort_coordinator.cluster import vip
+from kubefort_coordinator.cluster.rollout_order import rollout_order
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired.render import with_run_modes, with_settings
 from kubefort_coordinator.engine.operation import Kind
@@ -27,6 +28,14 @@ from kubefort_coordinator.phases.restart import Restart
 ORDER = (*convert.ORDER, *BALANCERS, "kubelet")
 ADDONS = frozenset({"kube-proxy", "coredns"})
 """Pods on all nodes, which Kubernetes itself replaces."""
+
+
+def resolve(arguments: ConfigureArguments, coordinator: Coordinator) -> ConfigureArguments:
+    """Order all hosts. Hosts on which an earlier change stopped go first, because they may be unhealthy."""
+    members = coordinator.members()
+    unfinished = [host.name for host in members if host.settings]
+    hosts = rollout_order(coordinator, (host.name for host in members), first=unfinished)
+    return msgspec.structs.replace(arguments, hosts=hosts)
 
 
 def phases(arguments: ConfigureArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
@@ -57,10 +66,8 @@ def _changed(arguments: ConfigureArguments, cluster: Cluster) -> Cluster:
 
 
 def check(arguments: ConfigureArguments, coordinator: Coordinator) -> None:
-    """Raises where the settings make no sense, or not for all hosts."""
-    record, members = coordinator.records.need_whole_cluster(), [host.name for host in coordinator.members()]
-    if {*members} != {*arguments.hosts} or len(members) != len(arguments.hosts):
-        raise Refused(f"settings are of all hosts, and these are {', '.join(members)}", "try again")
+    """Raise InvalidInput if the settings are invalid, and Refused if a host is paused."""
+    record = coordinator.records.need_whole_cluster()
     for name, change in arguments.nodes.items():
         labels.check(MarkArguments(name, change), coordinator)
     coordinator.need_agents(*arguments.hosts)
@@ -91,6 +98,7 @@ KIND = Kind(
     title=title,
     hosts=lambda arguments: arguments.hosts,
     phases=phases,
+    resolve=resolve,
     check=check,
     begin=begin,
     ended=vip.let_go,

@@ -170,6 +170,7 @@ KIND = Kind(
     title=lambda arguments: f"{'Return' if arguments.back else 'Upgrade'} to {arguments.version}",
     hosts=lambda arguments: arguments.hosts,
     phases=phases,
+    resolve=turns.resolve,
     check=check,
     begin=begin,
     ended=vip.let_go,

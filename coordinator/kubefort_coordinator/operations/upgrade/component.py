@@ -10,6 +10,7 @@ from kubefort.model.versions import parse
 
 from kubefort_coordinator.cluster import vip
 from kubefort_coordinator.cluster.host_health import well
+from kubefort_coordinator.cluster.rollout_order import in_journalled_order
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired import version_overrides
 from kubefort_coordinator.desired.render import run_modes
@@ -29,6 +30,7 @@ def phases(arguments: ComponentUpgradeArguments, coordinator: Coordinator) -> tu
     component, version, plan = arguments.component, arguments.version, turns.make_plan(arguments, coordinator)
     asked = coordinator.records.need_cluster().restarts.get(component, "")
     *gates, last = turns.gates(arguments, plan)
+    planes = in_journalled_order(plan.control_planes, arguments.hosts)
     workers = () if component == "etcd" else zip(plan.workers, gates, strict=True)
 
     def turn(hosts: tuple[str, ...], gate: GateSettings) -> tuple[Phase, ...]:
@@ -47,7 +49,7 @@ def phases(arguments: ComponentUpgradeArguments, coordinator: Coordinator) -> tu
             if component == "etcd"
             else ()
         ),
-        *(phase for host in sorted(plan.control_planes) for phase in turn((host,), arguments.gate)),
+        *(phase for host in planes for phase in turn((host,), arguments.gate)),
         *(phase for batch, gate in workers for phase in turn(batch, gate)),
         *((RecordComponent(component=component, version=version),) if component in version_overrides.PARTS else ()),
         Gate(settings=last),
@@ -126,6 +128,7 @@ KIND = Kind(
     title=lambda said: f"Upgrade {said.component} to {'that of ' if said.component == 'etcd' else ''}{said.version}",
     hosts=lambda arguments: arguments.hosts,
     phases=phases,
+    resolve=turns.resolve,
     check=check,
     begin=begin,
     ended=ended,

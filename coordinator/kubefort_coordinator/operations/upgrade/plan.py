@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import fnmatch
 import shutil
 from collections.abc import Iterator
 from itertools import pairwise
+from typing import TypeVar
 
 import msgspec
 from kubefort.errors import InvalidInput, Refused
@@ -12,10 +14,42 @@ from kubefort.kubeadm import upgrades
 from kubefort.model.cluster import CONTROL_PLANE
 from kubefort.model.operation import GateSettings, UpgradeArguments
 
-from kubefort_coordinator.cluster import vip
+from kubefort_coordinator.cluster.rollout_order import rollout_order
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.operations.upgrade import windows
 from kubefort_coordinator.state.records import UpgradeRecord
+
+A = TypeVar("A", bound=UpgradeArguments)
+
+
+def resolve(arguments: A, coordinator: Coordinator) -> A:
+    """Choose the hosts and their order, expand the patterns in `groups`, and find the workers to skip.
+
+    Raises InvalidInput if a pattern matches no worker.
+    """
+    members = coordinator.members()
+    workers = [host.name for host in members if host.role != CONTROL_PLANE]
+    unreachable = [name for name in workers if not coordinator.observer.sight(name).connections]
+    return msgspec.structs.replace(
+        arguments,
+        hosts=rollout_order(coordinator, arguments.hosts or [host.name for host in members]),
+        groups=_expand(arguments.groups, workers),
+        skipped=tuple(dict.fromkeys((*arguments.skipped, *(unreachable if arguments.skip_unreachable else ())))),
+        skip_unreachable=False,
+    )
+
+
+def _expand(groups: tuple[tuple[str, ...], ...], workers: list[str]) -> tuple[tuple[str, ...], ...]:
+    """Put each worker into the first group that has a matching pattern."""
+    left, found = list(workers), []
+    for patterns in groups:
+        for pattern in patterns:
+            if not fnmatch.filter(workers, pattern):
+                raise InvalidInput(f"no worker matches {pattern}", f"the workers are: {', '.join(workers) or 'none'}")
+        group = [name for pattern in patterns for name in fnmatch.filter(left, pattern)]
+        found.append(tuple(dict.fromkeys(group)))
+        left = [name for name in left if name not in group]
+    return tuple(group for group in found if group)
 
 
 def need_everybody(arguments: UpgradeArguments, coordinator: Coordinator) -> None:
@@ -37,17 +71,16 @@ def plan_for(arguments: UpgradeArguments, coordinator: Coordinator) -> UpgradeRe
 
 
 def make_plan(arguments: UpgradeArguments, coordinator: Coordinator) -> UpgradeRecord:
-    """Hosts as given, but the virtual IP's holder last of the control planes: so the address moves only once."""
+    """Return the control-plane hosts in rollout order and the workers in batches."""
     record = coordinator.records.need_cluster()
     hosts = [coordinator.records.need_host(name) for name in arguments.hosts if name not in arguments.skipped]
     planes = [host.name for host in hosts if host.role == CONTROL_PLANE]
     workers = [host.name for host in hosts if host.role != CONTROL_PLANE]
-    held = vip.holders(coordinator) if record.cluster.vip else []
     size = upgrades.at_once(arguments.max_unavailable, len(workers))
     plan = UpgradeRecord(
         old=record.cluster.kubernetes_version,
         new=arguments.version,
-        control_planes=tuple(sorted(planes, key=lambda name: name in held)),
+        control_planes=rollout_order(coordinator, planes),
         workers=tuple(batch for group in _groups(arguments, workers) for batch in upgrades.batches(group, str(size))),
         skipped=arguments.skipped,
     )

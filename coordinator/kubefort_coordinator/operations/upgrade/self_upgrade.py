@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import kubefort
+import msgspec
 from kubefort.errors import InvalidInput, Refused
 from kubefort.kubeadm import upgrades
 from kubefort.model.cluster import CONTROL_PLANE
@@ -12,6 +13,7 @@ from kubefort.model.operation import SelfUpgradeArguments
 
 from kubefort_coordinator.artifacts import packages
 from kubefort_coordinator.cluster import vip
+from kubefort_coordinator.cluster.rollout_order import rollout_order
 from kubefort_coordinator.cluster.self_upgrade import version_of
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.engine.operation import Kind
@@ -20,6 +22,12 @@ from kubefort_coordinator.operations.ha.store import need_alone
 from kubefort_coordinator.operations.upgrade.plan import only
 from kubefort_coordinator.operations.upgrade.self_upgrade_phases import AddPackages, InstallPackages
 from kubefort_coordinator.phases.shift_traffic import make_way
+
+
+def resolve(arguments: SelfUpgradeArguments, coordinator: Coordinator) -> SelfUpgradeArguments:
+    """Choose the hosts and their order. `phases` moves the coordinator's host to the front."""
+    hosts = arguments.hosts or [host.name for host in coordinator.members()]
+    return msgspec.structs.replace(arguments, hosts=rollout_order(coordinator, hosts))
 
 
 def phases(arguments: SelfUpgradeArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
@@ -75,6 +83,7 @@ KIND = Kind(
     title=lambda arguments: f"Upgrade Kubefort to {arguments.version}",
     hosts=lambda arguments: arguments.hosts,
     phases=phases,
+    resolve=resolve,
     check=check,
     ended=ended,
 )

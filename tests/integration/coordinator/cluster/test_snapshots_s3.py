@@ -13,7 +13,7 @@ from kubefort_coordinator.cluster import snapshots, snapshots_s3
 from minio import Minio
 from moto.moto_server.threaded_moto_server import ThreadedMotoServer
 
-from tests.support.coordinator.running import ENTRIES, Running, running
+from tests.support.coordinator.running import Running, running
 
 __all__ = ["running"]
 
@@ -36,7 +36,7 @@ async def do(running: Running, kind: str, arguments: object) -> OperationState:
 
 async def use(running: Running, store: S3, keys: str = KEYS) -> None:
     (running.world.coordinator.folder / "s3-credentials").write_text(keys)
-    change = ConfigureArguments(tuple(each.name for each in ENTRIES), snapshots=EtcdSnapshots(retention=2, s3=store))
+    change = ConfigureArguments(snapshots=EtcdSnapshots(retention=2, s3=store))
     assert (await do(running, "configure", change)).status == "succeeded"
 
 

@@ -64,7 +64,7 @@ def components(**settings: Any) -> dict[str, Any]:
 
 
 def configured(**arguments: Any) -> tuple[str, ConfigureArguments]:
-    return "configure", ConfigureArguments(TURNS, **arguments)
+    return "configure", ConfigureArguments(**arguments)
 
 
 EVERYTHING = msgspec.to_builtins(CLUSTER) | {"hosts": [entry("cp1", address="10.0.0.1"), entry("w1")]}
@@ -152,8 +152,7 @@ def test_a_change_that_stopped_half_way_is_ended_also_by_the_file_from_before(tm
     left = msgspec.structs.replace(HOSTS[0], unfinished=("kube-apiserver",))
     overview = msgspec.structs.replace(OVERVIEW, hosts=(left, *HOSTS[1:]))
     changed = found(tmp_path, overview, **components(kube_apiserver={"extraArgs": AUDIT.extra_args}))
-    hosts = ("cp1", "cp2", "cp3", "w1")
-    assert changed.operations == [("configure", ConfigureArguments(hosts, {"kube-apiserver": AUDIT}))]
+    assert changed.operations == [("configure", ConfigureArguments({"kube-apiserver": AUDIT}))]
 
 
 @pytest.mark.parametrize(

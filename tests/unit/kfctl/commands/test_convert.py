@@ -1,27 +1,17 @@
 from __future__ import annotations
 
+import json
+
 import msgspec
 import pytest
-from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS
-from kubefort.model.cluster import Cluster, RunMode
 from kubefort.model.operation import ConvertArguments, PhaseState
-from kubefort.model.overview import HostOverview, Overview
 
 from tests.support.kfctl.fake_coordinator import FakeCoordinator, operation
 from tests.unit.kfctl.conftest import Kfctl
 
-PODS: dict[str, RunMode] = dict.fromkeys(CONTROL_PLANE_COMPONENTS, "static-pod")
-HOSTS = (
-    HostOverview("cp1", "control-plane", "10.0.0.1", "node", 3, True, run_modes=PODS),
-    HostOverview("cp2", "control-plane", "10.0.0.2", "node", 3, True, run_modes={**PODS, "etcd": "docker"}),
-    HostOverview("w1", "worker", "10.0.0.3", "node", 3, True),
-)
-OVERVIEW = Overview("9.9.9", 1000.0, Cluster("v1.36.2"), HOSTS)
-
 
 @pytest.fixture(autouse=True)
-def overview(fake: FakeCoordinator) -> None:
-    fake.overview = OVERVIEW
+def states(fake: FakeCoordinator) -> None:
     fake.states = [operation("succeeded", kind="convert", title="Convert etcd to docker", phases=())]
 
 
@@ -31,22 +21,23 @@ def asked(fake: FakeCoordinator) -> ConvertArguments:
     return msgspec.json.decode(request.arguments, type=ConvertArguments)
 
 
-def test_without_hosts_every_control_plane_host_is_meant(kfctl: Kfctl, fake: FakeCoordinator) -> None:
+def test_the_coordinator_chooses_the_hosts(kfctl: Kfctl, fake: FakeCoordinator) -> None:
     result = kfctl("convert", "--component", "etcd,kube-scheduler", "--to", "docker")
     assert result.exit_code == 0, result.output
-    assert asked(fake) == ConvertArguments(("etcd", "kube-scheduler"), "docker", ("cp1", "cp2"), whole=True)
+    assert asked(fake) == ConvertArguments(("etcd", "kube-scheduler"), "docker")
     assert "Convert etcd to docker: done." in result.output
 
 
-def test_all_means_every_component(kfctl: Kfctl, fake: FakeCoordinator) -> None:
+def test_named_hosts_are_passed_on(kfctl: Kfctl, fake: FakeCoordinator) -> None:
     assert kfctl("convert", "--component", "all", "--to", "systemd", "--host", "cp2").exit_code == 0
-    assert asked(fake) == ConvertArguments(CONTROL_PLANE_COMPONENTS, "systemd", ("cp2",))
+    assert asked(fake) == ConvertArguments(("all",), "systemd", ("cp2",))
 
 
 def test_what_is_so_already_is_said_and_not_done(kfctl: Kfctl, fake: FakeCoordinator) -> None:
-    result = kfctl("convert", "--component", "etcd", "--to", "docker", "--host", "cp2")
-    assert (result.exit_code, fake.requests("StartOperation")) == (0, [])
-    assert "Run mode of etcd on cp2 is docker already: nothing is to be changed." in result.stdout
+    fake.states = [operation("succeeded", id="", phases=())]
+    result = kfctl("convert", "--component", "etcd", "--to", "docker", "-o", "json")
+    assert (result.exit_code, fake.requests("WatchOperation")) == (0, [])
+    assert json.loads(result.stdout)["status"] == "unchanged"
 
 
 def test_a_dry_run_lists_the_phases(kfctl: Kfctl, fake: FakeCoordinator) -> None:

@@ -39,7 +39,7 @@ def asked(fake: FakeCoordinator) -> UpgradeArguments:
 def test_a_plan_asks_for_a_dry_run_and_says_what_moves(kfctl: Kfctl, fake: FakeCoordinator) -> None:
     said = kfctl("upgrade", "plan", "1.36.2", "--max-unavailable", "25%")
     assert said.exit_code == 3
-    assert asked(fake) == UpgradeArguments("v1.36.2", ("cp1", "w1"), "25%")
+    assert asked(fake) == UpgradeArguments("v1.36.2", max_unavailable="25%")
     assert fake.requests("StartOperation")[0].dry_run
     for words in ("cp1   control-plane  v1.35.6  v1.36.2", "1. Check w1", "Mind: mind the gap.", "Nothing was changed"):
         assert words in said.output
@@ -110,19 +110,17 @@ def test_what_is_no_version_is_refused(kfctl: Kfctl, wrong: tuple[str, ...]) -> 
 
 
 def test_turns_are_given_by_patterns(kfctl: Kfctl, fake: FakeCoordinator) -> None:
-    workers = (host(name, "worker") for name in ("a-1", "a-2", "b-1", "b-2", "c-1", "away"))
-    fake.overview = Overview("9.9.9", 1000.0, Cluster("v1.35.6"), (host("cp1"), *workers))
     words = "--canary b-2 --soak 1h --group b-*,a-2 --window 22:00-04:00 --ignore-gates pods --on-unreachable skip"
     assert kfctl("upgrade", "apply", "v1.36.2", *words.split()).exit_code == 0
     wanted = asked(fake)
-    assert wanted.groups == (("b-2",), ("b-1", "a-2"))
-    assert wanted.skipped == ("away",)
+    assert wanted.groups == (("b-2",), ("b-*", "a-2"))
+    assert wanted.skip_unreachable
     assert wanted.gate == GateSettings(soak_s=3600.0, ignored=("pods",), windows=("22:00-04:00",))
 
 
 @pytest.mark.parametrize(
     ("words", "said"),
-    [(("--canary", "cp1"), "cp1 is no worker"), (("--ignore-gates", "weather"), "there is no gate weather")],
+    [(("--ignore-gates", "weather"), "there is no gate weather")],
 )
 def test_turns_that_make_no_sense_are_refused(kfctl: Kfctl, words: tuple[str, ...], said: str) -> None:
     assert said in kfctl("upgrade", "apply", "v1.36.2", *words).output

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import AsyncIterator
 
+import grpc.aio
 import pytest
 from kubefort.errors import Unavailable
 from kubefort.model.cluster import HostEntry
@@ -12,6 +14,7 @@ from kubefort.model.spec import EtcdRestore
 from kubefort.v1 import fleet_pb2
 from kubefort_coordinator.clients.etcd.client import Member
 from kubefort_coordinator.cluster import etcd_repair, snapshots
+from kubefort_coordinator.operations.etcd import restore as etcd_restore
 from kubefort_coordinator.operations.etcd import restore_phases
 from kubefort_coordinator.state.records import HostRecord
 
@@ -45,6 +48,25 @@ class Lost(FakeEtcd):
         return await super().members()
 
 
+@pytest.fixture(autouse=True)
+async def silent(running: Running) -> AsyncIterator[set[str]]:
+    """Repeat the status of each connected host, as agents do every 10 s, except for hosts in the returned set."""
+    names: set[str] = set()
+
+    async def report() -> None:
+        while True:
+            await asyncio.sleep(0.05)
+            observer = running.world.coordinator.observer
+            for host in running.world.hosts:
+                session = observer.sight(host.name)
+                if session.connections and session.status is not None and host.name not in names:
+                    observer.status(host.name, session.status)
+
+    task = asyncio.create_task(report())
+    yield names
+    task.cancel()
+
+
 async def lose_majority(running: Running) -> Lost:
     """A cluster with a snapshot, of which cp-1 and cp-3 are gone."""
     await running.bootstrap()
@@ -61,7 +83,7 @@ async def lose_majority(running: Running) -> Lost:
 
 
 async def perform(running: Running, **changes: object) -> OperationState:
-    wanted = {"host": "cp-2", "hosts": LEFT, "snapshot": "good"} | changes
+    wanted = {"snapshot": "good"} | changes
     return await running.end((await running.start("etcd-restore", RestoreArguments(**wanted))).id)  # type: ignore[arg-type]
 
 
@@ -103,7 +125,36 @@ async def test_a_host_that_only_looked_connected_stops_the_restore_before_it_cha
     await running.world.until(lambda: running.world.coordinator.observer.present == 1)
     monkeypatch.setattr(restore_phases, "SILENT_S", 0.0)
     assert "w-1 went away" in (await running.end(begun.id)).error
-    assert (await perform(running, hosts=("cp-2",), snapshot="")).status == "succeeded"
+    assert (await perform(running, snapshot="")).status == "succeeded"
+
+
+async def test_a_dead_host_that_still_looks_connected_is_left_out(running: Running, silent: set[str]) -> None:
+    await lose_majority(running)
+    silent.add("w-1")
+    request = asyncio.create_task(running.start("etcd-restore", RestoreArguments(snapshot="good")))
+    assert not (await asyncio.wait({request}, timeout=1.0))[0], "the coordinator waits for w-1"
+    await running.world.host_named("w-1").stop()
+    record = running.world.coordinator.records.need_operation((await request).id)
+    assert (record.hosts, record.arguments["host"]) == (("cp-2",), "cp-2")
+
+
+async def test_a_connected_host_that_does_not_report_blocks_the_restore(
+    running: Running, silent: set[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(etcd_restore, "LIVENESS_TIMEOUT_S", 1.0)
+    await lose_majority(running)
+    silent.add("w-1")
+    with pytest.raises(grpc.aio.AioRpcError, match="w-1") as caught:
+        await perform(running, host="cp-2", hosts=LEFT)
+    assert caught.value.code() is grpc.StatusCode.UNAVAILABLE
+    assert "etcd-restore" not in [state.kind for state in running.world.server.runner.states()]
+
+
+async def test_a_restore_needs_a_connected_control_plane_host(running: Running) -> None:
+    await lose_majority(running)
+    await running.world.host_named("cp-2").stop()
+    with pytest.raises(grpc.aio.AioRpcError, match="kfctl token create --role control-plane"):
+        await perform(running)
 
 
 async def test_an_etcd_with_a_quorum_is_not_replaced_unless_that_is_said(running: Running) -> None:

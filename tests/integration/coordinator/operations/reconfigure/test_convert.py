@@ -17,7 +17,7 @@ __all__ = ["running"]
 
 
 def convert(*components: str, to: RunMode = "systemd", hosts: tuple[str, ...] = ()) -> ConvertArguments:
-    return ConvertArguments(components, to, hosts or CONTROL_PLANES, whole=not hosts)
+    return ConvertArguments(components, to, hosts)
 
 
 def modes(running: Running, component: str) -> list[RunMode]:
@@ -74,7 +74,7 @@ async def test_every_node_can_run_its_own_kube_proxy_and_the_daemon_set_keeps_aw
 
     cases: dict[RunMode, list[str]] = {"docker": [*everybody], "static-pod": []}
     for mode, labelled in cases.items():
-        state = await running.start("convert", ConvertArguments(("kube-proxy",), mode, everybody, whole=True))
+        state = await running.start("convert", ConvertArguments(("kube-proxy",), mode))
         ended = await running.end(state.id)
         assert (ended.status, ended.error) == ("succeeded", "")
         assert own() == labelled
@@ -105,7 +105,6 @@ async def test_no_member_is_stopped_that_etcd_cannot_spare_and_an_abort_leaves_a
         (convert("coredns"), "coredns cannot be converted"),
         (convert("etcd", hosts=("w-1",)), "w-1: no host of this cluster that runs etcd, there are cp-1, cp-2, cp-3"),
         (convert("kube-controller-manager"), "the bundle of v1.36.2 has no programs of kube-controller-manager"),
-        (ConvertArguments(("etcd",), "docker", ("cp-1",), whole=True), "cp-2, cp-3 joined meanwhile"),
         (ConvertArguments((), "docker", ("cp-1",)), "nothing is named"),
     ],
 )

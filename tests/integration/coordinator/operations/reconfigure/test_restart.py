@@ -60,7 +60,7 @@ async def test_no_member_stops_that_etcd_cannot_spare(running: Running) -> None:
         (RestartArguments("etcd", ("w-1",)), "etcd is no component of w-1"),
         (RestartArguments("coredns", ("cp-1",)), "coredns is no component of cp-1"),
         (RestartArguments("kubelet", ("cp-9",)), "there is no host cp-9"),
-        (RestartArguments("kubelet", ()), "no host is named"),
+        (RestartArguments("coredns"), "coredns"),
     ],
 )
 async def test_what_cannot_be_restarted_is_refused(running: Running, wanted: RestartArguments, words: str) -> None:

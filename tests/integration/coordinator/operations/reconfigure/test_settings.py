@@ -37,7 +37,7 @@ async def test_each_host_gets_its_new_settings_in_its_turn_and_then_they_are_the
             seen.append(flags(running, "kube-apiserver"))
 
     coordinator.update_host = noted  # type: ignore[method-assign]
-    wanted = ConfigureArguments(ALL, components={"kube-apiserver": VERBOSE})
+    wanted = ConfigureArguments(components={"kube-apiserver": VERBOSE})
     ended = await running.end((await running.start("configure", wanted)).id)
     assert (ended.status, ended.error) == ("succeeded", "")
     assert seen == [["4", "", ""], ["4", "4", ""], ["4", "4", "4"]]
@@ -53,7 +53,7 @@ async def test_settings_that_stopped_half_way_are_taken_back_where_they_are(runn
     coordinator = running.world.coordinator
     coordinator.update_host("cp-2", settings={"etcd": VERBOSE})
     assert coordinator.spec("cp-2").cluster.component("etcd").extra_args == {"v": "4"}
-    before = ConfigureArguments(ALL, components={"etcd": ComponentSettings()})
+    before = ConfigureArguments(components={"etcd": ComponentSettings()})
     assert (await running.end((await running.start("configure", before)).id)).status == "succeeded"
     assert flags(running, "etcd") == ["", "", ""]
     assert ["etcd" in coordinator.spec(name).restarts for name in CONTROL_PLANES] == [False, True, False]
@@ -63,7 +63,7 @@ async def test_settings_that_stopped_half_way_are_taken_back_where_they_are(runn
 async def test_a_kubelet_s_settings_reach_workers_too(running: Running) -> None:
     await running.bootstrap()
     ended = await running.end(
-        (await running.start("configure", ConfigureArguments(ALL, components={"kubelet": VERBOSE}))).id
+        (await running.start("configure", ConfigureArguments(components={"kubelet": VERBOSE}))).id
     )
     assert ended.status == "succeeded"
     assert [phase.host for phase in ended.phases if phase.name == "restart"] == [*ALL]
@@ -76,12 +76,12 @@ async def test_labels_and_taints_come_and_go_and_others_stay(running: Running) -
     node["metadata"]["labels"] = {"a": "b", "theirs": "1"}
     node["spec"]["taints"] = [{"key": "theirs", "effect": "NoExecute"}]
     settings = NodeChange({"a": None, "c": "d"}, (Taint("dedicated", "NoSchedule", "db"),))
-    wanted = ConfigureArguments(ALL, nodes={"w-1": settings})
+    wanted = ConfigureArguments(nodes={"w-1": settings})
     assert (await running.end((await running.start("configure", wanted)).id)).status == "succeeded"
     assert node["metadata"]["labels"] == {"a": None, "c": "d"}  # a merge patch: null removes, theirs is not touched
     assert [taint["key"] for taint in node["spec"]["taints"]] == ["theirs", "dedicated"]
     assert running.world.coordinator.spec("w-1").node.labels == {"c": "d"}
-    back = ConfigureArguments(ALL, nodes={"w-1": NodeChange({"a": "b", "c": None}, untaint=("dedicated:NoSchedule",))})
+    back = ConfigureArguments(nodes={"w-1": NodeChange({"a": "b", "c": None}, untaint=("dedicated:NoSchedule",))})
     assert (await running.end((await running.start("configure", back)).id)).status == "succeeded"
     assert [taint["key"] for taint in node["spec"]["taints"]] == ["theirs"]
 
@@ -97,7 +97,7 @@ async def test_more_names_of_the_api_are_served_before_it_is_over(
 
     monkeypatch.setattr(load_balancer_phases, "_unnamed", unnamed)
     await running.bootstrap()
-    wanted = ConfigureArguments(ALL, cert_sans=("*.example",))
+    wanted = ConfigureArguments(cert_sans=("*.example",))
     assert (await running.end((await running.start("configure", wanted)).id)).status == "succeeded"
     assert running.world.coordinator.records.need_cluster().cluster.cert_sans == ("*.example",)
     assert {*asked} == {(f"192.0.2.{number}", "any.example") for number in (1, 2, 3)}
@@ -105,7 +105,7 @@ async def test_more_names_of_the_api_are_served_before_it_is_over(
 
 async def test_hosts_that_come_later_run_what_the_cluster_s_settings_say(running: Running) -> None:
     await running.bootstrap((*(HostEntry(name, "control-plane") for name in CONTROL_PLANES[:2]),))
-    wanted = ConfigureArguments(CONTROL_PLANES[:2], run_modes={"etcd": "docker"})
+    wanted = ConfigureArguments(run_modes={"etcd": "docker"})
     assert (await running.end((await running.start("configure", wanted)).id)).status == "succeeded"
     _, id = await running.join("cp-3", "control-plane")
     assert (await running.end(id)).status == "succeeded"
@@ -129,11 +129,10 @@ async def test_a_host_whose_run_mode_has_no_program_is_refused(running: Running)
 @pytest.mark.parametrize(
     ("wanted", "words"),
     [
-        (ConfigureArguments(CONTROL_PLANES), "settings are of all hosts, and these are cp-1, cp-2, cp-3, w-1"),
-        (ConfigureArguments(ALL, nodes={"w-9": NodeChange({"a": "b"})}), "there is no host w-9"),
-        (ConfigureArguments(ALL, components={"etcdd": VERBOSE}), "components.etcdd: no such component"),
+        (ConfigureArguments(nodes={"w-9": NodeChange({"a": "b"})}), "there is no host w-9"),
+        (ConfigureArguments(components={"etcdd": VERBOSE}), "components.etcdd: no such component"),
         (
-            ConfigureArguments(ALL, components={"kubelet": ComponentSettings(extra_args={"container-runtime": "x"})}),
+            ConfigureArguments(components={"kubelet": ComponentSettings(extra_args={"container-runtime": "x"})}),
             "v1.36.2 does not know --container-runtime of kubelet",
         ),
     ],
@@ -151,7 +150,7 @@ async def test_killed_at_every_journal_entry_it_ends_with_the_new_settings(runni
     world.patch = killer.patch(running.fakes)
     await world.start()
     components = {"etcd": VERBOSE, "kube-scheduler": VERBOSE}
-    id = (await running.start("configure", ConfigureArguments(ALL, components=components))).id
+    id = (await running.start("configure", ConfigureArguments(components=components))).id
     ended = await live_through(world, id)
     assert (ended.status, ended.error) == ("succeeded", "")
     assert flags(running, "etcd") == flags(running, "kube-scheduler") == ["4"] * 3

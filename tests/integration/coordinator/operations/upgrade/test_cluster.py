@@ -245,7 +245,7 @@ async def test_workers_go_in_batches(running: Running) -> None:
         ({"version": "v1.37.0"}, "no bundle for v1.37.0|one at a time"),
         ({"version": OLD}, "has v1.35.6 already"),
         ({"version": "v1.34.1"}, "older than v1.35.6"),
-        ({"hosts": ("cp-1", "cp-9")}, "an upgrade is of all hosts"),
+        ({"hosts": ("cp-1", "cp-9")}, "no host cp-9"),
         ({"max_unavailable": "0"}, "no number of hosts"),
     ],
 )
