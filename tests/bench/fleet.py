@@ -21,6 +21,7 @@ import msgspec
 from kubefort.model.operation import GateSettings, UpgradeArguments
 from kubefort.pki.identity import Identity
 from kubefort.system import log
+from kubefort_coordinator.cluster.host_health import not_converged
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.daemon.server import Server
 from kubefort_coordinator.main import setup
@@ -53,7 +54,7 @@ async def coordinate(folder: Path, count: int) -> None:
     server = Server(coordinator)
     await server.start("127.0.0.1")
     print(coordinator.fleet_port, flush=True)
-    while coordinator.observer.present < count or any(map(coordinator.unsettled, names(count))):
+    while coordinator.observer.present < count or any(not_converged(coordinator, name) for name in names(count)):
         await asyncio.sleep(1.0)
     at_rest, began, used = resident_mb(), time.monotonic(), processor_s()
     wanted = UpgradeArguments(NEW, names(count), "10%", gate=GateSettings(0.0))

@@ -51,12 +51,12 @@ class Answers(Supplies):
         self._coordinator = coordinator
 
     async def secret(self, name: str) -> bytes:
-        return self._coordinator.secret(name, NAME)
+        return self._coordinator.credentials.secret(name, NAME)
 
     async def sign(self, name: str, request: str) -> str:
-        spec = self._coordinator.spec(NAME)
+        spec = self._coordinator.publisher.spec(NAME)
         wanted = next(each for each in certificates(spec.cluster, spec.node) if each.name == name)
-        return self._coordinator.authority(wanted.authority, NAME).sign(
+        return self._coordinator.credentials.ca(wanted.authority, NAME).sign(
             request, wanted.common_name, wanted.organizations, wanted.usages, wanted.dns_names, wanted.ip_addresses
         )
 
@@ -82,8 +82,8 @@ class ControlPlane:
 
     @property
     def spec(self) -> NodeSpec:
-        self.coordinator.publish()
-        return msgspec.structs.replace(self.coordinator.spec(NAME), artifacts=self.images)
+        self.coordinator.publisher.publish()
+        return msgspec.structs.replace(self.coordinator.publisher.spec(NAME), artifacts=self.images)
 
     @property
     def api(self) -> KubernetesClient:
@@ -91,7 +91,7 @@ class ControlPlane:
 
     async def take(self, step: KeyStep = "") -> None:
         """What the agent and kubelet do at a step: files, then programs."""
-        self.coordinator.update_host(NAME, key_step=step)
+        self.coordinator.publisher.update_host(NAME, key_step=step)
         resources = desired.resources(self.spec, HostFacts(containerd_version="1.7.24"))
         for kinds in ((Secret,), (CertificateFiles, Kubeconfig)):
             await asyncio.gather(*(self.put(each) for each in resources if isinstance(each, kinds)))
@@ -163,7 +163,7 @@ async def plane(tmp_path: Path) -> AsyncIterator[ControlPlane]:
 
 async def test_a_real_control_plane_gets_other_keys(plane: ControlPlane) -> None:
     await plane.take()
-    coordinator, old = plane.coordinator, plane.coordinator.authority("kubernetes").certificate
+    coordinator, old = plane.coordinator, plane.coordinator.credentials.ca("kubernetes").certificate
     await eventually(
         lambda: plane.api.apply(_secret("kept", {"stringData": {"word": "mellon"}})),
         but=Unavailable,

@@ -102,7 +102,7 @@ class Control(ControlServiceServicer):
                     taints=host.taints,
                     unfinished=tuple(sorted(host.settings)),
                     refused=sight.refused,
-                    strayed=tuple(coordinator.strayed(host.name)),
+                    strayed=tuple(coordinator.fencing.diverged_fields(host.name)),
                     silent=host.name in silent,
                 )
             )
@@ -136,7 +136,7 @@ class Control(ControlServiceServicer):
 
     async def ReadLog(self, request: wire.ReadLogRequest, context: Any) -> AsyncIterator[wire.ReadLogResponse]:
         query = document.decode(request.query, LogQuery, "the question for a log")
-        need_run_mode(self._coordinator.spec(request.host), query.component)
+        need_run_mode(self._coordinator.publisher.spec(request.host), query.component)
         if self._coordinator.observer.sight(request.host).connections <= 0:
             raise Unavailable(
                 f"the agent of {request.host} is not connected, and its logs are read by it",
@@ -182,14 +182,16 @@ class Control(ControlServiceServicer):
     async def RevokeOperator(self, request: wire.RevokeOperatorRequest, context: Any) -> wire.RevokeOperatorResponse:
         if not self._coordinator.records.delete_operator(request.name):
             raise Refused(f"there is no operator {request.name}", "see `kfctl operator list`")
-        self._coordinator.event("", "OperatorRevoked", f"{CALLER.get().name} revoked {request.name}", warning=True)
+        self._coordinator.events.record(
+            "", "OperatorRevoked", f"{CALLER.get().name} revoked {request.name}", warning=True
+        )
         return wire.RevokeOperatorResponse()
 
     async def RevokeHost(self, request: wire.RevokeHostRequest, context: Any) -> wire.RevokeHostResponse:
         self._coordinator.records.need_host(request.name)
-        self._coordinator.update_host(request.name, identities=())
+        self._coordinator.publisher.update_host(request.name, identities=())
         message = f"{CALLER.get().name} revoked the identity of {request.name}"
-        self._coordinator.event(request.name, "HostRevoked", message, warning=True)
+        self._coordinator.events.record(request.name, "HostRevoked", message, warning=True)
         return wire.RevokeHostResponse()
 
     async def PauseHost(self, request: wire.PauseHostRequest, context: Any) -> wire.PauseHostResponse:
@@ -197,9 +199,9 @@ class Control(ControlServiceServicer):
         if not coordinator.records.need_host(name).joined:
             raise Refused(f"{name} is no node of the cluster yet", "see `kfctl nodes`")
         until = coordinator.clock() + request.seconds if request.seconds > 0 else 0.0
-        coordinator.update_host(name, paused_until=until)
+        coordinator.publisher.update_host(name, paused_until=until)
         what = f"paused {name} for {request.seconds:.0f} s" if until else f"ended the pause of {name}"
-        coordinator.event(name, "Paused" if until else "Unpaused", f"{who} {what}")
+        coordinator.events.record(name, "Paused" if until else "Unpaused", f"{who} {what}")
         try:
             await within(HEARD_S, self._heard(name))
         except TimeoutError as error:
@@ -214,7 +216,7 @@ class Control(ControlServiceServicer):
         changed, observer = self._coordinator.changed, self._coordinator.observer
         while True:
             seen, sight = changed.count, observer.sight(name)
-            newest = self._coordinator.spec(name).generation
+            newest = self._coordinator.publisher.spec(name).generation
             if sight.connections and sight.status is not None and sight.status.observed_generation >= newest:
                 return
             await changed.wait(seen)
@@ -222,13 +224,13 @@ class Control(ControlServiceServicer):
     async def IssueKubeconfig(self, request: wire.IssueKubeconfigRequest, context: Any) -> wire.IssueKubeconfigResponse:
         coordinator = self._coordinator
         cluster = coordinator.records.need_cluster().cluster
-        control_planes = coordinator.control_planes()
+        control_planes = coordinator.hosts.control_planes()
         if not control_planes or not cluster.endpoint:
             raise Refused("the cluster has no control plane yet", "wait for `kfctl init` to end")
         wanted = certificate("admin.conf", cluster, node_of(cluster, control_planes[0]))
         if wanted is None:
             raise Refused("there is no administrator's certificate")
-        authority = coordinator.authority("kubernetes")
+        authority = coordinator.credentials.ca("kubernetes")
         return wire.IssueKubeconfigResponse(
             certificate=authority.sign(request.certificate_request, wanted.common_name, wanted.organizations),
             authority=authority.certificate,
@@ -239,7 +241,7 @@ class Control(ControlServiceServicer):
     async def AddBundle(self, request: wire.AddBundleRequest, context: Any) -> wire.AddBundleResponse:
         manifest = await asyncio.to_thread(self._coordinator.bundles.add, Path(request.folder))
         memory.trim()
-        self._coordinator.publish()
+        self._coordinator.publisher.publish()
         return wire.AddBundleResponse(kubernetes_version=manifest.kubernetes_version)
 
     async def ListBundles(self, request: wire.ListBundlesRequest, context: Any) -> wire.ListBundlesResponse:

@@ -85,7 +85,7 @@ class Enrolment(EnrolmentServiceServicer):
         token, cluster = check_token(), coordinator.records.need_cluster()
         known = check_unique(facts, coordinator.records.hosts())
         certificate = coordinator.pki.fleet.sign(request.certificate_request, facts.hostname, (identity.AGENTS,))
-        with coordinator.transaction():
+        with coordinator.publisher.transaction():
             if not again:
                 coordinator.tokens.spend(token)
             host = self._record(facts, token, cluster, known, pin, tuple(request.ignored_checks))
@@ -108,10 +108,10 @@ class Enrolment(EnrolmentServiceServicer):
     def _tell(self, host: HostRecord, known: HostRecord | None, *, again: bool) -> None:
         who, where = f"{host.name} ({host.role}, {host.address})", f"from {CALLER.get().address}"
         if known is None or again:
-            self._coordinator.event(host.name, "HostEnrolled", f"{who} enrolled {where}")
+            self._coordinator.events.record(host.name, "HostEnrolled", f"{who} enrolled {where}")
         else:
             message = f"{who} was admitted again {where}: its key is a new one, the one before is worthless"
-            self._coordinator.event(host.name, "HostReadmitted", message, warning=True)
+            self._coordinator.events.record(host.name, "HostReadmitted", message, warning=True)
 
     async def _until_gone(self, name: str) -> None:
         """Raises Refused where a host stays connected: a token does not take the place of one that is there."""
@@ -134,7 +134,7 @@ class Enrolment(EnrolmentServiceServicer):
         """Whether a host that has nothing of the cluster any more had something; raises Refused where that was all."""
         if not reaches(host, "prepared") or (not cluster.bootstrapped and cluster.entry(host.name) is not None):
             return False
-        others = [each for each in self._coordinator.control_planes("etcd") if each.name != host.name]
+        others = [each for each in self._coordinator.hosts.control_planes("etcd") if each.name != host.name]
         message = f"{host.name} was a member and has nothing of the cluster any more: it joins anew"
         if host.etcd is not None and not others:
             if not any(each.checked for each in self._coordinator.records.snapshots()):
@@ -143,7 +143,7 @@ class Enrolment(EnrolmentServiceServicer):
                     f"forget it with `kfctl reset {host.name} --force`, then make another one with `kfctl init`",
                 )
             message += ", when `kfctl etcd restore SNAPSHOT` has brought back etcd's data"
-        self._coordinator.event(host.name, "HostLost", message, warning=True)
+        self._coordinator.events.record(host.name, "HostLost", message, warning=True)
         return True
 
     def _record(

@@ -85,7 +85,7 @@ class Fleet(FleetServiceServicer):
         error = Refused(f"{theirs}, {ours}", f"upgrade {'the coordinator' if newer else f'the agent of {host}'}")
         if host not in self._strangers:
             self._strangers.add(host)
-            self._coordinator.event(host, "ProtocolMismatch", f"{error.message}: {error.hint}", warning=True)
+            self._coordinator.events.record(host, "ProtocolMismatch", f"{error.message}: {error.hint}", warning=True)
         raise error
 
     def _machine(self, host: str, machine_id: str) -> None:
@@ -103,7 +103,7 @@ class Fleet(FleetServiceServicer):
             f"if it is a copy of {host}: `kfctl reset --local` there, then let it join under a name of its own",
         )
         if not sight.refused:
-            self._coordinator.event(host, "HostRefused", f"{error.message}: {error.hint}", warning=True)
+            self._coordinator.events.record(host, "HostRefused", f"{error.message}: {error.hint}", warning=True)
         sight.refused = f"{error.message}\n{error.hint}"
         raise error
 
@@ -115,8 +115,8 @@ class Fleet(FleetServiceServicer):
                 f"{host} came back with an older copy of its disk: it has generation {generation}, and had {reached}. "
                 "What its pods kept there since is lost; an etcd member that lost what it had acknowledged is rebuilt"
             )
-            self._coordinator.event(host, "HostOlder", message, warning=True)
-            self._coordinator.update_host(host, reached=generation)
+            self._coordinator.events.record(host, "HostOlder", message, warning=True)
+            self._coordinator.publisher.update_host(host, reached=generation)
 
     def _reached(self, host: str, status: NodeStatus) -> None:
         """Note what a member has; on its way there it changes too often for that."""
@@ -131,30 +131,32 @@ class Fleet(FleetServiceServicer):
             LOG.warning("cannot decode the spec in an agent's hello", host=host, error=error.message)
             held = None
         try:
-            self._coordinator.meet(host, hello.term, hello.generation, held)
+            self._coordinator.fencing.handshake(host, hello.term, hello.generation, held)
         except Refused as error:
             if host not in self._strangers:
                 self._strangers.add(host)
-                self._coordinator.event(host, "CoordinatorReplaced", f"{error.message}: {error.hint}", warning=True)
+                self._coordinator.events.record(
+                    host, "CoordinatorReplaced", f"{error.message}: {error.hint}", warning=True
+                )
             raise
 
     def _clock(self, host: str, time: float) -> None:
         try:
             check_clock(host, time, self._coordinator.clock())
         except Refused as error:
-            self._coordinator.event(host, "ClockSkew", error.message, warning=True)
+            self._coordinator.events.record(host, "ClockSkew", error.message, warning=True)
 
     async def _messages(self, host: str, reader: asyncio.Task[None]) -> AsyncIterator[wire.ConnectResponse]:
         """Every new spec, and every question."""
-        changed = self._coordinator.about(host)
+        changed = self._coordinator.publisher.notifier(host)
         reader.add_done_callback(lambda _: changed.notify())
         sent = 0
         asked: set[str] = set()
         while not reader.done():
             seen = changed.count
             check_key(CALLER.get(), self._coordinator.records)
-            leads = self._coordinator.leads(host)
-            spec = self._coordinator.spec(host)
+            leads = self._coordinator.fencing.may_send_spec(host)
+            spec = self._coordinator.publisher.spec(host)
             if leads and spec.generation > sent:
                 sent = spec.generation
                 yield wire.ConnectResponse(spec=document.encode(spec))
@@ -188,10 +190,10 @@ class Fleet(FleetServiceServicer):
                 self_upgrade.judge(self._coordinator, host, status)
             elif what == "event":
                 event = document.decode(message.event, Event, f"event of {host}")
-                self._coordinator.hear(msgspec.structs.replace(event, host=host))
+                self._coordinator.events.receive(msgspec.structs.replace(event, host=host))
 
     async def SignCertificate(self, request: wire.SignCertificateRequest, context: Any) -> wire.SignCertificateResponse:
-        spec = self._coordinator.spec(CALLER.get().name)
+        spec = self._coordinator.publisher.spec(CALLER.get().name)
         if not spec.reaches("etcd"):
             raise Refused(f"{spec.node.name} gets no certificates before it joins the cluster")
         wanted = certificate(request.name, spec.cluster, spec.node, spec.peers)
@@ -200,7 +202,7 @@ class Fleet(FleetServiceServicer):
         if wanted.authority in spec.cluster.external_authorities:
             signed = external_ca.ask(self._coordinator.records, spec.node.name, wanted, request.certificate_request)
             return wire.SignCertificateResponse(certificate=signed)
-        signed = self._coordinator.authority(wanted.authority, spec.node.name).sign(
+        signed = self._coordinator.credentials.ca(wanted.authority, spec.node.name).sign(
             request.certificate_request,
             wanted.common_name,
             wanted.organizations,
@@ -211,10 +213,10 @@ class Fleet(FleetServiceServicer):
         return wire.SignCertificateResponse(certificate=signed)
 
     async def FetchSecret(self, request: wire.FetchSecretRequest, context: Any) -> wire.FetchSecretResponse:
-        spec = self._coordinator.spec(CALLER.get().name)
+        spec = self._coordinator.publisher.spec(CALLER.get().name)
         if not spec.reaches("etcd") or not may_fetch(spec.node.role, request.name):
             raise Refused(f"{spec.node.name} ({spec.node.role}) may not have {request.name}")
-        return wire.FetchSecretResponse(content=self._coordinator.secret(request.name, spec.node.name))
+        return wire.FetchSecretResponse(content=self._coordinator.credentials.secret(request.name, spec.node.name))
 
     async def FetchArtifact(
         self, request: wire.FetchArtifactRequest, context: Any
@@ -235,13 +237,13 @@ class Fleet(FleetServiceServicer):
             if sha256 == record.sha256:
                 if not snapshots.path(coordinator, record).exists():
                     lost = f"this coordinator has no file of the snapshot {record.name}, which another one made"
-                    coordinator.event(CALLER.get().name, "SnapshotMissing", lost, warning=True)
+                    coordinator.events.record(CALLER.get().name, "SnapshotMissing", lost, warning=True)
                     raise Refused(lost)
                 if not record.checked:
                     raise Refused(f"the coordinator's file of the snapshot {record.name} failed verification")
                 yield snapshots.path(coordinator, record)
                 return
-            membership = coordinator.spec(CALLER.get().name).etcd
+            membership = coordinator.publisher.spec(CALLER.get().name).etcd
             if sha256 == record.data_sha256 and membership and membership.restore == EtcdRestore(record.data):
                 async with snapshots.opened(coordinator, record) as plain:
                     yield plain
@@ -280,7 +282,7 @@ class Fleet(FleetServiceServicer):
             host = coordinator.records.need_host(caller.name)
             # The one before stays good until the agent has written the new one and shown it.
             known = tuple(dict.fromkeys((pin, *host.identities)))[:2]
-            coordinator.update_host(host.name, identities=known, identity_ends=identity.ends(signed))
+            coordinator.publisher.update_host(host.name, identities=known, identity_ends=identity.ends(signed))
         return wire.RenewIdentityResponse(certificate=signed)
 
     async def WatchOwnOperation(

@@ -37,8 +37,8 @@ async def hold(coordinator: Coordinator, name: str, *, keep: bool = False) -> Co
         node = await coordinator.kubernetes().get("Node", name)
         before = bool(((node or {}).get("spec") or {}).get("unschedulable"))
         cordon = Cordon(before, keep)
-        coordinator.update_host(name, cordon=cordon)
-        coordinator.event(name, "Cordoned", f"{name} takes no new pods")
+        coordinator.publisher.update_host(name, cordon=cordon)
+        coordinator.events.record(name, "Cordoned", f"{name} takes no new pods")
     await mark(coordinator, name, True)
     return cordon
 
@@ -46,13 +46,13 @@ async def hold(coordinator: Coordinator, name: str, *, keep: bool = False) -> Co
 async def release(coordinator: Coordinator, name: str) -> None:
     """Put a node back to how it was before `hold`."""
     host = coordinator.records.host(name)
-    coordinator.lasted(f"drain of {name}", so=False)
+    coordinator.timers.reset("drain", name)
     if host is None or host.cordon is None:
         return
     if not host.cordon.before and not host.cordon.keep:
         await mark(coordinator, name, False)
-        coordinator.event(name, "Uncordoned", f"{name} takes pods again")
-    coordinator.update_host(name, cordon=None)
+        coordinator.events.record(name, "Uncordoned", f"{name} takes pods again")
+    coordinator.publisher.update_host(name, cordon=None)
 
 
 async def empty(coordinator: Coordinator, name: str, settings: DrainSettings) -> str:
@@ -60,7 +60,7 @@ async def empty(coordinator: Coordinator, name: str, settings: DrainSettings) ->
     and `settings` say so, or where a pod may not be moved."""
     kubernetes = coordinator.kubernetes()
     pods = await drain.pods_of(kubernetes, name)
-    left = settings.deadline_s - coordinator.lasted(f"drain of {name}")
+    left = settings.deadline_s - coordinator.timers.elapsed("drain", name)
     if not pods or (left <= 0 and settings.late == "ignore"):
         return ""
     if left <= 0 and settings.late == "delete":
@@ -69,10 +69,10 @@ async def empty(coordinator: Coordinator, name: str, settings: DrainSettings) ->
     if refusals:
         raise KubefortError(f"{name} cannot be drained: {'; '.join(refusals[:5])}", "move them yourself, or allow it")
     record = coordinator.records.need_cluster()
-    oldest = min(parse(version_of(record, each)) for each in coordinator.control_planes())
+    oldest = min(parse(version_of(record, each)) for each in coordinator.hosts.control_planes())
     waits = await drain.evict(kubernetes, pods, oldest)
     if left <= 0:
-        coordinator.lasted(f"drain of {name}", so=False)
+        coordinator.timers.reset("drain", name)
         raise KubefortError(
             f"{name} is not empty after {settings.deadline_s:.0f} s, still waiting for {_first(waits)}",
             "add replicas or relax the PodDisruptionBudget, or pass --on-drain-timeout=delete or =ignore; then resume",

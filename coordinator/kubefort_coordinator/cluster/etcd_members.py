@@ -70,7 +70,7 @@ async def stop_leading(coordinator: Coordinator, etcd: EtcdClient, own: Member, 
     heirs = [view.id for view in sorted(seen, key=lambda view: view.name not in held) if view.id in well]
     heir = next((id for id in heirs if id != own.id), None)
     if heir is not None and own.id in well and (await etcd.status(own.client_urls[0])).leader == own.id:
-        sights = {host.name: coordinator.observer.sight(host.name) for host in coordinator.control_planes()}
+        sights = {host.name: coordinator.observer.sight(host.name) for host in coordinator.hosts.control_planes()}
         able = [name for name, sight in sights.items() if sight.connections and sight.holds]
-        async with coordinator.holds.on(name for name in able if not coordinator.is_paused(name)):
+        async with coordinator.holds.on(name for name in able if not coordinator.hosts.is_paused(name)):
             await etcd.move_leader(own.client_urls[0], heir)

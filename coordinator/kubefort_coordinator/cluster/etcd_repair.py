@@ -46,14 +46,11 @@ def member_to_rebuild(coordinator: Coordinator) -> RebuildEtcdArguments | None:
     record = coordinator.records.cluster()
     if record is None or not record.bootstrapped:
         return None
-    lost = [
-        host.name
-        for host in _hosts(coordinator)
-        if coordinator.lasted(
-            f"{host.name} without etcd data", so=host.etcd is None or damage(coordinator, host.name) is not None
-        )
-        >= SURE_S
-    ]
+    lost = []
+    for host in _hosts(coordinator):
+        no_data = host.etcd is None or damage(coordinator, host.name) is not None
+        if coordinator.timers.elapsed("etcd-data-lost", host.name, active=no_data) >= SURE_S:
+            lost.append(host.name)
     views = reported(coordinator)
     if not lost or not views or _running(coordinator):
         return None
@@ -89,8 +86,8 @@ async def compare_revision(coordinator: Coordinator) -> None:
             "or a copy was put back, and what was written since is gone. Where the newer disks are still there, stop "
             "the hosts and put these back; otherwise restart kubelet on every host, which remembers newer objects"
         )
-        coordinator.event("", "EtcdOlder", message, warning=True)
-    coordinator.update_cluster(revision=revision, noted=now)
+        coordinator.events.record("", "EtcdOlder", message, warning=True)
+    coordinator.publisher.update_cluster(revision=revision, noted=now)
 
 
 def _may_try(coordinator: Coordinator, host: str) -> bool:
@@ -99,7 +96,7 @@ def _may_try(coordinator: Coordinator, host: str) -> bool:
     if sight.status is not None and any(each.name == LIMIT_REACHED for each in sight.status.warnings):
         return False
     there = sight.connections > 0
-    return there and not coordinator.is_paused(host) and _rested(coordinator, "rebuild-etcd", host)
+    return there and not coordinator.hosts.is_paused(host) and _rested(coordinator, "rebuild-etcd", host)
 
 
 def _rested(coordinator: Coordinator, kind: str, host: str = "") -> bool:
@@ -116,7 +113,7 @@ def _running(coordinator: Coordinator) -> bool:
 
 
 def _hosts(coordinator: Coordinator) -> list[HostRecord]:
-    return [host for host in coordinator.control_planes() if host.joined]
+    return [host for host in coordinator.hosts.control_planes() if host.joined]
 
 
 def _condition(coordinator: Coordinator, host: str) -> Condition | None:

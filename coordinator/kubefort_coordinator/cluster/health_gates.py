@@ -30,7 +30,7 @@ def participants(coordinator: Coordinator) -> list[HostRecord]:
     """The members, but for those that the last upgrade left out: they may be off for long."""
     upgrade = coordinator.records.need_cluster().upgrade
     skipped = upgrade.skipped if upgrade else ()
-    return [host for host in coordinator.members() if host.name not in skipped]
+    return [host for host in coordinator.hosts.members() if host.name not in skipped]
 
 
 async def nodes(coordinator: Coordinator, before: Before) -> str:
@@ -43,7 +43,7 @@ async def nodes(coordinator: Coordinator, before: Before) -> str:
         if not ready:
             return f"node {host.name} to be Ready ({why})"
     servers = await asyncio.gather(
-        *(coordinator.kubernetes(host.name).ready() for host in coordinator.control_planes())
+        *(coordinator.kubernetes(host.name).ready() for host in coordinator.hosts.control_planes())
     )
     return next((f"all API servers to be ready ({why})" for ready, why in servers if not ready), "")
 
@@ -80,7 +80,7 @@ async def command(argv: Sequence[str], hosts: Sequence[str]) -> str:
 
 async def requests(coordinator: Coordinator) -> dict[str, Requests]:
     """What each API server has answered until now."""
-    names = [host.name for host in coordinator.control_planes()]
+    names = [host.name for host in coordinator.hosts.control_planes()]
     texts = await asyncio.gather(*(coordinator.kubernetes(name).metrics() for name in names))
     return dict(zip(names, map(metrics.requests, texts), strict=True))
 

@@ -24,6 +24,22 @@ SETTLED_S = 0.5
 """Seconds that a host must stay healthy: two polls in a row. The health gate enforces the longer --min-healthy-time."""
 GONE_S = 15.0
 """Seconds of silence after which a host is no longer waited for. An agent reconnects within 10 seconds."""
+PAUSED_GRACE_S = 10.0
+"""Seconds that a paused host gets to report that it already matches its spec."""
+
+
+def not_converged(coordinator: Coordinator, host: str) -> str:
+    """Return what a host must still do to match its published spec, or "" if it has converged.
+
+    Raises Refused if waiting cannot help: the host is paused, and has not converged within PAUSED_GRACE_S.
+    """
+    if blocker := coordinator.fencing.blocker(host):
+        return blocker
+    wait = coordinator.observer.unsettled(host, coordinator.publisher.generation(host))
+    stuck = bool(wait) and coordinator.hosts.is_paused(host)
+    if coordinator.timers.elapsed("paused-not-converged", host, active=stuck) > PAUSED_GRACE_S:
+        coordinator.hosts.require_unpaused(host)
+    return wait
 
 
 def well(coordinator: Coordinator, host: str) -> str:
@@ -37,14 +53,14 @@ def settled(coordinator: Coordinator, host: str) -> str:
     status = coordinator.observer.sight(host).status
     bad = [each for each in status.conditions if not each.ok] if status else []
     unhealthy = f"{bad[0].name} of {host} to be healthy ({bad[0].message})" if bad else ""
-    return coordinator.unsettled(host) or unhealthy
+    return not_converged(coordinator, host) or unhealthy
 
 
 def certificates(coordinator: Coordinator, host: str) -> str:
     """All certificates of the host are of the authorities in use, young enough, and those that are served."""
     record, status = coordinator.records.need_host(host), coordinator.observer.sight(host).status
     # An external CA need not name its key in what it signs.
-    signers = {"", *(key_id(coordinator.authority(name, host).certificate) for name in AUTHORITY_FILES)}
+    signers = {"", *(key_id(coordinator.credentials.ca(name, host).certificate) for name in AUTHORITY_FILES)}
     reported = status.certificates if status else ()
     found = [each for each in reported if each.name.partition(" ")[0] not in AUTHORITY_NAMES]
     for each in found:
@@ -58,15 +74,17 @@ def certificates(coordinator: Coordinator, host: str) -> str:
 
 def well_elsewhere(coordinator: Coordinator, host: str) -> str:
     """Another control-plane host can carry the cluster for a moment, or there is no other."""
-    others = [each.name for each in coordinator.control_planes() if each.name != host]
-    waits = [f"{name}, which is paused" if coordinator.is_paused(name) else well(coordinator, name) for name in others]
+    others = [each.name for each in coordinator.hosts.control_planes() if each.name != host]
+    waits = [
+        f"{name}, which is paused" if coordinator.hosts.is_paused(name) else well(coordinator, name) for name in others
+    ]
     return "" if not waits or not all(waits) else waits[0]
 
 
 async def may_stop(coordinator: Coordinator, host: str, component: str) -> str:
     """The others can do without a component of the host for a moment; of etcd, its member leads no more. Raises Refused
     where the host is paused."""
-    coordinator.need_agents(host)
+    coordinator.hosts.require_unpaused(host)
     if component not in CONTROL_PLANE_COMPONENTS:
         return ""
     wait = well_elsewhere(coordinator, host)
@@ -123,7 +141,7 @@ async def etcd(coordinator: Coordinator, host: str) -> str:
 
 async def kubelet(coordinator: Coordinator, host: str, version: str) -> str:
     """The node is Ready with the kubelet that it has at `version`, the host as its spec wants it."""
-    wait = coordinator.unsettled(host)
+    wait = not_converged(coordinator, host)
     if wait:
         return wait
     version = version_overrides.source(
@@ -161,5 +179,5 @@ async def steady(coordinator: Coordinator, name: str, version: str) -> str:
         wait = await node(coordinator, name, version)
     except Unavailable as error:
         wait = error.message
-    lasted = coordinator.lasted(f"{name} is well", so=not wait)
+    lasted = coordinator.timers.elapsed("healthy", name, active=not wait)
     return wait or (f"{name} to stay well" if lasted < SETTLED_S else "")

@@ -60,7 +60,7 @@ COMPARISONS: dict[str, Callable[[Coordinator, str], list[Check]]] = {"ClockSkew"
 
 def checks(coordinator: Coordinator, host: str) -> list[Check] | None:
     """What was found for the host's newest spec, ignored errors as warnings; None while its agent has not looked."""
-    spec, status = coordinator.spec(host), coordinator.observer.sight(host).status
+    spec, status = coordinator.publisher.spec(host), coordinator.observer.sight(host).status
     if status is None or status.observed_generation < spec.generation or status.preflight is None:
         return None
     compared = [check for compare in COMPARISONS.values() for check in compare(coordinator, host)]
@@ -77,13 +77,13 @@ def _weighed(found: Iterable[Check], ignored: Iterable[str]) -> list[Check]:
 
 async def of_members(coordinator: Coordinator, version: str, ignored: tuple[str, ...] = ()) -> list[Found]:
     """What the connected members that lack `version` find now, all at once; ignored errors as warnings."""
-    hosts = [host for host in coordinator.members() if coordinator.observer.sight(host.name).connections]
-    hosts = [host for host in hosts if not coordinator.has_version(host.name, version)]
+    hosts = [host for host in coordinator.hosts.members() if coordinator.observer.sight(host.name).connections]
+    hosts = [host for host in hosts if not coordinator.hosts.has_version(host.name, version)]
     answers = await asyncio.gather(*(_of_member(coordinator, host, version) for host in hosts))
     return [
         (host.name, check)
         for host, found in zip(hosts, answers, strict=True)
-        for check in _weighed(found, (*coordinator.spec(host.name).ignored_checks, *ignored))
+        for check in _weighed(found, (*coordinator.publisher.spec(host.name).ignored_checks, *ignored))
     ]
 
 
@@ -93,7 +93,9 @@ async def _of_member(coordinator: Coordinator, host: HostRecord, version: str) -
     found = [*(sight.status.warnings if sight.status else ()), *clock(coordinator, host.name)]
     if not sight.checks:
         return [*found, Check("Preflight", "warning", "its agent is too old to run the checks", "kfctl self-upgrade")]
-    upgrade = Upgrade(version, artifacts_for(cluster, host, coordinator.artifacts(version, host)), "artifacts")
+    upgrade = Upgrade(
+        version, artifacts_for(cluster, host, coordinator.publisher.artifacts(version, host)), "artifacts"
+    )
     try:
         return [*found, *await coordinator.checkups.ask(host.name, upgrade, ANSWER_S)]
     except TimeoutError:

@@ -18,12 +18,12 @@ def version_of(coordinator: Coordinator, name: str) -> str:
 def judge(coordinator: Coordinator, name: str, status: NodeStatus) -> None:
     """End the trial where the host is well with the new version, or has gone back by itself."""
     host = coordinator.records.host(name)
-    if host is None or host.trial is None or status.observed_generation < coordinator.spec(name).generation:
+    if host is None or host.trial is None or status.observed_generation < coordinator.publisher.spec(name).generation:
         return
     silent = host in vip.candidates(coordinator) and vip.reported(coordinator, name) is None
     if failure := next((line for line in status.pending if WENT_BACK in line), ""):
-        coordinator.update_host(name, trial=None, trial_failed=failure)
-        coordinator.event(name, "SelfUpgradeFailed", f"{name} {failure}", warning=True)
+        coordinator.publisher.update_host(name, trial=None, trial_failed=failure)
+        coordinator.events.record(name, "SelfUpgradeFailed", f"{name} {failure}", warning=True)
     elif status.version == host.trial.version and status.healthy and not silent:
-        coordinator.update_host(name, trial=None)
-        coordinator.event(name, "SelfUpgraded", f"{name} has Kubefort {status.version}")
+        coordinator.publisher.update_host(name, trial=None)
+        coordinator.events.record(name, "SelfUpgraded", f"{name} has Kubefort {status.version}")

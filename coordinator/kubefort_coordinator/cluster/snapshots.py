@@ -21,6 +21,7 @@ from kubefort_coordinator.clients.etcd.client import EtcdClient
 from kubefort_coordinator.clients.etcd.snapshots import check, save
 from kubefort_coordinator.cluster.etcd_members import views
 from kubefort_coordinator.context import Coordinator
+from kubefort_coordinator.desired import version_overrides
 from kubefort_coordinator.desired.key_versions import versions
 from kubefort_coordinator.state import retention
 from kubefort_coordinator.state.records import SNAPSHOT_SUFFIX, HostRecord, SnapshotRecord
@@ -32,6 +33,13 @@ PACKED = 5
 """How much smaller etcd's data of a Kubernetes cluster are when they are packed, roughly."""
 TEST_SIZE = 64 << 20
 """Bytes of the log that every restored member begins with."""
+
+
+def restore_tool(coordinator: Coordinator) -> Path:
+    """Return the path of the binary that restores this cluster's etcd snapshots. Raises Refused if no bundle has it."""
+    record = coordinator.records.need_cluster()
+    version = version_overrides.source(coordinator.bundles, record.cluster.kubernetes_version, record.borrowed, "etcd")
+    return coordinator.bundles.restore_tool(version)
 
 
 def folder(coordinator: Coordinator) -> Path:
@@ -112,7 +120,7 @@ async def keep(coordinator: Coordinator, plain: Path, name: str, taken: float = 
     `taken` is in seconds since 1970 (0: now). Raises Refused if a different snapshot has that name.
     """
     cluster, now = coordinator.records.need_cluster().cluster, coordinator.clock()
-    found = await check(coordinator.restore_tool(), plain)
+    found = await check(restore_tool(coordinator), plain)
     ensure_key(coordinator)
     sealed = plain.with_suffix(".sealed")
     if not sealed.exists():
@@ -134,7 +142,9 @@ async def keep(coordinator: Coordinator, plain: Path, name: str, taken: float = 
     os.replace(sealed, folder(coordinator) / record.artifact.name)
     files.sync_folder(folder(coordinator))
     coordinator.records.put_snapshot(record)
-    coordinator.event("", "EtcdSaved", f"etcd's data are saved and checked: {record.name} ({record.size >> 10} KiB)")
+    coordinator.events.record(
+        "", "EtcdSaved", f"etcd's data are saved and checked: {record.name} ({record.size >> 10} KiB)"
+    )
     return record
 
 
@@ -144,7 +154,7 @@ async def verify(coordinator: Coordinator, record: SnapshotRecord) -> None:
     The snapshot is marked bad only if its file is missing or its checksum has changed. An unchanged file was restored
     before, so any other failure (a killed tool, a timeout, a full disk, a missing key) says nothing about it.
     """
-    tool, source = coordinator.restore_tool(), path(coordinator, record)
+    tool, source = restore_tool(coordinator), path(coordinator, record)
     if not source.exists() or await asyncio.to_thread(files.sha256, source) != record.sha256:
         coordinator.records.put_snapshot(msgspec.structs.replace(record, checked=0.0))
         raise KubefortError(
@@ -167,11 +177,11 @@ async def verify(coordinator: Coordinator, record: SnapshotRecord) -> None:
 def delete(coordinator: Coordinator, name: str) -> bool:
     """Delete a snapshot from the coordinator and from the hosts' specs, and return whether there was one."""
     file, found = f"{name}{SNAPSHOT_SUFFIX}", False
-    with coordinator.transaction():
+    with coordinator.publisher.transaction():
         for host in coordinator.records.hosts():
             rest = tuple(each for each in host.snapshots if each.name != file)
             found |= rest != host.snapshots
-            coordinator.update_host(host.name, snapshots=rest)
+            coordinator.publisher.update_host(host.name, snapshots=rest)
         found |= coordinator.records.delete_snapshot(name)
     return files.remove(folder(coordinator) / file) or found
 

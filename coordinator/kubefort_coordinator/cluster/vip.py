@@ -17,7 +17,7 @@ def candidates(coordinator: Coordinator) -> list[HostRecord]:
     record = coordinator.records.cluster()
     if record is None or record.cluster.vip is None:
         return []
-    return sorted(coordinator.control_planes("node"), key=lambda host: host.name)
+    return sorted(coordinator.hosts.control_planes("node"), key=lambda host: host.name)
 
 
 def reported(coordinator: Coordinator, name: str) -> VipStatus | None:
@@ -35,7 +35,7 @@ def obstacle(coordinator: Coordinator, name: str) -> str:
     """Why a host cannot take the address now, "" where it can."""
     if coordinator.observer.sight(name).connections <= 0:
         return f"the agent of {name} is not connected"
-    if coordinator.is_paused(name):
+    if coordinator.hosts.is_paused(name):
         return f"{name} is paused"
     status = reported(coordinator, name)
     if status is None:
@@ -57,7 +57,7 @@ def successor(coordinator: Coordinator) -> str:
 def let_go(coordinator: Coordinator) -> None:
     """At the end of what led clients: whoever has the address keeps it, and every API server gets connections."""
     if coordinator.records.cluster() is not None:
-        coordinator.update_cluster(vip_holder="", drained="")
+        coordinator.publisher.update_cluster(vip_holder="", drained="")
 
 
 def send_key(keys: tuple[VipKey, ...], chosen: int) -> int:

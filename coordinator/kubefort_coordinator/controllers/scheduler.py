@@ -12,6 +12,7 @@ from kubefort.model.operation import SnapshotArguments, VipRotateKeyArguments
 from kubefort.system import log
 
 from kubefort_coordinator.cluster import etcd_repair, vip
+from kubefort_coordinator.cluster.host_health import not_converged
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired.key_versions import versions
 from kubefort_coordinator.engine.runner import Runner
@@ -37,9 +38,9 @@ def rotation_due(coordinator: Coordinator) -> bool:
     if any(each.state.status == "running" for each in coordinator.records.operations()):
         return False
     hosts = [each.name for each in vip.candidates(coordinator)]
-    if any(coordinator.is_paused(name) for name in hosts):
+    if any(coordinator.hosts.is_paused(name) for name in hosts):
         return False
-    settled = not any(coordinator.unsettled(name) for name in hosts)
+    settled = not any(not_converged(coordinator, name) for name in hosts)
     return bool(hosts) and settled and all(vip.reported(coordinator, name) for name in hosts)
 
 

@@ -152,7 +152,9 @@ def take_over(folder: Path, address: str) -> str:
                     records.put_host(msgspec.structs.replace(host, inherited=spec.generation))
             if (cluster := records.cluster()) is not None:
                 records.put_cluster(msgspec.structs.replace(cluster, term=max(int(now), cluster.term + 1)))
-        coordinator.event("", "CoordinatorRestored", f"this coordinator was restored from a backup at {address}")
+        coordinator.events.record(
+            "", "CoordinatorRestored", f"this coordinator was restored from a backup at {address}"
+        )
         return coordinator.pki.pin
     finally:
         coordinator.close()

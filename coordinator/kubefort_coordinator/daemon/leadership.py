@@ -96,7 +96,7 @@ class Tenure:
         with contextlib.closing(self.make(replica.store)) as coordinator:
             with coordinator.records.transaction():
                 coordinator.records.put_settings(Settings(address))
-                coordinator.event("", "CoordinatorElected", f"the coordinator at {address} leads")
+                coordinator.events.record("", "CoordinatorElected", f"the coordinator at {address} leads")
             await self._serve(coordinator, replica)
             if coordinator.moves.is_set():
                 replica.store.bequeath(address)

@@ -68,8 +68,8 @@ class Server:
         snapshots.clear(coordinator)
         if snapshots.ensure_key(coordinator):  # older releases created it with the first snapshot
             message = "created the snapshot encryption key, which earlier backups lack: run `kfctl coordinator backup`"
-            coordinator.event("", "SnapshotKeyCreated", message, warning=True)
-        coordinator.publish()
+            coordinator.events.record("", "SnapshotKeyCreated", message, warning=True)
+        coordinator.publisher.publish()
         await self._enrolment.start()
         await self._fleet.start()
         keepers = (scheduler.keep(coordinator, self.runner), cordon.keep(coordinator), kube_proxy_gc.keep(coordinator))

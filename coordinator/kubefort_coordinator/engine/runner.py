@@ -91,7 +91,7 @@ class Runner:
             return msgspec.structs.replace(state, phases=self._journal(kind.phases(arguments, self._coordinator)))
         for id in interrupted:
             self.abort(id)
-        with self._coordinator.transaction():
+        with self._coordinator.publisher.transaction():
             kind.begin(arguments, self._coordinator)
             phases = kind.phases(arguments, self._coordinator)
             state = msgspec.structs.replace(state, phases=self._journal(phases))
@@ -120,16 +120,16 @@ class Runner:
         )
         for other in self._make_way(record.state.kind, record.hosts):
             self.abort(other)
-        with self._coordinator.transaction():
+        with self._coordinator.publisher.transaction():
             # Written anew it is the last in order: what runs meanwhile was there before it.
             self._records.delete_operation(id)
             record = msgspec.structs.replace(record, pausing=False)
             self._put(record, status="running", error="", hint="", ended=0.0, phases=phases)
             for host in record.hosts if ignored_checks else ():
                 if self._records.host(host) is not None:
-                    self._coordinator.update_host(host, ignored_checks=ignored_checks)
+                    self._coordinator.publisher.update_host(host, ignored_checks=ignored_checks)
             # A new generation makes agents look (and check) again.
-            self._coordinator.publish(force=record.hosts)
+            self._coordinator.publisher.publish(force=record.hosts)
         return self.state(id)
 
     def abort(self, id: str) -> OperationState:
@@ -345,7 +345,7 @@ class Runner:
         )
         hint = error.hint or _resume_hint(id)
         self._end(record, status=status, phases=phases, error=error.message, hint=hint)
-        self._coordinator.event(
+        self._coordinator.events.record(
             "", f"Operation{status.capitalize()}", f"{record.state.title}: {error.message}", warning=True
         )
 

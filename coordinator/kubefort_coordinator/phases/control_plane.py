@@ -14,6 +14,7 @@ from kubefort.model.spec import EtcdMembership
 from kubefort_coordinator.clients.etcd.client import EtcdClient, Member, NotInSync
 from kubefort_coordinator.clients.etcd.quorum import may_add, may_remove
 from kubefort_coordinator.cluster.etcd_members import member_of, peer_url, views
+from kubefort_coordinator.cluster.host_health import not_converged
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired.render import node_of
 from kubefort_coordinator.engine.phase import DONE, Outcome, Phase, Wait
@@ -44,15 +45,15 @@ class StartFirstControlPlane(Phase):
         cluster = coordinator.records.need_cluster().cluster
         first, *others = hosts = [coordinator.records.need_host(name) for name in (self.host, *self.others)]
         membership = EtcdMembership(tuple((host.name, peer_url(host)) for host in hosts), "new")
-        with coordinator.transaction():
+        with coordinator.publisher.transaction():
             address = endpoint(cluster, node_of(cluster, first))
-            coordinator.update_cluster(cluster=msgspec.structs.replace(cluster, endpoint=address))
+            coordinator.publisher.update_cluster(cluster=msgspec.structs.replace(cluster, endpoint=address))
             for host in hosts:
                 if host.etcd is None and not cluster.external_etcd:
-                    coordinator.update_host(host.name, etcd=membership)
+                    coordinator.publisher.update_host(host.name, etcd=membership)
             for host in others:
-                coordinator.raise_stage(host.name, "etcd")
-            coordinator.raise_stage(first.name, "control-plane")
+                coordinator.publisher.advance_stage(host.name, "etcd")
+            coordinator.publisher.advance_stage(first.name, "control-plane")
         async with coordinator.etcd(first) as etcd:
             try:
                 await etcd.members()
@@ -74,7 +75,7 @@ class JoinEtcd(Phase):
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         host = coordinator.records.need_host(self.host)
-        others = [each for each in coordinator.control_planes("etcd") if each.name != host.name]
+        others = [each for each in coordinator.hosts.control_planes("etcd") if each.name != host.name]
         if not others and coordinator.records.need_cluster().bootstrapped:
             return Wait("the data of etcd, which are lost, to be brought back: `kfctl etcd restore`")
         if not others:
@@ -84,7 +85,9 @@ class JoinEtcd(Phase):
             own = member_of(members, host)
             if own is not None and host.etcd is None and await _is_stale(etcd, members, own):
                 await etcd.remove(own.id)
-                coordinator.event(host.name, "EtcdMemberRemoved", f"the member that {host.name} had before is removed")
+                coordinator.events.record(
+                    host.name, "EtcdMemberRemoved", f"the member that {host.name} had before is removed"
+                )
                 members, own = await etcd.members(), None
             if own is None:
                 obstacle = may_add(await views(etcd, members))
@@ -96,12 +99,14 @@ class JoinEtcd(Phase):
                 named = [(member.name, url) for member in members for url in member.peer_urls if member.id != own.id]
                 first = coordinator.records.need_cluster().first
                 initial = sorted((*named, (host.name, peer_url(host))), key=lambda each: each[0] != first)
-                coordinator.update_host(host.name, etcd=EtcdMembership((*initial,), "existing", f"{own.id:x}"))
-            coordinator.raise_stage(host.name, "etcd")
+                coordinator.publisher.update_host(
+                    host.name, etcd=EtcdMembership((*initial,), "existing", f"{own.id:x}")
+                )
+            coordinator.publisher.advance_stage(host.name, "etcd")
             if not own.is_learner:
                 return DONE
             if not own.started:
-                return Wait(coordinator.unsettled(host.name) or f"etcd on {host.name} to start", POLL_S)
+                return Wait(not_converged(coordinator, host.name) or f"etcd on {host.name} to start", POLL_S)
             try:
                 await etcd.promote(own.id)
             except NotInSync as error:
@@ -138,7 +143,7 @@ class StartControlPlane(Phase):
         return f"Start the control plane on {self.host}"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        coordinator.raise_stage(self.host, "control-plane")
+        coordinator.publisher.advance_stage(self.host, "control-plane")
         return DONE
 
 
@@ -156,4 +161,6 @@ class WaitForApiServer(Phase):
         ready, why = await coordinator.kubernetes(self.host).ready()
         if ready:
             return DONE
-        return Wait(f"the API server of {self.host} to be ready ({why or coordinator.unsettled(self.host)})", POLL_S)
+        return Wait(
+            f"the API server of {self.host} to be ready ({why or not_converged(coordinator, self.host)})", POLL_S
+        )

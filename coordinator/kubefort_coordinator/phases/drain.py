@@ -48,7 +48,9 @@ async def _mark(coordinator: Coordinator, name: str, unschedulable: bool) -> Out
     """What an operator says now counts, not what was before some operation."""
     cordon = coordinator.records.need_host(name).cordon
     if cordon is not None:
-        coordinator.update_host(name, cordon=msgspec.structs.replace(cordon, before=unschedulable, keep=False))
+        coordinator.publisher.update_host(
+            name, cordon=msgspec.structs.replace(cordon, before=unschedulable, keep=False)
+        )
     if not await cordons.mark(coordinator, name, unschedulable):
         raise Refused(f"there is no node {name}", "see `kubectl get nodes`")
     return DONE

@@ -51,7 +51,7 @@ class Preflight(Phase):
         found = [(name, check) for name, some in checks.items() for check in some or ()]
         done = _judged(found)
         for name, check in found:
-            coordinator.event(name, "PreflightWarning", preflight.sentence(check), warning=True)
+            coordinator.events.record(name, "PreflightWarning", preflight.sentence(check), warning=True)
         return done
 
 
@@ -101,10 +101,10 @@ class PrepareHosts(Phase):
     async def run(self, coordinator: Coordinator) -> Outcome:
         version = coordinator.records.need_cluster().cluster.kubernetes_version
         coordinator.bundles.get(version)
-        with coordinator.transaction():
+        with coordinator.publisher.transaction():
             for name in self.hosts:
-                coordinator.raise_stage(name, "prepared")
-        return wait_for_all([coordinator.unsettled(name) for name in self.needed or self.hosts])
+                coordinator.publisher.advance_stage(name, "prepared")
+        return wait_for_all([host_health.not_converged(coordinator, name) for name in self.needed or self.hosts])
 
 
 def _names(hosts: tuple[str, ...]) -> str:

@@ -9,6 +9,7 @@ from kubefort.model.cluster import CONTROL_PLANE
 
 from kubefort_coordinator.clients.kubernetes.client import KubernetesClient
 from kubefort_coordinator.clients.kubernetes.node_labels import mark_node
+from kubefort_coordinator.cluster.host_health import not_converged
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired.render import marked_node_of, reaches
 from kubefort_coordinator.engine.phase import DONE, Outcome, Phase, Wait, wait_for_all
@@ -30,10 +31,10 @@ class RegisterNode(Phase):
         return f"Register {self.host} as a node"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        coordinator.raise_stage(self.host, "etcd")
+        coordinator.publisher.advance_stage(self.host, "etcd")
         node = await coordinator.kubernetes().get("Node", self.host)
         if node is None:
-            return Wait(coordinator.unsettled(self.host) or f"the kubelet of {self.host} to register", POLL_S)
+            return Wait(not_converged(coordinator, self.host) or f"the kubelet of {self.host} to register", POLL_S)
         return DONE
 
 
@@ -55,9 +56,9 @@ class StartNodes(Phase):
             if host.role == CONTROL_PLANE and reaches(host, "control-plane"):
                 ready, why = await coordinator.kubernetes(name).ready()
                 if not ready:
-                    waits.append(f"the API server of {name} to be ready ({why or coordinator.unsettled(name)})")
+                    waits.append(f"the API server of {name} to be ready ({why or not_converged(coordinator, name)})")
                     continue
-            coordinator.raise_stage(name, "node")
+            coordinator.publisher.advance_stage(name, "node")
         return wait_for_all(waits, POLL_S)
 
 
@@ -81,15 +82,15 @@ class RegisterNodes(Phase):
             if wait:
                 waits.append(wait)
             elif not host.joined:
-                coordinator.update_host(name, joined=True)
-                coordinator.event(name, "NodeReady", f"{name} is a Ready node of the cluster")
+                coordinator.publisher.update_host(name, joined=True)
+                coordinator.events.record(name, "NodeReady", f"{name} is a Ready node of the cluster")
         return wait_for_all(waits, POLL_S * 2)
 
     async def _register(self, coordinator: Coordinator, kubernetes: KubernetesClient, host: HostRecord) -> str:
         cluster = coordinator.records.need_cluster().cluster
         current = await kubernetes.get("Node", host.name)
         if current is None:
-            return coordinator.unsettled(host.name) or f"the kubelet of {host.name} to register"
+            return not_converged(coordinator, host.name) or f"the kubelet of {host.name} to register"
         patch = mark_node(current, marked_node_of(cluster, host), cluster)
         if patch:
             await kubernetes.patch_node(host.name, patch)
@@ -100,7 +101,7 @@ class RegisterNodes(Phase):
             serving, why = await coordinator.kubernetes(host.name).ready()
             if not serving:
                 return f"the API server of {host.name} to be ready ({why})"
-        return coordinator.unsettled(host.name)
+        return not_converged(coordinator, host.name)
 
 
 @dataclass(frozen=True)
@@ -114,5 +115,5 @@ class CompleteBootstrap(Phase):
         return "Record that the cluster is complete"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        coordinator.update_cluster(bootstrapped=True)
+        coordinator.publisher.update_cluster(bootstrapped=True)
         return DONE

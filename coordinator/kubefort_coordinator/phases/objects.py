@@ -28,13 +28,13 @@ class ApplyObjects(Phase):
     async def run(self, coordinator: Coordinator) -> Outcome:
         cluster = coordinator.records.need_cluster().cluster
         cluster = in_version(cluster, cluster.kubernetes_version)
-        control_planes = coordinator.control_planes()
+        control_planes = coordinator.hosts.control_planes()
         version = control_planes[0].facts.cgroup_version or 2
         wanted = cluster_objects(
             cluster,
-            coordinator.artifacts(),
+            coordinator.publisher.artifacts(),
             [node_of(cluster, host) for host in control_planes],
-            coordinator.authority("kubernetes").certificate.encode(),
+            coordinator.credentials.ca("kubernetes").certificate.encode(),
             "systemd" if version == 2 else "cgroupfs",
             version,
         )
@@ -70,6 +70,6 @@ class ApplyAddons(Phase):
         return "Install kube-proxy and CoreDNS"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        wanted = addon_objects(coordinator.records.need_cluster().cluster, coordinator.artifacts())
+        wanted = addon_objects(coordinator.records.need_cluster().cluster, coordinator.publisher.artifacts())
         await install(coordinator.kubernetes(), wanted)
         return DONE

@@ -13,6 +13,7 @@ from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired.render import with_settings
 from kubefort_coordinator.engine.phase import Outcome, Phase, Wait, wait_for_all
 from kubefort_coordinator.state.records import HostRecord
+from kubefort_coordinator.state.records.changes import HostChanges
 
 POLL_S = 1.0
 
@@ -46,10 +47,10 @@ class Restart(Phase):
             obstacle = await host_health.may_stop(coordinator, self.host, self.component)
             if obstacle:
                 return Wait(obstacle, POLL_S)
-            changes: dict[str, object] = {"restarts": {**host.restarts, self.component: self.asked}}
+            changes: HostChanges = {"restarts": {**host.restarts, self.component: self.asked}}
             if self.settings is not None:
                 changes["settings"] = {**host.settings, self.component: self.settings}
-            coordinator.update_host(self.host, **changes)
+            coordinator.publisher.update_host(self.host, **changes)
         return wait_for_all([await host_health.started(coordinator, self.host, self.component)], POLL_S)
 
     def _has_settings(self, coordinator: Coordinator, host: HostRecord) -> bool:

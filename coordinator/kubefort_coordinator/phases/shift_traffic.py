@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from typing import ClassVar
 
 from kubefort_coordinator.cluster import vip
+from kubefort_coordinator.cluster.host_health import not_converged
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired.load_balancers import balanced
 from kubefort_coordinator.engine.phase import DONE, Outcome, Phase, Wait, wait_for_all
@@ -14,7 +15,7 @@ from kubefort_coordinator.engine.phase import DONE, Outcome, Phase, Wait, wait_f
 def make_way(coordinator: Coordinator, host: str, version: str = "") -> tuple[Phase, ...]:
     """What is to be done before; nothing where the host has `version` already."""
     record = coordinator.records.need_cluster()
-    moves = record.cluster.vip is not None and len(coordinator.control_planes()) > 1
+    moves = record.cluster.vip is not None and len(coordinator.hosts.control_planes()) > 1
     return (
         *((LeaveVirtualIP(host, version),) if moves else ()),
         *((DrainApiServer(host, version),) if balanced(record) else ()),
@@ -23,7 +24,7 @@ def make_way(coordinator: Coordinator, host: str, version: str = "") -> tuple[Ph
 
 def who_notices(coordinator: Coordinator) -> list[str]:
     """Who is not served when the control planes restart one after the other, in sentences."""
-    record, planes = coordinator.records.need_cluster(), coordinator.control_planes()
+    record, planes = coordinator.records.need_cluster(), coordinator.hosts.control_planes()
     if len(planes) == 1:
         return [f"{planes[0].name} is the only control plane: the API is away while it restarts, up to a minute"]
     found = []
@@ -48,7 +49,7 @@ class LeaveVirtualIP(Phase):
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         others = [each.name for each in vip.candidates(coordinator) if each.name != self.host]
-        if not others or coordinator.has_version(self.host, self.version):
+        if not others or coordinator.hosts.has_version(self.host, self.version):
             return DONE
         held, chosen = vip.holders(coordinator), coordinator.records.need_cluster().vip_holder
         obstacles = {name: vip.obstacle(coordinator, name) for name in others}
@@ -56,7 +57,7 @@ class LeaveVirtualIP(Phase):
         keeper = next((name for name in (*held, chosen, *fit) if name in fit), "")
         if not keeper:
             return Wait(f"another host to be fit for the virtual IP ({next(iter(obstacles.values()))})", 1.0)
-        coordinator.update_cluster(vip_holder=keeper)
+        coordinator.publisher.update_cluster(vip_holder=keeper)
         return DONE if held == [keeper] else Wait(f"{keeper} to take the virtual IP from {self.host}", 0.5)
 
 
@@ -73,10 +74,10 @@ class DrainApiServer(Phase):
         return f"Let load balancers send nobody new to {self.host}"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        if coordinator.has_version(self.host, self.version):
+        if coordinator.hosts.has_version(self.host, self.version):
             return DONE
-        coordinator.update_cluster(drained=self.host)
-        specs = {host.name: coordinator.spec(host.name) for host in coordinator.records.hosts()}
+        coordinator.publisher.update_cluster(drained=self.host)
+        specs = {host.name: coordinator.publisher.spec(host.name) for host in coordinator.records.hosts()}
         used = [name for name, spec in specs.items() if spec.balancer and name != self.host]
         there = [name for name in used if coordinator.observer.sight(name).connections > 0]
-        return wait_for_all([coordinator.unsettled(name) for name in there], 1.0)
+        return wait_for_all([not_converged(coordinator, name) for name in there], 1.0)

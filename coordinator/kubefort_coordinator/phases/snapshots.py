@@ -10,7 +10,7 @@ from kubefort.errors import KubefortError
 from kubefort.system.retry import within
 
 from kubefort_coordinator.cluster import snapshots, snapshots_s3
-from kubefort_coordinator.cluster.host_health import GONE_S
+from kubefort_coordinator.cluster.host_health import GONE_S, not_converged
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.engine.phase import DONE, Done, Outcome, Phase, Wait
 
@@ -55,14 +55,14 @@ class CopySnapshots(Phase):
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         late = []
-        for host in coordinator.control_planes():
+        for host in coordinator.hosts.control_planes():
             wanted = snapshots.for_host(coordinator, host)
             if host.snapshots != wanted:
-                coordinator.lasted(f"copies to {host.name}", so=False)
-                coordinator.update_host(host.name, snapshots=wanted)
-            wait = coordinator.unsettled(host.name)
+                coordinator.timers.reset("snapshot-copy", host.name)
+                coordinator.publisher.update_host(host.name, snapshots=wanted)
+            wait = not_converged(coordinator, host.name)
             there = coordinator.observer.silence(host.name) <= GONE_S
-            if wait and there and coordinator.lasted(f"copies to {host.name}") < PATIENCE_S:
+            if wait and there and coordinator.timers.elapsed("snapshot-copy", host.name) < PATIENCE_S:
                 return Wait(wait, 1.0)
             late += [f"{host.name} may not have them yet: {wait}"] if wait else []
         return Done("\n".join(late))
@@ -95,7 +95,7 @@ class UploadSnapshots(Phase):
         else:
             return DONE
         message = f"the S3 store is not up to date: {why}"
-        coordinator.event("", "EtcdNotUploaded", message, warning=True)
+        coordinator.events.record("", "EtcdNotUploaded", message, warning=True)
         return Done(message)
 
 
@@ -135,7 +135,7 @@ class DeleteSnapshot(Phase):
             found |= await snapshots_s3.delete(coordinator, self.snapshot)
         if not found:
             return Done(f"no snapshot named {self.snapshot} was found; see `kfctl etcd snapshot list`")
-        coordinator.event("", "SnapshotDeleted", f"the snapshot {self.snapshot} was deleted on request")
+        coordinator.events.record("", "SnapshotDeleted", f"the snapshot {self.snapshot} was deleted on request")
         return DONE
 
 

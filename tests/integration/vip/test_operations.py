@@ -55,10 +55,10 @@ class Steered:
             records.put_host(HostRecord(name, "control-plane", host.address, facts, index, stage="node"))
             self.coordinator.observer.connected(name)
             self.reports[name] = report = Report(name)
-            self.watches[name] = VipWatch(report, partial(self.coordinator.spec, name))
-        self.coordinator.publish()
+            self.watches[name] = VipWatch(report, partial(self.coordinator.publisher.spec, name))
+        self.coordinator.publisher.publish()
         for name in self.hosts:
-            self.take_up(name, self.coordinator.spec(name))
+            self.take_up(name, self.coordinator.publisher.spec(name))
 
     def take_up(self, name: str, spec: NodeSpec) -> None:
         """As the agent does: the file is replaced, nobody is told."""
@@ -72,7 +72,7 @@ class Steered:
     async def agents(self) -> None:
         while True:
             for name in self.hosts:
-                spec = self.coordinator.spec(name)
+                spec = self.coordinator.publisher.spec(name)
                 if spec != self.taken[name]:
                     self.take_up(name, spec)
                 with pytest.MonkeyPatch.context() as patch:
@@ -144,7 +144,7 @@ async def test_moves_go_round_and_when_one_is_over_nobody_takes_the_address_back
         state = await steered.perform("vip-move", arguments)
         assert state.status == "succeeded", state
         assert steered.lab.holders() == [number]
-        assert {steered.coordinator.spec(name).vip_holder for name in steered.hosts} == {""}
+        assert {steered.coordinator.publisher.spec(name).vip_holder for name in steered.hosts} == {""}
 
         def usual() -> bool:
             statuses = [host.status() for host in steered.hosts.values()]

@@ -142,13 +142,13 @@ class FakeKubernetes:
         return one
 
     async def version(self) -> str:
-        return self.coordinators[-1].spec(self.hosts[0]).running.cluster.kubernetes_version
+        return self.coordinators[-1].publisher.spec(self.hosts[0]).running.cluster.kubernetes_version
 
     async def list(
         self, kind: str, namespace: str = "", api_version: str = "v1", labels: str = "", fields: str = ""
     ) -> list[dict[str, Any]]:
         if kind == "Node":
-            return [await self._node(host.name) for host in self.coordinators[-1].members()]
+            return [await self._node(host.name) for host in self.coordinators[-1].hosts.members()]
         if labels == "k8s-app=kube-proxy" and fields:
             node = self.nodes[fields.removeprefix("spec.nodeName=")]
             away = (node["metadata"].get("labels") or {}).get(OWN_PROXY) is not None
@@ -202,7 +202,7 @@ class FakeKubernetes:
     async def _node(self, name: str) -> dict[str, Any]:
         node = self.nodes.setdefault(name, {"metadata": {"name": name}, "spec": {}})
         coordinator = self.coordinators[-1]
-        spec = coordinator.spec(name).running
+        spec = coordinator.publisher.spec(name).running
         programs = (coordinator.bundles.find(each.sha256) for each in spec.artifacts if each.name == "kubelet")
         version = (
             next(programs).parents[1].name

@@ -114,7 +114,7 @@ class Host:
         made = (coordinator.folder / "pki/cluster").exists()
         if not made or coordinator.records.cluster() is None or coordinator.records.host(self.name) is None:
             return ()
-        signers = {name: coordinator.authority(name, self.name).certificate for name in AUTHORITY_FILES}
+        signers = {name: coordinator.credentials.ca(name, self.name).certificate for name in AUTHORITY_FILES}
         return tuple(
             CertificateState(name, AUTHORITY_COMMON_NAMES[name], key_id(signer), time.time(), time.time() + 1e7)
             for name, signer in signers.items()

@@ -58,7 +58,7 @@ def populate(coordinator: Coordinator, folder: Path, hosts: int) -> dict[str, Id
     cluster = Cluster(OLD, endpoint="192.0.2.1:6443", pod_network="manifest")
     first = (("cp-1", "https://10.0.0.1:2380"),)
     coordinator.pki.make_cluster(cluster.key_algorithm)
-    with coordinator.transaction():
+    with coordinator.publisher.transaction():
         records.put_cluster(ClusterRecord(cluster, "cp-1", bootstrapped=True))
         for index, name in enumerate(names(hosts)):
             key, address = identity.new_key(), f"10.0.{(index + 1) >> 8}.{(index + 1) & 255}"

@@ -25,7 +25,7 @@ API_TIMEOUT_S = 18.0
 
 async def check(coordinator: Coordinator) -> tuple[dict[str, HostHealth], ClusterHealth]:
     """Check the whole cluster now. Returns the agents' answers by host, and the problems."""
-    members = [host.name for host in coordinator.members()]
+    members = [host.name for host in coordinator.hosts.members()]
     answers, (states, problems) = await asyncio.gather(
         hosts.ask(coordinator, [host.name for host in coordinator.records.hosts()]), _check_api(coordinator, members)
     )
@@ -83,7 +83,7 @@ async def weigh(coordinator: Coordinator, states: Sequence[AddonState], problems
 async def _dns_exception(coordinator: Coordinator, coredns: AddonState, reason: str) -> str:
     if reason not in (health.DNS_TIMEOUT, health.DNS_FAILED):
         return ""
-    if coredns.ready is None and any(host.adopted for host in coordinator.members()):
+    if coredns.ready is None and any(host.adopted for host in coordinator.hosts.members()):
         return "this adopted cluster has no CoreDNS Deployment"
     network = coordinator.records.need_cluster().cluster.pod_network
     if reason != health.DNS_TIMEOUT or not coredns.ready or network == "routed":

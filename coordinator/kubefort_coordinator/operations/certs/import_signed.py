@@ -46,7 +46,7 @@ def phases(arguments: ImportArguments, coordinator: Coordinator) -> tuple[Phase,
         if record is None:
             faults.append(f"{file} is for a key that nobody asks for (any more)")
             continue
-        authority = coordinator.authority(record.asked.authority).certificate
+        authority = coordinator.credentials.ca(record.asked.authority).certificate
         if fault := external_ca.fault(found, record.asked.request, authority, coordinator.clock()):
             faults.append(f"{file} {fault}")
         answers.append(RequestRecord(record.host, record.asked, external_ca.pem(found)))

@@ -13,14 +13,14 @@ from kubefort_coordinator.operations.certs.renew_phases import RenewCertificates
 
 def resolve(arguments: RenewArguments, coordinator: Coordinator) -> RenewArguments:
     """Choose the hosts and their order."""
-    hosts = arguments.hosts or [host.name for host in coordinator.control_planes() if host.joined]
+    hosts = arguments.hosts or [host.name for host in coordinator.hosts.control_planes() if host.joined]
     return RenewArguments(rollout_order(coordinator, hosts))
 
 
 def check(arguments: RenewArguments, coordinator: Coordinator) -> None:
     """Raises Refused where a host has no certificates that we renew."""
     coordinator.records.need_whole_cluster()
-    running = [host.name for host in coordinator.control_planes() if host.joined]
+    running = [host.name for host in coordinator.hosts.control_planes() if host.joined]
     others = [name for name in arguments.hosts if name not in running]
     if others or not arguments.hosts:
         raise Refused(
@@ -37,5 +37,5 @@ KIND = Kind(
     phases=lambda arguments, _: tuple(RenewCertificates(host) for host in arguments.hosts),
     resolve=resolve,
     check=check,
-    begin=lambda _, coordinator: coordinator.update_cluster(renew_before=coordinator.clock()),
+    begin=lambda _, coordinator: coordinator.publisher.update_cluster(renew_before=coordinator.clock()),
 )

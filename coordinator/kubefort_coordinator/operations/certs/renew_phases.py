@@ -25,5 +25,5 @@ class RenewCertificates(Phase):
         if coordinator.records.need_host(self.host).renew_before < time:
             if wait := await host_health.may_stop(coordinator, self.host, "kube-apiserver"):
                 return Wait(wait, 1.0)
-            coordinator.update_host(self.host, renew_before=time)
+            coordinator.publisher.update_host(self.host, renew_before=time)
         return wait_for_all([await host_health.with_keys(coordinator, self.host)], 1.0)

@@ -48,8 +48,8 @@ def phases(arguments: RotateArguments, coordinator: Coordinator) -> tuple[Phase,
 
 
 def _step(step: KeyStep, arguments: RotateArguments, rotation: Rotation, coordinator: Coordinator) -> tuple[Phase, ...]:
-    hosts = in_journalled_order((host.name for host in coordinator.control_planes()), rotation.hosts)
-    workers = tuple(host.name for host in coordinator.members() if host.role != CONTROL_PLANE)
+    hosts = in_journalled_order((host.name for host in coordinator.hosts.control_planes()), rotation.hosts)
+    workers = tuple(host.name for host in coordinator.hosts.members() if host.role != CONTROL_PLANE)
     api = "kubernetes" in rotation.keys
     return (
         *((AwaitTokens(seconds=arguments.tokens_s),) if step == "drop" and "service-account" in rotation.keys else ()),
@@ -76,7 +76,7 @@ def _after(step: KeyStep, arguments: RotateArguments, rotation: Rotation) -> tup
 
 
 def _new(arguments: RotateArguments, coordinator: Coordinator) -> Rotation:
-    planes = sorted(host.name for host in coordinator.control_planes())
+    planes = sorted(host.name for host in coordinator.hosts.control_planes())
     return Rotation(arguments.keys, rollout_order(coordinator, planes))
 
 
@@ -115,11 +115,13 @@ def _check_step(arguments: RotateArguments, rotation: Rotation | None) -> None:
 def begin(arguments: RotateArguments, coordinator: Coordinator) -> None:
     record = coordinator.records.need_cluster()
     if record.rotation is not None:
-        coordinator.update_cluster(rotation=msgspec.structs.replace(record.rotation, begun=record.rotation.finished))
+        coordinator.publisher.update_cluster(
+            rotation=msgspec.structs.replace(record.rotation, begun=record.rotation.finished)
+        )
         return
     for key in arguments.keys:
         coordinator.pki.make_key(key, record.key_versions.get(key, 1) + 1, record.cluster.key_algorithm)
-    coordinator.update_cluster(rotation=_new(arguments, coordinator))
+    coordinator.publisher.update_cluster(rotation=_new(arguments, coordinator))
 
 
 def warnings(arguments: RotateArguments, coordinator: Coordinator) -> tuple[str, ...]:

@@ -54,10 +54,10 @@ class TakeKeys(Phase):
 
 def _take(coordinator: Coordinator, name: str, step: KeyStep, keys: Iterable[Key]) -> None:
     """Bring a host to a step, and have everything restarted there that reads the keys only at its start."""
-    there = run_modes(coordinator.spec(name))
+    there = run_modes(coordinator.publisher.spec(name))
     due = [component for component in restarted_for(keys) if component in there]
     restarts = {**coordinator.records.need_host(name).restarts, **dict.fromkeys(due, now(coordinator))}
-    coordinator.update_host(name, key_step=step, restarts=restarts)
+    coordinator.publisher.update_host(name, key_step=step, restarts=restarts)
 
 
 @dataclass(frozen=True)
@@ -76,7 +76,7 @@ class TakeKeysOnWorkers(Phase):
         rotation = coordinator.records.need_cluster().rotation
         if rotation is None:
             return DONE
-        with coordinator.transaction():
+        with coordinator.publisher.transaction():
             for name in self.hosts:
                 if not taken(coordinator.records.need_host(name), self.step):
                     _take(coordinator, name, self.step, rotation.keys)
@@ -98,10 +98,10 @@ class RecordKeyStep(Phase):
         rotation = coordinator.records.need_cluster().rotation
         if rotation is not None and STEPS.index(rotation.done) < STEPS.index(self.step):
             changed = msgspec.structs.replace(rotation, done=self.step, done_at=coordinator.clock())
-            with coordinator.transaction():
-                coordinator.update_cluster(rotation=changed)
+            with coordinator.publisher.transaction():
+                coordinator.publisher.update_cluster(rotation=changed)
                 for host in coordinator.records.hosts():  # those left have no keys yet: they wait to join
-                    coordinator.update_host(host.name, key_step=self.step)
+                    coordinator.publisher.update_host(host.name, key_step=self.step)
         return DONE
 
 
@@ -119,7 +119,7 @@ class FinishKeyStep(Phase):
     async def run(self, coordinator: Coordinator) -> Outcome:
         rotation = coordinator.records.need_cluster().rotation
         if rotation is not None and rotation.done == self.step:
-            coordinator.update_cluster(rotation=msgspec.structs.replace(rotation, finished=self.step))
+            coordinator.publisher.update_cluster(rotation=msgspec.structs.replace(rotation, finished=self.step))
         return DONE
 
 
@@ -137,9 +137,9 @@ class CompleteRotation(Phase):
         record = coordinator.records.need_cluster()
         if record.rotation is not None:
             newer = {key: record.key_versions.get(key, 1) + 1 for key in record.rotation.keys}
-            with coordinator.transaction():
+            with coordinator.publisher.transaction():
                 for host in coordinator.records.hosts():
-                    coordinator.update_host(host.name, key_step="")
-                coordinator.update_cluster(key_versions={**record.key_versions, **newer}, rotation=None)
-            coordinator.event("", "KeysReplaced", f"replaced: {', '.join(record.rotation.keys)}")
+                    coordinator.publisher.update_host(host.name, key_step="")
+                coordinator.publisher.update_cluster(key_versions={**record.key_versions, **newer}, rotation=None)
+            coordinator.events.record("", "KeysReplaced", f"replaced: {', '.join(record.rotation.keys)}")
         return DONE

@@ -33,7 +33,7 @@ class PublishAuthorities(Phase):
         return "Wait until every namespace has the authorities that count"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        wanted, kubernetes = coordinator.authority("kubernetes").certificate, coordinator.kubernetes()
+        wanted, kubernetes = coordinator.credentials.ca("kubernetes").certificate, coordinator.kubernetes()
         maps = await kubernetes.list("ConfigMap", fields="metadata.name=kube-root-ca.crt")
         waits = [
             f"kube-root-ca.crt in {each['metadata']['namespace']}"
@@ -62,7 +62,7 @@ class RestartPods(Phase):
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         kubernetes = coordinator.kubernetes()
-        mark = hashlib.sha256(coordinator.authority("kubernetes").certificate.encode()).hexdigest()[:16]
+        mark = hashlib.sha256(coordinator.credentials.ca("kubernetes").certificate.encode()).hexdigest()[:16]
         found = [(kind, each) for kind in KINDS for each in await kubernetes.list(kind, api_version="apps/v1")]
         waits: list[str] = []
         for system in (True, False):
@@ -168,7 +168,7 @@ class ForgetAuthorities(Phase):
             (CLIENT, "kubernetes"),
             (REQUEST_HEADER, "front-proxy"),
         )
-        data = {field: coordinator.authority(name).certificate for field, name in fields}
+        data = {field: coordinator.credentials.ca(name).certificate for field, name in fields}
         name, namespace = "extension-apiserver-authentication", "kube-system"
         await coordinator.kubernetes().patch("ConfigMap", name, {"data": data}, namespace)
         return DONE

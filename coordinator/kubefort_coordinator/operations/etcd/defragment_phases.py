@@ -35,7 +35,7 @@ class CompactEtcd(Phase):
             await etcd.compact(LONG_S)
             if await etcd.full_members():
                 message = f"etcd's database has reached its quota and takes no data; there are {await contents(etcd)}"
-                coordinator.event("", "EtcdNoSpace", message, warning=True)
+                coordinator.events.record("", "EtcdNoSpace", message, warning=True)
         return DONE
 
 
@@ -95,7 +95,7 @@ class ClearAlarm(Phase):
             for id in full:
                 await etcd.clear_full(id)
             if full:
-                coordinator.event("", "EtcdSpaceFreed", "etcd takes data again: its alarm NOSPACE is cleared")
+                coordinator.events.record("", "EtcdSpaceFreed", "etcd takes data again: its alarm NOSPACE is cleared")
         return DONE
 
 

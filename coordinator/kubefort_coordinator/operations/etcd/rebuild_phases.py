@@ -10,6 +10,7 @@ from kubefort.errors import Refused
 from kubefort_coordinator.clients.etcd.quorum import may_remove
 from kubefort_coordinator.cluster import etcd_repair
 from kubefort_coordinator.cluster.etcd_members import member_of, stop_leading, views
+from kubefort_coordinator.cluster.host_health import not_converged
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.engine.phase import DONE, Outcome, Phase, Wait
 from kubefort_coordinator.state.records import HostRecord
@@ -41,14 +42,14 @@ class RetireEtcd(Phase):
             cause = etcd_repair.damage(coordinator, host.name)
             why = f": {cause.what}" if cause is not None else ""
             message = f"the etcd member of {host.name} begins anew, its data stay there in /var/lib/etcd{why}"
-            coordinator.event(host.name, "EtcdMemberRetired", message, warning=True)
-            coordinator.update_host(host.name, etcd=None)
-        wait = coordinator.unsettled(host.name)
+            coordinator.events.record(host.name, "EtcdMemberRetired", message, warning=True)
+            coordinator.publisher.update_host(host.name, etcd=None)
+        wait = not_converged(coordinator, host.name)
         return Wait(wait) if wait else DONE
 
     async def _obstacle(self, coordinator: Coordinator, host: HostRecord) -> str | None:
         """What is to be waited for before the member may go; "": it shall stay, None: it may go."""
-        others = [each for each in coordinator.control_planes("etcd") if each.name != host.name]
+        others = [each for each in coordinator.hosts.control_planes("etcd") if each.name != host.name]
         if not others:
             raise Refused(f"{host.name} has the only etcd member left", "mend the others first: `kfctl doctor`")
         async with coordinator.etcd(*others) as etcd:

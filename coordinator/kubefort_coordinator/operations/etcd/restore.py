@@ -10,6 +10,7 @@ from kubefort.errors import InvalidInput, Refused, Unavailable
 from kubefort.model.cluster import CONTROL_PLANE
 from kubefort.model.operation import RestoreArguments
 
+from kubefort_coordinator.cluster.snapshots import restore_tool
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired.key_versions import versions
 from kubefort_coordinator.engine.operation import Kind
@@ -79,7 +80,7 @@ def check(arguments: RestoreArguments, coordinator: Coordinator) -> None:
     """Raises where there is nothing to restore from, or nobody to restore it on."""
     coordinator.records.need_own_etcd()
     need_alone(coordinator, "the restore would stop it")
-    coordinator.restore_tool()
+    restore_tool(coordinator)
     if arguments.host not in _planes(arguments, coordinator):
         raise InvalidInput(f"{arguments.host} is no control-plane host among those that take part", "see `kfctl nodes`")
     away = [name for name in arguments.hosts if coordinator.observer.sight(name).connections <= 0]
@@ -98,7 +99,7 @@ def check(arguments: RestoreArguments, coordinator: Coordinator) -> None:
 def warnings(arguments: RestoreArguments, coordinator: Coordinator) -> tuple[str, ...]:
     """What the operator should know before."""
     found = []
-    away = [host for host in coordinator.control_planes() if host.name not in arguments.hosts]
+    away = [host for host in coordinator.hosts.control_planes() if host.name not in arguments.hosts]
     if away:
         names = ", ".join(host.name for host in away)
         found.append(f"{names}: keep them off until this is done, or they could go on as a cluster of their own")
@@ -116,7 +117,7 @@ def warnings(arguments: RestoreArguments, coordinator: Coordinator) -> tuple[str
 
 def begin(arguments: RestoreArguments, coordinator: Coordinator) -> None:
     token = time.strftime("restored-%Y%m%dT%H%M%SZ", time.gmtime(coordinator.clock()))
-    coordinator.update_cluster(etcd_token=token)
+    coordinator.publisher.update_cluster(etcd_token=token)
 
 
 KIND = Kind(

@@ -11,6 +11,7 @@ from kubefort.kubeadm.addresses import endpoint, split_endpoint
 from kubefort.model.spec import EtcdMembership, EtcdRestore
 
 from kubefort_coordinator.cluster.etcd_members import peer_url
+from kubefort_coordinator.cluster.host_health import not_converged
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired.render import node_of
 from kubefort_coordinator.engine.phase import DONE, Outcome, Phase, Wait, wait_for_all
@@ -34,15 +35,15 @@ class NeedLostQuorum(Phase):
         return "Make sure that etcd has lost its quorum"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        if not coordinator.control_planes("etcd"):
+        if not coordinator.hosts.control_planes("etcd"):
             return DONE
-        silence = f"silence of etcd before {coordinator.records.need_cluster().etcd_token}"
+        token = coordinator.records.need_cluster().etcd_token
         try:
             async with coordinator.etcd() as etcd:
                 members = await etcd.members()
         except Unavailable as error:
-            well = [host.name for host in coordinator.control_planes() if _serves(coordinator, host.name)]
-            if coordinator.lasted(silence, so=not well) >= SILENT_S:
+            well = [host.name for host in coordinator.hosts.control_planes() if _serves(coordinator, host.name)]
+            if coordinator.timers.elapsed("etcd-unreachable", token, active=not well) >= SILENT_S:
                 self._need_hosts(coordinator)
                 return DONE
             why = f"{', '.join(well)} says that the API server is well" if well else error.message
@@ -85,13 +86,13 @@ class StopControlPlanes(Phase):
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         record = coordinator.records.need_cluster()
-        former = coordinator.control_planes("etcd") if record.restored != record.etcd_token else ()
-        with coordinator.transaction():
+        former = coordinator.hosts.control_planes("etcd") if record.restored != record.etcd_token else ()
+        with coordinator.publisher.transaction():
             for host in former:
                 if host.etcd is not None and host.etcd.token != record.etcd_token:
-                    coordinator.update_host(host.name, etcd=None)
+                    coordinator.publisher.update_host(host.name, etcd=None)
         stopped = [name for name in self.hosts if coordinator.records.need_host(name).etcd is None]
-        return wait_for_all([coordinator.unsettled(name) for name in stopped], POLL_S)
+        return wait_for_all([not_converged(coordinator, name) for name in stopped], POLL_S)
 
 
 @dataclass(frozen=True)
@@ -112,30 +113,32 @@ class RestoreEtcd(Phase):
             source = coordinator.records.need_snapshot(self.snapshot).data if self.snapshot else None
             members = ((host.name, peer_url(host)),)
             membership = EtcdMembership(members, "new", record.etcd_token, EtcdRestore(source))
-            with coordinator.transaction():
+            with coordinator.publisher.transaction():
                 self._lead_clients_here(coordinator)
-                coordinator.update_host(host.name, etcd=membership)
-                coordinator.raise_stage(host.name, "control-plane")
+                coordinator.publisher.update_host(host.name, etcd=membership)
+                coordinator.publisher.advance_stage(host.name, "control-plane")
             return Wait(f"{host.name} to take that up", POLL_S)
         async with coordinator.etcd(host) as etcd:
             try:
                 await etcd.members()
             except Unavailable as error:
-                return Wait(coordinator.unsettled(host.name) or f"etcd of {host.name} ({error.message})", POLL_S)
+                return Wait(not_converged(coordinator, host.name) or f"etcd of {host.name} ({error.message})", POLL_S)
         if record.restored != record.etcd_token:
-            with coordinator.transaction():
-                coordinator.update_host(host.name, etcd=msgspec.structs.replace(host.etcd, restore=None))
-                coordinator.update_cluster(restored=record.etcd_token, first=host.name, revision=0)
+            with coordinator.publisher.transaction():
+                coordinator.publisher.update_host(host.name, etcd=msgspec.structs.replace(host.etcd, restore=None))
+                coordinator.publisher.update_cluster(restored=record.etcd_token, first=host.name, revision=0)
                 for each in coordinator.records.hosts():  # a kubelet registers its node only when it starts
-                    coordinator.update_host(each.name, restarts={**each.restarts, "kubelet": now(coordinator)})
+                    coordinator.publisher.update_host(
+                        each.name, restarts={**each.restarts, "kubelet": now(coordinator)}
+                    )
         return DONE
 
     def _lead_clients_here(self, coordinator: Coordinator) -> None:
         """Where clients reach the API at the address of a control plane that is gone, they shall at this one's."""
         record, host = coordinator.records.need_cluster(), coordinator.records.need_host(self.host)
         known = split_endpoint(record.cluster.endpoint)[0] if record.cluster.endpoint else ""
-        gone = [each for each in coordinator.control_planes() if coordinator.observer.silence(each.name) > 0]
+        gone = [each for each in coordinator.hosts.control_planes() if coordinator.observer.silence(each.name) > 0]
         if any(known == each.address for each in gone):
             cluster = msgspec.structs.replace(record.cluster, endpoint="")
             here = endpoint(cluster, node_of(cluster, host))
-            coordinator.update_cluster(cluster=msgspec.structs.replace(cluster, endpoint=here))
+            coordinator.publisher.update_cluster(cluster=msgspec.structs.replace(cluster, endpoint=here))

@@ -19,7 +19,7 @@ from kubefort_coordinator.phases.snapshots import DeleteSnapshot, FetchSnapshot,
 def check(arguments: SnapshotArguments, coordinator: Coordinator) -> None:
     """Raises where there is nothing to copy, nothing to check a copy with, or the name is no good."""
     coordinator.records.need_whole_cluster()
-    coordinator.restore_tool()
+    snapshots.restore_tool(coordinator)
     if arguments.name:
         snapshots.check_name(arguments.name, coordinator)
 

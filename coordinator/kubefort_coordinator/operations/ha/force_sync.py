@@ -8,6 +8,7 @@ from typing import ClassVar
 from kubefort.errors import Refused
 from kubefort.model.operation import OverruleArguments
 
+from kubefort_coordinator.cluster.host_health import not_converged
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.engine.operation import Kind
 from kubefort_coordinator.engine.phase import DONE, Outcome, Phase, Wait
@@ -24,15 +25,15 @@ class Overrule(Phase):
         return f"Make {self.host} as the record says"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        coordinator.overrule(self.host)
-        wait = coordinator.unsettled(self.host)
+        coordinator.fencing.force_sync(self.host)
+        wait = not_converged(coordinator, self.host)
         return Wait(wait) if wait else DONE
 
 
 def check(arguments: OverruleArguments, coordinator: Coordinator) -> None:
     """Raises Refused where the host follows the record already, or is not there."""
     coordinator.records.need_host(arguments.host)
-    if not coordinator.strayed(arguments.host):
+    if not coordinator.fencing.diverged_fields(arguments.host):
         raise Refused(f"{arguments.host} is not connected, or follows the record already", "see `kfctl doctor`")
 
 

@@ -36,7 +36,7 @@ def need_alone(coordinator: Coordinator, why: str) -> None:
 def check(arguments: StoreArguments, coordinator: Coordinator) -> None:
     coordinator.records.need_whole_cluster()
     if arguments.to == "etcd":
-        planes, own = coordinator.control_planes("node"), coordinator.records.settings().address
+        planes, own = coordinator.hosts.control_planes("node"), coordinator.records.settings().address
         need_three(len(planes))
         if own not in [host.address for host in planes]:
             raise Refused(f"the coordinator, at {own}, is on no control-plane host", "see `kfctl coordinator restore`")
@@ -45,7 +45,7 @@ def check(arguments: StoreArguments, coordinator: Coordinator) -> None:
 def begin(arguments: StoreArguments, coordinator: Coordinator) -> None:
     """A record that was taken out of etcd by force, or restored, does not go on in the log that it had."""
     if coordinator.store_kind == "sqlite" and arguments.to == "etcd":
-        coordinator.update_cluster(store_epoch=0)
+        coordinator.publisher.update_cluster(store_epoch=0)
 
 
 KIND = Kind(

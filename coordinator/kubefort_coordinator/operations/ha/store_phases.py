@@ -31,8 +31,8 @@ class StartCoordinators(Phase):
         if not coordinator.records.need_cluster().store_epoch:
             epoch = int(coordinator.clock() * 1000)
             coordinator.records.put_operator(OperatorRecord(ROOT, (coordinator.pki.make_for_several(epoch, ROOT),)))
-            coordinator.update_cluster(store_epoch=epoch)
-        waits = [host_health.well(coordinator, host.name) for host in coordinator.control_planes()]
+            coordinator.publisher.update_cluster(store_epoch=epoch)
+        waits = [host_health.well(coordinator, host.name) for host in coordinator.hosts.control_planes()]
         return wait_for_all(waits if any(waits) else [await health_gates.etcd(coordinator, Before())])
 
 
@@ -53,5 +53,7 @@ class MoveRecord(Phase):
             return Wait("the coordinator to begin anew")
         record = coordinator.records.need_cluster()
         epoch = record.store_epoch if self.to == "etcd" else 0
-        coordinator.update_cluster(cluster=msgspec.structs.replace(record.cluster, store=self.to), store_epoch=epoch)
+        coordinator.publisher.update_cluster(
+            cluster=msgspec.structs.replace(record.cluster, store=self.to), store_epoch=epoch
+        )
         return DONE

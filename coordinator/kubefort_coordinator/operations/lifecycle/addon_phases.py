@@ -60,7 +60,7 @@ class WaitForAddons(Phase):
         return f"Wait for add-ons, cluster DNS and Services on {listed(self.hosts)}"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        ignored = {each.lower() for name in self.hosts[:1] for each in coordinator.spec(name).ignored_checks}
+        ignored = {each.lower() for name in self.hosts[:1] for each in coordinator.publisher.spec(name).ignored_checks}
         if ADDONS_CHECK.lower() in ignored:
             return Done("add-ons, cluster DNS and Services were not checked; run `kfctl doctor`")
         states = await cluster.check_addons(coordinator, self.hosts[0] if self.joining else "")

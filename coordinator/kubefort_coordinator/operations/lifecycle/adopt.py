@@ -31,7 +31,7 @@ def phases(arguments: AdoptArguments, _: Coordinator) -> tuple[Phase, ...]:
 def check(arguments: AdoptArguments, coordinator: Coordinator) -> None:
     """Raises where the settings make no sense, or are others than hosts run with already."""
     record, hosts = coordinator.records.cluster(), coordinator.records.hosts()
-    taken = [host for host in hosts if reaches(host, "prepared") and not coordinator.is_paused(host.name)]
+    taken = [host for host in hosts if reaches(host, "prepared") and not coordinator.hosts.is_paused(host.name)]
     if record is not None and (record.bootstrapped or not all(host.adopted for host in taken)):
         raise Refused("this coordinator has a cluster already", "see `kfctl status`")
     if record is not None and taken and record.cluster != arguments.cluster:

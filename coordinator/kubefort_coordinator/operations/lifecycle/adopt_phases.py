@@ -35,7 +35,7 @@ class NoteOrigin(Phase):
         return "Tell the hosts that they are nodes already"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        with coordinator.transaction():
+        with coordinator.publisher.transaction():
             for name in self.hosts:
                 version = coordinator.records.need_host(name).facts.cgroup_version
                 ours = "cgroupfs" if version == 1 else "systemd"
@@ -44,7 +44,7 @@ class NoteOrigin(Phase):
                         f"the kubelets use {self.cgroup_driver}, and with cgroup v{version} of {name} ours use {ours}",
                         'change that first: kubernetes.io, "Configuring a cgroup driver"',
                     )
-                coordinator.update_host(name, adopted=True)
+                coordinator.publisher.update_host(name, adopted=True)
         return DONE
 
 
@@ -64,15 +64,15 @@ class CompareHosts(Phase):
         external = coordinator.records.need_cluster().cluster.external_etcd
         members = [host for host in hosts if host.role == CONTROL_PLANE and not external]
         membership = EtcdMembership(tuple((host.name, peer_url(host)) for host in members), "existing")
-        with coordinator.transaction():
+        with coordinator.publisher.transaction():
             for host in hosts:
                 if host.stage == "enrolled":
                     etcd, until = membership if host in members else None, coordinator.clock() + UNDECIDED_S
-                    coordinator.update_host(host.name, stage="node", etcd=etcd, paused_until=until)
+                    coordinator.publisher.update_host(host.name, stage="node", etcd=etcd, paused_until=until)
         restarted = []
         for name in self.hosts:
             status = coordinator.observer.sight(name).status
-            old = status is None or status.observed_generation < coordinator.spec(name).generation
+            old = status is None or status.observed_generation < coordinator.publisher.spec(name).generation
             if status is None or old or any(LOOKING in line for line in status.pending):
                 return Wait(f"{name} to compare")
             restarted += [f"{name}: {line}" for line in status.pending if REPLACED in line]
@@ -91,11 +91,11 @@ class TakeOver(Phase):
         return f"Take {self.host} over"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        if coordinator.is_paused(self.host):
+        if coordinator.hosts.is_paused(self.host):
             if wait := await health_gates.etcd(coordinator, Before()):
                 return Wait(wait, 2.0)
-            coordinator.update_host(self.host, paused_until=0.0)
+            coordinator.publisher.update_host(self.host, paused_until=0.0)
         if wait := await steady(coordinator, self.host, coordinator.records.need_cluster().cluster.kubernetes_version):
             return Wait(wait, POLL_S)
-        coordinator.update_host(self.host, joined=True)
+        coordinator.publisher.update_host(self.host, joined=True)
         return DONE

@@ -45,7 +45,7 @@ def phases(arguments: ResetArguments, coordinator: Coordinator) -> tuple[Phase, 
 def _leaves_a_cluster(name: str, coordinator: Coordinator) -> bool:
     """Whether there are API servers without the host, whose objects may name it. As true when it is forgotten."""
     record = coordinator.records.cluster()
-    others = any(each.name != name for each in coordinator.control_planes())
+    others = any(each.name != name for each in coordinator.hosts.control_planes())
     return record is not None and record.bootstrapped and others
 
 
@@ -58,7 +58,7 @@ def check(arguments: ResetArguments, coordinator: Coordinator) -> None:
             f"{host.name} is still kubeadm's, and a reset would take it out of that cluster",
             "to give up adopting, on each host: `systemctl disable --now kubefort-agent kubefort-coordinator`",
         )
-    if coordinator.control_planes() == [host]:
+    if coordinator.hosts.control_planes() == [host]:
         need_alone(coordinator, f"{host.name} has the last coordinator")
     if arguments.successor:
         _check_successor(host, arguments.successor, coordinator)
@@ -67,7 +67,7 @@ def check(arguments: ResetArguments, coordinator: Coordinator) -> None:
     if not arguments.force:
         _check_etcd(host, coordinator)
     record = coordinator.records.cluster()
-    others = any(each.name != host.name for each in coordinator.members())
+    others = any(each.name != host.name for each in coordinator.hosts.members())
     if record is None or arguments.force or not others or not record.cluster.endpoint:
         return
     if split_endpoint(record.cluster.endpoint)[0] == host.address:
@@ -79,7 +79,7 @@ def check(arguments: ResetArguments, coordinator: Coordinator) -> None:
 
 def _check_etcd(host: HostRecord, coordinator: Coordinator) -> None:
     """A first look by the record, so that what is refused is not even begun; LeaveEtcd asks etcd itself."""
-    rest = [each for each in coordinator.control_planes("etcd") if each.name != host.name]
+    rest = [each for each in coordinator.hosts.control_planes("etcd") if each.name != host.name]
     sight = coordinator.observer.sight(host.name)
     condition = sight.status.condition("etcd") if sight.status and sight.connections else None
     sick = condition is None or not condition.ok
@@ -104,7 +104,7 @@ def _check_successor(host: HostRecord, successor: str, coordinator: Coordinator)
 
 def _check_last(host: HostRecord, coordinator: Coordinator, *, force: bool) -> None:
     """The pods of the host need another one, and the cluster a control plane: only `kfctl reset` ends a cluster."""
-    others = [each for each in coordinator.members() if each.name != host.name]
+    others = [each for each in coordinator.hosts.members() if each.name != host.name]
     if host.joined and not any(each.role == CONTROL_PLANE for each in others):
         raise Refused(
             f"{host.name} is the last control plane: without it there is no cluster",

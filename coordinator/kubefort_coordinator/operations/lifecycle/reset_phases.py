@@ -13,7 +13,7 @@ from kubefort.model.operation import DrainSettings
 from kubefort_coordinator.clients.etcd.quorum import may_remove, without_quorum
 from kubefort_coordinator.cluster import cordon, snapshots
 from kubefort_coordinator.cluster.etcd_members import member_of, stop_leading, views
-from kubefort_coordinator.cluster.host_health import GONE_S
+from kubefort_coordinator.cluster.host_health import GONE_S, not_converged
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired.render import reaches
 from kubefort_coordinator.engine.phase import DONE, Outcome, Phase, Wait
@@ -60,11 +60,11 @@ class LeaveEtcd(Phase):
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         host = coordinator.records.host(self.host)
-        others = [each for each in coordinator.control_planes("etcd") if each.name != self.host]
+        others = [each for each in coordinator.hosts.control_planes("etcd") if each.name != self.host]
         if host is None or (host.etcd is None and not (others and _may_have_member(coordinator, host))):
             return DONE
         if not others:
-            left = [each.name for each in coordinator.members() if each.name != self.host]
+            left = [each.name for each in coordinator.hosts.members() if each.name != self.host]
             if left and not self.force:
                 raise Refused(
                     f"{self.host} has the last member of etcd: without it the cluster is gone",
@@ -113,8 +113,8 @@ class ClearHost(Phase):
             return DONE
         if not self.force or coordinator.observer.silence(self.host) <= GONE_S:  # a dead host deletes nothing
             await snapshots.collect(coordinator, host)
-        coordinator.update_host(self.host, stage="absent", paused_until=0.0)
-        wait = coordinator.unsettled(self.host)
+        coordinator.publisher.update_host(self.host, stage="absent", paused_until=0.0)
+        wait = not_converged(coordinator, self.host)
         sight = coordinator.observer.sight(self.host)
         if wait and self.force and coordinator.observer.silence(self.host) > GONE_S:
             return DONE
@@ -134,7 +134,7 @@ class DeleteNode(Phase):
         return f"Delete node {self.host}"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        if any(reaches(each, "control-plane") for each in coordinator.control_planes() if each.name != self.host):
+        if any(reaches(each, "control-plane") for each in coordinator.hosts.control_planes() if each.name != self.host):
             await coordinator.kubernetes().delete_node(self.host)
         return DONE
 
@@ -154,12 +154,12 @@ class ForgetHost(Phase):
         return f"Forget {self.host}"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        with coordinator.transaction():
+        with coordinator.publisher.transaction():
             host = coordinator.records.host(self.host)
             if host is not None:
                 self._keep_marks(coordinator, host)
                 coordinator.records.delete_host(self.host)
-                coordinator.event(self.host, "HostRemoved", f"{self.host} was removed")
+                coordinator.events.record(self.host, "HostRemoved", f"{self.host} was removed")
             if not coordinator.records.hosts():
                 coordinator.records.delete_cluster()
         if coordinator.records.cluster() is None:
@@ -173,4 +173,4 @@ class ForgetHost(Phase):
             return
         left = {name: marks for name, marks in record.marks.items() if name != heir}
         record, marks = msgspec.structs.replace(record, marks=left), Marks(host.labels, host.taints)
-        coordinator.update_cluster(marks=left if record.marks_of(heir) == marks else {**left, heir: marks})
+        coordinator.publisher.update_cluster(marks=left if record.marks_of(heir) == marks else {**left, heir: marks})

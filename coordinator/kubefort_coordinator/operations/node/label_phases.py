@@ -27,7 +27,7 @@ class MarkNode(Phase):
     async def run(self, coordinator: Coordinator) -> Outcome:
         host = coordinator.records.need_host(self.host)
         labels, taints = remember_marks(host.labels, host.taints, self.change)
-        coordinator.update_host(self.host, labels=labels, taints=taints)
+        coordinator.publisher.update_host(self.host, labels=labels, taints=taints)
         kubernetes = coordinator.kubernetes()
         node = await kubernetes.get("Node", self.host)
         if node is None:

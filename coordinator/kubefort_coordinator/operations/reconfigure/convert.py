@@ -41,7 +41,7 @@ def resolve(arguments: ConvertArguments, coordinator: Coordinator) -> ConvertArg
 
 
 def _hosts_running(components: tuple[str, ...], coordinator: Coordinator) -> list[str]:
-    return [host.name for host in coordinator.members() if {*components} & {*components_of(host.role)}]
+    return [host.name for host in coordinator.hosts.members() if {*components} & {*components_of(host.role)}]
 
 
 def satisfied(arguments: ConvertArguments, coordinator: Coordinator) -> bool:
@@ -102,7 +102,7 @@ def check(arguments: ConvertArguments, coordinator: Coordinator) -> None:
     wanted = with_run_modes(record.cluster, dict.fromkeys(arguments.components, arguments.to))
     if problems := [str(each) for each in validate(wanted) if each.severity == "error"]:
         raise InvalidInput("; ".join(problems), "mend that first, or take another run mode")
-    coordinator.need_agents(*arguments.hosts)
+    coordinator.hosts.require_unpaused(*arguments.hosts)
     if arguments.to == "systemd":
         coordinator.bundles.need_programs(record.cluster.kubernetes_version, arguments.components)
 

@@ -37,7 +37,7 @@ class Convert(Phase):
         for name in changing:
             if obstacle := await host_health.may_stop(coordinator, self.host, name):
                 return Wait(obstacle, POLL_S * 3)
-        coordinator.update_host(self.host, run_modes={**host.run_modes, **changing})
+        coordinator.publisher.update_host(self.host, run_modes={**host.run_modes, **changing})
         return wait_for_all(
             [await host_health.started(coordinator, self.host, name) for name in self.components], POLL_S * 3
         )
@@ -66,10 +66,10 @@ class RecordRunModes(Phase):
 def record_run_modes(coordinator: Coordinator, modes: Mapping[str, RunMode]) -> None:
     """Make run modes the cluster's settings; every host goes on running its components as it does."""
     record = coordinator.records.need_cluster()
-    with coordinator.transaction():
+    with coordinator.publisher.transaction():
         for host in coordinator.records.hosts():
             now = run_modes(record.cluster, host)
             left = {name: mode for name, mode in host.run_modes.items() if name not in modes}
             left |= {name: now[name] for name, mode in modes.items() if now.get(name, mode) != mode}
             coordinator.records.put_host(msgspec.structs.replace(host, run_modes=left))
-        coordinator.update_cluster(cluster=with_run_modes(record.cluster, modes))
+        coordinator.publisher.update_cluster(cluster=with_run_modes(record.cluster, modes))

@@ -35,8 +35,8 @@ class ConvertProxy(Phase):
         if self.to == "static-pod" and (wait := await self._pod(coordinator, wanted=True)):
             return Wait(wait, POLL_S)
         if run_modes(coordinator.records.need_cluster().cluster, host)[PROXY] != self.to:
-            coordinator.need_agents(self.host)
-            coordinator.update_host(self.host, run_modes={**host.run_modes, PROXY: self.to})
+            coordinator.hosts.require_unpaused(self.host)
+            coordinator.publisher.update_host(self.host, run_modes={**host.run_modes, PROXY: self.to})
         wait = host_health.settled(coordinator, self.host)
         if not wait and self.to != "static-pod":
             wait = await self._pod(coordinator, wanted=False)

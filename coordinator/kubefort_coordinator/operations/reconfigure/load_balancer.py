@@ -32,7 +32,7 @@ from kubefort_coordinator.phases.shift_traffic import LeaveVirtualIP
 
 def resolve(arguments: LoadBalancerArguments, coordinator: Coordinator) -> LoadBalancerArguments:
     """Choose the order of the hosts."""
-    hosts = rollout_order(coordinator, (host.name for host in coordinator.members()))
+    hosts = rollout_order(coordinator, (host.name for host in coordinator.hosts.members()))
     return msgspec.structs.replace(arguments, hosts=hosts)
 
 
@@ -50,7 +50,7 @@ def phases(arguments: LoadBalancerArguments, coordinator: Coordinator) -> tuple[
 
 def _balancers(arguments: LoadBalancerArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
     """One program takes the other's place, and port, on one host after the other; else all start at once."""
-    running = (host.name for host in coordinator.members() if program_for(arguments.to, host.role))
+    running = (host.name for host in coordinator.hosts.members() if program_for(arguments.to, host.role))
     hosts = in_journalled_order(running, arguments.hosts)
     program = program_of(arguments.to)
     if program is None or not hosts:
@@ -75,24 +75,24 @@ def check(arguments: LoadBalancerArguments, coordinator: Coordinator) -> None:
         raise Refused(
             f"the load balancer is {record.cluster.load_balancer} meanwhile, not {arguments.was}", "try again"
         )
-    coordinator.need_agents(*(host.name for host in coordinator.members()))
+    coordinator.hosts.require_unpaused(*(host.name for host in coordinator.hosts.members()))
     if arguments.to == "external" and not arguments.endpoint:
         raise InvalidInput("it is not said where the external load balancer is", "add --endpoint HOST:PORT")
     changed = wished(coordinator, arguments)
     problems = [each for each in validate(changed) if each.severity == "error"]
     if problems:
         raise InvalidInput("; ".join(map(str, problems)), "give another --endpoint HOST:PORT")
-    need_image(changed, coordinator.artifacts())
+    need_image(changed, coordinator.publisher.artifacts())
 
 
 def begin(_: LoadBalancerArguments, coordinator: Coordinator) -> None:
     """Every host keeps what it has until its turn comes."""
     record = coordinator.records.need_cluster()
-    for host in coordinator.members():
+    for host in coordinator.hosts.members():
         program = program_on(record, host)
         kept: BalancerProgram | Literal["none"] = program or "none"
         modes = {program: record.cluster.component(program).run_mode, **host.run_modes} if program else host.run_modes
-        coordinator.update_host(host.name, balancer=kept, run_modes=modes)
+        coordinator.publisher.update_host(host.name, balancer=kept, run_modes=modes)
 
 
 KIND = Kind(

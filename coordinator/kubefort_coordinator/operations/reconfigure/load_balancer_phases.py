@@ -41,7 +41,7 @@ def wished(coordinator: Coordinator, arguments: LoadBalancerArguments) -> Cluste
     if arguments.endpoint:
         address = host_port(*split_endpoint(arguments.endpoint))
     elif arguments.was == "external":
-        first, *others = (node_of(cluster, each) for each in coordinator.control_planes())
+        first, *others = (node_of(cluster, each) for each in coordinator.hosts.control_planes())
         address = endpoint(msgspec.structs.replace(changed, endpoint=""), first, tuple(others))
     else:
         address = host_port(host, public_port(changed) if port == public_port(cluster) else port)
@@ -72,12 +72,12 @@ async def accept_names(coordinator: Coordinator, names: Iterable[str]) -> Outcom
     """Done when the certificates that all API servers show are good for these names and addresses as well."""
     needed, cluster = sorted({*names}), coordinator.records.need_cluster().cluster
     sans = (*cluster.cert_sans, *(name for name in needed if name not in cluster.cert_sans))
-    coordinator.update_cluster(cluster=msgspec.structs.replace(cluster, cert_sans=sans))
-    hosts = coordinator.control_planes()
-    waits = [coordinator.unsettled(host.name) for host in hosts]
+    coordinator.publisher.update_cluster(cluster=msgspec.structs.replace(cluster, cert_sans=sans))
+    hosts = coordinator.hosts.control_planes()
+    waits = [host_health.not_converged(coordinator, host.name) for host in hosts]
     if any(waits):
         return wait_for_all(waits, POLL_S)
-    context = ssl.create_default_context(cadata=coordinator.authority("kubernetes").certificate)
+    context = ssl.create_default_context(cadata=coordinator.credentials.ca("kubernetes").certificate)
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # as in kubernetes.http
     examples = [name.replace("*", "any") for name in needed]
     return wait_for_all([await _unnamed(context, host.address, name) for host in hosts for name in examples], POLL_S)
@@ -109,11 +109,11 @@ class StartBalancers(Phase):
         return f"Run {self.program} as {self.arguments.run_mode} on {', '.join(self.hosts)}"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        with coordinator.transaction():
+        with coordinator.publisher.transaction():
             for name in self.hosts:
                 modes = coordinator.records.need_host(name).run_modes
                 modes = {**modes, self.program: self.arguments.run_mode}
-                coordinator.update_host(name, balancer=self.program, run_modes=modes)
+                coordinator.publisher.update_host(name, balancer=self.program, run_modes=modes)
         return _settled(coordinator, self.hosts)
 
 
@@ -129,8 +129,8 @@ class UseLoadBalancer(Phase):
         return "Lead every host's kubelet to the API by the new way"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        coordinator.update_cluster(cluster=wished(coordinator, self.arguments))
-        return _settled(coordinator, [host.name for host in coordinator.members()])
+        coordinator.publisher.update_cluster(cluster=wished(coordinator, self.arguments))
+        return _settled(coordinator, [host.name for host in coordinator.hosts.members()])
 
 
 @dataclass(frozen=True)
@@ -159,11 +159,11 @@ class StopOldBalancers(Phase):
         return "Take away what stood before the API servers"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        hosts = coordinator.members()
-        with coordinator.transaction():
+        hosts = coordinator.hosts.members()
+        with coordinator.publisher.transaction():
             for host in hosts:
                 modes = {name: mode for name, mode in host.run_modes.items() if name not in BALANCERS}
-                coordinator.update_host(host.name, balancer="", run_modes=modes)
+                coordinator.publisher.update_host(host.name, balancer="", run_modes=modes)
         return _settled(coordinator, [host.name for host in hosts])
 
 

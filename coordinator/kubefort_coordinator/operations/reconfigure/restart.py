@@ -28,7 +28,7 @@ def resolve(arguments: RestartArguments, coordinator: Coordinator) -> RestartArg
     coordinator.records.need_whole_cluster()
     component, hosts = arguments.component, arguments.hosts
     if not hosts:
-        running = {host.name: run_modes(coordinator.spec(host.name)) for host in coordinator.members()}
+        running = {host.name: run_modes(coordinator.publisher.spec(host.name)) for host in coordinator.hosts.members()}
         hosts = tuple(name for name, components in running.items() if component in components)
         if not hosts:
             known = dict.fromkeys(name for components in running.values() for name in components)
@@ -55,17 +55,17 @@ def leave(coordinator: Coordinator, host: str, components: Iterable[str]) -> tup
 def ask(coordinator: Coordinator, *components: str) -> None:
     """Note that components are to be started anew from now on; hosts are told in their phase."""
     restarts = {**coordinator.records.need_cluster().restarts, **dict.fromkeys(components, now(coordinator))}
-    coordinator.update_cluster(restarts=restarts)
+    coordinator.publisher.update_cluster(restarts=restarts)
 
 
 def check(arguments: RestartArguments, coordinator: Coordinator) -> None:
     """Raises where a host does not run the component, or its agent would have to restart itself."""
     coordinator.records.need_whole_cluster()
     for name in arguments.hosts:
-        need_run_mode(coordinator.spec(name), arguments.component)
+        need_run_mode(coordinator.publisher.spec(name), arguments.component)
         if not coordinator.records.need_host(name).joined:
             raise Refused(f"{name} is no node of the cluster yet", "see `kfctl nodes`")
-    coordinator.need_agents(*arguments.hosts)
+    coordinator.hosts.require_unpaused(*arguments.hosts)
     if arguments.component == "kubefort-agent":
         raise InvalidInput(
             "an agent does not restart itself",

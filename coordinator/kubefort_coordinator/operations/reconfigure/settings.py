@@ -32,7 +32,7 @@ ADDONS = frozenset({"kube-proxy", "coredns"})
 
 def resolve(arguments: ConfigureArguments, coordinator: Coordinator) -> ConfigureArguments:
     """Order all hosts. Hosts on which an earlier change stopped go first, because they may be unhealthy."""
-    members = coordinator.members()
+    members = coordinator.hosts.members()
     unfinished = [host.name for host in members if host.settings]
     hosts = rollout_order(coordinator, (host.name for host in members), first=unfinished)
     return msgspec.structs.replace(arguments, hosts=hosts)
@@ -51,7 +51,7 @@ def phases(arguments: ConfigureArguments, coordinator: Coordinator) -> tuple[Pha
 
 
 def _restarts(arguments: ConfigureArguments, coordinator: Coordinator, host: str) -> tuple[Phase, ...]:
-    there, asked = run_modes(coordinator.spec(host)), coordinator.records.need_cluster().restarts
+    there, asked = run_modes(coordinator.publisher.spec(host)), coordinator.records.need_cluster().restarts
     chosen = [name for name in ORDER if name in arguments.components and name in there]
     return (
         *restart.leave(coordinator, host, chosen),
@@ -70,7 +70,7 @@ def check(arguments: ConfigureArguments, coordinator: Coordinator) -> None:
     record = coordinator.records.need_whole_cluster()
     for name, change in arguments.nodes.items():
         labels.check(MarkArguments(name, change), coordinator)
-    coordinator.need_agents(*arguments.hosts)
+    coordinator.hosts.require_unpaused(*arguments.hosts)
     changed = _changed(arguments, record.cluster)
     problems = [str(each) for each in validate(changed) if each.severity == "error"]
     if problems:
@@ -83,7 +83,9 @@ def begin(arguments: ConfigureArguments, coordinator: Coordinator) -> None:
     restart.ask(coordinator, *arguments.components)
     if arguments.snapshots is not None:
         cluster = coordinator.records.need_cluster().cluster
-        coordinator.update_cluster(cluster=msgspec.structs.replace(cluster, etcd_snapshots=arguments.snapshots))
+        coordinator.publisher.update_cluster(
+            cluster=msgspec.structs.replace(cluster, etcd_snapshots=arguments.snapshots)
+        )
 
 
 def title(arguments: ConfigureArguments) -> str:

@@ -44,11 +44,11 @@ class RecordSettings(Phase):
         return f"Record the settings of {', '.join(dict.fromkeys((*self.components, *self.run_modes)))}"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        with coordinator.transaction():
+        with coordinator.publisher.transaction():
             cluster = with_settings(coordinator.records.need_cluster().cluster, self.components)
             for host in coordinator.records.hosts():
                 left = {name: own for name, own in host.settings.items() if name not in self.components}
-                coordinator.update_host(host.name, settings=left)
-            coordinator.update_cluster(cluster=cluster)
+                coordinator.publisher.update_host(host.name, settings=left)
+            coordinator.publisher.update_cluster(cluster=cluster)
             record_run_modes(coordinator, self.run_modes)
         return DONE

@@ -12,6 +12,7 @@ from kubefort.model.removed_flags import in_version, unknown
 from kubefort.model.versions import parse
 
 from kubefort_coordinator.cluster import vip
+from kubefort_coordinator.cluster.snapshots import restore_tool
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired import version_overrides
 from kubefort_coordinator.desired.load_balancers import need_image
@@ -81,9 +82,9 @@ def phases(arguments: UpgradeArguments, coordinator: Coordinator) -> tuple[Phase
 def check(arguments: UpgradeArguments, coordinator: Coordinator) -> None:
     """Raises Refused where the cluster may not go there, InvalidInput where the arguments make no sense."""
     record, target = coordinator.records.need_whole_cluster(), parse(arguments.version)
-    members = coordinator.members()
+    members = coordinator.hosts.members()
     turns.check(arguments, coordinator)
-    coordinator.need_agents(*(name for name in arguments.hosts if name not in arguments.skipped))
+    coordinator.hosts.require_unpaused(*(name for name in arguments.hosts if name not in arguments.skipped))
     if arguments.back:
         rollback.check(arguments, coordinator)
         return
@@ -100,7 +101,7 @@ def check(arguments: UpgradeArguments, coordinator: Coordinator) -> None:
         back = record.upgrade is not None and record.upgrade.old == arguments.version
         hint = "`kfctl upgrade rollback` goes back there" if back else "see `kfctl upgrade plan`"
         raise Refused(f"the cluster cannot go to {arguments.version}: {obstacle}", hint)
-    coordinator.restore_tool()
+    restore_tool(coordinator)
     if obstacle := version_overrides.etcd_obstacle(*_etcd(arguments, coordinator)):
         raise Refused(f"the cluster cannot go to {arguments.version}: {obstacle}", "see `kfctl upgrade component -h`")
     artifacts = coordinator.bundles.artifacts(arguments.version)
@@ -137,7 +138,7 @@ def warnings(arguments: UpgradeArguments, coordinator: Coordinator) -> tuple[str
 def _absent(arguments: UpgradeArguments, coordinator: Coordinator) -> Iterator[str]:
     """What becomes of hosts whose agent does not answer."""
     record = coordinator.records.need_cluster()
-    for host in coordinator.members():
+    for host in coordinator.hosts.members():
         if host.name in arguments.skipped:
             later = f"`kfctl upgrade apply {arguments.version}` takes it along when it is back"
             yield f"{host.name} stays at {version_of(record, host)}; {later}"
@@ -158,10 +159,10 @@ def begin(arguments: UpgradeArguments, coordinator: Coordinator) -> None:
         return
     record = coordinator.records.need_cluster()
     before = record.before if record.upgrade and not record.upgrade.done else None
-    coordinator.update_cluster(upgrade=turns.make_plan(arguments, coordinator), before=before)
-    for host in coordinator.members():
+    coordinator.publisher.update_cluster(upgrade=turns.make_plan(arguments, coordinator), before=before)
+    for host in coordinator.hosts.members():
         # The cluster's version becomes the new one while workers still have the old.
-        coordinator.update_host(host.name, version=version_of(record, host))
+        coordinator.publisher.update_host(host.name, version=version_of(record, host))
 
 
 KIND = Kind(

@@ -18,6 +18,7 @@ from kubefort_coordinator.desired.render import version_of
 from kubefort_coordinator.engine.phase import DONE, Done, Outcome, Phase, wait_for_all
 from kubefort_coordinator.operations.upgrade.compatibility import survey
 from kubefort_coordinator.state.records import Before, HostRecord, Moving, UpgradeRecord
+from kubefort_coordinator.state.records.changes import HostChanges
 
 
 def plan_of(coordinator: Coordinator) -> UpgradeRecord:
@@ -46,7 +47,7 @@ class CheckCluster(Phase):
         if any(waits):
             return wait_for_all(waits, 2.0)
         if coordinator.records.need_cluster().before is None:
-            coordinator.update_cluster(before=await health_gates.as_it_is(coordinator))
+            coordinator.publisher.update_cluster(before=await health_gates.as_it_is(coordinator))
         return Done("\n".join(await survey(coordinator, self.version))) if self.version else DONE
 
 
@@ -70,17 +71,17 @@ class BringArtifacts(Phase):
         news = {host.name: self.news(coordinator, host) for host in hosts}
         workers = [host.name for host in hosts if host.role != CONTROL_PLANE and news[host.name]]
         if workers:
-            with coordinator.transaction(*workers):  # they may be hundreds
+            with coordinator.publisher.transaction(*workers):  # they may be hundreds
                 for name in workers:
-                    coordinator.update_host(name, **news[name])
+                    coordinator.publisher.update_host(name, **news[name])
         waits: list[str] = []
         writing = ""
         for host in hosts:
             plane = host.role == CONTROL_PLANE
             if plane and writing:
                 continue
-            coordinator.update_host(host.name, **news[host.name])
-            wait = coordinator.unsettled(host.name)
+            coordinator.publisher.update_host(host.name, **news[host.name])
+            wait = host_health.not_converged(coordinator, host.name)
             waits.append(wait)
             if plane:
                 writing = wait
@@ -90,7 +91,7 @@ class BringArtifacts(Phase):
         """Those that need them."""
         return health_gates.participants(coordinator)
 
-    def news(self, coordinator: Coordinator, host: HostRecord) -> dict[str, object]:
+    def news(self, coordinator: Coordinator, host: HostRecord) -> HostChanges:
         """What changes in a host's record; {} where it was told already."""
         if host.moving is not None or version_of(coordinator.records.need_cluster(), host) == self.version:
             return {}
@@ -112,7 +113,7 @@ class SaveEtcd(Phase):
         plan = plan_of(coordinator)
         if all(record.name != plan.snapshot for record in coordinator.records.snapshots()):
             record = await snapshots.take(coordinator, f"before-{plan.new}-{coordinator.clock():.0f}")
-            coordinator.update_cluster(upgrade=msgspec.structs.replace(plan, snapshot=record.name))
+            coordinator.publisher.update_cluster(upgrade=msgspec.structs.replace(plan, snapshot=record.name))
         return DONE
 
 
@@ -145,7 +146,7 @@ class AdoptVersion(Phase):
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         cluster = coordinator.records.need_cluster().cluster
-        coordinator.update_cluster(
+        coordinator.publisher.update_cluster(
             cluster=msgspec.structs.replace(cluster, kubernetes_version=self.version),
             upgrade=msgspec.structs.replace(plan_of(coordinator), adopted=True),
         )
@@ -175,10 +176,10 @@ class CompleteUpgrade(Phase):
             return wait_for_all(waits, 1.0)
         plan, hosts = plan_of(coordinator), health_gates.participants(coordinator)
         if not plan.done:
-            with coordinator.transaction():
-                coordinator.update_cluster(upgrade=msgspec.structs.replace(plan, done=True))
+            with coordinator.publisher.transaction():
+                coordinator.publisher.update_cluster(upgrade=msgspec.structs.replace(plan, done=True))
                 for host in hosts:
-                    coordinator.update_host(host.name, version="", moving=None)
+                    coordinator.publisher.update_host(host.name, version="", moving=None)
             version = coordinator.records.need_cluster().cluster.kubernetes_version
-            coordinator.event("", "Upgraded", f"the cluster is at {version}")
+            coordinator.events.record("", "Upgraded", f"the cluster is at {version}")
         return DONE

@@ -20,7 +20,7 @@ LAST_FOR_CONTAINERD_1 = 36
 async def asked_for(coordinator: Coordinator, current: Version, target: Version) -> list[str]:
     """APIs that go, and that somebody used since the API servers began."""
     texts = await asyncio.gather(
-        *(coordinator.kubernetes(host.name).metrics() for host in coordinator.control_planes())
+        *(coordinator.kubernetes(host.name).metrics() for host in coordinator.hosts.control_planes())
     )
     found = {api for text in texts for api in metrics.deprecated(text)}
     return [
@@ -59,7 +59,7 @@ async def nodes(coordinator: Coordinator, current: Version, target: Version) -> 
 
 async def unwell(coordinator: Coordinator, current: Version, target: Version) -> list[str]:
     """What the upgrade would wait for before it changes anything."""
-    connected = [host.name for host in coordinator.members() if coordinator.observer.sight(host.name).connections]
+    connected = [host.name for host in coordinator.hosts.members() if coordinator.observer.sight(host.name).connections]
     waits = [host_health.settled(coordinator, name) for name in connected]
     return [f"nothing is changed before this is so: {wait}" for wait in waits if wait]
 

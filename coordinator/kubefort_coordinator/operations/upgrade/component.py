@@ -62,8 +62,10 @@ def _ahead(arguments: ComponentUpgradeArguments, coordinator: Coordinator) -> li
     own = record.cluster.kubernetes_version
     if arguments.version != record.borrowed.get(component, own):
         return []
-    ahead = [host.name for host in coordinator.members() if host.borrowed.get(component, own) != arguments.version]
-    ahead = [name for name in ahead if component != "etcd" or coordinator.spec(name).is_control_plane]
+    ahead = [
+        host.name for host in coordinator.hosts.members() if host.borrowed.get(component, own) != arguments.version
+    ]
+    ahead = [name for name in ahead if component != "etcd" or coordinator.publisher.spec(name).is_control_plane]
     return sorted(ahead, key=lambda name: not well(coordinator, name))
 
 
@@ -73,7 +75,7 @@ def check(arguments: ComponentUpgradeArguments, coordinator: Coordinator) -> Non
     turns.check(arguments, coordinator)
     if arguments.skipped:
         raise Refused(f"{', '.join(arguments.skipped)} cannot be left out here", "switch it on again, or remove it")
-    coordinator.need_agents(*arguments.hosts)
+    coordinator.hosts.require_unpaused(*arguments.hosts)
     if record.upgrade is not None and not record.upgrade.done:
         raise Refused(f"the upgrade to {record.upgrade.new} is not finished", "see `kfctl upgrade status`")
     if arguments.component == "containerd":
@@ -92,14 +94,16 @@ def check(arguments: ComponentUpgradeArguments, coordinator: Coordinator) -> Non
         if obstacle := version_overrides.etcd_obstacle(*_etcd(arguments, coordinator)):
             raise Refused(obstacle, "`kfctl bundle list` says which etcd each bundle has")
         coordinator.bundles.restore_tool(version)
-        if any(run_modes(record.cluster, host)["etcd"] == "systemd" for host in coordinator.control_planes()):
+        if any(run_modes(record.cluster, host)["etcd"] == "systemd" for host in coordinator.hosts.control_planes()):
             coordinator.bundles.need_programs(version, ["etcd"])
 
 
 def _etcd(arguments: ComponentUpgradeArguments, coordinator: Coordinator) -> tuple[str, str]:
     """From which version to which etcd goes. It stores its data for its oldest member."""
     bundles, own = coordinator.bundles, coordinator.records.need_cluster().cluster.kubernetes_version
-    members = (version_overrides.etcd_version(bundles, own, host.borrowed) for host in coordinator.control_planes())
+    members = (
+        version_overrides.etcd_version(bundles, own, host.borrowed) for host in coordinator.hosts.control_planes()
+    )
     return min(members, key=version_overrides.numbers), bundles.get(arguments.version).etcd_version
 
 
@@ -111,15 +115,15 @@ def warnings(arguments: ComponentUpgradeArguments, coordinator: Coordinator) -> 
 
 
 def begin(arguments: ComponentUpgradeArguments, coordinator: Coordinator) -> None:
-    coordinator.update_cluster(before=None)
+    coordinator.publisher.update_cluster(before=None)
     restart.ask(coordinator, arguments.component)
 
 
 def ended(coordinator: Coordinator) -> None:
     """No host goes on trying to install a package."""
     vip.let_go(coordinator)
-    for host in coordinator.members():
-        coordinator.update_host(host.name, containerd="")
+    for host in coordinator.hosts.members():
+        coordinator.publisher.update_host(host.name, containerd="")
 
 
 KIND = Kind(

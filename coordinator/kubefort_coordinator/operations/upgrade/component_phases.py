@@ -48,7 +48,9 @@ class UpgradeComponent(Phase):
                 return wait
             borrowed = {self.component: self.version} if self.component in version_overrides.PARTS else {}
             restarts = {**host.restarts, self.component: self.asked}
-            coordinator.update_host(name, borrowed={**host.borrowed, **borrowed}, restarts=restarts, containerd="")
+            coordinator.publisher.update_host(
+                name, borrowed={**host.borrowed, **borrowed}, restarts=restarts, containerd=""
+            )
         if wait := await steady(coordinator, name, running_version(coordinator.records.need_cluster(), host)):
             return wait
         await cordon.release(coordinator, name)
@@ -56,7 +58,7 @@ class UpgradeComponent(Phase):
 
     async def _prepare(self, coordinator: Coordinator, host: HostRecord) -> str:
         """What is waited for before the component may start anew."""
-        coordinator.need_agents(host.name)
+        coordinator.hosts.require_unpaused(host.name)
         if self.component == "etcd":
             return await host_health.may_stop(coordinator, host.name, "etcd")
         if not host.containerd:
@@ -67,8 +69,8 @@ class UpgradeComponent(Phase):
                 wait = await health_gates.etcd(coordinator, Before())
             if wait or self.component != "containerd":
                 return wait
-        coordinator.update_host(host.name, containerd=self.version)
-        wait = coordinator.unsettled(host.name)
+        coordinator.publisher.update_host(host.name, containerd=self.version)
+        wait = host_health.not_converged(coordinator, host.name)
         if NOT_INSTALLED in wait:
             hint = (
                 "`apt-cache madison containerd` or `dnf list --showduplicates 'containerd*'` there lists the versions"
@@ -91,9 +93,9 @@ class RecordComponent(Phase):
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         borrowed = {**coordinator.records.need_cluster().borrowed, self.component: self.version}
-        with coordinator.transaction():
-            coordinator.update_cluster(borrowed=borrowed)
+        with coordinator.publisher.transaction():
+            coordinator.publisher.update_cluster(borrowed=borrowed)
             for host in coordinator.records.hosts():
                 if not host.joined:  # its join waits for this operation
-                    coordinator.update_host(host.name, borrowed=borrowed)
+                    coordinator.publisher.update_host(host.name, borrowed=borrowed)
         return DONE

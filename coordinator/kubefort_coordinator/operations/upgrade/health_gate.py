@@ -55,7 +55,7 @@ class Gate(Phase):
         return "Wait until the cluster is well" + (f", before {listed(self.hosts)}" if self.hosts else "")
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        if self.hosts and all(coordinator.has_version(name, self.version) for name in self.hosts):
+        if self.hosts and all(coordinator.hosts.has_version(name, self.version) for name in self.hosts):
             return DONE
         if opening := self._opening(coordinator):
             return Wait(f"the maintenance window that opens on {opening:%A at %H:%M}", 30.0)

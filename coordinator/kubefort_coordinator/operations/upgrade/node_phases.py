@@ -25,8 +25,8 @@ POLL_S = 0.5
 
 def change_over(coordinator: Coordinator, name: str, moving: Moving) -> None:
     """Tell a host which version shall run. Raises Refused where it is paused."""
-    coordinator.need_agents(name)
-    coordinator.update_host(name, moving=moving)
+    coordinator.hosts.require_unpaused(name)
+    coordinator.publisher.update_host(name, moving=moving)
 
 
 def changed_over(coordinator: Coordinator, name: str) -> bool:
@@ -76,7 +76,7 @@ class UpgradeNodes(Phase):
         return await together((self._one(coordinator, name) for name in self.hosts), POLL_S)
 
     async def _one(self, coordinator: Coordinator, name: str) -> str:
-        if not coordinator.has_version(name, self.version):
+        if not coordinator.hosts.has_version(name, self.version):
             if not changed_over(coordinator, name):
                 if wait := await vacate(coordinator, name, self.settings):
                     return wait
@@ -84,6 +84,6 @@ class UpgradeNodes(Phase):
             if wait := await host_health.node(coordinator, name, self.version):
                 return wait
             await mark(coordinator, name, self.version)
-            coordinator.update_host(name, moving=Moving(self.version, "node", done=True))
+            coordinator.publisher.update_host(name, moving=Moving(self.version, "node", done=True))
         await cordon.release(coordinator, name)
         return ""

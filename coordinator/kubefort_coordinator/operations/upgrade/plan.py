@@ -27,7 +27,7 @@ def resolve(arguments: A, coordinator: Coordinator) -> A:
 
     Raises InvalidInput if a pattern matches no worker.
     """
-    members = coordinator.members()
+    members = coordinator.hosts.members()
     workers = [host.name for host in members if host.role != CONTROL_PLANE]
     unreachable = [name for name in workers if not coordinator.observer.sight(name).connections]
     return msgspec.structs.replace(
@@ -54,7 +54,7 @@ def _expand(groups: tuple[tuple[str, ...], ...], workers: list[str]) -> tuple[tu
 
 def need_everybody(arguments: UpgradeArguments, coordinator: Coordinator) -> None:
     """Raises Refused where a host joined since the upgrade began: it would get the new version all at once."""
-    joined = [host.name for host in coordinator.members() if host.name not in arguments.hosts]
+    joined = [host.name for host in coordinator.hosts.members() if host.name not in arguments.hosts]
     if joined:
         raise Refused(
             f"{', '.join(joined)} joined since this upgrade began, and has no turn in it",
@@ -120,7 +120,7 @@ def _turns(plan: UpgradeRecord) -> tuple[object, ...]:
 
 def check(arguments: UpgradeArguments, coordinator: Coordinator) -> None:
     """Raises InvalidInput where the arguments make no sense."""
-    members = coordinator.members()
+    members = coordinator.hosts.members()
     if {host.name for host in members} != {*arguments.hosts} or len(members) != len(arguments.hosts):
         raise InvalidInput(f"an upgrade is of all hosts: {', '.join(host.name for host in members)}", "name each once")
     upgrades.at_once(arguments.max_unavailable, len(members))

@@ -47,7 +47,7 @@ def make_plan(arguments: UpgradeArguments, coordinator: Coordinator) -> UpgradeR
     """The hosts that left the former version, the last one first."""
     former = need_upgrade(coordinator)
     order = [*former.control_planes, *(name for batch in former.workers for name in batch)]
-    hosts = [host for host in coordinator.members() if host.name not in arguments.skipped]
+    hosts = [host for host in coordinator.hosts.members() if host.name not in arguments.skipped]
     left = [host for host in hosts if has_left(coordinator, host, former)]
     left.sort(key=lambda host: order.index(host.name) if host.name in order else len(order), reverse=True)
     workers = [host.name for host in left if host.role != CONTROL_PLANE]
@@ -71,7 +71,7 @@ def need_upgrade(coordinator: Coordinator) -> UpgradeRecord:
 
 def has_left(coordinator: Coordinator, host: HostRecord, upgrade: UpgradeRecord) -> bool:
     """Whether anything runs on a host in the version that the upgrade went to."""
-    return coordinator.spec(host.name).running.cluster.kubernetes_version == upgrade.new
+    return coordinator.publisher.spec(host.name).running.cluster.kubernetes_version == upgrade.new
 
 
 def check(arguments: UpgradeArguments, coordinator: Coordinator) -> None:
@@ -89,7 +89,10 @@ def check(arguments: UpgradeArguments, coordinator: Coordinator) -> None:
         )
     coordinator.bundles.artifacts(upgrade.old)
     old, new = (etcd_version(coordinator.bundles, each, record.borrowed) for each in (upgrade.old, upgrade.new))
-    versions = {coordinator.spec(host.name).running.cluster.kubernetes_version for host in coordinator.control_planes()}
+    versions = {
+        coordinator.publisher.spec(host.name).running.cluster.kubernetes_version
+        for host in coordinator.hosts.control_planes()
+    }
     if minor_of(old) != minor_of(new) and versions == {upgrade.new} and not record.cluster.external_etcd:
         restore = f"`kfctl etcd restore {upgrade.snapshot} --discard-current-data`"
         raise Refused(
@@ -108,6 +111,6 @@ def warnings(arguments: UpgradeArguments, coordinator: Coordinator) -> tuple[str
 
 def begin(arguments: UpgradeArguments, coordinator: Coordinator) -> None:
     plan, record = make_plan(arguments, coordinator), coordinator.records.need_cluster()
-    coordinator.update_cluster(upgrade=plan)
-    for host in coordinator.members():
-        coordinator.update_host(host.name, version=version_of(record, host))
+    coordinator.publisher.update_cluster(upgrade=plan)
+    for host in coordinator.hosts.members():
+        coordinator.publisher.update_host(host.name, version=version_of(record, host))

@@ -17,6 +17,7 @@ from kubefort_coordinator.engine.phase import Outcome, Phase, together
 from kubefort_coordinator.operations.upgrade.cluster_phases import BringArtifacts, plan_of
 from kubefort_coordinator.operations.upgrade.node_phases import change_over, changed_over, mark, vacate
 from kubefort_coordinator.state.records import HostRecord, Moving
+from kubefort_coordinator.state.records.changes import HostChanges
 from kubefort_coordinator.util.text import listed
 
 
@@ -36,7 +37,7 @@ class BringFormerArtifacts(BringArtifacts):
         hosts = [coordinator.records.need_host(name) for name in names]
         return [host for host in hosts if host.moving is None or host.moving.done]
 
-    def news(self, coordinator: Coordinator, host: HostRecord) -> dict[str, object]:
+    def news(self, coordinator: Coordinator, host: HostRecord) -> HostChanges:
         if host.moving is not None:
             return {}
         return {"version": self.version, "moving": Moving(plan_of(coordinator).new, "node", done=True)}
@@ -72,7 +73,7 @@ class ReturnNodes(Phase):
 
     async def _vacate(self, coordinator: Coordinator, name: str) -> str:
         """The kubelet of a control plane whose API server does not work hears of no eviction: it is not drained."""
-        if not coordinator.spec(name).is_control_plane or (await coordinator.kubernetes(name).ready())[0]:
+        if not coordinator.publisher.spec(name).is_control_plane or (await coordinator.kubernetes(name).ready())[0]:
             return await vacate(coordinator, name, self.settings)
-        alone = len(coordinator.control_planes()) == 1
+        alone = len(coordinator.hosts.control_planes()) == 1
         return "" if alone else await etcd_members.spare(coordinator, coordinator.records.need_host(name))

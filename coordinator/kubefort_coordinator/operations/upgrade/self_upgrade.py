@@ -26,7 +26,7 @@ from kubefort_coordinator.phases.shift_traffic import make_way
 
 def resolve(arguments: SelfUpgradeArguments, coordinator: Coordinator) -> SelfUpgradeArguments:
     """Choose the hosts and their order. `phases` moves the coordinator's host to the front."""
-    hosts = arguments.hosts or [host.name for host in coordinator.members()]
+    hosts = arguments.hosts or [host.name for host in coordinator.hosts.members()]
     return msgspec.structs.replace(arguments, hosts=rollout_order(coordinator, hosts))
 
 
@@ -55,7 +55,7 @@ def check(arguments: SelfUpgradeArguments, coordinator: Coordinator) -> None:
     """Raises where packages are missing, new ones or those to go back to, or the coordinator would stay behind."""
     coordinator.records.need_whole_cluster()
     need_alone(coordinator, "an older coordinator may not understand what a newer one has written")
-    coordinator.need_agents(*arguments.hosts)
+    coordinator.hosts.require_unpaused(*arguments.hosts)
     upgrades.at_once(arguments.max_unavailable, len(arguments.hosts))
     if not 10 <= arguments.patience_s <= 900:
         raise InvalidInput(f"--rollback-timeout is {arguments.patience_s} s", "give a new agent between 10s and 15m")
@@ -73,8 +73,8 @@ def check(arguments: SelfUpgradeArguments, coordinator: Coordinator) -> None:
 def ended(coordinator: Coordinator) -> None:
     """What failed has been told: the next operation tries again."""
     vip.let_go(coordinator)
-    for host in coordinator.members():
-        coordinator.update_host(host.name, trial_failed="")
+    for host in coordinator.hosts.members():
+        coordinator.publisher.update_host(host.name, trial_failed="")
 
 
 KIND = Kind(

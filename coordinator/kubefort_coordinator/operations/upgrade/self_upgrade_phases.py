@@ -31,7 +31,7 @@ class AddPackages(Phase):
         return "Check the packages, and keep them for the hosts"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        used = {version_of(coordinator, host.name) for host in coordinator.members()}
+        used = {version_of(coordinator, host.name) for host in coordinator.hosts.members()}
         if all(used):
             coordinator.packages.keep({self.version, *used})
         for folder in self.folders:
@@ -67,11 +67,11 @@ class InstallPackages(Phase):
             now, machine = version_of(coordinator, name), host.facts.architecture
             if wait or now == self.version:
                 return wait
-            coordinator.need_agents(name)
+            coordinator.hosts.require_unpaused(name)
             members = etcd_repair.reported(coordinator)  # another agent may want etcd to run otherwise, and restart it
             if name in members and (obstacle := may_stop((*members.values(),), members[name].id)):
                 return f"etcd to spare a member ({obstacle})"
             new, former = (coordinator.packages.of(version, machine) for version in (self.version, now))
-            trial = Trial(coordinator.spec(name).generation, self.version, new, former, self.patience_s)
-            coordinator.update_host(name, trial=trial)
+            trial = Trial(coordinator.publisher.spec(name).generation, self.version, new, former, self.patience_s)
+            coordinator.publisher.update_host(name, trial=trial)
         return wait or f"{name} to be well with {self.version}"

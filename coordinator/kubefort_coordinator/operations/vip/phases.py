@@ -11,6 +11,7 @@ from kubefort.model.spec import VipKey
 from kubefort.model.vip import VipStatus
 
 from kubefort_coordinator.cluster import vip
+from kubefort_coordinator.cluster.host_health import not_converged
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.engine.phase import DONE, Outcome, Phase, Wait, wait_for_all
 
@@ -33,7 +34,7 @@ class TakeVirtualIP(Phase):
         held = vip.holders(coordinator)
         if held == [target]:
             return DONE
-        coordinator.update_cluster(vip_holder=target)
+        coordinator.publisher.update_cluster(vip_holder=target)
         if target in held:
             return Wait(f"{' and '.join(each for each in held if each != target)} to let go of the virtual IP", 1.0)
         return Wait(vip.obstacle(coordinator, target) or f"{target} to take the virtual IP", 1.0)
@@ -55,11 +56,11 @@ class AcceptNewKey(Phase):
         keys, sent = record.vip_keys, vip.send_key(record.vip_keys, record.vip_send_key)
         if not keys:
             key = VipKey(1, coordinator.pki.ensure_vip_key(1))
-            coordinator.update_cluster(vip_keys=(key,), vip_send_key=key.id, vip_auth="receive-only")
+            coordinator.publisher.update_cluster(vip_keys=(key,), vip_send_key=key.id, vip_auth="receive-only")
         elif keys[-1].id == sent and record.vip_auth != "receive-only":
             id = vip.free_key_id(keys)
             key = VipKey(id, coordinator.pki.ensure_vip_key(id))
-            coordinator.update_cluster(vip_keys=(*keys, key), vip_send_key=sent)
+            coordinator.publisher.update_cluster(vip_keys=(*keys, key), vip_send_key=sent)
         newest = coordinator.records.need_cluster().vip_keys[-1].id
         return _everybody(coordinator, lambda status: newest in status.auth_key_ids, f"accept key {newest}")
 
@@ -79,7 +80,7 @@ class SendNewKey(Phase):
         record = coordinator.records.need_cluster()
         newest = record.vip_keys[-1].id
         auth = "permissive" if record.vip_auth == "receive-only" else record.vip_auth
-        coordinator.update_cluster(vip_send_key=newest, vip_auth=auth)
+        coordinator.publisher.update_cluster(vip_send_key=newest, vip_auth=auth)
         return _everybody(coordinator, lambda status: status.auth_send_key_id == newest, f"sign with key {newest}")
 
 
@@ -97,7 +98,7 @@ class DropOldKeys(Phase):
     async def run(self, coordinator: Coordinator) -> Outcome:
         record = coordinator.records.need_cluster()
         newest = record.vip_keys[-1]
-        coordinator.update_cluster(vip_keys=(newest,), vip_send_key=newest.id, vip_auth="enforce")
+        coordinator.publisher.update_cluster(vip_keys=(newest,), vip_send_key=newest.id, vip_auth="enforce")
         outcome = _everybody(
             coordinator,
             lambda status: status.auth_mode == "enforce" and status.auth_key_ids == (newest.id,),
@@ -105,8 +106,10 @@ class DropOldKeys(Phase):
         )
         if outcome is DONE:
             coordinator.pki.keep_vip_key(newest.id)
-            coordinator.update_cluster(vip_rotated=coordinator.clock())
-            coordinator.event("", "VipKeyRotated", f"the virtual IP's adverts are signed with key {newest.id} only")
+            coordinator.publisher.update_cluster(vip_rotated=coordinator.clock())
+            coordinator.events.record(
+                "", "VipKeyRotated", f"the virtual IP's adverts are signed with key {newest.id} only"
+            )
         return outcome
 
 
@@ -114,7 +117,7 @@ def _everybody(coordinator: Coordinator, ready: Callable[[VipStatus], bool], wha
     """Done when every host that may hold the address reports that it is so."""
 
     def waited_for(name: str) -> str:
-        if sentence := coordinator.unsettled(name):
+        if sentence := not_converged(coordinator, name):
             return sentence
         status = vip.reported(coordinator, name)
         if status is None:

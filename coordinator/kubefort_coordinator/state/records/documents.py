@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Literal
+from typing import Annotated, Literal, TypeVar
 
 from kubefort.model.cluster import Cluster, ComponentSettings, HostEntry, Role, RunMode, Taint
 from kubefort.model.document import Document
@@ -13,6 +13,11 @@ from kubefort.model.spec import Artifact, EtcdMembership, Stage, Trial, UpgradeS
 from kubefort.model.status import Facts
 
 SNAPSHOT_SUFFIX = ".db.gz.age"
+
+T = TypeVar("T")
+HOST_LOCAL = "host-local"
+HostLocal = Annotated[T, HOST_LOCAL]
+"""Marks a HostRecord field that affects no other host's spec. Changing it renders one spec instead of all of them."""
 
 
 class Settings(Document, frozen=True):
@@ -169,30 +174,30 @@ class HostRecord(Document, frozen=True):
     facts: Facts
     pod_index: int
     stage: Stage = "enrolled"
-    identities: tuple[str, ...] = ()
+    identities: HostLocal[tuple[str, ...]] = ()
     labels: dict[str, str] = {}
     taints: tuple[Taint, ...] = ()
     etcd: EtcdMembership | None = None
-    ignored_checks: tuple[str, ...] = ()
+    ignored_checks: HostLocal[tuple[str, ...]] = ()
     enrolled: float = 0.0
     joined: bool = False
     run_modes: dict[str, RunMode] = {}
     settings: dict[str, ComponentSettings] = {}
     balancer: Literal["", "none", "haproxy", "nginx"] = ""
-    version: str = ""
-    moving: Moving | None = None
-    cordon: Cordon | None = None
-    identity_ends: float = 0.0
-    restarts: dict[str, str] = {}
+    version: HostLocal[str] = ""
+    moving: HostLocal[Moving | None] = None
+    cordon: HostLocal[Cordon | None] = None
+    identity_ends: HostLocal[float] = 0.0
+    restarts: HostLocal[dict[str, str]] = {}
     paused_until: float = 0.0
-    key_step: KeyStep = ""
-    renew_before: float = 0.0
-    reached: int = 0
-    snapshots: tuple[Artifact, ...] = ()
-    trial: Trial | None = None
-    trial_failed: str = ""
-    borrowed: dict[str, str] = {}
-    containerd: str = ""
+    key_step: HostLocal[KeyStep] = ""
+    renew_before: HostLocal[float] = 0.0
+    reached: HostLocal[int] = 0
+    snapshots: HostLocal[tuple[Artifact, ...]] = ()
+    trial: HostLocal[Trial | None] = None
+    trial_failed: HostLocal[str] = ""
+    borrowed: HostLocal[dict[str, str]] = {}
+    containerd: HostLocal[str] = ""
     adopted: bool = False
     inherited: int = 0
 

@@ -21,6 +21,7 @@ from kubefort.v1 import control_pb2, fleet_pb2
 from kubefort_agent import runmodes
 from kubefort_agent.host.loglines import Lines
 from kubefort_agent.service.agent import Agent
+from kubefort_coordinator.cluster.host_health import not_converged
 
 from tests.integration.coordinator.agents.test_real_agent import CLUSTER, NOTHING, no_checks
 from tests.support.coordinator.world import LONG, World
@@ -37,7 +38,7 @@ async def agent(world: World, tmp_path: Path) -> AsyncIterator[Path]:
     files.write(root / "etc/kubefort/agent.yaml", f"coordinator: ['{world.fleet_address}']\n")
     agent = Agent(NOTHING, no_checks, root)
     running = asyncio.create_task(agent.run())
-    await world.until(lambda: world.coordinator.unsettled("cp-1") == "")
+    await world.until(lambda: not_converged(world.coordinator, "cp-1") == "")
     yield root
     agent._over.set()
     await within(LONG, asyncio.wait({running}))
@@ -106,8 +107,8 @@ async def test_a_reader_who_stops_reading_holds_up_the_log_and_nothing_else(
             before = endless.said
             assert before < 4000  # gRPC's windows grow with a busy machine's delays; 408 were seen
             for number in range(5):
-                coordinator.update_host("cp-1", labels={"round": f"{before}-{number}"})
-                await world.until(lambda: coordinator.unsettled("cp-1") == "")
+                coordinator.publisher.update_host("cp-1", labels={"round": f"{before}-{number}"})
+                await world.until(lambda: not_converged(coordinator, "cp-1") == "")
         assert not endless.closed.is_set()
         for _ in range(before + 100):
             await anext(portions)
@@ -155,7 +156,7 @@ async def test_an_agent_that_goes_away_in_mid_log_is_told(world: World) -> None:
     host = world.host("cp-1")
     await host.enrol(await world.token("control-plane"))
     host.start()
-    await world.until(lambda: world.coordinator.unsettled("cp-1") == "")
+    await world.until(lambda: not_converged(world.coordinator, "cp-1") == "")
     line = document.encode((LogLine(1.0, "a line"),))
 
     async def half() -> None:

@@ -19,6 +19,7 @@ from kubefort_agent.host import Host
 from kubefort_agent.reconcile.loop import Desired
 from kubefort_agent.service.agent import Agent
 from kubefort_agent.service.identity import RENEW_BELOW, life_left
+from kubefort_coordinator.cluster.host_health import not_converged
 from kubefort_coordinator.operations.lifecycle.reset_phases import ForgetHost
 from kubefort_coordinator.state.records import ClusterRecord
 
@@ -56,10 +57,10 @@ async def test_a_host_that_was_reset_forgets_its_membership_and_ends(world: Worl
     files.write(root / "usr/share/kubefort/agent.yaml", "# as installed\n")
     agent, coordinator = await joined(world, root), world.coordinator
     running = asyncio.create_task(agent.run())
-    await world.until(lambda: coordinator.unsettled("w-1") == "")
+    await world.until(lambda: not_converged(coordinator, "w-1") == "")
     assert (root / "var/lib/kubefort/spec.json").exists()
-    coordinator.update_host("w-1", stage="absent")
-    await world.until(lambda: coordinator.unsettled("w-1") == "")
+    coordinator.publisher.update_host("w-1", stage="absent")
+    await world.until(lambda: not_converged(coordinator, "w-1") == "")
     assert not running.done()
     await ForgetHost("w-1").run(coordinator)
     await asyncio.wait_for(running, LONG)
@@ -75,7 +76,7 @@ async def test_an_agent_renews_its_identity_before_that_ends(world: World, tmp_p
     assert 0 < life_left(certificate) < RENEW_BELOW
     running = asyncio.create_task(agent.run())
     await world.until(lambda: life_left(certificate) > 0.99)
-    await world.until(lambda: coordinator.unsettled("w-1") == "" and coordinator.observer.present == 1)
+    await world.until(lambda: not_converged(coordinator, "w-1") == "" and coordinator.observer.present == 1)
     assert coordinator.records.need_host("w-1").identity_ends > coordinator.clock() + 300 * 86400
     agent._over.set()
     await asyncio.wait_for(running, LONG)
@@ -88,14 +89,14 @@ async def test_an_agent_whose_identity_ended_says_what_to_type_and_goes_on_with_
     host, place = world.hosts[0], tmp_path / "var/lib/kubefort/identity"
     assert host.identity is not None
     replace_certificate(world, place / "tls.crt", datetime.timedelta(minutes=-1))
-    files.write(tmp_path / "var/lib/kubefort/spec.json", document.encode(coordinator.spec("w-1")))
+    files.write(tmp_path / "var/lib/kubefort/spec.json", document.encode(coordinator.publisher.spec("w-1")))
     agent = Agent(NOTHING, no_checks, tmp_path)
     running = asyncio.create_task(agent.run())
     assert "this host's identity ended at " in agent._sentence()
     assert "`kfctl node readmit " in agent._sentence()
     await host.enrol(await world.token("worker"))
     host.identity.save(place)
-    await world.until(lambda: coordinator.unsettled("w-1") == "")
+    await world.until(lambda: not_converged(coordinator, "w-1") == "")
     assert "ended" not in agent._sentence()
     agent._over.set()
     await asyncio.wait_for(running, LONG)
@@ -104,7 +105,7 @@ async def test_an_agent_whose_identity_ended_says_what_to_type_and_goes_on_with_
 async def test_a_host_that_was_not_reset_keeps_its_membership_when_it_is_refused(world: World, tmp_path: Path) -> None:
     agent, coordinator = await joined(world, tmp_path), world.coordinator
     running = asyncio.create_task(agent.run())
-    await world.until(lambda: coordinator.unsettled("w-1") == "")
+    await world.until(lambda: not_converged(coordinator, "w-1") == "")
     decide, told = agent._link._refused, asyncio.Event()
 
     def refused() -> None:

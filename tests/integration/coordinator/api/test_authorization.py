@@ -154,7 +154,7 @@ async def test_every_call_lets_in_whom_the_table_names_and_nobody_else(running: 
     records = world.coordinator.records
     records.put_operator(OperatorRecord("other", ()))
     records.put_token(TokenRecord("abcdef", "", "worker", 1, time.time() + 3600))
-    rows = table(joining, world.coordinator.artifacts()[0].sha256)
+    rows = table(joining, world.coordinator.publisher.artifacts()[0].sha256)
     assert {method for method, _, _ in rows} == methods()
     who = callers(world)
     assert set(who) == EVERYBODY

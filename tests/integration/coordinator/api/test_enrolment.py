@@ -17,6 +17,7 @@ from kubefort.pki.ca import Authority
 from kubefort.pki.identity import Identity
 from kubefort.v1 import control_pb2, fleet_pb2
 from kubefort.v1.fleet_pb2_grpc import FleetServiceStub
+from kubefort_coordinator.cluster.host_health import not_converged
 from kubefort_coordinator.state.records import ClusterRecord
 
 from tests.support.coordinator.world import Host, World
@@ -81,7 +82,7 @@ async def test_where_pods_have_both_families_a_host_needs_an_address_of_each(wor
     assert "ip address add" in error.hint
     host.addresses = (host.address, "fd00::99", "fd00::1")
     await host.enrol(token)
-    assert world.coordinator.spec("w-1").node.second_address == "fd00::1"
+    assert world.coordinator.publisher.spec("w-1").node.second_address == "fd00::1"
 
 
 async def test_the_same_join_twice_at_once_is_one_join(world: World) -> None:
@@ -181,7 +182,7 @@ async def test_an_operator_renews_himself_and_is_revoked_with_all_his_keys(world
         with pytest.raises(grpc.aio.AioRpcError, match="no operator nobody"):
             await stub.RevokeOperator(control_pb2.RevokeOperatorRequest(name="nobody"))
         watching = stub.WatchEvents(control_pb2.WatchEventsRequest(follow=True))
-        world.coordinator.event("", "Seen", "by an operator")
+        world.coordinator.events.record("", "Seen", "by an operator")
         assert b"Seen" in (await watching.read()).event
         await stub.RevokeOperator(control_pb2.RevokeOperatorRequest(name="admin"))
         with pytest.raises(grpc.aio.AioRpcError, match="not known"):
@@ -209,7 +210,7 @@ async def test_a_worker_gets_its_certificate_only_and_no_keys(world: World) -> N
     async with host.stub() as stub:
         with pytest.raises(grpc.aio.AioRpcError, match="before it joins"):
             await stub.SignCertificate(fleet_pb2.SignCertificateRequest(name="kubelet", certificate_request=request))
-        world.coordinator.raise_stage("w-1", "node")
+        world.coordinator.publisher.advance_stage("w-1", "node")
         signed = await stub.SignCertificate(
             fleet_pb2.SignCertificateRequest(name="kubelet", certificate_request=request)
         )
@@ -227,11 +228,11 @@ async def test_an_agent_gets_its_spec_and_every_later_one(world: World) -> None:
     await host.enrol(await world.token("worker"))
     host.start()
     await world.until(lambda: bool(host.specs))
-    world.coordinator.update_host("w-1", labels={"a": "b"})
+    world.coordinator.publisher.update_host("w-1", labels={"a": "b"})
     await world.until(lambda: host.specs[-1].node.labels == {"a": "b"})
     generations = [spec.generation for spec in host.specs]
     assert generations == sorted(set(generations))
-    await world.until(lambda: not world.coordinator.unsettled("w-1"))
+    await world.until(lambda: not not_converged(world.coordinator, "w-1"))
 
 
 async def test_a_lost_answer_does_not_cost_the_token(world: World) -> None:

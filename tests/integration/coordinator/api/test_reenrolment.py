@@ -30,7 +30,7 @@ async def node(world: World, name: str = "w-1") -> Host:
     host = world.host(name)
     id = (await host.enrol(await world.token("worker"))).operation_id
     world.server.runner.abort(id)
-    world.coordinator.update_host(name, stage="node", joined=True, labels={"disk": "ssd"})
+    world.coordinator.publisher.update_host(name, stage="node", joined=True, labels={"disk": "ssd"})
     return host
 
 
@@ -41,7 +41,7 @@ def a_year_later(world: World, host: Host) -> None:
     minute = datetime.timedelta(minutes=-1)
     ended = world.coordinator.pki.fleet.sign(request, host.name, (identity.AGENTS,), lifetime=minute)
     host.identity = Identity(host.identity.key, ended, host.identity.authority)
-    world.coordinator.update_host(host.name, identity_ends=identity.ends(ended))
+    world.coordinator.publisher.update_host(host.name, identity_ends=identity.ends(ended))
 
 
 async def seen(world: World) -> Overview:

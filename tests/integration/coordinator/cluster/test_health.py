@@ -18,6 +18,7 @@ from kubefort.model.operation import OperationState
 from kubefort.model.overview import Overview
 from kubefort.model.status import Check, Condition
 from kubefort_coordinator.cluster.health import hosts
+from kubefort_coordinator.cluster.host_health import not_converged
 from kubefort_coordinator.operations.lifecycle import addon_phases
 
 from tests.integration.coordinator.agents.test_log_relay import agent
@@ -135,8 +136,8 @@ async def test_a_dns_timeout_is_a_warning_only_if_a_network_policy_may_explain_i
     await bootstrap(running)
     coordinator = running.world.coordinator
     cluster = msgspec.structs.replace(coordinator.records.need_cluster().cluster, pod_network=network)
-    coordinator.update_cluster(cluster=cluster)
-    await running.world.until(lambda: not any(coordinator.unsettled(each.name) for each in HOSTS))
+    coordinator.publisher.update_cluster(cluster=cluster)
+    await running.world.until(lambda: not any(not_converged(coordinator, each.name) for each in HOSTS))
     running.fakes.kubernetes.listed += [{"kind": "NetworkPolicy"}] * policy
     for host in running.world.hosts:
         host.health = failing(reason)
@@ -149,8 +150,8 @@ async def test_only_an_adopted_cluster_may_lack_dns(running: Running) -> None:
     running.fakes.kubernetes.addons["coredns"] = None
     running.world.host_named("w-1").health = failing("DNSLookupFailed")
     assert await reasons(running) == [("AddonMissing", "warning", ""), ("DNSLookupFailed", "error", "w-1")]
-    coordinator.update_host("cp-1", adopted=True)
-    await running.world.until(lambda: not coordinator.unsettled("cp-1"))
+    coordinator.publisher.update_host("cp-1", adopted=True)
+    await running.world.until(lambda: not not_converged(coordinator, "cp-1"))
     assert await reasons(running) == [("AddonMissing", "warning", ""), ("DNSLookupFailed", "warning", "w-1")]
 
 

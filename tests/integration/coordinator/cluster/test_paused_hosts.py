@@ -35,15 +35,15 @@ async def test_it_answers_when_the_agent_has_heard_and_ends_by_itself(running: R
     await pause(running, "cp-1", 600.0)
     spec = running.world.hosts[0].specs[-1]
     assert spec.paused_until == pytest.approx(coordinator.clock() + 600, abs=60)
-    assert coordinator.is_paused("cp-1")
+    assert coordinator.hosts.is_paused("cp-1")
     assert vip.obstacle(coordinator, "cp-1") == "cp-1 is paused"
     await pause(running, "cp-1", 0.0)
     assert running.world.hosts[0].specs[-1].paused_until == 0.0
-    assert not coordinator.is_paused("cp-1")
+    assert not coordinator.hosts.is_paused("cp-1")
     await pause(running, "cp-1", 600.0)
     now = coordinator.clock()
     coordinator.clock = lambda: now + 601
-    assert not coordinator.is_paused("cp-1")
+    assert not coordinator.hosts.is_paused("cp-1")
     told = [event.reason for event in await events(running) if event.reason in ("Paused", "Unpaused")]
     assert told == ["Paused", "Unpaused", "Paused"]
 
@@ -86,7 +86,7 @@ async def test_what_needs_the_host_is_refused(running: Running, kind: str, argum
 async def test_an_operation_under_way_ends_with_a_word_before_it_changes_the_host(running: Running) -> None:
     await running.bootstrap()
     coordinator = running.world.coordinator
-    update, paused = coordinator.update_host, False
+    update, paused = coordinator.publisher.update_host, False
 
     def pausing(name: str, **changes: Any) -> None:
         nonlocal paused
@@ -95,11 +95,11 @@ async def test_an_operation_under_way_ends_with_a_word_before_it_changes_the_hos
             paused = True
             update("cp-2", paused_until=coordinator.clock() + 600)
 
-    coordinator.update_host = pausing  # type: ignore[method-assign]
+    coordinator.publisher.update_host = pausing  # type: ignore[method-assign]
     ended = await running.end((await running.start("restart", RestartArguments("etcd", CONTROL_PLANES))).id)
     assert (ended.status, ended.error.partition(":")[0]) == ("failed", "cp-2")
     assert [phase.status for phase in ended.phases] == ["done", "failed", "pending"]
-    assert "etcd" not in coordinator.spec("cp-2").restarts
+    assert "etcd" not in coordinator.publisher.spec("cp-2").restarts
     await pause(running, "cp-2", 0.0)
     runner = running.world.server.runner
     assert (await running.end(runner.resume(ended.id).id)).status == "succeeded"

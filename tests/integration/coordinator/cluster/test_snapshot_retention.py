@@ -36,7 +36,7 @@ async def coordinator(running: Running) -> Coordinator:
     await running.bootstrap()
     result = running.world.coordinator
     cluster = result.records.need_cluster().cluster
-    result.update_cluster(cluster=msgspec.structs.replace(cluster, etcd_snapshots=EtcdSnapshots(retention=2)))
+    result.publisher.update_cluster(cluster=msgspec.structs.replace(cluster, etcd_snapshots=EtcdSnapshots(retention=2)))
     return result
 
 
@@ -57,7 +57,7 @@ async def test_a_failing_verifier_does_not_mark_an_intact_snapshot_bad(
     tool.write_text(f"#!/bin/sh\n{script}\n")
     tool.chmod(0o755)
     with monkeypatch.context() as patch:
-        patch.setattr(coordinator, "restore_tool", lambda: tool)
+        patch.setattr(snapshots, "restore_tool", lambda _: tool)
         patch.setattr(etcdutl, "TIMEOUT_S", 0.3)
         with pytest.raises(KubefortError):
             await snapshots.verify(coordinator, record)
@@ -71,7 +71,7 @@ async def test_named_and_added_snapshots_do_not_expire(running: Running, coordin
     kept = {each.artifact for each in (named, added, *automatic[1:])}
     assert {each.artifact for each in coordinator.records.snapshots()} == kept
     assert {file.name for file in snapshots.folder(coordinator).glob("*.age")} == {each.name for each in kept}
-    assert {*coordinator.spec("cp-2").snapshots} == kept
+    assert {*coordinator.publisher.spec("cp-2").snapshots} == kept
     with pytest.raises(InvalidInput):
         snapshots.check_name("etcd-20200101T000000Z", coordinator)
 
@@ -93,7 +93,7 @@ async def test_hosts_keep_their_copy_if_the_coordinator_s_is_lost(
     with pytest.raises(KubefortError):
         await snapshots.verify(coordinator, record)
     await save(running)
-    assert record.artifact in coordinator.spec("cp-2").snapshots
+    assert record.artifact in coordinator.publisher.spec("cp-2").snapshots
     shutil.move(tmp_path / "on-a-host", file)
     await snapshots.verify(coordinator, coordinator.records.need_snapshot("a"))
     assert coordinator.records.need_snapshot("a").checked
@@ -108,12 +108,12 @@ async def test_snapshots_that_a_restored_coordinator_does_not_know_are_kept(
         coordinator.records.delete_snapshot(record.name)
     coordinator.clock = lambda: automatic.taken + 60
     await save(running)
-    assert {named.artifact, automatic.artifact} <= {*coordinator.spec("cp-2").snapshots}
+    assert {named.artifact, automatic.artifact} <= {*coordinator.publisher.spec("cp-2").snapshots}
     with pytest.raises(Refused):
         await snapshots.take(coordinator, "a")
     assert (await snapshots.add(coordinator, snapshots.path(coordinator, named), "a")).artifact == named.artifact
     await save(running)
-    assert automatic.artifact not in coordinator.spec("cp-2").snapshots
+    assert automatic.artifact not in coordinator.publisher.spec("cp-2").snapshots
 
 
 @pytest.mark.parametrize("recorded", [True, False])
@@ -128,7 +128,7 @@ async def test_a_reset_keeps_a_snapshot_that_only_the_hosts_have(
     if not recorded:
         coordinator.records.delete_snapshot("a")
     await ClearHost("cp-1").run(coordinator)
-    assert coordinator.spec("cp-1").stage == "absent"
+    assert coordinator.publisher.spec("cp-1").stage == "absent"
     assert files.sha256(own) == record.sha256
 
 

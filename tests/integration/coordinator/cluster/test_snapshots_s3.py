@@ -122,7 +122,9 @@ async def test_delete_removes_one_snapshot_everywhere(running: Running, store: S
     (left,) = coordinator.records.snapshots()
     assert [*await snapshots_s3.stored(coordinator)] == ["b"]
     assert [*snapshots.folder(coordinator).glob("*.age")] == [snapshots.path(coordinator, left)]
-    assert {coordinator.spec(host.name).snapshots for host in coordinator.control_planes()} == {(left.artifact,)}
+    assert {coordinator.publisher.spec(host.name).snapshots for host in coordinator.hosts.control_planes()} == {
+        (left.artifact,)
+    }
 
 
 async def test_what_somebody_else_put_there_is_not_taken(running: Running, store: S3, tmp_path: Path) -> None:

@@ -11,6 +11,7 @@ from kubefort.model import document
 from kubefort.model.operation import OverruleArguments, SnapshotArguments
 from kubefort.model.spec import NodeSpec
 from kubefort.v1 import fleet_pb2
+from kubefort_coordinator.cluster.host_health import not_converged
 from kubefort_coordinator.daemon.backup import take_over
 from kubefort_coordinator.main import restore_backup, write_backup
 from kubefort_coordinator.util import encryption
@@ -28,10 +29,10 @@ async def test_hosts_follow_the_restored_one_and_keep_what_is_newer(running: Run
     file, state = world.folder / "file", world.folder / "state"
     await asyncio.to_thread(write_backup, state, file, encryption.public(key))
     assert (await running.end((await running.start("etcd-snapshot", SnapshotArguments("later"))).id)).error == ""
-    world.coordinator.update_host("w-1", ignored_checks=("Mem",))
+    world.coordinator.publisher.update_host("w-1", ignored_checks=("Mem",))
     await world.until(lambda: world.hosts[3].specs[-1].ignored_checks == ("Mem",))
     restarts = {"etcd": "2026-01-31T12:00:00Z"}
-    world.coordinator.update_host("cp-1", restarts=restarts)
+    world.coordinator.publisher.update_host("cp-1", restarts=restarts)
     await world.until(lambda: world.hosts[0].specs[-1].restarts == restarts)
     copies = world.hosts[0].specs[-1].snapshots
     await world.stop()
@@ -41,11 +42,11 @@ async def test_hosts_follow_the_restored_one_and_keep_what_is_newer(running: Run
     await world.start()
     planes = world.hosts[:3]
     await world.until(lambda: all(host.specs[-1].term > 0 for host in planes))
-    await world.until(lambda: not any(world.coordinator.unsettled(host.name) for host in planes))
+    await world.until(lambda: not any(not_converged(world.coordinator, host.name) for host in planes))
     assert [host.specs[-1].snapshots for host in planes] == [copies] * 3
     assert planes[0].specs[-1].restarts == restarts, "or every member of etcd would start anew, all at once"
 
-    await world.until(lambda: world.coordinator.strayed("w-1") == ["ignored_checks"])
+    await world.until(lambda: world.coordinator.fencing.diverged_fields("w-1") == ["ignored_checks"])
     assert world.hosts[3].specs[-1].ignored_checks == ("Mem",)
     assert any("kfctl coordinator force-sync w-1" in event.message for event in await events(running))
     assert (await running.end((await running.start("force-sync", OverruleArguments("w-1"))).id)).error == ""
@@ -61,7 +62,7 @@ async def test_a_host_that_was_away_takes_what_the_restored_one_has_changed_mean
     await world.stop()
     await asyncio.to_thread(take_over, world.folder / "state", "127.0.0.1")
     await world.start()
-    world.coordinator.update_host("w-1", ignored_checks=("Mem",))
+    world.coordinator.publisher.update_host("w-1", ignored_checks=("Mem",))
     away.start()
     await world.until(lambda: away.specs[-1].ignored_checks == ("Mem",))
 
@@ -95,7 +96,7 @@ async def test_restored_coordinator_withholds_its_spec_if_it_cannot_decode_a_new
     async with host.stub() as stub:
         call = stub.Connect()
         await call.write(hello_with_undecodable_spec(term=0, generation=500))
-        await world.until(lambda: world.coordinator.strayed("w-1") == ["spec"])
+        await world.until(lambda: world.coordinator.fencing.diverged_fields("w-1") == ["spec"])
         await running.start("force-sync", OverruleArguments("w-1"))
         first = document.decode((await call.read()).spec, NodeSpec, "spec")
     assert first.generation == 501

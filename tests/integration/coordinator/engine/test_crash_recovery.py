@@ -42,7 +42,7 @@ async def test_killed_at_every_journal_entry_it_ends_with_the_same_cluster(runni
     assert len(killer.seen) == 4 * len(ended.phases)
     names = {"cp-1", "cp-2"} if kind == "join" else {"cp-1", "cp-2", "w-1"}
     assert {host.name for host in world.coordinator.records.hosts()} == names
-    assert {world.coordinator.spec(name).stage for name in names} == {"node"}
+    assert {world.coordinator.publisher.spec(name).stage for name in names} == {"node"}
     members = fakes.etcd.members_.values()
     assert sorted(member.peer_urls[0] for member in members) == ["https://192.0.2.1:2380", "https://192.0.2.2:2380"]
     assert not any(member.is_learner for member in members)

@@ -133,13 +133,13 @@ def test_hosts_keep_what_they_were_told_of_a_bundle_that_is_gone(tmp_path: Path)
     coordinator.records.put_cluster(ClusterRecord(Cluster("v1.36.2"), "cp"))
     facts = Facts("w", "machine", "192.0.2.1")
     coordinator.records.put_host(HostRecord("w", "worker", facts.address, facts, 0))
-    coordinator.publish()
-    before = coordinator.spec("w")
+    coordinator.publisher.publish()
+    before = coordinator.publisher.spec("w")
     coordinator.close()
     shutil.rmtree(tmp_path / "state/bundles")
     coordinator = Coordinator(tmp_path / "state")
-    coordinator.publish()
-    assert coordinator.spec("w") == before
+    coordinator.publisher.publish()
+    assert coordinator.publisher.spec("w") == before
     assert before.artifacts
 
 

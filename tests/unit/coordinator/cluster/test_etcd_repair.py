@@ -35,7 +35,7 @@ class Cluster(Fleet):
         super().__init__(folder)
         for name in HOSTS:
             url = f"https://{self.coordinator.records.need_host(name).address}:2380"
-            self.coordinator.update_host(name, joined=True, etcd=EtcdMembership(((name, url),), "existing"))
+            self.coordinator.publisher.update_host(name, joined=True, etcd=EtcdMembership(((name, url),), "existing"))
 
     def report(self, name: str, spec: NodeSpec | None = None, **changes: Any) -> None:
         super().report(name, spec, **changes)
@@ -43,7 +43,7 @@ class Cluster(Fleet):
         assert status is not None
         log = (self.ended[name],) if name in self.ended else ()
         etcd = Condition("etcd", not log and name not in self.hanging, log=log)
-        conditions = (etcd,) if self.coordinator.spec(name).etcd is not None else ()
+        conditions = (etcd,) if self.coordinator.publisher.spec(name).etcd is not None else ()
         self.coordinator.observer.status(
             name, msgspec.structs.replace(status, conditions=conditions, warnings=self.warnings)
         )
@@ -173,13 +173,17 @@ async def test_data_are_put_aside_then_the_member_is_replaced_and_promoted(clust
     cluster.deaf.add("cp2")
     id = cluster.runner.begin("rebuild-etcd", RebuildEtcdArguments("cp2")).id
     await cluster.waits(id)
-    assert (coordinator.spec("cp2").etcd, coordinator.spec("cp2").stage, etcd.log) == (None, "node", [])
+    assert (coordinator.publisher.spec("cp2").etcd, coordinator.publisher.spec("cp2").stage, etcd.log) == (
+        None,
+        "node",
+        [],
+    )
     cluster.deaf.clear()
     del cluster.ended["cp2"]
     coordinator.changed.notify()
     assert (await cluster.end(id)).status == "succeeded"
     assert etcd.log == ["remove cp2", "add https://192.0.2.2:2380", "promote cp2"]
-    membership = coordinator.spec("cp2").etcd
+    membership = coordinator.publisher.spec("cp2").etcd
     assert membership is not None
     assert membership.initial_cluster_state == "existing"
     assert [name for name, _ in membership.initial_cluster] == ["cp1", "cp3", "cp2"]
@@ -207,7 +211,7 @@ async def test_a_rebuild_waits_while_the_others_cannot_do_without_the_member(clu
     cluster.report("cp2")
     id = cluster.runner.begin("rebuild-etcd", RebuildEtcdArguments("cp2")).id
     await cluster.waits(id, "the other etcd members (etcd has no quorum: 1 of 3 members are healthy, 2 are needed)")
-    assert coordinator.spec("cp2").etcd is not None
+    assert coordinator.publisher.spec("cp2").etcd is not None
     cluster.runner.abort(id)
     assert cluster.due(3600) == "", "what an operator aborts stays so"
 

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 from kubefort.errors import Refused
 from kubefort_coordinator.cluster import vip
+from kubefort_coordinator.cluster.host_health import not_converged
 from kubefort_coordinator.controllers import scheduler
 
 from tests.unit.coordinator.operations.vip.test_move_and_rotate_key import Fleet
@@ -24,19 +25,19 @@ async def fleet(tmp_path: Path) -> AsyncIterator[Fleet]:
 async def test_nobody_waits_long_for_what_a_paused_host_leaves_as_it_is(fleet: Fleet) -> None:
     coordinator = fleet.coordinator
     fleet.deaf.add("cp2")
-    coordinator.update_host("cp2", paused_until=fleet.now + 600)
-    assert "cp2 to take up generation" in coordinator.unsettled("cp2")
+    coordinator.publisher.update_host("cp2", paused_until=fleet.now + 600)
+    assert "cp2 to take up generation" in not_converged(coordinator, "cp2")
     fleet.passed += 11
     with pytest.raises(Refused, match="cp2: paused until 2027-01-15 08:10 UTC"):
-        coordinator.unsettled("cp2")
+        not_converged(coordinator, "cp2")
     fleet.now += 601
-    assert "cp2 to take up generation" in coordinator.unsettled("cp2")
+    assert "cp2 to take up generation" in not_converged(coordinator, "cp2")
 
 
 async def test_a_paused_host_is_not_given_the_virtual_ip_and_no_key_is_changed_without_it(fleet: Fleet) -> None:
     coordinator = fleet.coordinator
     assert vip.successor(coordinator) == "cp2"
-    coordinator.update_host("cp2", paused_until=fleet.now + 40 * 86400)
+    coordinator.publisher.update_host("cp2", paused_until=fleet.now + 40 * 86400)
     assert vip.successor(coordinator) == "cp3"
     fleet.now += 31 * 86400
     assert not scheduler.rotation_due(coordinator)

@@ -32,7 +32,7 @@ SCHEDULER = {"kube-scheduler": ComponentSettings(extra_args={"v": "4"})}
 @pytest.fixture(autouse=True)
 async def joined(fleet: Fleet) -> None:
     for name in (*HOSTS, "w1"):
-        fleet.coordinator.update_host(name, joined=True)
+        fleet.coordinator.publisher.update_host(name, joined=True)
         fleet.report(name)
 
 
@@ -82,7 +82,7 @@ async def test_a_repeated_request_attaches_after_the_vip_has_moved(fleet: Fleet)
 
 
 async def test_a_host_with_unfinished_settings_is_configured_first(fleet: Fleet) -> None:
-    fleet.coordinator.update_host("cp1", settings=SCHEDULER)
+    fleet.coordinator.publisher.update_host("cp1", settings=SCHEDULER)
     assert KINDS["configure"].resolve(ConfigureArguments(SCHEDULER), fleet.coordinator).hosts == (*HOSTS, "w1")
 
 
@@ -92,7 +92,7 @@ async def test_convert_expands_all_to_the_control_plane_components(fleet: Fleet)
 
 
 async def test_convert_to_the_current_run_mode_journals_nothing(fleet: Fleet) -> None:
-    fleet.coordinator.update_host("cp2", run_modes={"etcd": "docker"})
+    fleet.coordinator.publisher.update_host("cp2", run_modes={"etcd": "docker"})
     state = fleet.runner.begin("convert", ConvertArguments(("etcd",), "docker", ("cp2",)))
     assert (state.id, state.status, fleet.runner.states()) == ("", "succeeded", [])
     assert fleet.runner.begin("convert", ConvertArguments(("etcd",), "docker")).status == "running"

@@ -32,7 +32,7 @@ def fill(coordinator: Coordinator) -> None:
     coordinator.records.put_host(host)
     running = OperationState("reset-1", "reset", "Reset w1", "running", ())
     coordinator.records.put_operation(OperationRecord(running, {}))
-    coordinator.publish()
+    coordinator.publisher.publish()
 
 
 @pytest.fixture
@@ -137,38 +137,38 @@ def test_an_imported_key_does_not_destroy_the_one_in_its_place(former: Coordinat
 
 
 def held(coordinator: Coordinator, **changes: object) -> NodeSpec:
-    return msgspec.structs.replace(coordinator.spec("cp1"), **changes)
+    return msgspec.structs.replace(coordinator.publisher.spec("cp1"), **changes)
 
 
 def test_a_host_that_only_has_newer_snapshots_follows_and_keeps_them(next_: Coordinator) -> None:
     copies = (Artifact("snapshot", "s", "0" * 64, 1),)
-    next_.publish()
-    next_.meet("cp1", 0, 50, held(next_, generation=50, snapshots=copies, term=0))
-    assert next_.leads("cp1")
-    assert next_.spec("cp1").generation > 50
-    assert next_.spec("cp1").snapshots == copies
+    next_.publisher.publish()
+    next_.fencing.handshake("cp1", 0, 50, held(next_, generation=50, snapshots=copies, term=0))
+    assert next_.fencing.may_send_spec("cp1")
+    assert next_.publisher.spec("cp1").generation > 50
+    assert next_.publisher.spec("cp1").snapshots == copies
 
 
 @pytest.mark.parametrize("generation", [2, 50])  # the backup has 1
 def test_a_host_that_was_changed_since_is_not_led_back_unasked(next_: Coordinator, generation: int) -> None:
-    next_.publish()
+    next_.publisher.publish()
     newer = Cluster("v1.37.0")
     theirs = held(next_, generation=generation, cluster=newer, term=0)
-    next_.meet("cp1", 0, generation, theirs)
-    assert not next_.leads("cp1")
+    next_.fencing.handshake("cp1", 0, generation, theirs)
+    assert not next_.fencing.may_send_spec("cp1")
     assert (
         "(cluster), and keeps what it has; `kfctl coordinator force-sync cp1`" in next_.records.events()[-1][1].message
     )
-    next_.update_cluster(cluster=newer)
-    assert next_.leads("cp1"), "the record says the same now"
+    next_.publisher.update_cluster(cluster=newer)
+    assert next_.fencing.may_send_spec("cp1"), "the record says the same now"
 
-    next_.meet("cp1", 0, generation, msgspec.structs.replace(theirs, cluster=Cluster("v1.38.0")))
-    next_.overrule("cp1")
-    assert next_.leads("cp1")
-    assert next_.spec("cp1").generation > generation
+    next_.fencing.handshake("cp1", 0, generation, msgspec.structs.replace(theirs, cluster=Cluster("v1.38.0")))
+    next_.fencing.force_sync("cp1")
+    assert next_.fencing.may_send_spec("cp1")
+    assert next_.publisher.spec("cp1").generation > generation
 
 
 def test_the_former_coordinator_is_told_that_it_was_replaced(former: Coordinator, next_: Coordinator) -> None:
-    next_.publish()
+    next_.publisher.publish()
     with pytest.raises(Refused, match="restored from a backup of this one"):
-        former.meet("cp1", next_.spec("cp1").term, 3, next_.spec("cp1"))
+        former.fencing.handshake("cp1", next_.publisher.spec("cp1").term, 3, next_.publisher.spec("cp1"))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
+from typing import Any
 
 import msgspec
 import pytest
@@ -10,9 +11,9 @@ from kubefort.errors import InvalidInput
 from kubefort.model.cluster import Cluster, ComponentSettings, Role
 from kubefort.model.spec import Artifact, EtcdMembership, Stage, Trial, Upgrade, VipKey
 from kubefort.model.status import Facts
-from kubefort_coordinator.context import PRIVATE
 from kubefort_coordinator.desired.render import free_pod_index, next_spec, pod_cidrs, render, run_modes
 from kubefort_coordinator.state.records import ClusterRecord, Cordon, HostRecord, Moving
+from kubefort_coordinator.state.records.changes import HOST_LOCAL_FIELDS
 
 from tests.unit.coordinator.operations.vip.test_move_and_rotate_key import HOSTS, Fleet
 
@@ -142,7 +143,7 @@ def test_a_host_keeps_its_version_and_is_told_of_the_next() -> None:
     assert spec.running.cluster.kubernetes_version == "v1.36.2"
 
 
-PRIVATE_VALUES: dict[str, object] = {
+HOST_LOCAL_VALUES: dict[str, Any] = {
     "trial": Trial(1, "2.0", (), (), 60),
     "borrowed": {"etcd": "v1.37.0"},
     "containerd": "2.1.4-1",
@@ -161,13 +162,17 @@ PRIVATE_VALUES: dict[str, object] = {
 }
 
 
-@pytest.mark.parametrize("field", sorted(PRIVATE))
-async def test_what_is_a_host_s_own_affair_changes_no_other_spec(field: str, tmp_path: Path) -> None:
+def test_host_local_fields_are_read_from_the_record() -> None:
+    assert HOST_LOCAL_VALUES.keys() == HOST_LOCAL_FIELDS
+
+
+@pytest.mark.parametrize("field", sorted(HOST_LOCAL_FIELDS))
+async def test_a_host_local_field_changes_no_other_spec(field: str, tmp_path: Path) -> None:
     fleet = Fleet(tmp_path)
     try:
-        fleet.coordinator.update_host("cp1", **{field: PRIVATE_VALUES[field]})
-        published = {name: fleet.coordinator.spec(name) for name in (*HOSTS, "w1")}
-        fleet.coordinator.publish()
-        assert {name: fleet.coordinator.spec(name) for name in published} == published
+        fleet.coordinator.publisher.update_host("cp1", **{field: HOST_LOCAL_VALUES[field]})
+        published = {name: fleet.coordinator.publisher.spec(name) for name in (*HOSTS, "w1")}
+        fleet.coordinator.publisher.publish()
+        assert {name: fleet.coordinator.publisher.spec(name) for name in published} == published
     finally:
         await fleet.close()

@@ -102,10 +102,10 @@ async def test_who_takes_it_up_again_may_ignore_checks_and_agents_look_anew(benc
     generations = []
     for ignored in (("NumCPU",), ()):
         await bench.end(id)
-        generations.append(coordinator.spec("a").generation)
+        generations.append(coordinator.publisher.spec("a").generation)
         bench.runner.resume(id, ignored)
         assert coordinator.records.need_host("a").ignored_checks == ("NumCPU",)
-    assert coordinator.spec("a").generation > generations[1] > generations[0]
+    assert coordinator.publisher.spec("a").generation > generations[1] > generations[0]
 
 
 async def test_what_may_not_begin_now_is_not_taken_up_either(bench: Bench) -> None:

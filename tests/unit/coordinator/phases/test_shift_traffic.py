@@ -58,7 +58,7 @@ async def test_with_nobody_fit_it_stays(fleet: Fleet) -> None:
 
 
 async def test_a_host_that_has_the_new_version_already_is_left_alone(fleet: Fleet) -> None:
-    fleet.coordinator.update_host("cp1", version="v1.37.0")
+    fleet.coordinator.publisher.update_host("cp1", version="v1.37.0")
     assert await LeaveVirtualIP("cp1", "v1.37.0").run(fleet.coordinator) == DONE
     assert fleet.holder == "cp1"
 
@@ -75,7 +75,7 @@ async def test_a_host_that_leaves_gives_it_away_before_its_etcd_member_goes(flee
     coordinator: Any = fleet.coordinator
     coordinator.etcd = lambda *_: Leaving()
     for name in HOSTS:
-        coordinator.update_host(name, etcd=EtcdMembership((), "existing"))
+        coordinator.publisher.update_host(name, etcd=EtcdMembership((), "existing"))
     while await LeaveEtcd("cp1").run(coordinator) != DONE:
         await coordinator.changed.wait(coordinator.changed.count, 0.1)
     assert holders == ["cp2"]

@@ -37,7 +37,7 @@ async def rotate(running: Running, *keys: Key, **more: Any) -> OperationState:
 
 def certificates(running: Running) -> dict[str, str]:
     coordinator = running.world.coordinator
-    return {name: coordinator.authority(name).certificate for name in ("kubernetes", "etcd", "front-proxy")}
+    return {name: coordinator.credentials.ca(name).certificate for name in ("kubernetes", "etcd", "front-proxy")}
 
 
 async def test_each_step_is_taken_by_every_host_before_the_next(running: Running) -> None:
@@ -60,10 +60,10 @@ async def test_each_step_is_taken_by_every_host_before_the_next(running: Running
     record = coordinator.records.need_cluster()
     assert (record.rotation, record.key_versions) == (None, dict.fromkeys(ALL, 2))
     assert {host.key_step for host in coordinator.records.hosts()} == {""}
-    spec = coordinator.spec("cp-1")
+    spec = coordinator.publisher.spec("cp-1")
     assert spec.two_keys == ()
     assert spec.secrets.keys() == {name for names in SECRETS.values() for name in names} - {"pki/ca-signing.crt"}
-    assert coordinator.spec("w-1").secrets.keys() == {"pki/ca.crt"}
+    assert coordinator.publisher.spec("w-1").secrets.keys() == {"pki/ca.crt"}
 
 
 async def test_the_operator_may_stop_between_two_steps_and_hosts_may_join_there(running: Running) -> None:
@@ -104,14 +104,14 @@ async def test_who_reads_the_keys_through_the_api_is_looked_after(running: Runni
         return any(what in phase.waiting_for for phase in running.world.server.runner.state(id).phases)
 
     await running.world.until(lambda: waits("kube-root-ca.crt in default to have them"))
-    both = coordinator.authority("kubernetes").certificate
+    both = coordinator.credentials.ca("kubernetes").certificate
     assert both.count("BEGIN CERTIFICATE") == 2
     root["data"], secret["data"] = {"ca.crt": both}, {"ca.crt": base64.b64encode(both.encode()).decode()}
     await running.world.until(lambda: waits("DaemonSet kube-system/kube-proxy to replace its pods"))
     patched = next(patch for kind, _, patch in kubernetes.patches if kind == "DaemonSet")
     template["metadata"] = patched["spec"]["template"]["metadata"]
     await running.world.until(lambda: waits("kube-root-ca.crt in default to have them"))  # the new one first by now
-    both = coordinator.authority("kubernetes").certificate
+    both = coordinator.credentials.ca("kubernetes").certificate
     root["data"], secret["data"] = {"ca.crt": both}, {"ca.crt": base64.b64encode(both.encode()).decode()}
     assert (await running.end(id)).status == "succeeded"
     assert ("Secret", "t", {}) in kubernetes.patches
@@ -137,7 +137,7 @@ async def test_certificates_are_renewed_one_host_after_the_other(running: Runnin
     await whole(running)
     ended = await running.end((await running.start("renew", RenewArguments(("cp-2", "cp-1")))).id)
     assert (ended.status, [phase.host for phase in ended.phases]) == ("succeeded", ["cp-2", "cp-1"])
-    wanted = [running.world.coordinator.spec(name).renew_before for name in CONTROL_PLANES]
+    wanted = [running.world.coordinator.publisher.spec(name).renew_before for name in CONTROL_PLANES]
     assert wanted[0] == wanted[1] > wanted[2] == 0.0
 
 

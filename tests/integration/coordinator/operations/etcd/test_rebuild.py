@@ -49,7 +49,7 @@ class Agent:
 
     async def obey(self) -> None:
         while True:
-            spec = self.coordinator.spec(self.name)
+            spec = self.coordinator.publisher.spec(self.name)
             if spec.etcd is None:
                 self.kill()
             elif self.process is None or not self.process.running:
@@ -107,7 +107,7 @@ class Hosts:
         everybody = EtcdMembership(tuple((host.name, peer_url(host)) for host in hosts), "new")
         for host in hosts:
             records.put_host(host)
-            self.coordinator.update_host(host.name, etcd=everybody)
+            self.coordinator.publisher.update_host(host.name, etcd=everybody)
             self.coordinator.observer.connected(host.name)
         key = identity.new_key()
         signed = pki.cluster("etcd").sign(
@@ -188,7 +188,7 @@ async def test_a_lost_member_is_rebuilt_and_two_lost_ones_are_not_touched(hosts:
     async def both_lost() -> None:
         assert etcd_repair.damage(coordinator, "cp1")
         assert etcd_repair.damage(coordinator, "cp3")
-        assert min(coordinator.lasted(f"{name} without etcd data") for name in ("cp1", "cp3")) > etcd_repair.SURE_S
+        assert min(coordinator.timers.elapsed("etcd-data-lost", name) for name in ("cp1", "cp3")) > etcd_repair.SURE_S
 
     await eventually(both_lost)
     assert etcd_repair.member_to_rebuild(coordinator) is None

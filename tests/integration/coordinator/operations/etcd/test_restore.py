@@ -184,7 +184,7 @@ async def test_the_data_are_only_for_the_host_that_restores_them(running: Runnin
         await fetch("cp-1", record.data_sha256)
     membership = coordinator.records.need_host("cp-1").etcd
     assert membership is not None
-    coordinator.update_host("cp-1", etcd=type(membership)((), "new", "t", EtcdRestore(record.data)))
+    coordinator.publisher.update_host("cp-1", etcd=type(membership)((), "new", "t", EtcdRestore(record.data)))
     assert (await fetch("cp-1", record.data_sha256)).startswith(b"etcdetcd")
     with pytest.raises(Exception, match="no bundle has the artifact"):
         await fetch("w-1", record.data_sha256)

@@ -28,22 +28,22 @@ async def test_bootstrap_makes_a_cluster_of_all_hosts(running: Running) -> None:
     assert set(running.fakes.kubernetes.nodes) == {"cp-1", "cp-2", "cp-3", "w-1"}
     subnets = {node["spec"]["podCIDR"] for node in running.fakes.kubernetes.nodes.values()}
     assert len(subnets) == 4
-    spec = running.world.coordinator.spec("cp-2")
+    spec = running.world.coordinator.publisher.spec("cp-2")
     assert spec.stage == "node"
     assert spec.cluster.endpoint == "192.0.2.1:6443"
     assert spec.etcd is not None
     assert spec.etcd.initial_cluster_state == "new"
     assert spec.etcd.initial_cluster == tuple((f"cp-{i}", f"https://192.0.2.{i}:2380") for i in (1, 2, 3))
     assert {peer.name for peer in spec.peers} == {"cp-1", "cp-3", "w-1"}
-    assert running.world.coordinator.spec("w-1").node.labels == {"a": "b"}
+    assert running.world.coordinator.publisher.spec("w-1").node.labels == {"a": "b"}
 
 
 async def test_the_same_bootstrap_again_changes_nothing(running: Running) -> None:
     await running.bootstrap((HostEntry("cp-1", "control-plane"),))
-    generation = running.world.coordinator.spec("cp-1").generation
+    generation = running.world.coordinator.publisher.spec("cp-1").generation
     with pytest.raises(grpc.aio.AioRpcError, match="there is a cluster already on cp-1"):
         await running.start("bootstrap", arguments(ENTRIES))
-    assert running.world.coordinator.spec("cp-1").generation == generation
+    assert running.world.coordinator.publisher.spec("cp-1").generation == generation
 
 
 async def test_hosts_are_named_that_a_bootstrap_waits_for(running: Running) -> None:
@@ -113,7 +113,7 @@ async def test_a_failed_join_is_taken_up_by_its_host_with_checks_ignored(running
         states = [each async for each in stub.WatchOwnOperation(request)]
     last = document.decode(states[-1].operation, OperationState, "own")
     assert (last.id, last.status) == (id, "succeeded")
-    assert running.world.coordinator.spec("w-1").ignored_checks == ("swap",)
+    assert running.world.coordinator.publisher.spec("w-1").ignored_checks == ("swap",)
 
 
 async def test_a_virtual_ip_brings_endpoint_and_key(running: Running) -> None:
@@ -121,7 +121,7 @@ async def test_a_virtual_ip_brings_endpoint_and_key(running: Running) -> None:
     state = await running.start("bootstrap", arguments(hosts, vip=VirtualIP("192.0.2.100")))
     host, _ = await running.join("cp-1", "control-plane")
     assert (await running.end(state.id)).status == "succeeded"
-    spec = running.world.coordinator.spec("cp-1")
+    spec = running.world.coordinator.publisher.spec("cp-1")
     assert spec.cluster.endpoint == "192.0.2.100:6443"
     async with host.stub() as stub:
         answer = await stub.FetchSecret(fleet_pb2.FetchSecretRequest(name=spec.vip_keys[0].secret))
@@ -221,7 +221,7 @@ async def test_a_dry_run_lists_the_phases_and_begins_nothing(running: Running) -
 async def test_artifacts_come_from_the_offset_asked_for(running: Running) -> None:
     await running.start("bootstrap", arguments())
     host, _ = await running.join("cp-1", "control-plane")
-    artifact = running.world.coordinator.artifacts()[0]
+    artifact = running.world.coordinator.publisher.artifacts()[0]
     async with host.stub() as stub:
         request = fleet_pb2.FetchArtifactRequest(sha256=artifact.sha256, offset=artifact.size - 3)
         assert b"".join([answer.chunk async for answer in stub.FetchArtifact(request)]) == b"6.2"

@@ -46,7 +46,7 @@ async def test_reset_takes_a_host_out_and_revokes_it(running: Running) -> None:
     async with host.stub() as stub:
         with pytest.raises(grpc.aio.AioRpcError, match="not known"):
             await stub.FetchSecret(fleet_pb2.FetchSecretRequest(name="pki/ca.crt"))
-    assert {peer.name for peer in world.coordinator.spec("cp-1").peers} == {"cp-2", "w-1"}
+    assert {peer.name for peer in world.coordinator.publisher.spec("cp-1").peers} == {"cp-2", "w-1"}
     await world.hosts[2].enrol(await world.token("control-plane"))
     join = world.coordinator.records.operation_of("cp-3")
     assert join is not None
@@ -87,13 +87,13 @@ async def test_the_host_behind_the_endpoint_stays_until_forced(running: Running)
 async def test_a_control_plane_that_lost_its_data_joins_anew_in_place_of_its_old_member(running: Running) -> None:
     await running.bootstrap()
     world, etcd = running.world, running.fakes.etcd
-    host, generation = world.hosts[2], world.coordinator.spec("cp-3").generation
+    host, generation = world.hosts[2], world.coordinator.publisher.spec("cp-3").generation
     etcd.sick.add("https://192.0.2.3:2379")
     etcd.log.clear()
     answer = await host.enrol(await world.token("control-plane"), bare=True)
     assert (await running.end(answer.operation_id)).status == "succeeded"
     assert etcd.log == [f"{what} https://192.0.2.3:2380" for what in ("remove", "add", "promote")]
-    spec = world.coordinator.spec("cp-3")
+    spec = world.coordinator.publisher.spec("cp-3")
     assert (spec.stage, spec.generation > generation) == ("node", True)
     assert spec.etcd is not None
     assert spec.etcd.initial_cluster_state == "existing"
@@ -118,7 +118,7 @@ async def test_a_host_that_only_lost_its_identity_stays_what_it_is(running: Runn
     running.fakes.etcd.log.clear()
     answer = await running.world.hosts[2].enrol(await running.world.token("control-plane"))
     assert answer.operation_id == ""
-    assert running.world.coordinator.spec("cp-3").stage == "node"
+    assert running.world.coordinator.publisher.spec("cp-3").stage == "node"
 
 
 async def test_a_host_that_was_reset_while_it_was_away_takes_its_new_spec(running: Running) -> None:

@@ -72,7 +72,7 @@ async def test_marks_are_on_the_node_and_come_back_with_it(running: Running) -> 
     await running.end((await running.start("reset", ResetArguments("w-1", drain=REMOVE))).id)
     answer = await running.world.hosts[3].enrol(await running.world.token("worker"))
     assert (await running.end(answer.operation_id)).status == "succeeded"
-    spec = running.world.coordinator.spec("w-1").node
+    spec = running.world.coordinator.publisher.spec("w-1").node
     assert (spec.labels, spec.taints) == ({"disk": "ssd"}, (gpu,))  # and not a=b of cluster.yaml
 
 
@@ -116,7 +116,7 @@ async def test_a_dead_control_plane_is_replaced(running: Running, monkeypatch: p
     assert etcd.log == ["remove https://192.0.2.3:2380"]
     _, id = await running.join("cp-4", "control-plane")
     assert (await running.end(id)).status == "succeeded"
-    assert world.coordinator.spec("cp-4").node.labels == {"rack": "7"}
+    assert world.coordinator.publisher.spec("cp-4").node.labels == {"rack": "7"}
     assert world.coordinator.records.need_cluster().marks.keys() == {"cp-4"}
 
 

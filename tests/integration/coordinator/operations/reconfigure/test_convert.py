@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import grpc.aio
 import pytest
 from kubefort.kubeadm.names import OWN_PROXY
@@ -30,14 +32,14 @@ async def test_hosts_are_converted_one_after_another_and_the_leader_hands_over(r
     await running.bootstrap()
     coordinator = running.world.coordinator
     order: list[tuple[str, str]] = []
-    update = coordinator.update_host
+    update = coordinator.publisher.update_host
 
-    def noted(name: str, **changes: object) -> None:
+    def noted(name: str, **changes: Any) -> None:
         if "run_modes" in changes:
-            order.extend((name, each) for each in dict(changes["run_modes"]))  # type: ignore[call-overload]
+            order.extend((name, each) for each in dict(changes["run_modes"]))
         update(name, **changes)
 
-    coordinator.update_host = noted  # type: ignore[method-assign]
+    coordinator.publisher.update_host = noted  # type: ignore[method-assign]
     running.fakes.etcd.log.clear()
     state = await running.start("convert", convert("kube-apiserver", "etcd"))
     ended = await running.end(state.id)
@@ -50,7 +52,7 @@ async def test_hosts_are_converted_one_after_another_and_the_leader_hands_over(r
         "static-pod",
     )
     assert all(not host.run_modes for host in coordinator.records.hosts())
-    spec = coordinator.spec("cp-2")
+    spec = coordinator.publisher.spec("cp-2")
     assert {each.name for each in spec.artifacts if each.kind == "binary"} >= {"etcd", "kube-apiserver"}
     assert "kube-scheduler" not in {each.name for each in spec.artifacts if each.kind == "binary"}
 
@@ -78,7 +80,9 @@ async def test_every_node_can_run_its_own_kube_proxy_and_the_daemon_set_keeps_aw
         ended = await running.end(state.id)
         assert (ended.status, ended.error) == ("succeeded", "")
         assert own() == labelled
-        assert {coordinator.spec(name).cluster.component("kube-proxy").run_mode for name in everybody} == {mode}
+        assert {coordinator.publisher.spec(name).cluster.component("kube-proxy").run_mode for name in everybody} == {
+            mode
+        }
         assert coordinator.records.need_cluster().cluster.component("kube-proxy").run_mode == mode
 
 
@@ -147,7 +151,7 @@ async def test_a_host_that_joined_meanwhile_stays_as_it_is(running: Running) -> 
     await running.bootstrap()
     coordinator = running.world.coordinator
     for name in CONTROL_PLANES[:2]:
-        coordinator.update_host(name, run_modes={"etcd": "systemd"})
+        coordinator.publisher.update_host(name, run_modes={"etcd": "systemd"})
     await RecordRunModes(components=("etcd",), to="systemd").run(coordinator)
     assert modes(running, "etcd") == ["systemd", "systemd", "static-pod"]
-    assert coordinator.spec("cp-3").cluster.component("etcd").run_mode == "static-pod"
+    assert coordinator.publisher.spec("cp-3").cluster.component("etcd").run_mode == "static-pod"

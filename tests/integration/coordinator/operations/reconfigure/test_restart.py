@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import grpc.aio
 import pytest
 from kubefort.model.operation import RestartArguments
+from kubefort_coordinator.cluster.host_health import not_converged
 
 from tests.support.coordinator.crash_injection import Killer, live_through
 from tests.support.coordinator.running import CONTROL_PLANES, Running, running
@@ -14,22 +17,22 @@ __all__ = ["running"]
 
 def marks(running: Running, component: str) -> list[str]:
     """With what the hosts shall have started a component."""
-    return [running.world.coordinator.spec(name).restarts.get(component, "") for name in CONTROL_PLANES]
+    return [running.world.coordinator.publisher.spec(name).restarts.get(component, "") for name in CONTROL_PLANES]
 
 
 async def test_one_host_after_the_other_and_again_when_it_is_asked_for_again(running: Running) -> None:
     await running.bootstrap()
     coordinator = running.world.coordinator
     order: list[str] = []
-    update = coordinator.update_host
+    update = coordinator.publisher.update_host
 
-    def noted(name: str, **changes: object) -> None:
+    def noted(name: str, **changes: Any) -> None:
         if "restarts" in changes:
-            assert all(coordinator.unsettled(other) == "" for other in CONTROL_PLANES)
+            assert all(not_converged(coordinator, other) == "" for other in CONTROL_PLANES)
             order.append(name)
         update(name, **changes)
 
-    coordinator.update_host = noted  # type: ignore[method-assign]
+    coordinator.publisher.update_host = noted  # type: ignore[method-assign]
     running.fakes.etcd.log.clear()
     first = await running.end((await running.start("restart", RestartArguments("etcd", CONTROL_PLANES))).id)
     assert (first.status, first.error) == ("succeeded", "")
@@ -86,7 +89,9 @@ async def test_killed_at_every_journal_entry_each_host_restarts_once(running: Ru
     ended = await live_through(world, id)
     assert (ended.status, ended.error) == ("succeeded", "")
     assert len({*marks(running, "kube-apiserver")}) == 1
-    generations = [world.coordinator.spec(name).generation for name in CONTROL_PLANES]
+    generations = [world.coordinator.publisher.spec(name).generation for name in CONTROL_PLANES]
     again = await running.end((await running.start("restart", RestartArguments("kube-scheduler", CONTROL_PLANES))).id)
     assert again.status == "succeeded"
-    assert [world.coordinator.spec(name).generation for name in CONTROL_PLANES] == [n + 1 for n in generations]
+    assert [world.coordinator.publisher.spec(name).generation for name in CONTROL_PLANES] == [
+        n + 1 for n in generations
+    ]

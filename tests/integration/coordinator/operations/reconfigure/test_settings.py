@@ -21,7 +21,7 @@ VERBOSE = ComponentSettings(extra_args={"v": "4"})
 
 def flags(running: Running, component: str, hosts: tuple[str, ...] = CONTROL_PLANES) -> list[str]:
     """What hosts shall give a component as -v."""
-    specs = [running.world.coordinator.spec(name) for name in hosts]
+    specs = [running.world.coordinator.publisher.spec(name) for name in hosts]
     return [spec.cluster.component(component).extra_args.get("v", "") for spec in specs]
 
 
@@ -29,34 +29,34 @@ async def test_each_host_gets_its_new_settings_in_its_turn_and_then_they_are_the
     await running.bootstrap()
     coordinator = running.world.coordinator
     seen: list[list[str]] = []
-    update = coordinator.update_host
+    update = coordinator.publisher.update_host
 
     def noted(name: str, **changes: Any) -> None:
         update(name, **changes)
         if "restarts" in changes:
             seen.append(flags(running, "kube-apiserver"))
 
-    coordinator.update_host = noted  # type: ignore[method-assign]
+    coordinator.publisher.update_host = noted  # type: ignore[method-assign]
     wanted = ConfigureArguments(components={"kube-apiserver": VERBOSE})
     ended = await running.end((await running.start("configure", wanted)).id)
     assert (ended.status, ended.error) == ("succeeded", "")
     assert seen == [["4", "", ""], ["4", "4", ""], ["4", "4", "4"]]
     assert coordinator.records.need_cluster().cluster.component("kube-apiserver") == VERBOSE
     assert all(host.settings == {} for host in coordinator.records.hosts())
-    generations = [coordinator.spec(name).generation for name in ALL]
-    coordinator.publish()
-    assert [coordinator.spec(name).generation for name in ALL] == generations
+    generations = [coordinator.publisher.spec(name).generation for name in ALL]
+    coordinator.publisher.publish()
+    assert [coordinator.publisher.spec(name).generation for name in ALL] == generations
 
 
 async def test_settings_that_stopped_half_way_are_taken_back_where_they_are(running: Running) -> None:
     await running.bootstrap()
     coordinator = running.world.coordinator
-    coordinator.update_host("cp-2", settings={"etcd": VERBOSE})
-    assert coordinator.spec("cp-2").cluster.component("etcd").extra_args == {"v": "4"}
+    coordinator.publisher.update_host("cp-2", settings={"etcd": VERBOSE})
+    assert coordinator.publisher.spec("cp-2").cluster.component("etcd").extra_args == {"v": "4"}
     before = ConfigureArguments(components={"etcd": ComponentSettings()})
     assert (await running.end((await running.start("configure", before)).id)).status == "succeeded"
     assert flags(running, "etcd") == ["", "", ""]
-    assert ["etcd" in coordinator.spec(name).restarts for name in CONTROL_PLANES] == [False, True, False]
+    assert ["etcd" in coordinator.publisher.spec(name).restarts for name in CONTROL_PLANES] == [False, True, False]
     assert all(host.settings == {} for host in coordinator.records.hosts())
 
 
@@ -80,7 +80,7 @@ async def test_labels_and_taints_come_and_go_and_others_stay(running: Running) -
     assert (await running.end((await running.start("configure", wanted)).id)).status == "succeeded"
     assert node["metadata"]["labels"] == {"a": None, "c": "d"}  # a merge patch: null removes, theirs is not touched
     assert [taint["key"] for taint in node["spec"]["taints"]] == ["theirs", "dedicated"]
-    assert running.world.coordinator.spec("w-1").node.labels == {"c": "d"}
+    assert running.world.coordinator.publisher.spec("w-1").node.labels == {"c": "d"}
     back = ConfigureArguments(nodes={"w-1": NodeChange({"a": "b", "c": None}, untaint=("dedicated:NoSchedule",))})
     assert (await running.end((await running.start("configure", back)).id)).status == "succeeded"
     assert [taint["key"] for taint in node["spec"]["taints"]] == ["theirs"]
@@ -109,14 +109,14 @@ async def test_hosts_that_come_later_run_what_the_cluster_s_settings_say(running
     assert (await running.end((await running.start("configure", wanted)).id)).status == "succeeded"
     _, id = await running.join("cp-3", "control-plane")
     assert (await running.end(id)).status == "succeeded"
-    specs = [running.world.coordinator.spec(name) for name in CONTROL_PLANES]
+    specs = [running.world.coordinator.publisher.spec(name) for name in CONTROL_PLANES]
     assert [spec.cluster.component("etcd").run_mode for spec in specs] == ["static-pod", "static-pod", "docker"]
 
 
 async def test_a_bootstrap_may_name_run_modes_of_its_hosts(running: Running) -> None:
     hosts = (HostEntry("cp-1", "control-plane"), HostEntry("cp-2", "control-plane", run_modes={"etcd": "systemd"}))
     await running.bootstrap(hosts)
-    specs = [running.world.coordinator.spec(name) for name in CONTROL_PLANES[:2]]
+    specs = [running.world.coordinator.publisher.spec(name) for name in CONTROL_PLANES[:2]]
     assert [spec.cluster.component("etcd").run_mode for spec in specs] == ["static-pod", "systemd"]
 
 

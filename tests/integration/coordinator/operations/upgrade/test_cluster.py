@@ -106,7 +106,7 @@ async def test_every_host_goes_step_by_step_and_ends_in_the_new_version(running:
     assert steps(running, "w-1") == [OLD, f"{OLD} artifacts", f"{OLD} node", NEW]
     coordinator = running.world.coordinator
     assert coordinator.records.need_cluster().cluster.kubernetes_version == NEW
-    spec = coordinator.spec("w-1")
+    spec = coordinator.publisher.spec("w-1")
     assert spec.upgrade is None
     assert {a.ref for a in spec.artifacts if a.name == "kube-proxy"} == {f"registry.k8s.io/kube-proxy:{NEW}"}
     assert not any(host.moving or host.cordon or host.version for host in coordinator.records.hosts())
@@ -187,13 +187,13 @@ async def test_a_budget_is_waited_for_by_name_and_abort_puts_the_node_back(runni
         await stub.AbortOperation(control_pb2.AbortOperationRequest(id=id), timeout=LONG)
     await running.world.until(lambda: kubernetes.log[-1] == "uncordon w-1")
     coordinator = running.world.coordinator
-    assert coordinator.spec("cp-1").running.cluster.kubernetes_version == NEW
-    assert coordinator.spec("w-1").running.cluster.kubernetes_version == OLD
+    assert coordinator.publisher.spec("cp-1").running.cluster.kubernetes_version == NEW
+    assert coordinator.publisher.spec("w-1").running.cluster.kubernetes_version == OLD
     kubernetes.budgets.clear()
     again = await running.start("upgrade", wish())
     assert again.id == id
     assert (await running.end(id)).status == "succeeded"
-    assert coordinator.spec("w-1").cluster.kubernetes_version == NEW
+    assert coordinator.publisher.spec("w-1").cluster.kubernetes_version == NEW
 
 
 @pytest.mark.parametrize(
@@ -266,7 +266,7 @@ async def test_settings_that_a_version_does_not_know_are_named(running: Running)
 
 async def test_a_bundle_without_the_programs_of_units_is_refused(running: Running) -> None:
     await cluster(running, ENTRIES[:1])
-    running.world.coordinator.update_host("cp-1", run_modes={"kube-controller-manager": "systemd"})
+    running.world.coordinator.publisher.update_host("cp-1", run_modes={"kube-controller-manager": "systemd"})
     with pytest.raises(grpc.aio.AioRpcError, match="has no programs of kube-controller-manager, only images"):
         await running.start("upgrade", wish(("cp-1",)))
 
@@ -372,7 +372,7 @@ async def test_killed_at_every_journal_entry_it_ends_and_no_node_stays_cordoned(
     ended = await live_through(world, id)
     assert (ended.status, ended.error) == ("succeeded", "")
     assert len(killer.seen) == 4 * len(ended.phases)
-    assert {world.coordinator.spec(entry.name).cluster.kubernetes_version for entry in hosts} == {version}
+    assert {world.coordinator.publisher.spec(entry.name).cluster.kubernetes_version for entry in hosts} == {version}
     assert not any(node["spec"].get("unschedulable") for node in fakes.kubernetes.nodes.values())
 
 

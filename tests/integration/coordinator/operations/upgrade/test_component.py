@@ -36,7 +36,7 @@ async def alone(running: Running, component: Upgradable, version: str) -> None:
 def source(running: Running, host: str, name: str) -> str:
     """The bundle from which a host has an artifact."""
     coordinator = running.world.coordinator
-    (found,) = (each for each in coordinator.spec(host).artifacts if each.name == name)
+    (found,) = (each for each in coordinator.publisher.spec(host).artifacts if each.name == name)
     return coordinator.bundles.find(found.sha256).parents[1].name
 
 
@@ -89,10 +89,10 @@ async def test_what_would_break_the_cluster_is_refused(running: Running) -> None
 async def test_a_member_that_does_not_start_in_the_next_minor_goes_back(running: Running) -> None:
     await cluster(running)
     add(running, "v1.37.0", "3.7.1")
-    running.world.coordinator.update_host("cp-2", borrowed={"etcd": "v1.37.0"})
+    running.world.coordinator.publisher.update_host("cp-2", borrowed={"etcd": "v1.37.0"})
     running.fakes.etcd.sick.add("https://192.0.2.2:2379")
     back = asyncio.create_task(alone(running, "etcd", OLD))
     await running.world.until(lambda: source(running, "cp-2", "etcd") == OLD)
     running.fakes.etcd.sick.clear()
     await back
-    assert running.world.coordinator.spec("cp-1").restarts == {}
+    assert running.world.coordinator.publisher.spec("cp-1").restarts == {}

@@ -76,8 +76,8 @@ async def test_a_worker_that_does_not_answer_can_be_left_out_and_follows_later(r
     assert f"w-1 stays at {OLD}; `kfctl upgrade apply {NEW}` takes it along" in said
     assert "w-1 does not answer" in " ".join((await running.start("upgrade", wish(), dry_run=True)).warnings)
     assert (await upgrade(running, wanted)).status == "succeeded"
-    assert running.world.coordinator.spec("w-1").cluster.kubernetes_version == OLD
-    assert running.world.coordinator.spec("w-2").cluster.kubernetes_version == NEW
+    assert running.world.coordinator.publisher.spec("w-1").cluster.kubernetes_version == OLD
+    assert running.world.coordinator.publisher.spec("w-2").cluster.kubernetes_version == NEW
     away.start()
     assert (await upgrade(running, wish())).status == "succeeded"
     assert steps(running, "w-1") == [OLD, f"{OLD} artifacts", f"{OLD} node", NEW]

@@ -38,7 +38,7 @@ async def test_a_join_that_ended_right_after_it_added_the_learner_leaves_none_be
         coordinator: Any = fleet.coordinator
         coordinator.etcd = lambda *_: etcd
         for name in ("cp1", "cp2"):
-            coordinator.update_host(name, etcd=EtcdMembership(((name, "https://192.0.2.1:2380"),), "new"))
+            coordinator.publisher.update_host(name, etcd=EtcdMembership(((name, "https://192.0.2.1:2380"),), "new"))
         assert await LeaveEtcd("cp3").run(coordinator) is DONE
         assert etcd.removed == [3]
     finally:

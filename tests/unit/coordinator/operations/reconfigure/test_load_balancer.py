@@ -85,7 +85,7 @@ def test_who_gets_connections() -> None:
 async def fleet(tmp_path: Path) -> AsyncIterator[Fleet]:
     result = Fleet(tmp_path)
     for name in (*HOSTS, "w1"):
-        result.coordinator.update_host(name, joined=True)
+        result.coordinator.publisher.update_host(name, joined=True)
     change(result, endpoint="192.0.2.100:6443")
     await result.until_reported()
     yield result
@@ -96,7 +96,7 @@ def change(fleet: Fleet, **changes: Any) -> None:
     record = fleet.coordinator.records.need_cluster()
     cluster = msgspec.structs.replace(record.cluster, **changes)
     fleet.coordinator.records.put_cluster(msgspec.structs.replace(record, cluster=cluster))
-    fleet.coordinator.publish()
+    fleet.coordinator.publisher.publish()
 
 
 @pytest.mark.parametrize(
@@ -144,7 +144,7 @@ async def test_the_old_one_stays_until_the_new_way_is_used(fleet: Fleet) -> None
     coordinator = fleet.coordinator
 
     def modes() -> list[str]:
-        specs = [coordinator.spec(name) for name in (*HOSTS, "w1")]
+        specs = [coordinator.publisher.spec(name) for name in (*HOSTS, "w1")]
         return [each.cluster.component("haproxy").run_mode if each.balancer else "" for each in specs]
 
     change(fleet, load_balancer="haproxy")
@@ -163,7 +163,7 @@ async def test_the_old_one_stays_until_the_new_way_is_used(fleet: Fleet) -> None
 async def test_an_api_server_that_stops_gets_nobody_new(fleet: Fleet) -> None:
     change(fleet, load_balancer="haproxy")
     await until_done(fleet, DrainApiServer("cp2"))
-    found = fleet.coordinator.spec("cp1").balancer
+    found = fleet.coordinator.publisher.spec("cp1").balancer
     assert found is not None
     assert found.servers == ("192.0.2.1", "192.0.2.3")
 

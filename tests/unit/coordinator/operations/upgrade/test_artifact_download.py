@@ -21,7 +21,7 @@ async def test_one_control_plane_at_a_time_and_workers_at_once(tmp_path: Path) -
     try:
         await fleet.until_reported()
         for name in (*HOSTS, "w1"):
-            fleet.coordinator.update_host(name, joined=True)
+            fleet.coordinator.publisher.update_host(name, joined=True)
         await fleet.until_reported()
         fleet.deaf = {*HOSTS, "w1"}
         phase = BringArtifacts(version=NEW)
@@ -29,9 +29,9 @@ async def test_one_control_plane_at_a_time_and_workers_at_once(tmp_path: Path) -
         for name in HOSTS:
             assert isinstance(await phase.run(fleet.coordinator), Wait)
             order.append(told(fleet))
-            fleet.take_up(name, fleet.coordinator.spec(name))
+            fleet.take_up(name, fleet.coordinator.publisher.spec(name))
         assert order == [["cp1", "w1"], ["cp1", "cp2", "w1"], ["cp1", "cp2", "cp3", "w1"]]
-        fleet.take_up("w1", fleet.coordinator.spec("w1"))
+        fleet.take_up("w1", fleet.coordinator.publisher.spec("w1"))
         assert await phase.run(fleet.coordinator) is DONE
     finally:
         await fleet.close()

@@ -60,9 +60,9 @@ async def test_a_host_that_is_not_well_is_named(tmp_path: Path) -> None:
         await fleet.until_reported()
         coordinator: Any = fleet.coordinator
         coordinator.kubernetes = lambda *_: Api()
-        coordinator.update_host("cp2", joined=True)
+        coordinator.publisher.update_host("cp2", joined=True)
         await fleet.until_reported()
-        facts, generation = coordinator.records.need_host("cp2").facts, coordinator.spec("cp2").generation
+        facts, generation = coordinator.records.need_host("cp2").facts, coordinator.publisher.spec("cp2").generation
         sick = (Condition("etcd", ok=False, message="no leader"),)
         coordinator.observer.status("cp2", NodeStatus(generation, True, facts, sick))
         (said,) = await survey(coordinator, "v1.37.0")

@@ -26,12 +26,12 @@ async def test_it_ends_without_the_hosts_and_only_once(tmp_path: Path) -> None:
 
         coordinator.kubernetes = lambda *_: Api()
         for name in HOSTS:
-            coordinator.update_host(name, joined=True)
+            coordinator.publisher.update_host(name, joined=True)
         record = coordinator.records.need_cluster()
         upgrade = UpgradeRecord("v1.35.6", "v1.36.2", HOSTS)
         coordinator.records.put_cluster(msgspec.structs.replace(record, upgrade=upgrade))
         fleet.deaf = {*HOSTS}
-        coordinator.update_host("cp1", labels={"a": "b"})
+        coordinator.publisher.update_host("cp1", labels={"a": "b"})
         await CompleteUpgrade().run(coordinator)
         await asyncio.sleep(0)
         seen = coordinator.changed.count

@@ -14,7 +14,7 @@ from kubefort.model.operation import GateSettings, UpgradeArguments
 from kubefort.model.spec import Artifact, EtcdMembership, UpgradeStep
 from kubefort_coordinator.clients.etcd.client import Member, MemberStatus
 from kubefort_coordinator.cluster import etcd_members as membership
-from kubefort_coordinator.cluster.host_health import steady
+from kubefort_coordinator.cluster.host_health import not_converged, steady
 from kubefort_coordinator.engine.phase import Wait
 from kubefort_coordinator.operations.upgrade import rollback
 from kubefort_coordinator.operations.upgrade.node_phases import UpgradeNodes
@@ -90,7 +90,7 @@ async def test_no_member_restarts_while_another_is_sick(fleet: Fleet) -> None:
     coordinator: Any = fleet.coordinator
     coordinator.etcd, coordinator.kubernetes = lambda *_: Etcd(sick=(3,)), lambda *_: Empty()
     membership = EtcdMembership((("cp1", "https://192.0.2.1:2380"),), "new")
-    coordinator.update_host("cp1", etcd=membership, moving=Moving(NEW))
+    coordinator.publisher.update_host("cp1", etcd=membership, moving=Moving(NEW))
     outcome = await UpgradeNodes("cp1", NEW, ("cp1",)).run(coordinator)
     assert isinstance(outcome, Wait)
     assert "of the other etcd members 1 are healthy, and 2 are needed" in outcome.what
@@ -149,14 +149,14 @@ async def test_there_is_no_way_back_once_all_of_etcd_has_the_next_minor(fleet: F
 
     coordinator.bundles = Bundles()
     wanted = UpgradeArguments("v1.36.2", (*HOSTS, "w1"), back=True)
-    coordinator.update_cluster(upgrade=UpgradeRecord("v1.36.2", NEW, HOSTS, (("w1",),), "before.db"))
+    coordinator.publisher.update_cluster(upgrade=UpgradeRecord("v1.36.2", NEW, HOSTS, (("w1",),), "before.db"))
     membership = EtcdMembership((("cp1", "https://192.0.2.1:2380"),), "new")
     steps: tuple[UpgradeStep, ...] = ("node", "node", "artifacts")
     for name, step in zip(HOSTS, steps, strict=True):
-        coordinator.update_host(name, etcd=membership, joined=True, moving=Moving(NEW, step))
+        coordinator.publisher.update_host(name, etcd=membership, joined=True, moving=Moving(NEW, step))
     rollback.check(wanted, coordinator)
     assert rollback.make_plan(wanted, coordinator).control_planes == ("cp2", "cp1")
-    coordinator.update_host("cp3", moving=Moving(NEW, "node"))
+    coordinator.publisher.update_host("cp3", moving=Moving(NEW, "node"))
     with pytest.raises(Refused, match=r"all etcd members went from 3\.5\.9 to 3\.6\.13") as refused:
         rollback.check(wanted, coordinator)
     assert "kfctl etcd restore before.db" in refused.value.hint
@@ -165,8 +165,8 @@ async def test_there_is_no_way_back_once_all_of_etcd_has_the_next_minor(fleet: F
 async def test_a_host_whose_new_api_server_never_started_goes_back(fleet: Fleet) -> None:
     coordinator: Any = fleet.coordinator
     membership = EtcdMembership((("cp1", "https://192.0.2.1:2380"),), "new")
-    coordinator.update_host("cp1", etcd=membership, joined=True, moving=Moving(NEW, "node"))
-    while coordinator.unsettled("cp1"):
+    coordinator.publisher.update_host("cp1", etcd=membership, joined=True, moving=Moving(NEW, "node"))
+    while not_converged(coordinator, "cp1"):
         await coordinator.changed.wait(coordinator.changed.count)
 
     class Dead:
@@ -177,7 +177,7 @@ async def test_a_host_whose_new_api_server_never_started_goes_back(fleet: Fleet)
             raise Unavailable("no API server answers")
 
     coordinator.etcd, coordinator.kubernetes = lambda *_: Etcd(), lambda *_: Dead()
-    coordinator.update_cluster(upgrade=UpgradeRecord("v1.36.2", NEW, HOSTS))
+    coordinator.publisher.update_cluster(upgrade=UpgradeRecord("v1.36.2", NEW, HOSTS))
     assert isinstance(await ReturnNodes("cp1", "v1.36.2", ("cp1",)).run(coordinator), Wait)
     assert coordinator.records.need_host("cp1").moving.step == "artifacts"
 

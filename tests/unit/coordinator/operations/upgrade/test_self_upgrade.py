@@ -35,7 +35,7 @@ def release(folder: Path, version: str) -> Path:
 
 
 def says(coordinator: Coordinator, version: str, *pending: str, well: bool = True) -> None:
-    generation, conditions = coordinator.spec("w1").generation, (Condition("kubelet", well),)
+    generation, conditions = coordinator.publisher.spec("w1").generation, (Condition("kubelet", well),)
     status = NodeStatus(generation, not pending, FACTS, conditions, pending, version=version)
     coordinator.observer.status("w1", status)
     trials.judge(coordinator, "w1", status)
@@ -82,7 +82,7 @@ async def test_a_trial_lasts_until_the_new_agent_is_well(coordinator: Coordinato
     says(coordinator, "1.0")
     says(coordinator, "2.0", "being installed")
     says(coordinator, "2.0", well=False)
-    trial = coordinator.spec("w1").trial
+    trial = coordinator.publisher.spec("w1").trial
     assert trial is not None
     assert [each.name for each in trial.former] == ["kubefort-common_1.0_amd64.deb"]
     says(coordinator, "2.0")
@@ -93,14 +93,14 @@ async def test_a_trial_lasts_until_the_new_agent_is_well(coordinator: Coordinato
 
 async def test_a_host_that_went_back_stops_it_and_may_try_again(coordinator: Coordinator) -> None:
     await INSTALL.run(coordinator)
-    first = coordinator.spec("w1").trial
+    first = coordinator.publisher.spec("w1").trial
     says(coordinator, "1.0", f"{WENT_BACK}: why")
     with pytest.raises(KubefortError, match=f"w1 {WENT_BACK}: why"):
         await INSTALL.run(coordinator)
     self_upgrade.ended(coordinator)
     says(coordinator, "1.0")
     await INSTALL.run(coordinator)
-    assert coordinator.spec("w1").trial not in (None, first)
+    assert coordinator.publisher.spec("w1").trial not in (None, first)
 
 
 def test_what_only_a_newer_agent_knows_is_passed_over() -> None:

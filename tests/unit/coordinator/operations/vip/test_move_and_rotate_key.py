@@ -52,7 +52,7 @@ class Fleet:
             role = "worker" if name == "w1" else "control-plane"
             records.put_host(HostRecord(name, role, facts.address, facts, index, stage="node"))  # type: ignore[arg-type]
             self.coordinator.observer.connected(name)
-        self.coordinator.publish()
+        self.coordinator.publisher.publish()
         self.holder = "cp1"
         self.deaf: set[str] = set()
         self.sick: set[str] = set()
@@ -72,7 +72,7 @@ class Fleet:
         while True:
             seen = self.coordinator.changed.count
             for name in (*HOSTS, "w1"):
-                spec = self.coordinator.spec(name)
+                spec = self.coordinator.publisher.spec(name)
                 if name not in self.deaf and done.get(name) != spec:
                     done[name] = spec
                     self.take_up(name, spec)
@@ -85,7 +85,7 @@ class Fleet:
         self.report(name, spec)
 
     def report(self, name: str, spec: NodeSpec | None = None, **changes: Any) -> None:
-        spec = spec or self.coordinator.spec(name)
+        spec = spec or self.coordinator.publisher.spec(name)
         vip = msgspec.to_builtins(msgspec.structs.replace(self.vip(name, spec), **changes))
         if name != "w1" and (not self.history or self.history[-1][1:] != self.state(spec)):
             self.history.append((name, *self.state(spec)))
@@ -154,8 +154,8 @@ async def test_a_move_prefers_the_host_until_it_holds_the_address_and_no_longer(
     state = await fleet.end(fleet.runner.begin("vip-move", VipMoveArguments("cp3")).id)
     assert (state.status, state.title) == ("succeeded", "Move the virtual IP to cp3")
     assert fleet.holder == "cp3"
-    assert [fleet.coordinator.spec(name).vip_holder for name in HOSTS] == ["", "", ""]
-    assert fleet.coordinator.spec("w1").generation == 1
+    assert [fleet.coordinator.publisher.spec(name).vip_holder for name in HOSTS] == ["", "", ""]
+    assert fleet.coordinator.publisher.spec("w1").generation == 1
 
 
 async def test_without_a_name_the_next_fit_host_takes_it(fleet: Fleet) -> None:
@@ -169,16 +169,16 @@ async def test_without_a_name_the_next_fit_host_takes_it(fleet: Fleet) -> None:
 
 async def test_a_move_to_the_holder_changes_nothing(fleet: Fleet) -> None:
     assert (await fleet.end(fleet.runner.begin("vip-move", VipMoveArguments("cp1")).id)).status == "succeeded"
-    assert [fleet.coordinator.spec(name).generation for name in HOSTS] == [1, 1, 1]
+    assert [fleet.coordinator.publisher.spec(name).generation for name in HOSTS] == [1, 1, 1]
 
 
 async def test_a_move_says_what_it_waits_for_and_when_aborted_leaves_no_preference(fleet: Fleet) -> None:
     fleet.deaf.add("cp2")
     id = fleet.runner.begin("vip-move", VipMoveArguments("cp2")).id
     await fleet.waits(id, "cp2 to take the virtual IP")
-    assert fleet.coordinator.spec("cp2").vip_holder == "cp2"
+    assert fleet.coordinator.publisher.spec("cp2").vip_holder == "cp2"
     fleet.runner.abort(id)
-    assert fleet.coordinator.spec("cp2").vip_holder == ""
+    assert fleet.coordinator.publisher.spec("cp2").vip_holder == ""
     assert fleet.holder == "cp1"
 
 

@@ -1,0 +1,85 @@
+"""Keep a coordinator with outdated state from changing hosts.
+
+Restoring a coordinator from a backup increments its term. That leaves two cases, both detected when an agent connects:
+
+- The old coordinator still runs. It sees a host with a higher term, and refuses the connection.
+- A host changed after the backup was taken. The host has diverged: the restored coordinator sends it no spec until the
+  two specs match again, or until an operator forces a sync.
+"""
+
+from __future__ import annotations
+
+from kubefort.errors import Refused
+from kubefort.model.spec import NodeSpec
+
+from kubefort_coordinator.desired.publisher import Publisher
+from kubefort_coordinator.desired.render import HELD, changed_since
+from kubefort_coordinator.state.events import EventRecorder
+from kubefort_coordinator.state.records import Records
+
+
+class Fencing:
+    """Track diverged hosts. The state is in memory only, because every handshake rebuilds it."""
+
+    def __init__(self, records: Records, publisher: Publisher, events: EventRecorder) -> None:
+        self._records = records
+        self._publisher = publisher
+        self._events = events
+        # Host name → the generation and spec in its hello.
+        self._diverged: dict[str, tuple[int, NodeSpec | None]] = {}
+
+    def handshake(self, name: str, term: int, generation: int, held: NodeSpec | None) -> None:
+        """Compare the term and generation in an agent's hello with the published spec.
+
+        `held` is the host's spec, or None if it has none or it cannot be decoded. Fencing does not depend on it.
+        Raises Refused if the host has a higher term, which means that this coordinator has been superseded.
+
+        A host that rejoins after a forced reset gets a higher generation, because agents refuse a lower one. A host
+        that changed after the backup from which this coordinator was restored is marked as diverged, and gets no spec.
+        """
+        spec = self._publisher.spec(name)
+        self._diverged.pop(name, None)
+        if term > spec.term:
+            raise Refused(
+                f"{name} follows a coordinator that was restored from a backup of this one, which is out of date",
+                "end this one: `systemctl disable --now kubefort-coordinator`",
+            )
+        if spec.stage == "enrolled":
+            if spec.generation < generation:
+                self._publisher.bump_generation(name, generation)
+        elif term < spec.term and generation > self._records.need_host(name).inherited:
+            self._diverged[name] = (generation, held)
+            if not self.may_send_spec(name):
+                self._events.record(name, "RecordOutdated", f"waiting for {self.blocker(name)}", warning=True)
+
+    def may_send_spec(self, name: str) -> bool:
+        """Return whether a host may receive its spec. A diverged host whose spec matches again is synced first."""
+        if name in self._diverged and not self.diverged_fields(name):
+            self.force_sync(name)
+        return name not in self._diverged
+
+    def diverged_fields(self, name: str) -> list[str]:
+        """Return the spec fields in which a diverged host differs, or ["spec"] if its spec cannot be decoded."""
+        if name not in self._diverged:
+            return []
+        _, held = self._diverged[name]
+        return ["spec"] if held is None else changed_since(held, self._publisher.spec(name))
+
+    def blocker(self, name: str) -> str:
+        """Describe the operator decision that a diverged host waits for. Return "" for any other host."""
+        fields = self.diverged_fields(name)
+        if not fields:
+            return ""
+        what = f"{name} was changed after this record was made ({', '.join(fields)})"
+        return f"a decision: {what}, and keeps what it has; `kfctl coordinator force-sync {name}`"
+
+    def force_sync(self, name: str) -> None:
+        """Make the coordinator's state authoritative for a diverged host. Does nothing for any other host.
+
+        The fields in HELD are copied from the host first, because its values are the newer ones.
+        """
+        if name in self._diverged:
+            generation, held = self._diverged.pop(name)
+            if held is not None:
+                self._publisher.update_host(name, **{field: getattr(held, field) for field in HELD})
+            self._publisher.bump_generation(name, generation)

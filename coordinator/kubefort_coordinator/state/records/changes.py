@@ -1,0 +1,92 @@
+"""Typed keyword arguments for partial updates of the records. A unit test keeps them equal to the records' fields."""
+
+from __future__ import annotations
+
+from typing import Literal, TypedDict, get_args, get_type_hints
+
+from kubefort.model.cluster import Cluster, ComponentSettings, HostEntry, Role, RunMode, Taint
+from kubefort.model.keys import Key, KeyStep
+from kubefort.model.spec import Artifact, EtcdMembership, Stage, Trial, VipAuthMode, VipKey
+from kubefort.model.status import Facts
+
+from kubefort_coordinator.state.records.documents import (
+    HOST_LOCAL,
+    Before,
+    Cordon,
+    HostRecord,
+    Marks,
+    Moving,
+    Rotation,
+    UpgradeRecord,
+)
+
+HOST_LOCAL_FIELDS = frozenset(
+    name for name, hint in get_type_hints(HostRecord, include_extras=True).items() if HOST_LOCAL in get_args(hint)
+)
+"""Names of the HostRecord fields that are declared as HostLocal."""
+
+
+class ClusterChanges(TypedDict, total=False):
+    """Any subset of the fields of ClusterRecord."""
+
+    cluster: Cluster
+    first: str
+    expected: tuple[HostEntry, ...]
+    ignored_checks: tuple[str, ...]
+    bootstrapped: bool
+    vip_keys: tuple[VipKey, ...]
+    vip_send_key: int
+    vip_auth: VipAuthMode
+    vip_holder: str
+    vip_rotated: float
+    drained: str
+    etcd_token: str
+    restored: str
+    term: int
+    upgrade: UpgradeRecord | None
+    restarts: dict[str, str]
+    marks: dict[str, Marks]
+    key_versions: dict[Key, int]
+    rotation: Rotation | None
+    renew_before: float
+    revision: int
+    noted: float
+    store_epoch: int
+    before: Before | None
+    borrowed: dict[str, str]
+
+
+class HostChanges(TypedDict, total=False):
+    """Any subset of the fields of HostRecord, except the name."""
+
+    role: Role
+    address: str
+    facts: Facts
+    pod_index: int
+    stage: Stage
+    identities: tuple[str, ...]
+    labels: dict[str, str]
+    taints: tuple[Taint, ...]
+    etcd: EtcdMembership | None
+    ignored_checks: tuple[str, ...]
+    enrolled: float
+    joined: bool
+    run_modes: dict[str, RunMode]
+    settings: dict[str, ComponentSettings]
+    balancer: Literal["", "none", "haproxy", "nginx"]
+    version: str
+    moving: Moving | None
+    cordon: Cordon | None
+    identity_ends: float
+    restarts: dict[str, str]
+    paused_until: float
+    key_step: KeyStep
+    renew_before: float
+    reached: int
+    snapshots: tuple[Artifact, ...]
+    trial: Trial | None
+    trial_failed: str
+    borrowed: dict[str, str]
+    containerd: str
+    adopted: bool
+    inherited: int

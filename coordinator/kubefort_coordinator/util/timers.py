@@ -1,0 +1,34 @@
+"""Measure how long a condition has been true."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Literal
+
+Purpose = Literal["drain", "etcd-data-lost", "etcd-unreachable", "healthy", "paused-not-converged", "snapshot-copy"]
+
+
+class Timers:
+    """In-memory timers, keyed by purpose and subject. The subject is a host name, or the token of an etcd restore.
+
+    The clock is monotonic, so setting the system time has no effect. Restarting the coordinator resets every timer.
+    """
+
+    def __init__(self, monotonic: Callable[[], float]) -> None:
+        self._monotonic = monotonic
+        self._started: dict[tuple[Purpose, str], float] = {}
+
+    def elapsed(self, purpose: Purpose, subject: str, *, active: bool = True) -> float:
+        """Return the seconds since the timer started, and start it if it is not running.
+
+        If `active` is false, reset the timer and return 0.
+        """
+        if not active:
+            self.reset(purpose, subject)
+            return 0.0
+        now = self._monotonic()
+        return now - self._started.setdefault((purpose, subject), now)
+
+    def reset(self, purpose: Purpose, subject: str) -> None:
+        """Stop the timer. The next call to `elapsed` starts it from 0."""
+        self._started.pop((purpose, subject), None)
