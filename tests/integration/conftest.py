@@ -1,13 +1,21 @@
-"""Provide a coordinator that listens on loopback."""
+"""Provide a coordinator that listens on loopback, with or without a bundle, and a real agent connected to it."""
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
+from kubefort.system import files
+from kubefort.system.retry import within
+from kubefort_agent.service.agent import Agent
+from kubefort_coordinator.cluster.host_health import not_converged
 
-from tests.support.coordinator.world import World
+from tests.support.coordinator.agent import NOTHING, Checks, no_checks
+from tests.support.coordinator.records import CLUSTER
+from tests.support.coordinator.running import Running, serving
+from tests.support.coordinator.world import LONG, World
 
 
 @pytest.fixture
@@ -22,3 +30,32 @@ async def world(folder: Path) -> AsyncIterator[World]:
     await result.start()
     yield result
     await result.close()
+
+
+@pytest.fixture
+async def running(folder: Path) -> AsyncIterator[Running]:
+    async with serving(folder) as served:
+        yield served
+
+
+@pytest.fixture
+def agent_checks() -> Checks:
+    """Return the preflight checks that `agent` runs. A module overrides this fixture to supply its own."""
+    return no_checks
+
+
+@pytest.fixture
+async def agent(world: World, tmp_path: Path, agent_checks: Checks) -> AsyncIterator[Path]:
+    """cp-1's agent, connected; its host's files lie below what is returned."""
+    world.coordinator.records.put_cluster(CLUSTER)
+    host, root = world.host("cp-1"), tmp_path / "root"
+    await host.enrol(await world.token("control-plane"))
+    assert host.identity is not None
+    host.identity.save(root / "var/lib/kubefort/identity")
+    files.write(root / "etc/kubefort/agent.yaml", f"coordinator: ['{world.fleet_address}']\n")
+    agent = Agent(NOTHING, agent_checks, root)
+    running = asyncio.create_task(agent.run())
+    await world.until(lambda: not_converged(world.coordinator, "cp-1") == "")
+    yield root
+    agent._over.set()
+    await within(LONG, asyncio.wait({running}))

@@ -15,11 +15,11 @@ from tests.lab.artifacts import CURRENT
 from tests.lab.shell import LabError
 from tests.support.cluster import checks
 from tests.support.cluster.background_command import Typed
+from tests.support.cluster.errors import FAILED, INTERRUPTED, UNREACHABLE, fails
 from tests.support.cluster.operator import BUNDLE, CLUSTER_FILE, JOIN, Operator
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
 VERSION = CURRENT
-FAILED, UNREACHABLE, INTERRUPTED = 1, 4, 130
 INIT = ("kfctl", "init", f"--bundle={BUNDLE}")
 
 
@@ -40,16 +40,6 @@ def one(operator: Operator) -> Host:
 @pytest.fixture
 def two(operator: Operator) -> Host:
     return operator.workers[0]
-
-
-def fails(host: Host, *argv: str, code: int = FAILED, says: tuple[str, ...], timeout: float = 120) -> str:
-    """The command ends with that code and says these (regular expressions), the next step among them."""
-    found, said = host.run_coded(*argv, check=False, timeout=timeout)
-    assert found == code, f"exit code {found}\n{said}"
-    for expected in says:
-        assert re.search(expected, said, re.IGNORECASE), f"no {expected!r} in:\n{said}"
-    assert "Traceback" not in said, said
-    return said
 
 
 def changed(words: list[str], option: str, value: str) -> list[str]:

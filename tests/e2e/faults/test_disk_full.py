@@ -6,11 +6,11 @@ import json
 
 import pytest
 
-from tests.e2e.bootstrap.test_bad_input import FAILED, fails
 from tests.lab import Lab
 from tests.lab.artifacts import CURRENT
 from tests.support.cluster import checks
 from tests.support.cluster.background_command import Typed
+from tests.support.cluster.errors import FAILED, fails
 from tests.support.cluster.operator import BUNDLE, Operator
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1200)]

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from tests.bench.bootstrap import VERSION
 from tests.lab import Lab
+from tests.lab.artifacts import CURRENT
 from tests.support.cluster import checks
 from tests.support.cluster.operator import Operator
 from tests.support.kubeadm.cluster import Peer
@@ -16,7 +16,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(1200)]
 
 @pytest.fixture(scope="module")
 def operator(lab: Lab) -> Operator:
-    operator = Operator.with_hosts(lab, "trixie", VERSION, 1, 0, with_vip=False)
+    operator = Operator.with_hosts(lab, "trixie", CURRENT, 1, 0, with_vip=False)
     operator.build()
     return operator
 
@@ -31,8 +31,8 @@ def test_it_finds_every_certificate(operator: Operator) -> None:
 def test_it_joins_a_worker(operator: Operator, lab: Lab) -> None:
     """The worker has a runtime, kubelet and kubeadm, but nothing of ours."""
     worker = lab.create("stock")
-    give(worker, "/usr/local/bin", VERSION)
-    peer = Peer([operator.first], [worker], VERSION)
+    give(worker, "/usr/local/bin", CURRENT)
+    peer = Peer([operator.first], [worker], CURRENT)
     peer.prepare_host(worker)
     operator.first.run("ip", "route", "replace", peer.subnet(worker), "via", worker.address)
 

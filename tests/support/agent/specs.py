@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+import msgspec
 from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS
 from kubefort.model.cluster import Cluster, VirtualIP
 from kubefort.model.spec import Artifact, EtcdMembership, Node, NodeSpec, VipKey
@@ -45,3 +46,6 @@ def make_context(version: str = "v1.36.2", node: Node = CP1, facts: HostFacts | 
 
 VIP = VirtualIP("10.30.0.100")
 KEYS = (VipKey(1, "vip-key-1"), VipKey(2, "vip-key-2"))
+
+WORKER = NodeSpec(1, Cluster("v1.36.2"), Node("n1", "192.0.2.1", "worker"), "enrolled")
+MASTER = msgspec.structs.replace(WORKER, node=Node("n1", "192.0.2.1", "control-plane"))

@@ -8,7 +8,6 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-import pytest
 from kubefort.model import document
 from kubefort.model.cluster import Cluster, HostEntry
 from kubefort.model.operation import BootstrapArguments, OperationState
@@ -86,9 +85,3 @@ async def serving(folder: Path) -> AsyncIterator[Running]:
         yield Running(world, fakes)
     finally:
         await world.close()
-
-
-@pytest.fixture
-async def running(folder: Path) -> AsyncIterator[Running]:
-    async with serving(folder) as served:
-        yield served

@@ -1,7 +1,6 @@
 from __future__ import annotations
 
-import json
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -9,6 +8,7 @@ from click.testing import CliRunner, Result
 from kfctl.api import credentials
 from kfctl.main import cli
 
+from tests.support.kfctl.cli import Kfctl
 from tests.support.kfctl.fake_coordinator import FakeCoordinator, Running
 
 
@@ -21,9 +21,6 @@ def fake() -> FakeCoordinator:
 def coordinator(fake: FakeCoordinator) -> Iterator[Running]:
     with Running(fake) as running:
         yield running
-
-
-Kfctl = Callable[..., Result]
 
 
 @pytest.fixture
@@ -46,13 +43,3 @@ def programs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     monkeypatch.setenv("PATH", f"{folder}:/usr/bin:/bin")
     monkeypatch.setenv("CALLS", str(tmp_path / "calls"))
     return folder
-
-
-def program(folder: Path, name: str, script: str) -> None:
-    """A program of that folder; how it was called is noted in the file CALLS."""
-    (folder / name).write_text(f'#!/bin/sh\necho "{name} $*" >> "$CALLS"\n{script}\n')
-    (folder / name).chmod(0o755)
-
-
-def json_lines(text: str) -> list[dict[str, object]]:
-    return [json.loads(line) for line in text.splitlines()]

@@ -3,26 +3,9 @@ from __future__ import annotations
 import msgspec
 import pytest
 from kubefort.model.vip import VipFile
-from kubefort_agent.vip.machine import Announce, Claim, Machine, Prepare, Release, Send, Settings, State, settings
+from kubefort_agent.vip.machine import Announce, Claim, Prepare, Release, Send, Settings, State, settings
 
-A, B, C = b"\x0a\0\0\x01", b"\x0a\0\0\x02", b"\x0a\0\0\x03"
-I = 0.1  # noqa: E741 - the advertisement interval
-
-
-USUAL = Settings(254, A, I, version=3, preempt=False, preempt_delay=0.0, hold=60.0, drain=False)
-
-
-def machine(priority: int = 254, source: bytes = A, **more: object) -> Machine:
-    return Machine(msgspec.structs.replace(USUAL, priority=priority, source=source, **more), healthy=True)
-
-
-def active(priority: int = 254, source: bytes = A, since: float = 0.0, **more: object) -> Machine:
-    one = machine(priority, source, **more)
-    one.startup(since)
-    assert one.deadline is not None
-    one.timer(one.deadline)
-    assert one.state is State.ACTIVE
-    return one
+from tests.support.vip.machine import A, B, C, I, active, machine, offered
 
 
 def test_startup_listens_for_three_intervals_and_skew() -> None:
@@ -225,11 +208,6 @@ def test_who_leaves_releases() -> None:
     assert one.leave("eth0 is down") == [Release()]
     assert (one.state, one.deadline, one.reason) == (State.INITIALIZE, None, "eth0 is down")
     assert one.advert(1.0, B, 1, I) == []
-
-
-def offered(one: Machine, now: float, source: bytes = B) -> None:
-    one.advert(now, source, 0, I, offer=True)
-    assert one.deadline is not None
 
 
 def test_an_offer_lets_the_sender_go_on_until_the_successor_is_heard() -> None:

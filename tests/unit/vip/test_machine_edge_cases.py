@@ -8,7 +8,7 @@ import msgspec
 import pytest
 from kubefort_agent.vip.machine import Action, Announce, Claim, Machine, Prepare, Release, Send, State
 
-from tests.unit.vip.test_machine import USUAL, B, I, active, machine, offered
+from tests.support.vip.machine import USUAL, B, I, active, machine, offered
 
 
 def asked(one: Machine, now: float) -> list[list[Action]]:

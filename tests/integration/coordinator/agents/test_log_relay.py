@@ -20,28 +20,10 @@ from kubefort.system.retry import within
 from kubefort.v1 import control_pb2, fleet_pb2
 from kubefort_agent import runmodes
 from kubefort_agent.host.loglines import Lines
-from kubefort_agent.service.agent import Agent
 from kubefort_coordinator.cluster.host_health import not_converged
 
-from tests.integration.coordinator.agents.test_real_agent import CLUSTER, NOTHING, no_checks
+from tests.support.coordinator.records import CLUSTER
 from tests.support.coordinator.world import LONG, World
-
-
-@pytest.fixture
-async def agent(world: World, tmp_path: Path) -> AsyncIterator[Path]:
-    """cp-1's agent, connected; its host's files lie below what is returned."""
-    world.coordinator.records.put_cluster(CLUSTER)
-    host, root = world.host("cp-1"), tmp_path / "root"
-    await host.enrol(await world.token("control-plane"))
-    assert host.identity is not None
-    host.identity.save(root / "var/lib/kubefort/identity")
-    files.write(root / "etc/kubefort/agent.yaml", f"coordinator: ['{world.fleet_address}']\n")
-    agent = Agent(NOTHING, no_checks, root)
-    running = asyncio.create_task(agent.run())
-    await world.until(lambda: not_converged(world.coordinator, "cp-1") == "")
-    yield root
-    agent._over.set()
-    await within(LONG, asyncio.wait({running}))
 
 
 @contextlib.asynccontextmanager

@@ -5,32 +5,19 @@ from __future__ import annotations
 import asyncio
 import datetime
 from pathlib import Path
-from types import SimpleNamespace
-from typing import cast
 
 from kubefort.model import document
-from kubefort.model.cluster import Cluster
-from kubefort.model.spec import NodeSpec
-from kubefort.model.status import Check
 from kubefort.pki import identity
 from kubefort.system import files
 from kubefort.system.retry import within
-from kubefort_agent.host import Host
-from kubefort_agent.reconcile.loop import Desired
 from kubefort_agent.service.agent import Agent
 from kubefort_agent.service.identity import RENEW_BELOW, life_left
 from kubefort_coordinator.cluster.host_health import not_converged
 from kubefort_coordinator.operations.lifecycle.reset_phases import ForgetHost
-from kubefort_coordinator.state.records import ClusterRecord
 
+from tests.support.coordinator.agent import NOTHING, no_checks
+from tests.support.coordinator.records import CLUSTER
 from tests.support.coordinator.world import LONG, World
-
-CLUSTER = ClusterRecord(Cluster("v1.36.2", endpoint="192.0.2.1:6443"), "cp-1", bootstrapped=True)
-NOTHING = cast(Desired, SimpleNamespace(resources=lambda spec, facts: (), probes=lambda spec: ()))
-
-
-async def no_checks(host: Host, spec: NodeSpec) -> tuple[Check, ...]:
-    return ()
 
 
 async def joined(world: World, root: Path) -> Agent:

@@ -11,10 +11,7 @@ from kubefort.system.retry import within
 from kubefort_agent.host import hold
 from kubefort_coordinator.agents import traffic_pause
 
-from tests.integration.coordinator.agents.test_log_relay import agent
 from tests.support.coordinator.world import LONG, World
-
-__all__ = ["agent"]
 
 
 @pytest.mark.usefixtures("agent")

@@ -20,10 +20,8 @@ from kubefort.v1.control_pb2_grpc import ControlServiceStub
 from kubefort.v1.fleet_pb2_grpc import EnrolmentServiceStub, FleetServiceStub
 from kubefort_coordinator.state.records import OperatorRecord, TokenRecord
 
-from tests.support.coordinator.running import Running, events, running
+from tests.support.coordinator.running import Running, events
 from tests.support.coordinator.world import LONG, World
-
-__all__ = ["running"]
 
 AGENTS, OPERATOR = {"worker", "control plane"}, {"operator"}
 EVERYBODY = {

@@ -18,11 +18,9 @@ from kubefort.pki.identity import Identity
 from kubefort.v1 import control_pb2, fleet_pb2
 from kubefort.v1.fleet_pb2_grpc import FleetServiceStub
 from kubefort_coordinator.cluster.host_health import not_converged
-from kubefort_coordinator.state.records import ClusterRecord
 
+from tests.support.coordinator.records import CLUSTER
 from tests.support.coordinator.world import Host, World
-
-CLUSTER = ClusterRecord(Cluster("v1.36.2", endpoint="192.0.2.1:6443"), "cp-1", bootstrapped=True)
 
 
 async def test_a_wrong_pin_is_refused_before_the_token_leaves_the_host(world: World) -> None:

@@ -6,7 +6,7 @@ import asyncio
 
 from kubefort.model.status import Event
 
-from tests.integration.coordinator.api.test_reenrolment import node, seen
+from tests.support.coordinator.records import node, seen
 from tests.support.coordinator.world import Host, World
 
 

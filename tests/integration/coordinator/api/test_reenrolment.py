@@ -8,30 +8,16 @@ import grpc.aio
 import msgspec
 import pytest
 from kubefort.errors import Refused
-from kubefort.model import document
-from kubefort.model.cluster import Cluster
-from kubefort.model.overview import Overview
 from kubefort.pki import identity
 from kubefort.pki.identity import Identity
 from kubefort.v1 import control_pb2, fleet_pb2
 from kubefort_coordinator.api import enrolment
-from kubefort_coordinator.state.records import ClusterRecord, HostRecord
+from kubefort_coordinator.state.records import HostRecord
 
+from tests.support.coordinator.records import node, seen
 from tests.support.coordinator.world import Host, World
 
-CLUSTER = ClusterRecord(Cluster("v1.36.2", endpoint="192.0.2.1:6443"), "cp-1", bootstrapped=True)
 SECRET = fleet_pb2.FetchSecretRequest(name="pki/ca.crt")
-
-
-async def node(world: World, name: str = "w-1") -> Host:
-    """A worker that is a node since long."""
-    world.coordinator.records.put_cluster(CLUSTER)
-    world.coordinator.pki.make_cluster("ECDSA-P256")
-    host = world.host(name)
-    id = (await host.enrol(await world.token("worker"))).operation_id
-    world.server.runner.abort(id)
-    world.coordinator.publisher.update_host(name, stage="node", joined=True, labels={"disk": "ssd"})
-    return host
 
 
 def a_year_later(world: World, host: Host) -> None:
@@ -42,12 +28,6 @@ def a_year_later(world: World, host: Host) -> None:
     ended = world.coordinator.pki.fleet.sign(request, host.name, (identity.AGENTS,), lifetime=minute)
     host.identity = Identity(host.identity.key, ended, host.identity.authority)
     world.coordinator.publisher.update_host(host.name, identity_ends=identity.ends(ended))
-
-
-async def seen(world: World) -> Overview:
-    async with world.control() as stub:
-        answer = await stub.GetOverview(control_pb2.GetOverviewRequest())
-    return document.decode(answer.overview, Overview, "overview")
 
 
 async def refusal(host: Host) -> Refused:

@@ -21,12 +21,9 @@ from kubefort_coordinator.cluster.health import hosts
 from kubefort_coordinator.cluster.host_health import not_converged
 from kubefort_coordinator.operations.lifecycle import addon_phases
 
-from tests.integration.coordinator.agents.test_log_relay import agent
 from tests.support.coordinator.fakes import workload
-from tests.support.coordinator.running import Running, arguments, running
+from tests.support.coordinator.running import Running, arguments
 from tests.support.coordinator.world import LONG, World
-
-__all__ = ["agent", "running"]
 
 HOSTS = (HostEntry("cp-1", "control-plane"), HostEntry("w-1", "worker"))
 LOG_LINE = "Error during parsing: Unknown directive 'disable'"

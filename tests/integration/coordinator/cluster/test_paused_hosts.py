@@ -18,10 +18,8 @@ from kubefort.v1 import control_pb2
 from kubefort_coordinator.api import control
 from kubefort_coordinator.cluster import host_health, vip
 
-from tests.support.coordinator.running import CONTROL_PLANES, Running, events, running
+from tests.support.coordinator.running import CONTROL_PLANES, Running, events
 from tests.support.coordinator.world import LONG
-
-__all__ = ["running"]
 
 
 async def pause(running: Running, name: str, seconds: float) -> None:

@@ -23,9 +23,7 @@ from kubefort_coordinator.operations.registry import KINDS, interruption
 from kubefort_coordinator.state.records import OperationRecord, SnapshotRecord
 from kubefort_coordinator.util import encryption
 
-from tests.support.coordinator.running import Running, running
-
-__all__ = ["running"]
+from tests.support.coordinator.running import Running
 
 KEY = encryption.new_key()
 

@@ -13,9 +13,7 @@ from kubefort_coordinator.cluster import snapshots, snapshots_s3
 from minio import Minio
 from moto.moto_server.threaded_moto_server import ThreadedMotoServer
 
-from tests.support.coordinator.running import Running, running
-
-__all__ = ["running"]
+from tests.support.coordinator.running import Running
 
 KEYS = "[default]\naws_access_key_id = kubefort\naws_secret_access_key = very-secret\n"
 

@@ -16,9 +16,7 @@ from kubefort_coordinator.daemon.backup import take_over
 from kubefort_coordinator.main import restore_backup, write_backup
 from kubefort_coordinator.util import encryption
 
-from tests.support.coordinator.running import Running, events, running
-
-__all__ = ["running"]
+from tests.support.coordinator.running import Running, events
 
 
 async def test_hosts_follow_the_restored_one_and_keep_what_is_newer(running: Running) -> None:

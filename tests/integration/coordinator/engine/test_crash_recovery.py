@@ -13,10 +13,8 @@ from kubefort_coordinator.cluster import cordon
 from kubefort_coordinator.controllers import scheduler
 
 from tests.support.coordinator.crash_injection import Killer, live_through, live_until_dead
-from tests.support.coordinator.running import ENTRIES, Running, arguments, running
+from tests.support.coordinator.running import ENTRIES, Running, arguments
 from tests.support.coordinator.world import LONG, World
-
-__all__ = ["running"]
 
 
 @pytest.mark.parametrize("kind", ["bootstrap", "join", "reset"])

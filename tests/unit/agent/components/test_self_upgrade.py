@@ -11,7 +11,7 @@ from kubefort_agent.components.self_upgrade import INSTALLER
 from kubefort_agent.host import Host
 from kubefort_agent.resources import Installed
 
-from tests.unit.agent.conftest import Programs
+from tests.support.agent.binaries import Programs
 
 HAS = ("kubefort-common", "kubefort-agent")
 

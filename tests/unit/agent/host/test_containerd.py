@@ -4,17 +4,11 @@ import asyncio
 import hashlib
 import json
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
 
 import pytest
 from kubefort_agent.host.containerd import BLOBS, Containerd
 
-from tests.unit.agent.conftest import CTR
-
-if TYPE_CHECKING:
-    from tests.unit.agent.conftest import Programs
-else:
-    Programs = Any
+from tests.support.agent.binaries import CTR, Programs
 
 SLOW = """
 import time

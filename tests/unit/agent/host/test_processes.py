@@ -1,9 +1,7 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import re
-from collections.abc import Callable
 from pathlib import Path
 
 import pytest
@@ -14,6 +12,9 @@ from kubefort_agent.host import Host
 from kubefort_agent.host.processes import gone, listening, named
 from kubefort_agent.resources import StaticPod
 
+from tests.support.agent.processes import process
+from tests.support.waiting import until
+
 HEAD = "  sl  local_address rem_address   st\n"
 
 
@@ -22,14 +23,6 @@ def listen(host: Host, *ports: int) -> None:
     rows.append("   9: 0100007F:1F90 0100007F:0050 01\n")  # 8080, a connection
     host.path("/proc/net/tcp").write_text(HEAD + "".join(rows))
     host.path("/proc/net/tcp6").write_text(HEAD + f"   0: {'0' * 32}:192B {'0' * 32}:0000 0A\n")  # 6443
-
-
-def process(host: Host, pid: str, network: str, *words: str) -> Path:
-    folder = host.path(f"/proc/{pid}")
-    (folder / "ns").mkdir(parents=True)
-    os.symlink(f"net:[{network}]", folder / "ns/net")
-    (folder / "cmdline").write_bytes(b"".join(word.encode() + b"\0" for word in words))
-    return folder
 
 
 def test_listening_ports_of_both_families(host: Host) -> None:
@@ -76,11 +69,6 @@ async def test_a_static_pod_is_gone_when_its_ports_are_free(host: Host) -> None:
     listen(host, 2380)
     await undo.run(host)
     assert not host.path(pod.path).exists()
-
-
-async def until(condition: Callable[[], bool]) -> None:
-    while not condition():
-        await asyncio.sleep(0.01)
 
 
 def ended(pid: str) -> bool:

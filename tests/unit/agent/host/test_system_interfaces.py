@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 from kubefort.errors import InvalidInput, KubefortError
@@ -21,12 +21,8 @@ from kubefort_agent.reconcile.probes import Prober
 from kubefort_agent.service import config
 from kubefort_agent.service.identity import common_name, life_left
 
-from tests.unit.agent.host.test_processes import until
-
-if TYPE_CHECKING:
-    from tests.unit.agent.conftest import Programs
-else:
-    Programs = Any
+from tests.support.agent.binaries import Programs
+from tests.support.waiting import until
 
 Place = Callable[[str, str], Path]
 
@@ -202,7 +198,7 @@ def test_systemd_is_told(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Non
 
 
 def test_the_identitys_name_and_life(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    from tests.unit.agent.resources.test_certificates import Signer
+    from tests.support.agent.certificates import Signer
 
     (tmp_path / "tls.crt").write_bytes(Signer().certificate)
     assert common_name(tmp_path / "tls.crt") == "kubernetes"

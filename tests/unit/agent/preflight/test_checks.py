@@ -2,7 +2,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
 
 import msgspec
 import pytest
@@ -16,15 +15,10 @@ from kubefort_agent.preflight import disks, machine, ports, preflight, registry
 from kubefort_agent.reconcile.converge import Outcome
 from kubefort_agent.reconcile.report import Report
 
-if TYPE_CHECKING:
-    from tests.unit.agent.conftest import Programs
-else:
-    Programs = Any
+from tests.support.agent.binaries import Programs
+from tests.support.agent.specs import MASTER, WORKER
 
 Place = Callable[[str, str], Path]
-
-WORKER = NodeSpec(1, Cluster("v1.36.2"), Node("n1", "192.0.2.1", "worker"), "enrolled")
-MASTER = msgspec.structs.replace(WORKER, node=Node("n1", "192.0.2.1", "control-plane"))
 
 
 def named(checks: Iterable[Check]) -> dict[str, Check]:

@@ -2,7 +2,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
 
 import msgspec
 import pytest
@@ -11,10 +10,7 @@ from kubefort.model.spec import Node, NodeSpec
 from kubefort_agent.host import Host
 from kubefort_agent.preflight.names import host_name
 
-if TYPE_CHECKING:
-    from tests.unit.agent.conftest import Programs
-else:
-    Programs = Any
+from tests.support.agent.binaries import Programs
 
 Place = Callable[[str, str], Path]
 

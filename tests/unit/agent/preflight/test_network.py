@@ -2,7 +2,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
 
 import msgspec
 import pytest
@@ -12,10 +11,7 @@ from kubefort.model.vip import Speaker, VipProbe
 from kubefort_agent.host import Host
 from kubefort_agent.preflight import firewall, network, virtualip
 
-if TYPE_CHECKING:
-    from tests.unit.agent.conftest import Programs
-else:
-    Programs = Any
+from tests.support.agent.binaries import Programs
 
 Place = Callable[[str, str], Path]
 

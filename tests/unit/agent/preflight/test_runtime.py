@@ -3,7 +3,6 @@ from __future__ import annotations
 import subprocess
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
 
 import msgspec
 import pytest
@@ -12,10 +11,7 @@ from kubefort.model.spec import Node, NodeSpec
 from kubefort_agent.host import Host
 from kubefort_agent.preflight.runtime import cgroup_driver, docker, own_settings, runtime
 
-if TYPE_CHECKING:
-    from tests.unit.agent.conftest import Programs
-else:
-    Programs = Any
+from tests.support.agent.binaries import Programs
 
 Place = Callable[[str, str], Path]
 

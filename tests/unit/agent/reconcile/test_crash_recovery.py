@@ -25,8 +25,8 @@ from kubefort_agent.resources import (
     Unit,
 )
 
+from tests.support.agent.certificates import ADMIN, AUTHORITY, CLIENT, KUBELET, Signer
 from tests.support.agent.reconciler import SPEC, Life, Wanted, stage
-from tests.unit.agent.resources.test_certificates import ADMIN, AUTHORITY, CLIENT, KUBELET, Signer
 
 BODY = b"#!/bin/sh\n"
 PAUSE = Artifact("image", "pause", "d" * 64, 1, "registry.k8s.io/pause:3.10")

@@ -7,7 +7,7 @@ import time
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 from kubefort.model.spec import Artifact
@@ -27,13 +27,9 @@ from kubefort_agent.resources import (
     Unit,
 )
 
+from tests.support.agent.binaries import Programs
+from tests.support.agent.certificates import ADMIN, AUTHORITY, CLIENT, Signer
 from tests.support.agent.reconciler import SPEC, Life, Wanted
-from tests.unit.agent.resources.test_certificates import ADMIN, AUTHORITY, CLIENT, Signer
-
-if TYPE_CHECKING:
-    from tests.unit.agent.conftest import Programs
-else:
-    Programs = Any
 
 SOON, LATER = 10.0, 60.0
 """Seconds: what files and systemd tell; what another program must be asked for, without a sign of a change."""

@@ -15,8 +15,8 @@ from kubefort_agent.host import Host
 from kubefort_agent.reconcile.report import SLOW_S, TOLD_S, Report
 from kubefort_agent.reconcile.termination_log import LastWords
 
-from tests.unit.agent.conftest import Programs
-from tests.unit.agent.host.test_processes import process
+from tests.support.agent.binaries import Programs
+from tests.support.agent.processes import process
 
 DEAD = Condition("etcd", False, "it does not run")
 LOG = "/var/log/pods/kube-system_etcd-cp1_{}/etcd/{}.log"

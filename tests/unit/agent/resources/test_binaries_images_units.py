@@ -4,7 +4,7 @@ import hashlib
 import json
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 from kubefort.errors import KubefortError
@@ -13,10 +13,7 @@ from kubefort_agent.host import Host
 from kubefort_agent.host.containerd import full_reference
 from kubefort_agent.resources import Binary, File, Image, Unit
 
-if TYPE_CHECKING:
-    from tests.unit.agent.conftest import Programs
-else:
-    Programs = Any
+from tests.support.agent.binaries import Programs
 
 Place = Callable[[str, str], Path]
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import docker as sdk
 import pytest
@@ -14,10 +14,7 @@ from kubefort_agent.host import Host
 from kubefort_agent.host import docker as edge
 from kubefort_agent.resources import Container, DockerImage
 
-if TYPE_CHECKING:
-    from tests.unit.agent.conftest import Programs
-else:
-    Programs = Any
+from tests.support.agent.binaries import Programs
 
 REF = "registry.k8s.io/etcd:3.6.8-0"
 

@@ -18,7 +18,7 @@ from kubefort_agent.resources import EtcdData, EtcdOrigin, Folder
 from kubefort_agent.resources.undo import DismissCoordinator
 
 from tests.support.agent.reconciler import SPEC, Life, Wanted, file, stage
-from tests.unit.agent.preflight.test_checks import MASTER
+from tests.support.agent.specs import MASTER
 
 Place = Callable[[str, str], Path]
 DB = "/var/lib/etcd/member/snap/db"

@@ -3,15 +3,13 @@ from __future__ import annotations
 import json
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import pytest
 from kubefort.errors import KubefortError
 from kubefort_agent.host import Host, cleanup
 from kubefort_agent.resources import Module, NoSwap, Route, Sysctl
 
-if TYPE_CHECKING:
-    from tests.unit.agent.conftest import Programs
+from tests.support.agent.binaries import Programs
 
 Place = Callable[[str, str], Path]
 

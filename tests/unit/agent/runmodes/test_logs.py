@@ -8,7 +8,7 @@ import lzma
 import os
 import shutil
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import docker as sdk
 import pytest
@@ -25,10 +25,7 @@ from kubefort_agent.host import docker as edge
 from kubefort_agent.host import journal, podlog
 from kubefort_agent.host.loglines import LONGEST, PORTION, Log, moment, portions
 
-if TYPE_CHECKING:
-    from tests.unit.agent.conftest import Programs
-else:
-    Programs = Any
+from tests.support.agent.binaries import Programs
 
 NOON = 1769860800.0
 """2026-01-31T12:00:00Z"""

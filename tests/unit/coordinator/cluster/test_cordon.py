@@ -13,7 +13,7 @@ from kubefort_coordinator.cluster import cordon
 from kubefort_coordinator.state.records import Cordon, Moving
 
 from tests.support.coordinator.fakes import FakeKubernetes
-from tests.unit.coordinator.operations.vip.test_move_and_rotate_key import Fleet
+from tests.support.coordinator.simulated_hosts import Fleet
 
 WEB: dict[str, Any] = {
     "metadata": {"name": "web", "namespace": "shop", "ownerReferences": [{"kind": "ReplicaSet", "controller": True}]},

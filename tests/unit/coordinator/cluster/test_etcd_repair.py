@@ -19,8 +19,7 @@ from kubefort_coordinator.engine.phase import Wait
 from kubefort_coordinator.operations.upgrade.self_upgrade_phases import InstallPackages
 
 from tests.support.coordinator.fakes import FakeKubernetes
-from tests.unit.coordinator.operations.upgrade.test_node_phases import Etcd
-from tests.unit.coordinator.operations.vip.test_move_and_rotate_key import HOSTS, Fleet
+from tests.support.coordinator.simulated_hosts import HOSTS, Etcd, Fleet
 
 LOST = "panic: tocommit(271) is out of range [lastIndex(0)]. Was the raft log corrupted, truncated, or lost?"
 

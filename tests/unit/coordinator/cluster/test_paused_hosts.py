@@ -11,7 +11,7 @@ from kubefort_coordinator.cluster import vip
 from kubefort_coordinator.cluster.host_health import not_converged
 from kubefort_coordinator.controllers import scheduler
 
-from tests.unit.coordinator.operations.vip.test_move_and_rotate_key import Fleet
+from tests.support.coordinator.simulated_hosts import Fleet
 
 
 @pytest.fixture

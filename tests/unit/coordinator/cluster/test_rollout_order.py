@@ -21,7 +21,8 @@ from kubefort.model.operation import (
 from kubefort_coordinator.cluster.rollout_order import in_journalled_order, rollout_order
 from kubefort_coordinator.operations.registry import KINDS
 
-from tests.unit.coordinator.operations.vip.test_move_and_rotate_key import HOSTS, Fleet, fleet
+from tests.support.coordinator.simulated_hosts import HOSTS, Fleet
+from tests.unit.coordinator.operations.vip.test_move_and_rotate_key import fleet
 
 __all__ = ["fleet"]
 

@@ -15,7 +15,7 @@ from kubefort_coordinator.desired.render import free_pod_index, next_spec, pod_c
 from kubefort_coordinator.state.records import ClusterRecord, Cordon, HostRecord, Moving
 from kubefort_coordinator.state.records.changes import HOST_LOCAL_FIELDS
 
-from tests.unit.coordinator.operations.vip.test_move_and_rotate_key import HOSTS, Fleet
+from tests.support.coordinator.simulated_hosts import HOSTS, Fleet
 
 ARTIFACTS = (
     *(Artifact("binary", name, "0", 1) for name in ("kubelet", "kubectl", "kubeadm", "crictl", "etcdctl")),

@@ -11,10 +11,8 @@ from kubefort_coordinator.engine.concurrency import INTERRUPTIONS, TABLE
 from kubefort_coordinator.engine.phase import Wait
 from kubefort_coordinator.operations.registry import GROUPS, KINDS, interruption
 
+from tests.support.coordinator.runner import Arguments, Bench
 from tests.support.paths import REPOSITORY
-from tests.unit.coordinator.engine.test_runner import Arguments, Bench, bench
-
-__all__ = ["bench"]
 
 
 def test_the_table_has_a_word_for_every_pair() -> None:

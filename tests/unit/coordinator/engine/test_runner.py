@@ -4,93 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
-from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass
-from pathlib import Path
 from typing import ClassVar
 
 import pytest
 from kubefort.errors import KubefortError, Refused, Unavailable
-from kubefort.model.document import Document
-from kubefort.model.operation import OperationState
 from kubefort.model.status import Facts
 from kubefort_coordinator.context import Coordinator
-from kubefort_coordinator.engine.operation import Kind
 from kubefort_coordinator.engine.phase import DONE, Outcome, Phase, Wait
-from kubefort_coordinator.engine.runner import Runner
-from kubefort_coordinator.operations.registry import KINDS, interruption
 from kubefort_coordinator.state.records import HostRecord
 
-
-class Arguments(Document, frozen=True):
-    hosts: tuple[str, ...] = ("a",)
-
-
-Step = Callable[[], Outcome]
-
-
-class Bench:
-    """A runner whose phases do what a test puts into `steps`."""
-
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder
-        self.log: list[str] = []
-        self.steps: dict[str, Step] = {}
-        self.deadline = 900.0
-        self.now = 0.0
-        self.task: asyncio.Task[None] | None = None
-        self.open()
-
-    def open(self) -> None:
-        self.coordinator = Coordinator(self.folder, monotonic=lambda: self.now)
-        bench = self
-
-        @dataclass(frozen=True)
-        class Fake(Phase):
-            name: ClassVar[str] = "fake"
-
-            @property
-            def title(self) -> str:
-                return f"Do {self.host}"
-
-            async def run(self, coordinator: Coordinator) -> Outcome:
-                bench.log.append(self.host)
-                return bench.steps.get(self.host, lambda: DONE)()
-
-        Fake.deadline = self.deadline
-        table = {
-            name: Kind(
-                name,
-                Arguments,
-                lambda arguments: f"Try {', '.join(arguments.hosts)}",
-                lambda arguments: arguments.hosts,
-                lambda arguments, _: tuple(Fake(host) for host in arguments.hosts),
-            )
-            for name in KINDS
-        }
-        self.runner = Runner(self.coordinator, table, interruption)
-        self.task = asyncio.create_task(self.runner.run())
-
-    async def close(self) -> None:
-        assert self.task is not None
-        self.task.cancel()
-        await asyncio.wait({self.task})
-        self.coordinator.close()
-
-    async def end(self, id: str) -> OperationState:
-        return [state async for state in self.runner.watch(id)][-1]
-
-    async def until(self, condition: Callable[[], bool]) -> None:
-        while not condition():
-            seen = self.coordinator.changed.count
-            await self.coordinator.changed.wait(seen, 0.05)
-
-
-@pytest.fixture
-async def bench(tmp_path: Path) -> AsyncIterator[Bench]:
-    result = Bench(tmp_path)
-    yield result
-    await result.close()
+from tests.support.coordinator.runner import Arguments, Bench
 
 
 async def test_phases_run_in_order_and_each_is_journalled(bench: Bench) -> None:

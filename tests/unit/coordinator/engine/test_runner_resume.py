@@ -13,9 +13,7 @@ from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.engine.phase import DONE, Outcome, Wait
 from kubefort_coordinator.state.records import ClusterRecord, HostRecord
 
-from tests.unit.coordinator.engine.test_runner import Arguments, Bench, bench
-
-__all__ = ["bench"]
+from tests.support.coordinator.runner import Arguments, Bench
 
 
 async def test_an_aborted_operation_ends_and_may_go_on_later(bench: Bench) -> None:

@@ -13,8 +13,7 @@ from kubefort_coordinator.engine.phase import DONE, Wait
 from kubefort_coordinator.operations.lifecycle.reset_phases import LeaveEtcd
 from kubefort_coordinator.phases.shift_traffic import LeaveVirtualIP
 
-from tests.unit.coordinator.operations.upgrade.test_node_phases import Etcd
-from tests.unit.coordinator.operations.vip.test_move_and_rotate_key import HOSTS, Fleet
+from tests.support.coordinator.simulated_hosts import HOSTS, Etcd, Fleet
 
 
 @pytest.fixture

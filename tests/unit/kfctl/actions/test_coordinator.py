@@ -10,7 +10,7 @@ from click.testing import CliRunner, Result
 from kfctl.local import coordinator_setup, this_host
 from kfctl.main import cli
 
-from tests.unit.kfctl.conftest import program
+from tests.support.kfctl.cli import program
 
 
 def typed(tmp_path: Path, *words: str, input: str = "") -> Result:

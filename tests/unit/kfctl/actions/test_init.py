@@ -22,8 +22,8 @@ from kubefort.model.overview import HostOverview, Overview
 from kubefort.pki.identity import Identity
 from kubefort.system import paths
 
+from tests.support.kfctl.cli import json_lines
 from tests.support.kfctl.fake_coordinator import Authority, FakeCoordinator, Running, operation
-from tests.unit.kfctl.conftest import json_lines
 
 CLUSTER = Cluster("v1.36.2", endpoint="10.0.0.1:6443")
 HOST = HostOverview("cp1", "control-plane", "127.0.0.1", "node", 3, True)

@@ -17,8 +17,8 @@ from kubefort.pki import identity
 from kubefort.pki.identity import Identity
 from kubefort.system import paths
 
+from tests.support.kfctl.cli import program
 from tests.support.kfctl.fake_coordinator import Authority, FakeCoordinator, Running, operation
-from tests.unit.kfctl.conftest import program
 
 PIN = "sha256:" + "0" * 64
 TOKEN = "abcdef.0123456789abcdef"

@@ -18,8 +18,8 @@ from kubefort.model.log import LogLine, LogQuery
 from kubefort.model.overview import HostOverview, Overview
 from kubefort.system.retry import within
 
+from tests.support.kfctl.cli import Kfctl
 from tests.support.kfctl.fake_coordinator import FakeCoordinator
-from tests.unit.kfctl.conftest import Kfctl
 
 
 def host(name: str, *components: str) -> HostOverview:

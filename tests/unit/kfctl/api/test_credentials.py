@@ -11,8 +11,8 @@ from kubefort.errors import Refused
 from kubefort.model.cluster import Cluster
 from kubefort.model.overview import Overview
 
+from tests.support.kfctl.cli import Kfctl
 from tests.support.kfctl.fake_coordinator import FakeCoordinator, Running
-from tests.unit.kfctl.conftest import Kfctl
 
 
 @pytest.fixture

@@ -17,8 +17,8 @@ from kubefort.model.operation import ConfigureArguments, ConvertArguments, LoadB
 from kubefort.model.overview import HostOverview, Overview
 from kubefort.model.status import Facts, NodeStatus
 
+from tests.support.kfctl.cli import Kfctl
 from tests.support.kfctl.fake_coordinator import FakeCoordinator, operation
-from tests.unit.kfctl.conftest import Kfctl
 
 PODS: dict[str, Any] = dict.fromkeys(CONTROL_PLANE_COMPONENTS, "static-pod")
 AUDIT = ComponentSettings(extra_args={"audit-log-maxage": "30"})

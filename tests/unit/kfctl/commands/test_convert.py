@@ -6,8 +6,8 @@ import msgspec
 import pytest
 from kubefort.model.operation import ConvertArguments, PhaseState
 
+from tests.support.kfctl.cli import Kfctl
 from tests.support.kfctl.fake_coordinator import FakeCoordinator, operation
-from tests.unit.kfctl.conftest import Kfctl
 
 
 @pytest.fixture(autouse=True)

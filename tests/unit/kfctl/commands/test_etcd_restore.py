@@ -6,8 +6,8 @@ import pytest
 from kubefort.model import document
 from kubefort.model.operation import RestoreArguments
 
+from tests.support.kfctl.cli import Kfctl
 from tests.support.kfctl.fake_coordinator import FakeCoordinator, operation
-from tests.unit.kfctl.conftest import Kfctl
 
 
 def test_what_is_lost_is_said_before_it_is_begun(kfctl: Kfctl, fake: FakeCoordinator) -> None:

@@ -6,22 +6,15 @@ import json
 import shlex
 from pathlib import Path
 
-import click
 import pytest
 from click.testing import CliRunner
 from kfctl.main import cli
 from kubefort.model.overview import Overview
 
-from pages import manual, walk
+from pages import manual
+from tests.support.kfctl.cli import COMMANDS, Kfctl
 from tests.support.kfctl.fake_coordinator import FakeCoordinator, operation
-from tests.unit.kfctl.conftest import Kfctl
 
-PROGRAM = click.Context(cli, info_name="kfctl")
-COMMANDS = {
-    context.command_path.removeprefix("kfctl "): (command, context)
-    for command, context in walk(cli, PROGRAM)
-    if not isinstance(command, click.Group)
-}
 PRINTS_A_DOCUMENT = {"config print-defaults", "config schema", "kubeconfig", "completion"}
 ONLY_LOOK = {
     "token list",

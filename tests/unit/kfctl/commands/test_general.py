@@ -20,18 +20,15 @@ from kubefort.errors import Refused
 from kubefort.model import document
 from kubefort.model.cluster import Cluster, ComponentSettings
 from kubefort.model.operation import PhaseState
-from kubefort.model.overview import HostOverview, Overview
+from kubefort.model.overview import Overview
 from kubefort.model.spec import Node, NodeSpec
-from kubefort.model.status import Condition, Event, Facts, NodeStatus
+from kubefort.model.status import Condition, Event
 from kubefort.pki.identity import Identity
 from kubefort.system import paths
 
+from tests.support.kfctl.cli import Kfctl, json_lines, program
 from tests.support.kfctl.fake_coordinator import Authority, FakeCoordinator, Running, operation
-from tests.unit.kfctl.conftest import Kfctl, json_lines, program
-
-STATUS = NodeStatus(3, True, Facts("cp1", "m", "10.0.0.1"), (Condition("etcd", True),), version="9.9.9")
-HOST = HostOverview("cp1", "control-plane", "10.0.0.1", "node", 3, True, 998.0, STATUS)
-FINE = Overview("9.9.9", 1000.0, Cluster("v1.36.2"), (HOST,), (operation("succeeded"),))
+from tests.support.kfctl.overviews import FINE, HOST, STATUS
 
 
 def with_status(**changes: object) -> Overview:

@@ -8,9 +8,9 @@ from typing import Literal
 import pytest
 from kubefort.model.health import ClusterHealth, Problem
 
+from tests.support.kfctl.cli import Kfctl
 from tests.support.kfctl.fake_coordinator import FakeCoordinator
-from tests.unit.kfctl.commands.test_general import FINE
-from tests.unit.kfctl.conftest import Kfctl
+from tests.support.kfctl.overviews import FINE
 
 
 def reasons(kfctl: Kfctl, command: str) -> list[str]:

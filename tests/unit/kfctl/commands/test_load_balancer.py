@@ -6,8 +6,8 @@ from kubefort.model.cluster import Cluster
 from kubefort.model.operation import LoadBalancerArguments
 from kubefort.model.overview import Overview
 
+from tests.support.kfctl.cli import Kfctl
 from tests.support.kfctl.fake_coordinator import FakeCoordinator, operation
-from tests.unit.kfctl.conftest import Kfctl
 
 CLUSTER = Cluster("v1.36.2", endpoint="10.0.0.100:8443", load_balancer="nginx")
 

@@ -15,8 +15,8 @@ from kubefort.model.operation import DrainSettings, GateSettings, NodeArguments,
 from kubefort.model.overview import HostOverview, Overview
 from kubefort.model.versions import parse
 
+from tests.support.kfctl.cli import Kfctl
 from tests.support.kfctl.fake_coordinator import FakeCoordinator, operation
-from tests.unit.kfctl.conftest import Kfctl
 
 
 def host(name: str, role: str = "control-plane", stage: str = "node", version: str = "v1.35.6") -> HostOverview:

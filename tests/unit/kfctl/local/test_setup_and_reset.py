@@ -16,8 +16,8 @@ from kubefort.pki import identity
 from kubefort.pki.identity import Identity
 from kubefort.system import paths
 
+from tests.support.kfctl.cli import program
 from tests.support.kfctl.fake_coordinator import Authority, FakeCoordinator, Running
-from tests.unit.kfctl.conftest import program
 
 COUNTS = coordinator_setup._counts
 

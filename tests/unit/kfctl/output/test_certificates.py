@@ -13,8 +13,8 @@ from kubefort.model.operation import RotateArguments
 from kubefort.model.overview import HostOverview, Overview
 from kubefort.model.status import CertificateState, Facts, NodeStatus
 
+from tests.support.kfctl.cli import Kfctl
 from tests.support.kfctl.fake_coordinator import FakeCoordinator, operation
-from tests.unit.kfctl.conftest import Kfctl
 
 DAY = 86400.0
 NOW = 1_800_000_000.0

@@ -4,21 +4,12 @@ import msgspec
 import pytest
 from kfctl.output.diagnosis import findings, unwell
 from kfctl.output.status import page
-from kubefort.model.cluster import Cluster, EtcdSnapshots, Role, VirtualIP
-from kubefort.model.overview import BackupOverview, HostOverview, Overview, SnapshotOverview
-from kubefort.model.status import Check, Condition, Facts, NodeStatus
+from kubefort.model.cluster import Cluster, EtcdSnapshots
+from kubefort.model.overview import BackupOverview, Overview, SnapshotOverview
+from kubefort.model.status import Check, Condition, Facts
 
 from tests.support.kfctl.fake_coordinator import operation
-
-
-def host(name: str, holder: bool = False, role: Role = "control-plane", **changes: object) -> HostOverview:
-    status = NodeStatus(3, True, Facts(name, "m", "10.0.0.1"), version="9", vip={"holder": holder})
-    return HostOverview(name, role, "10.0.0.1", "node", 3, True, 99.0, msgspec.structs.replace(status, **changes))
-
-
-def overview(*hosts: HostOverview, vip: bool = True, **changes: object) -> Overview:
-    cluster = Cluster("v1.36.2", vip=VirtualIP("10.0.0.100") if vip else None)
-    return msgspec.structs.replace(Overview("9", 100.0, cluster, hosts), **changes)
+from tests.support.kfctl.overviews import host, overview
 
 
 def whats(seen: Overview) -> list[str]:

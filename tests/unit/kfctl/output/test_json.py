@@ -23,12 +23,12 @@ from kubefort.model.vip import VipStatus
 from kubefort.pki import identity
 from kubefort.system import paths
 
+from tests.support.kfctl.cli import COMMANDS as ALL
+from tests.support.kfctl.cli import Kfctl
 from tests.support.kfctl.fake_coordinator import FakeCoordinator, Running, operation
+from tests.support.kfctl.kubeadm import found as kubeadms
 from tests.support.paths import REPOSITORY
 from tests.support.vip.status import ACTIVE
-from tests.unit.kfctl.actions.test_adopt_config import found as kubeadms
-from tests.unit.kfctl.commands.test_examples import COMMANDS as ALL
-from tests.unit.kfctl.conftest import Kfctl
 
 PUBLISHED = REPOSITORY / "docs" / "json-output.txt"
 OWN_FORM = {"config print-defaults", "config schema", "kubeconfig", "completion"}

@@ -8,8 +8,8 @@ from kfctl.output.progress import Json, Lines, demand, follow
 from kubefort.errors import KubefortError, Refused, Unavailable
 from kubefort.model.operation import OperationState, PhaseState
 
+from tests.support.kfctl.cli import json_lines
 from tests.support.kfctl.fake_coordinator import operation
-from tests.unit.kfctl.conftest import json_lines
 
 
 class Notes:

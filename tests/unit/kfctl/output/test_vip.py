@@ -14,9 +14,9 @@ from kubefort.model.status import Condition, Facts, NodeStatus
 from kubefort.model.vip import HealthStatus, VipStatus
 from kubefort.model.vip_status import status_of
 
+from tests.support.kfctl.cli import Kfctl
 from tests.support.kfctl.fake_coordinator import FakeCoordinator, operation
 from tests.support.vip.status import ACTIVE, BACKUP
-from tests.unit.kfctl.conftest import Kfctl
 
 
 def host(name: str, vip: VipStatus | None, *, connected: bool = True, clock: float = 99.5) -> HostOverview:

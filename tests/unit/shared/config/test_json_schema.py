@@ -11,8 +11,8 @@ from kubefort.config import loader, schema_check, strict_yaml
 from kubefort.config.loader import ClusterFile
 from kubefort.config.template import DEFAULTS
 
+from tests.support.cluster_file import HEAD, SHAPES
 from tests.support.paths import REPOSITORY
-from tests.unit.shared.config.test_loader import HEAD, SHAPES
 
 DOCS = REPOSITORY / "docs"
 SCHEMA = Draft202012Validator(json.loads((DOCS / "cluster.schema.json").read_text()))

@@ -16,10 +16,8 @@ from kubefort.v1 import fleet_pb2
 from kubefort_coordinator.pki import external_ca
 
 from tests.support.cluster.external_ca import Outside
-from tests.support.coordinator.running import Running, arguments, running
+from tests.support.coordinator.running import Running, arguments
 from tests.support.coordinator.world import LONG
-
-__all__ = ["running"]
 
 KUBELET = Certificate("kubelet", "kubernetes", "system:node:cp-1", ("system:nodes",))
 

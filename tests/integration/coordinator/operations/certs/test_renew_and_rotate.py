@@ -16,9 +16,7 @@ from kubefort_coordinator.operations.certs.rotate_hosts import RecordKeyStep
 from kubefort_coordinator.state.records import HostRecord
 
 from tests.support.coordinator.crash_injection import Killer, live_through
-from tests.support.coordinator.running import CONTROL_PLANES, ENTRIES, Running, arguments, running
-
-__all__ = ["running"]
+from tests.support.coordinator.running import CONTROL_PLANES, ENTRIES, Running, arguments
 
 ALL: tuple[Key, ...] = tuple(SECRETS)
 CA: tuple[Key, ...] = ("kubernetes", "etcd", "front-proxy")

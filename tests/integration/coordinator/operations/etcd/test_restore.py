@@ -19,10 +19,8 @@ from kubefort_coordinator.operations.etcd import restore_phases
 from kubefort_coordinator.state.records import HostRecord
 
 from tests.support.coordinator.fakes import FakeEtcd
-from tests.support.coordinator.running import Running, running
+from tests.support.coordinator.running import Running
 from tests.support.coordinator.world import LONG
-
-__all__ = ["running"]
 
 LEFT = ("cp-2", "w-1")
 

@@ -16,12 +16,10 @@ from kubefort_coordinator.controllers import scheduler
 from kubefort_coordinator.state.records import ClusterRecord
 
 from tests.support.coordinator.fakes import bundle
-from tests.support.coordinator.running import CONTROL_PLANES, Running, running
+from tests.support.coordinator.running import CONTROL_PLANES, Running
 from tests.support.servers import binaries
 from tests.support.servers.etcd import Members
 from tests.support.servers.processes import eventually
-
-__all__ = ["running"]
 
 
 @pytest.fixture

@@ -14,9 +14,7 @@ from kubefort.model.status import Check
 from kubefort.pki import identity
 from kubefort.v1 import fleet_pb2
 
-from tests.support.coordinator.running import ENTRIES, Running, arguments, events, running
-
-__all__ = ["running"]
+from tests.support.coordinator.running import ENTRIES, Running, arguments, events
 
 
 async def test_bootstrap_makes_a_cluster_of_all_hosts(running: Running) -> None:

@@ -19,9 +19,7 @@ from kubefort.v1 import fleet_pb2
 from kubefort_coordinator.api.authorization import CALLER, Caller
 from kubefort_coordinator.api.fleet import Fleet
 
-from tests.support.coordinator.running import ENTRIES, Running, arguments, events, running
-
-__all__ = ["running"]
+from tests.support.coordinator.running import ENTRIES, Running, arguments, events
 
 
 async def test_reset_takes_a_host_out_and_revokes_it(running: Running) -> None:

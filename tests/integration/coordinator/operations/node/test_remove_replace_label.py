@@ -10,9 +10,7 @@ import pytest
 from kubefort.model.cluster import HostEntry, Taint
 from kubefort.model.operation import DrainSettings, MarkArguments, NodeChange, ResetArguments
 
-from tests.support.coordinator.running import ENTRIES, Running, running
-
-__all__ = ["running"]
+from tests.support.coordinator.running import ENTRIES, Running
 
 REMOVE = DrainSettings()
 WORKERS = (*ENTRIES, HostEntry("w-2", "worker"))

@@ -13,9 +13,7 @@ from kubefort_coordinator.desired.render import run_modes
 from kubefort_coordinator.operations.reconfigure.convert_phases import RecordRunModes
 
 from tests.support.coordinator.crash_injection import Killer, live_through
-from tests.support.coordinator.running import CONTROL_PLANES, ENTRIES, Running, arguments, running
-
-__all__ = ["running"]
+from tests.support.coordinator.running import CONTROL_PLANES, ENTRIES, Running, arguments
 
 
 def convert(*components: str, to: RunMode = "systemd", hosts: tuple[str, ...] = ()) -> ConvertArguments:

@@ -7,9 +7,7 @@ import itertools
 from kubefort.model.cluster import LoadBalancer
 from kubefort.model.operation import LoadBalancerArguments
 
-from tests.support.coordinator.running import CONTROL_PLANES, Running, running
-
-__all__ = ["running"]
+from tests.support.coordinator.running import CONTROL_PLANES, Running
 
 
 async def test_clients_go_a_way_only_while_it_is_there(running: Running) -> None:

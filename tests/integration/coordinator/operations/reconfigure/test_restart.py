@@ -10,9 +10,7 @@ from kubefort.model.operation import RestartArguments
 from kubefort_coordinator.cluster.host_health import not_converged
 
 from tests.support.coordinator.crash_injection import Killer, live_through
-from tests.support.coordinator.running import CONTROL_PLANES, Running, running
-
-__all__ = ["running"]
+from tests.support.coordinator.running import CONTROL_PLANES, Running
 
 
 def marks(running: Running, component: str) -> list[str]:

@@ -11,9 +11,7 @@ from kubefort.model.operation import ConfigureArguments, NodeChange
 from kubefort_coordinator.operations.reconfigure import load_balancer_phases
 
 from tests.support.coordinator.crash_injection import Killer, live_through
-from tests.support.coordinator.running import CONTROL_PLANES, Running, arguments, running
-
-__all__ = ["running"]
+from tests.support.coordinator.running import CONTROL_PLANES, Running, arguments
 
 ALL = (*CONTROL_PLANES, "w-1")
 VERBOSE = ComponentSettings(extra_args={"v": "4"})

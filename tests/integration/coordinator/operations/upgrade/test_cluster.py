@@ -2,31 +2,30 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
-from pathlib import Path
 from typing import Any
 
 import grpc.aio
 import pytest
-from kubefort.model.cluster import ComponentSettings, HostEntry
-from kubefort.model.operation import DrainSettings, GateSettings, NodeArguments, OperationState, UpgradeArguments
+from kubefort.model.cluster import ComponentSettings
+from kubefort.model.operation import DrainSettings, GateSettings, NodeArguments
 from kubefort.v1 import control_pb2
 from kubefort_coordinator.cluster import snapshots
-from kubefort_coordinator.operations.upgrade import node_phases
 
 from tests.support.coordinator.crash_injection import Killer, live_through
-from tests.support.coordinator.fakes import Fakes, bundle
 from tests.support.coordinator.running import Running, arguments
-from tests.support.coordinator.world import LONG, World
-
-OLD, NEW = "v1.35.6", "v1.36.2"
-PLANES = ("cp-1", "cp-2", "cp-3")
-ENTRIES = (
-    *(HostEntry(name, "control-plane") for name in PLANES),
-    HostEntry("w-1", "worker"),
-    HostEntry("w-2", "worker"),
+from tests.support.coordinator.upgrade import (
+    ENTRIES,
+    EVERYBODY,
+    NEW,
+    OLD,
+    PLANES,
+    cluster,
+    pod,
+    steps,
+    upgrade,
+    wish,
 )
-EVERYBODY = tuple(entry.name for entry in ENTRIES)
+from tests.support.coordinator.world import LONG
 
 GONE = {
     "kube-apiserver": ComponentSettings(
@@ -36,64 +35,10 @@ GONE = {
 """Settings of which the new version knows one only."""
 
 
-@pytest.fixture
-async def running(folder: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Running]:
-    """A cluster of the old version, and the new one's bundle."""
-    monkeypatch.setattr("kubefort_coordinator.cluster.host_health.SETTLED_S", 0.0)
-    monkeypatch.setattr(node_phases, "POLL_S", 0.02)
-    world, fakes = World(folder), Fakes()
-    world.patch = fakes.install
-    await world.start()
-    async with world.control() as stub:
-        for version in (OLD, NEW):
-            request = control_pb2.AddBundleRequest(folder=str(bundle(folder / version, version)))
-            await stub.AddBundle(request, timeout=LONG)
-    yield Running(world, fakes)
-    await world.close()
-
-
-async def cluster(running: Running, hosts: tuple[HostEntry, ...] = ENTRIES, **settings: Any) -> None:
-    state = await running.start("bootstrap", arguments(hosts, kubernetes_version=OLD, **settings))
-    for entry in hosts:
-        await running.join(entry.name, entry.role)
-    assert (await running.end(state.id)).status == "succeeded"
-    running.fakes.etcd.log.clear()
-
-
-def wish(hosts: tuple[str, ...] = EVERYBODY, **changes: Any) -> UpgradeArguments:
-    return UpgradeArguments(**{"version": NEW, "hosts": hosts, "gate": GateSettings(0.0), **changes})
-
-
-async def upgrade(running: Running, wanted: UpgradeArguments) -> OperationState:
-    return await running.end((await running.start("upgrade", wanted)).id)
-
-
-def pod(name: str, node: str, owner: str = "ReplicaSet", **spec: Any) -> dict[str, Any]:
-    owners = [{"kind": owner, "controller": True}] if owner else []
-    metadata = {"name": name, "namespace": "default", "ownerReferences": owners}
-    return {"metadata": metadata, "spec": {"nodeName": node, **spec}, "status": {"phase": "Running"}}
-
-
 def workload(name: str, ready: int) -> dict[str, Any]:
     """A Deployment of three pods."""
     metadata = {"name": name, "namespace": "default"}
     return {"kind": "Deployment", "metadata": metadata, "spec": {"replicas": 3}, "status": {"readyReplicas": ready}}
-
-
-def steps(running: Running, name: str) -> list[str]:
-    """What the host was told, in order: versions, and how far it shall be on its way to the next."""
-    host = next(host for host in running.world.hosts if host.name == name)
-    told = [
-        (s.cluster.kubernetes_version, s.upgrade.step if s.upgrade else "") for s in host.specs if s.stage == "node"
-    ]
-    return [f"{version} {step}".strip() for version, step in dict.fromkeys(told)]
-
-
-def steps_since(running: Running, name: str, version: str) -> list[str]:
-    """What the host was told from the moment on at which it had nothing but `version`."""
-    host = next(host for host in running.world.hosts if host.name == name)
-    told = [f"{s.cluster.kubernetes_version} {s.upgrade.step if s.upgrade else ''}".strip() for s in host.specs]
-    return list(dict.fromkeys(told[told.index(version) :]))
 
 
 async def test_every_host_goes_step_by_step_and_ends_in_the_new_version(running: Running) -> None:

@@ -8,19 +8,9 @@ import grpc.aio
 import pytest
 from kubefort.model.operation import ComponentUpgradeArguments, GateSettings, Upgradable
 
-from tests.integration.coordinator.operations.upgrade.test_cluster import (
-    EVERYBODY,
-    NEW,
-    OLD,
-    cluster,
-    running,
-    upgrade,
-    wish,
-)
 from tests.support.coordinator.fakes import bundle
 from tests.support.coordinator.running import Running
-
-__all__ = ["running"]
+from tests.support.coordinator.upgrade import EVERYBODY, NEW, OLD, cluster, upgrade, wish
 
 
 def add(running: Running, version: str, etcd: str = "3.6.13") -> None:

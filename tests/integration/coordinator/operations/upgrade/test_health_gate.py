@@ -14,18 +14,8 @@ from kubefort_coordinator.cluster import host_health
 from kubefort_coordinator.controllers import kube_proxy_gc
 from kubefort_coordinator.operations.upgrade.cluster import look
 
-from tests.integration.coordinator.operations.upgrade.test_cluster import (
-    ENTRIES,
-    OLD,
-    cluster,
-    pod,
-    running,
-    steps,
-    wish,
-)
 from tests.support.coordinator.running import Running
-
-__all__ = ["running"]
+from tests.support.coordinator.upgrade import ENTRIES, OLD, cluster, pod, steps, wish
 
 
 async def waits(running: Running, id: str, what: str) -> None:

@@ -15,21 +15,10 @@ from kubefort_coordinator.cluster import preflight
 from kubefort_coordinator.engine.phase import Wait
 from kubefort_coordinator.phases.hosts import PreflightMembers
 
-from tests.integration.coordinator.agents import test_log_relay
-from tests.integration.coordinator.agents.test_log_relay import agent
-from tests.integration.coordinator.operations.upgrade.test_cluster import (
-    NEW,
-    OLD,
-    cluster,
-    running,
-    steps,
-    upgrade,
-    wish,
-)
+from tests.support.coordinator.agent import Checks
 from tests.support.coordinator.running import Running
+from tests.support.coordinator.upgrade import NEW, OLD, cluster, steps, upgrade, wish
 from tests.support.coordinator.world import LONG, World
-
-__all__ = ["agent", "running"]
 
 FULL = Check("DiskSpace", "error", "3 MiB are free", "df -h")
 UNSYNCED = Check("TimeSync", "warning", "the clock is not synchronised")
@@ -93,16 +82,16 @@ async def test_an_older_agent_is_not_asked_and_one_that_is_late_is_an_error(
 
 
 @pytest.fixture
-def telling(monkeypatch: pytest.MonkeyPatch) -> None:
+def agent_checks() -> Checks:
     """The agent's checks say for which version they were run."""
 
     async def checks(_: object, spec: NodeSpec) -> tuple[Check, ...]:
         return (Check("Version", "warning", spec.cluster.kubernetes_version),)
 
-    monkeypatch.setattr(test_log_relay, "no_checks", checks)
+    return checks
 
 
-@pytest.mark.usefixtures("telling", "agent")
+@pytest.mark.usefixtures("agent")
 async def test_a_real_agent_checks_for_the_version_that_is_to_come(world: World) -> None:
     assert world.coordinator.observer.sight("cp-1").checks
     found = await world.coordinator.checkups.ask("cp-1", Upgrade("v1.37.0", (), "artifacts"), LONG)

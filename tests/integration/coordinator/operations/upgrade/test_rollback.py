@@ -6,7 +6,8 @@ import grpc.aio
 import pytest
 from kubefort.errors import Refused
 
-from tests.integration.coordinator.operations.upgrade.test_cluster import (
+from tests.support.coordinator.running import Running
+from tests.support.coordinator.upgrade import (
     ENTRIES,
     EVERYBODY,
     NEW,
@@ -14,15 +15,11 @@ from tests.integration.coordinator.operations.upgrade.test_cluster import (
     PLANES,
     cluster,
     pod,
-    running,
     steps,
     steps_since,
     upgrade,
     wish,
 )
-from tests.support.coordinator.running import Running
-
-__all__ = ["running"]
 
 
 async def test_the_cluster_goes_back_the_way_it_came(running: Running) -> None:

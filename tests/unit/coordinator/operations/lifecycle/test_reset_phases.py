@@ -13,8 +13,7 @@ from kubefort_coordinator.cluster import etcd_members, vip
 from kubefort_coordinator.engine.phase import DONE
 from kubefort_coordinator.operations.lifecycle.reset_phases import LeaveEtcd
 
-from tests.unit.coordinator.operations.upgrade.test_node_phases import Etcd
-from tests.unit.coordinator.operations.vip.test_move_and_rotate_key import Fleet
+from tests.support.coordinator.simulated_hosts import Etcd, Fleet
 
 
 class Joining(Etcd):

@@ -22,7 +22,7 @@ from kubefort_coordinator.operations.reconfigure.load_balancer_phases import Sta
 from kubefort_coordinator.phases.shift_traffic import DrainApiServer
 from kubefort_coordinator.state.records import ClusterRecord, HostRecord
 
-from tests.unit.coordinator.operations.vip.test_move_and_rotate_key import HOSTS, Fleet
+from tests.support.coordinator.simulated_hosts import HOSTS, Fleet
 
 SERVERS = ("192.0.2.1", "192.0.2.2")
 

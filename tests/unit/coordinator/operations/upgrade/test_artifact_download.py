@@ -7,7 +7,7 @@ from pathlib import Path
 from kubefort_coordinator.engine.phase import DONE, Wait
 from kubefort_coordinator.operations.upgrade.cluster_phases import BringArtifacts
 
-from tests.unit.coordinator.operations.vip.test_move_and_rotate_key import HOSTS, Fleet
+from tests.support.coordinator.simulated_hosts import HOSTS, Fleet
 
 NEW = "v1.37.0"
 

@@ -10,7 +10,7 @@ from kubefort.errors import Unavailable
 from kubefort.model.status import Condition, NodeStatus
 from kubefort_coordinator.operations.upgrade.compatibility import survey
 
-from tests.unit.coordinator.operations.vip.test_move_and_rotate_key import Fleet
+from tests.support.coordinator.simulated_hosts import Fleet
 
 
 class Api:

@@ -11,7 +11,7 @@ from kubefort_coordinator.engine.phase import DONE
 from kubefort_coordinator.operations.upgrade.cluster_phases import CompleteUpgrade
 from kubefort_coordinator.state.records import UpgradeRecord
 
-from tests.unit.coordinator.operations.vip.test_move_and_rotate_key import HOSTS, Fleet
+from tests.support.coordinator.simulated_hosts import HOSTS, Fleet
 
 
 async def test_it_ends_without_the_hosts_and_only_once(tmp_path: Path) -> None:

@@ -15,8 +15,7 @@ from kubefort_coordinator.engine.phase import DONE, Outcome, Pause, Wait
 from kubefort_coordinator.operations.upgrade.health_gate import Gate
 from kubefort_coordinator.state.records import Before
 
-from tests.unit.coordinator.operations.upgrade.test_node_phases import Etcd
-from tests.unit.coordinator.operations.vip.test_move_and_rotate_key import Fleet
+from tests.support.coordinator.simulated_hosts import Etcd, Fleet
 
 
 class Api:

@@ -12,7 +12,6 @@ from kubefort.errors import Refused, Unavailable
 from kubefort.model.bundle import Manifest
 from kubefort.model.operation import GateSettings, UpgradeArguments
 from kubefort.model.spec import Artifact, EtcdMembership, UpgradeStep
-from kubefort_coordinator.clients.etcd.client import Member, MemberStatus
 from kubefort_coordinator.cluster import etcd_members as membership
 from kubefort_coordinator.cluster.host_health import not_converged, steady
 from kubefort_coordinator.engine.phase import Wait
@@ -22,39 +21,9 @@ from kubefort_coordinator.operations.upgrade.plan import gates, make_plan
 from kubefort_coordinator.operations.upgrade.rollback_phases import ReturnNodes
 from kubefort_coordinator.state.records import Moving, UpgradeRecord
 
-from tests.unit.coordinator.operations.vip.test_move_and_rotate_key import HOSTS, Fleet
+from tests.support.coordinator.simulated_hosts import HOSTS, Etcd, Fleet
 
 NEW = "v1.37.0"
-
-
-class Etcd:
-    """Members on cp1, cp2 and cp3 with ids 1, 2 and 3."""
-
-    ids: tuple[int, ...] = (1, 2, 3)
-
-    def __init__(self, leader: int = 1, sick: tuple[int, ...] = ()) -> None:
-        self.leader, self.sick, self.moves = leader, sick, list[int]()
-
-    async def __aenter__(self) -> Etcd:
-        return self
-
-    async def __aexit__(self, *_: object) -> None:
-        return None
-
-    async def members(self) -> tuple[Member, ...]:
-        def member(id: int) -> Member:
-            return Member(id, f"cp{id}", (f"https://192.0.2.{id}:2380",), (f"https://192.0.2.{id}:2379",), False)
-
-        return tuple(member(id) for id in self.ids)
-
-    async def status(self, endpoint: str) -> MemberStatus:
-        id = int(endpoint.rpartition(":")[0].rpartition(".")[2])
-        errors = ("alarm",) if id in self.sick else ()
-        return MemberStatus(endpoint, id, "3.6.13", 1, self.leader, 1, 1, False, errors)
-
-    async def move_leader(self, endpoint: str, id: int) -> None:
-        self.moves.append(id)
-        self.leader = id
 
 
 class Empty:

@@ -1,0 +1,31 @@
+"""Provide a coordinator that has the bundles of two Kubernetes versions."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+from kubefort.v1 import control_pb2
+from kubefort_coordinator.operations.upgrade import node_phases
+
+from tests.support.coordinator.fakes import Fakes, bundle
+from tests.support.coordinator.running import Running
+from tests.support.coordinator.upgrade import NEW, OLD
+from tests.support.coordinator.world import LONG, World
+
+
+@pytest.fixture
+async def running(folder: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Running]:
+    """A cluster of the old version, and the new one's bundle."""
+    monkeypatch.setattr("kubefort_coordinator.cluster.host_health.SETTLED_S", 0.0)
+    monkeypatch.setattr(node_phases, "POLL_S", 0.02)
+    world, fakes = World(folder), Fakes()
+    world.patch = fakes.install
+    await world.start()
+    async with world.control() as stub:
+        for version in (OLD, NEW):
+            request = control_pb2.AddBundleRequest(folder=str(bundle(folder / version, version)))
+            await stub.AddBundle(request, timeout=LONG)
+    yield Running(world, fakes)
+    await world.close()

@@ -1,0 +1,30 @@
+"""Store a bootstrapped cluster and its nodes in a coordinator without running an operation."""
+
+from __future__ import annotations
+
+from kubefort.model import document
+from kubefort.model.cluster import Cluster
+from kubefort.model.overview import Overview
+from kubefort.v1 import control_pb2
+from kubefort_coordinator.state.records import ClusterRecord
+
+from tests.support.coordinator.world import Host, World
+
+CLUSTER = ClusterRecord(Cluster("v1.36.2", endpoint="192.0.2.1:6443"), "cp-1", bootstrapped=True)
+
+
+async def node(world: World, name: str = "w-1") -> Host:
+    """A worker that is a node since long."""
+    world.coordinator.records.put_cluster(CLUSTER)
+    world.coordinator.pki.make_cluster("ECDSA-P256")
+    host = world.host(name)
+    id = (await host.enrol(await world.token("worker"))).operation_id
+    world.server.runner.abort(id)
+    world.coordinator.publisher.update_host(name, stage="node", joined=True, labels={"disk": "ssd"})
+    return host
+
+
+async def seen(world: World) -> Overview:
+    async with world.control() as stub:
+        answer = await stub.GetOverview(control_pb2.GetOverviewRequest())
+    return document.decode(answer.overview, Overview, "overview")

@@ -1,0 +1,81 @@
+"""Run operations whose phases return the outcomes that a test chooses."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+from typing import ClassVar
+
+from kubefort.model.document import Document
+from kubefort.model.operation import OperationState
+from kubefort_coordinator.context import Coordinator
+from kubefort_coordinator.engine.operation import Kind
+from kubefort_coordinator.engine.phase import DONE, Outcome, Phase
+from kubefort_coordinator.engine.runner import Runner
+from kubefort_coordinator.operations.registry import KINDS, interruption
+
+
+class Arguments(Document, frozen=True):
+    hosts: tuple[str, ...] = ("a",)
+
+
+Step = Callable[[], Outcome]
+
+
+class Bench:
+    """A runner whose phases do what a test puts into `steps`."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+        self.log: list[str] = []
+        self.steps: dict[str, Step] = {}
+        self.deadline = 900.0
+        self.now = 0.0
+        self.task: asyncio.Task[None] | None = None
+        self.open()
+
+    def open(self) -> None:
+        self.coordinator = Coordinator(self.folder, monotonic=lambda: self.now)
+        bench = self
+
+        @dataclass(frozen=True)
+        class Fake(Phase):
+            name: ClassVar[str] = "fake"
+
+            @property
+            def title(self) -> str:
+                return f"Do {self.host}"
+
+            async def run(self, coordinator: Coordinator) -> Outcome:
+                bench.log.append(self.host)
+                return bench.steps.get(self.host, lambda: DONE)()
+
+        Fake.deadline = self.deadline
+        table = {
+            name: Kind(
+                name,
+                Arguments,
+                lambda arguments: f"Try {', '.join(arguments.hosts)}",
+                lambda arguments: arguments.hosts,
+                lambda arguments, _: tuple(Fake(host) for host in arguments.hosts),
+            )
+            for name in KINDS
+        }
+        self.runner = Runner(self.coordinator, table, interruption)
+        self.task = asyncio.create_task(self.runner.run())
+
+    async def close(self) -> None:
+        assert self.task is not None
+        self.task.cancel()
+        await asyncio.wait({self.task})
+        self.coordinator.close()
+
+    async def end(self, id: str) -> OperationState:
+        return [state async for state in self.runner.watch(id)][-1]
+
+    async def until(self, condition: Callable[[], bool]) -> None:
+        while not condition():
+            seen = self.coordinator.changed.count
+            await self.coordinator.changed.wait(seen, 0.05)

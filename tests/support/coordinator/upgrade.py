@@ -1,0 +1,57 @@
+"""Bootstrap a five-host cluster, upgrade it, and list the steps that each host received."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from kubefort.model.cluster import HostEntry
+from kubefort.model.operation import GateSettings, OperationState, UpgradeArguments
+
+from tests.support.coordinator.running import Running, arguments
+
+OLD, NEW = "v1.35.6", "v1.36.2"
+PLANES = ("cp-1", "cp-2", "cp-3")
+ENTRIES = (
+    *(HostEntry(name, "control-plane") for name in PLANES),
+    HostEntry("w-1", "worker"),
+    HostEntry("w-2", "worker"),
+)
+EVERYBODY = tuple(entry.name for entry in ENTRIES)
+
+
+async def cluster(running: Running, hosts: tuple[HostEntry, ...] = ENTRIES, **settings: Any) -> None:
+    state = await running.start("bootstrap", arguments(hosts, kubernetes_version=OLD, **settings))
+    for entry in hosts:
+        await running.join(entry.name, entry.role)
+    assert (await running.end(state.id)).status == "succeeded"
+    running.fakes.etcd.log.clear()
+
+
+def wish(hosts: tuple[str, ...] = EVERYBODY, **changes: Any) -> UpgradeArguments:
+    return UpgradeArguments(**{"version": NEW, "hosts": hosts, "gate": GateSettings(0.0), **changes})
+
+
+async def upgrade(running: Running, wanted: UpgradeArguments) -> OperationState:
+    return await running.end((await running.start("upgrade", wanted)).id)
+
+
+def pod(name: str, node: str, owner: str = "ReplicaSet", **spec: Any) -> dict[str, Any]:
+    owners = [{"kind": owner, "controller": True}] if owner else []
+    metadata = {"name": name, "namespace": "default", "ownerReferences": owners}
+    return {"metadata": metadata, "spec": {"nodeName": node, **spec}, "status": {"phase": "Running"}}
+
+
+def steps(running: Running, name: str) -> list[str]:
+    """What the host was told, in order: versions, and how far it shall be on its way to the next."""
+    host = next(host for host in running.world.hosts if host.name == name)
+    told = [
+        (s.cluster.kubernetes_version, s.upgrade.step if s.upgrade else "") for s in host.specs if s.stage == "node"
+    ]
+    return [f"{version} {step}".strip() for version, step in dict.fromkeys(told)]
+
+
+def steps_since(running: Running, name: str, version: str) -> list[str]:
+    """What the host was told from the moment on at which it had nothing but `version`."""
+    host = next(host for host in running.world.hosts if host.name == name)
+    told = [f"{s.cluster.kubernetes_version} {s.upgrade.step if s.upgrade else ''}".strip() for s in host.specs]
+    return list(dict.fromkeys(told[told.index(version) :]))

@@ -1,0 +1,33 @@
+"""Run kfctl in tests, list its commands, and fake the binaries that it calls."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable
+from pathlib import Path
+
+import click
+from click.testing import Result
+from kfctl.main import cli
+
+from pages import walk
+
+Kfctl = Callable[..., Result]
+
+
+def program(folder: Path, name: str, script: str) -> None:
+    """A program of that folder; how it was called is noted in the file CALLS."""
+    (folder / name).write_text(f'#!/bin/sh\necho "{name} $*" >> "$CALLS"\n{script}\n')
+    (folder / name).chmod(0o755)
+
+
+def json_lines(text: str) -> list[dict[str, object]]:
+    return [json.loads(line) for line in text.splitlines()]
+
+
+PROGRAM = click.Context(cli, info_name="kfctl")
+COMMANDS = {
+    context.command_path.removeprefix("kfctl "): (command, context)
+    for command, context in walk(cli, PROGRAM)
+    if not isinstance(command, click.Group)
+}

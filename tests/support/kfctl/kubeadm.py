@@ -1,0 +1,31 @@
+"""Build the configuration that `kfctl adopt` reads from a kubeadm cluster."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import yaml
+from kfctl.actions.adopt_config import Found
+
+
+def found(runtime: str = "containerd://1.7.24", port: int = 6443, **changes: Any) -> Found:
+    said = {
+        "kubernetesVersion": "v1.35.6",
+        "clusterName": "shop",
+        "certificatesDir": "/etc/kubernetes/pki",
+        "etcd": {"local": {"dataDir": "/var/lib/etcd"}},
+        "networking": {"dnsDomain": "cluster.local", "serviceSubnet": "10.96.0.0/12", "podSubnet": "10.32.0.0/16"},
+    }
+    maps = {
+        "kubeadm-config": {"ClusterConfiguration": yaml.safe_dump(said | changes)},
+        "kubelet-config": {"kubelet": "{maxPods: 200, failSwapOn: false, syncFrequency: 0s, logging: {verbosity: 0}}"},
+        "kube-proxy": {"config.conf": "{mode: ipvs, conntrack: {maxPerCore: 0, min: null}, portRange: ''}"},
+    }
+    info = {"kubeletVersion": "v1.35.6", "containerRuntimeVersion": runtime}
+    nodes = [
+        {"metadata": {"name": name}, "status": {"nodeInfo": info, "addresses": [{"type": "InternalIP", "address": ip}]}}
+        for name, ip in (("a", "10.0.0.2"), ("cp1", "10.0.0.1"))
+    ]
+    annotations = {"kubeadm.kubernetes.io/kube-apiserver.advertise-address.endpoint": f"10.0.0.1:{port}"}
+    server = {"metadata": {"annotations": annotations}, "spec": {"nodeName": "cp1"}}
+    return Found(maps, nodes, [server], {"/etc/kubernetes/pki/ca.key", "/etc/kubernetes/pki/front-proxy-ca.key"})

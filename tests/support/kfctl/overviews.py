@@ -1,0 +1,24 @@
+"""Build the cluster overviews that the fake coordinator returns."""
+
+from __future__ import annotations
+
+import msgspec
+from kubefort.model.cluster import Cluster, Role, VirtualIP
+from kubefort.model.overview import HostOverview, Overview
+from kubefort.model.status import Condition, Facts, NodeStatus
+
+from tests.support.kfctl.fake_coordinator import operation
+
+STATUS = NodeStatus(3, True, Facts("cp1", "m", "10.0.0.1"), (Condition("etcd", True),), version="9.9.9")
+HOST = HostOverview("cp1", "control-plane", "10.0.0.1", "node", 3, True, 998.0, STATUS)
+FINE = Overview("9.9.9", 1000.0, Cluster("v1.36.2"), (HOST,), (operation("succeeded"),))
+
+
+def host(name: str, holder: bool = False, role: Role = "control-plane", **changes: object) -> HostOverview:
+    status = NodeStatus(3, True, Facts(name, "m", "10.0.0.1"), version="9", vip={"holder": holder})
+    return HostOverview(name, role, "10.0.0.1", "node", 3, True, 99.0, msgspec.structs.replace(status, **changes))
+
+
+def overview(*hosts: HostOverview, vip: bool = True, **changes: object) -> Overview:
+    cluster = Cluster("v1.36.2", vip=VirtualIP("10.0.0.100") if vip else None)
+    return msgspec.structs.replace(Overview("9", 100.0, cluster, hosts), **changes)

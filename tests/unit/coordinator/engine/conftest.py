@@ -1,0 +1,17 @@
+"""Provide an operation runner with scripted phases."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+
+from tests.support.coordinator.runner import Bench
+
+
+@pytest.fixture
+async def bench(tmp_path: Path) -> AsyncIterator[Bench]:
+    result = Bench(tmp_path)
+    yield result
+    await result.close()
