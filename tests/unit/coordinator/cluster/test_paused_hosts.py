@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
-from pathlib import Path
-
 import pytest
 from kubefort.errors import Refused
 from kubefort_coordinator.cluster import vip
@@ -12,14 +9,6 @@ from kubefort_coordinator.cluster.host_health import not_converged
 from kubefort_coordinator.controllers import scheduler
 
 from tests.support.coordinator.simulated_hosts import Fleet
-
-
-@pytest.fixture
-async def fleet(tmp_path: Path) -> AsyncIterator[Fleet]:
-    result = Fleet(tmp_path)
-    await result.until_reported()
-    yield result
-    await result.close()
 
 
 async def test_nobody_waits_long_for_what_a_paused_host_leaves_as_it_is(fleet: Fleet) -> None:

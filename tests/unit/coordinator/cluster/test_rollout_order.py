@@ -22,9 +22,6 @@ from kubefort_coordinator.cluster.rollout_order import in_journalled_order, roll
 from kubefort_coordinator.operations.registry import KINDS
 
 from tests.support.coordinator.simulated_hosts import HOSTS, Fleet
-from tests.unit.coordinator.operations.vip.test_move_and_rotate_key import fleet
-
-__all__ = ["fleet"]
 
 HOLDER_LAST = ("cp2", "cp3", "cp1")
 SCHEDULER = {"kube-scheduler": ComponentSettings(extra_args={"v": "4"})}

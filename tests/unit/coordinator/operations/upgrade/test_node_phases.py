@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
-from pathlib import Path
 from typing import Any
 
 import msgspec
@@ -37,14 +35,6 @@ class Empty:
 
     async def patch_node(self, name: str, patch: dict[str, Any]) -> None:
         return None
-
-
-@pytest.fixture
-async def fleet(tmp_path: Path) -> AsyncIterator[Fleet]:
-    result = Fleet(tmp_path)
-    await result.until_reported()
-    yield result
-    await result.close()
 
 
 @pytest.mark.parametrize(("leader", "moves"), [(1, [2]), (2, []), (3, [])])

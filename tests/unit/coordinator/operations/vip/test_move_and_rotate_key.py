@@ -17,14 +17,6 @@ from tests.support.coordinator.simulated_hosts import HOSTS, Fleet
 
 
 @pytest.fixture
-async def fleet(tmp_path: Path) -> AsyncIterator[Fleet]:
-    result = Fleet(tmp_path)
-    await result.until_reported()
-    yield result
-    await result.close()
-
-
-@pytest.fixture
 async def without_keys(tmp_path: Path) -> AsyncIterator[Fleet]:
     result = Fleet(tmp_path, keys=False)
     await result.until_reported()
