@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 from collections.abc import Mapping
 from pathlib import Path
@@ -75,7 +76,8 @@ class ContainerHost(Host):
         """SIGKILL to init, with which the kernel kills everything on the host; returns at once."""
         pid = self._find_pid()
         if pid is not None:
-            os.kill(pid, 9)
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(pid, 9)
 
     def wait_off(self, timeout: float = 60.0) -> None:
         def off() -> bool:

@@ -22,6 +22,23 @@ class ChecksumMismatch(LabError):
     """A downloaded file does not have the expected SHA-256 digest."""
 
 
+class _NoDowngrade(urllib.request.BaseHandler):
+    """Refuse every unencrypted request after an https request. urllib calls these methods before each request."""
+
+    _encrypted = False
+
+    def https_request(self, request: urllib.request.Request) -> urllib.request.Request:
+        self._encrypted = True
+        return request
+
+    def http_request(self, request: urllib.request.Request) -> urllib.request.Request:
+        if self._encrypted:
+            raise urllib.error.URLError(f"redirected to {request.full_url}, expected an https URL")
+        return request
+
+    ftp_request = http_request
+
+
 def file(url: str, digest: str) -> Path:
     """Return the cached copy of `url`, downloading it first if needed. `digest` is its SHA-256 in hex.
 
@@ -41,9 +58,12 @@ def file(url: str, digest: str) -> Path:
 
 
 def text(url: str, timeout: float = 20.0) -> str:
-    """Return a small document, such as a checksum file. `timeout` is in seconds. Raises LabError."""
+    """Return a small document, such as a checksum file. `timeout` is in seconds. Raises LabError.
+
+    Nothing verifies the document, so a redirect from https to another scheme is refused.
+    """
     try:
-        with urllib.request.urlopen(url, timeout=timeout) as response:
+        with urllib.request.build_opener(_NoDowngrade).open(url, timeout=timeout) as response:
             return str(response.read(1 << 20).decode(errors="replace"))
     except (OSError, http.client.HTTPException) as error:
         raise LabError(f"cannot download {url}: {error}") from error

@@ -25,7 +25,8 @@ def page(overview: Overview) -> str:
         for f, why in zip(found, reasons, strict=True)
     ]
     if sentences:
-        parts.append("Not ok (what to do: kfctl doctor):\n" + "\n".join(sentences))
+        heading = "Not ok" if any(each.severity == "error" for each in found) else "Warnings"
+        parts.append(f"{heading} (what to do: kfctl doctor):\n" + "\n".join(sentences))
     else:
         parts.append("Everything is as it should be.")
     return "\n\n".join(parts)

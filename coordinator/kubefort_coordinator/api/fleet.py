@@ -14,7 +14,7 @@ import msgspec
 from kubefort.errors import InvalidInput, Refused
 from kubefort.kubeadm.certificates import certificate
 from kubefort.model import document
-from kubefort.model.health import HostHealth
+from kubefort.model.health import MAX_ANSWER_BYTES, HostHealth
 from kubefort.model.spec import EtcdRestore, NodeSpec
 from kubefort.model.status import Check, Event, NodeStatus
 from kubefort.pki import identity
@@ -266,6 +266,8 @@ class Fleet(FleetServiceServicer):
 
     async def ReportHealth(self, request: wire.ReportHealthRequest, context: Any) -> wire.ReportHealthResponse:
         host = CALLER.get().name
+        if (size := len(request.health)) > MAX_ANSWER_BYTES:
+            raise InvalidInput(f"the health report of {host} has {size} bytes, expected at most {MAX_ANSWER_BYTES}")
         found = document.decode(request.health, HostHealth, f"health of {host}")
         self._coordinator.health_checks.answer(host, request.id, found)
         return wire.ReportHealthResponse()

@@ -9,9 +9,13 @@ from kubefort.model.status import Check, Condition, Told
 ADDONS_CHECK = "Addons"
 """The name in --ignore-preflight-errors that stops `init` and `join` from waiting for add-ons, DNS and Services."""
 
+MAX_ANSWER_BYTES = 64 * 1024
+"""The largest encoded HostHealth that the coordinator accepts."""
+
 # Reasons that agents report. docs/health.md describes every reason.
 DNS_TIMEOUT = "DNSTimeout"
 DNS_FAILED = "DNSLookupFailed"
+LOCAL_DNS_FAILED = "NodeLocalDNSFailed"
 SERVICE_UNREACHABLE = "ServiceUnreachable"
 NO_SERVICE_ROUTE = "NoRouteToServices"
 PROXY_UNHEALTHY = "KubeProxyUnhealthy"

@@ -113,7 +113,7 @@ def test_the_node_returns_after_a_power_cut_that_loses_unsynced_writes(operator:
         vm.run("true")
     power_on(operator, vm, "a power cut")
     assert vm.read("/var/lib/kept") == "kept\n"
-    assert not vm.exists("/var/lib/lost") or vm.read("/var/lib/lost") == ""
+    vm.run("test", "!", "-s", "/var/lib/lost")
     vm.run("rm", "-f", "/var/lib/kept", "/var/lib/lost")
     check(operator, vm, "the power cut")
 

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 import grpc.aio
+import msgspec
 import pytest
 from kubefort.model.cluster import Cluster, ComponentSettings
 from kubefort.model.spec import Node, NodeSpec
@@ -50,8 +51,16 @@ class Network(asyncio.DatagramProtocol):
             record = bytes.fromhex("c00c 0001 0001 0000001e 0004") + socket.inet_aton(self.address)
             self.transport.sendto(header + data[12:] + record, addr)
 
-    async def reasons(self) -> list[str]:
-        return [check.name for check in await servicecheck.check_services(CLUSTER, self.ca_file)]
+    async def reasons(self, cluster: Cluster = CLUSTER) -> list[str]:
+        return [check.name for check in await servicecheck.check_services(cluster, self.ca_file)]
+
+
+@contextlib.asynccontextmanager
+async def serving_dns(network: Network, address: str) -> AsyncIterator[None]:
+    other = Network(network.ca_file, network.api)
+    transport, _ = await asyncio.get_running_loop().create_datagram_endpoint(lambda: other, (address, dns.PORT))
+    with contextlib.closing(transport):
+        yield
 
 
 @pytest.fixture
@@ -81,6 +90,37 @@ async def network(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncItera
 async def test_dns_must_return_the_api_address(network: Network, changes: dict[str, Any], reasons: list[str]) -> None:
     vars(network).update(changes)
     assert await network.reasons() == reasons
+
+
+@pytest.mark.parametrize(
+    "kubelet",
+    [
+        ComponentSettings(patch={"clusterDNS": ["127.78.0.10"]}),
+        ComponentSettings(extra_args={"cluster-dns": "127.78.0.10"}),
+    ],
+)
+async def test_the_node_local_dns_server_of_pods_is_checked(network: Network, kubelet: ComponentSettings) -> None:
+    cluster = msgspec.structs.replace(CLUSTER, components={"kubelet": kubelet})
+    assert await network.reasons(cluster) == ["NodeLocalDNSFailed"]
+    network.transport.close()
+    assert await network.reasons(cluster) == ["DNSLookupFailed", "NodeLocalDNSFailed"]
+    async with serving_dns(network, "127.78.0.10"):
+        assert await network.reasons(cluster) == []
+
+
+async def test_the_dns_service_may_have_another_address(network: Network) -> None:
+    kubelet = ComponentSettings(patch={"clusterDNS": ["127.77.0.3"]})
+    cluster = msgspec.structs.replace(CLUSTER, components={"kubelet": kubelet})
+    assert await network.reasons(cluster) == ["DNSLookupFailed"]
+    network.transport.close()
+    async with serving_dns(network, "127.77.0.3"):
+        assert await network.reasons(cluster) == []
+
+
+@pytest.mark.parametrize("value", [None, [], [7], ["dns.example"], "10.0.0.1", {"a": 1}])
+async def test_a_cluster_dns_setting_without_an_address_is_ignored(network: Network, value: object) -> None:
+    kubelet = ComponentSettings(patch={"clusterDNS": value})
+    assert await network.reasons(msgspec.structs.replace(CLUSTER, components={"kubelet": kubelet})) == []
 
 
 async def test_refused_connections_fail_both_checks(network: Network) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import functools
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Literal
 
@@ -18,6 +18,7 @@ from kubefort.system.retry import within
 
 from kubefort_coordinator.clients.kubernetes import workloads
 from kubefort_coordinator.clients.kubernetes.client import KubernetesClient, readiness
+from kubefort_coordinator.cluster.health.hosts import one_line
 from kubefort_coordinator.cluster.host_health import pod_ready
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.util.text import listed
@@ -26,7 +27,6 @@ Object = dict[str, Any]
 
 SYSTEM = "kube-system"
 LOG_TIMEOUT_S = 3.0
-MAX_DETAIL = 400
 
 _CANNOT_START = (
     *("ErrImagePull", "ImagePullBackOff", "ErrImageNeverPull", "InvalidImageName"),
@@ -148,7 +148,7 @@ def pod_fault(pod: Object) -> PodFault | None:
         return None
     for condition in status.get("conditions") or ():
         if condition.get("reason") == "Unschedulable":
-            return PodFault(health.ADDON_UNSCHEDULABLE, name, _one_line(f"Pending: {condition.get('message', '')}"))
+            return PodFault(health.ADDON_UNSCHEDULABLE, name, one_line(f"Pending: {condition.get('message', '')}"))
     node, state = pod.get("spec", {}).get("nodeName"), "not ready" if status.get("phase") == "Running" else "Pending"
     where = f" on {node}" if node else ""
     for container in (*status.get("initContainerStatuses", ()), *status.get("containerStatuses", ())):
@@ -160,12 +160,12 @@ def pod_fault(pod: Object) -> PodFault | None:
             cause = f"{last.get('reason', 'Error')}, exit code {last.get('exitCode')}"
             said = f": {last['message']}" if last.get("message") else ""
             text = f"CrashLoopBackOff{where} ({cause}, restarts: {restarts}){said}"
-            return PodFault(health.ADDON_CRASH_LOOP, name, _one_line(text), container["name"])
+            return PodFault(health.ADDON_CRASH_LOOP, name, one_line(text), container["name"])
         if waiting.get("reason") in _CANNOT_START:
             text = f"{waiting['reason']}{where}: {waiting.get('message', '')}"
-            return PodFault(health.ADDON_CANNOT_START, name, _one_line(text))
+            return PodFault(health.ADDON_CANNOT_START, name, one_line(text))
         state = waiting.get("reason") or state
-    return PodFault(health.ADDON_NOT_READY, name, _one_line(state + where))
+    return PodFault(health.ADDON_NOT_READY, name, one_line(state + where))
 
 
 async def _last_log_line(api: KubernetesClient, namespace: str, fault: PodFault) -> str:
@@ -174,20 +174,22 @@ async def _last_log_line(api: KubernetesClient, namespace: str, fault: PodFault)
         log = await within(LOG_TIMEOUT_S, api.pod_log(namespace, fault.pod, fault.container))
     except (KubefortError, TimeoutError):
         return ""
-    return _one_line("".join(last_words(fault.container, log.splitlines())[-1:]))
+    return one_line("".join(last_words(fault.container, log.splitlines())[-1:]))
 
 
-def _one_line(text: str) -> str:
-    """Pods write this text, so bound it and remove terminal control characters."""
-    return "".join(each for each in " ".join(text.split())[:MAX_DETAIL] if each.isprintable())
+async def check_nodes(api: KubernetesClient, members: Sequence[str], known: Collection[str]) -> list[Problem]:
+    """Report the nodes that are not Ready, for example because they have no pod network.
 
-
-async def check_nodes(api: KubernetesClient, names: Sequence[str]) -> list[Problem]:
-    """Report the nodes that are not Ready, for example because they have no pod network."""
+    `known` are all hosts, including those that are still joining. Other nodes joined with kubeadm: they get a warning.
+    """
     states = {node["metadata"]["name"]: readiness(node) async for page in api.pages("Node") for node in page}
-    hosts = tuple(name for name in names if name not in states or not states[name][0])
-    if not hosts:
-        return []
-    detail = states[hosts[0]][1] if hosts[0] in states else f"the Node {hosts[0]} does not exist"
-    command = f"kubectl describe node {hosts[0]}\nkfctl logs kubelet --host {hosts[0]} --tail 50"
-    return [Problem(health.NODE_NOT_READY, f"nodes are not Ready: {listed(hosts)}", _one_line(detail), command, hosts)]
+    found = []
+    if hosts := tuple(name for name in members if name not in states or not states[name][0]):
+        detail = one_line(states[hosts[0]][1]) if hosts[0] in states else f"the Node {hosts[0]} does not exist"
+        command = f"kubectl describe node {hosts[0]}\nkfctl logs kubelet --host {hosts[0]} --tail 50"
+        found.append(Problem(health.NODE_NOT_READY, f"nodes are not Ready: {listed(hosts)}", detail, command, hosts))
+    if hosts := tuple(name for name, (ready, _) in states.items() if not ready and name not in known):
+        message = f"nodes that Kubefort does not manage are not Ready: {listed(hosts)}"
+        detail, command = one_line(states[hosts[0]][1]), f"kubectl describe node {hosts[0]}"
+        found.append(Problem(health.NODE_NOT_READY, message, detail, command, hosts, "warning"))
+    return found

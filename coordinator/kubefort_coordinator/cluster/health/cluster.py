@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 
 import msgspec
 from kubefort.errors import KubefortError
@@ -16,6 +16,7 @@ from kubefort_coordinator.clients.kubernetes.client import KubernetesClient
 from kubefort_coordinator.cluster.health import addons, hosts
 from kubefort_coordinator.cluster.health.addons import COREDNS, SYSTEM, AddonState
 from kubefort_coordinator.context import Coordinator
+from kubefort_coordinator.util.text import listed
 
 REQUEST_TIMEOUT_S = 4.0
 """For one request to one API server; the client then tries the next server."""
@@ -26,8 +27,9 @@ API_TIMEOUT_S = 18.0
 async def check(coordinator: Coordinator) -> tuple[dict[str, HostHealth], ClusterHealth]:
     """Check the whole cluster now. Returns the agents' answers by host, and the problems."""
     members = [host.name for host in coordinator.hosts.members()]
+    names = [host.name for host in coordinator.records.hosts()]
     answers, (states, problems) = await asyncio.gather(
-        hosts.ask(coordinator, [host.name for host in coordinator.records.hosts()]), _check_api(coordinator, members)
+        hosts.ask(coordinator, names), _check_api(coordinator, members, set(names))
     )
     # A host that is still joining may not have kube-proxy yet.
     joined = {name: answers.answered[name] for name in members if name in answers.answered}
@@ -42,10 +44,25 @@ def with_health(overview: Overview, answered: dict[str, HostHealth], found: Clus
         answer = answered.get(host.name)
         if answer is None or host.status is None:
             return host
-        status = msgspec.structs.replace(host.status, conditions=answer.conditions, vip=answer.vip)
+        checked = {each.name for each in answer.conditions}
+        omitted = tuple(each for each in host.status.conditions if each.name not in checked)
+        status = msgspec.structs.replace(host.status, conditions=(*answer.conditions, *omitted), vip=answer.vip)
         return msgspec.structs.replace(host, status=status)
 
+    found = ClusterHealth((*_reconnected(overview, answered, found), *found.problems))
     return msgspec.structs.replace(overview, hosts=tuple(map(current, overview.hosts)), health=found)
+
+
+def _reconnected(overview: Overview, answered: Collection[str], found: ClusterHealth) -> list[Problem]:
+    """Report the nodes that are connected now, but were not when it was their turn to be asked."""
+    unchecked = (each for each in found.problems if each.reason in (health.AGENT_TIMEOUT, health.NOT_SUPPORTED))
+    asked = {*answered, *(name for each in unchecked for name in each.hosts)}
+    nodes = (host.name for host in overview.hosts if host.connected and host.stage == "node")
+    names = tuple(name for name in nodes if name not in asked)
+    if not names:
+        return []
+    message, detail = f"could not check {listed(names)}", "kubefort-agent was disconnected when the check began"
+    return [Problem(health.AGENT_TIMEOUT, message, detail, "kfctl doctor    # check again", names)]
 
 
 async def check_addons(coordinator: Coordinator, node: str = "") -> list[AddonState]:
@@ -54,9 +71,11 @@ async def check_addons(coordinator: Coordinator, node: str = "") -> list[AddonSt
     return await asyncio.gather(*(addons.check(api, addon, node) for addon in await addons.installed(coordinator)))
 
 
-async def _check_api(coordinator: Coordinator, members: Sequence[str]) -> tuple[list[AddonState], list[Problem]]:
+async def _check_api(
+    coordinator: Coordinator, members: Sequence[str], known: Collection[str]
+) -> tuple[list[AddonState], list[Problem]]:
     async def read() -> tuple[list[AddonState], list[Problem]]:
-        return await asyncio.gather(check_addons(coordinator), addons.check_nodes(_client(coordinator), members))
+        return await asyncio.gather(check_addons(coordinator), addons.check_nodes(_client(coordinator), members, known))
 
     if not members:
         return [], []

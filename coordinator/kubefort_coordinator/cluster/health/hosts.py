@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
+import msgspec
 from kubefort.model import health
 from kubefort.model.health import HostHealth, Problem
 from kubefort.model.status import Check
@@ -16,6 +17,8 @@ from kubefort_coordinator.util.text import listed
 ANSWER_TIMEOUT_S = 8.0
 REQUEST_INTERVAL_S, MAX_SPREAD_S = 0.002, 10.0
 """Ask 500 hosts per second, but all of them within 10 s. This limits the load on the coordinator and on CoreDNS."""
+MAX_TEXT, MAX_NAME = 400, 63
+"""In characters."""
 
 _DNS = "kubectl -n kube-system get pods -l k8s-app=kube-dns -o wide\nkubectl -n kube-system logs -l k8s-app=kube-dns"
 _PROXY = "kubectl -n kube-system get pods -l k8s-app=kube-proxy -o wide"
@@ -24,6 +27,10 @@ _TEXTS = {
     # reason: message, command
     health.DNS_TIMEOUT: ("cluster DNS does not respond", f"{_DNS}\n{_FIREWALL}"),
     health.DNS_FAILED: ("cluster DNS lookups fail", _DNS),
+    health.LOCAL_DNS_FAILED: (
+        "the DNS server in kubelet's clusterDNS setting fails",
+        "kubectl -n kube-system get pods -o wide    # install or repair the node-local DNS cache",
+    ),
     health.SERVICE_UNREACHABLE: ("the kubernetes Service does not respond", f"{_PROXY}\n{_FIREWALL}"),
     health.PROXY_UNHEALTHY: ("kube-proxy is unhealthy", f"{_PROXY}    # read the pod's logs, or delete it"),
     health.NO_SERVICE_ROUTE: (
@@ -54,12 +61,30 @@ async def ask(coordinator: Coordinator, names: Sequence[str]) -> Answers:
             answers.unsupported.append(name)
         elif session.connections:
             try:
-                answers.answered[name] = await coordinator.health_checks.ask(name, None, ANSWER_TIMEOUT_S)
+                answers.answered[name] = _sanitize(await coordinator.health_checks.ask(name, None, ANSWER_TIMEOUT_S))
             except TimeoutError:
                 answers.timed_out.append(name)
 
     await asyncio.gather(*(one(position, name) for position, name in enumerate(names)))
     return answers
+
+
+def one_line(text: str, limit: int = MAX_TEXT) -> str:
+    """Shorten text from a host or a pod to `limit` characters, and remove terminal control characters."""
+    return "".join(each for each in " ".join(text.split())[:limit] if each.isprintable())
+
+
+def _sanitize(answer: HostHealth) -> HostHealth:
+    conditions = tuple(
+        msgspec.structs.replace(
+            each, name=one_line(each.name, MAX_NAME), message=one_line(each.message), log=tuple(map(one_line, each.log))
+        )
+        for each in answer.conditions
+    )
+    checks = tuple(
+        Check(one_line(each.name, MAX_NAME), each.severity, one_line(each.message)) for each in answer.checks
+    )
+    return HostHealth(conditions, answer.vip, checks)
 
 
 def unchecked(answers: Answers) -> list[Problem]:
@@ -78,14 +103,14 @@ def unchecked(answers: Answers) -> list[Problem]:
 
 
 def failed_checks(answered: Mapping[str, HostHealth]) -> list[Problem]:
-    """Report each reason once, with all hosts that have it and the details of the first."""
+    """Report each reason once, with all hosts that have it and the details of the first, errors before warnings."""
     by_reason: dict[str, dict[str, Check]] = {}
     for name in sorted(answered):
         for check in answered[name].checks:
             by_reason.setdefault(check.name, {})[name] = check
     found = []
     for reason, checks in by_reason.items():
-        hosts = tuple(checks)
+        hosts = tuple(sorted(checks, key=lambda name: checks[name].severity != "error"))
         message, command = _TEXTS.get(reason, (f"the check {reason} fails", "kfctl logs kubefort-agent --host {host}"))
         first, command = checks[hosts[0]], command.format(host=hosts[0])
         found.append(Problem(reason, f"{message} on {listed(hosts)}", first.message, command, hosts, first.severity))

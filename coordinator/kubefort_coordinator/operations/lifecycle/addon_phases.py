@@ -36,8 +36,9 @@ ERROR_TIMEOUT_S, WARNING_TIMEOUT_S = 120.0, 20.0
 RESOLVED_S = 30.0
 """A reason that was not seen for this long gets a new timer. Shorter gaps occur while a pod is crash-looping."""
 
-_FATAL = {health.ADDON_NOT_READY: True, health.ADDON_UNSCHEDULABLE: False}
-"""Reasons whose severity does not decide. Unschedulable pods may need a node that can only join after `init`."""
+_FATAL = {health.ADDON_NOT_READY: True, health.ADDON_UNSCHEDULABLE: False, health.LOCAL_DNS_FAILED: False}
+"""Reasons whose severity does not decide. Unschedulable pods may need a node that can only join after `init`, and
+the operator installs a node-local DNS cache afterwards."""
 
 
 @dataclass(frozen=True)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+from collections.abc import AsyncIterator, Sequence
 from typing import Any
 
 import msgspec
@@ -19,6 +20,7 @@ from kubefort.model.overview import Overview
 from kubefort.model.status import Check, Condition
 from kubefort_coordinator.cluster.health import hosts
 from kubefort_coordinator.cluster.host_health import not_converged
+from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.operations.lifecycle import addon_phases
 
 from tests.support.coordinator.fakes import workload
@@ -229,3 +231,79 @@ async def test_join_ignores_broken_pods_on_other_nodes_and_accepts_an_old_agent(
     _, id = await running.join("w-2", "worker", checks_health=False)
     state = await running.end(id)
     assert (state.status, "[HealthCheckUnsupported]" in state.phases[-1].warnings) == ("succeeded", True)
+
+
+@pytest.mark.usefixtures("fast")
+async def test_a_node_local_dns_failure_is_an_error_but_does_not_stop_a_join(running: Running) -> None:
+    await bootstrap(running)
+    _, id = await running.join("w-2", "worker", health=failing("NodeLocalDNSFailed"))
+    state = await running.end(id)
+    assert (state.status, "[NodeLocalDNSFailed]" in state.phases[-1].warnings) == ("succeeded", True)
+    assert ("NodeLocalDNSFailed", "error", "w-2") in await reasons(running)
+
+
+async def test_a_host_that_reconnects_during_the_check_does_not_count_as_checked(
+    running: Running, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await bootstrap(running)
+    world, ask = running.world, hosts.ask
+
+    async def ask_and_reconnect(coordinator: Coordinator, names: Sequence[str]) -> hosts.Answers:
+        answers = await ask(coordinator, names)
+        world.host_named("w-1").start()
+        await world.until(lambda: bool(coordinator.observer.sight("w-1").connections))
+        return answers
+
+    await world.host_named("w-1").stop()
+    monkeypatch.setattr(hosts, "ask", ask_and_reconnect)
+    assert ("AgentNotResponding", "error", "w-1") in await reasons(running)
+
+
+async def test_an_answer_that_omits_a_component_does_not_hide_its_reported_failure(running: Running) -> None:
+    await bootstrap(running)
+    sight = running.world.coordinator.observer.sight("w-1")
+    assert sight.status is not None
+    sight.status = msgspec.structs.replace(sight.status, conditions=(Condition("kubelet", False, "no response"),))
+    assert await reasons(running) == [("ComponentUnhealthy", "error", "w-1")]
+    running.world.host_named("w-1").health = HostHealth((Condition("kubelet", True),))
+    assert await reasons(running) == []
+
+
+async def test_a_warning_of_one_host_does_not_hide_the_error_of_another(running: Running) -> None:
+    await bootstrap(running)
+    running.world.host_named("cp-1").health = HostHealth(checks=(Check("DNSTimeout", "warning", "slow"),))
+    running.world.host_named("w-1").health = failing("DNSTimeout")
+    assert await reasons(running) == [("DNSTimeout", "error", "")]
+
+
+async def test_the_text_of_an_answer_is_bounded_and_cannot_control_the_terminal(running: Running) -> None:
+    await bootstrap(running)
+    text = "\x1b[2J\n" + "x" * 5000
+    condition = Condition(text, False, text, log=(text,))
+    running.world.host_named("w-1").health = HostHealth((condition,), checks=(Check(text, "error", text),))
+    found = diagnosis.findings(await checked(running))
+    assert [each.severity for each in found] == ["error", "error"]
+    for each in found:
+        assert (each.what + each.why + each.reason + each.command).isprintable()
+        assert max(len(each.what), len(each.why)) < 1000
+
+
+async def test_an_oversized_answer_counts_as_no_answer(running: Running, monkeypatch: pytest.MonkeyPatch) -> None:
+    await bootstrap(running)
+    monkeypatch.setattr(hosts, "ANSWER_TIMEOUT_S", 2.0)
+    running.world.host_named("w-1").health = HostHealth(vip={"padding": "x" * 2**20})
+    assert ("AgentNotResponding", "error", "w-1") in await reasons(running)
+
+
+async def test_a_node_that_joined_with_kubeadm_and_is_not_ready_is_a_warning(
+    running: Running, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await bootstrap(running)
+    api = running.fakes.kubernetes
+
+    async def pages(kind: str) -> AsyncIterator[Sequence[dict[str, Any]]]:
+        yield await api.list(kind)
+        yield [{"metadata": {"name": "foreign"}}]
+
+    monkeypatch.setattr(api, "pages", pages)
+    assert await reasons(running) == [("NodeNotReady", "warning", "foreign")]

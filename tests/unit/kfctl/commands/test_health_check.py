@@ -27,6 +27,7 @@ def test_a_problem_is_reported_with_its_cause(
     fake.health = ClusterHealth((Problem("AddonCrashLoop", "the message", "the cause", severity=severity),))
     result = kfctl(command)
     assert (result.exit_code, "the message" in result.stdout, "the cause" in result.stdout) == (code, True, True)
+    assert ("warning" in result.stdout.lower()) == (severity == "warning")
     assert reasons(kfctl, command) == ["AddonCrashLoop"]
 
 
