@@ -62,8 +62,8 @@ async def _plan(root: Path) -> int:
         return 0
     resources = desired.resources(spec, await facts.gather(root))
     outcome = await observe(host, resources, Ledger(host.path(paths.OWNED)))
-    for line in outcome.pending:
-        sys.stdout.write(f"{line}\n")
+    for each in outcome.pending:
+        sys.stdout.write(f"{each.message}\n")
     sys.stdout.write("Nothing is to be changed.\n" if outcome.in_sync else f"{len(outcome.pending)} differences.\n")
     return 0 if outcome.in_sync else 3
 

@@ -66,7 +66,7 @@ class CertificateWatch:
             self._states = ()
             self._report.certificates(())
             return
-        files = self._files(spec)
+        files, bundled_with = self._files(spec)
         served = await asyncio.gather(
             *(asyncio.to_thread(self._served, spec.node.address, PORTS[name]) for name in PORTS if name in files)
         )
@@ -75,31 +75,35 @@ class CertificateWatch:
         new = [*(pems - self._described.keys())]
         known = self._described | dict(zip(new, await asyncio.gather(*map(self._host.pki.describe, new)), strict=True))
         self._described = {pem: known[pem] for pem in pems}
-        self._states = tuple(self._state(name, pem, shown.get(name)) for name, pem in files.items())
+        self._states = tuple(
+            self._state(name, pem, shown.get(name), bundled_with.get(name, "")) for name, pem in files.items()
+        )
         self._report.certificates(self._states)
 
-    def _state(self, name: str, pem: bytes, shown: bytes | None) -> CertificateState:
+    def _state(self, name: str, pem: bytes, shown: bytes | None, bundled_with: str) -> CertificateState:
         authority, signer, begins, ends = self._described[pem]
         served: Literal["", "this", "another", "nothing"] = ""
         served_ends = 0.0
         if shown is not None:
             served = "nothing" if not shown else "this" if _same(shown, pem) else "another"
             served_ends = self._described[shown][3] if shown else 0.0
-        return CertificateState(name, authority, signer, begins, ends, served, served_ends)
+        return CertificateState(name, authority, signer, begins, ends, served, served_ends, bundled_with)
 
-    def _files(self, spec: NodeSpec) -> dict[str, bytes]:
-        """Name → PEM of everything that is there, each authority of a bundle by itself."""
+    def _files(self, spec: NodeSpec) -> tuple[dict[str, bytes], dict[str, str]]:
+        """Return name → PEM of every certificate on the host, and name → first CA for additional CAs in a bundle."""
         found: dict[str, bytes] = {}
+        bundled_with: dict[str, str] = {}
         for path in AUTHORITY_FILES.values():
             with contextlib.suppress(OSError):
                 for number, pem in enumerate(_PEM.findall(self._host.path(path).read_bytes())):
-                    name = str(path.relative_to(PKI).with_suffix(""))
-                    found[f"{name} ({number + 1})" if number else name] = pem
+                    first = str(path.relative_to(PKI).with_suffix(""))
+                    name = f"{first} ({number + 1})" if number else first
+                    found[name], bundled_with[name] = pem, first if number else ""
         for certificate in certificates(spec.cluster, spec.node, spec.peers):
             with contextlib.suppress(OSError, ValueError):
                 if pems := _PEM.findall(self._read(certificate)):
                     found[certificate.name] = pems[0]
-        return found
+        return found, bundled_with
 
     def _read(self, certificate: Certificate) -> bytes:
         if certificate.path is None and certificate.kubeconfig is not None:

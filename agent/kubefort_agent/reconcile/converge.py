@@ -12,6 +12,8 @@ from dataclasses import dataclass, field
 
 from kubefort.errors import KubefortError, Unavailable
 from kubefort.kubeadm.names import BALANCERS
+from kubefort.model import reasons
+from kubefort.model.status import Pending
 from kubefort.model.vip import SOCKET_PATH, VipRequest
 from kubefort.system import files, log
 from kubefort.system.paths import ETCD_DATA, KUBELET, KUBERNETES
@@ -19,6 +21,7 @@ from kubefort.system.paths import ETCD_DATA, KUBELET, KUBERNETES
 from kubefort_agent.host import Host, cleanup, etcdcopies
 from kubefort_agent.reconcile.ledger import Entry, Ledger
 from kubefort_agent.resources import Binary, CertificateFiles, EtcdData, Image, Kubeconfig, Resource, Route
+from kubefort_agent.resources.base import ResourceError
 from kubefort_agent.resources.undo import WipeCluster
 from kubefort_agent.runmodes import RUN_MODES
 from kubefort_agent.vip.client import ask
@@ -39,7 +42,7 @@ CLUSTER = "cluster"
 _log = log.get("converge")
 
 Doing = Callable[[str], contextlib.AbstractAsyncContextManager[None]]
-"""Is told in words what is being done, for as long as it is."""
+"""Reports, for as long as the context is open, that the resource with this key is being applied."""
 
 
 @dataclass
@@ -49,14 +52,14 @@ class Outcome:
     looked    the resources that were looked at
     applied   (resource's key, the diff that was put right)
     pending   diffs that are left
-    error     why the pass ended early, "" where it did not
+    error     why the pass ended early, or None
     """
 
     looked: list[Resource] = field(default_factory=list)
     applied: list[tuple[str, tuple[str, ...]]] = field(default_factory=list)
     removed: list[str] = field(default_factory=list)
-    pending: list[str] = field(default_factory=list)
-    error: str = ""
+    pending: list[Pending] = field(default_factory=list)
+    error: Pending | None = None
 
     @property
     def in_sync(self) -> bool:
@@ -67,12 +70,13 @@ async def observe(host: Host, resources: Sequence[Resource], ledger: Ledger) -> 
     """All diffs, without changing anything; what would be removed is a line with a minus."""
     outcome = Outcome()
     wanted = {resource.key for resource in resources}
-    outcome.pending += [f"- {entry.key}" for entry in ledger.newest_first() if entry.key not in {*wanted, CLUSTER}]
+    unwanted = [entry.key for entry in ledger.newest_first() if entry.key not in {*wanted, CLUSTER}]
+    outcome.pending += [Pending(key, reasons.UNWANTED, f"- {key}") for key in unwanted]
     for resource in resources:
         try:
-            outcome.pending += await resource.diff(host)
+            outcome.pending += _pending(host, resource, await resource.diff(host))
         except (KubefortError, OSError) as error:
-            outcome.pending.append(f"{resource.key}: {error}")
+            outcome.pending.append(Pending(resource.key, reasons.RECONCILE_FAILED, f"{resource.key}: {error}"))
     return outcome
 
 
@@ -101,7 +105,7 @@ async def converge(
         looks = await asyncio.gather(*(resource.diff(host) for resource in members), return_exceptions=True)
         for resource, look in zip(members, looks, strict=True):
             if isinstance(look, (KubefortError, OSError)):
-                _failed(outcome, resource, (), look)
+                _failed(outcome, resource, look)
             elif isinstance(look, BaseException):
                 raise look
             elif look:
@@ -114,7 +118,8 @@ async def converge(
         )
         for (resource, found), result in zip(diffs, results, strict=True):
             if isinstance(result, (KubefortError, OSError)):
-                _failed(outcome, resource, found, result)
+                outcome.pending += [Pending(resource.key, reasons.OUT_OF_SYNC, line) for line in found]
+                _failed(outcome, resource, result)
             elif isinstance(result, BaseException):
                 raise result
             elif result:
@@ -180,7 +185,7 @@ async def _make_room(host: Host, resource: Resource, ledger: Ledger, outcome: Ou
                 await _undo(host, entry, ledger)
                 outcome.removed.append(key)
     except (KubefortError, OSError) as error:
-        _failed(outcome, resource, (), error)
+        _failed(outcome, resource, error)
         return False
     return True
 
@@ -197,21 +202,28 @@ def _group(resource: Resource) -> object:
     return next((kinds for kinds in TOGETHER if isinstance(resource, kinds)), resource.key)
 
 
-async def _apply(host: Host, resource: Resource, gate: asyncio.Semaphore, doing: Doing) -> tuple[str, ...]:
+async def _apply(host: Host, resource: Resource, gate: asyncio.Semaphore, doing: Doing) -> list[Pending]:
     """What still differs after the apply."""
-    async with gate if isinstance(resource, HEAVY) else contextlib.nullcontext(), doing(f"applying {resource.key}"):
+    async with gate if isinstance(resource, HEAVY) else contextlib.nullcontext(), doing(resource.key):
         _log.info("applying", resource=resource.key)
         if resource.key in SERVING:
             with contextlib.suppress(Unavailable):  # it does not run here, or not yet
                 await ask(VipRequest(command="move"), host.path(SOCKET_PATH), timeout=3.0)
         await resource.apply(host)
         host.verdicts.pop(resource.key, None)
-    return await resource.diff(host)
+    return _pending(host, resource, await resource.diff(host))
 
 
-def _failed(outcome: Outcome, resource: Resource, diff: tuple[str, ...], error: Exception) -> None:
-    outcome.pending += diff
-    outcome.error = outcome.error or f"{resource.key}: {in_words(error)}"
+def _pending(host: Host, resource: Resource, diff: tuple[str, ...]) -> list[Pending]:
+    return [
+        Pending(resource.key, reasons.OUT_OF_SYNC if number else resource.diff_reason(host), line)
+        for number, line in enumerate(diff)
+    ]
+
+
+def _failed(outcome: Outcome, resource: Resource, error: Exception) -> None:
+    reason = error.reason if isinstance(error, ResourceError) else reasons.RECONCILE_FAILED
+    outcome.error = outcome.error or Pending(resource.key, reason, f"{resource.key}: {in_words(error)}")
     _log.warning("cannot apply", resource=resource.key, error=str(error))
 
 

@@ -10,8 +10,9 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Protocol
 
 from kubefort.errors import KubefortError
+from kubefort.model.reasons import RECONCILE_FAILED
 from kubefort.model.spec import NodeSpec
-from kubefort.model.status import Check
+from kubefort.model.status import Check, Pending
 from kubefort.system import log
 from kubefort.system.retry import backoff, within
 
@@ -106,10 +107,10 @@ class Reconciler:
         try:
             outcome = await self._pass(spec)
         except (KubefortError, OSError) as error:
-            outcome = Outcome(error=in_words(error))
+            outcome = Outcome(error=Pending("", RECONCILE_FAILED, in_words(error)))
         except Exception as error:  # noqa: BLE001 - reported, it is better than a restart for ever
             _log.error("a fault of kubefort-agent itself", trace=traceback.format_exc())
-            outcome = Outcome(error=f"{type(error).__name__}: {error}")
+            outcome = Outcome(error=Pending("", RECONCILE_FAILED, f"{type(error).__name__}: {error}"))
         if not outcome.in_sync and not is_paused(spec):
             self._built = None
         self._signs.end([key for key, _ in outcome.applied], in_sync=outcome.in_sync)
@@ -156,12 +157,12 @@ class Reconciler:
         self._remember(resources, outcome)
         return outcome
 
-    async def _remove(self, wanted: set[str], *, late: bool) -> tuple[list[str], str]:
+    async def _remove(self, wanted: set[str], *, late: bool) -> tuple[list[str], Pending | None]:
         """What was removed, and what stood in the way: that hinders nobody from mending the rest."""
         try:
-            return await remove_unwanted(self._host, wanted, self._ledger, late=late), ""
+            return await remove_unwanted(self._host, wanted, self._ledger, late=late), None
         except (KubefortError, OSError) as error:
-            return [], f"removing what is not wanted any more: {in_words(error)}"
+            return [], Pending("", RECONCILE_FAILED, f"removing what is not wanted any more: {in_words(error)}")
 
     async def _resources(self, spec: NodeSpec) -> tuple[Resource, ...]:
         """Built again for a new spec and after an error, for then the host's facts may be others."""

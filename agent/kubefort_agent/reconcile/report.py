@@ -12,9 +12,10 @@ from typing import Literal
 
 import msgspec
 from kubefort import __version__
+from kubefort.model import reasons
 from kubefort.model.crash_signatures import explain
-from kubefort.model.spec import LOOKING, NodeSpec
-from kubefort.model.status import CertificateState, Check, Condition, Event, NodeStatus
+from kubefort.model.spec import NodeSpec
+from kubefort.model.status import CertificateState, Check, Condition, Event, NodeStatus, Pending
 from kubefort.system import log
 
 from kubefort_agent.host import facts
@@ -49,9 +50,9 @@ class Report:
         self._vip: dict[str, object] = {}
         self._certificates: tuple[CertificateState, ...] = ()
         self._warnings: dict[str, tuple[Check, ...]] = {}
-        self._told = ""
+        self._told: Pending | None = None
         self._crashes: dict[str, tuple[str, float]] = {}
-        self._doing: dict[str, None] = {}
+        self._doing: dict[str, Pending] = {}
         self._looking = Outcome()
 
     def begin(self, spec: NodeSpec) -> None:
@@ -59,23 +60,24 @@ class Report:
         if self._spec is not None and self._spec.generation == spec.generation:
             return
         self._spec, self._checks = spec, None
-        self._outcome = self._looking = Outcome(pending=[f"{LOOKING} {spec.generation}"])
+        comparing = Pending("", reasons.COMPARING, f"comparing the host with generation {spec.generation}")
+        self._outcome = self._looking = Outcome(pending=[comparing])
         self.changed.set()
 
     @contextlib.asynccontextmanager
-    async def doing(self, what: str, soon: float = 2.0) -> AsyncIterator[None]:
-        """Something that is being done; told where it takes longer than `soon` seconds."""
-        timer = asyncio.get_running_loop().call_later(soon, self._tell_doing, what)
+    async def doing(self, resource: str, soon: float = 2.0) -> AsyncIterator[None]:
+        """Report that a resource is being applied, if that takes longer than `soon` seconds."""
+        timer = asyncio.get_running_loop().call_later(soon, self._tell_doing, resource)
         try:
             yield
         finally:
             timer.cancel()
-            if what in self._doing:
-                del self._doing[what]
+            if resource in self._doing:
+                del self._doing[resource]
                 self.changed.set()
 
-    def _tell_doing(self, what: str) -> None:
-        self._doing[what] = None
+    def _tell_doing(self, resource: str) -> None:
+        self._doing[resource] = Pending(resource, reasons.APPLYING, f"applying {resource}")
         self.changed.set()
 
     def tell(self, spec: NodeSpec, outcome: Outcome, checks: tuple[Check, ...] | None) -> None:
@@ -85,7 +87,7 @@ class Report:
         if self._summary() != old:
             self.changed.set()
         if outcome.error and outcome.error != self._told:
-            self.event("Failed", outcome.error[:2000], kind="Warning")
+            self.event("Failed", outcome.error.message[:2000], kind="Warning")
         self._told = outcome.error
 
     def conditions(self, conditions: Sequence[Condition]) -> None:
@@ -158,7 +160,7 @@ class Report:
         spec, outcome = self._spec, self._outcome
         left = () if self._doing and outcome is self._looking else outcome.pending
         # The error first: who waits is shown the first few lines, and "is missing" says less than why.
-        pending = (*((outcome.error,) if outcome.error else ()), *self._doing, *left)
+        pending = (*((outcome.error,) if outcome.error else ()), *self._doing.values(), *left)
         return NodeStatus(
             observed_generation=spec.generation if spec else 0,
             converged=self.converged,
@@ -181,9 +183,9 @@ class Report:
             until = time.strftime("%Y-%m-%d %H:%M", time.localtime(self._spec.paused_until))
             return f"{what}: paused until {until}, differences that are left: {len(self._outcome.pending)}"
         if self._doing:
-            return f"{what}: {', '.join(self._doing)}"[:200]
+            return f"{what}: {', '.join(each.message for each in self._doing.values())}"[:200]
         if not self._outcome.in_sync:
-            return f"{what}: {(self._outcome.error or self._outcome.pending[0]).splitlines()[0]}"[:200]
+            return f"{what}: {(self._outcome.error or self._outcome.pending[0]).message.splitlines()[0]}"[:200]
         bad = [condition.name for condition in self._conditions if not condition.ok]
         return f"{what}: not well: {', '.join(bad)}" if bad else f"{what}: in sync"
 

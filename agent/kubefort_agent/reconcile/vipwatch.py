@@ -5,18 +5,21 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable, Mapping, Sequence
-from datetime import datetime
-from typing import Literal
+from typing import Literal, TypeVar
 
+import msgspec
 from kubefort.model.spec import NodeSpec
+from kubefort.model.vip import VipEvent
 
 from kubefort_agent.reconcile.report import Report
 from kubefort_agent.vip import client
 
+T = TypeVar("T")
+
 EVERY = 2.0
 EVERY_WHILE_MOVING = 0.5
 
-_STATES = ("initialize", "backup", "active")
+_STATES = ("Initialize", "Backup", "Active")
 # What the coordinator waits for, and operators look at; counters may be as old as the status.
 _TELLING = (
     "state",
@@ -36,7 +39,7 @@ class VipWatch:
     def __init__(self, report: Report, spec: Callable[[], NodeSpec | None]) -> None:
         self._report, self._spec, self._began = report, spec, time.time()
         self._told: tuple[object, ...] = ()
-        self._events: tuple[str, ...] | None = None
+        self._events: tuple[VipEvent, ...] | None = None
         self._held = False
 
     async def run(self) -> None:
@@ -61,46 +64,32 @@ class VipWatch:
             self._report.changed.set()
 
     def _tell_events(self, status: Mapping[str, object], address: str) -> None:
-        found = status.get("events")
-        if not isinstance(found, list):
+        try:
+            events = msgspec.convert(status.get("events"), tuple[VipEvent, ...])
+        except msgspec.ValidationError:  # kubefort-vip does not respond, or runs another version
             return
-        events = tuple(str(event) for event in found)
         if self._events is None:
             # What is from before our time was told by the agent before us.
-            old = tuple(event for event in events if _time(event) < self._began - 1)
-            states = [state for state, _ in map(_parts, old) if state in _STATES]
-            self._held = states[-1] == "active" if states else bool(status.get("holder")) and not events[len(old) :]
+            old = tuple(event for event in events if event.time < self._began - 1)
+            states = [event.reason for event in old if event.reason in _STATES]
+            self._held = states[-1] == "Active" if states else bool(status.get("holder")) and not events[len(old) :]
             self._events = old
-        for state, reason in map(_parts, news(self._events, events)):
-            if state == "active" and not self._held:
-                self._report.event("VipTaken", f"took the virtual IP {address}: {reason}")
-            elif state in ("backup", "initialize") and self._held:
-                self._report.event("VipReleased", f"gave up the virtual IP {address}: {reason}")
-            elif state == "health":
-                kind: Literal["Normal", "Warning"] = "Warning" if reason.startswith("bad") else "Normal"
-                self._report.event("VipHealth", f"fit to hold the virtual IP? {reason}", kind=kind)
-            if state in _STATES:
-                self._held = state == "active"
+        for event in news(self._events, events):
+            if event.reason == "Active" and not self._held:
+                self._report.event("VipTaken", f"took the virtual IP {address} ({event.message})")
+            elif event.reason in ("Backup", "Initialize") and self._held:
+                self._report.event("VipReleased", f"gave up the virtual IP {address} ({event.message})")
+            elif event.reason in ("Healthy", "Unhealthy"):
+                kind: Literal["Normal", "Warning"] = "Warning" if event.reason == "Unhealthy" else "Normal"
+                self._report.event("VipHealth", f"virtual IP {address}: {event.message}", kind=kind)
+            if event.reason in _STATES:
+                self._held = event.reason == "Active"
         self._events = events
 
 
-def _parts(event: str) -> tuple[str, str]:
-    """State (or health) and reason of an event like "2026-01-31T12:00:00+0000 active: no Active heard"."""
-    state, _, reason = event.partition(" ")[2].partition(": ")
-    return state, reason
-
-
-def news(before: Sequence[str], after: Sequence[str]) -> Sequence[str]:
+def news(before: Sequence[T], after: Sequence[T]) -> Sequence[T]:
     """What `after` has behind the end of `before`; both are the newest of one list, or of two processes' lists."""
     for size in range(min(len(before), len(after)), 0, -1):
         if list(before[-size:]) == list(after[:size]):
             return after[size:]
     return after
-
-
-def _time(event: str) -> float:
-    """Seconds since 1970 of an event's first word, 0 where it is no time."""
-    try:
-        return datetime.strptime(event.partition(" ")[0], "%Y-%m-%dT%H:%M:%S%z").timestamp()
-    except ValueError:
-        return 0.0

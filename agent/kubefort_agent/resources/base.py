@@ -6,8 +6,19 @@ from abc import ABC, abstractmethod
 from pathlib import Path
 from typing import ClassVar
 
+from kubefort.errors import KubefortError
+from kubefort.model import reasons
+
 from kubefort_agent.host import Host
 from kubefort_agent.resources.undo import Undo
+
+
+class ResourceError(KubefortError):
+    """A failure that the coordinator acts on. `reason` (see kubefort.model.reasons) goes into NodeStatus.pending."""
+
+    def __init__(self, reason: str, message: str) -> None:
+        super().__init__(message)
+        self.reason = reason
 
 
 class Resource(ABC):
@@ -38,6 +49,10 @@ class Resource(ABC):
     @abstractmethod
     async def diff(self, host: Host) -> tuple[str, ...]:
         """How the host differs, in lines a person can read; empty: in sync. Changes nothing."""
+
+    def diff_reason(self, host: Host) -> str:
+        """Return the reason to report with the first line of a non-empty diff (see kubefort.model.reasons)."""
+        return reasons.OUT_OF_SYNC
 
     @abstractmethod
     async def apply(self, host: Host) -> None:

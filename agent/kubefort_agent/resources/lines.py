@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
+# Do not reword: the agent looks for this exact text in files that earlier versions wrote.
 HEADER = "# Written by kubefort-agent."
 
 

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from kubefort.errors import KubefortError
-from kubefort.model.spec import NOT_INSTALLED
+from kubefort.model.reasons import PACKAGE_INSTALL_FAILED
 from kubefort.system.process import CommandFailed
 
 from kubefort_agent.host import Host, packages
-from kubefort_agent.resources.base import Resource
+from kubefort_agent.resources.base import Resource, ResourceError
 
 
 @dataclass(frozen=True)
@@ -31,13 +30,17 @@ class PackageVersion(Resource):
         )
 
     async def apply(self, host: Host) -> None:
-        failed = f"{self.version} {NOT_INSTALLED}"
+        failed = f"{self.version} could not be installed"
         name = next(iter(await packages.installed(self.family, self.names)), "")
         if not name:
-            raise KubefortError(f"{failed}: it did not come from a package, or its installation was cut off")
+            raise ResourceError(
+                PACKAGE_INSTALL_FAILED, f"{failed}: it did not come from a package, or its installation was cut off"
+            )
         try:
             await packages.install(self.family, name, self.version)
         except CommandFailed as error:
-            raise KubefortError(f"{failed}: {error.stderr.strip()[-300:] or error.message}") from error
+            raise ResourceError(
+                PACKAGE_INSTALL_FAILED, f"{failed}: {error.stderr.strip()[-300:] or error.message}"
+            ) from error
         if left := await self.diff(host):
-            raise KubefortError(f"{failed}: {left[0]}")
+            raise ResourceError(PACKAGE_INSTALL_FAILED, f"{failed}: {left[0]}")

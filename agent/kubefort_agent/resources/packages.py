@@ -6,7 +6,8 @@ import os
 from dataclasses import dataclass
 from pathlib import Path
 
-from kubefort.model.spec import WENT_BACK, Artifact
+from kubefort.model import reasons
+from kubefort.model.spec import Artifact
 from kubefort.system import files
 
 from kubefort_agent.host import Host
@@ -60,12 +61,23 @@ class Installed(Resource):
     def key(self) -> str:
         return f"installation {self.state}"
 
-    async def diff(self, host: Host) -> tuple[str, ...]:
+    def _read(self, host: Host) -> tuple[str, str]:
         place = host.path(self.state)
         word, _, why = (place.read_text().strip() if place.exists() else "").partition(" ")
+        return word, why
+
+    def diff_reason(self, host: Host) -> str:
+        word, _ = self._read(host)
+        return reasons.SELF_UPGRADE_ROLLED_BACK if word == "returned" else reasons.OUT_OF_SYNC
+
+    async def diff(self, host: Host) -> tuple[str, ...]:
+        word, why = self._read(host)
         if word == "installed":
             return ()
-        told = {"returning": f"goes back to its former packages: {why}", "returned": f"{WENT_BACK}: {why}"}
+        told = {
+            "returning": f"goes back to its former packages: {why}",
+            "returned": f"went back to its former packages: {why}",
+        }
         return (told.get(word, "the new packages are being installed"),)
 
     async def apply(self, host: Host) -> None:

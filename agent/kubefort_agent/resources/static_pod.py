@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import ClassVar
 
-from kubefort.model.spec import REPLACED
+from kubefort.model import reasons
 from kubefort.system import files
 from kubefort.system.paths import MANIFESTS
 
@@ -55,10 +55,16 @@ class StaticPod(Resource):
         if theirs := self._theirs(host):
             if essence(theirs) == essence(manifest):
                 return (f"{self.path}: matches, and will be kept as it is",)
-            return (f"{self.path}: {REPLACED}", *text_difference(self.path, essence(theirs), essence(manifest)))
+            summary = f"{self.path}: is not as Kubefort would write it, and will be restarted"
+            return (summary, *text_difference(self.path, essence(theirs), essence(manifest)))
         if self.adopts and started_with(host, self.path.name) == self._both(host):
             return ()
         return difference(host.path(self.path), self.path, manifest, 0o600)
+
+    def diff_reason(self, host: Host) -> str:
+        theirs = self._theirs(host)
+        restarts = theirs and essence(theirs) != essence(self._stamped(host))
+        return reasons.POD_WILL_RESTART if restarts else reasons.OUT_OF_SYNC
 
     def _theirs(self, host: Host) -> bytes:
         """The manifest that was there before us, until it is kept or replaced."""

@@ -6,7 +6,7 @@ import time
 from collections.abc import Iterable
 
 import msgspec
-from kubefort.model.vip import PeerHeard, VipFile
+from kubefort.model.vip import ForeignRouter, PeerHeard, VipFile
 
 from kubefort_agent.vip import auth, codec
 from kubefort_agent.vip.codec import Advert, CodecError
@@ -56,7 +56,7 @@ class Group:
         self.verifier = auth.Verifier("off", {})
         self.routers: dict[bytes, Router] = {}
         self.rejected: dict[str, int] = {}
-        self.strangers: dict[bytes, str] = {}
+        self.strangers: dict[bytes, ForeignRouter] = {}
         self.received = self.lost = 0
         self.pseudo_header: bool | None = None
         self.configure(config)
@@ -91,7 +91,9 @@ class Group:
                 error.cause in ("vrid", "addresses", "auth-forged", "wrong-source")
                 and len(self.strangers) < _MOST_ROUTERS
             ):
-                self.strangers[packet.source] = str(error)
+                self.strangers[packet.source] = ForeignRouter(
+                    address=codec.text(packet.source), cause=error.cause, message=str(error)
+                )
             return None
         advert = decoded.advert
         self.received += 1

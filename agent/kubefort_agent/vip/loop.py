@@ -5,8 +5,6 @@ from __future__ import annotations
 import os
 import select
 import signal
-import time
-from collections import deque
 from pathlib import Path
 
 from kubefort.errors import KubefortError, Unavailable
@@ -17,6 +15,7 @@ from kubefort_agent.vip import codec, realtime
 from kubefort_agent.vip.arp import Detector
 from kubefort_agent.vip.drain import Drain
 from kubefort_agent.vip.eligibility import Fitness
+from kubefort_agent.vip.events import Events
 from kubefort_agent.vip.group import IDENTITY, Group
 from kubefort_agent.vip.machine import Action, Announce, Claim, Machine, Prepare, Release, Send, State, settings
 from kubefort_agent.vip.netlink import AddressGone, Kernel, LinkEvent
@@ -54,7 +53,7 @@ class Loop:
         self._fitness = Fitness()
         self._status = StatusServer(run_folder / "vip.sock", self._command)
         self._mover: Client | None = None
-        self._events: deque[str] = deque(maxlen=20)
+        self._events = Events()
         self._warnings: list[str] = []
         self._refused: list[str] = []
         self._counters = Counters(monotonic())
@@ -193,7 +192,9 @@ class Loop:
         elif self._ownership is not None:
             try:
                 if self._ownership.gone(now, event.index, event.address):
-                    self._note(f"{codec.text(event.address)} was taken off: put back and announced again")
+                    self._events.add(
+                        "AddressRestored", f"{codec.text(event.address)} was taken off: put back and announced again"
+                    )
             except Unavailable as error:
                 self._give_up(now, error.message)
 
@@ -245,7 +246,7 @@ class Loop:
         """Say once what keeps us from entering the group."""
         if self._machine.reason != f"waiting: {what}":
             self._machine.reason = f"waiting: {what}"
-            self._note(self._machine.reason)
+            self._events.add("Waiting", self._machine.reason)
 
     def _give_up(self, now: float, reason: str) -> None:
         self._do(now, self._machine.leave(reason))
@@ -262,7 +263,6 @@ class Loop:
         self._machine.reason = reason
 
     def _do(self, now: float, actions: list[Action]) -> None:
-        before = self._events[-1] if self._events else ""
         for action in actions:
             if isinstance(action, Send):
                 self._send(action)
@@ -289,9 +289,7 @@ class Loop:
                 else:
                     self._drain.stop_forwarding()
                 self._ownership.release()
-        sentence = f"{self._machine.state.value}: {self._machine.reason}"
-        if not before.endswith(sentence):
-            self._note(sentence)
+        if self._events.add_state(self._machine.state, self._machine.reason):
             self._counters.since = now
         if self._mover is not None and not self._machine.handing_over:
             moved = self._machine.state is not State.ACTIVE
@@ -341,7 +339,7 @@ class Loop:
     def _check_health(self, now: float, ready: set[int]) -> None:
         sentence = self._fitness.step(now, self._fitness.fileno() in ready)
         if sentence:
-            self._note(sentence)
+            self._events.add("Healthy" if self._fitness.healthy else "Unhealthy", sentence)
             self._do(now, self._machine.health(now, self._fitness.healthy))
             if self._config.interval_ms >= 100:  # it takes 8 ms
                 # A connection was made, which lasts: its cryptography is not needed again soon.
@@ -384,13 +382,8 @@ class Loop:
             drain=self._drain,
             refused=self._refused,
             warnings=self._warnings,
-            events=self._events,
+            events=self._events.recent,
         )
-
-    def _note(self, sentence: str) -> None:
-        self._events.append(f"{time.strftime('%Y-%m-%dT%H:%M:%S%z')} {sentence}")
-        log(6, sentence)
-        realtime.notify(f"STATUS={sentence}")
 
     def _stamp(self) -> tuple[int, int]:
         try:

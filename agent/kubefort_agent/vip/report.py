@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections import deque
+from collections.abc import Iterable
 
 import msgspec
-from kubefort.model.vip import VipFile, VipStatus
+from kubefort.model.vip import VipEvent, VipFile, VipStatus
 
 from kubefort_agent.vip import codec
 from kubefort_agent.vip.drain import Drain
@@ -35,7 +35,7 @@ def document(
     drain: Drain,
     refused: list[str],
     warnings: list[str],
-    events: deque[str],
+    events: Iterable[VipEvent],
 ) -> VipStatus:
     active = max(group.routers, key=lambda address: group.routers[address].heard, default=b"")
     rejected = dict(group.rejected)
@@ -65,7 +65,7 @@ def document(
         auth_send_key_id=config.auth.send_key_id,
         auth_key_ids=tuple(key.id for key in config.auth.keys),
         health=fitness.status(),
-        strangers=tuple(f"{codec.text(address)}: {what}" for address, what in group.strangers.items()),
+        strangers=tuple(group.strangers.values()),
         checksum=form,  # type: ignore[arg-type]
         draining=drain.state(now),  # type: ignore[arg-type]
         late_timers=machine.late_timers,

@@ -35,14 +35,14 @@ def list_operations(context: click.Context, output: Output) -> None:
         took = duration((o.ended or overview.time) - o.created)
         waiting = next((p.waiting_for for p in o.phases if p.status == "running" and p.waiting_for), "")
         note = o.error.partition("\n")[0] or (f"waiting for {waiting}" if waiting and o.status == "running" else "")
-        return o.id, o.title, o.status, clock(o.created), took, note
+        return o.id, o.title, o.status, o.requested_by, clock(o.created), took, note
 
     overview = ask(config_of(context), lambda client: client.overview())
     operations = sorted(overview.operations, key=lambda operation: operation.created)
     if output == "json":
         echo_json(operations)
     else:
-        heading = ("OPERATION", "WHAT", "STATUS", "BEGUN", "TOOK", "")
+        heading = ("OPERATION", "WHAT", "STATUS", "REQUESTED BY", "BEGUN", "TOOK", "")
         click.echo(columns([heading, *(row(operation) for operation in operations)]))
 
 

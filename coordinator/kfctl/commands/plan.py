@@ -36,7 +36,7 @@ def command(context: click.Context, file: Path | None, output: Output) -> None:
             unknown.append(host.name)
         if host.status is None:
             continue
-        lines = list(host.status.pending)
+        lines = [each.message for each in host.status.pending]
         if host.status.observed_generation != host.generation:
             lines.insert(0, f"generation {host.status.observed_generation} becomes {host.generation}")
         elif not host.status.converged and not lines:

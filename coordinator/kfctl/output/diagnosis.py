@@ -190,13 +190,13 @@ def _vip(overview: Overview) -> Iterator[Finding]:
 def _operations(overview: Overview) -> Iterator[Finding]:
     newest: dict[str, OperationState] = {}
     for operation in sorted(overview.operations, key=lambda o: o.created):
-        newest[operation.title] = operation
+        newest[operation.title] = operation  # a title names the subject, so a later run of the same work replaces it
     for operation in newest.values():
         if operation.status == "failed":
             where = next((phase.title for phase in operation.phases if phase.status == "failed"), "")
             why = f"{where}: {operation.error}" if where else operation.error
             commands = [operation.hint] if operation.hint else []
-            if f"resume {operation.id}" not in operation.hint:
+            if operation.id not in operation.hint:
                 commands.append(f"kfctl operation resume {operation.id}")
             yield Finding(f"{operation.title} failed", why, "\n".join(commands))
 
@@ -214,8 +214,8 @@ def _certificates(host: HostOverview, overview: Overview) -> Iterator[Finding]:
             why = "the file has a newer one that its program has not taken up"
             command = f"kfctl certs renew --host {host.name}"
             yield Finding(f"it serves an old certificate {each.name}, which ends soon", why, command, host.name)
-        if each.name.endswith(" (2)"):
-            what = f"two authorities count for {each.name.removesuffix(' (2)')}"
+        if each.bundled_with:
+            what = f"two authorities count for {each.bundled_with}"
             yield Finding(what, "their rotation is not finished", "kfctl certs rotate-ca", host.name, "warning")
 
 
@@ -223,8 +223,7 @@ def _host(host: HostOverview, overview: Overview) -> Iterator[Finding]:
     name, status = host.name, host.status
     on_it = f"on {name}: systemctl status kubefort-agent; journalctl -u kubefort-agent -n 50"
     if host.refused:
-        why, _, command = host.refused.partition("\n")
-        yield Finding("a machine that shows its identity is refused", why, command, name)
+        yield Finding("a machine that shows its identity is refused", host.refused, host.refused_hint, name)
     if host.identity != "good":
         command = f"kfctl node readmit {name}\non {name}, as root: what that prints; it keeps its place"
         yield Finding(f"its identity {'has ended' if host.identity == 'ended' else 'was revoked'}", "", command, name)
@@ -264,7 +263,7 @@ def _host(host: HostOverview, overview: Overview) -> Iterator[Finding]:
     yield from _certificates(host, overview)
     if host.paused_until > overview.time:
         what = f"it is paused for another {duration(host.paused_until - overview.time)}"
-        why = f"left as it is: {'; '.join(status.pending[:3])}" if status.pending else ""
+        why = f"left as it is: {'; '.join(each.message for each in status.pending[:3])}" if status.pending else ""
         yield Finding(what, why, f"kfctl node unpause {name}", name, "warning")
     elif host.strayed:
         why = f"it keeps what it has ({', '.join(host.strayed)}): the coordinator was restored from a backup"
@@ -273,7 +272,7 @@ def _host(host: HostOverview, overview: Overview) -> Iterator[Finding]:
         if status.observed_generation != host.generation:
             why = f"generation {host.generation} is wanted, {status.observed_generation} is there"
         else:
-            why = "; ".join(status.pending[:3]) or "it does not say what is missing"
+            why = "; ".join(each.message for each in status.pending[:3]) or "it does not say what is missing"
         yield Finding("it is not yet what it should be", why, "kfctl plan", name)
     if status.version and overview.version and status.version != overview.version:
         why = f"the agent has {status.version}, the coordinator {overview.version}"

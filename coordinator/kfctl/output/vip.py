@@ -59,7 +59,7 @@ def holders(overview: Overview) -> tuple[str, ...]:
 
 def claimants(status: VipStatus) -> tuple[str, ...]:
     """Strangers that want to be of our group; other groups on the same network are fine."""
-    return tuple(stranger for stranger in status.strangers if "another group" not in stranger)
+    return tuple(f"{each.address}: {each.message}" for each in status.strangers if each.cause != "vrid")
 
 
 def document(overview: Overview) -> dict[str, object]:

@@ -22,7 +22,7 @@ PATIENCE_S = 0.5
 class Sight:
     """The last that was heard of a host: `seen` in seconds since 1970; `left`, when it disconnected, is monotonic.
 
-    refused  why somebody who shows its identity is not let in, and below that what to do
+    refused  why somebody who shows its identity is not let in; `refused_hint` says what to do
     holds    its agent can keep requests to etcd waiting
     checks   and run the preflight checks of a member
     checks_health   its agent runs a health check on request
@@ -33,6 +33,7 @@ class Sight:
     seen: float = 0.0
     status: NodeStatus | None = None
     refused: str = ""
+    refused_hint: str = ""
     holds: bool = False
     checks: bool = False
     checks_health: bool = False
@@ -118,4 +119,4 @@ class Observer:
         if status.converged:
             return ""
         bad = [f"{each.name}: {each.message}" for each in status.conditions if not each.ok]
-        return f"{name}: {'; '.join((*bad, *status.pending)[:3]) or 'to converge'}"
+        return f"{name}: {'; '.join((*bad, *(each.message for each in status.pending))[:3]) or 'to converge'}"

@@ -113,10 +113,13 @@ _CODES: tuple[tuple[type[KubefortError], grpc.StatusCode], ...] = (
 
 
 def status_of(error: KubefortError) -> tuple[grpc.StatusCode, str]:
-    """Status code and details of an error."""
+    """Return an error's status code and details: the message, a newline, and the hint.
+
+    The newline is there even without a hint. It tells kfctl that the coordinator sent the error, not gRPC itself.
+    """
     code = next((code for kind, code in _CODES if isinstance(error, kind)), grpc.StatusCode.INTERNAL)
     hint = error.hint.replace("\n", " ")
-    return code, "\n".join(filter(None, (error.message.replace("\n", "; "), hint)))
+    return code, "\n".join((error.message.replace("\n", "; "), hint))
 
 
 Handler = Callable[[Any, Any], Any]

@@ -47,7 +47,8 @@ class Control(ControlServiceServicer):
         kind = self._runner.kind(request.kind)
         arguments = document.decode(request.arguments, kind.arguments, f"arguments of {request.kind}")
         await kind.precheck(self._coordinator)
-        state = self._runner.begin(request.kind, arguments, dry_run=request.dry_run)
+        operator = f"operator/{CALLER.get().name}"
+        state = self._runner.begin(request.kind, arguments, dry_run=request.dry_run, requested_by=operator)
         if request.dry_run:
             found = await kind.survey(arguments, self._coordinator)
             state = msgspec.structs.replace(state, warnings=(*state.warnings, *found))
@@ -102,6 +103,7 @@ class Control(ControlServiceServicer):
                     taints=host.taints,
                     unfinished=tuple(sorted(host.settings)),
                     refused=sight.refused,
+                    refused_hint=sight.refused_hint,
                     strayed=tuple(coordinator.fencing.diverged_fields(host.name)),
                     silent=host.name in silent,
                 )

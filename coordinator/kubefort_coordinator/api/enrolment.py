@@ -192,10 +192,10 @@ class Enrolment(EnrolmentServiceServicer):
     def _operation(self, cluster: ClusterRecord, host: HostRecord, *, anew: bool) -> str:
         """The id of the operation that makes the host a member, begun where there is none yet, or `anew`."""
         if anew:
-            return self._runner.begin("join", JoinArguments(host.name), anew=True).id
+            return self._runner.begin("join", JoinArguments(host.name), anew=True, requested_by=f"host/{host.name}").id
         if host.joined or (not cluster.bootstrapped and cluster.entry(host.name) is not None):
             return ""
         latest = self._coordinator.records.operation_of(host.name)
         if latest is not None and latest.state.kind == "join" and latest.state.status in ("failed", "aborted"):
             return self._runner.resume(latest.state.id).id
-        return self._runner.begin("join", JoinArguments(host.name)).id
+        return self._runner.begin("join", JoinArguments(host.name), requested_by=f"host/{host.name}").id

@@ -95,7 +95,7 @@ class Fleet(FleetServiceServicer):
             self._coordinator.records.need_host(host).facts.machine_id,
         )
         if not machine_id or not known or machine_id == known:
-            sight.refused = ""
+            sight.refused = sight.refused_hint = ""
             return
         error = Refused(
             f"a machine with the machine-id {machine_id} shows the identity of {host}, whose machine-id is {known}",
@@ -104,7 +104,7 @@ class Fleet(FleetServiceServicer):
         )
         if not sight.refused:
             self._coordinator.events.record(host, "HostRefused", f"{error.message}: {error.hint}", warning=True)
-        sight.refused = f"{error.message}\n{error.hint}"
+        sight.refused, sight.refused_hint = error.message, error.hint
         raise error
 
     def _disk(self, host: str, generation: int) -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kubefort.model.spec import WENT_BACK
+from kubefort.model.reasons import SELF_UPGRADE_ROLLED_BACK
 from kubefort.model.status import NodeStatus
 
 from kubefort_coordinator.cluster import vip
@@ -21,7 +21,8 @@ def judge(coordinator: Coordinator, name: str, status: NodeStatus) -> None:
     if host is None or host.trial is None or status.observed_generation < coordinator.publisher.spec(name).generation:
         return
     silent = host in vip.candidates(coordinator) and vip.reported(coordinator, name) is None
-    if failure := next((line for line in status.pending if WENT_BACK in line), ""):
+    if rolled_back := status.pending_with(SELF_UPGRADE_ROLLED_BACK):
+        failure = rolled_back[0].message
         coordinator.publisher.update_host(name, trial=None, trial_failed=failure)
         coordinator.events.record(name, "SelfUpgradeFailed", f"{name} {failure}", warning=True)
     elif status.version == host.trial.version and status.healthy and not silent:

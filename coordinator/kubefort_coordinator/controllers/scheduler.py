@@ -91,7 +91,8 @@ async def keep(coordinator: Coordinator, runner: Runner, every: float = LOOK_EVE
         for kind, due in JOBS:
             try:
                 if (arguments := await due(coordinator)) is not None:
-                    LOG.info("an operation is due", operation=runner.begin(kind, arguments).id)
+                    state = runner.begin(kind, arguments, requested_by="scheduler")
+                    LOG.info("an operation is due", operation=state.id)
             except Unavailable as error:
                 LOG.debug("whether an operation is due is not known", operation=kind, why=error.message)
             except KubefortError as error:

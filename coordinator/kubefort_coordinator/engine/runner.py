@@ -53,7 +53,7 @@ class Runner:
         return self._kinds[name]
 
     def begin(
-        self, kind_name: str, arguments: Document, *, dry_run: bool = False, anew: bool = False
+        self, kind_name: str, arguments: Document, *, dry_run: bool = False, anew: bool = False, requested_by: str = ""
     ) -> OperationState:
         """Journal a new operation; it runs when its turn comes. With `dry_run`, nothing is changed.
 
@@ -86,6 +86,7 @@ class Runner:
             phases=(),
             created=self._coordinator.clock(),
             warnings=kind.warnings(arguments, self._coordinator),
+            requested_by=requested_by,
         )
         if dry_run:
             return msgspec.structs.replace(state, phases=self._journal(kind.phases(arguments, self._coordinator)))

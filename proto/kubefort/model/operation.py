@@ -336,6 +336,9 @@ class OperationState(Document, frozen=True):
     """An operation and its phases in order. `error` and `hint` where it failed; `warnings` before it begins.
 
     An empty `id` means that there was nothing to change, so no operation was journalled.
+
+    `requested_by` is who started it: "operator/NAME", "host/NAME" (a host that enrolled) or "scheduler". Resuming the
+    operation does not change it.
     """
 
     id: str
@@ -348,3 +351,4 @@ class OperationState(Document, frozen=True):
     error: str = ""
     hint: str = ""
     warnings: tuple[str, ...] = ()
+    requested_by: str = ""

@@ -31,7 +31,7 @@ class HostOverview(Document, frozen=True):
     unfinished   components whose settings here are not the cluster's: a change of these stopped half way
     paused_until   its agent changes nothing until then, seconds since 1970
     identity    ended or revoked: the host is admitted again with a token only
-    refused     why a machine that shows its identity is not let in, and in further lines what to do
+    refused     why a machine that shows its identity is not let in; `refused_hint` says what to do
     strayed     fields of its spec that changed after the backup from which this record was restored: it keeps them
     silent      it is not connected, and nothing at its address answers, not even with a refusal
     """
@@ -53,6 +53,7 @@ class HostOverview(Document, frozen=True):
     taints: tuple[Taint, ...] = ()
     unfinished: tuple[str, ...] = ()
     refused: str = ""
+    refused_hint: str = ""
     strayed: tuple[str, ...] = ()
     silent: bool = False
 

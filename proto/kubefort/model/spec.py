@@ -117,19 +117,6 @@ class Upgrade(Document, frozen=True):
     step: UpgradeStep
 
 
-LOOKING = "looking what differs from generation"
-"""In the status of a host that has just got a spec."""
-
-REPLACED = "is not as Kubefort would write it, and will be restarted"
-"""In the status of a host with a static pod of kubeadm's."""
-
-NOT_INSTALLED = "could not be installed"
-"""In the status of a host whose package manager has failed."""
-
-WENT_BACK = "went back to its former packages"
-"""In the status of a host whose Trial has failed."""
-
-
 class Trial(Document, frozen=True):
     """Another version of Kubefort itself, on trial: the host installs `packages`, and `former` again unless this has
     left its spec within `patience_s` seconds. For that both the new agent and the coordinator must work.

@@ -54,6 +54,7 @@ class CertificateState(Told, frozen=True):
     authority     who signed it, by common name; `signer` begins that one's key id, which tells two of a name apart
     served        what the program shows that serves with it: this one, another one, or nothing; "": no program does
     served_ends   of the one that is served
+    bundled_with  for an additional CA in a CA bundle, the name of the bundle's first CA; otherwise ""
     """
 
     name: str
@@ -63,13 +64,27 @@ class CertificateState(Told, frozen=True):
     ends: float
     served: Literal["", "this", "another", "nothing"] = ""
     served_ends: float = 0.0
+    bundled_with: str = ""
+
+
+class Pending(Told, frozen=True):
+    """One reason why a host has not converged.
+
+    resource   the key of the agent's resource, such as "static-pod etcd"; "" if it is about the whole host
+    reason     one CamelCase word for programs; see kubefort.model.reasons
+    message    text for people, complete without `resource`
+    """
+
+    resource: str
+    reason: str
+    message: str
 
 
 class NodeStatus(Told, frozen=True):
     """State of a host for generation `observed_generation`.
 
     converged   everything the spec asks for was observed to be so
-    pending     diffs (lines a person can read) of what is not, or could not be, put right
+    pending     why the host has not converged: an error first, then work in progress, then the remaining diff
     preflight   at stage enrolled: the checks that did not pass; None: not yet run for this generation
     warnings    what is well, and will not be for long
     """
@@ -78,7 +93,7 @@ class NodeStatus(Told, frozen=True):
     converged: bool
     facts: Facts
     conditions: tuple[Condition, ...] = ()
-    pending: tuple[str, ...] = ()
+    pending: tuple[Pending, ...] = ()
     preflight: tuple[Check, ...] | None = None
     version: str = ""
     vip: dict[str, object] = {}
@@ -88,6 +103,10 @@ class NodeStatus(Told, frozen=True):
     def condition(self, name: str) -> Condition | None:
         """The condition of that name."""
         return next((c for c in self.conditions if c.name == name), None)
+
+    def pending_with(self, reason: str) -> tuple[Pending, ...]:
+        """Return the pending entries that have this reason."""
+        return tuple(each for each in self.pending if each.reason == reason)
 
     @property
     def healthy(self) -> bool:

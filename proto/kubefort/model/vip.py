@@ -191,6 +191,25 @@ class HealthStatus(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_o
     failures: int = 0
 
 
+class ForeignRouter(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    """A router whose advertisements were rejected. `cause` is a key of VipStatus.rejected; `message` is for people."""
+
+    address: str
+    cause: str
+    message: str
+
+
+VipEventReason = Literal["Initialize", "Backup", "Active", "Waiting", "Healthy", "Unhealthy", "AddressRestored"]
+
+
+class VipEvent(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    """A change in kubefort-vip, at `time` in seconds since 1970. `reason` is for programs; `message` is for people."""
+
+    time: float
+    reason: VipEventReason
+    message: str
+
+
 class VipStatus(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """What kubefort-vip knows; all counters since its start.
 
@@ -219,7 +238,7 @@ class VipStatus(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only
     auth_mode: AuthMode
     auth_send_key_id: int | None
     health: HealthStatus
-    strangers: tuple[str, ...] = ()
+    strangers: tuple[ForeignRouter, ...] = ()
     auth_key_ids: tuple[int, ...] = ()
     checksum: Literal["", "with-pseudo-header", "without-pseudo-header"] = ""
     draining: Literal["", "serving", "forwarding"] = ""
@@ -227,7 +246,7 @@ class VipStatus(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only
     worst_late_ms: float = 0.0
     real_time: bool = False
     warnings: tuple[str, ...] = ()
-    events: tuple[str, ...] = ()
+    events: tuple[VipEvent, ...] = ()
 
 
 class VipRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):

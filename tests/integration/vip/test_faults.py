@@ -83,7 +83,9 @@ def test_an_address_taken_off_by_hand_comes_back(lab: Lab) -> None:
     with measured(lab, "address removed by hand"):
         one.inside("ip", "address", "delete", f"{VIP}/32", "dev", "eth0")
         lab.wait_holder(1)
-        wait_for(lambda: any("taken off" in event for event in one.status()["events"]), "the event is told")
+        wait_for(
+            lambda: any(event["reason"] == "AddressRestored" for event in one.status()["events"]), "the event is told"
+        )
 
 
 def test_move_take_and_release(lab: Lab) -> None:
@@ -142,7 +144,7 @@ def test_a_stranger_without_the_key_changes_nothing(lab: Lab) -> None:
     wait_for(lambda: one.status()["rejected"].get("auth-forged", 0) > 3, "forged adverts are counted")
     assert one.status()["state"] == "active"
     assert two.status()["state"] == "backup"
-    assert any("10.99.0.3" in stranger for stranger in one.status()["strangers"])
+    assert any(stranger["address"] == "10.99.0.3" for stranger in one.status()["strangers"])
 
 
 def test_wrong_settings_change_nothing(lab: Lab) -> None:
@@ -329,7 +331,8 @@ def test_a_stranger_with_our_vrid_and_another_address_changes_nothing(lab: Lab) 
         wait_for(lambda: stranger.holds("10.99.0.200"), "it has its own address")
         time.sleep(3)
     assert one_change_each([one, two])
-    assert "our VRID 51 with other addresses: 10.99.0.200" in two.status()["strangers"][0]
+    assert two.status()["strangers"][0]["cause"] == "addresses"
+    assert "10.99.0.200" in two.status()["strangers"][0]["message"]
 
 
 def test_metrics_are_printed_for_the_running_process(lab: Lab) -> None:

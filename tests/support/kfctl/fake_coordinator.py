@@ -94,7 +94,7 @@ def operation(status: str = "running", id: str = "op-1", kind: str = "join", **c
         PhaseState("check", "Check w1", "done", started=1.0, ended=3.0),
         PhaseState("prepare", "Prepare w1", "running", started=3.0, waiting_for="w1 to import images"),
     )
-    values: dict[str, Any] = {"title": "Join w1", "phases": phases, "created": 1.0} | changes
+    values: dict[str, Any] = {"title": "Join w1", "phases": phases, "created": 1.0, "requested_by": "host/w1"} | changes
     return OperationState(id=id, kind=kind, status=status, **values)  # type: ignore[arg-type]
 
 

@@ -6,8 +6,9 @@ from dataclasses import dataclass
 from typing import ClassVar
 
 from kubefort.errors import Refused
+from kubefort.model import reasons
 from kubefort.model.cluster import CONTROL_PLANE
-from kubefort.model.spec import LOOKING, REPLACED, EtcdMembership
+from kubefort.model.spec import EtcdMembership
 
 from kubefort_coordinator.cluster import health_gates
 from kubefort_coordinator.cluster.etcd_members import peer_url
@@ -73,9 +74,9 @@ class CompareHosts(Phase):
         for name in self.hosts:
             status = coordinator.observer.sight(name).status
             old = status is None or status.observed_generation < coordinator.publisher.spec(name).generation
-            if status is None or old or any(LOOKING in line for line in status.pending):
+            if status is None or old or status.pending_with(reasons.COMPARING):
                 return Wait(f"{name} to compare")
-            restarted += [f"{name}: {line}" for line in status.pending if REPLACED in line]
+            restarted += [f"{name}: {each.message}" for each in status.pending_with(reasons.POD_WILL_RESTART)]
         return Done("\n".join(restarted))
 
 

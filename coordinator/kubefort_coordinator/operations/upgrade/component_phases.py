@@ -7,7 +7,7 @@ from typing import ClassVar
 
 from kubefort.errors import KubefortError
 from kubefort.model.operation import DrainSettings
-from kubefort.model.spec import NOT_INSTALLED
+from kubefort.model.reasons import PACKAGE_INSTALL_FAILED
 
 from kubefort_coordinator.cluster import cordon, health_gates, host_health
 from kubefort_coordinator.cluster.host_health import steady
@@ -71,11 +71,13 @@ class UpgradeComponent(Phase):
                 return wait
         coordinator.publisher.update_host(host.name, containerd=self.version)
         wait = host_health.not_converged(coordinator, host.name)
-        if NOT_INSTALLED in wait:
+        status = coordinator.observer.sight(host.name).status
+        failures = status.pending_with(PACKAGE_INSTALL_FAILED) if status else ()
+        if failures and status and status.observed_generation == coordinator.publisher.spec(host.name).generation:
             hint = (
                 "`apt-cache madison containerd` or `dnf list --showduplicates 'containerd*'` there lists the versions"
             )
-            raise KubefortError(wait, hint)
+            raise KubefortError(f"{host.name}: {failures[0].message}", hint)
         return wait
 
 

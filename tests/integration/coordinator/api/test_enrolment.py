@@ -106,6 +106,7 @@ async def test_a_token_is_spent_by_the_first_host_only(world: World) -> None:
     world.coordinator.records.put_cluster(CLUSTER)
     token = await world.token("worker")
     assert (await world.host("w-1").enrol(token)).operation_id == "join-1"
+    assert world.coordinator.records.need_operation("join-1").state.requested_by == "host/w-1"
     with pytest.raises(grpc.aio.AioRpcError, match="used up"):
         await world.host("w-2").enrol(token)
     assert [host.name for host in world.coordinator.records.hosts()] == ["w-1"]

@@ -25,7 +25,7 @@ async def test_a_copy_of_a_host_is_refused_while_the_host_stays_connected(world:
     await world.until(lambda: bool(told(world, "HostRefused")))
     (overview,) = (await seen(world)).hosts
     assert overview.connected
-    why, first, second = overview.refused.splitlines()
+    why, (first, second) = overview.refused, overview.refused_hint.splitlines()
     assert why.startswith(
         "a machine with the machine-id another shows the identity of w-1, whose machine-id is machine-w-1"
     )

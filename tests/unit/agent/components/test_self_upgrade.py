@@ -6,7 +6,7 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from kubefort.model.spec import WENT_BACK
+from kubefort.model import reasons
 from kubefort_agent.components.self_upgrade import INSTALLER
 from kubefort_agent.host import Host
 from kubefort_agent.resources import Installed
@@ -50,4 +50,5 @@ async def test_from_wherever_it_was_it_goes_back_when_nobody_stops_it(
     found = [[word for word in call if not word.startswith("-")] for call in calls]
     assert found == [[f"{folder}/{name}{ending}" for name in HAS] for folder in installs]
     (told,) = await Installed(Path("/state")).diff(host)
-    assert (WENT_BACK in told, why in told) == (True, True)
+    assert why in told
+    assert Installed(Path("/state")).diff_reason(host) == reasons.SELF_UPGRADE_ROLLED_BACK

@@ -97,6 +97,7 @@ async def test_a_new_file_is_told_apart_from_what_is_still_served(host: Host, re
     found = states(report)
     assert (found["apiserver"].served, found["apiserver"].served_ends) == ("this", identity.ends(old))
     assert found["apiserver"].signer == found["ca (2)"].signer != found["ca"].signer
+    assert {name: each.bundled_with for name, each in found.items() if each.bundled_with} == {"ca (2)": "ca"}
     put(host, new)
     await watch.look(SPEC)
     found = states(report)

@@ -7,8 +7,9 @@ from typing import ClassVar
 
 import pytest
 from kubefort.errors import Refused, Unavailable
+from kubefort.model import reasons
 from kubefort.model.spec import Artifact
-from kubefort.model.status import Check
+from kubefort.model.status import Check, Pending
 from kubefort.model.vip import VipReply, VipRequest
 from kubefort_agent.host import Host, cleanup
 from kubefort_agent.reconcile import converge
@@ -17,9 +18,15 @@ from kubefort_agent.reconcile.ledger import Ledger
 from kubefort_agent.reconcile.report import Report
 from kubefort_agent.reconcile.state import SpecFile
 from kubefort_agent.resources import File, Image, Resource
+from kubefort_agent.resources.package_version import PackageVersion
 from kubefort_agent.resources.undo import Undo
 
+from tests.support.agent.binaries import Programs
 from tests.support.agent.reconciler import SPEC, Broken, Eager, Life, Wanted, file, stage
+
+
+def pending_reasons(report: Report) -> list[tuple[str, str]]:
+    return [(each.resource, each.reason) for each in report.status().pending]
 
 
 async def test_a_spec_is_brought_about_and_a_second_pass_changes_nothing(host: Host) -> None:
@@ -94,7 +101,10 @@ async def test_the_pass_ends_at_the_first_error(host: Host) -> None:
     assert not host.path("/etc/b").exists()
     status = life.report.status()
     assert not status.converged
-    assert status.pending == ("broken: it cannot be mended", "broken: is broken")
+    assert status.pending == (
+        Pending("broken", reasons.RECONCILE_FAILED, "broken: it cannot be mended"),
+        Pending("broken", reasons.OUT_OF_SYNC, "broken: is broken"),
+    )
     assert await life.cycle() is False
     assert life.events().count("Failed") == 1
 
@@ -133,7 +143,7 @@ async def test_enrolled_runs_preflight_until_no_error_is_left_and_changes_nothin
 async def test_a_paused_host_is_observed_and_not_changed(host: Host) -> None:
     life = Life(host, Wanted(file("a")))
     assert not await life.cycle(stage(paused_until=time.time() + 600))
-    assert life.report.status().pending == ("/etc/a: is missing",)
+    assert pending_reasons(life.report) == [("file /etc/a", reasons.OUT_OF_SYNC)]
     assert not host.path("/etc/a").exists()
 
 
@@ -275,7 +285,9 @@ async def test_a_fault_of_our_own_is_told_and_does_not_end_the_loop(host: Host) 
     life = Life(host, Wanted(file("a")))
     life.wanted.resources = lambda spec, facts: 1 / 0  # type: ignore[assignment,method-assign,return-value]
     assert not await life.cycle(SPEC)
-    assert life.report.status().pending == ("ZeroDivisionError: division by zero",)
+    assert life.report.status().pending == (
+        Pending("", reasons.RECONCILE_FAILED, "ZeroDivisionError: division by zero"),
+    )
 
 
 def test_a_spec_that_cannot_be_read_is_none(tmp_path: Path) -> None:
@@ -288,10 +300,10 @@ def test_a_spec_that_cannot_be_read_is_none(tmp_path: Path) -> None:
 async def test_what_takes_long_is_told_while_it_is_done(host: Host) -> None:
     report = Report("n1", host.root)
     report.tell(SPEC, Outcome(), None)
-    async with report.doing("applying image etcd", soon=0):
+    async with report.doing("image etcd", soon=0):
         report.changed.clear()
         await report.changed.wait()
-        assert (report.status().converged, report.status().pending) == (False, ("applying image etcd",))
+        assert (report.status().converged, pending_reasons(report)) == (False, [("image etcd", reasons.APPLYING)])
         assert report.sentence().endswith("applying image etcd")
         report.changed.clear()
     assert report.changed.is_set()
@@ -300,7 +312,7 @@ async def test_what_takes_long_is_told_while_it_is_done(host: Host) -> None:
 
 async def test_what_is_quick_is_not_told(host: Host) -> None:
     report = Report("n1", host.root)
-    async with report.doing("applying file", soon=3600):
+    async with report.doing("file", soon=3600):
         assert not report.changed.is_set()
     assert not report.changed.is_set()
 
@@ -311,11 +323,11 @@ async def test_a_new_spec_is_observed_at_once_and_nothing_older_counts_for_it(ho
     report.begin(stage(generation=2))
     status = report.status()
     assert (status.observed_generation, status.converged, status.preflight) == (2, False, None)
-    assert status.pending == ("looking what differs from generation 2",)
-    async with report.doing("applying image etcd", soon=0):
+    assert pending_reasons(report) == [("", reasons.COMPARING)]
+    async with report.doing("image etcd", soon=0):
         report.changed.clear()
         await report.changed.wait()
-        assert report.status().pending == ("applying image etcd",)
+        assert pending_reasons(report) == [("image etcd", reasons.APPLYING)]
     report.tell(stage(generation=2), Outcome(), None)
     report.begin(stage(generation=2))
     assert report.status().converged
@@ -328,3 +340,11 @@ async def test_artifacts_of_what_is_not_wanted_any_more_go(host: Host) -> None:
         (folder / name).write_text("")
     cleanup.keep_artifacts(host, {"a"})
     assert sorted(file.name for file in folder.iterdir()) == ["a", "a.part"]
+
+
+async def test_failed_package_install_is_reported_with_its_own_reason(host: Host, programs: Programs) -> None:
+    programs.add("dpkg-query", "print('installed containerd 1.7')")
+    programs.add("systemd-run", "sys.exit(100)")
+    life = Life(host, Wanted(PackageVersion(("containerd",), "2.1", "debian")))
+    assert not await life.cycle(SPEC)
+    assert pending_reasons(life.report)[0] == ("package containerd", reasons.PACKAGE_INSTALL_FAILED)

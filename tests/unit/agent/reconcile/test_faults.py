@@ -33,7 +33,7 @@ async def test_what_cannot_be_removed_hinders_no_repair(host: Host) -> None:
     life.wanted.list = (file("a"), file("c"))
     assert not await life.cycle(stage(generation=2))
     assert host.path("/etc/c").exists()
-    (why,) = life.report.status().pending
+    (why,) = (each.message for each in life.report.status().pending)
     assert why.startswith("removing what is not wanted any more: ")
 
 
@@ -72,7 +72,7 @@ async def test_what_cannot_be_renewed_now_keeps_nothing_else_from_being_repaired
     life.start()  # a power cut in between: the spec was reached in an earlier life
     assert not await life.cycle()
     assert host.path("/etc/route").exists()
-    assert life.report.status().pending[0] == "file /etc/renewal: the coordinator is not reached"
+    assert life.report.status().pending[0].message == "file /etc/renewal: the coordinator is not reached"
     host.path("/etc/route").unlink()
     assert not await life.cycle(stage(generation=2))
     assert not host.path("/etc/route").exists(), "a spec that was never reached is brought about in order"
@@ -95,8 +95,8 @@ class FullDisk(Broken):
 async def test_a_full_disk_is_named_with_what_to_type(host: Host) -> None:
     life = Life(host, Wanted(FullDisk()))
     assert not await life.cycle(SPEC)
-    assert "No space left on device" in life.report.status().pending[0]
-    assert "`df -h /var/lib/kubelet`" in life.report.status().pending[0]
+    assert "No space left on device" in life.report.status().pending[0].message
+    assert "`df -h /var/lib/kubelet`" in life.report.status().pending[0].message
 
 
 async def test_an_error_without_a_word_is_one(host: Host) -> None:
@@ -108,7 +108,7 @@ async def test_an_error_without_a_word_is_one(host: Host) -> None:
 
     life.wanted.resources = late  # type: ignore[method-assign]
     assert not await life.cycle(SPEC)
-    assert life.report.status().pending == ("TimeoutError",)
+    assert [each.message for each in life.report.status().pending] == ["TimeoutError"]
 
 
 async def test_nothing_is_made_while_it_cannot_be_written_down(host: Host) -> None:

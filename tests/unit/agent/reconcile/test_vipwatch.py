@@ -13,7 +13,11 @@ from kubefort_agent.reconcile.vipwatch import VipWatch, news
 from kubefort_agent.vip import client
 
 BEGAN = 1_800_000_000.0  # 2027-01-15T08:00:00Z
-OLD, NEW = "2027-01-15T07:00:00+0000", "2027-01-15T08:00:05+0000"
+OLD, NEW = BEGAN - 3600, BEGAN + 5
+
+
+def event(time: float, reason: str, message: str) -> dict[str, object]:
+    return {"time": time, "reason": reason, "message": message}
 
 
 class Bench:
@@ -27,12 +31,15 @@ class Bench:
     async def ask(self) -> dict[str, object]:
         return dict(self.status)
 
-    async def look(self, *events: str, **status: object) -> list[tuple[str, str]]:
+    async def look(self, *events: dict[str, object], **status: object) -> list[tuple[str, str]]:
         self.status = {"events": list(events), **status} if events or status else {}
         self.report.events.clear()
         self.report.changed.clear()
         await self.watch.look(spec())
-        return [(event.reason, event.message.rpartition(": ")[2]) for event in self.report.events]
+        causes = [str(each["message"]) for each in events]
+        return [
+            (each.reason, next(cause for cause in causes[::-1] if cause in each.message)) for each in self.report.events
+        ]
 
 
 @pytest.fixture
@@ -50,38 +57,48 @@ def spec(role: Role = "control-plane", **changes: Any) -> NodeSpec:
 
 
 async def test_every_transition_is_an_event_with_its_reason(bench: Bench) -> None:
-    assert await bench.look(f"{NEW} backup: started", state="backup") == []
-    assert await bench.look(f"{NEW} backup: started", f"{NEW} active: no Active heard") == [
+    assert await bench.look(event(NEW, "Backup", "started"), state="backup") == []
+    assert await bench.look(event(NEW, "Backup", "started"), event(NEW, "Active", "no Active heard")) == [
         ("VipTaken", "no Active heard")
     ]
-    quick = (f"{NEW} active: no Active heard", f"{NEW} backup: priority 254 heard", f"{NEW} active: handed over")
+    quick = (
+        event(NEW, "Active", "no Active heard"),
+        event(NEW, "Backup", "priority 254 heard"),
+        event(NEW, "Active", "handed over"),
+    )
     assert await bench.look(*quick) == [("VipReleased", "priority 254 heard"), ("VipTaken", "handed over")]
-    assert await bench.look(*quick, f"{NEW} active: nobody took over: still Active") == []
+    assert await bench.look(*quick, event(NEW, "Active", "nobody took over: still Active")) == []
 
 
 async def test_another_process_of_kubefort_vip_begins_a_new_list(bench: Bench) -> None:
-    await bench.look(f"{NEW} backup: started", f"{NEW} active: no Active heard")
+    await bench.look(event(NEW, "Backup", "started"), event(NEW, "Active", "no Active heard"))
     assert await bench.look() == []
-    assert await bench.look(f"{NEW} backup: started anew") == [("VipReleased", "started anew")]
+    assert await bench.look(event(NEW, "Backup", "started anew")) == [("VipReleased", "started anew")]
 
 
 async def test_what_was_told_before_the_agent_began_is_not_told_again(bench: Bench) -> None:
-    assert await bench.look(f"{OLD} active: alone", f"{OLD} health: good (answers 200)", holder=True) == []
-    events = (f"{OLD} active: alone", f"{OLD} health: good (answers 200)", f"{NEW} backup: released")
+    assert (
+        await bench.look(event(OLD, "Active", "alone"), event(OLD, "Healthy", "good (answers 200)"), holder=True) == []
+    )
+    events = (
+        event(OLD, "Active", "alone"),
+        event(OLD, "Healthy", "good (answers 200)"),
+        event(NEW, "Backup", "released"),
+    )
     assert await bench.look(*events) == [("VipReleased", "released")]
 
 
 async def test_what_happened_since_the_agent_began_is_told_at_the_first_look(bench: Bench) -> None:
-    told = await bench.look(f"{OLD} backup: started", f"{NEW} active: no Active heard", holder=True)
+    told = await bench.look(event(OLD, "Backup", "started"), event(NEW, "Active", "no Active heard"), holder=True)
     assert told == [("VipTaken", "no Active heard")]
 
 
 async def test_health_is_an_event_too(bench: Bench) -> None:
-    await bench.look(f"{NEW} backup: started")
-    await bench.look(f"{NEW} backup: started", f"{NEW} health: bad (HTTP 500)")
-    (event,) = bench.report.events
-    assert (event.reason, event.kind) == ("VipHealth", "Warning")
-    assert "bad (HTTP 500)" in event.message
+    await bench.look(event(NEW, "Backup", "started"))
+    await bench.look(event(NEW, "Backup", "started"), event(NEW, "Unhealthy", "bad (HTTP 500)"))
+    (health,) = bench.report.events
+    assert (health.reason, health.kind) == ("VipHealth", "Warning")
+    assert "bad (HTTP 500)" in health.message
 
 
 async def test_the_status_is_sent_at_once_when_it_tells_something_new(bench: Bench) -> None:

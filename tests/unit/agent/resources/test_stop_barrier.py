@@ -11,8 +11,11 @@ from pathlib import Path
 
 import pytest
 from kubefort.errors import KubefortError
+from kubefort.model import reasons
 from kubefort.system import files
 from kubefort_agent.host import Host, processes, staticpods
+from kubefort_agent.reconcile.converge import observe
+from kubefort_agent.reconcile.ledger import Ledger
 from kubefort_agent.resources import Standstill, StaticPod
 
 POD = StaticPod("etcd", b"command: [etcd, --a=1, --b=2]\n")
@@ -57,8 +60,11 @@ async def test_a_manifest_of_kubeadms_stays_until_either_changes(host: Host, sto
 
 async def test_of_one_that_differs_only_the_difference_is_shown(host: Host) -> None:
     files.write(host.path(POD.path), KUBEADMS.replace(b"--a=1", b"--a=1, --c=3"))
-    what, line = await replace(POD, adopts=True).diff(host)
-    assert (what.endswith("will be restarted"), line) == (True, f"{POD.path}: -- --c=3")
+    summary, line = (await observe(host, [replace(POD, adopts=True)], Ledger(host.root / "owned.json"))).pending
+    assert (summary.resource, summary.reason) == (POD.key, reasons.POD_WILL_RESTART)
+    assert (line.reason, line.message) == (reasons.OUT_OF_SYNC, f"{POD.path}: -- --c=3")
+    files.write(host.path(POD.path), KUBEADMS)
+    assert replace(POD, adopts=True).diff_reason(host) == reasons.OUT_OF_SYNC
 
 
 async def test_a_standstill_stops_once_and_only_for_another_value(host: Host, stops: list[str]) -> None:

@@ -22,7 +22,7 @@ from kubefort.model.cluster import Cluster, ComponentSettings
 from kubefort.model.operation import PhaseState
 from kubefort.model.overview import Overview
 from kubefort.model.spec import Node, NodeSpec
-from kubefort.model.status import Condition, Event
+from kubefort.model.status import Condition, Event, Pending
 from kubefort.pki.identity import Identity
 from kubefort.system import paths
 
@@ -130,7 +130,11 @@ def test_status_without_a_cluster_is_not_healthy(kfctl: Kfctl) -> None:
     ("overview", "code", "said"),
     [
         (FINE, 0, "Nothing is to be changed."),
-        (with_status(converged=False, pending=("~ /etc/fstab: swap",)), 3, "cp1:\n  ~ /etc/fstab: swap"),
+        (
+            with_status(converged=False, pending=(Pending("file", "OutOfSync", "~ /etc/fstab: swap"),)),
+            3,
+            "cp1:\n  ~ /etc/fstab: swap",
+        ),
         (with_status(observed_generation=2), 3, "generation 2 becomes 3"),
         (with_status(converged=False), 3, "not converged yet"),
         (msgspec.structs.replace(FINE, hosts=(msgspec.structs.replace(HOST, connected=False),)), 1, "cp1: not known"),
@@ -329,6 +333,7 @@ def test_operation_watch_takes_the_one_that_runs(kfctl: Kfctl, fake: FakeCoordin
 def test_operation_list_and_abort(kfctl: Kfctl, fake: FakeCoordinator) -> None:
     fake.overview = msgspec.structs.replace(FINE, operations=(operation(),))
     assert "waiting for w1 to import images" in kfctl("operation", "list").stdout
+    assert "host/w1" in kfctl("operation", "list").stdout
     assert kfctl("operation", "abort", "op-1").stdout == "Join w1: aborted\n"
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 
+import msgspec
 import pytest
 from kfctl.output.certificates import page, rows
 from kfctl.output.diagnosis import findings
@@ -47,7 +48,7 @@ def test_what_ends_first_stands_first_and_what_is_served_is_said() -> None:
     [
         (state("apiserver", 3, "this", 3), "its certificate apiserver ends soon"),
         (state("apiserver", 300, "another", 3), "it serves an old certificate apiserver"),
-        (state("etcd/ca (2)", 3000), "two authorities count for etcd/ca"),
+        (msgspec.structs.replace(state("second", 3000), bundled_with="etcd/ca"), "two authorities count for etcd/ca"),
         (state("apiserver", 300, "this", 300), ""),
     ],
 )

@@ -6,7 +6,7 @@ from kfctl.output.diagnosis import findings, unwell
 from kfctl.output.status import page
 from kubefort.model.cluster import Cluster, EtcdSnapshots
 from kubefort.model.overview import BackupOverview, Overview, SnapshotOverview
-from kubefort.model.status import Check, Condition, Facts
+from kubefort.model.status import Check, Condition, Facts, Pending
 
 from tests.support.kfctl.fake_coordinator import operation
 from tests.support.kfctl.overviews import host, overview
@@ -85,7 +85,12 @@ def test_a_host_without_power_is_told_from_one_without_agent() -> None:
     [(7300.0, ["paused for another 2 h"], "left as it is: /etc/a: is missing"), (99.0, [], "")],
 )
 def test_a_paused_host_is_a_warning_with_the_time_left(until: float, what: list[str], why: str) -> None:
-    differs = host("w1", role="worker", converged=not what, pending=("/etc/a: is missing",) if what else ())
+    differs = host(
+        "w1",
+        role="worker",
+        converged=not what,
+        pending=(Pending("file", "OutOfSync", "/etc/a: is missing"),) if what else (),
+    )
     seen = overview(msgspec.structs.replace(differs, paused_until=until), vip=False)
     assert whats(seen) == [f"warning w1: it is {each}" for each in what]
     assert ("w1    worker  10.0.0.1  node   paused" in page(seen)) == bool(what)
@@ -167,7 +172,9 @@ def test_what_will_soon_be_wrong_is_a_warning_with_what_to_type() -> None:
 
 def test_a_lost_address_and_a_refused_copy_say_the_way_out() -> None:
     facts = Facts("cp1", "m", "10.0.0.1", ("10.0.0.7",))
-    seen = msgspec.structs.replace(host("cp1", facts=facts), refused="another machine\nput it back\nor reset it")
+    seen = msgspec.structs.replace(
+        host("cp1", facts=facts), refused="another machine", refused_hint="put it back\nor reset it"
+    )
     refused, lost = findings(overview(seen, vip=False))
     assert (refused.why, refused.command) == ("another machine", "put it back\nor reset it")
     assert lost.what == "it has lost its address 10.0.0.1"

@@ -18,7 +18,7 @@ from kubefort.model.health import ClusterHealth, Problem
 from kubefort.model.log import LogLine
 from kubefort.model.operation import OperationState, PhaseState
 from kubefort.model.overview import BackupOverview, HostOverview, Overview, SigningRequest, SnapshotOverview
-from kubefort.model.status import CertificateState, Check, Condition, Event, Facts, NodeStatus
+from kubefort.model.status import CertificateState, Check, Condition, Event, Facts, NodeStatus, Pending
 from kubefort.model.vip import VipStatus
 from kubefort.pki import identity
 from kubefort.system import paths
@@ -113,7 +113,7 @@ COMMANDS = {
 
 DOCUMENTS: tuple[type[msgspec.Struct], ...] = (
     *(Overview, Cluster, VirtualIP, HostOverview, NodeStatus, CertificateState, Facts, Condition, Check, VipStatus),
-    *(Event, OperationState, PhaseState, SnapshotOverview, EtcdSnapshots, Problem),
+    *(Event, OperationState, PhaseState, SnapshotOverview, EtcdSnapshots, Problem, Pending),
 )
 KNOWN = {frozenset(field.encode_name for field in msgspec.structs.fields(kind)): kind.__name__ for kind in DOCUMENTS}
 
@@ -163,7 +163,7 @@ def world(fake: FakeCoordinator, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
         converged=False,
         facts=facts,
         conditions=(Condition("etcd", False, "no leader", log=("panic",)),),
-        pending=("~ /etc/fstab",),
+        pending=(Pending("file", "OutOfSync", "~ /etc/fstab"),),
         preflight=(Check("Swap", "error", "swap is on", "swapoff -a"),),
         vip=msgspec.to_builtins(ACTIVE),
         certificates=(CertificateState("apiserver", "kubernetes", "3f2a91c0", 1.0, 9e9, "this", 9e9),),

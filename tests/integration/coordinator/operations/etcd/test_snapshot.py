@@ -82,6 +82,7 @@ async def test_every_control_plane_host_is_given_the_copies(running: Running, mo
     state = await running.end((await running.start("etcd-snapshot", SnapshotArguments("before"))).id)
     assert (state.status, state.error) == ("succeeded", "")
     coordinator = running.world.coordinator
+    assert [state.requested_by] == [f"operator/{each.name}" for each in coordinator.records.operators()]
     assert not scheduler.snapshot_due(coordinator)
     (record,) = coordinator.records.snapshots()
     coordinator.records.put_snapshot(msgspec.structs.replace(record, encryption=7))

@@ -8,11 +8,10 @@ from pathlib import Path
 import msgspec
 import pytest
 from kubefort.errors import InvalidInput, KubefortError, Refused
-from kubefort.model import document
+from kubefort.model import document, reasons
 from kubefort.model.cluster import Cluster
 from kubefort.model.operation import SelfUpgradeArguments
-from kubefort.model.spec import WENT_BACK
-from kubefort.model.status import Condition, Facts, NodeStatus
+from kubefort.model.status import Condition, Facts, NodeStatus, Pending
 from kubefort.system import files
 from kubefort_coordinator.cluster import self_upgrade as trials
 from kubefort_coordinator.context import Coordinator
@@ -34,7 +33,7 @@ def release(folder: Path, version: str) -> Path:
     return folder
 
 
-def says(coordinator: Coordinator, version: str, *pending: str, well: bool = True) -> None:
+def says(coordinator: Coordinator, version: str, *pending: Pending, well: bool = True) -> None:
     generation, conditions = coordinator.publisher.spec("w1").generation, (Condition("kubelet", well),)
     status = NodeStatus(generation, not pending, FACTS, conditions, pending, version=version)
     coordinator.observer.status("w1", status)
@@ -80,7 +79,7 @@ def test_a_damaged_release_does_not_count(coordinator: Coordinator, tmp_path: Pa
 async def test_a_trial_lasts_until_the_new_agent_is_well(coordinator: Coordinator) -> None:
     await INSTALL.run(coordinator)
     says(coordinator, "1.0")
-    says(coordinator, "2.0", "being installed")
+    says(coordinator, "2.0", Pending("installation", reasons.OUT_OF_SYNC, "being installed"))
     says(coordinator, "2.0", well=False)
     trial = coordinator.publisher.spec("w1").trial
     assert trial is not None
@@ -94,8 +93,8 @@ async def test_a_trial_lasts_until_the_new_agent_is_well(coordinator: Coordinato
 async def test_a_host_that_went_back_stops_it_and_may_try_again(coordinator: Coordinator) -> None:
     await INSTALL.run(coordinator)
     first = coordinator.publisher.spec("w1").trial
-    says(coordinator, "1.0", f"{WENT_BACK}: why")
-    with pytest.raises(KubefortError, match=f"w1 {WENT_BACK}: why"):
+    says(coordinator, "1.0", Pending("installation", reasons.SELF_UPGRADE_ROLLED_BACK, "any text"))
+    with pytest.raises(KubefortError, match="w1 any text"):
         await INSTALL.run(coordinator)
     self_upgrade.ended(coordinator)
     says(coordinator, "1.0")

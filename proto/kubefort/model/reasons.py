@@ -1,0 +1,28 @@
+"""The reasons in NodeStatus.pending. Code branches on these, never on the message that comes with them.
+
+The values are part of the wire protocol: add new ones, but do not rename them. Readers must tolerate unknown reasons.
+"""
+
+COMPARING = "Comparing"
+"""The agent has received a new spec and has not compared it with the host yet."""
+
+APPLYING = "Applying"
+"""The agent is applying the resource."""
+
+OUT_OF_SYNC = "OutOfSync"
+"""The resource differs from the spec. The message is one line of the diff."""
+
+UNWANTED = "Unwanted"
+"""The resource is no longer in the spec, and the agent has not removed it yet."""
+
+RECONCILE_FAILED = "ReconcileFailed"
+"""The agent could not inspect, apply or remove the resource, and will retry."""
+
+POD_WILL_RESTART = "PodWillRestart"
+"""A static pod that kubeadm created differs from the spec, so adopting the host restarts the pod."""
+
+PACKAGE_INSTALL_FAILED = "PackageInstallFailed"
+"""The package manager could not install the requested version."""
+
+SELF_UPGRADE_ROLLED_BACK = "SelfUpgradeRolledBack"
+"""A self-upgrade failed, and the host runs its previous packages."""
