@@ -31,6 +31,7 @@ from kubefort_coordinator.pki.tokens import Tokens
 from kubefort_coordinator.state.events import EventRecorder
 from kubefort_coordinator.state.records import HostRecord, Records
 from kubefort_coordinator.state.store import Store
+from kubefort_coordinator.state.store.migrations import migrate
 from kubefort_coordinator.state.store.sqlite import SqliteStore
 from kubefort_coordinator.util.notifier import Changed
 from kubefort_coordinator.util.timers import Timers
@@ -63,6 +64,7 @@ class Coordinator:
         # The lambdas look the clocks up on each call, so that replacing one here reaches those components too.
         self.timers = Timers(lambda: self.monotonic())
         self.records = Records(store or SqliteStore(folder / RECORD.name), self._on_record_change)
+        migrate(self.records.store)
         self.events = EventRecorder(self.records, lambda: self.clock())
         self.pki = Pki(folder)
         self.bundles = Bundles(folder / "bundles")

@@ -124,6 +124,9 @@ def unpack(archive: bytes, folder: Path) -> None:
     if RECORD not in contents or any(PurePosixPath(n).is_absolute() or ".." in n.split("/") for n in contents):
         raise InvalidInput("that is no backup of a coordinator", "make one with `kfctl coordinator backup`")
     files.make_folder(folder, 0o700)
+    with tempfile.TemporaryDirectory(dir=folder, prefix=".backup-") as temporary:
+        files.write(Path(temporary) / RECORD, contents[RECORD], 0o600)
+        SqliteStore(Path(temporary) / RECORD).close()  # refuses a newer schema version before any key is replaced
     for name in sorted(contents, key=lambda name: name == RECORD):
         files.make_folder((folder / name).parent, 0o700)
         if (folder / name).is_file() and (folder / name).read_bytes() != contents[name]:  # may be a newer key

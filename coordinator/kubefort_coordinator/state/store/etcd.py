@@ -25,6 +25,7 @@ from kubefort.model.document import Document, decode, encode
 from kubefort_coordinator.clients.etcd.election import Leadership
 from kubefort_coordinator.clients.etcd.keyspace import Keyspace
 from kubefort_coordinator.state.store import Store
+from kubefort_coordinator.state.store.migrations import require_supported
 from kubefort_coordinator.state.store.sqlite import SqliteStore
 
 HEAD = "head"
@@ -70,7 +71,10 @@ class EtcdStore(SqliteStore):
         return _head(self.get(HEAD, self._keys.prefix))
 
     def catch_up(self) -> Head:
-        """Play what etcd has beyond that. Raises Unavailable; KubefortError where etcd has lost what it once had."""
+        """Play what etcd has beyond that. Raises Unavailable; KubefortError where etcd has lost what it once had.
+
+        Raises Refused, and leaves the file as it is, if a newer coordinator has migrated the store.
+        """
         head, played = _head(self._keys.get(HEAD)), self.played
         if head == played or head.heir:
             return head
@@ -86,6 +90,7 @@ class EtcdStore(SqliteStore):
             for number in range(max(head.first, played.last + 1), head.last + 1):
                 for change in self._read(number):
                     self._play(*change)
+            require_supported(self)
             super().put(HEAD, self._keys.prefix, encode(head))
         return head
 

@@ -10,6 +10,8 @@ from pathlib import Path
 from kubefort.errors import KubefortError, Unavailable
 from kubefort.system import files
 
+from kubefort_coordinator.state.store.migrations import require_supported
+
 EVENTS_KEPT = 2000
 
 _SCHEMA = """
@@ -25,16 +27,24 @@ CREATE TABLE IF NOT EXISTS events (number INTEGER PRIMARY KEY AUTOINCREMENT, bod
 
 
 class SqliteStore:
-    """See `Store`. To be used from one thread; a write takes some milliseconds."""
+    """See `Store`. To be used from one thread; a write takes some milliseconds.
+
+    Opening a store with a newer schema version raises Refused, and leaves the file as it is.
+    """
 
     def __init__(self, path: Path) -> None:
         files.make_folder(path.parent, 0o700)
         try:
             self._database = sqlite3.connect(path, isolation_level=None, timeout=10.0)
+            if self._database.execute("SELECT 1 FROM sqlite_master WHERE name='documents'").fetchone():
+                require_supported(self)
             self._database.execute("PRAGMA journal_mode=WAL")
             self._database.execute("PRAGMA synchronous=FULL")
             self._database.execute("PRAGMA temp_store=MEMORY")  # the service may write nowhere else than in its folder
             self._database.executescript(_SCHEMA)
+        except KubefortError:
+            self._database.close()
+            raise
         except sqlite3.Error as error:
             raise KubefortError(f"{path}: {error}", "is another coordinator running, is the disk full?") from error
         path.chmod(0o600)

@@ -9,12 +9,13 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from kubefort.errors import KubefortError, Unavailable
+from kubefort.errors import KubefortError, Refused, Unavailable
 from kubefort_coordinator.clients.etcd import election, keyspace
 from kubefort_coordinator.clients.etcd.election import LEADER, campaign
 from kubefort_coordinator.clients.etcd.keyspace import Keyspace
 from kubefort_coordinator.state.store import Store, etcd, sqlite
 from kubefort_coordinator.state.store.etcd import EtcdStore
+from kubefort_coordinator.state.store.migrations import VERSION_KEY
 from kubefort_coordinator.state.store.sqlite import SqliteStore
 
 from tests.lab.shell import until
@@ -178,3 +179,15 @@ def test_without_the_key_nothing_is_read(hosts: Hosts) -> None:
     hosts.leader().put("file", "ca.key", b"secret")
     with pytest.raises(KubefortError, match="not written by a coordinator"):
         hosts.follower(b"x" * 32)
+
+
+def test_follower_refuses_a_log_with_a_newer_schema_version_and_keeps_its_copy(hosts: Hosts) -> None:
+    leader = hosts.leader()
+    leader.put("host", "a", b"old")
+    follower = hosts.follower()
+    with leader.transaction():
+        leader.put("host", "a", b"migrated")
+        leader.put(*VERSION_KEY, b"999")
+    with pytest.raises(Refused, match="999"):
+        follower.catch_up()
+    assert (follower.get("host", "a"), follower.get(*VERSION_KEY)) == (b"old", None)
