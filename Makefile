@@ -52,8 +52,13 @@ apt-test:
 ## Making
 
 .PHONY: generate
-generate: $(READY) ## Python code from the .proto files
+generate: $(READY) ## Python code from the .proto files, and the JSON Schemas in proto/schemas
 	@$(PYTHON) proto/generate.py
+	@$(PYTHON) packaging/schemas.py generate
+
+.PHONY: schema-baseline
+schema-baseline: $(READY) ## accept the current documents and .proto files as the compatibility baseline
+	@$(PYTHON) packaging/schemas.py reset-baseline
 
 .PHONY: packages
 packages: $(READY) ## .deb and .rpm of every program, in dist/
@@ -61,7 +66,7 @@ packages: $(READY) ## .deb and .rpm of every program, in dist/
 
 ## Checking
 
-LINTS := lint-style lint-format lint-types lint-imports lint-proto lint-generated
+LINTS := lint-style lint-format lint-types lint-imports lint-proto lint-generated lint-schemas
 .PHONY: lint $(LINTS)
 lint: $(READY) ## ruff, mypy --strict, import-linter, buf, generated code up to date (make -k: all faults)
 	@$(MAKE) --no-print-directory -j2 --output-sync TOGETHER=1 $(LINTS)
@@ -83,6 +88,9 @@ lint-proto: $(READY)
 
 lint-generated: $(READY)
 	$(PYTHON) proto/generate.py --check
+
+lint-schemas: $(READY)
+	$(PYTHON) packaging/schemas.py check
 
 # A test that eats memory without an end fails at 4 GiB, before the machine does.
 PYTEST := ulimit -S -d 4194304 && $(BIN)/pytest -q

@@ -1,0 +1,160 @@
+"""Maintain proto/schemas/: a JSON Schema for every document that Kubefort sends or stores, and their baseline.
+
+python packaging/schemas.py generate        write the schemas (`make generate`)
+python packaging/schemas.py check           fail if they are stale, or incompatible with the baseline (`make lint`)
+python packaging/schemas.py reset-baseline  accept the current schemas and .proto files (`make schema-baseline`)
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any
+
+import msgspec
+from kfctl.api.credentials import Operator
+from kubefort.config.loader import ClusterFile
+from kubefort.model import vip
+from kubefort.model.bundle import Manifest
+from kubefort.model.coordinators import Coordinators
+from kubefort.model.health import HostHealth
+from kubefort.model.log import LogLine, LogQuery
+from kubefort.model.operation import OperationState
+from kubefort.model.overview import Overview
+from kubefort.model.spec import Artifact, NodeSpec, Upgrade
+from kubefort.model.status import Check, Event, Facts, NodeStatus
+from kubefort_agent.reconcile.ledger import Entry
+from kubefort_agent.service.config import AgentConfig
+from kubefort_agent.vip.sequence_store import _Saved
+from kubefort_coordinator.cluster.backup_coverage import Receipt
+from kubefort_coordinator.operations.registry import KINDS
+from kubefort_coordinator.state import records
+from kubefort_coordinator.state.store.etcd import Change, Head
+
+from schema_compat import Schema, incompatibilities
+
+PROTO = Path(__file__).resolve().parents[1] / "proto"
+SCHEMAS = PROTO / "schemas"
+BASELINE, PROTO_BASELINE = "baseline/documents.json", "baseline/proto.binpb"
+
+DOCUMENTS: dict[str, Any] = {
+    "wire/node-spec": NodeSpec,  # also in the store, and the agent's spec.json
+    "wire/node-status": NodeStatus,
+    "wire/event": Event,  # also in the store
+    "wire/facts": Facts,
+    "wire/checks": tuple[Check, ...],
+    "wire/upgrade": Upgrade,
+    "wire/host-health": HostHealth,
+    "wire/log-query": LogQuery,
+    "wire/log-lines": tuple[LogLine, ...],
+    "wire/overview": Overview,
+    "wire/operation-state": OperationState,
+    **{f"operations/{name}": kind.arguments for name, kind in KINDS.items()},
+    "store/settings": records.Settings,
+    "store/cluster": records.ClusterRecord,
+    "store/host": records.HostRecord,
+    "store/operator": records.OperatorRecord,
+    "store/token": records.TokenRecord,
+    "store/request": records.RequestRecord,
+    "store/operation": records.OperationRecord,
+    "store/snapshot": records.SnapshotRecord,
+    "store/etcd-head": Head,
+    "store/etcd-entry": list[Change],
+    "files/agent-config": AgentConfig,
+    "files/agent-ledger": tuple[Entry, ...],
+    "files/backup-receipt": Receipt,
+    "files/bundle-manifest": Manifest,
+    "files/cluster": ClusterFile,
+    "files/coordinators": Coordinators,
+    "files/operator-credentials": Operator,
+    "files/package-index": tuple[Artifact, ...],
+    "vip/config": vip.VipFile,
+    "vip/request": vip.VipRequest,
+    "vip/reply": vip.VipReply,
+    "vip/probe": vip.VipProbe,
+    "vip/sequence": _Saved,
+}
+"""File name below proto/schemas/, without ".json" → type. Types nested in these need no entry."""
+
+
+def schema_of(kind: Any) -> Schema:
+    """Return a type's JSON Schema without the docstrings, so that rewording them does not change it."""
+    schema = msgspec.json.schema(kind, schema_hook=_any_json)
+    for definition in schema.get("$defs", {}).values():
+        definition.pop("description", None)
+    normalized: Schema = json.loads(msgspec.json.encode(schema))
+    return normalized
+
+
+def _any_json(kind: type) -> dict[str, Any]:
+    if kind is not object:
+        raise NotImplementedError
+    return {"$comment": "any JSON value"}  # msgspec rejects an empty schema
+
+
+def _text(value: object) -> str:
+    return json.dumps(value, indent=1, sort_keys=True) + "\n"
+
+
+def stale_files(directory: Path, schemas: dict[str, Schema]) -> dict[Path, str | None]:
+    """Return the files that differ from `schemas`: path → expected content, or None if the file should not exist."""
+    wanted = {directory / f"{name}.json": _text(schema) for name, schema in schemas.items()}
+    found = {path: path.read_text() for path in directory.rglob("*.json") if path != directory / BASELINE}
+    return {path: wanted.get(path) for path in sorted({*wanted, *found}) if wanted.get(path) != found.get(path)}
+
+
+def generate(directory: Path, schemas: dict[str, Schema]) -> None:
+    """Write the schemas that changed, and delete those of removed documents. Leaves the baseline alone."""
+    for path, content in stale_files(directory, schemas).items():
+        if content is None:
+            path.unlink()
+        else:
+            path.parent.mkdir(parents=True, exist_ok=True)
+            path.write_text(content)
+
+
+def reset_baseline(directory: Path, schemas: dict[str, Schema], proto: Path) -> None:
+    """Make `schemas` and the .proto files below `proto` the baseline that later changes must be compatible with."""
+    generate(directory, schemas)
+    (directory / BASELINE).parent.mkdir(exist_ok=True)
+    lines = (f"{json.dumps(name)}: {json.dumps(schemas[name], sort_keys=True)}" for name in sorted(schemas))
+    (directory / BASELINE).write_text("{\n" + ",\n".join(lines) + "\n}\n")
+    if error := _buf("build", str(proto), "--exclude-source-info", "--output", str(directory / PROTO_BASELINE)):
+        sys.exit(error)
+
+
+def breaking_changes(directory: Path, schemas: dict[str, Schema], proto: Path) -> list[str]:
+    """Return one line for each change to `schemas` or to the .proto files that is incompatible with the baseline."""
+    found = incompatibilities(json.loads((directory / BASELINE).read_text()), schemas)
+    lines = [f"{each.path}: {each.reason} {each.detail}".strip() for each in found]
+    return lines + _buf("breaking", str(proto), "--against", str(directory / PROTO_BASELINE)).splitlines()
+
+
+def _buf(*arguments: str) -> str:
+    """Run buf, and return "" if it succeeds, or else its output."""
+    command = [str(Path(sys.executable).with_name("buf")), *arguments]
+    result = subprocess.run(command, capture_output=True, text=True, check=False)
+    return (result.stdout + result.stderr or f"buf exited with {result.returncode}") if result.returncode else ""
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("command", choices=("generate", "check", "reset-baseline"))
+    command = parser.parse_args().command
+    schemas = {name: schema_of(kind) for name, kind in DOCUMENTS.items()}
+    if command == "generate":
+        generate(SCHEMAS, schemas)
+    elif command == "reset-baseline":
+        reset_baseline(SCHEMAS, schemas, PROTO)
+    elif breaking := breaking_changes(SCHEMAS, schemas, PROTO):
+        hint = 'Undo them, or see "Change a document or a .proto file" in CONTRIBUTING.md.'
+        sys.exit("\n  ".join(["These changes are incompatible with proto/schemas/baseline:", *breaking]) + f"\n{hint}")
+    elif stale := stale_files(SCHEMAS, schemas):
+        sys.exit("\n  ".join(["These schemas are out of date. Run `make generate`.", *map(str, stale)]))
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,147 @@
+"""Every wire and stored document has a schema, and the compatibility check tells safe changes from breaking ones."""
+
+from __future__ import annotations
+
+import importlib
+import pkgutil
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Annotated, Any, Literal
+
+import msgspec
+import pytest
+
+import schemas
+from schema_compat import incompatibilities
+
+PACKAGES = ("kubefort", "kubefort_agent", "kubefort_coordinator", "kfctl")
+NOT_DOCUMENTS = {
+    # never leave the memory of kubefort-vip
+    *(f"kubefort_agent.vip.{name}" for name in ("auth", "codec", "group", "health", "machine", "netlink", "report")),
+    "kubefort_agent.vip.sockets",
+    # the output of journalctl and etcdutl
+    "kubefort_agent.host.journal",
+    "kubefort.system.etcdutl",
+}
+
+
+def product_structs() -> Iterator[type[msgspec.Struct]]:
+    for package in PACKAGES:
+        for module in pkgutil.walk_packages(importlib.import_module(package).__path__, f"{package}."):
+            for value in vars(importlib.import_module(module.name)).values():
+                if isinstance(value, type) and issubclass(value, msgspec.Struct) and value.__module__ == module.name:
+                    yield value
+
+
+def nested_structs(node: object) -> Iterator[type]:
+    """Yield every struct in a tree of msgspec.inspect nodes."""
+    if isinstance(node, msgspec.inspect.StructType):
+        yield node.cls
+    if isinstance(node, msgspec.Struct):
+        node = msgspec.structs.astuple(node)
+    for child in node if isinstance(node, tuple) else ():
+        yield from nested_structs(child)
+
+
+def test_every_document_has_a_schema() -> None:
+    listed = set(nested_structs(msgspec.inspect.multi_type_info(schemas.DOCUMENTS.values())))
+    covered = {base for kind in listed for base in kind.__mro__}
+    documents = {kind for kind in product_structs() if kind.__module__ not in NOT_DOCUMENTS}
+    assert documents - covered == set(), "add these to DOCUMENTS in packaging/schemas.py"
+    assert listed <= documents
+
+
+def struct(*fields: Any, name: str = "Thing", **options: Any) -> Any:
+    return msgspec.defstruct(name, fields, **options)
+
+
+def changes(old: Any, new: Any) -> list[tuple[str, str]]:
+    found = incompatibilities({"d": schemas.schema_of(old)}, {"d": schemas.schema_of(new)})
+    return [(each.path, each.reason) for each in found]
+
+
+def tuple_of(item: Any) -> Any:
+    return tuple[item, ...]
+
+
+A, B = struct(("a", int), name="A", tag=True), struct(("b", int), name="B", tag=True)
+
+
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        (struct(("a", int)), struct(("a", int), ("b", str, ""))),
+        (struct(("a", int)), struct(("a", int, 0))),
+        (struct(("a", int)), struct(("a", int), name="Renamed")),
+        (int, float),
+        (int, int | None),
+        (int, object),
+        (Literal["a"], Literal["a", "b"]),
+        (Literal["a", "b"], str),
+        (tuple[int, int], tuple[int, ...]),
+        (Annotated[int, msgspec.Meta(ge=5)], Annotated[int, msgspec.Meta(ge=1)]),
+        (A, B | A),
+    ],
+)
+def test_compatible_change_passes(old: Any, new: Any) -> None:
+    assert changes(old, new) == []
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "path", "reason"),
+    [
+        (struct(("a", int), ("b", int, 0)), struct(("a", int)), "d.b", "FieldRemoved"),
+        (struct(("a", int, 0)), struct(("renamed", int, 0)), "d.a", "FieldRemoved"),
+        (struct(("a", int)), struct(("a", int), ("b", int)), "d.b", "FieldRequired"),
+        (struct(("a", int, 0)), struct(("a", int)), "d.a", "FieldRequired"),
+        (struct(("a", int, 0)), struct(("a", int, 1)), "d.a", "DefaultChanged"),
+        (struct(("a", int)), struct(("a", int), forbid_unknown_fields=True), "d.*", "TypeNarrowed"),
+        (float, int, "d", "TypeNarrowed"),
+        (object, str, "d", "TypeNarrowed"),
+        (str | None, str, "d", "TypeNarrowed"),
+        (str, Literal["a"], "d", "TypeNarrowed"),
+        (int, Annotated[int, msgspec.Meta(le=5)], "d", "TypeNarrowed"),
+        (Annotated[int, msgspec.Meta(ge=1)], Annotated[int, msgspec.Meta(ge=5)], "d", "TypeNarrowed"),
+        (tuple[str, int], tuple[str, str], "d[1]", "TypeNarrowed"),
+        (dict[str, str], dict[str, int], "d.*", "TypeNarrowed"),
+        (Literal["a", "b"], Literal["a"], "d", "ValueRemoved"),
+        (A | B, A, "d", "ValueRemoved"),
+        (
+            tuple_of(struct(("description", str))),
+            tuple_of(struct(("description", int))),
+            "d[].description",
+            "TypeNarrowed",
+        ),
+    ],
+)
+def test_incompatible_change_is_found(old: Any, new: Any, path: str, reason: str) -> None:
+    assert changes(old, new) == [(path, reason)]
+
+
+def test_removing_a_document_is_incompatible_and_adding_one_is_not() -> None:
+    (found,) = incompatibilities({"old": {}}, {"new": {}})
+    assert (found.path, found.reason) == ("old", "DocumentRemoved")
+
+
+def test_docstrings_do_not_affect_the_schema() -> None:
+    one, other = (struct(("a", int), namespace={"__doc__": text}) for text in ("One.", "Other."))
+    assert schemas.schema_of(one) == schemas.schema_of(other)
+
+
+def test_only_a_baseline_reset_accepts_a_breaking_change(tmp_path: Path) -> None:
+    directory, proto = tmp_path / "schemas", tmp_path / "proto"
+    proto.mkdir()
+    (proto / "a.proto").write_text('syntax = "proto3"; message Hello { int64 term = 1; }')
+    old, new = {"wire/a": schemas.schema_of(float)}, {"wire/a": schemas.schema_of(int)}
+    schemas.reset_baseline(directory, old, proto)
+    assert (schemas.stale_files(directory, old), schemas.breaking_changes(directory, old, proto)) == ({}, [])
+
+    (proto / "a.proto").write_text('syntax = "proto3"; message Hello {}')
+    assert list(schemas.stale_files(directory, new)) == [directory / "wire/a.json"]
+    schemas.generate(directory, new)
+    assert schemas.stale_files(directory, new) == {}
+    document, message = schemas.breaking_changes(directory, new, proto)
+    assert ("wire/a" in document, "term" in message) == (True, True)
+
+    schemas.reset_baseline(directory, new, proto)
+    assert schemas.breaking_changes(directory, new, proto) == []
