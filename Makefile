@@ -1,4 +1,4 @@
-# Each target sets up what it needs by itself and may be run twice. `make help` lists them.
+# Every target installs its own prerequisites and is safe to run again. `make help` lists the targets.
 ifndef TOGETHER
 .NOTPARALLEL:
 endif
@@ -13,28 +13,28 @@ OURS := proto agent coordinator tests packaging
 export PATH := $(PATH):/usr/local/sbin:/usr/sbin:/sbin
 
 PYTHON := $(BIN)/python
-# What .venv is made from.
+# The interpreter that creates .venv.
 BASE_PYTHON ?= $(shell for p in python3 python3.13 python3.12 python3.11 python3.10; do \
 	$$p -c 'import sys; sys.exit(not (3, 10) <= sys.version_info[:2] <= (3, 13))' 2>/dev/null && echo $$p && break; done)
 BENCHES = $(sort $(basename $(notdir $(shell grep -l '^if __name__ == ' tests/bench/*.py 2>/dev/null))))
-NEEDS_ROOT = @[ "$$(id -u)" -eq 0 ] || { echo "make $@ needs root (network namespaces, Docker hosts): run it as root" >&2; exit 1; }
+NEEDS_ROOT = @[ "$$(id -u)" -eq 0 ] || { echo "make $@ must run as root: it creates network namespaces or Docker hosts" >&2; exit 1; }
 
 .PHONY: help
-help: ## this list
+help: ## List the targets
 	@sed -nE 's/^([a-z0-9%-]+( [a-z0-9%-]+)*):[^#]*## (.*)/\1|\3/p' $(MAKEFILE_LIST) | while IFS='|' read -r names what; do \
 		printf '  make %-14s %s\n' "$$names" "$$what"; done
 
-## Setting up
+## Setup
 
 .PHONY: setup
-setup: $(READY) ## virtual environment .venv with every tool, our packages installed editable
+setup: $(READY) ## Create .venv with the development tools and editable installs of Kubefort
 
 $(READY): requirements.txt packaging/requirements.txt packaging/nfpm.txt proto/pyproject.toml agent/pyproject.toml coordinator/pyproject.toml
 	@sh packaging/apt-needs python3=python3 python3-venv=python3-venv git=git
 	@python=$(BASE_PYTHON); [ -n "$$python" ] || python=python3; \
-	$$python -c 'import sys; v = sys.version_info[:2]; sys.exit(None if (3, 10) <= v <= (3, 13) else "Python 3.10 to 3.13 is needed, this is %d.%d: make BASE_PYTHON=..." % v)'; \
-	[ -x $(PYTHON) ] && $(PYTHON) -c '' 2>/dev/null || { echo "making $(VENV)"; $$python -m venv --clear $(VENV); }; \
-	echo "installing what requirements.txt names into $(VENV)"; \
+	$$python -c 'import sys; v = sys.version_info[:2]; sys.exit(None if (3, 10) <= v <= (3, 13) else "Python 3.10 to 3.13 is required, found %d.%d; set BASE_PYTHON to another interpreter" % v)'; \
+	[ -x $(PYTHON) ] && $(PYTHON) -c '' 2>/dev/null || { echo "creating $(VENV)"; $$python -m venv --clear $(VENV); }; \
+	echo "installing requirements.txt into $(VENV)"; \
 	$(PYTHON) -m pip install --quiet --disable-pip-version-check -r requirements.txt; \
 	$(PYTHON) -m pip install --quiet --disable-pip-version-check --require-hashes -r packaging/nfpm.txt; \
 	$(PYTHON) -m pip install --quiet --disable-pip-version-check --no-deps --no-build-isolation -e proto -e agent -e coordinator
@@ -49,26 +49,27 @@ apt-test:
 		haproxy=haproxy nginx=nginx-light /usr/lib/nginx/modules/ngx_stream_module.so=libnginx-mod-stream \
 		docker-registry=docker-registry sysctl=procps
 
-## Making
+## Build
 
 .PHONY: generate
-generate: $(READY) ## Python code from the .proto files, and the JSON Schemas in proto/schemas
+generate: $(READY) ## Regenerate the protobuf code, JSON Schemas, CLI reference and golden help file
 	@$(PYTHON) proto/generate.py
 	@$(PYTHON) packaging/schemas.py generate
+	@$(PYTHON) packaging/reference.py
 
 .PHONY: schema-baseline
-schema-baseline: $(READY) ## accept the current documents and .proto files as the compatibility baseline
+schema-baseline: $(READY) ## Accept the current documents and .proto files as the compatibility baseline
 	@$(PYTHON) packaging/schemas.py reset-baseline
 
 .PHONY: packages
-packages: $(READY) ## .deb and .rpm of every program, in dist/
+packages: $(READY) ## Build the .deb and .rpm packages into dist/
 	@$(PYTHON) packaging/build.py
 
-## Checking
+## Test
 
 LINTS := lint-style lint-format lint-types lint-imports lint-proto lint-generated lint-schemas
 .PHONY: lint $(LINTS)
-lint: $(READY) ## ruff, mypy --strict, import-linter, buf, generated code up to date (make -k: all faults)
+lint: $(READY) ## Run ruff, mypy, import-linter and buf, and check generated files (make -k runs all)
 	@$(MAKE) --no-print-directory -j2 --output-sync TOGETHER=1 $(LINTS)
 
 lint-style: $(READY)
@@ -88,79 +89,80 @@ lint-proto: $(READY)
 
 lint-generated: $(READY)
 	$(PYTHON) proto/generate.py --check
+	$(PYTHON) packaging/reference.py --check
 
 lint-schemas: $(READY)
 	$(PYTHON) packaging/schemas.py check
 
-# A test that eats memory without an end fails at 4 GiB, before the machine does.
+# Limit each test process to 4 GiB, so that a memory leak fails the test instead of the machine.
 PYTEST := ulimit -S -d 4194304 && $(BIN)/pytest -q
 BESIDE := -n 2 --dist worksteal
 
 .PHONY: unit
-unit: $(READY) apt-unit ## tests of pure code, with fakes only at the edges
+unit: $(READY) apt-unit ## Run the unit tests
 	$(PYTEST) $(BESIDE) tests/unit
 
 .PHONY: integration
-integration: $(READY) apt-test ## tests with real programs, sockets and network namespaces (root)
+integration: $(READY) apt-test ## Run the integration tests, with real binaries and network namespaces (root)
 	$(NEEDS_ROOT)
-	$(PYTEST) -n 4 --dist worksteal --timeout 300 tests/integration -m "not slow and not alone"  # most of them wait
+	$(PYTEST) -n 4 --dist worksteal --timeout 300 tests/integration -m "not slow and not alone"  # mostly idle, so 4 workers
 	$(PYTEST) --timeout 300 tests/integration -m "alone and not slow"
 
 .PHONY: test
-test: lint unit integration ## lint, unit, integration, no lab: 5 minutes
+test: lint unit integration ## Run lint, unit and integration (root, about 5 minutes)
 
 .PHONY: mutate
-mutate: $(READY) ## do the pure cores' tests find small faults in them? CORE=quorum: only there
+mutate: $(READY) ## Run mutation tests on the pure logic; CORE=quorum selects one module
 	ulimit -S -d 4194304 && nice $(PYTHON) -m tests.tools.mutate
 
 .PHONY: conformance
-conformance: $(READY) ## what we write, beside what the real kubeadm writes, version by version (root)
+conformance: $(READY) ## Compare the generated files with kubeadm's, for each Kubernetes version (root)
 	$(NEEDS_ROOT)
 	$(BIN)/pytest -q --timeout 2400 tests/conformance
 
 .PHONY: e2e
-e2e: packages conformance ## real hosts and a real Kubernetes, what CI has time for (root)
+e2e: packages conformance ## Run the end-to-end tests that CI runs, on real Kubernetes clusters (root)
 	$(NEEDS_ROOT)
 	$(BIN)/pytest --timeout 1500 tests/e2e -m "not slow and not vm" -x
 
 .PHONY: e2e-vm
-e2e-vm: packages ## a worker and a control plane in virtual machines, on their own kernels (root, not in CI)
+e2e-vm: packages ## Run the end-to-end tests on virtual machines (root, not in CI)
 	$(NEEDS_ROOT)
 	$(BIN)/pytest -s tests/e2e/vm
 
 .PHONY: e2e-all
-e2e-all: packages ## every end-to-end test, whole matrices too (root, hours)
+e2e-all: packages ## Run all end-to-end and integration tests, including the slow ones (root, hours)
 	$(NEEDS_ROOT)
 	$(BIN)/pytest --timeout 1800 tests/e2e tests/integration
 
 .PHONY: soak
-soak: packages ## random power cuts under a writer, again and again: CUTS (30), MODE (static-pod), SEED
+soak: packages ## Cut power at random under write load (root); variables: CUTS (30), MODE (static-pod), SEED
 	$(NEEDS_ROOT)
 	$(PYTHON) -m tests.tools.soak
 
 .PHONY: bench
-bench: $(addprefix bench-,$(subst _,-,$(BENCHES))) ## every benchmark, one after another
+bench: $(addprefix bench-,$(subst _,-,$(BENCHES))) ## Run all benchmarks in sequence (root)
 
-bench-%: packages ## one benchmark; its last line is one JSON object
+bench-%: packages ## Run one benchmark; the last line of its output is JSON (root)
 	$(NEEDS_ROOT)
 	@$(PYTHON) -m tests.bench.$(subst -,_,$*)
 
 bench-vip bench-etcd-leader-transfer: apt-test
 
-## Showing
+## Demo
 
 .PHONY: demo demo-down
-demo: $(READY) ## five real hosts, a cluster, a power cut, and what came back (root)
+demo: $(READY) ## Create a five-host cluster, cut its power and show the recovery (root)
 	$(NEEDS_ROOT)
 	@$(MAKE) --no-print-directory -j2 TOGETHER=1 lab-prepare packages
 	@$(PYTHON) -m tests.tools.demo up
 
-demo-down: $(READY) ## take the demo's hosts down
+demo-down: $(READY) ## Remove the demo hosts (root)
 	$(NEEDS_ROOT)
 	@$(PYTHON) -m tests.tools.demo down
 
 .PHONY: clean
-clean: ## remove dist/, build/ and caches (not .venv)
+clean: ## Remove dist/, build/ and the caches, but not .venv
 	rm -rf dist build .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache
 
 -include tests/lab/lab.mk

@@ -1,9 +1,9 @@
-"""Builds every package: `python packaging/build.py` → dist/*.deb, dist/*.rpm, dist/SHA256SUMS.
+"""Build all packages: `python packaging/build.py` writes dist/*.deb, dist/*.rpm and dist/SHA256SUMS.
 
-    build/packages/<package>/   our modules and launchers, each stage made anew
-    packaging/nfpm/*.yaml       what goes where, what it depends on; one file for .deb and .rpm
+    build/packages/<package>/   staging directory for modules and launchers, recreated by every build
+    packaging/nfpm/*.yaml       contents and dependencies of each package, for both .deb and .rpm
 
-The same commit gives the same bytes: every time in a package is that of the commit (SOURCE_DATE_EPOCH).
+Builds are reproducible: every timestamp in a package is the commit time (SOURCE_DATE_EPOCH).
 """
 
 from __future__ import annotations
@@ -32,13 +32,14 @@ TOP = HERE.parent
 STAGE = TOP / "build/packages"
 DIST = TOP / "dist"
 MACHINES = {"x86_64": "amd64", "aarch64": "arm64"}
-# package → our modules in it, where they are, and its launchers: name of the file → module whose main it calls
+# Package -> source directory of its modules.
 MODULES = {
     "common": "proto/kubefort",
     "agent": "agent/kubefort_agent",
     "coordinator": "coordinator/kubefort_coordinator",
     "kfctl": "coordinator/kfctl",
 }
+# Package -> launcher file name -> module whose main() the launcher calls.
 LAUNCHERS = {
     "agent": {"kubefort-agent": "kubefort_agent.main", "kubefort-vip": "kubefort_agent.vip.main"},
     "coordinator": {"kubefort-coordinator": "kubefort_coordinator.main"},
@@ -48,7 +49,7 @@ NOT_INSTALLED = shutil.ignore_patterns("__pycache__", "*.pyi", "*.proto", "py.ty
 
 
 def launcher(module: str) -> str:
-    """A program's file: finds the modules beside it and calls `module`'s main."""
+    """Return the source of an executable that loads the packaged modules and calls `module.main`."""
     return (HERE / "launcher.in").read_text().replace("@MODULE@", module)
 
 
@@ -67,48 +68,48 @@ def stage_documents() -> None:
     for shell in ("bash", "zsh", "fish"):
         script = CliRunner().invoke(cli, ["completion", shell], catch_exceptions=False).output
         (STAGE / "kfctl" / f"completion.{shell}").write_text(script)
-    folder = STAGE / "man"
-    folder.mkdir()
+    directory = STAGE / "man"
+    directory.mkdir()
     for page in (HERE / "man").glob("*.8"):
-        (folder / f"{page.name}.gz").write_bytes(compressed(page.read_text().replace("@VERSION@", __version__)))
-    (folder / "kfctl.1.gz").write_bytes(compressed(manual(cli, "kfctl", __version__)))
+        (directory / f"{page.name}.gz").write_bytes(compressed(page.read_text().replace("@VERSION@", __version__)))
+    (directory / "kfctl.1.gz").write_bytes(compressed(manual(cli, "kfctl", __version__)))
     (STAGE / "changelog.gz").write_bytes(compressed((TOP / "CHANGELOG.md").read_text()))
 
 
-def same_time(folder: Path, epoch: int) -> None:
-    """Give everything below a folder one time: packages carry the times of files."""
-    for path in [folder, *folder.rglob("*")]:
+def set_mtimes(directory: Path, epoch: int) -> None:
+    """Set the modification time of a directory tree, because packages record file times."""
+    for path in [directory, *directory.rglob("*")]:
         os.utime(path, (epoch, epoch))
 
 
 async def commit_time() -> int:
-    """SOURCE_DATE_EPOCH (seconds), or the time of the last commit."""
+    """Return SOURCE_DATE_EPOCH, or else the time of the last commit, in seconds since the epoch."""
     given = os.environ.get("SOURCE_DATE_EPOCH")
     return int(given or (await run("git", "-C", str(TOP), "log", "-1", "--format=%ct")).stdout)
 
 
 async def pack(config: Path, packager: str, environment: Mapping[str, str]) -> Path:
-    """Run nfpm for one package; the path of what it made."""
+    """Run nfpm for one package and return the path of the package file."""
     nfpm = Path(sys.executable).parent / "nfpm"
     arguments = ("package", "--config", str(config), "--packager", packager, "--target", str(DIST))
-    said = await run("env", "-C", str(TOP), str(nfpm), *arguments, timeout=300, env=environment)
-    return TOP / said.stdout.split("created package:")[1].strip()
+    result = await run("env", "-C", str(TOP), str(nfpm), *arguments, timeout=300, env=environment)
+    return TOP / result.stdout.split("created package:")[1].strip()
 
 
 async def build() -> list[Path]:
-    """Make all packages; returns their paths."""
+    """Build all packages and return their paths."""
     machine = platform.machine()
     if machine not in MACHINES:
-        raise KubefortError(f"packages are built on {' and '.join(MACHINES)}, this machine is {machine}")
+        raise KubefortError(f"cannot build packages on {machine}; supported: {', '.join(MACHINES)}")
     os.umask(0o022)
     modules, epoch = await third_party(machine), await commit_time()
-    for folder in (STAGE, DIST):
-        shutil.rmtree(folder, ignore_errors=True)
-        folder.mkdir(parents=True)
+    for directory in (STAGE, DIST):
+        shutil.rmtree(directory, ignore_errors=True)
+        directory.mkdir(parents=True)
     stage_modules()
     stage_documents()
-    for folder in (STAGE, modules):
-        same_time(folder, epoch)
+    for directory in (STAGE, modules):
+        set_mtimes(directory, epoch)
     environment = {
         "KUBEFORT_VERSION": __version__,
         "KUBEFORT_ARCH": MACHINES[machine],
@@ -116,9 +117,9 @@ async def build() -> list[Path]:
         "SOURCE_DATE_EPOCH": str(epoch),
     }
     configs = sorted((HERE / "nfpm").glob("*.yaml"))
-    made = await asyncio.gather(*(pack(config, kind, environment) for config in configs for kind in ("deb", "rpm")))
-    files.write(DIST / "SHA256SUMS", "".join(f"{files.sha256(package)}  {package.name}\n" for package in made))
-    return made
+    packages = await asyncio.gather(*(pack(config, kind, environment) for config in configs for kind in ("deb", "rpm")))
+    files.write(DIST / "SHA256SUMS", "".join(f"{files.sha256(package)}  {package.name}\n" for package in packages))
+    return packages
 
 
 def main() -> None:

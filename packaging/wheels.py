@@ -1,9 +1,9 @@
-"""Third-party modules for kubefort-common: one folder for every Python we serve, one for each.
+"""Download and unpack the third-party modules for kubefort-common.
 
-    <cache>/<key>/common    wheels that serve every version (pure Python, or the stable ABI)
-    <cache>/<key>/cp310 …   wheels for that version alone
+    <cache>/<key>/common    wheels for all supported Python versions (pure Python or the stable ABI)
+    <cache>/<key>/cp310 …   wheels for one Python version
 
-The key is that of the pinned list, the machine's kind and this file, so an unchanged set is unpacked once.
+The key is a hash of the pinned requirements, the architecture and this file, so an unchanged set is unpacked only once.
 """
 
 from __future__ import annotations
@@ -23,15 +23,15 @@ from kubefort.system.process import run
 HERE = Path(__file__).resolve().parent
 REQUIREMENTS = HERE / "requirements.txt"
 PYTHONS = ("3.10", "3.11", "3.12", "3.13")
-# manylinux_2_28 is the glibc of Debian 10, Ubuntu 20.04 and EL 8; the older names are those some wheels carry.
+# manylinux_2_28 is the glibc of Debian 10, Ubuntu 20.04 and EL 8; some wheels use the older tags.
 PLATFORMS = ("manylinux_2_28", "manylinux_2_17", "manylinux2014")
-LEFT_OUT_FOLDERS = frozenset({"tests", "SelfTest", "__pycache__"})
-LEFT_OUT_SUFFIXES = (".pyi", ".pxd", ".pyx", ".pxi", ".c", ".h", ".dist-info/RECORD", ".dist-info/WHEEL")
+EXCLUDED_DIRECTORIES = frozenset({"tests", "SelfTest", "__pycache__"})
+EXCLUDED_SUFFIXES = (".pyi", ".pxd", ".pyx", ".pxi", ".c", ".h", ".dist-info/RECORD", ".dist-info/WHEEL")
 
 
 @dataclass(frozen=True)
 class Wheel:
-    """A wheel's file, read by its name: {name}-{version}(-{build})?-{python}-{abi}-{platform}.whl (PEP 427)."""
+    """A wheel file, named {name}-{version}(-{build})?-{python}-{abi}-{platform}.whl (PEP 427)."""
 
     path: Path
 
@@ -40,13 +40,13 @@ class Wheel:
         return self.path.name.split("-")[0].lower().replace("_", "-")
 
     @property
-    def serves_all(self) -> bool:
-        """True when one file serves every later Python 3 as well: no ABI, or the stable one."""
+    def is_universal(self) -> bool:
+        """Whether the wheel works on every later Python 3 version, because it uses no ABI or the stable ABI."""
         return self.path.name.split("-")[-2] in ("none", "abi3")
 
 
 def pinned() -> list[str]:
-    """The lines of requirements.txt that pin something."""
+    """Return the requirements in requirements.txt, without comments."""
     lines = (line.split("#")[0].strip() for line in REQUIREMENTS.read_text().splitlines())
     return [line for line in lines if line]
 
@@ -57,12 +57,12 @@ def cache() -> Path:
 
 
 def wanted(entry: str) -> bool:
-    """Whether a wheel's entry is needed at run time: not tests, stubs or sources."""
-    return not (LEFT_OUT_FOLDERS & set(PurePosixPath(entry).parts[:-1]) or entry.endswith(LEFT_OUT_SUFFIXES))
+    """Return whether a file in a wheel is needed at run time. Tests, stubs and C sources are not."""
+    return not (EXCLUDED_DIRECTORIES & set(PurePosixPath(entry).parts[:-1]) or entry.endswith(EXCLUDED_SUFFIXES))
 
 
 def place(entry: str) -> str | None:
-    """Where an entry goes below the folder: `x.data/purelib|platlib/…` is the folder itself, scripts go nowhere."""
+    """Return the install path of a file in a wheel, or None for scripts and other data that is not installed."""
     top, _, rest = entry.partition("/")
     if not top.endswith(".data"):
         return entry
@@ -70,52 +70,52 @@ def place(entry: str) -> str | None:
     return inner if scheme in ("purelib", "platlib") else None
 
 
-def unpack(wheel: Wheel, folder: Path) -> None:
+def unpack(wheel: Wheel, directory: Path) -> None:
     with zipfile.ZipFile(wheel.path) as archive:
         for info in archive.infolist():
             name = place(info.filename)
             if info.is_dir() or name is None or not wanted(name):
                 continue
-            target = folder / name
-            if not target.resolve().is_relative_to(folder.resolve()):
-                sys.exit(f"{wheel.path.name} holds {info.filename}, outside of its folder")
+            target = directory / name
+            if not target.resolve().is_relative_to(directory.resolve()):
+                sys.exit(f"{wheel.path.name} contains {info.filename}, which is outside the target directory")
             target.parent.mkdir(parents=True, exist_ok=True)
             target.write_bytes(archive.read(info))
 
 
-async def download(requirements: list[str], python: str, machine: str, folder: Path) -> list[Wheel]:
-    """Fetch exactly these versions for one Python, wheels only, without what they depend on."""
-    folder.mkdir(parents=True)
+async def download(requirements: list[str], python: str, machine: str, directory: Path) -> list[Wheel]:
+    """Download the wheels of exactly these requirements for one Python version, without dependencies."""
+    directory.mkdir(parents=True)
     await run(
         *(sys.executable, "-m", "pip", "download", "--quiet", "--disable-pip-version-check", "--no-deps"),
         *("--only-binary=:all:", "--implementation", "cp", "--python-version", python),
         *(word for platform in PLATFORMS for word in ("--platform", f"{platform}_{machine}")),
-        *("--dest", str(folder), *requirements),
+        *("--dest", str(directory), *requirements),
         timeout=600,
     )
-    return [Wheel(path) for path in sorted(folder.glob("*.whl"))]
+    return [Wheel(path) for path in sorted(directory.glob("*.whl"))]
 
 
 async def gather(machine: str, target: Path, scratch: Path) -> None:
-    """Download for the oldest Python; what does not serve the others is downloaded for each of them too."""
+    """Unpack all wheels into `target`. Version-specific wheels are downloaded once per Python version."""
     first, *others = PYTHONS
     found = await download(pinned(), first, machine, scratch / first)
-    single = {wheel.project for wheel in found if not wheel.serves_all}
+    single = {wheel.project for wheel in found if not wheel.is_universal}
     again = [line for line in pinned() if line.split("==")[0].lower().replace("_", "-") in single]
     rest = await asyncio.gather(*(download(again, python, machine, scratch / python) for python in others))
     for wheel in found:
-        unpack(wheel, target / ("common" if wheel.serves_all else folder_of(first)))
+        unpack(wheel, target / ("common" if wheel.is_universal else abi_tag(first)))
     for python, wheels in zip(others, rest, strict=True):
         for wheel in wheels:
-            unpack(wheel, target / folder_of(python))
+            unpack(wheel, target / abi_tag(python))
 
 
-def folder_of(python: str) -> str:
+def abi_tag(python: str) -> str:
     return "cp" + python.replace(".", "")
 
 
 async def third_party(machine: str) -> Path:
-    """The folder with `common` and `cp3xx` for this machine's kind (x86_64, aarch64); made when it is missing."""
+    """Return the cached directory with `common` and `cp3xx` for an architecture, creating it if necessary."""
     text = "\n".join([*pinned(), machine, *PYTHONS, Path(__file__).read_text()])
     target = cache() / hashlib.sha256(text.encode()).hexdigest()[:16]
     if target.is_dir():
@@ -130,12 +130,12 @@ async def third_party(machine: str) -> Path:
         except OSError:
             if not target.is_dir():
                 raise
-    forget_others(target)
+    prune_cache(target)
     return target
 
 
-def forget_others(keep: Path) -> None:
-    """Of older sets, keep the newest two beside this one."""
+def prune_cache(keep: Path) -> None:
+    """Delete cached module sets, except for `keep` and the two most recent others."""
     sets = sorted((path for path in cache().iterdir() if len(path.name) == 16), key=lambda path: path.stat().st_mtime)
     for path in [path for path in sets if path != keep][:-2]:
         shutil.rmtree(path, ignore_errors=True)

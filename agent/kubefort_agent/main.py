@@ -1,4 +1,4 @@
-"""kubefort-agent: run, plan, health, version."""
+"""The command line of kubefort-agent."""
 
 from __future__ import annotations
 
@@ -11,17 +11,41 @@ from kubefort import __version__
 from kubefort.errors import KubefortError
 from kubefort.system import log, paths
 
+COMMANDS = {
+    "run": ("Run the agent.", "kubefort-agent.service runs this command."),
+    "plan": (
+        "Show how this host differs from its desired state.",
+        "The command compares with the last received state and changes nothing. The exit code is 3 if they differ.",
+    ),
+    "health": (
+        "Print the health of this host's components as JSON.",
+        "The command does not contact the coordinator. The exit code is 1 if a component is unhealthy.",
+    ),
+    "version": ("Print the agent version.", ""),
+}
+
+
+def parser() -> argparse.ArgumentParser:
+    """Build the argument parser."""
+    result = argparse.ArgumentParser(
+        prog="kubefort-agent", description="Keep this host in the desired state that the Kubefort coordinator sends."
+    )
+    result.add_argument(
+        "--log-level",
+        default="info",
+        choices=("debug", "info", "warning", "error"),
+        help="Minimum level of log messages (default: %(default)s).",
+    )
+    result.add_argument("--root", type=Path, default=Path("/"), help=argparse.SUPPRESS)
+    commands = result.add_subparsers(dest="command", required=True, title="commands", metavar="COMMAND")
+    for name, (summary, details) in COMMANDS.items():
+        commands.add_parser(name, help=summary, description=f"{summary} {details}")
+    return result
+
 
 def main(arguments: list[str] | None = None) -> int:
-    parser = argparse.ArgumentParser(prog="kubefort-agent", description="Makes this host match its desired state.")
-    parser.add_argument("--log-level", default="info", choices=("debug", "info", "warning", "error"))
-    parser.add_argument("--root", type=Path, default=Path("/"), help=argparse.SUPPRESS)
-    commands = parser.add_subparsers(dest="command", required=True)
-    commands.add_parser("run", help="serve; started by systemd")
-    commands.add_parser("plan", help="print what differs from the last spec, change nothing; exit code 3 where it does")
-    commands.add_parser("health", help="print how the components are, as JSON; exit code 1 where one is not well")
-    commands.add_parser("version", help="print the version")
-    options = parser.parse_args(arguments)
+    """Run a kubefort-agent command and return its exit code."""
+    options = parser().parse_args(arguments)
     if options.command == "version":
         sys.stdout.write(f"kubefort-agent {__version__}\n")
         return 0
@@ -32,7 +56,9 @@ def main(arguments: list[str] | None = None) -> int:
         sys.stderr.write(f"kubefort-agent: {error}\n")
         return 1
     except PermissionError as error:
-        sys.stderr.write(f"kubefort-agent: {error}\nOnly root may: `sudo kubefort-agent {options.command}`.\n")
+        sys.stderr.write(
+            f"kubefort-agent: {error}\nRun this command as root: `sudo kubefort-agent {options.command}`.\n"
+        )
         return 1
 
 
@@ -58,13 +84,13 @@ async def _plan(root: Path) -> int:
     host = Host(root)
     spec = SpecFile(host.path(paths.SPEC)).spec
     if spec is None:
-        sys.stdout.write("This host has no spec yet.\n")
+        sys.stdout.write("This host has not received a desired state yet.\n")
         return 0
     resources = desired.resources(spec, await facts.gather(root))
     outcome = await observe(host, resources, Ledger(host.path(paths.OWNED)))
     for each in outcome.pending:
         sys.stdout.write(f"{each.message}\n")
-    sys.stdout.write("Nothing is to be changed.\n" if outcome.in_sync else f"{len(outcome.pending)} differences.\n")
+    sys.stdout.write("No changes.\n" if outcome.in_sync else f"{len(outcome.pending)} differences.\n")
     return 0 if outcome.in_sync else 3
 
 

@@ -1,4 +1,4 @@
-"""kfctl: the entry point and the list of its commands."""
+"""The entry point of kfctl and the list of its commands."""
 
 from __future__ import annotations
 
@@ -10,42 +10,62 @@ from pathlib import Path
 import click
 from kubefort.system import paths
 
-from kfctl.cli.lazy_group import Program
+from kfctl.cli.lazy_group import LazyGroup
 
-COMMANDS = {
-    "init": "Make a cluster; run on its first control-plane host.",
-    "join": "Make this host a member of a cluster.",
-    "adopt": "Take over a cluster that kubeadm made.",
-    "token": "Tokens that let hosts join.",
-    "status": "The cluster, its hosts, and what is being done.",
-    "nodes": "The hosts, one per line.",
-    "node": "A host's node: drain, label, taint, pause, remove, replace and more.",
-    "events": "What happened on the hosts.",
-    "logs": "What a component says, whatever runs it.",
-    "vip": "The virtual IP: status, move, rotate-key.",
-    "load-balancer": "What stands before the API servers: set.",
-    "etcd": "etcd: rebuild, defragment, snapshot, restore.",
-    "plan": "What differs from the desired state.",
-    "apply": "Make the cluster what a changed cluster.yaml says.",
-    "doctor": "What is wrong, why, and what to type.",
-    "operation": "Operations: list, watch, pause, abort, resume.",
-    "certs": "Certificates and keys: list, renew, rotate-ca and more.",
-    "upgrade": "Upgrades of Kubernetes: plan, apply, status.",
-    "self-upgrade": "Another version of Kubefort itself, host by host.",
-    "config": "cluster.yaml: defaults, check, schema.",
-    "bundle": "Kubernetes' binaries and images for hosts without internet.",
-    "kubeconfig": "A kubeconfig for the cluster's administrator.",
-    "convert": "Change how components run: static-pod, systemd, docker.",
-    "restart": "Start a component anew, host by host.",
-    "coordinator": "The coordinator itself: backup, restore, store, force-sync.",
-    "operator": "Operators: list, revoke.",
-    "reset": "Remove a host from the cluster and clean it.",
-    "completion": "A script that completes kfctl's commands in a shell.",
-    "version": "Versions of kfctl and of the coordinator.",
+# Heading -> command -> summary. The summaries repeat the docstrings so that `kfctl --help` imports no command.
+SECTIONS = {
+    "Cluster setup": {
+        "init": "Create a cluster on the first control-plane host.",
+        "join": "Join this host to a cluster.",
+        "adopt": "Take over a cluster that kubeadm created.",
+        "token": "Manage join tokens.",
+        "kubeconfig": "Generate an administrator kubeconfig.",
+        "config": "Create and validate cluster.yaml files.",
+        "bundle": "Manage bundles of Kubernetes binaries and images.",
+    },
+    "Inspect and troubleshoot": {
+        "status": "Show the health of the cluster.",
+        "doctor": "Diagnose problems and suggest fixes.",
+        "logs": "Print the logs of a cluster component.",
+        "events": "Show events from the cluster's hosts.",
+        "plan": "Show drift, or preview a changed cluster.yaml.",
+        "operation": "List, watch, pause, resume or abort operations.",
+    },
+    "Change the cluster": {
+        "apply": "Apply a changed cluster.yaml to the running cluster.",
+        "upgrade": "Upgrade or roll back Kubernetes.",
+        "self-upgrade": "Upgrade Kubefort itself on every host.",
+        "restart": "Restart a component on one host at a time.",
+        "convert": "Change the run mode of components.",
+        "vip": "Inspect or move the virtual IP of the API servers.",
+        "load-balancer": "Configure the load balancer for the API servers.",
+    },
+    "Nodes": {
+        "nodes": "List the cluster's hosts.",
+        "node": "Drain, label, pause, remove or replace a node.",
+        "reset": "Remove a host without draining it, and clean it up.",
+    },
+    "etcd and recovery": {
+        "etcd": "Maintain, back up and restore etcd.",
+        "coordinator": "Back up and restore the coordinator.",
+    },
+    "Security": {
+        "certs": "Manage certificates and keys.",
+        "operator": "Manage who can use kfctl.",
+    },
+    "Other": {
+        "completion": "Print a shell completion script.",
+        "version": "Print the kfctl, coordinator and Kubernetes versions.",
+    },
 }
 
 
-@click.group(cls=Program, lazy=COMMANDS, context_settings={"help_option_names": ["-h", "--help"]})
+@click.group(
+    cls=LazyGroup,
+    sections=SECTIONS,
+    context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 120},
+    epilog='Run "kfctl COMMAND --help" for more information about a command.',
+)
 @click.option(
     "--kfctl-config",
     type=click.Path(path_type=Path, dir_okay=False),
@@ -53,16 +73,20 @@ COMMANDS = {
     envvar="KUBEFORT_CONFIG",
     show_default=True,
     show_envvar=True,
-    help="The operator's identity and the coordinator's address.",
+    help="File with the coordinator's address and your client certificate. `kfctl init` creates it.",
 )
 @click.pass_context
 def cli(ctx: click.Context, kfctl_config: Path) -> None:
-    """Make and run highly available Kubernetes clusters on bare Linux hosts."""
+    """Create and operate highly available Kubernetes clusters on Linux hosts.
+
+    kfctl sends requests to the coordinator, a service that stores the cluster's desired state and rolls out changes. An
+    agent on every host applies that state and repairs drift.
+    """
     ctx.obj = kfctl_config
 
 
 def main() -> None:
-    """Entry point of the program."""
-    atexit.register(gc.freeze)  # else Python looks for garbage in all modules at the end: 50 ms
-    os.environ.setdefault("GRPC_VERBOSITY", "NONE")  # what gRPC logs, kfctl says better
+    """Run kfctl."""
+    atexit.register(gc.freeze)  # Skip the garbage collection at exit, which takes 50 ms.
+    os.environ.setdefault("GRPC_VERBOSITY", "NONE")  # kfctl reports connection errors itself.
     cli(prog_name="kfctl")

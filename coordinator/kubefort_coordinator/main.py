@@ -1,4 +1,4 @@
-"""kubefort-coordinator: `setup` makes authority and store, `run` serves, `backup` and `restore` take it elsewhere."""
+"""The command line of kubefort-coordinator."""
 
 from __future__ import annotations
 
@@ -24,103 +24,149 @@ from kubefort_coordinator.util import encryption
 
 
 def parser() -> argparse.ArgumentParser:
-    """The command line."""
-    result = argparse.ArgumentParser(prog="kubefort-coordinator", description="Decides what Kubefort's hosts do.")
-    result.add_argument("--state-dir", type=Path, default=paths.COORDINATOR, help="state (default: %(default)s)")
-    result.add_argument("--log-level", default="info", choices=("debug", "info", "warning", "error"))
-    commands = result.add_subparsers(dest="command", required=True)
-    setup = commands.add_parser("setup", help="make the authority and the store; a second time: keep them")
-    setup.add_argument("--address", required=True, help="where agents reach this host")
-    setup.add_argument("--operator-csr", type=Path, help="an operator's certificate request to sign")
-    setup.add_argument(
-        "--operator-cert-out", type=Path, help="where to write the certificate, and its authority after it"
+    """Build the argument parser."""
+    result = argparse.ArgumentParser(
+        prog="kubefort-coordinator",
+        description="Store the desired state of a Kubefort cluster and roll out changes to its hosts. "
+        "systemd and kfctl run these commands for you.",
     )
-    run = commands.add_parser("run", help="serve agents and operators")
-    run.add_argument("--listen", default="[::]", help="address to listen on (default: all)")
-    run.add_argument("--enrolment-port", type=int, default=paths.ENROLMENT_PORT)
-    run.add_argument("--fleet-port", type=int, default=paths.FLEET_PORT)
-    saving = commands.add_parser("backup", help="copy record, authorities and secrets, encrypted; also while it serves")
-    saving.add_argument("file", type=Path, help="where to write the copy")
-    restore = commands.add_parser("restore", help="make a coordinator of such a copy, in the place of the former one")
-    restore.add_argument("file", type=Path, help="the copy")
-    restore.add_argument("--address", required=True, help="where agents reach this host")
-    for command in (saving, restore):
-        command.epilog = "Standard input: the passphrase, or a key of age's (public for backup, private for restore)."
+    result.add_argument(
+        "--state-dir",
+        type=Path,
+        default=paths.COORDINATOR,
+        metavar="DIR",
+        help="Directory for the coordinator state (default: %(default)s).",
+    )
+    result.add_argument(
+        "--log-level",
+        default="info",
+        choices=("debug", "info", "warning", "error"),
+        help="Minimum level of log messages (default: %(default)s).",
+    )
+    commands = result.add_subparsers(dest="command", required=True, title="commands", metavar="COMMAND")
+
+    def add_command(name: str, summary: str, details: str) -> argparse.ArgumentParser:
+        return commands.add_parser(name, help=summary, description=f"{summary} {details}")
+
+    address_help = "IP address at which agents reach this host."
+    command = add_command(
+        "setup",
+        "Create the coordinator's CA and state.",
+        "Existing keys and state are kept. The command prints the CA certificate hash.",
+    )
+    command.add_argument("--address", required=True, help=address_help)
+    command.add_argument("--operator-csr", type=Path, metavar="FILE", help="CSR to sign for an operator.")
+    command.add_argument(
+        "--operator-cert-out",
+        type=Path,
+        metavar="FILE",
+        help="File to write the operator's certificate to, followed by the CA certificate.",
+    )
+
+    command = add_command("run", "Serve agents and kfctl.", "kubefort-coordinator.service runs this command.")
+    command.add_argument("--listen", default="[::]", metavar="ADDRESS", help="Address to listen on (default: all).")
+    for flag, port, clients in (
+        ("--enrolment-port", paths.ENROLMENT_PORT, "hosts that join with a token"),
+        ("--fleet-port", paths.FLEET_PORT, "agents and kfctl"),
+    ):
+        command.add_argument(
+            flag, type=int, default=port, metavar="PORT", help=f"Port for {clients} (default: {port})."
+        )
+
+    command = add_command(
+        "backup",
+        "Save an encrypted backup of the state, CAs and keys.",
+        "The coordinator can keep running. The passphrase or age public key is read from standard input.",
+    )
+    command.add_argument("file", type=Path, metavar="FILE", help="File to write the backup to.")
+
+    command = add_command(
+        "restore",
+        "Restore the coordinator from a backup.",
+        "The passphrase or age private key is read from standard input.",
+    )
+    command.add_argument("file", type=Path, metavar="FILE", help="Backup to restore.")
+    command.add_argument("--address", required=True, help=address_help)
     return result
 
 
-def write_backup(folder: Path, file: Path, secret: str) -> None:
-    """Copy a coordinator's folder into an encrypted file."""
-    backup.write(folder, file, secret)
+def write_backup(state_dir: Path, file: Path, secret: str) -> None:
+    """Write the state directory to `file`, encrypted with `secret` (a passphrase or an age public key)."""
+    backup.write(state_dir, file, secret)
 
 
-def restore_backup(folder: Path, file: Path, secret: str, address: str) -> str:
-    """Make a coordinator's folder of such a file; returns the authority's pin."""
+def restore_backup(state_dir: Path, file: Path, secret: str, address: str) -> str:
+    """Restore the state directory from a backup and return the CA certificate hash.
+
+    Raises InvalidInput if the file is not a readable backup, and Refused if the directory already contains state.
+    """
     try:
         content = file.read_bytes()
     except OSError as error:
-        raise InvalidInput(f"{file}: {error.strerror}", "name a file that `kfctl coordinator backup` wrote") from error
-    backup.unpack(encryption.unlock(content, secret), folder)
-    return backup.take_over(folder, address)
+        raise InvalidInput(f"{file}: {error.strerror}", "pass a file from `kfctl coordinator backup`") from error
+    backup.unpack(encryption.unlock(content, secret), state_dir)
+    return backup.take_over(state_dir, address)
 
 
-def _secret() -> str:
+def _read_secret() -> str:
     secret = sys.stdin.readline().rstrip("\n")
     if not secret:
-        raise InvalidInput("nothing came on standard input", "give a passphrase, or a key of age's")
+        raise InvalidInput("standard input is empty", "write the passphrase or the age key to standard input")
     return secret
 
 
-def setup(folder: Path, address: str, request: Path | None, out: Path | None) -> str:
-    """Make what is missing, admit an operator where there is a request; returns the authority's pin."""
-    if (folder / paths.REPLICA.name).exists() and not (folder / paths.RECORD.name).exists():
+def setup(state_dir: Path, address: str, csr: Path | None, certificate_out: Path | None) -> str:
+    """Create any missing keys and state, sign an operator's CSR if one is given, and return the CA certificate hash."""
+    if (state_dir / paths.REPLICA.name).exists() and not (state_dir / paths.RECORD.name).exists():
         raise Refused(
-            "this host has one of several coordinators of a cluster",
-            f"root needs no {paths.OPERATOR_CONFIG} here: remove one that does not work any more",
+            "this host already runs a coordinator whose state is stored in etcd",
+            f"root can use kfctl on this host without {paths.OPERATOR_CONFIG}; delete that file if it no longer works",
         )
-    coordinator = Coordinator(folder)
+    coordinator = Coordinator(state_dir)
     try:
         fleet = coordinator.pki.make_fleet()
         snapshots.ensure_key(coordinator)
         coordinator.records.put_settings(Settings(address))
-        if request is not None and out is not None:
-            text = request.read_text()
+        if csr is not None and certificate_out is not None:
+            text = csr.read_text()
             name = identity.names_of(load_request(text))[1] or "admin"
             certificate = fleet.sign(text, name, (identity.OPERATORS,))
             known = coordinator.records.operator(name)
             pins = dict.fromkeys((identity.pin(certificate), *(known.identities if known else ())))
             coordinator.records.put_operator(OperatorRecord(name, tuple(pins)))
-            files.write(out, certificate + fleet.certificate, 0o600)
+            files.write(certificate_out, certificate + fleet.certificate, 0o600)
     finally:
         coordinator.close()
     return identity.pin(fleet.certificate)
 
 
-async def run(folder: Path, listen: str, enrolment_port: int, fleet_port: int) -> None:
+async def run(state_dir: Path, listen: str, enrolment_port: int, fleet_port: int) -> None:
     """Serve until SIGTERM or SIGINT."""
     tenure = Tenure(
-        folder, listen, lambda store: Coordinator(folder, store, enrolment_port=enrolment_port, fleet_port=fleet_port)
+        state_dir,
+        listen,
+        lambda store: Coordinator(state_dir, store, enrolment_port=enrolment_port, fleet_port=fleet_port),
     )
-    work, alive = asyncio.create_task(tenure.run()), asyncio.create_task(watchdog(tenure.sentence))
+    work, heartbeat = asyncio.create_task(tenure.run()), asyncio.create_task(watchdog(tenure.sentence))
     for number in (signal.SIGTERM, signal.SIGINT):
         asyncio.get_running_loop().add_signal_handler(number, work.cancel)
     with contextlib.suppress(asyncio.CancelledError):
         await work
     notify("STOPPING=1")
-    alive.cancel()
+    heartbeat.cancel()
 
 
 def main() -> None:
-    """Entry point of the program."""
+    """Run a kubefort-coordinator command."""
     arguments = parser().parse_args()
     log.setup(arguments.log_level)
     try:
         if arguments.command == "setup":
             print(setup(arguments.state_dir, arguments.address, arguments.operator_csr, arguments.operator_cert_out))
         elif arguments.command == "backup":
-            write_backup(arguments.state_dir, arguments.file, _secret())
+            write_backup(arguments.state_dir, arguments.file, _read_secret())
         elif arguments.command == "restore":
-            print(restore_backup(arguments.state_dir, arguments.file, _secret(), arguments.address))
+            print(restore_backup(arguments.state_dir, arguments.file, _read_secret(), arguments.address))
         else:
             asyncio.run(run(arguments.state_dir, arguments.listen, arguments.enrolment_port, arguments.fleet_port))
     except KubefortError as error:

@@ -1,5 +1,5 @@
-# Kubefort agent: what this host is to be comes from the coordinator; here stands only how to reach it.
-# Take the # away from a line to change it, then `systemctl restart kubefort-agent`.
+# Configuration of the Kubefort agent. The host's desired state comes from the coordinator; this file only sets its address.
+# After you edit this file, run `systemctl restart kubefort-agent`.
 
-# host:port of the coordinator; more than one are tried in turn. `kfctl init` and `kfctl join` write it.
+# Coordinator addresses as host:port, tried in order. `kfctl init` and `kfctl join` set this value.
 #coordinator: ["192.0.2.10:7444"]

@@ -8,9 +8,10 @@ maintainer: Kubefort <kubefort@localhost>
 vendor: Kubefort
 license: Apache-2.0
 description: |-
-  Makes a host what its Kubernetes cluster wants it to be, and keeps it so
-  Kubefort's agent prepares the host, runs kubelet, etcd, the control plane, load
-  balancer and virtual IP, and reports to the coordinator what it sees.
+  Host agent for Kubefort Kubernetes clusters
+  The agent runs on every host. It prepares the host, manages the kubelet, etcd,
+  the control plane, the load balancer and the virtual IP, repairs drift, and
+  reports the host's status to the coordinator.
 depends:
   - kubefort-common (= ${KUBEFORT_VERSION})
   - conntrack

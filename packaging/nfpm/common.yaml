@@ -8,9 +8,10 @@ maintainer: Kubefort <kubefort@localhost>
 vendor: Kubefort
 license: Apache-2.0
 description: |-
-  Modules that Kubefort's programs share
-  Kubefort's documents and wire protocol, and the third-party Python modules that
-  its programs run on, for Python 3.10 to 3.13, out of the way of the system's own.
+  Shared Python modules for Kubefort
+  Contains Kubefort's data model and wire protocol, and private copies of its
+  third-party dependencies for Python 3.10 to 3.13. It does not modify the
+  system's Python packages.
 depends:
   - python3 (>= 3.10)
 overrides:

@@ -8,9 +8,10 @@ maintainer: Kubefort <kubefort@localhost>
 vendor: Kubefort
 license: Apache-2.0
 description: |-
-  Decides whose turn it is in a Kubernetes cluster run by Kubefort
-  Kubefort's coordinator bootstraps the cluster, lets hosts join, upgrades, removes
-  and rotates, is the certificate authority, and holds the record.
+  Coordinator for Kubefort Kubernetes clusters
+  The coordinator stores the cluster's desired state, acts as its certificate
+  authority, and runs operations such as bootstrap, join, upgrade and key
+  rotation.
 depends:
   - kubefort-common (= ${KUBEFORT_VERSION})
 recommends:

@@ -8,9 +8,9 @@ maintainer: Kubefort <kubefort@localhost>
 vendor: Kubefort
 license: Apache-2.0
 description: |-
-  Command line of Kubefort
-  Makes a highly available Kubernetes cluster from bare hosts (kfctl init, kfctl
-  join), and shows, upgrades and repairs it.
+  Command-line tool for Kubefort Kubernetes clusters
+  kfctl creates highly available Kubernetes clusters on Linux hosts, and
+  inspects, upgrades and repairs them.
 depends:
   - kubefort-common (= ${KUBEFORT_VERSION})
 suggests:

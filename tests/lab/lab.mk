@@ -1,4 +1,4 @@
-# The lab's targets. PYTHON: the virtual environment's, set by the Makefile that includes this file.
+# Targets for the test lab. The including Makefile sets PYTHON to the interpreter in .venv.
 PYTHON ?= .venv/bin/python
 LAB ?= kubefort
 LAB_SUITE ?= trixie
@@ -7,7 +7,7 @@ LAB_VERSIONS ?=
 
 .PHONY: lab-prepare lab-up lab-down lab-ssh lab-list lab-logs lab-clean
 
-lab-prepare: ## Docker engine, host image and bundles of the lab: LAB_VERSIONS="v1.33.4 v1.34.3"
+lab-prepare: ## Prepare the lab's Docker engine, host image and bundles: LAB_VERSIONS="v1.33.4 v1.34.3"
 	$(PYTHON) -m tests.lab prepare --suite $(LAB_SUITE) $(addprefix --version ,$(LAB_VERSIONS))
 
 lab-up: ## Start lab hosts: LAB=name LAB_SUITE=trixie LAB_HOSTS="cp1 w1"; LAB_VM=1 for virtual machines
@@ -16,15 +16,15 @@ lab-up: ## Start lab hosts: LAB=name LAB_SUITE=trixie LAB_HOSTS="cp1 w1"; LAB_VM
 lab-down: ## Remove the lab's hosts
 	$(PYTHON) -m tests.lab --lab $(LAB) down
 
-lab-ssh: ## A root shell on a lab host: HOST=cp1
-	@test -n "$(HOST)" || { echo 'which host? make lab-ssh HOST=cp1'; exit 2; }
+lab-ssh: ## Open a root shell on a lab host: HOST=cp1
+	@test -n "$(HOST)" || { echo 'HOST is required, for example: make lab-ssh HOST=cp1'; exit 2; }
 	@$(PYTHON) -m tests.lab --lab $(LAB) ssh $(HOST)
 
-lab-list: ## The lab's hosts
+lab-list: ## List the lab's hosts
 	@$(PYTHON) -m tests.lab --lab $(LAB) list
 
-lab-logs: ## Logs of every lab host: FOLDER=build/logs
+lab-logs: ## Collect the logs of every lab host: FOLDER=build/logs
 	$(PYTHON) -m tests.lab --lab $(LAB) logs $(or $(FOLDER),build/lab-logs)
 
-lab-clean: ## Free the lab's cache: every lab, image, bundle
+lab-clean: ## Delete all labs and their cached images and bundles
 	$(PYTHON) -m tests.lab clean

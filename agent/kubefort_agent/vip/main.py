@@ -1,4 +1,7 @@
-"""kubefort-vip: holds the cluster's virtual IP by VRRP. See kubefort.model.vip for its input and its status socket."""
+"""The command line of kubefort-vip, which holds the cluster's virtual IP using VRRP.
+
+The module `vipfile` defines its configuration file and its status socket.
+"""
 
 from __future__ import annotations
 
@@ -6,7 +9,7 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-# msgspec would take it, and with it inspect and ast: 1.5 MB of memory that stays locked.
+# Keep msgspec from importing typing_extensions, which pulls in inspect and ast: 1.5 MB of locked memory.
 sys.modules.setdefault("typing_extensions", None)  # type: ignore[arg-type]
 
 import msgspec  # noqa: E402
@@ -20,17 +23,26 @@ from kubefort_agent.vip.ownership import drop  # noqa: E402
 from kubefort_agent.vip.probe import PROBE_FOR, probe  # noqa: E402
 from kubefort_agent.vip.realtime import log  # noqa: E402
 
-USAGE = """usage: kubefort-vip run|cleanup|probe|metrics [--config FILE] [--run-dir FOLDER] [--state-dir FOLDER]
+USAGE = """usage: kubefort-vip COMMAND [--config FILE] [--run-dir DIR] [--state-dir DIR]
 
-run       hold the virtual IP whenever it is this host's turn, until SIGTERM
-cleanup   take off an address that a killed process has left
-probe     tell (as JSON) who speaks VRRP on the interface, and who answers for the address already
-metrics   print the running process' counters in Prometheus' text format
+Hold the virtual IP of the Kubernetes API on one control-plane host, using VRRP.
+
+commands:
+  run      Take part in the VRRP election until SIGTERM. kubefort-vip.service runs this command.
+  cleanup  Remove a virtual IP that a killed process left on the interface.
+  probe    Print, as JSON, the VRRP routers on the interface and any host that already uses the virtual IP.
+  metrics  Print the metrics of the running process in the Prometheus text format.
+
+options:
+  --config FILE    Configuration file, written by the agent (default: /etc/kubefort/vip.json).
+  --run-dir DIR    Directory for the status socket (default: /run/kubefort-vip).
+  --state-dir DIR  Directory for state that survives a reboot (default: /var/lib/kubefort-vip).
 """
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    # By hand: argparse costs half a megabyte in a process that keeps it for ever.
+    """Run a kubefort-vip command and return its exit code."""
+    # Parse by hand: argparse would add 0.5 MB to a long-running process whose memory is locked.
     words = list(sys.argv[1:] if arguments is None else arguments)
     paths = {
         "--config": vip.CONFIG_PATH,
@@ -44,9 +56,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
         or len(names) != len(values)
         or not set(names) <= set(paths)
     ):
-        asked = command in ("-h", "--help")
-        print(USAGE, end="", file=sys.stdout if asked else sys.stderr)
-        return 0 if asked else 2
+        wants_help = command in ("-h", "--help")
+        print(USAGE, end="", file=sys.stdout if wants_help else sys.stderr)
+        return 0 if wants_help else 2
     paths.update(zip(names, map(Path, values), strict=True))
     try:
         if command == "cleanup":
@@ -54,7 +66,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         elif command == "probe":
             print(msgspec.json.encode(probe(vip.load(paths["--config"]), PROBE_FOR)).decode())
         elif command == "metrics":
-            # Only here: what runs for ever has no use for it.
+            # Import lazily: the long-running process does not need asyncio.
             import asyncio
 
             from kubefort_agent.vip import client, metrics
@@ -68,18 +80,18 @@ def main(arguments: Sequence[str] | None = None) -> int:
         log(3, str(error))
         return 1
     except OSError as error:
-        log(3, f"kubefort-vip cannot work here: {error}")
+        log(3, f"kubefort-vip failed: {error}")
         return 1
     return 0
 
 
 def cleanup(path: Path) -> None:
-    """Take off what a process that was killed has left; fine when there is nothing."""
+    """Remove the virtual IP and the connection-draining rules that a killed process left behind, if any."""
     config = vip.load(path)
     kernel = Kernel()
     link = kernel.link(config.interface)
     if link is not None and drop(kernel, link.index, config):
-        log(6, f"{', '.join(config.addresses)} taken off {config.interface}")
+        log(6, f"removed {', '.join(config.addresses)} from {config.interface}")
     Drain(kernel, config).clean()
     kernel.close()
 

@@ -1,4 +1,4 @@
-"""Exit codes, as docs/exit-codes.md lists them."""
+"""The exit codes of kfctl. Click itself exits with 2 for a usage error."""
 
 FAILED = 1
 CHANGES = 3

@@ -1,4 +1,4 @@
-"""What several commands have: options, an example, a question, and how their asynchronous part runs."""
+"""Options, parameter types and helpers that several commands share."""
 
 from __future__ import annotations
 
@@ -19,14 +19,14 @@ SKIP_PROMPT = "Skip the confirmation prompt."
 _UNITS = {"s": 1.0, "m": 60.0, "h": 3600.0, "d": 86400.0}
 
 
-if TYPE_CHECKING:  # generic from click 8.4 on, and only for type checkers
+if TYPE_CHECKING:  # ParamType is generic only since click 8.4, and only for type checkers.
     Parameter = click.ParamType[Any]
 else:
     Parameter = click.ParamType
 
 
 class Duration(Parameter):
-    """Seconds, written like 90s, 30m, 1h30m or 2d."""
+    """A positive duration such as 90s, 30m, 1h30m or 2d, converted to seconds."""
 
     name = "duration"
 
@@ -34,7 +34,7 @@ class Duration(Parameter):
         if isinstance(value, float):
             return value
         if not re.fullmatch(r"(\d{1,9}[smhd])+", str(value)) or not re.search("[1-9]", str(value)):
-            self.fail(f'"{value}" is not a duration like 90s, 30m, 24h or 7d', param, ctx)
+            self.fail(f'"{value}" is not a valid duration; use a value such as 90s, 30m, 24h or 7d', param, ctx)
         return sum(int(number) * _UNITS[unit] for number, unit in re.findall(r"(\d+)([smhd])", str(value)))
 
 
@@ -42,7 +42,7 @@ DURATION = Duration()
 
 
 class Names(Parameter):
-    """Names separated by commas."""
+    """A comma-separated list of names, converted to a tuple."""
 
     name = "names"
 
@@ -52,15 +52,10 @@ class Names(Parameter):
         return tuple(part.strip() for part in str(value).split(",") if part.strip())
 
 
-def example(typed: str) -> str:
-    """The last words of a command's help and of its section in the manual page."""
-    return f"Example:\n\n\b\n  {typed}"
-
-
 def output_option(function: F) -> F:
-    """-o text|json"""
+    """Add -o/--output, the output format."""
     choice = click.Choice(["text", "json"])
-    text = "For people, or for programs."
+    text = "Output format."
     return click.option("-o", "--output", type=choice, default="text", show_default=True, help=text)(function)
 
 
@@ -79,35 +74,38 @@ def mutating(
 
 
 def timeout_option(default: str) -> Callable[[F], F]:
-    """--timeout DURATION"""
-    text = "How long to wait; what was begun goes on after that."
+    """Add --timeout, which limits how long kfctl waits. The command receives seconds."""
+    text = "How long kfctl waits. The operation continues after a timeout."
     return click.option("--timeout", type=DURATION, default=default, show_default=True, help=text)
 
 
 def ignore_option(function: F) -> F:
-    """--ignore-preflight-errors NAME,..."""
-    text = 'Preflight checks whose failures are warnings: names separated by commas, or "all".'
+    """Add --ignore-preflight-errors. The command receives the names as `ignored`."""
+    text = 'Preflight checks whose errors are shown as warnings, such as "NumCPU,Mem". Use "all" for every check.'
     return click.option(
         "--ignore-preflight-errors", "ignored", type=Names(), default="", metavar="NAME,...", help=text
     )(function)
 
 
 def config_of(context: click.Context) -> Path:
-    """Where kfctl.json is."""
+    """Return the path of kfctl.json, as set by --kfctl-config."""
     path = context.find_root().obj
     assert isinstance(path, Path)
     return path
 
 
 def confirm(question: str) -> None:
-    """Ask on standard error, as standard output may be read by a program; raises Refused without a yes."""
+    """Ask a yes/no question and raise Refused unless the answer is yes.
+
+    The prompt goes to standard error, because a script may be parsing standard output.
+    """
     click.echo(f"{question} [y/N]: ", nl=False, err=True)
     if sys.stdin.readline().strip().lower() not in ("y", "yes"):
-        raise Refused("without a yes nothing is changed", "--yes says it beforehand")
+        raise Refused("aborted: not confirmed", "pass --yes to skip the prompt")
 
 
 def run(work: Coroutine[Any, Any, T]) -> T:
-    """Run the asynchronous part of a command; only here is asyncio needed, not for help and completion."""
+    """Run the asynchronous part of a command. asyncio is imported here to keep help and completion fast."""
     import asyncio
 
     return asyncio.run(work)

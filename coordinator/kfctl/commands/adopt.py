@@ -1,4 +1,4 @@
-"""kfctl adopt: take over a cluster that kubeadm made."""
+"""kfctl adopt: take over a cluster that kubeadm created."""
 
 from __future__ import annotations
 
@@ -9,7 +9,6 @@ import click
 from kfctl.cli.options import (
     Output,
     config_of,
-    example,
     ignore_option,
     mutating,
     output_option,
@@ -18,12 +17,26 @@ from kfctl.cli.options import (
 )
 
 
-@click.command(epilog=example("kfctl adopt --bundle /root/bundle"))
-@click.option("--bundle", type=click.Path(path_type=Path), multiple=True, help="The bundle of the cluster's version.")
-@click.option("--config", type=click.Path(path_type=Path), help="What --dry-run printed, with your changes.")
+@click.command()
+@click.option(
+    "--bundle",
+    type=click.Path(path_type=Path),
+    multiple=True,
+    metavar="DIR",
+    help="Directory with the bundle for the cluster's Kubernetes version. Can be repeated.",
+)
+@click.option(
+    "--config",
+    type=click.Path(path_type=Path),
+    metavar="FILE",
+    help="An edited copy of the cluster.yaml that --dry-run prints.",
+)
 @ignore_option
 @timeout_option("4h")
-@mutating(yes="Take the hosts over; without it they only find out what would change.")
+@mutating(
+    yes="Take over the hosts. Without this flag, they only report what would change.",
+    dry_run="Print the cluster's configuration as a cluster.yaml and exit. With --config, validate that file.",
+)
 @output_option
 @click.pass_context
 def command(
@@ -36,10 +49,25 @@ def command(
     dry_run: bool,
     output: Output,
 ) -> None:
-    """Take over a cluster that kubeadm made; run as root on one of its control-plane hosts.
+    """Take over a cluster that kubeadm created.
 
-    Sets up the coordinator here and lets every node join; then `kfctl plan` shows what would change, and --yes does it.
-    Static pods that match are not restarted. --dry-run only prints the cluster as a cluster.yaml.
+    Run this command as root on a control-plane host of the cluster. It sets up the coordinator on this host and prints
+    a `kfctl join` command to run on each of the other nodes.
+
+    Without --yes, the hosts only report what would change, and the cluster is not modified. Review the changes with
+    `kfctl plan`, then run the command again with --yes.
+
+    With --yes, containerd and the kubelet restart on one host at a time. Workloads keep running. A static pod restarts
+    only if its configuration changes. Do not use kubeadm on the cluster afterwards.
+
+    \b
+    Examples:
+      # Print the cluster's configuration as a cluster.yaml
+      kfctl adopt --dry-run
+      # Register the hosts and report what would change
+      kfctl adopt --bundle /root/bundle
+      # Take over the cluster
+      kfctl adopt --bundle /root/bundle --yes
     """
     from kfctl.actions.adopt import Wish, adopt
 

@@ -1,4 +1,4 @@
-"""kfctl apply: a living cluster becomes what a changed cluster.yaml says."""
+"""kfctl apply: apply a changed cluster.yaml to a running cluster."""
 
 from __future__ import annotations
 
@@ -6,20 +6,32 @@ from pathlib import Path
 
 import click
 
-from kfctl.cli.options import Output, config_of, example, mutating, output_option, run, timeout_option
+from kfctl.cli.options import Output, config_of, mutating, output_option, run, timeout_option
 
 
-@click.command(epilog=example("kfctl apply -f cluster.yaml --dry-run"))
-@click.option("-f", "--file", type=click.Path(path_type=Path), required=True, help="cluster.yaml.")
+@click.command()
+@click.option(
+    "-f", "--file", type=click.Path(path_type=Path), required=True, metavar="FILE", help="The cluster.yaml to apply."
+)
 @timeout_option("60m")
 @mutating()
 @output_option
 @click.pass_context
 def command(context: click.Context, file: Path, timeout: float, dry_run: bool, output: Output) -> None:
-    """Make the cluster what cluster.yaml says, host by host, while it works on.
+    """Apply a changed cluster.yaml to the running cluster.
 
-    What the file does not name stays as it is. Run modes, components' settings, labels, taints, names of the API and
-    the load balancer can change; what cannot is refused before anything is changed.
+    Changes roll out to one host at a time. You can change run modes, component settings, node labels and taints, the
+    names in the API server certificate, and the load balancer. Settings that the file omits keep their current values.
+    If the file changes an immutable setting, the command fails before it changes anything.
+
+    The coordinator does the work and continues if you close kfctl. To follow it again, run `kfctl operation watch`.
+
+    \b
+    Examples:
+      # Preview the changes
+      kfctl apply -f cluster.yaml --dry-run
+      # Apply the changes
+      kfctl apply -f cluster.yaml
     """
     from kfctl.actions.apply import apply, show
 

@@ -1,4 +1,4 @@
-"""kfctl bundle: Kubernetes' binaries and images, for hosts without internet."""
+"""kfctl bundle: manage bundles of Kubernetes binaries and images."""
 
 from __future__ import annotations
 
@@ -6,103 +6,173 @@ from pathlib import Path
 
 import click
 
-from kfctl.cli.options import Output, config_of, example, mutating, output_option
+from kfctl.cli.options import Output, config_of, mutating, output_option
 
 
 @click.group()
 def command() -> None:
-    """Kubernetes' binaries and images for hosts without internet."""
+    """Manage bundles of Kubernetes binaries and images.
+
+    A bundle is a directory with the binaries and container images of one Kubernetes version. Hosts download these files
+    from the coordinator, so they do not need internet access.
+    """
 
 
-@command.command(epilog=example("kfctl bundle add /root/bundle"))
-@click.argument("folder", type=click.Path(path_type=Path))
+@command.command()
+@click.argument("directory", metavar="DIR", type=click.Path(path_type=Path))
 @mutating()
 @output_option
 @click.pass_context
-def add(context: click.Context, folder: Path, dry_run: bool, output: Output) -> None:
-    """Give the coordinator the bundle in FOLDER, a folder on the coordinator's host."""
+def add(context: click.Context, directory: Path, dry_run: bool, output: Output) -> None:
+    """Add a bundle to the coordinator.
+
+    DIR must be on the coordinator's host. With --dry-run, kfctl only verifies the files in DIR on this machine.
+
+    \b
+    Examples:
+      # Add a bundle before an upgrade
+      kfctl bundle add /root/bundle
+    """
     from kfctl.api.client import ask
     from kfctl.bundle.verify import verify
     from kfctl.output.formatting import conclude
 
     if dry_run:
-        version = verify(folder).kubernetes_version
-        text = f"would give the coordinator the bundle of {version}; its files are in order"
+        version = verify(directory).kubernetes_version
+        text = f"would add the bundle for {version} to the coordinator; all files verified"
         conclude(output, text, "dry-run", kubernetesVersion=version)
         return
-    version = ask(config_of(context), lambda client: client.add_bundle(str(folder.absolute())))
-    conclude(output, f"the coordinator has the bundle of {version}", "added", kubernetesVersion=version)
+    version = ask(config_of(context), lambda client: client.add_bundle(str(directory.absolute())))
+    conclude(output, f"added the bundle for {version}", "added", kubernetesVersion=version)
 
 
-@command.command("list", epilog=example("kfctl bundle list"))
+@command.command("list")
 @output_option
 @click.pass_context
 def list_bundles(context: click.Context, output: Output) -> None:
-    """The bundles that the coordinator has."""
+    """List the bundles on the coordinator.
+
+    \b
+    Examples:
+      # Show which Kubernetes and etcd versions are available
+      kfctl bundle list
+    """
     from kfctl.api.client import ask
     from kfctl.output.formatting import columns, echo_json, size
 
-    found = ask(config_of(context), lambda client: client.bundles())
+    bundles = ask(config_of(context), lambda client: client.bundles())
     if output == "json":
         names = ("kubernetesVersion", "etcdVersion", "artifacts", "size")
-        rows = [(b.kubernetes_version, b.etcd_version, b.artifacts, b.size) for b in found]
+        rows = [(b.kubernetes_version, b.etcd_version, b.artifacts, b.size) for b in bundles]
         echo_json([dict(zip(names, row, strict=True)) for row in rows])
     else:
-        lines = [(b.kubernetes_version, b.etcd_version, str(b.artifacts), size(b.size)) for b in found]
+        lines = [(b.kubernetes_version, b.etcd_version, str(b.artifacts), size(b.size)) for b in bundles]
         click.echo(columns([("KUBERNETES", "ETCD", "FILES", "SIZE"), *lines]))
 
 
-@command.command(epilog=example("kfctl bundle verify /root/bundle"))
-@click.argument("folder", type=click.Path(path_type=Path))
+@command.command()
+@click.argument("directory", metavar="DIR", type=click.Path(path_type=Path))
 @output_option
-def verify(folder: Path, output: Output) -> None:
-    """Check every file of the bundle in FOLDER by size and checksum."""
+def verify(directory: Path, output: Output) -> None:
+    """Verify the size and checksum of every file in a bundle.
+
+    This command does not contact the coordinator.
+
+    \b
+    Examples:
+      # Verify a bundle after copying it
+      kfctl bundle verify /root/bundle
+    """
     from kfctl.bundle.verify import verify
     from kfctl.output.formatting import conclude
 
-    manifest = verify(folder)
+    manifest = verify(directory)
     version, count = manifest.kubernetes_version, len(manifest.artifacts)
-    text = f"{folder}: {count} files of Kubernetes {version} are as they should be"
+    text = f"{directory}: verified {count} files of Kubernetes {version}"
     conclude(output, text, "verified", kubernetesVersion=version, files=count)
 
 
-@command.command(epilog=example("kfctl bundle create v1.36.2 --output-dir /root/bundle"))
+@command.command()
 @click.argument("version")
-@click.option("--output-dir", "folder", type=click.Path(path_type=Path), help="Where; default: ./bundle-VERSION.")
-@click.option("--architecture", default="amd64", show_default=True, help="CPU architecture of the cluster hosts.")
-@click.option("--registry", default="https://registry.k8s.io", show_default=True, help="Where images come from.")
 @click.option(
-    "--binaries-url", "downloads", default="https://dl.k8s.io", show_default=True, help="Where binaries come from."
+    "--output-dir",
+    type=click.Path(path_type=Path),
+    metavar="DIR",
+    help="Directory to write the bundle to. Defaults to ./bundle-VERSION.",
 )
 @click.option(
-    "--github-url", "github", default="https://github.com", show_default=True, help="Where crictl and etcd come from."
+    "--architecture",
+    default="amd64",
+    show_default=True,
+    metavar="ARCH",
+    help="CPU architecture of the cluster's hosts.",
 )
-@click.option("--image", "images", multiple=True, metavar="REF", help="One more image; may be repeated.")
+@click.option(
+    "--registry",
+    default="https://registry.k8s.io",
+    show_default=True,
+    metavar="URL",
+    help="Registry to pull the Kubernetes images from.",
+)
+@click.option(
+    "--binaries-url",
+    "downloads",
+    default="https://dl.k8s.io",
+    show_default=True,
+    metavar="URL",
+    help="Site to download the Kubernetes binaries from.",
+)
+@click.option(
+    "--github-url",
+    "github",
+    default="https://github.com",
+    show_default=True,
+    metavar="URL",
+    help="Site to download the crictl and etcd releases from.",
+)
+@click.option(
+    "--image", "images", multiple=True, metavar="IMAGE", help="Additional container image to include. Can be repeated."
+)
 @mutating()
 @output_option
 def create(
     version: str,
-    folder: Path | None,
+    output_dir: Path | None,
     architecture: str,
     registry: str,
-    downloads: str,
-    github: str,
+    binaries_url: str,
+    github_url: str,
     images: tuple[str, ...],
     dry_run: bool,
     output: Output,
 ) -> None:
-    """Download what Kubernetes VERSION (like v1.36.2) needs, checked by checksums. Typed again, it goes on."""
+    """Download a Kubernetes version into a new bundle.
+
+    Run this command on a machine with internet access. VERSION has the form v1.36.2. Every download is verified against
+    its published checksum. If the download is interrupted, run the command again to resume it.
+
+    \b
+    Examples:
+      # Create a bundle
+      kfctl bundle create v1.36.2 --output-dir /root/bundle
+      # Include the image for the haproxy load balancer
+      kfctl bundle create v1.36.2 --image docker.io/library/haproxy:3.2-alpine
+    """
     from kfctl.bundle.create import Sources, create
     from kfctl.output.formatting import conclude
 
-    where = folder or Path(f"bundle-{version}")
+    directory = output_dir or Path(f"bundle-{version}")
     if dry_run:
-        origins = (registry, downloads, github, *images)
-        text = f"would download Kubernetes {version} for {architecture} into {where}, from:"
-        conclude(output, "\n  ".join((text, *origins)), "dry-run", folder=str(where), sources=origins)
+        origins = (registry, binaries_url, github_url, *images)
+        text = f"would download Kubernetes {version} for {architecture} into {directory}, from:"
+        conclude(output, "\n  ".join((text, *origins)), "dry-run", directory=str(directory), sources=origins)
         return
-    sources = Sources(registry=registry, downloads=downloads, github=github, architecture=architecture)
-    made = create(version, where, sources, images)
-    text = f"{where} is the bundle of Kubernetes {made.kubernetes_version}: {len(made.artifacts)} files"
-    known = {"folder": str(where), "kubernetesVersion": made.kubernetes_version, "files": len(made.artifacts)}
-    conclude(output, text, "created", **known)
+    sources = Sources(registry=registry, downloads=binaries_url, github=github_url, architecture=architecture)
+    manifest = create(version, directory, sources, images)
+    text = f"created bundle {manifest.kubernetes_version} in {directory} ({len(manifest.artifacts)} files)"
+    fields = {
+        "directory": str(directory),
+        "kubernetesVersion": manifest.kubernetes_version,
+        "files": len(manifest.artifacts),
+    }
+    conclude(output, text, "created", **fields)

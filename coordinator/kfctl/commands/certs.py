@@ -1,4 +1,4 @@
-"""kfctl certs: certificates and the cluster's keys."""
+"""kfctl certs: manage certificates and keys."""
 
 from __future__ import annotations
 
@@ -9,29 +9,47 @@ from typing import Any, TypeVar
 import click
 from kubefort.model.keys import STEPS, Key
 
-from kfctl.cli.options import DURATION, Output, config_of, example, mutating, output_option, run, timeout_option
+from kfctl.cli.options import DURATION, Output, config_of, mutating, output_option, run, timeout_option
 
 F = TypeVar("F", bound=Callable[..., Any])
-AUTHORITIES: tuple[Key, ...] = ("kubernetes", "etcd", "front-proxy")
+CA_NAMES: tuple[Key, ...] = ("kubernetes", "etcd", "front-proxy")
 
 
 def until_option(function: F) -> F:
-    """--until STEP"""
-    text = "Stop after this step; typed again without it, the command goes on."
-    return click.option("--until", type=click.Choice(STEPS[1:]), default="drop", show_default=True, help=text)(function)
+    """Add --until, the last step of a key rotation to run."""
+    return click.option(
+        "--until",
+        type=click.Choice(STEPS[1:]),
+        default="drop",
+        show_default=True,
+        help="Stop after this step. To finish the rotation, run the command again without this flag.",
+    )(function)
 
 
 @click.group()
 def command() -> None:
-    """Certificates and keys: list, renew, rotate-ca and more."""
+    """Manage certificates and keys."""
 
 
-@command.command("list", epilog=example("kfctl certs list --host cp1"))
-@click.option("--host", "hosts", multiple=True, help="Only of this host; may be repeated.")
+@command.command("list")
+@click.option(
+    "--host", "hosts", multiple=True, metavar="HOST", help="Show only the certificates on this host. Can be repeated."
+)
 @output_option
 @click.pass_context
 def list_(context: click.Context, hosts: tuple[str, ...], output: Output) -> None:
-    """Every certificate on every host: when it ends, who signed it, and whether it is the one that is served."""
+    """List certificates and their expiration dates.
+
+    For every certificate on every host, the output also shows the CA that signed it and whether the component is
+    serving the current certificate.
+
+    \b
+    Examples:
+      # List all certificates
+      kfctl certs list
+      # List the certificates on one host
+      kfctl certs list --host cp1
+    """
     from kfctl.api.client import ask
     from kfctl.output.certificates import page, rows
     from kfctl.output.formatting import echo_json
@@ -44,16 +62,33 @@ def list_(context: click.Context, hosts: tuple[str, ...], output: Output) -> Non
         click.echo(page(found, overview.time))
 
 
-@command.command(epilog=example("kfctl certs renew --host cp1"))
+@command.command()
 @click.option(
-    "--host", "hosts", multiple=True, help="Only of this host; may be repeated. Without: of all control planes."
+    "--host",
+    "hosts",
+    multiple=True,
+    metavar="HOST",
+    help="Renew only on this host. Can be repeated. Defaults to all control-plane hosts.",
 )
 @timeout_option("30m")
 @mutating()
 @output_option
 @click.pass_context
 def renew(context: click.Context, hosts: tuple[str, ...], timeout: float, dry_run: bool, output: Output) -> None:
-    """Make new certificates now, one host after the other. By themselves hosts do so in their last third."""
+    """Renew certificates now.
+
+    Hosts get new keys and certificates one at a time. The next host starts when the previous one serves its new
+    certificates.
+
+    You rarely need this command: certificates renew automatically in the last third of their lifetime.
+
+    \b
+    Examples:
+      # Renew the certificates on all control-plane hosts
+      kfctl certs renew
+      # Renew the certificates on one host
+      kfctl certs renew --host cp1
+    """
     from kubefort.model.operation import RenewArguments
 
     from kfctl.actions.operation import perform
@@ -61,42 +96,62 @@ def renew(context: click.Context, hosts: tuple[str, ...], timeout: float, dry_ru
     run(perform(config_of(context), "renew", RenewArguments(hosts), timeout, dry_run, output))
 
 
-@command.command(epilog=example("kfctl certs csr --output-dir /root/requests"))
+@command.command()
 @click.option(
     "--output-dir",
-    "out",
     type=click.Path(path_type=Path, file_okay=False),
-    help="Write them as AUTHORITY/NAME.csr there.",
+    metavar="DIR",
+    help="Write each CSR to DIR/CA/NAME.csr.",
 )
 @output_option
 @click.pass_context
-def csr(context: click.Context, out: Path | None, output: Output) -> None:
-    """What waits to be signed by an external CA. Each asks for just what its host may have: that was checked."""
+def csr(context: click.Context, output_dir: Path | None, output: Output) -> None:
+    """List or export the CSRs for an external CA to sign.
+
+    This command applies only to clusters that use an external CA. The coordinator has already checked that each
+    certificate signing request (CSR) asks only for the names that its host is allowed to use.
+
+    Sign the CSRs, keeping the requested extensions. Then run `kfctl certs import`.
+
+    \b
+    Examples:
+      # Export the pending CSRs
+      kfctl certs csr --output-dir /root/csrs
+    """
     from kubefort.system import files
 
     from kfctl.api.client import ask
     from kfctl.output.formatting import columns, echo_json
 
     found = ask(config_of(context), lambda client: client.overview()).requests
-    if out is not None:
+    if output_dir is not None:
         for each in found:
-            files.write(out.absolute() / each.authority / f"{each.name}.csr", each.request)
+            files.write(output_dir.absolute() / each.authority / f"{each.name}.csr", each.request)
     if output == "json":
         echo_json(found)
     elif found:
-        click.echo(columns([("NAME", "AUTHORITY"), *((each.name, each.authority) for each in found)]))
-        click.echo("\nHave them signed with their extensions, then: kfctl certs import FILE...")
+        click.echo(columns([("NAME", "CA"), *((each.name, each.authority) for each in found)]))
+        click.echo("\nSign these CSRs, keeping the requested extensions. Then run: kfctl certs import FILE...")
     else:
-        click.echo("Nothing waits to be signed.")
+        click.echo("No pending CSRs.")
 
 
-@command.command("import", epilog=example("kfctl certs import /root/signed/cp1.apiserver.crt"))
+@command.command("import")
 @click.argument("paths", metavar="FILE...", nargs=-1, required=True, type=click.Path(path_type=Path))
 @mutating()
 @output_option
 @click.pass_context
 def import_(context: click.Context, paths: tuple[Path, ...], dry_run: bool, output: Output) -> None:
-    """Take certificates (PEM) that an external CA has signed; all of them, or none. Hosts go on by themselves."""
+    """Import certificates signed by an external CA.
+
+    Each FILE is a PEM certificate for a CSR from `kfctl certs csr`. If any certificate is invalid, none is imported.
+    Hosts that are waiting for these certificates continue automatically.
+
+    \b
+    Examples:
+      # Import a signed certificate
+      kfctl certs import /root/signed/cp1.apiserver.crt
+    """
     from kubefort.model.operation import ImportArguments
 
     from kfctl.actions.operation import perform
@@ -106,20 +161,21 @@ def import_(context: click.Context, paths: tuple[Path, ...], dry_run: bool, outp
     run(perform(config_of(context), "import-certificates", arguments, 60.0, dry_run, output))
 
 
-@command.command("rotate-ca", epilog=example("kfctl certs rotate-ca --until accept"))
+@command.command("rotate-ca")
 @click.option(
     "--ca",
-    "authorities",
-    type=click.Choice(AUTHORITIES),
+    "cas",
+    type=click.Choice(CA_NAMES),
     multiple=True,
-    help="Only this one; may be repeated. Without: all three.",
+    help="Rotate only this CA. Can be repeated. Defaults to all three.",
 )
 @until_option
 @click.option(
     "--restart-workloads/--no-restart-workloads",
     default=True,
     show_default=True,
-    help="Let workloads replace their pods after `accept`: they learn whom to trust at their start. Or do it yourself.",
+    help="Restart all Deployments, StatefulSets and DaemonSets after the accept step, so that their pods "
+    "load the new CA. If you turn this off, restart them yourself.",
 )
 @timeout_option("6h")
 @mutating()
@@ -127,26 +183,47 @@ def import_(context: click.Context, paths: tuple[Path, ...], dry_run: bool, outp
 @click.pass_context
 def rotate_ca(
     context: click.Context,
-    authorities: tuple[Key, ...],
+    cas: tuple[Key, ...],
     until: str,
     restart_workloads: bool,
     timeout: float,
     dry_run: bool,
     output: Output,
 ) -> None:
-    """Replace the cluster's certificate authorities while it is used, one host after the other.
+    """Rotate the cluster's certificate authorities (CAs).
 
-    accept: everybody trusts the old and the new ones. use: new certificates are signed by the new ones. drop: nobody
-    trusts the old ones any more. Kubeconfigs that you gave away must be made anew after `accept`.
+    The cluster stays in service. The rotation has three steps, and each step rolls out to every host before the next
+    one starts:
+
+    \b
+    accept  Components trust both the old and the new CA.
+    use     All certificates are reissued by the new CA.
+    drop    Components stop trusting the old CA.
+
+    Kubeconfig files that you have distributed contain only the old CA and stop working during the rotation. To avoid
+    that, pass --until accept, distribute new files from `kfctl kubeconfig`, and then finish the rotation.
+
+    \b
+    Examples:
+      # Start the rotation and stop while both CAs are trusted
+      kfctl certs rotate-ca --until accept
+      # Finish the rotation
+      kfctl certs rotate-ca
+      # Rotate only the etcd CA
+      kfctl certs rotate-ca --ca etcd
     """
-    chosen = tuple(name for name in AUTHORITIES if name in authorities) or AUTHORITIES
-    _rotate(context, chosen, until, "restart" if restart_workloads else "leave", timeout, dry_run, output)
+    selected = tuple(name for name in CA_NAMES if name in cas) or CA_NAMES
+    _rotate(context, selected, until, "restart" if restart_workloads else "leave", timeout, dry_run, output)
 
 
-@command.command("rotate-sa-key", epilog=example("kfctl certs rotate-sa-key"))
+@command.command("rotate-sa-key")
 @until_option
 @click.option(
-    "--grace-period", type=DURATION, default="65m", show_default=True, help="How long old tokens count after `use`."
+    "--grace-period",
+    type=DURATION,
+    default="65m",
+    show_default=True,
+    help="How long tokens signed with the old key remain valid after the use step.",
 )
 @timeout_option("4h")
 @mutating()
@@ -155,22 +232,53 @@ def rotate_ca(
 def rotate_sa_key(
     context: click.Context, until: str, grace_period: float, timeout: float, dry_run: bool, output: Output
 ) -> None:
-    """Replace the key that signs the tokens of service accounts, in the same steps; it takes more than an hour.
+    """Rotate the service account signing key.
 
-    Before `drop` it waits until pods have new tokens. Tokens that you took out of Secrets end. Say a shorter
-    --grace-period where the key was stolen, and a longer one (and --timeout) where pods ask for longer-lived tokens.
+    The cluster stays in service. The rotation has three steps and takes more than an hour with the default grace
+    period:
+
+    \b
+    accept  API servers accept tokens signed with the old or the new key.
+    use     New tokens are signed with the new key.
+    drop    After the grace period, the old key is no longer accepted.
+
+    The kubelet refreshes the tokens of pods during the grace period. Tokens that you have copied out of Secrets stop
+    working.
+
+    If pods request tokens that last longer than an hour, increase --grace-period and --timeout. If the key is
+    compromised, shorten --grace-period, and afterwards restart the pods that use the API.
+
+    \b
+    Examples:
+      # Rotate the key
+      kfctl certs rotate-sa-key
+      # Invalidate a compromised key as soon as possible
+      kfctl certs rotate-sa-key --grace-period 1s
     """
     _rotate(context, ("service-account",), until, "leave", timeout, dry_run, output, tokens_s=grace_period)
 
 
-@command.command("rotate-encryption-key", epilog=example("kfctl certs rotate-encryption-key"))
+@command.command("rotate-encryption-key")
 @until_option
 @timeout_option("4h")
 @mutating()
 @output_option
 @click.pass_context
 def rotate_encryption_key(context: click.Context, until: str, timeout: float, dry_run: bool, output: Output) -> None:
-    """Replace the key that encrypts Secrets in etcd, in the same steps, and encrypt every Secret anew."""
+    """Rotate the key that encrypts Secrets in etcd.
+
+    The cluster stays in service. The rotation has three steps:
+
+    \b
+    accept  API servers can decrypt with the old or the new key.
+    use     Every Secret is re-encrypted with the new key.
+    drop    The old key is removed from the API servers.
+
+    \b
+    Examples:
+      # Rotate the key
+      kfctl certs rotate-encryption-key
+    """
     _rotate(context, ("encryption",), until, "leave", timeout, dry_run, output)
 
 
@@ -182,11 +290,11 @@ def _rotate(
     timeout: float,
     dry_run: bool,
     output: Output,
-    **more: float,
+    **overrides: float,
 ) -> None:
     from kubefort.model.operation import RotateArguments
 
     from kfctl.actions.operation import perform
 
-    arguments = RotateArguments(keys, until, pods, **more)  # type: ignore[arg-type]
+    arguments = RotateArguments(keys, until, pods, **overrides)  # type: ignore[arg-type]
     run(perform(config_of(context), "rotate", arguments, timeout, dry_run, output))

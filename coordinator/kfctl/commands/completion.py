@@ -1,20 +1,27 @@
-"""kfctl completion: for shells."""
+"""kfctl completion: print a shell completion script."""
 
 from __future__ import annotations
 
 import click
 
-from kfctl.cli.options import example
 
-
-@click.command(epilog=example("source <(kfctl completion bash)"))
+@click.command()
 @click.argument("shell", type=click.Choice(["bash", "zsh", "fish"]))
 @click.pass_context
 def command(context: click.Context, shell: str) -> None:
-    """A script that completes kfctl's commands; for bash: source <(kfctl completion bash)."""
+    """Print a shell completion script.
+
+    The kfctl package already installs completion for bash, zsh and fish. Use this command if you installed kfctl in
+    another way.
+
+    \b
+    Examples:
+      # Enable completion in the current bash session
+      source <(kfctl completion bash)
+    """
     from click.shell_completion import get_completion_class
 
-    kind = get_completion_class(shell)
-    assert kind is not None
-    template = kind(context.find_root().command, {}, "kfctl", "_KFCTL_COMPLETE")
-    click.echo(template.source_template % template.source_vars())
+    completion_class = get_completion_class(shell)
+    assert completion_class is not None
+    completion = completion_class(context.find_root().command, {}, "kfctl", "_KFCTL_COMPLETE")
+    click.echo(completion.source_template % completion.source_vars())

@@ -1,4 +1,4 @@
-"""kfctl config: cluster.yaml."""
+"""kfctl config: create and validate cluster.yaml files."""
 
 from __future__ import annotations
 
@@ -6,27 +6,45 @@ from pathlib import Path
 
 import click
 
-from kfctl.cli.options import Output, example, output_option
+from kfctl.cli.options import Output, output_option
 
 
 @click.group()
 def command() -> None:
-    """cluster.yaml: defaults, check, schema."""
+    """Create and validate cluster.yaml files.
+
+    These commands do not contact the coordinator.
+    """
 
 
-@command.command("print-defaults", epilog=example("kfctl config print-defaults > cluster.yaml"))
+@command.command("print-defaults")
 def print_defaults() -> None:
-    """A complete cluster.yaml with every default and what it means."""
+    """Print a commented cluster.yaml with all defaults.
+
+    \b
+    Examples:
+      # Start a new configuration file
+      kfctl config print-defaults > cluster.yaml
+    """
     from kubefort.config.template import DEFAULTS
 
     click.echo(DEFAULTS, nl=False)
 
 
-@command.command(epilog=example("kfctl config validate cluster.yaml"))
+@command.command()
 @click.argument("file", type=click.Path(path_type=Path))
 @output_option
 def validate(file: Path, output: Output) -> None:
-    """Check FILE: form, names, addresses, subnets. Every mistake with line and column."""
+    """Validate a cluster.yaml file.
+
+    The command checks the structure, host names, addresses and subnets. It reports every error with its line and
+    column.
+
+    \b
+    Examples:
+      # Validate a file before you apply it
+      kfctl config validate cluster.yaml
+    """
     from kubefort.config.loader import load
 
     from kfctl.output.formatting import conclude
@@ -37,9 +55,17 @@ def validate(file: Path, output: Output) -> None:
     conclude(output, f"{file} is valid", "valid", warnings=warnings)
 
 
-@command.command(epilog=example("kfctl config schema > cluster.schema.json"))
+@command.command()
 def schema() -> None:
-    """JSON Schema of cluster.yaml, for editors."""
+    """Print the JSON Schema of cluster.yaml.
+
+    Editors can use the schema for completion and validation.
+
+    \b
+    Examples:
+      # Save the schema
+      kfctl config schema > cluster.schema.json
+    """
     from kubefort.config.loader import schema
 
     click.echo(schema(), nl=False)

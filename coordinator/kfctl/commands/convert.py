@@ -1,4 +1,4 @@
-"""kfctl convert: components change how they run."""
+"""kfctl convert: change the run mode of components."""
 
 from __future__ import annotations
 
@@ -7,24 +7,29 @@ from typing import TYPE_CHECKING
 import click
 from kubefort.kubeadm.names import PROXY, RUN_MODES, components_of
 
-from kfctl.cli.options import Names, Output, config_of, example, mutating, output_option, run, timeout_option
+from kfctl.cli.options import Names, Output, config_of, mutating, output_option, run, timeout_option
 
 if TYPE_CHECKING:
     from kubefort.model.cluster import RunMode
 
 
-@click.command(epilog=example("kfctl convert --component etcd --to systemd --dry-run"))
+@click.command()
 @click.option(
     "--component",
     "components",
     type=Names(),
     required=True,
     metavar="NAME,...",
-    help=f"{', '.join(components_of('control-plane'))}; all: those of the control plane, all but {PROXY}.",
+    help=f"Components to convert: {', '.join(components_of('control-plane'))}. "
+    f'Use "all" for every component except {PROXY}.',
 )
-@click.option("--to", type=click.Choice(RUN_MODES), required=True, help="How they shall run.")
+@click.option("--to", type=click.Choice(RUN_MODES), required=True, help="Run mode to convert to.")
 @click.option(
-    "--host", "hosts", multiple=True, help="Only on this host; may be repeated. Without: on all, and later ones."
+    "--host",
+    "hosts",
+    multiple=True,
+    metavar="HOST",
+    help="Convert only on this host. Can be repeated. Defaults to all hosts, including those that join later.",
 )
 @timeout_option("60m")
 @mutating()
@@ -39,9 +44,23 @@ def command(
     dry_run: bool,
     output: Output,
 ) -> None:
-    """Change how components run, one host after the other, while the cluster works on.
+    """Change the run mode of components.
 
-    What was converted can be converted back the same way. etcd keeps its data.
+    A component can run as a static pod, a systemd unit or a Docker container. The conversion rolls out to one host at a
+    time while the cluster stays in service. etcd keeps its data. To undo a conversion, convert to the previous run
+    mode.
+
+    For kube-proxy, static-pod means that it runs as a DaemonSet. The docker run mode requires Docker Engine on the
+    host.
+
+    The coordinator does the work and continues if you close kfctl. To follow it again, run `kfctl operation watch`.
+
+    \b
+    Examples:
+      # Preview running etcd as a systemd unit
+      kfctl convert --component etcd --to systemd --dry-run
+      # Run the control plane on one host in Docker
+      kfctl convert --component all --to docker --host cp2
     """
     from kubefort.model.operation import ConvertArguments
 

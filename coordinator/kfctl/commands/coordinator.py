@@ -1,4 +1,4 @@
-"""kfctl coordinator: save it from the loss of its host."""
+"""kfctl coordinator: back up and restore the coordinator."""
 
 from __future__ import annotations
 
@@ -7,74 +7,169 @@ from pathlib import Path
 import click
 from kubefort.model.cluster import StoreKind
 
-from kfctl.cli.options import Output, config_of, example, mutating, output_option, run, timeout_option
+from kfctl.cli.options import Output, config_of, mutating, output_option, run, timeout_option
 
 
 @click.group()
 def command() -> None:
-    """The coordinator itself: backup, restore, store, force-sync."""
+    """Back up and restore the coordinator.
+
+    The coordinator stores the cluster's desired state, CAs and keys, and runs all operations. If it is down, Kubernetes
+    keeps running, but you cannot join hosts or change the cluster with kfctl.
+    """
 
 
-@command.command(epilog=example("kfctl coordinator backup /root/coordinator.age"))
+@command.command()
 @click.argument("file", type=click.Path(path_type=Path, dir_okay=False))
-@click.option("--recipient", default="", metavar="age1...", help="Encrypt to this public key, not with a passphrase.")
+@click.option(
+    "--recipient",
+    default="",
+    metavar="PUBLIC_KEY",
+    help="Encrypt to this age public key (age1...) instead of a passphrase.",
+)
 @mutating()
 @output_option
 def backup(file: Path, recipient: str, dry_run: bool, output: Output) -> None:
-    """Save the coordinator's record, authorities and keys in FILE, encrypted; on its host, also while it works.
+    """Save an encrypted backup of the coordinator.
 
-    The passphrase is asked for, or taken from KUBEFORT_PASSPHRASE. Keep FILE on another machine.
+    Run this command as root on the coordinator's host. The coordinator keeps running. kfctl prompts for a passphrase
+    unless you set KUBEFORT_PASSPHRASE or pass --recipient.
+
+    The backup contains the coordinator state, the CAs and all keys, including the key that decrypts etcd snapshots. It
+    does not contain etcd snapshots or bundles. Anyone who can decrypt the backup has full control of the cluster.
+
+    Store FILE on another machine. Take a new backup after you add or remove a host, upgrade the cluster or rotate a
+    key.
+
+    \b
+    Examples:
+      # Save a backup that is protected by a passphrase
+      kfctl coordinator backup /root/coordinator.age
+      # Encrypt the backup to a key from age-keygen
+      kfctl coordinator backup /root/coordinator.age --recipient age1...
     """
     from kfctl.actions.coordinator import save
 
     run(save(file, recipient, dry_run, output))
 
 
-@command.command(epilog=example("kfctl coordinator restore /root/coordinator.age"))
+@command.command()
 @click.argument("file", type=click.Path(path_type=Path, dir_okay=False))
-@click.option("--identity", type=click.Path(path_type=Path), help="File with the private key of the --recipient.")
-@click.option("--advertise-address", "address", default="", metavar="ADDRESS", help="Where other hosts reach this one.")
+@click.option(
+    "--identity",
+    type=click.Path(path_type=Path),
+    metavar="FILE",
+    help="File with the age private key, for a backup that was made with --recipient.",
+)
+@click.option(
+    "--advertise-address",
+    "address",
+    default="",
+    metavar="ADDRESS",
+    help="IP address at which the other hosts reach this host. Detected automatically by default.",
+)
 @mutating()
 @output_option
 @click.pass_context
 def restore(
     context: click.Context, file: Path, identity: Path | None, address: str, dry_run: bool, output: Output
 ) -> None:
-    """Make this host the coordinator's, with what FILE holds; the former one must not come back.
+    """Restore the coordinator from a backup onto this host.
 
-    On a control-plane host all others find it by themselves. Elsewhere, type `kfctl join` on each of them.
+    Use this command if the coordinator's host is permanently lost. It does not restore etcd data; for that, see
+    `kfctl etcd restore`. Make sure that the old coordinator cannot start again.
+
+    Run the command as root, preferably on a control-plane host. The host needs the kubefort-coordinator package and
+    must not have coordinator state yet. FILE is a backup from `kfctl coordinator backup`. kfctl prompts for the
+    passphrase unless you set KUBEFORT_PASSPHRASE or pass --identity.
+
+    Agents find the restored coordinator within about two minutes if it runs on a control-plane host or at the old
+    address. Otherwise, create join commands with `kfctl token create` and run one on every host.
+
+    After the restore:
+
+    \b
+    1. Run `kfctl bundle add DIR`. Bundles are not part of the backup.
+    2. Run `kfctl doctor` to find hosts that changed after the backup.
+    3. Run `kfctl operation list`. Operations that were running at the time
+       of the backup are marked as aborted and do not resume automatically.
+
+    \b
+    Examples:
+      # Restore a backup that is protected by a passphrase
+      kfctl coordinator restore /root/coordinator.age
+      # Restore a backup that is encrypted to an age key
+      kfctl coordinator restore /root/coordinator.age --identity /root/key.txt
     """
     from kfctl.actions.coordinator import restore
 
     run(restore(config_of(context), file, identity, address, dry_run, output))
 
 
-@command.command(epilog=example("kfctl coordinator store etcd"))
+@command.command()
 @click.argument("kind", type=click.Choice(["sqlite", "etcd"]))
-@click.option("--force", is_flag=True, help="With sqlite, where etcd is lost: go on with this host's copy.")
+@click.option(
+    "--force", is_flag=True, help="Switch to sqlite even if etcd is unavailable, using this host's copy of the state."
+)
 @timeout_option("30m")
 @mutating()
 @output_option
 @click.pass_context
 def store(context: click.Context, kind: StoreKind, force: bool, timeout: float, dry_run: bool, output: Output) -> None:
-    """Move the coordinator's record.
+    """Move the coordinator state to SQLite or etcd.
 
-    etcd: every control-plane host runs a coordinator; one leads, and another one goes on when it fails. sqlite: the one
-    that leads goes on alone. After --force, keep hosts that are off that way until `kfctl etcd restore` is done.
+    \b
+    etcd    Every control-plane host runs a coordinator. One is the leader,
+            and another takes over if it fails. Requires at least three
+            control-plane hosts with the kubefort-coordinator package.
+    sqlite  The current leader becomes the only coordinator. The others
+            delete their copies of the state and the keys.
+
+    If the state is in etcd and etcd has lost quorum or is full, no coordinator can become the leader. To recover, run
+    `kfctl coordinator store sqlite --force` as root on one surviving control-plane host. That host becomes the only
+    coordinator, using its local copy of the state. Then run `kfctl etcd restore`, or `kfctl etcd defrag` if etcd is
+    full.
+
+    Warning: before you use --force after a loss of quorum, make sure that the unreachable control-plane hosts are
+    powered off. If they are only cut off from this host, they can elect their own leader, and the changes that it makes
+    are lost. Do not power them on until `kfctl etcd restore` finishes.
+
+    \b
+    Examples:
+      # Run a coordinator on every control-plane host
+      kfctl coordinator store etcd
+      # Recover the coordinator after etcd has lost quorum
+      kfctl coordinator store sqlite --force
     """
     from kfctl.actions.coordinator import move
 
     run(move(config_of(context), kind, timeout, dry_run, output, force=force))
 
 
-@command.command("force-sync", epilog=example("kfctl coordinator force-sync cp2"))
+@command.command("force-sync")
 @click.argument("host")
 @timeout_option("30m")
 @mutating()
 @output_option
 @click.pass_context
 def force_sync(context: click.Context, host: str, timeout: float, dry_run: bool, output: Output) -> None:
-    """Make HOST as the coordinator's record says, although it was changed after the backup of that was made."""
+    """Force a host to match the restored coordinator state.
+
+    After `kfctl coordinator restore`, a host that changed after the backup was taken has a newer configuration than the
+    coordinator. The coordinator does not modify such a host, and `kfctl doctor` reports it.
+
+    This command discards the newer configuration on HOST and applies the configuration from the backup.
+
+    Warning: if the cluster was upgraded or its keys were rotated after the backup, HOST is reverted to the older
+    version or keys. If you have a newer backup, restore that instead.
+
+    \b
+    Examples:
+      # Show which hosts differ from the restored state
+      kfctl doctor
+      # Revert cp2 to the configuration in the backup
+      kfctl coordinator force-sync cp2
+    """
     from kubefort.model.operation import OverruleArguments
 
     from kfctl.actions.operation import perform

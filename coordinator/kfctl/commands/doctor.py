@@ -1,33 +1,44 @@
-"""kfctl doctor: what is wrong, why, and what to type."""
+"""kfctl doctor: diagnose problems and suggest fixes."""
 
 from __future__ import annotations
 
 import click
 
-from kfctl.cli.options import Output, config_of, example, output_option, run
+from kfctl.cli.options import Output, config_of, output_option, run
 
 
-@click.command(epilog=example("kfctl doctor"))
+@click.command()
 @output_option
 @click.pass_context
 def command(context: click.Context, output: Output) -> None:
-    """What is wrong, why, and what to type. Exit code 1 where something is."""
+    """Diagnose problems and suggest fixes.
+
+    For each problem, the output shows the cause and the command to run next. If the coordinator is unreachable, the
+    command checks the local host instead. It does not repair anything.
+
+    The exit code is 1 if there are errors, and 0 if there are only warnings or no problems.
+
+    \b
+    Examples:
+      # Diagnose the cluster
+      kfctl doctor
+    """
     from kfctl.actions.doctor import examine
     from kfctl.cli.exit_codes import FAILED
     from kfctl.output.formatting import echo_json
 
-    found = run(examine(config_of(context)))
+    findings = run(examine(config_of(context)))
     if output == "json":
-        echo_json(found)
+        echo_json(findings)
     else:
-        for finding in found:
-            where = f"{finding.host}: " if finding.host else ""
-            click.echo(click.style(f"{finding.severity}: ", bold=True) + where + finding.what)
+        for finding in findings:
+            prefix = f"{finding.host}: " if finding.host else ""
+            click.echo(click.style(f"{finding.severity}: ", bold=True) + prefix + finding.what)
             if finding.why:
-                click.echo(f"  why   {finding.why}")
+                click.echo(f"  cause  {finding.why}")
             for text in finding.command.splitlines():
-                click.echo(f"  do    {text}")
-        if not found:
-            click.echo("Nothing is wrong.")
-    if any(finding.severity == "error" for finding in found):
+                click.echo(f"  fix    {text}")
+        if not findings:
+            click.echo("No problems found.")
+    if any(finding.severity == "error" for finding in findings):
         context.exit(FAILED)

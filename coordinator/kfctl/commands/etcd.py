@@ -1,4 +1,4 @@
-"""kfctl etcd: what its members need; copies of its data, and the way back to them."""
+"""kfctl etcd: maintain, back up and restore etcd."""
 
 from __future__ import annotations
 
@@ -11,7 +11,6 @@ from kfctl.cli.options import (
     Output,
     config_of,
     confirm,
-    example,
     mutating,
     output_option,
     run,
@@ -21,21 +20,33 @@ from kfctl.cli.options import (
 
 @click.group()
 def command() -> None:
-    """etcd: rebuild, defragment, snapshot, restore."""
+    """Maintain, back up and restore etcd.
+
+    If one member is broken and etcd still has quorum, use `kfctl etcd rebuild`. If etcd has permanently lost quorum,
+    use `kfctl etcd restore`.
+    """
 
 
-@command.command(epilog=example("kfctl etcd rebuild cp2"))
+@command.command()
 @click.argument("host")
-@click.option("--force", is_flag=True, help="Also a member that is well, because its data are wrong.")
+@click.option("--force", is_flag=True, help="Rebuild the member even if it reports that it is healthy.")
 @timeout_option("20m")
 @mutating()
 @output_option
 @click.pass_context
 def rebuild(context: click.Context, host: str, force: bool, timeout: float, dry_run: bool, output: Output) -> None:
-    """Let the etcd member of HOST begin anew, with the data of the others.
+    """Rebuild an etcd member from the other members.
 
-    Its old data are kept on HOST, in /var/lib/etcd/member.before-*. A member whose data are lost is rebuilt by itself,
-    while the others have the quorum; without a quorum nothing is touched.
+    The member on HOST is removed from the etcd cluster and joins again with an empty data directory. Its old data is
+    kept on HOST in /var/lib/etcd/member.before-*.
+
+    The other members must have quorum. If they do not, the command changes nothing; see `kfctl etcd restore`. The
+    coordinator rebuilds a member automatically if it detects that the member's data is lost or corrupt.
+
+    \b
+    Examples:
+      # Rebuild the member on cp2
+      kfctl etcd rebuild cp2
     """
     from kubefort.model.operation import RebuildEtcdArguments
 
@@ -44,15 +55,23 @@ def rebuild(context: click.Context, host: str, force: bool, timeout: float, dry_
     run(perform(config_of(context), "rebuild-etcd", RebuildEtcdArguments(host, force), timeout, dry_run, output))
 
 
-@command.command(epilog=example("kfctl etcd defrag"))
+@command.command()
 @timeout_option("60m")
 @mutating()
 @output_option
 @click.pass_context
 def defrag(context: click.Context, timeout: float, dry_run: bool, output: Output) -> None:
-    """Let etcd forget old revisions, and give the space back, one member at a time.
+    """Compact and defragment etcd to free disk space.
 
-    It also ends the alarm NOSPACE, with which etcd takes no more data; where that is raised, it is done by itself.
+    The command discards old revisions, defragments one member at a time, and clears the NOSPACE alarm. Current data is
+    not affected.
+
+    The coordinator does this automatically when etcd raises the NOSPACE alarm and stops accepting writes.
+
+    \b
+    Examples:
+      # Defragment all members
+      kfctl etcd defrag
     """
     from kubefort.model.operation import DefragmentEtcdArguments
 
@@ -63,19 +82,34 @@ def defrag(context: click.Context, timeout: float, dry_run: bool, output: Output
 
 @command.group()
 def snapshot() -> None:
-    """Copies of etcd's data: save, add, fetch, list, verify, delete. One is saved automatically every few hours."""
+    """Manage etcd snapshots.
+
+    By default, the coordinator saves a snapshot every 6 hours and keeps the latest 12. To change this, set
+    etcdSnapshots in cluster.yaml.
+
+    Snapshots are encrypted with a key that belongs to the coordinator. Save that key with `kfctl coordinator backup`:
+    you cannot restore a snapshot without it.
+    """
 
 
-@snapshot.command(epilog=example("kfctl etcd snapshot save before-the-big-change"))
+@snapshot.command()
 @click.argument("name", required=False, default="")
 @timeout_option("30m")
 @mutating()
 @output_option
 @click.pass_context
 def save(context: click.Context, name: str, timeout: float, dry_run: bool, output: Output) -> None:
-    """Copy etcd's data, restore the copy in a test, encrypt it, and bring it to every control-plane host.
+    """Save and verify an etcd snapshot.
 
-    A snapshot with a NAME is kept until you delete it. One without expires like the automatic ones.
+    The snapshot is verified with a test restore, encrypted, and copied to every control-plane host. It is also uploaded
+    to S3 if cluster.yaml configures a bucket.
+
+    A snapshot with a NAME is kept until you delete it. A snapshot without a NAME expires like the automatic ones.
+
+    \b
+    Examples:
+      # Save a snapshot and keep it
+      kfctl etcd snapshot save before-migration
     """
     from kubefort.model.operation import SnapshotArguments
 
@@ -84,7 +118,7 @@ def save(context: click.Context, name: str, timeout: float, dry_run: bool, outpu
     run(perform(config_of(context), "etcd-snapshot", SnapshotArguments(name), timeout, dry_run, output))
 
 
-@snapshot.command(epilog=example("kfctl etcd snapshot add /root/etcd-20261222T060000Z.db.gz.age"))
+@snapshot.command()
 @click.argument("file", type=click.Path(path_type=Path))
 @click.argument("name", required=False, default="")
 @timeout_option("30m")
@@ -92,7 +126,18 @@ def save(context: click.Context, name: str, timeout: float, dry_run: bool, outpu
 @output_option
 @click.pass_context
 def add(context: click.Context, file: Path, name: str, timeout: float, dry_run: bool, output: Output) -> None:
-    """Take a snapshot from FILE on the coordinator's host: a copy of one of ours, or one that etcdctl saved."""
+    """Import an etcd snapshot from a file.
+
+    FILE must be on the coordinator's host. It can be an encrypted snapshot of this cluster or a file from
+    `etcdctl snapshot save`. NAME is the name to store it under.
+
+    This command does not change the data in etcd. To restore the imported snapshot, run `kfctl etcd restore`.
+
+    \b
+    Examples:
+      # Import a snapshot that you kept on another machine
+      kfctl etcd snapshot add /root/etcd-20261222T060000Z.db.gz.age
+    """
     from kubefort.model.operation import SnapshotArguments
 
     from kfctl.actions.operation import perform
@@ -101,14 +146,25 @@ def add(context: click.Context, file: Path, name: str, timeout: float, dry_run: 
     run(perform(config_of(context), "etcd-snapshot", arguments, timeout, dry_run, output))
 
 
-@snapshot.command(epilog=example("kfctl etcd snapshot fetch etcd-20261222T060000Z"))
+@snapshot.command()
 @click.argument("name", required=False, default="")
 @timeout_option("60m")
-@mutating()
+@mutating(dry_run="List the snapshots in S3 without downloading one.")
 @output_option
 @click.pass_context
 def fetch(context: click.Context, name: str, timeout: float, dry_run: bool, output: Output) -> None:
-    """Take the snapshot NAME, or the newest, back from the S3 store. --dry-run lists what is there."""
+    """Download an etcd snapshot from S3.
+
+    The coordinator downloads the snapshot NAME, or the latest snapshot if you omit NAME. This command does not change
+    the data in etcd. To restore the snapshot, run `kfctl etcd restore`.
+
+    \b
+    Examples:
+      # List the snapshots in S3
+      kfctl etcd snapshot fetch --dry-run
+      # Download a snapshot
+      kfctl etcd snapshot fetch etcd-20261222T060000Z
+    """
     from kubefort.model.operation import FetchSnapshotArguments
 
     from kfctl.actions.operation import perform
@@ -116,11 +172,20 @@ def fetch(context: click.Context, name: str, timeout: float, dry_run: bool, outp
     run(perform(config_of(context), "etcd-snapshot-fetch", FetchSnapshotArguments(name), timeout, dry_run, output))
 
 
-@snapshot.command("list", epilog=example("kfctl etcd snapshot list"))
+@snapshot.command("list")
 @output_option
 @click.pass_context
 def list_snapshots(context: click.Context, output: Output) -> None:
-    """All snapshots, the oldest first. One that was not restored in a test, or could not be, does not count."""
+    """List etcd snapshots, oldest first.
+
+    The VERIFIED column shows when a snapshot last passed a test restore. Do not rely on a snapshot that is not
+    verified.
+
+    \b
+    Examples:
+      # List all snapshots
+      kfctl etcd snapshot list
+    """
     from kfctl.api.client import ask
     from kfctl.output.formatting import clock, columns, echo_json, size
 
@@ -128,9 +193,9 @@ def list_snapshots(context: click.Context, output: Output) -> None:
     if output == "json":
         echo_json(overview.snapshots)
         return
-    rows = [("SNAPSHOT", "TAKEN", "RESTORED IN A TEST", "KUBERNETES", "KEYS", "REVISION", "SIZE", "IN S3")]
+    rows = [("SNAPSHOT", "CREATED", "VERIFIED", "KUBERNETES", "KEYS", "REVISION", "SIZE", "IN S3")]
     for each in overview.snapshots:
-        checked = clock(each.checked) if each.checked else "no: verify it again"
+        checked = clock(each.checked) if each.checked else "no"
         numbers = (str(each.keys), str(each.revision), size(each.size))
         rows.append(
             (each.name, clock(each.taken), checked, each.kubernetes_version, *numbers, "yes" if each.uploaded else "no")
@@ -138,14 +203,22 @@ def list_snapshots(context: click.Context, output: Output) -> None:
     click.echo(columns(rows))
 
 
-@snapshot.command(epilog=example("kfctl etcd snapshot verify before-the-big-change"))
+@snapshot.command()
 @click.argument("name")
 @timeout_option("30m")
 @mutating()
 @output_option
 @click.pass_context
 def verify(context: click.Context, name: str, timeout: float, dry_run: bool, output: Output) -> None:
-    """Restore the snapshot NAME in a test once more, as the coordinator has it on its disk."""
+    """Verify an etcd snapshot with a test restore.
+
+    The command tests the coordinator's copy of the snapshot NAME. It does not affect the running etcd cluster.
+
+    \b
+    Examples:
+      # Verify a snapshot
+      kfctl etcd snapshot verify before-migration
+    """
     from kubefort.model.operation import VerifySnapshotArguments
 
     from kfctl.actions.operation import perform
@@ -153,28 +226,48 @@ def verify(context: click.Context, name: str, timeout: float, dry_run: bool, out
     run(perform(config_of(context), "etcd-snapshot-verify", VerifySnapshotArguments(name), timeout, dry_run, output))
 
 
-@snapshot.command(epilog=example("kfctl etcd snapshot delete before-the-big-change --yes"))
+@snapshot.command()
 @click.argument("name")
 @timeout_option("30m")
 @mutating(yes=SKIP_PROMPT)
 @output_option
 @click.pass_context
 def delete(context: click.Context, name: str, yes: bool, timeout: float, dry_run: bool, output: Output) -> None:
-    """Delete the snapshot NAME from the coordinator, every control-plane host and the S3 store."""
+    """Delete an etcd snapshot.
+
+    The snapshot NAME is permanently deleted from the coordinator, from every control-plane host and from S3.
+
+    \b
+    Examples:
+      # Delete a snapshot
+      kfctl etcd snapshot delete before-migration
+    """
     from kubefort.model.operation import DeleteSnapshotArguments
 
     from kfctl.actions.operation import perform
 
     if not yes and not dry_run:
-        confirm(f"Delete every copy of the snapshot {name}?")
+        confirm(f"Permanently delete all copies of snapshot {name}?")
     run(perform(config_of(context), "etcd-snapshot-delete", DeleteSnapshotArguments(name), timeout, dry_run, output))
 
 
-@command.command(epilog=example("kfctl etcd restore etcd-20261222T060000Z --dry-run"))
-@click.argument("name", metavar="SNAPSHOT", required=False, default="")
-@click.option("--from-host", default="", metavar="HOST", help="Not from a snapshot, but from the data that HOST has.")
-@click.option("--host", default="", help="Where the first member is made; default: the first host that is there.")
-@click.option("--discard-current-data", "discard", is_flag=True, help="Also where etcd works: what is newer is lost.")
+@command.command()
+@click.argument("name", metavar="[SNAPSHOT]", required=False, default="")
+@click.option(
+    "--from-host", default="", metavar="HOST", help="Restore from the etcd data on this host instead of a snapshot."
+)
+@click.option(
+    "--host",
+    default="",
+    metavar="HOST",
+    help="Control-plane host on which to restore SNAPSHOT first. Defaults to the first connected one.",
+)
+@click.option(
+    "--discard-current-data",
+    "discard",
+    is_flag=True,
+    help="Restore even though etcd has quorum. All data that is newer than the restored data is lost.",
+)
 @timeout_option("60m")
 @mutating(yes=SKIP_PROMPT)
 @output_option
@@ -190,18 +283,48 @@ def restore(
     dry_run: bool,
     output: Output,
 ) -> None:
-    """Give the cluster its data back after etcd lost a majority of its members for good.
+    """Restore etcd from a snapshot or a surviving member.
 
-    All control planes that are connected stop, one begins with the data of SNAPSHOT, the others join it. Pods go on.
-    The data that the hosts had stay in /var/lib/etcd/member.before-*.
+    Use this command if etcd has permanently lost quorum. If a majority of the control-plane hosts can be brought back,
+    do that instead: etcd then recovers without losing data.
+
+    Warning: restoring SNAPSHOT discards every change made to the cluster after the snapshot was taken. If a member
+    survived, --from-host usually has newer data.
+
+    Before you start:
+
+    \b
+    1. Power off the failed control-plane hosts, and keep them off until the
+       restore finishes. Otherwise they could form a second cluster.
+    2. If the coordinator state is stored in etcd, switch to SQLite. See
+       `kfctl coordinator store --help`.
+    3. If no control-plane host is left, join a new one. Its `kfctl join`
+       does not finish until you run the restore.
+
+    The restore stops etcd and the API server on every connected control-plane host. One host starts a new etcd cluster
+    from the restored data, and the others join it. Then every kubelet restarts. Pods keep running, but the Kubernetes
+    API is unavailable during the restore. Each host keeps its previous data in /var/lib/etcd/member.before-*.
+
+    The coordinator does the work and continues if you close kfctl. To follow it again, run `kfctl operation watch`.
+
+    \b
+    Examples:
+      # Find the snapshot to restore
+      kfctl etcd snapshot list
+      # Preview the restore and what would be lost
+      kfctl etcd restore etcd-20261222T060000Z --dry-run
+      # Restore from the snapshot
+      kfctl etcd restore etcd-20261222T060000Z
+      # Restore from the surviving member on cp2
+      kfctl etcd restore --from-host cp2
     """
     from kubefort.model.operation import RestoreArguments
 
     from kfctl.actions.operation import perform
 
     if bool(name) == bool(from_host):
-        raise click.UsageError("name a SNAPSHOT, or --from-host HOST")
+        raise click.UsageError("specify either SNAPSHOT or --from-host HOST, but not both")
     ask = None if yes or dry_run else confirm
     arguments = RestoreArguments(from_host or host, snapshot=name, discard=discard)
-    click.echo("Checking which hosts are alive. This takes a few seconds.", err=True)
+    click.echo("Checking which hosts are reachable. This takes a few seconds.", err=True)
     run(perform(config_of(context), "etcd-restore", arguments, timeout, dry_run, output, ask))

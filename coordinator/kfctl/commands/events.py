@@ -1,19 +1,30 @@
-"""kfctl events: what happened on the hosts."""
+"""kfctl events: show the events of the cluster's hosts."""
 
 from __future__ import annotations
 
 import click
 
-from kfctl.cli.options import Output, config_of, example, output_option, run
+from kfctl.cli.options import Output, config_of, output_option, run
 
 
-@click.command(epilog=example("kfctl events -f --host cp1"))
-@click.option("-f", "--follow", is_flag=True, help="Go on with what happens from now on.")
-@click.option("--host", default="", help="Only this host's.")
+@click.command()
+@click.option("-f", "--follow", is_flag=True, help="Keep streaming new events.")
+@click.option("--host", default="", metavar="HOST", help="Show only the events of this host.")
 @output_option
 @click.pass_context
 def command(context: click.Context, follow: bool, host: str, output: Output) -> None:
-    """What the agents did and found, oldest first; with the difference that was put right."""
+    """Show events from the cluster's hosts.
+
+    Events record what the agents and the coordinator detected and changed, oldest first. An event for repaired drift
+    includes the diff. For Kubernetes events, use `kubectl events`.
+
+    \b
+    Examples:
+      # Show recent events
+      kfctl events
+      # Stream the events of one host
+      kfctl events -f --host cp1
+    """
     from kfctl.actions.events import show_events
 
     run(show_events(config_of(context), host, follow, output))

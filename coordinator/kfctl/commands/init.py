@@ -1,4 +1,4 @@
-"""kfctl init: make a cluster."""
+"""kfctl init: create a cluster."""
 
 from __future__ import annotations
 
@@ -11,7 +11,6 @@ from kubefort.model.cluster import LoadBalancer
 from kfctl.cli.options import (
     Output,
     config_of,
-    example,
     ignore_option,
     mutating,
     output_option,
@@ -20,15 +19,42 @@ from kfctl.cli.options import (
 )
 
 
-@click.command(epilog=example("kfctl init --bundle /root/bundle --vip 10.0.0.100"))
-@click.option("--config", type=click.Path(path_type=Path), help="cluster.yaml; the options below change what it says.")
-@click.option("--advertise-address", metavar="ADDRESS", help="This host's address for others; default: found out.")
-@click.option("--vip", metavar="ADDRESS", help="The address that one healthy control-plane host holds.")
-@click.option("--load-balancer", type=click.Choice(get_args(LoadBalancer)), help="Before API servers; default: none.")
-@click.option("--kubernetes-version", metavar="vX.Y.Z", help="Default: the newest bundle's.")
-@click.option("--bundle", type=click.Path(path_type=Path), multiple=True, help="A bundle's folder; may be repeated.")
-@click.option("--pod-network-cidr", metavar="CIDR[,CIDR]", help="Subnets of pods.")
-@click.option("--service-cidr", metavar="CIDR[,CIDR]", help="Subnets of Services.")
+@click.command()
+@click.option(
+    "--config",
+    type=click.Path(path_type=Path),
+    metavar="FILE",
+    help="Path to a cluster.yaml. Flags override the values in the file.",
+)
+@click.option(
+    "--advertise-address",
+    metavar="ADDRESS",
+    help="IP address at which the other hosts reach this host. Detected automatically by default.",
+)
+@click.option(
+    "--vip",
+    metavar="ADDRESS",
+    help="Virtual IP for the Kubernetes API. One healthy control-plane host holds it at a time.",
+)
+@click.option(
+    "--load-balancer",
+    type=click.Choice(get_args(LoadBalancer)),
+    help="Load balancer for the API servers; see `kfctl load-balancer set --help`. Defaults to none.",
+)
+@click.option(
+    "--kubernetes-version",
+    metavar="vX.Y.Z",
+    help="Kubernetes version to install. Defaults to the version of the newest bundle.",
+)
+@click.option(
+    "--bundle",
+    type=click.Path(path_type=Path),
+    multiple=True,
+    metavar="DIR",
+    help="Directory with a bundle of Kubernetes binaries and images. Can be repeated.",
+)
+@click.option("--pod-network-cidr", metavar="CIDR[,CIDR]", help="IP range for pods. For dual-stack, give two ranges.")
+@click.option("--service-cidr", metavar="CIDR[,CIDR]", help="IP range for Services. For dual-stack, give two ranges.")
 @ignore_option
 @timeout_option("30m")
 @mutating()
@@ -49,24 +75,35 @@ def command(
     dry_run: bool,
     output: Output,
 ) -> None:
-    """Make a cluster; run as root on its first control-plane host.
+    """Create a cluster on the first control-plane host.
 
-    Sets up the coordinator here, gives it the bundles, and makes this host the first member. Typed again after a
-    failure, it goes on where it stopped; on a finished cluster it changes nothing.
+    Run this command as root on the host. It sets up the coordinator, adds the bundles, runs the preflight checks and
+    starts the control plane. To create a bundle, see `kfctl bundle create`. To add hosts afterwards, see
+    `kfctl token create`.
+
+    If the command fails, fix the cause and run it again to resume. Running it on a finished cluster does not change the
+    cluster.
+
+    \b
+    Examples:
+      # Create a cluster with a virtual IP for the API
+      kfctl init --bundle /root/bundle --vip 10.0.0.100
+      # Create a cluster from a configuration file
+      kfctl init --bundle /root/bundle --config cluster.yaml
     """
     from kfctl.actions.init import dry_init, init
     from kfctl.actions.init_config import Wish
 
-    wish = Wish(
+    options = Wish(
         operator_config=config_of(context),
         cluster_file=config,
         address=advertise_address or "",
         vip=vip or "",
         load_balancer=load_balancer or "",
         kubernetes_version=kubernetes_version or "",
-        bundles=tuple(folder.absolute() for folder in bundle),
+        bundles=tuple(directory.absolute() for directory in bundle),
         pod_subnets=tuple(pod_network_cidr.split(",")) if pod_network_cidr else (),
         service_subnets=tuple(service_cidr.split(",")) if service_cidr else (),
         ignored=ignored,
     )
-    run(dry_init(wish, output) if dry_run else init(wish, timeout, output))
+    run(dry_init(options, output) if dry_run else init(options, timeout, output))

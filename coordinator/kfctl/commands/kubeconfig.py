@@ -1,4 +1,4 @@
-"""kfctl kubeconfig: access to the cluster for its administrator."""
+"""kfctl kubeconfig: generate an administrator kubeconfig."""
 
 from __future__ import annotations
 
@@ -6,16 +6,30 @@ from pathlib import Path
 
 import click
 
-from kfctl.cli.options import config_of, example, run
+from kfctl.cli.options import config_of, run
 
 
-@click.command(epilog=example("kfctl kubeconfig --output-file ~/.kube/config"))
+@click.command()
 @click.option(
-    "--output-file", "file", type=click.Path(path_type=Path, dir_okay=False), help="Write it there, mode 0600."
+    "--output-file",
+    "file",
+    type=click.Path(path_type=Path, dir_okay=False),
+    metavar="FILE",
+    help="Write the kubeconfig to this file, with mode 0600. An existing file is overwritten only if it is "
+    "a kubeconfig for this cluster alone.",
 )
 @click.pass_context
 def command(context: click.Context, file: Path | None) -> None:
-    """A kubeconfig for the cluster's administrator, with a key that is made here and goes nowhere else."""
+    """Generate an administrator kubeconfig.
+
+    kfctl generates a private key on this machine and asks the coordinator to sign a client certificate for it. The key
+    never leaves this machine. By default, the kubeconfig is printed to standard output.
+
+    \b
+    Examples:
+      # Set up kubectl for the current user
+      kfctl kubeconfig --output-file ~/.kube/config
+    """
     from kubefort.errors import Refused
     from kubefort.system import files
 
@@ -26,6 +40,9 @@ def command(context: click.Context, file: Path | None) -> None:
         click.echo(content, nl=False)
         return
     if file.exists() and authorities(file.read_bytes()) != authorities(content.encode()):
-        raise Refused(f"{file} is something else than access to this cluster alone", "choose another file, or move it")
+        raise Refused(
+            f"cannot overwrite {file}: it is not a kubeconfig for this cluster alone",
+            "move the file away, or pass another path to --output-file",
+        )
     files.write(file.absolute(), content, 0o600)
-    click.echo(f"written to {file}; use it with: export KUBECONFIG={file.absolute()}", err=True)
+    click.echo(f"wrote {file}; to use it, run: export KUBECONFIG={file.absolute()}", err=True)

@@ -1,4 +1,4 @@
-"""kfctl load-balancer: what stands before the API servers."""
+"""kfctl load-balancer: configure the load balancer for the API servers."""
 
 from __future__ import annotations
 
@@ -10,31 +10,40 @@ from kubefort.kubeadm.names import BALANCERS, RUN_MODES
 from kubefort.model.cluster import Cluster, LoadBalancer, RunMode
 from kubefort.model.operation import LoadBalancerArguments, OperationState
 
-from kfctl.cli.options import Output, config_of, example, mutating, output_option, run, timeout_option
+from kfctl.cli.options import Output, config_of, mutating, output_option, run, timeout_option
 
 
-def already(wished: LoadBalancerArguments, cluster: Cluster, operations: Sequence[OperationState]) -> bool:
-    """Whether it is so, and no change of it was left half done."""
-    program = "haproxy" if wished.to == "local" else wished.to
+def already(requested: LoadBalancerArguments, cluster: Cluster, operations: Sequence[OperationState]) -> bool:
+    """Return whether the cluster has the requested load balancer and the last change to it succeeded."""
+    component = "haproxy" if requested.to == "local" else requested.to
     changes = [each for each in operations if each.kind == "load-balancer"]
     return (
-        wished.to == cluster.load_balancer
-        and wished.endpoint in ("", cluster.endpoint)
-        and (program not in BALANCERS or cluster.component(program).run_mode == wished.run_mode)
+        requested.to == cluster.load_balancer
+        and requested.endpoint in ("", cluster.endpoint)
+        and (component not in BALANCERS or cluster.component(component).run_mode == requested.run_mode)
         and all(each.status == "succeeded" for each in changes[-1:])
     )
 
 
 @click.group()
 def command() -> None:
-    """What stands before the API servers."""
+    """Configure the load balancer for the API servers."""
 
 
-@command.command("set", epilog=example("kfctl load-balancer set haproxy --dry-run"))
+@command.command("set")
 @click.argument("kind", type=click.Choice(get_args(LoadBalancer)))
-@click.option("--endpoint", default="", metavar="HOST:PORT", help="Where clients find the API; default: as now.")
 @click.option(
-    "--run-mode", type=click.Choice(RUN_MODES), default="static-pod", show_default=True, help="Its program's."
+    "--endpoint",
+    default="",
+    metavar="HOST:PORT",
+    help="Address at which clients reach the API. Defaults to the current address.",
+)
+@click.option(
+    "--run-mode",
+    type=click.Choice(RUN_MODES),
+    default="static-pod",
+    show_default=True,
+    help="How to run HAProxy or NGINX.",
 )
 @timeout_option("30m")
 @mutating()
@@ -49,10 +58,27 @@ def set_kind(
     dry_run: bool,
     output: Output,
 ) -> None:
-    """Change it to KIND on the living cluster; nodes follow by themselves, kubeconfigs of yours need the new port.
+    """Change the load balancer of the running cluster.
 
-    none: the virtual IP leads to an API server. haproxy, nginx: on every control-plane host. local: on each worker's
-    loopback. external: somebody else balances the endpoint.
+    \b
+    none      Clients reach the API server that holds the virtual IP.
+    haproxy   HAProxy runs on every control-plane host, on port 8443.
+    nginx     NGINX runs on every control-plane host, on port 8443.
+    local     HAProxy runs on every worker, on 127.0.0.1:6443.
+    external  You run the load balancer. Give its address with --endpoint.
+
+    Nodes switch to the new endpoint automatically. Kubeconfig files that you have distributed keep the old address and
+    port; replace them with `kfctl kubeconfig`.
+
+    In the systemd run mode, install the haproxy or nginx package on the hosts first. In the other run modes, the bundle
+    must include the image; see `kfctl bundle create --help`.
+
+    \b
+    Examples:
+      # Preview a switch to HAProxy
+      kfctl load-balancer set haproxy --dry-run
+      # Use your own load balancer
+      kfctl load-balancer set external --endpoint lb.example.com:443
     """
     from kubefort.errors import Refused
 
@@ -63,9 +89,9 @@ def set_kind(
     config = config_of(context)
     overview = ask(config, lambda client: client.overview())
     if overview.cluster is None:
-        raise Refused("there is no cluster yet", "make one: `kfctl init`")
+        raise Refused("the cluster has not been created yet", "run `kfctl init`")
     arguments = LoadBalancerArguments(kind, overview.cluster.load_balancer, endpoint, run_mode)
     if already(arguments, overview.cluster, overview.operations):
-        reporter(output).result(f"The load balancer is {kind} already: nothing is to be changed.", status="unchanged")
+        reporter(output).result(f"No changes: the load balancer is already {kind}.", status="unchanged")
         return
     run(perform(config, "load-balancer", arguments, timeout, dry_run, output))

@@ -1,20 +1,33 @@
-"""kfctl logs: what a component says, whatever runs it."""
+"""kfctl logs: print the logs of a cluster component."""
 
 from __future__ import annotations
 
 import click
 
-from kfctl.cli.options import DURATION, Output, config_of, example, output_option, run
+from kfctl.cli.options import DURATION, Output, config_of, output_option, run
 
 
-@click.command(epilog=example("kfctl logs etcd --host cp1 --since 10m"))
+@click.command()
 @click.argument("component")
-@click.option("--host", "hosts", multiple=True, help="Only this host's; may be repeated. Without: all that run it.")
-@click.option("-f", "--follow", is_flag=True, help="Go on with what is said from now on, also after a restart.")
-@click.option("--tail", type=click.IntRange(-1), default=-1, show_default=True, help="The last so many lines; -1: all.")
-@click.option("--since", type=DURATION, help="Only what was said since so long ago, like 10m.")
-@click.option("-p", "--previous", is_flag=True, help="Only what was said before the newest start.")
-@click.option("--timestamps", is_flag=True, help="Put its time before each line.")
+@click.option(
+    "--host",
+    "hosts",
+    multiple=True,
+    metavar="HOST",
+    help="Show only the logs from this host. Can be repeated. Defaults to all hosts that run the component.",
+)
+@click.option("-f", "--follow", is_flag=True, help="Keep streaming new lines, even if the component restarts.")
+@click.option(
+    "--tail",
+    type=click.IntRange(-1),
+    default=-1,
+    show_default=True,
+    metavar="LINES",
+    help="Number of recent lines to show, or -1 for all.",
+)
+@click.option("--since", type=DURATION, help="Show only logs newer than this duration, such as 10m.")
+@click.option("-p", "--previous", is_flag=True, help="Show the logs from before the component's last start.")
+@click.option("--timestamps", is_flag=True, help="Prefix each line with its timestamp.")
 @output_option
 @click.pass_context
 def command(
@@ -28,19 +41,29 @@ def command(
     timestamps: bool,
     output: Output,
 ) -> None:
-    """What COMPONENT says, the same in every run mode; several hosts' lines in the order of their times.
+    """Print the logs of a cluster component.
 
-    COMPONENT: etcd, kube-apiserver, kube-controller-manager, kube-scheduler, haproxy, nginx, kubelet, containerd,
-    kubefort-agent or kubefort-vip.
+    The agents read the logs, so the command works in every run mode and does not need SSH or the Kubernetes API. Logs
+    from several hosts are merged by timestamp.
+
+    COMPONENT is one of etcd, kube-apiserver, kube-controller-manager, kube-scheduler, haproxy, nginx, kubelet,
+    containerd, kubefort-agent or kubefort-vip.
+
+    \b
+    Examples:
+      # Show the last 10 minutes of etcd logs on cp1
+      kfctl logs etcd --host cp1 --since 10m
+      # Find out why the API server on cp1 restarted
+      kfctl logs kube-apiserver --host cp1 --previous
     """
     if follow and previous:
-        raise click.UsageError("what was said before cannot be followed: give --follow or --previous")
+        raise click.UsageError("--follow and --previous cannot be used together")
     from kubefort.model.log import LogQuery
 
     from kfctl.actions.logs import show_logs
     from kfctl.cli.exit_codes import FAILED
 
     query = LogQuery(component, follow, tail, previous=previous)
-    chosen = tuple(dict.fromkeys(hosts))
-    if not run(show_logs(config_of(context), query, chosen, ago=since, timestamps=timestamps, output=output)):
+    selected = tuple(dict.fromkeys(hosts))
+    if not run(show_logs(config_of(context), query, selected, ago=since, timestamps=timestamps, output=output)):
         context.exit(FAILED)

@@ -1,4 +1,4 @@
-"""kfctl node: whether a host takes pods and which, whether it is still who it was, and how it leaves."""
+"""kfctl node: drain, label, pause, remove or replace a node."""
 
 from __future__ import annotations
 
@@ -12,43 +12,56 @@ from kfctl.cli.options import (
     Output,
     config_of,
     confirm,
-    example,
     mutating,
     output_option,
     run,
     timeout_option,
 )
-from kfctl.commands.upgrade import drain_options
+from kfctl.cli.rollout_options import drain_options
 
 
 @click.group()
 def command() -> None:
-    """A host's node: drain, label, taint, pause, remove, replace and more."""
+    """Drain, label, pause, remove or replace a node."""
 
 
-@command.command(epilog=example("kfctl node cordon w1"))
+@command.command()
 @click.argument("host")
 @timeout_option("2m")
 @mutating()
 @output_option
 @click.pass_context
 def cordon(context: click.Context, host: str, timeout: float, dry_run: bool, output: Output) -> None:
-    """Keep new pods from HOST; those that run there stay."""
-    _do(context, "cordon", NodeArguments(host), timeout, dry_run, output)
+    """Mark a node as unschedulable.
+
+    Pods that already run on HOST keep running.
+
+    \b
+    Examples:
+      # Stop scheduling new pods on w1
+      kfctl node cordon w1
+    """
+    _perform(context, "cordon", NodeArguments(host), timeout, dry_run, output)
 
 
-@command.command(epilog=example("kfctl node uncordon w1"))
+@command.command()
 @click.argument("host")
 @timeout_option("2m")
 @mutating()
 @output_option
 @click.pass_context
 def uncordon(context: click.Context, host: str, timeout: float, dry_run: bool, output: Output) -> None:
-    """Let pods onto HOST again."""
-    _do(context, "uncordon", NodeArguments(host), timeout, dry_run, output)
+    """Mark a node as schedulable.
+
+    \b
+    Examples:
+      # Allow new pods on w1 after maintenance
+      kfctl node uncordon w1
+    """
+    _perform(context, "uncordon", NodeArguments(host), timeout, dry_run, output)
 
 
-@command.command(epilog=example("kfctl node drain w1 --drain-timeout 5m --on-drain-timeout ignore"))
+@command.command()
 @click.argument("host")
 @drain_options
 @timeout_option("2h")
@@ -59,22 +72,30 @@ def drain(
     context: click.Context,
     host: str,
     drain_timeout: float,
-    late: str,
-    local_data: bool,
-    unmanaged_pods: bool,
+    on_drain_timeout: str,
+    delete_emptydir_data: bool,
+    delete_unmanaged_pods: bool,
     timeout: float,
     dry_run: bool,
     output: Output,
 ) -> None:
-    """Keep new pods from HOST and move those that run there, as their PodDisruptionBudgets allow.
+    """Cordon a node and evict its pods.
 
-    Pods of DaemonSets and static pods stay. HOST stays cordoned until `kfctl node uncordon`.
+    Evictions respect PodDisruptionBudgets. DaemonSet pods and static pods are not evicted. HOST stays cordoned until
+    you run `kfctl node uncordon`.
+
+    \b
+    Examples:
+      # Drain w1 for maintenance
+      kfctl node drain w1
+      # Delete the pods that could not be evicted within 5 minutes
+      kfctl node drain w1 --drain-timeout 5m --on-drain-timeout delete
     """
-    settings = DrainSettings(drain_timeout, late, local_data, unmanaged_pods)  # type: ignore[arg-type]
-    _do(context, "drain", NodeArguments(host, settings), timeout, dry_run, output)
+    settings = DrainSettings(drain_timeout, on_drain_timeout, delete_emptydir_data, delete_unmanaged_pods)  # type: ignore[arg-type]
+    _perform(context, "drain", NodeArguments(host, settings), timeout, dry_run, output)
 
 
-@command.command(epilog=example("kfctl node label w1 disk=ssd zone-"))
+@command.command()
 @click.argument("host")
 @click.argument("labels", nargs=-1, required=True, metavar="KEY=VALUE|KEY- ...")
 @timeout_option("2m")
@@ -84,16 +105,22 @@ def drain(
 def label(
     context: click.Context, host: str, labels: tuple[str, ...], timeout: float, dry_run: bool, output: Output
 ) -> None:
-    """Set labels of HOST's node, or take them away (KEY-).
+    """Add, update or remove the labels of a node.
 
-    Unlike those of `kubectl label` they are remembered: HOST has them again when it leaves and joins again.
+    KEY=VALUE sets a label, and KEY- removes it. Unlike labels set with `kubectl label`, these labels are stored by the
+    coordinator and reapplied if HOST is removed and joins again.
+
+    \b
+    Examples:
+      # Set the label disk and remove the label zone
+      kfctl node label w1 disk=ssd zone-
     """
     from kfctl.actions.labels import labels_of
 
-    _do(context, "mark", MarkArguments(host, NodeChange(labels_of(labels))), timeout, dry_run, output)
+    _perform(context, "mark", MarkArguments(host, NodeChange(labels_of(labels))), timeout, dry_run, output)
 
 
-@command.command(epilog=example("kfctl node taint w1 dedicated=db:NoSchedule"))
+@command.command()
 @click.argument("host")
 @click.argument("taints", nargs=-1, required=True, metavar="KEY[=VALUE]:EFFECT|KEY[:EFFECT]- ...")
 @timeout_option("2m")
@@ -103,19 +130,31 @@ def label(
 def taint(
     context: click.Context, host: str, taints: tuple[str, ...], timeout: float, dry_run: bool, output: Output
 ) -> None:
-    """Set taints of HOST's node, or take them away (KEY-, KEY:EFFECT-), and remember them like labels."""
+    """Add, update or remove the taints of a node.
+
+    KEY[=VALUE]:EFFECT sets a taint. KEY- or KEY:EFFECT- removes it. Unlike taints set with `kubectl taint`, these
+    taints are stored by the coordinator and reapplied if HOST is removed and joins again.
+
+    \b
+    Examples:
+      # Reserve w1 for pods that tolerate the taint
+      kfctl node taint w1 dedicated=db:NoSchedule
+      # Remove the taint
+      kfctl node taint w1 dedicated-
+    """
     from kfctl.actions.labels import taints_of
 
-    given, gone = taints_of(taints)
-    _do(context, "mark", MarkArguments(host, NodeChange({}, given, gone)), timeout, dry_run, output)
+    added, removed = taints_of(taints)
+    _perform(context, "mark", MarkArguments(host, NodeChange({}, added, removed)), timeout, dry_run, output)
 
 
-@command.command(epilog=example("kfctl node remove w1"))
+@command.command()
 @click.argument("host")
 @click.option(
     "--force",
     is_flag=True,
-    help="Also where HOST does not answer, is the last worker, or where etcd could then lose no other member.",
+    help="Remove HOST even if it is unreachable, if it is the last worker, or if etcd could not tolerate "
+    "another failure without it.",
 )
 @drain_options
 @timeout_option("2h")
@@ -128,58 +167,91 @@ def remove(
     yes: bool,
     force: bool,
     drain_timeout: float,
-    late: str,
-    local_data: bool,
-    unmanaged_pods: bool,
+    on_drain_timeout: str,
+    delete_emptydir_data: bool,
+    delete_unmanaged_pods: bool,
     timeout: float,
     dry_run: bool,
     output: Output,
 ) -> None:
-    """Move HOST's pods to other nodes, take HOST out of etcd and the cluster, and remove everything of ours from it.
+    """Drain a node and remove it from the cluster.
 
-    When it joins again, its node has its labels and taints again.
+    The command evicts the pods on HOST and then does the same as `kfctl reset`: it removes the etcd member, deletes the
+    Node object and cleans up the host. Pod data on the host is deleted. The host can join again later and gets back the
+    labels and taints that were set with kfctl.
+
+    The command never removes the last control-plane host and never causes etcd to lose quorum, even with --force. For a
+    host that has failed permanently, see `kfctl node replace`.
+
+    \b
+    Examples:
+      # Preview the removal
+      kfctl node remove w1 --dry-run
+      # Remove a worker whose pods use emptyDir volumes
+      kfctl node remove w1 --delete-emptydir-data
     """
     if not yes and not dry_run:
-        confirm(f"Remove {host} from the cluster? What pods keep on its disk is lost.")
-    settings = DrainSettings(drain_timeout, late, local_data, unmanaged_pods)  # type: ignore[arg-type]
-    _do(context, "reset", ResetArguments(host, force, settings), timeout, dry_run, output)
+        confirm(f"Drain {host} and remove it from the cluster? Pod data on the host will be deleted.")
+    settings = DrainSettings(drain_timeout, on_drain_timeout, delete_emptydir_data, delete_unmanaged_pods)  # type: ignore[arg-type]
+    _perform(context, "reset", ResetArguments(host, force, settings), timeout, dry_run, output)
 
 
-@command.command(epilog=example("kfctl node replace cp2 --with cp4"))
-@click.argument("dead")
-@click.option("--with", "successor", required=True, metavar="NEW", help="The host name of the one that will join.")
+@command.command()
+@click.argument("failed_host")
+@click.option("--with", "successor", required=True, metavar="NEW_HOST", help="Hostname of the replacement host.")
 @timeout_option("20m")
 @mutating(yes=SKIP_PROMPT)
 @output_option
 @click.pass_context
 def replace(
-    context: click.Context, dead: str, successor: str, yes: bool, timeout: float, dry_run: bool, output: Output
+    context: click.Context, failed_host: str, successor: str, yes: bool, timeout: float, dry_run: bool, output: Output
 ) -> None:
-    """Forget the host DEAD, which is gone for good, with its etcd member, and let NEW take its place.
+    """Replace a permanently failed host with a new one.
 
-    It prints what to type on NEW, which gets the role, labels and taints of DEAD.
+    The command removes FAILED_HOST from the cluster, including its etcd member and Node object. It then prints a
+    `kfctl join` command. Run that as root on NEW_HOST, which gets the role, labels and taints of FAILED_HOST.
+
+    Warning: power off FAILED_HOST first. It is not cleaned up, so do not start it again with its current disk.
+
+    NEW_HOST must not have joined yet, and the remaining etcd members must have quorum. If they do not, run
+    `kfctl etcd restore` first. To replace a host that still works, join the new host and then run `kfctl node remove`.
+
+    \b
+    Examples:
+      # Preview the replacement
+      kfctl node replace cp2 --with cp4 --dry-run
+      # Remove cp2 and print the join command for cp4
+      kfctl node replace cp2 --with cp4
     """
-    arguments = ResetArguments(dead, successor=successor)
+    arguments = ResetArguments(failed_host, successor=successor)
     if dry_run:
-        _do(context, "reset", arguments, timeout, dry_run, output)
+        _perform(context, "reset", arguments, timeout, dry_run, output)
         return
-    from kfctl.actions.replace import replace as begin
+    from kfctl.actions.replace import replace as replace_host
 
     if not yes:
-        confirm(f"Forget {dead}? It must never start again: what it has of the cluster is void.")
-    run(begin(config_of(context), arguments, timeout, output))
+        confirm(f"Remove {failed_host} from the cluster? It must be powered off and must not be started again.")
+    run(replace_host(config_of(context), arguments, timeout, output))
 
 
-@command.command(epilog=example("kfctl node revoke w1"))
+@command.command()
 @click.argument("host")
 @mutating(yes=SKIP_PROMPT)
 @output_option
 @click.pass_context
 def revoke(context: click.Context, host: str, yes: bool, dry_run: bool, output: Output) -> None:
-    """Make the identity worthless that HOST's agent has. Its components run on, and nobody can change them.
+    """Revoke the client certificate of a host's agent.
 
-    `kfctl node readmit` admits HOST again, with a new key. Certificates of Kubernetes cannot be revoked: where
-    these are in strange hands, `kfctl reset HOST` is the better way.
+    The agent on HOST can no longer connect to the coordinator. Its Kubernetes components keep running, but kfctl cannot
+    manage them until you run `kfctl node readmit`.
+
+    This command does not affect the host's Kubernetes certificates, because Kubernetes does not support revocation. If
+    the host is compromised, remove it with `kfctl reset HOST --force` and rotate the credentials that it could read.
+
+    \b
+    Examples:
+      # Revoke the agent certificate of w1
+      kfctl node revoke w1
     """
     from kubefort.errors import Refused
 
@@ -189,51 +261,82 @@ def revoke(context: click.Context, host: str, yes: bool, dry_run: bool, output: 
     config = config_of(context)
     if not dry_run:
         if not yes:
-            confirm(f"Revoke the identity of {host}? It needs a new token then.")
+            confirm(f"Revoke the agent certificate of {host}? kfctl cannot manage the host until you readmit it.")
         ask(config, lambda client: client.revoke_host(host))
-        conclude(output, f"the identity of {host} is revoked", "revoked", host=host)
+        conclude(output, f"revoked the agent certificate of {host}", "revoked", host=host)
     elif host in {each.name for each in ask(config, lambda client: client.overview()).hosts}:
-        conclude(output, f"would revoke the identity of {host}", "dry-run", host=host)
+        conclude(output, f"would revoke the agent certificate of {host}", "dry-run", host=host)
     else:
-        raise Refused(f"there is no host {host}", "see `kfctl nodes`")
+        raise Refused(f"host {host} not found", "run `kfctl nodes` to list the hosts")
 
 
-@command.command(epilog=example("kfctl node readmit w1"))
+@command.command()
 @click.argument("host")
 @mutating()
 @output_option
 @click.pass_context
 def readmit(context: click.Context, host: str, dry_run: bool, output: Output) -> None:
-    """Admit HOST again, whose identity has ended or was revoked: prints what to type there.
+    """Readmit a host with an expired or revoked certificate.
 
-    It makes a new key, and keeps its name, role, labels and place in etcd.
+    The command creates a join token and prints a `kfctl join` command. Run that as root on HOST to give its agent a new
+    key and client certificate. The host keeps its name, role, labels and etcd membership.
+
+    \b
+    Examples:
+      # Print the command that readmits w1
+      kfctl node readmit w1
     """
     from kfctl.actions.replace import readmit
 
     run(readmit(config_of(context), host, dry_run, output))
 
 
-@command.command(epilog=example("kfctl node pause cp1 --duration 2h"))
+@command.command()
 @click.argument("host")
-@click.option("--duration", "seconds", type=DURATION, default="1h", show_default=True, help="It ends by itself.")
+@click.option(
+    "--duration",
+    "seconds",
+    type=DURATION,
+    default="1h",
+    show_default=True,
+    help="How long to pause. Reconciliation then resumes automatically.",
+)
 @mutating()
 @output_option
 @click.pass_context
 def pause(context: click.Context, host: str, seconds: float, dry_run: bool, output: Output) -> None:
-    """Hands off HOST: its agent looks and reports, and puts nothing back, also not after a reboot.
+    """Pause reconciliation on a host.
 
-    What runs there runs on. Operations that need HOST are refused, or end with a word about it.
+    Use this command before you change HOST by hand. The agent keeps reporting drift but does not repair it, even after
+    a reboot. Components keep running. Operations that need to change HOST fail while it is paused, except for drain and
+    reset.
+
+    When the pause expires, the agent reverts your manual changes to everything that it manages.
+
+    \b
+    Examples:
+      # Pause cp1 for two hours
+      kfctl node pause cp1 --duration 2h
     """
     _pause(context, host, seconds, dry_run, output)
 
 
-@command.command(epilog=example("kfctl node unpause cp1"))
+@command.command()
 @click.argument("host")
 @mutating()
 @output_option
 @click.pass_context
 def unpause(context: click.Context, host: str, dry_run: bool, output: Output) -> None:
-    """Let HOST's agent put back what differs; `kfctl plan` shows before what that is."""
+    """Resume reconciliation on a paused host.
+
+    The agent reverts manual changes to everything that it manages on HOST. To see those changes first, run
+    `kfctl plan`.
+
+    \b
+    Examples:
+      # Resume reconciliation on cp1
+      kfctl node unpause cp1
+    """
     _pause(context, host, 0.0, dry_run, output)
 
 
@@ -246,16 +349,18 @@ def _pause(context: click.Context, host: str, seconds: float, dry_run: bool, out
     config = config_of(context)
     if not dry_run:
         ask(config, lambda client: client.pause_host(host, seconds))
-        text = f"{host} is paused for {duration(seconds)}" if seconds else f"{host} is paused no more"
+        text = f"{host} is paused for {duration(seconds)}" if seconds else f"{host} is no longer paused"
         conclude(output, text, "paused" if seconds else "unpaused", host=host)
     elif host in {each.name for each in ask(config, lambda client: client.overview()).hosts}:
-        text = f"would pause {host} for {duration(seconds)}" if seconds else f"would end the pause of {host}"
+        text = f"would pause {host} for {duration(seconds)}" if seconds else f"would unpause {host}"
         conclude(output, text, "dry-run", host=host)
     else:
-        raise Refused(f"there is no host {host}", "see `kfctl nodes`")
+        raise Refused(f"host {host} not found", "run `kfctl nodes` to list the hosts")
 
 
-def _do(context: click.Context, kind: str, arguments: Document, timeout: float, dry_run: bool, output: Output) -> None:
+def _perform(
+    context: click.Context, kind: str, arguments: Document, timeout: float, dry_run: bool, output: Output
+) -> None:
     from kfctl.actions.operation import perform
 
     run(perform(config_of(context), kind, arguments, timeout, dry_run, output))

@@ -1,17 +1,27 @@
-"""kfctl nodes: one line per host."""
+"""kfctl nodes: list the cluster's hosts."""
 
 from __future__ import annotations
 
 import click
 
-from kfctl.cli.options import Output, config_of, example, output_option
+from kfctl.cli.options import Output, config_of, output_option
 
 
-@click.command(epilog=example("kfctl nodes -o json"))
+@click.command()
 @output_option
 @click.pass_context
 def command(context: click.Context, output: Output) -> None:
-    """The hosts: role, address, how far they are, and when they were last seen."""
+    """List the cluster's hosts.
+
+    The output shows each host's role, address, join stage and state, and when its agent last reported.
+
+    \b
+    Examples:
+      # List the hosts
+      kfctl nodes
+      # Print the full status of every host
+      kfctl nodes -o json
+    """
     from kfctl.api.client import ask
     from kfctl.output.formatting import echo_json
     from kfctl.output.status import hosts

@@ -1,4 +1,4 @@
-"""kfctl operation: what is done, was done, and can be taken up again."""
+"""kfctl operation: list, watch, pause, resume or abort operations."""
 
 from __future__ import annotations
 
@@ -7,7 +7,6 @@ import click
 from kfctl.cli.options import (
     Output,
     config_of,
-    example,
     ignore_option,
     mutating,
     output_option,
@@ -18,83 +17,117 @@ from kfctl.cli.options import (
 
 @click.group()
 def command() -> None:
-    """Operations: list, watch, pause, abort, resume."""
+    """List, watch, pause, resume or abort operations.
+
+    An operation is a change that the coordinator carries out in phases, such as a join or an upgrade. It continues if
+    kfctl exits, and it resumes if the coordinator restarts.
+    """
 
 
-@command.command("list", epilog=example("kfctl operation list"))
+@command.command("list")
 @output_option
 @click.pass_context
 def list_operations(context: click.Context, output: Output) -> None:
-    """All operations, oldest first."""
+    """List operations, oldest first.
+
+    \b
+    Examples:
+      # Find the ID of a failed operation
+      kfctl operation list
+    """
     from kubefort.model.operation import OperationState
 
     from kfctl.api.client import ask
     from kfctl.output.formatting import clock, columns, duration, echo_json
 
     def row(o: OperationState) -> tuple[str, ...]:
-        took = duration((o.ended or overview.time) - o.created)
+        elapsed = duration((o.ended or overview.time) - o.created)
         waiting = next((p.waiting_for for p in o.phases if p.status == "running" and p.waiting_for), "")
         note = o.error.partition("\n")[0] or (f"waiting for {waiting}" if waiting and o.status == "running" else "")
-        return o.id, o.title, o.status, o.requested_by, clock(o.created), took, note
+        return o.id, o.title, o.status, o.requested_by, clock(o.created), elapsed, note
 
     overview = ask(config_of(context), lambda client: client.overview())
     operations = sorted(overview.operations, key=lambda operation: operation.created)
     if output == "json":
         echo_json(operations)
     else:
-        heading = ("OPERATION", "WHAT", "STATUS", "REQUESTED BY", "BEGUN", "TOOK", "")
+        heading = ("OPERATION", "DESCRIPTION", "STATUS", "REQUESTED BY", "STARTED", "DURATION", "MESSAGE")
         click.echo(columns([heading, *(row(operation) for operation in operations)]))
 
 
-@command.command(epilog=example("kfctl operation watch"))
+@command.command()
 @click.argument("id", required=False)
 @timeout_option("60m")
 @output_option
 @click.pass_context
 def watch(context: click.Context, id: str | None, timeout: float, output: Output) -> None:
-    """Follow operation ID to its end; without ID the one that runs."""
+    """Show the progress of an operation until it ends.
+
+    Without ID, the command watches the oldest running operation. Pressing Ctrl-C does not stop the operation.
+
+    \b
+    Examples:
+      # Watch the running operation
+      kfctl operation watch
+    """
     from kfctl.actions.operation import watch_operation
 
     run(watch_operation(config_of(context), id, timeout, output))
 
 
-@command.command(epilog=example("kfctl operation abort join-4"))
+@command.command()
 @click.argument("id")
 @mutating()
 @output_option
 @click.pass_context
 def abort(context: click.Context, id: str, dry_run: bool, output: Output) -> None:
-    """End operation ID where that is safe."""
+    """Abort an operation at the next safe point.
+
+    Completed phases are not undone. To continue the operation later, run `kfctl operation resume`.
+
+    \b
+    Examples:
+      # Abort a join
+      kfctl operation abort join-4
+    """
     from kfctl.api.client import ask
     from kfctl.output.formatting import conclude
 
     if dry_run:
-        _would(context, "abort", id, output)
+        _print_dry_run(context, "abort", id, output)
         return
     operation = ask(config_of(context), lambda client: client.abort(id))
     conclude(output, f"{operation.title}: {operation.status}", operation.status, id=id)
 
 
-@command.command(epilog=example("kfctl operation pause upgrade-7"))
+@command.command()
 @click.argument("id")
 @mutating()
 @output_option
 @click.pass_context
 def pause(context: click.Context, id: str, dry_run: bool, output: Output) -> None:
-    """Stop operation ID when the phase that runs now has ended; `resume` goes on."""
+    """Pause an operation after its current phase.
+
+    To continue the operation, run `kfctl operation resume`.
+
+    \b
+    Examples:
+      # Pause an upgrade
+      kfctl operation pause upgrade-7
+    """
     from kfctl.api.client import ask
     from kfctl.output.formatting import conclude
 
     if dry_run:
-        _would(context, "pause", id, output)
+        _print_dry_run(context, "pause", id, output)
         return
     operation = ask(config_of(context), lambda client: client.pause(id))
     phase = next((phase.title for phase in operation.phases if phase.status == "running"), "")
-    text = f"{operation.title}: " + (f"stops after: {phase}" if phase else operation.status)
+    text = f"{operation.title}: " + (f"will pause after: {phase}" if phase else operation.status)
     conclude(output, text, operation.status, id=id, stopsAfter=phase)
 
 
-@command.command(epilog=example("kfctl operation resume join-4 --ignore-preflight-errors Mem"))
+@command.command()
 @click.argument("id")
 @ignore_option
 @timeout_option("60m")
@@ -104,17 +137,27 @@ def pause(context: click.Context, id: str, dry_run: bool, output: Output) -> Non
 def resume(
     context: click.Context, id: str, ignored: tuple[str, ...], timeout: float, dry_run: bool, output: Output
 ) -> None:
-    """Take operation ID up again where it stopped, and follow it to its end."""
+    """Resume a failed, paused or aborted operation.
+
+    The operation continues from the phase in which it stopped. The command shows its progress until it ends.
+
+    \b
+    Examples:
+      # Resume a join after you have fixed the cause of its failure
+      kfctl operation resume join-4
+      # Resume a join and ignore the failed memory check
+      kfctl operation resume join-4 --ignore-preflight-errors Mem
+    """
     from kfctl.actions.operation import resume_operation
 
     if dry_run:
-        _would(context, "resume", id, output)
+        _print_dry_run(context, "resume", id, output)
         return
     run(resume_operation(config_of(context), id, ignored, timeout, output))
 
 
-def _would(context: click.Context, verb: str, id: str, output: Output) -> None:
-    """Say what would become of operation `id`, and which of its phases are left."""
+def _print_dry_run(context: click.Context, verb: str, id: str, output: Output) -> None:
+    """Print the dry-run result of `verb` for operation `id`, with its remaining phases."""
     from kubefort.errors import Refused
 
     from kfctl.api.client import ask
@@ -123,7 +166,7 @@ def _would(context: click.Context, verb: str, id: str, output: Output) -> None:
     overview = ask(config_of(context), lambda client: client.overview())
     operation = next((each for each in overview.operations if each.id == id), None)
     if operation is None:
-        raise Refused(f"there is no operation {id}", "see `kfctl operation list`")
+        raise Refused(f"operation {id} not found", "run `kfctl operation list` to list the operations")
     left = [phase.title for phase in operation.phases if phase.status != "done"]
-    text = "\n  ".join([f"would {verb} {operation.title} ({operation.status}); still to be done:", *left])
+    text = "\n  ".join([f"would {verb} {operation.title} ({operation.status}); remaining phases:", *left])
     conclude(output, text, "dry-run", id=id, left=left)

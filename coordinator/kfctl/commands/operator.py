@@ -1,40 +1,61 @@
-"""kfctl operator: who may tell the coordinator what to do."""
+"""kfctl operator: manage who can use kfctl."""
 
 from __future__ import annotations
 
 import click
 
-from kfctl.cli.options import SKIP_PROMPT, Output, config_of, confirm, example, mutating, output_option
+from kfctl.cli.options import SKIP_PROMPT, Output, config_of, confirm, mutating, output_option
 
 
 @click.group()
 def command() -> None:
-    """Operators, who may use kfctl: list, revoke."""
+    """Manage who can use kfctl.
+
+    An operator is an administrator who authenticates to the coordinator with the client certificate in a kfctl.json
+    file.
+    """
 
 
-@command.command("list", epilog=example("kfctl operator list"))
+@command.command("list")
 @output_option
 @click.pass_context
 def list_operators(context: click.Context, output: Output) -> None:
-    """Operators that the coordinator knows; the one you are has a star."""
+    """List the operators.
+
+    An asterisk marks the operator that you are authenticated as.
+
+    \b
+    Examples:
+      # List the operators
+      kfctl operator list
+    """
     from kfctl.api.client import ask
     from kfctl.output.formatting import columns, echo_json
 
-    found = ask(config_of(context), lambda client: client.operators())
+    operators = ask(config_of(context), lambda client: client.operators())
     if output == "json":
-        echo_json([{"name": each.name, "keys": each.keys, "caller": each.caller} for each in found])
+        echo_json([{"name": each.name, "keys": each.keys, "caller": each.caller} for each in operators])
     else:
-        rows = [(each.name + ("*" if each.caller else ""), str(each.keys)) for each in found]
+        rows = [(each.name + ("*" if each.caller else ""), str(each.keys)) for each in operators]
         click.echo(columns([("OPERATOR", "KEYS"), *rows]))
 
 
-@command.command(epilog=example("kfctl operator revoke admin@laptop"))
+@command.command()
 @click.argument("name")
 @mutating(yes=SKIP_PROMPT)
 @output_option
 @click.pass_context
 def revoke(context: click.Context, name: str, yes: bool, dry_run: bool, output: Output) -> None:
-    """Make every key of operator NAME worthless. `kfctl init` on the coordinator's host admits one again."""
+    """Revoke all client certificates of an operator.
+
+    Every copy of that operator's kfctl.json stops working. Kubeconfig files are not affected. To regain access, run
+    `kfctl init` as root on the coordinator's host.
+
+    \b
+    Examples:
+      # Revoke an operator
+      kfctl operator revoke admin@laptop
+    """
     from kubefort.errors import Refused
 
     from kfctl.api.client import ask
@@ -43,10 +64,10 @@ def revoke(context: click.Context, name: str, yes: bool, dry_run: bool, output: 
     config = config_of(context)
     if not dry_run:
         if not yes:
-            confirm(f"Revoke {name}? Each copy of that kfctl.json becomes worthless.")
+            confirm(f"Revoke operator {name}? Every copy of its kfctl.json will stop working.")
         ask(config, lambda client: client.revoke_operator(name))
-        conclude(output, f"{name} is revoked", "revoked", operator=name)
+        conclude(output, f"revoked operator {name}", "revoked", operator=name)
     elif name in {each.name for each in ask(config, lambda client: client.operators())}:
         conclude(output, f"would revoke {name}", "dry-run", operator=name)
     else:
-        raise Refused(f"there is no operator {name}", "see `kfctl operator list`")
+        raise Refused(f"operator {name} not found", "run `kfctl operator list` to list the operators")

@@ -1,4 +1,4 @@
-"""kfctl plan: what the agents would still change."""
+"""kfctl plan: show pending changes."""
 
 from __future__ import annotations
 
@@ -6,17 +6,34 @@ from pathlib import Path
 
 import click
 
-from kfctl.cli.options import Output, config_of, example, output_option, run
+from kfctl.cli.options import Output, config_of, output_option, run
 
 
-@click.command(epilog=example("kfctl plan"))
-@click.option("-f", "--file", type=click.Path(path_type=Path), help="What this cluster.yaml would change.")
+@click.command()
+@click.option(
+    "-f",
+    "--file",
+    type=click.Path(path_type=Path),
+    metavar="FILE",
+    help="The cluster.yaml to compare with the cluster.",
+)
 @output_option
 @click.pass_context
 def command(context: click.Context, file: Path | None, output: Output) -> None:
-    """What differs on the hosts from their desired state; with a file, what `kfctl apply` would do.
+    """Show drift, or preview a changed cluster.yaml.
 
-    Exit code 0: nothing; 3: something is to be changed; 1: nothing is known of some host.
+    Without --file, the command shows how each host differs from its desired state. With --file, it shows what
+    `kfctl apply` would change. It never changes anything.
+
+    The exit code is 0 if there are no changes and 3 if there are changes. It is 1 if no changes were found but the
+    state of a host is unknown.
+
+    \b
+    Examples:
+      # Show drift on all hosts
+      kfctl plan
+      # Preview a configuration change
+      kfctl plan -f cluster.yaml
     """
     from kfctl.api.client import ask
     from kfctl.cli.exit_codes import CHANGES, FAILED
@@ -38,7 +55,7 @@ def command(context: click.Context, file: Path | None, output: Output) -> None:
             continue
         lines = [each.message for each in host.status.pending]
         if host.status.observed_generation != host.generation:
-            lines.insert(0, f"generation {host.status.observed_generation} becomes {host.generation}")
+            lines.insert(0, f"not converged (generation {host.status.observed_generation}, want {host.generation})")
         elif not host.status.converged and not lines:
             lines.append("not converged yet")
         if lines:
@@ -49,9 +66,9 @@ def command(context: click.Context, file: Path | None, output: Output) -> None:
         for name, lines in changes.items():
             click.echo("\n  ".join([f"{name}:", *lines]))
         for name in unknown:
-            click.echo(f"{name}: not known, its agent is not connected")
+            click.echo(f"{name}: state unknown (agent not connected)")
         if not changes and not unknown:
-            click.echo("Nothing is to be changed.")
+            click.echo("No changes.")
     if changes:
         context.exit(CHANGES)
     if unknown:

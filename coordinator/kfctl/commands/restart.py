@@ -1,15 +1,21 @@
-"""kfctl restart: a component is started anew, whatever runs it."""
+"""kfctl restart: restart a component on one host at a time."""
 
 from __future__ import annotations
 
 import click
 
-from kfctl.cli.options import Output, config_of, example, mutating, output_option, run, timeout_option
+from kfctl.cli.options import Output, config_of, mutating, output_option, run, timeout_option
 
 
-@click.command(epilog=example("kfctl restart kube-apiserver --host cp2"))
+@click.command()
 @click.argument("component")
-@click.option("--host", "hosts", multiple=True, help="Only on this host; may be repeated. Without: on all that run it.")
+@click.option(
+    "--host",
+    "hosts",
+    multiple=True,
+    metavar="HOST",
+    help="Restart only on this host. Can be repeated. Defaults to all hosts that run the component.",
+)
 @timeout_option("30m")
 @mutating()
 @output_option
@@ -17,10 +23,22 @@ from kfctl.cli.options import Output, config_of, example, mutating, output_optio
 def command(
     context: click.Context, component: str, hosts: tuple[str, ...], timeout: float, dry_run: bool, output: Output
 ) -> None:
-    """Start COMPONENT anew, on one host after the other, each when the one before is well.
+    """Restart a component on one host at a time.
 
-    The virtual IP leaves a host first where its users would notice. COMPONENT: etcd, kube-apiserver,
-    kube-controller-manager, kube-scheduler, haproxy, nginx, kubelet, containerd or kubefort-vip.
+    The next host starts when the component is healthy on the previous one. If the restart would interrupt API clients,
+    the virtual IP moves to another host first. An etcd member is not stopped if etcd would lose quorum.
+
+    COMPONENT is one of etcd, kube-apiserver, kube-controller-manager, kube-scheduler, haproxy, nginx, kubelet,
+    containerd or kubefort-vip.
+
+    The coordinator does the work and continues if you close kfctl. To follow it again, run `kfctl operation watch`.
+
+    \b
+    Examples:
+      # Restart all API servers
+      kfctl restart kube-apiserver
+      # Restart the kubelet on w1
+      kfctl restart kubelet --host w1
     """
     from kubefort.model.operation import RestartArguments
 

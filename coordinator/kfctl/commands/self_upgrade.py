@@ -1,4 +1,4 @@
-"""kfctl self-upgrade: another version of Kubefort itself."""
+"""kfctl self-upgrade: upgrade Kubefort itself."""
 
 from __future__ import annotations
 
@@ -6,24 +6,41 @@ from pathlib import Path
 
 import click
 
-from kfctl.cli.options import DURATION, Output, config_of, example, mutating, output_option, run, timeout_option
+from kfctl.cli.options import DURATION, Output, config_of, mutating, output_option, run, timeout_option
 
 
-@click.command(epilog=example("kfctl self-upgrade 0.2.0 --packages /root/0.2.0 --packages /root/0.1.0"))
+@click.command()
 @click.argument("version")
 @click.option(
     "--packages",
-    "folders",
+    "directories",
     type=click.Path(path_type=Path),
     multiple=True,
-    metavar="FOLDER",
-    help="A release's packages and SHA256SUMS, on the coordinator's host. The first time also those installed now.",
+    metavar="DIR",
+    help="Directory on the coordinator's host with the packages and SHA256SUMS of a release. Can be "
+    "repeated. On the first self-upgrade, also supply the installed version's packages, for rollback.",
 )
-@click.option("--host", "hosts", multiple=True, help="Only on this host; may be repeated.")
 @click.option(
-    "--rollback-timeout", type=DURATION, default="2m", show_default=True, help="Until a host goes back by itself."
+    "--host",
+    "hosts",
+    multiple=True,
+    metavar="HOST",
+    help="Upgrade only this host. Can be repeated. Defaults to all hosts.",
 )
-@click.option("--max-unavailable", default="1", show_default=True, metavar="N|P%", help="Workers at once.")
+@click.option(
+    "--rollback-timeout",
+    type=DURATION,
+    default="2m",
+    show_default=True,
+    help="How long a host has to report healthy before it rolls back, from 10s to 15m.",
+)
+@click.option(
+    "--max-unavailable",
+    default="1",
+    show_default=True,
+    metavar="N|P%",
+    help="Number or percentage of workers to upgrade at the same time.",
+)
 @timeout_option("4h")
 @mutating()
 @output_option
@@ -31,7 +48,7 @@ from kfctl.cli.options import DURATION, Output, config_of, example, mutating, ou
 def command(
     context: click.Context,
     version: str,
-    folders: tuple[Path, ...],
+    directories: tuple[Path, ...],
     hosts: tuple[str, ...],
     rollback_timeout: float,
     max_unavailable: str,
@@ -39,16 +56,28 @@ def command(
     dry_run: bool,
     output: Output,
 ) -> None:
-    """Install VERSION of Kubefort's packages, host by host, the coordinator's first. Kubernetes runs on.
+    """Upgrade Kubefort itself on every host.
 
-    A host whose new agent does not report in time that all is well installs the former packages again, by itself, and
-    the others keep theirs.
+    The command installs VERSION of the Kubefort packages on the coordinator's host, then on the other control-plane
+    hosts, then on the workers. Kubernetes keeps running. To upgrade Kubernetes, use `kfctl upgrade`.
+
+    If the new agent on a host does not report healthy within --rollback-timeout, that host reinstalls the previous
+    packages and the rollout stops. Hosts that were already upgraded keep the new version.
+
+    The coordinator state must be stored in SQLite; see `kfctl coordinator store`.
+
+    \b
+    Examples:
+      # Upgrade from 0.1.0 to 0.2.0
+      kfctl self-upgrade 0.2.0 --packages /root/0.2.0 --packages /root/0.1.0
     """
     from kubefort.model.operation import SelfUpgradeArguments
 
     from kfctl.actions.operation import perform
 
     config = config_of(context)
-    places = tuple(str(folder.absolute()) for folder in folders)
-    arguments = SelfUpgradeArguments(version.removeprefix("v"), hosts, places, int(rollback_timeout), max_unavailable)
+    package_dirs = tuple(str(directory.absolute()) for directory in directories)
+    arguments = SelfUpgradeArguments(
+        version.removeprefix("v"), hosts, package_dirs, int(rollback_timeout), max_unavailable
+    )
     run(perform(config, "self-upgrade", arguments, timeout, dry_run, output))

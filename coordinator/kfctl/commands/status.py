@@ -1,17 +1,26 @@
-"""kfctl status: the whole picture on one page."""
+"""kfctl status: show the health of the cluster."""
 
 from __future__ import annotations
 
 import click
 
-from kfctl.cli.options import Output, config_of, example, output_option
+from kfctl.cli.options import Output, config_of, output_option
 
 
-@click.command(epilog=example("kfctl status"))
+@click.command()
 @output_option
 @click.pass_context
 def command(context: click.Context, output: Output) -> None:
-    """The cluster, its hosts, and what is being done. Exit code 1 where something is wrong."""
+    """Show the health of the cluster.
+
+    The command runs a health check and shows the cluster, its hosts, running operations and any problems. The exit code
+    is 1 if the cluster is unhealthy. For causes and fixes, run `kfctl doctor`.
+
+    \b
+    Examples:
+      # Check the cluster
+      kfctl status
+    """
     from kfctl.api.client import ask
     from kfctl.cli.exit_codes import FAILED
     from kfctl.output.diagnosis import findings, healthy

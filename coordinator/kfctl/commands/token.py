@@ -1,47 +1,81 @@
-"""kfctl token: what lets hosts join."""
+"""kfctl token: manage join tokens."""
 
 from __future__ import annotations
 
 import click
 
-from kfctl.cli.options import DURATION, Output, config_of, example, mutating, output_option
+from kfctl.cli.options import DURATION, Output, config_of, mutating, output_option
 
 ROLES = ["control-plane", "worker"]
 
 
 @click.group()
 def command() -> None:
-    """Tokens that let hosts join."""
+    """Manage join tokens.
+
+    A host needs a join token to join the cluster with `kfctl join`.
+    """
 
 
-@command.command(epilog=example("kfctl token create --role control-plane --ttl 2h"))
-@click.option("--role", type=click.Choice(ROLES), default="worker", show_default=True, help="What hosts become.")
-@click.option("--ttl", type=DURATION, default="24h", show_default=True, help="How long it is good.")
-@click.option("--uses", type=click.IntRange(1, 10000), default=1, show_default=True, help="For how many hosts.")
+@command.command()
+@click.option(
+    "--role",
+    type=click.Choice(ROLES),
+    default="worker",
+    show_default=True,
+    help="Role of the hosts that join with this token.",
+)
+@click.option("--ttl", type=DURATION, default="24h", show_default=True, help="How long the token is valid.")
+@click.option(
+    "--uses",
+    type=click.IntRange(1, 10000),
+    default=1,
+    show_default=True,
+    metavar="COUNT",
+    help="Number of hosts that can join with this token.",
+)
 @mutating()
 @output_option
 @click.pass_context
 def create(context: click.Context, role: str, ttl: float, uses: int, dry_run: bool, output: Output) -> None:
-    """Make a token and print the command that joins a host with it."""
+    """Create a join token and print the join command.
+
+    Run the printed command as root on the new host. The token is shown only once.
+
+    \b
+    Examples:
+      # Create a token for one worker
+      kfctl token create
+      # Create a token for two control-plane hosts
+      kfctl token create --role control-plane --uses 2 --ttl 2h
+    """
     from kfctl.api.client import ask
     from kfctl.output.formatting import conclude, duration, echo_json
 
     if dry_run:
-        text = f"would make a token for the role {role}, good for {duration(ttl)} and {uses} use(s)"
+        text = f"would create a {role} token, valid for {duration(ttl)} and {uses} use(s)"
         conclude(output, text, "dry-run", role=role, uses=uses)
         return
-    answer = ask(config_of(context), lambda client: client.create_token(role, ttl, uses))
+    response = ask(config_of(context), lambda client: client.create_token(role, ttl, uses))
     if output == "json":
-        echo_json({"token": answer.token, "joinCommand": answer.join_command, "role": role, "uses": uses})
+        echo_json({"token": response.token, "joinCommand": response.join_command, "role": role, "uses": uses})
     else:
-        click.echo(answer.join_command)
+        click.echo(response.join_command)
 
 
-@command.command("list", epilog=example("kfctl token list -o json"))
+@command.command("list")
 @output_option
 @click.pass_context
 def list_tokens(context: click.Context, output: Output) -> None:
-    """Tokens that are still good; their secret half is not kept anywhere."""
+    """List the valid join tokens.
+
+    Only token IDs are shown. The coordinator does not store the secret part of a token.
+
+    \b
+    Examples:
+      # List the tokens
+      kfctl token list
+    """
     from kfctl.api.client import ask
     from kfctl.output.formatting import clock, columns, echo_json
 
@@ -53,23 +87,32 @@ def list_tokens(context: click.Context, output: Output) -> None:
         click.echo(columns([("TOKEN", "ROLE", "USES LEFT", "EXPIRES"), *rows]))
 
 
-@command.command(epilog=example("kfctl token delete abcdef"))
+@command.command()
 @click.argument("id")
 @mutating()
 @output_option
 @click.pass_context
 def delete(context: click.Context, id: str, dry_run: bool, output: Output) -> None:
-    """Make a token worthless. ID is its public half, six characters; the whole token is taken too."""
+    """Delete a join token.
+
+    ID is the six characters before the dot. You can also give the full token. Hosts that have already joined are not
+    affected.
+
+    \b
+    Examples:
+      # Delete a token
+      kfctl token delete abcdef
+    """
     from kubefort.errors import Refused
 
     from kfctl.api.client import ask
     from kfctl.output.formatting import conclude
 
-    config, public = config_of(context), id.split(".", 1)[0]
+    config, token_id = config_of(context), id.split(".", 1)[0]
     if not dry_run:
-        ask(config, lambda client: client.delete_token(public))
-        conclude(output, f"token {public} is deleted", "deleted", token=public)
-    elif public in {token.id for token in ask(config, lambda client: client.tokens())}:
-        conclude(output, f"would delete token {public}", "dry-run", token=public)
+        ask(config, lambda client: client.delete_token(token_id))
+        conclude(output, f"deleted token {token_id}", "deleted", token=token_id)
+    elif token_id in {token.id for token in ask(config, lambda client: client.tokens())}:
+        conclude(output, f"would delete token {token_id}", "dry-run", token=token_id)
     else:
-        raise Refused(f"there is no token {public}", "see `kfctl token list`")
+        raise Refused(f"token {token_id} not found", "run `kfctl token list` to list the tokens")

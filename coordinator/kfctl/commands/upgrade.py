@@ -1,9 +1,8 @@
-"""kfctl upgrade: to another version of Kubernetes, and back."""
+"""kfctl upgrade: upgrade or roll back Kubernetes."""
 
 from __future__ import annotations
 
 import functools
-import shlex
 from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar, get_args
@@ -11,17 +10,15 @@ from typing import TYPE_CHECKING, Any, TypeVar, get_args
 import click
 
 from kfctl.cli.options import (
-    DURATION,
-    Names,
     Output,
     config_of,
-    example,
     ignore_option,
     mutating,
     output_option,
     run,
     timeout_option,
 )
+from kfctl.cli.rollout_options import drain_options, gate_options, order_options
 
 if TYPE_CHECKING:
     from kubefort.model.operation import Upgradable
@@ -31,109 +28,48 @@ if TYPE_CHECKING:
 F = TypeVar("F", bound=Callable[..., Any])
 
 
-def drain_options(function: F) -> F:
-    """How pods leave a node."""
-    late = click.Choice(["stop", "delete", "ignore"])
-    options = (
-        click.option("--drain-timeout", type=DURATION, default="10m", show_default=True, help="How long pods have."),
-        click.option(
-            "--on-drain-timeout",
-            "late",
-            type=late,
-            default="stop",
-            show_default=True,
-            help="After that: stop the operation, delete pods whatever their budget, or go on with them on the host.",
-        ),
-        click.option(
-            "--delete-emptydir-data",
-            "local_data",
-            is_flag=True,
-            help="Pods with an emptyDir may go, and lose what is in it.",
-        ),
-        click.option(
-            "--delete-unmanaged-pods", "unmanaged_pods", is_flag=True, help="Pods that nobody will start again may go."
-        ),
+def rollout_options(function: Callable[..., Any]) -> Callable[..., Any]:
+    """Add the rollout options, and pass them to `function` as one `rollout` argument.
+
+    That argument includes the values of `order_options` and `ignore_option` if the command has them.
+    """
+
+    @click.option(
+        "--max-unavailable",
+        default="1",
+        show_default=True,
+        metavar="N|P%",
+        help="Number or percentage of workers to upgrade at the same time.",
     )
-    for option in reversed(options):
-        function = option(function)
-    return function
-
-
-def gate_options(function: F) -> F:
-    """What the cluster must be like before the next host's turn."""
-    ignored = "Do not wait for these between hosts: nodes (Ready), etcd, pods (ready again), errors (of the API)."
-    options = (
-        click.option(
-            "--min-healthy-time",
-            "settle",
-            type=DURATION,
-            default="2s",
-            show_default=True,
-            help="How long all must stay well.",
-        ),
-        click.option(
-            "--gate-timeout",
-            type=DURATION,
-            default="10m",
-            show_default=True,
-            help="Pause when the cluster is not well after that.",
-        ),
-        click.option("--ignore-gates", type=Names(), default="", metavar="NAME,...", help=ignored),
-        click.option(
-            "--gate-command",
-            type=shlex.split,
-            default="",
-            metavar="COMMAND",
-            help="Must succeed between hosts, too; run on the coordinator's host, without a shell.",
-        ),
-    )
-    for option in reversed(options):
-        function = option(function)
-    return function
-
-
-def order_options(function: F) -> F:
-    """Which workers go first, and when."""
-    options = (
-        click.option(
-            "--canary", type=Names(), default="", metavar="HOST,...", help="Workers that go first; 'w-1*' works."
-        ),
-        click.option("--soak", type=DURATION, default=0.0, help="How long all must stay well after the canaries."),
-        click.option("--group", "groups", type=Names(), multiple=True, metavar="HOST,...", help="Who comes next."),
-        click.option("--window", "windows", multiple=True, help='When turns may begin: "Sat,Sun 22:00-04:00".'),
-    )
-    for option in reversed(options):
-        function = option(function)
-    return function
-
-
-def turn_options(function: Callable[..., Any]) -> Callable[..., Any]:
-    """How hosts have their turns; `function` gets it as `wish`, with any `order_options` and `ignore_option`."""
-
-    @click.option("--max-unavailable", default="1", show_default=True, metavar="N|P%", help="Workers at once.")
     @click.option(
         "--on-unreachable",
-        "unreachable",
         type=click.Choice(["wait", "skip"]),
         default="wait",
         show_default=True,
-        help="Workers whose agent does not answer: wait for them at the beginning, or leave them as they are.",
+        help="What to do with unreachable workers: wait for them before starting, or skip them and leave them "
+        "at their current version.",
     )
     @click.option(
-        "--bandwidth", type=click.IntRange(0), default=0, metavar="MB/S", help="How fast each host fetches, at most."
+        "--bandwidth",
+        type=click.IntRange(0),
+        default=0,
+        metavar="MB/S",
+        help="Download limit per host, in megabytes per second. Defaults to unlimited.",
     )
     @gate_options
     @drain_options
     @functools.wraps(function)
-    def with_wish(*args: Any, **given: Any) -> Any:
+    def wrapper(*args: Any, **values: Any) -> Any:
         from kubefort.model.operation import DrainSettings, GateSettings
 
         from kfctl.actions.upgrade import Wish
 
-        take = given.pop
-        drain = DrainSettings(take("drain_timeout"), take("late"), take("local_data"), take("unmanaged_pods"))
+        take = values.pop
+        drain = DrainSettings(
+            take("drain_timeout"), take("on_drain_timeout"), take("delete_emptydir_data"), take("delete_unmanaged_pods")
+        )
         gate = GateSettings(
-            settle_s=take("settle"),
+            settle_s=take("min_healthy_time"),
             soak_s=take("soak", 0.0),
             timeout_s=take("gate_timeout"),
             ignored=_gates(take("ignore_gates")),
@@ -141,68 +77,93 @@ def turn_options(function: Callable[..., Any]) -> Callable[..., Any]:
             command=tuple(take("gate_command")),
         )
         groups = tuple(group for group in (take("canary", ()), *take("groups", ())) if group)
-        skip = take("unreachable") == "skip"
+        skip = take("on_unreachable") == "skip"
         bandwidth = take("bandwidth") * 1_000_000
-        wish = Wish(take("max_unavailable"), drain, gate, groups, skip, bandwidth, take("ignored", ()))
-        return function(*args, wish=wish, **given)
+        rollout = Wish(take("max_unavailable"), drain, gate, groups, skip, bandwidth, take("ignored", ()))
+        return function(*args, rollout=rollout, **values)
 
-    return with_wish
+    return wrapper
 
 
 def _gates(names: tuple[str, ...]) -> Any:
     from kubefort.errors import InvalidInput
     from kubefort.model.operation import GateName
 
-    wrong = [name for name in names if name not in get_args(GateName)]
-    if wrong:
-        raise InvalidInput(f"there is no gate {', '.join(wrong)}", f"there are {', '.join(get_args(GateName))}")
+    unknown = [name for name in names if name not in get_args(GateName)]
+    if unknown:
+        raise InvalidInput(
+            f"unknown health check in --ignore-gates: {', '.join(unknown)}",
+            f"choose from: {', '.join(get_args(GateName))}",
+        )
     return names
 
 
 def bundle_option(function: F) -> F:
-    """--bundle FOLDER"""
-    text = "A version's bundle, a folder on the coordinator's host; it is added first."
-    folder = click.Path(path_type=Path)
-    return click.option("--bundle", "folders", type=folder, multiple=True, help=text)(function)
+    """Add --bundle DIR."""
+    return click.option(
+        "--bundle",
+        "bundles",
+        type=click.Path(path_type=Path),
+        multiple=True,
+        metavar="DIR",
+        help="Bundle directory on the coordinator's host to add before the upgrade. Can be repeated.",
+    )(function)
 
 
-def through_option(function: F) -> F:
-    """--multi-minor"""
-    text = "Also where VERSION is several minors away: one after the other."
-    return click.option("--multi-minor", "through", is_flag=True, help=text)(function)
+def multi_minor_option(function: F) -> F:
+    """Add --multi-minor."""
+    return click.option(
+        "--multi-minor",
+        is_flag=True,
+        help="Allow an upgrade across several minor versions, one minor version at a time. Each one needs a bundle.",
+    )(function)
 
 
 @click.group()
 def command() -> None:
-    """Upgrades of Kubernetes: plan, apply, status, pause, resume, abort, rollback, component."""
+    """Upgrade or roll back Kubernetes.
+
+    To upgrade Kubefort itself, use `kfctl self-upgrade`.
+    """
 
 
-@command.command(epilog=example("kfctl upgrade plan v1.36.2"))
+@command.command()
 @click.argument("version", required=False)
-@through_option
+@multi_minor_option
 @ignore_option
 @order_options
-@turn_options
+@rollout_options
 @output_option
 @click.pass_context
-def plan(context: click.Context, version: str | None, through: bool, wish: Wish, output: Output) -> None:
-    """What an upgrade to VERSION would do, in which order; without VERSION: where the cluster could go.
+def plan(context: click.Context, version: str | None, multi_minor: bool, rollout: Wish, output: Output) -> None:
+    """Show the available upgrades, or the steps of one.
 
-    Nothing is changed. Exit code 3: there is something to do; 0: nothing; 1: it is not possible.
+    Without VERSION, the command lists the versions that the cluster can be upgraded to. With VERSION, it shows the
+    steps in order and warns about removed APIs, unsupported flags and failed preflight checks. It never changes
+    anything.
+
+    The exit code is 0 if there is nothing to upgrade, 3 if there is, and 1 if the upgrade is not possible.
+
+    \b
+    Examples:
+      # List the available versions
+      kfctl upgrade plan
+      # Show the steps of an upgrade
+      kfctl upgrade plan v1.36.2
     """
     from kfctl.actions.upgrade import show_plan
     from kfctl.cli.exit_codes import CHANGES
 
-    if run(show_plan(config_of(context), version or "", wish, output, through=through)):
+    if run(show_plan(config_of(context), version or "", rollout, output, through=multi_minor)):
         context.exit(CHANGES)
 
 
-@command.command(epilog=example("kfctl upgrade apply v1.36.2 --bundle /root/bundle --max-unavailable 2"))
+@command.command()
 @click.argument("version")
-@through_option
+@multi_minor_option
 @ignore_option
 @order_options
-@turn_options
+@rollout_options
 @bundle_option
 @timeout_option("4h")
 @mutating()
@@ -211,28 +172,45 @@ def plan(context: click.Context, version: str | None, through: bool, wish: Wish,
 def apply(
     context: click.Context,
     version: str,
-    through: bool,
-    wish: Wish,
-    folders: tuple[Path, ...],
+    multi_minor: bool,
+    rollout: Wish,
+    bundles: tuple[Path, ...],
     timeout: float,
     dry_run: bool,
     output: Output,
 ) -> None:
-    """Bring the cluster to VERSION, one host after the other, while it is used. Typed again, it goes on."""
+    """Upgrade the cluster to a Kubernetes version.
+
+    The coordinator needs the bundle for VERSION; pass --bundle or run `kfctl bundle add` first. It runs the preflight
+    checks and saves an etcd snapshot. It then drains and upgrades the control-plane hosts one at a time, followed by
+    the workers. The cluster must pass health checks before the next host starts.
+
+    With a single control-plane host, the Kubernetes API is briefly unavailable.
+
+    The coordinator does the work and continues if you close kfctl. To follow it again, run `kfctl operation watch`. If
+    the upgrade fails, fix the cause and run the same command again, or run `kfctl upgrade rollback`.
+
+    \b
+    Examples:
+      # Upgrade two workers at a time
+      kfctl upgrade apply v1.36.2 --bundle /root/bundle --max-unavailable 2
+      # Upgrade w1 first, and wait an hour before the other workers
+      kfctl upgrade apply v1.36.2 --canary w1 --soak 1h
+    """
     from kfctl.actions.upgrade import apply, show_plan
 
     config = config_of(context)
     if dry_run:
-        run(show_plan(config, version, wish, output, through=through))
+        run(show_plan(config, version, rollout, output, through=multi_minor))
         return
-    run(apply(config, version, wish, folders, timeout, output, through=through))
+    run(apply(config, version, rollout, bundles, timeout, output, through=multi_minor))
 
 
-@command.command(epilog=example("kfctl upgrade component etcd v1.36.2 --bundle /root/bundle"))
+@command.command()
 @click.argument("name", type=click.Choice(["etcd", "kubelet", "containerd"]))
 @click.argument("version")
 @order_options
-@turn_options
+@rollout_options
 @bundle_option
 @timeout_option("4h")
 @mutating()
@@ -242,71 +220,119 @@ def component(
     context: click.Context,
     name: Upgradable,
     version: str,
-    wish: Wish,
-    folders: tuple[Path, ...],
+    rollout: Wish,
+    bundles: tuple[Path, ...],
     timeout: float,
     dry_run: bool,
     output: Output,
 ) -> None:
-    """Upgrade one component alone, one host after the other.
+    """Upgrade only etcd, the kubelet or containerd.
 
-    etcd and kubelet become those of the bundle VERSION: etcd one minor at a time, kubelet within the cluster's minor.
-    containerd becomes the package VERSION, which each host installs from its own sources.
+    The upgrade rolls out with the same health checks as `kfctl upgrade apply`.
+
+    For etcd and the kubelet, VERSION is the Kubernetes version of the bundle that contains the new binary; see
+    `kfctl bundle list`. etcd can advance by one minor version at a time. The kubelet must stay within the cluster's
+    minor version.
+
+    For containerd, VERSION is a package version, which each host installs from its own package repositories.
+
+    \b
+    Examples:
+      # Upgrade etcd to the version in the v1.36.2 bundle
+      kfctl upgrade component etcd v1.36.2 --bundle /root/bundle
+      # Upgrade the containerd package
+      kfctl upgrade component containerd 1.7.27-1
     """
     from kfctl.actions.operation import perform
     from kfctl.actions.upgrade import of_component
 
     config = config_of(context)
-    arguments = run(of_component(config, name, version, wish, () if dry_run else folders))
+    arguments = run(of_component(config, name, version, rollout, () if dry_run else bundles))
     run(perform(config, "upgrade-component", arguments, timeout, dry_run, output))
 
 
-@command.command(epilog=example("kfctl upgrade rollback --dry-run"))
-@turn_options
+@command.command()
+@rollout_options
 @timeout_option("4h")
 @mutating()
 @output_option
 @click.pass_context
-def rollback(context: click.Context, wish: Wish, timeout: float, dry_run: bool, output: Output) -> None:
-    """Return to the version that the last upgrade came from, from wherever that was paused, aborted, or has ended.
+def rollback(context: click.Context, rollout: Wish, timeout: float, dry_run: bool, output: Output) -> None:
+    """Roll back the most recent Kubernetes upgrade.
 
-    Refused where etcd's data do not allow it.
+    You can roll back an upgrade that failed, was paused or aborted, or has finished. Hosts return to the previous
+    version in reverse order. Object fields that only the newer version supports are lost.
+
+    A rollback is not possible after all etcd members have moved to a new etcd minor version. In that case, the last
+    resort is the etcd snapshot that was saved before the upgrade.
+
+    \b
+    Examples:
+      # Preview the rollback
+      kfctl upgrade rollback --dry-run
+      # Roll back
+      kfctl upgrade rollback
     """
     from kfctl.actions.upgrade import rollback
 
-    run(rollback(config_of(context), wish, timeout, dry_run, output))
+    run(rollback(config_of(context), rollout, timeout, dry_run, output))
 
 
-@command.command(epilog=example("kfctl upgrade pause"))
+@command.command()
 @mutating()
 @output_option
 @click.pass_context
 def pause(context: click.Context, dry_run: bool, output: Output) -> None:
-    """Stop the upgrade when the step that runs now has ended."""
-    _on_newest(context, "pause", dry_run=dry_run, output=output)
+    """Pause the upgrade after its current phase.
+
+    The cluster keeps running with hosts on both versions. To continue, run `kfctl upgrade resume`.
+
+    \b
+    Examples:
+      # Pause the upgrade
+      kfctl upgrade pause
+    """
+    _on_latest_upgrade(context, "pause", dry_run=dry_run, output=output)
 
 
-@command.command(epilog=example("kfctl upgrade abort"))
+@command.command()
 @mutating()
 @output_option
 @click.pass_context
 def abort(context: click.Context, dry_run: bool, output: Output) -> None:
-    """Stop the upgrade now. The cluster works on with hosts of both versions."""
-    _on_newest(context, "abort", dry_run=dry_run, output=output)
+    """Abort the upgrade without rolling it back.
+
+    The cluster keeps running with hosts on both versions. Afterwards, run `kfctl upgrade resume` to continue or
+    `kfctl upgrade rollback` to return to the previous version.
+
+    \b
+    Examples:
+      # Abort the upgrade
+      kfctl upgrade abort
+    """
+    _on_latest_upgrade(context, "abort", dry_run=dry_run, output=output)
 
 
-@command.command(epilog=example("kfctl upgrade resume"))
+@command.command()
 @timeout_option("4h")
 @mutating()
 @output_option
 @click.pass_context
 def resume(context: click.Context, timeout: float, dry_run: bool, output: Output) -> None:
-    """Take the upgrade up where it stopped, and follow it to its end."""
-    _on_newest(context, "resume", timeout=timeout, ignored=(), dry_run=dry_run, output=output)
+    """Resume a failed, paused or aborted upgrade.
+
+    The command shows the progress of the upgrade until it ends.
+
+    \b
+    Examples:
+      # Resume the upgrade
+      kfctl upgrade resume
+    """
+    _on_latest_upgrade(context, "resume", timeout=timeout, ignored=(), dry_run=dry_run, output=output)
 
 
-def _on_newest(context: click.Context, verb: str, **values: Any) -> None:
-    """What `kfctl operation` does, to the newest upgrade."""
+def _on_latest_upgrade(context: click.Context, verb: str, **values: Any) -> None:
+    """Run `kfctl operation VERB` on the most recent upgrade."""
     from kfctl.actions.upgrade import newest
     from kfctl.api.client import ask
     from kfctl.commands import operation
@@ -315,16 +341,27 @@ def _on_newest(context: click.Context, verb: str, **values: Any) -> None:
     context.invoke(getattr(operation, verb), id=id, **values)
 
 
-@command.command(epilog=example("kfctl upgrade status --watch"))
-@click.option("--watch", "-w", is_flag=True, help="Follow it to its end; exit code 1 unless it succeeds.")
+@command.command()
+@click.option(
+    "--watch", "-w", is_flag=True, help="Show progress until the upgrade ends. Exit with 1 if it does not succeed."
+)
 @timeout_option("4h")
 @output_option
 @click.pass_context
 def status(context: click.Context, watch: bool, timeout: float, output: Output) -> None:
-    """The newest upgrade: what was done, what it waits for and since when, what is next; the hosts' versions."""
+    """Show the progress of the most recent upgrade.
+
+    The output shows the completed phases, what the upgrade is waiting for, the next phases, and the version of each
+    host.
+
+    \b
+    Examples:
+      # Watch the upgrade from another terminal
+      kfctl upgrade status --watch
+    """
     from kfctl.actions.upgrade import show_status
 
     if watch:
-        _on_newest(context, "watch", timeout=timeout, output=output)
+        _on_latest_upgrade(context, "watch", timeout=timeout, output=output)
     else:
         run(show_status(config_of(context), output))

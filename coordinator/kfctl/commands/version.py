@@ -1,18 +1,28 @@
-"""kfctl version."""
+"""kfctl version: print version information."""
 
 from __future__ import annotations
 
 import click
 
-from kfctl.cli.options import Output, config_of, example, output_option
+from kfctl.cli.options import Output, config_of, output_option
 
 
-@click.command(epilog=example("kfctl version"))
-@click.option("--client", "only_client", is_flag=True, help="Do not ask the coordinator.")
+@click.command()
+@click.option(
+    "--client", "only_client", is_flag=True, help="Print only the kfctl version, without contacting the coordinator."
+)
 @output_option
 @click.pass_context
 def command(context: click.Context, only_client: bool, output: Output) -> None:
-    """Versions of kfctl, and of coordinator and cluster where they can be asked."""
+    """Print the kfctl, coordinator and Kubernetes versions.
+
+    If the coordinator is unreachable, the command prints a warning and only the kfctl version.
+
+    \b
+    Examples:
+      # Print all versions
+      kfctl version
+    """
     from kubefort import __version__
 
     from kfctl.output.formatting import columns, echo_json
@@ -26,7 +36,7 @@ def command(context: click.Context, only_client: bool, output: Output) -> None:
         try:
             overview = ask(config_of(context), lambda client: client.overview())
         except KubefortError as error:
-            click.echo(f"coordinator not asked: {error.message}", err=True)
+            click.echo(f"warning: cannot get the coordinator version: {error.message}", err=True)
         else:
             rows["coordinator"] = overview.version
             if overview.cluster is not None:

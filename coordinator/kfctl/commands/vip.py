@@ -1,22 +1,34 @@
-"""kfctl vip: the virtual IP, seen and steered."""
+"""kfctl vip: inspect or move the virtual IP."""
 
 from __future__ import annotations
 
 import click
 
-from kfctl.cli.options import Output, config_of, example, mutating, output_option, run, timeout_option
+from kfctl.cli.options import Output, config_of, mutating, output_option, run, timeout_option
 
 
 @click.group()
 def command() -> None:
-    """The virtual IP: who holds it, moving it, the key of its adverts."""
+    """Inspect or move the virtual IP of the API servers.
+
+    The control-plane hosts use VRRP to elect one host that holds the virtual IP.
+    """
 
 
-@command.command(epilog=example("kfctl vip status"))
+@command.command()
 @output_option
 @click.pass_context
 def status(context: click.Context, output: Output) -> None:
-    """Holder, priorities, adverts, authentication, clocks. Exit code 1 where not exactly one host holds it."""
+    """Show which host holds the virtual IP.
+
+    For each control-plane host, the output shows the VRRP priority, health, advertisement counters, authentication and
+    clock offset. The exit code is 1 if no host or more than one host holds the virtual IP.
+
+    \b
+    Examples:
+      # Show the state of the virtual IP
+      kfctl vip status
+    """
     from kfctl.api.client import ask
     from kfctl.cli.exit_codes import FAILED
     from kfctl.output.formatting import echo_json
@@ -31,14 +43,23 @@ def status(context: click.Context, output: Output) -> None:
         context.exit(FAILED)
 
 
-@command.command(epilog=example("kfctl vip move cp2"))
+@command.command()
 @click.argument("host", required=False, default="")
 @timeout_option("3m")
 @mutating()
 @output_option
 @click.pass_context
 def move(context: click.Context, host: str, timeout: float, dry_run: bool, output: Output) -> None:
-    """Let HOST hold the virtual IP, or the next fit host; connections that are open go on."""
+    """Move the virtual IP to another host.
+
+    Without HOST, the virtual IP moves to the next healthy control-plane host. The previous holder keeps serving open
+    connections for 30 seconds and then resets them.
+
+    \b
+    Examples:
+      # Move the virtual IP to cp2
+      kfctl vip move cp2
+    """
     from kubefort.model.operation import VipMoveArguments
 
     from kfctl.actions.operation import perform
@@ -46,15 +67,23 @@ def move(context: click.Context, host: str, timeout: float, dry_run: bool, outpu
     run(perform(config_of(context), "vip-move", VipMoveArguments(host), timeout, dry_run, output))
 
 
-@command.command("rotate-key", epilog=example("kfctl vip rotate-key"))
+@command.command("rotate-key")
 @timeout_option("15m")
 @mutating()
 @output_option
 @click.pass_context
 def rotate_key(context: click.Context, timeout: float, dry_run: bool, output: Output) -> None:
-    """Sign the virtual IP's adverts with a new key; where they were not signed, they are from then on.
+    """Rotate the key that authenticates VRRP advertisements.
 
-    The coordinator does it by itself every 30 days.
+    All control-plane hosts must be reachable. The virtual IP stays available. If advertisements are not authenticated
+    yet, this command turns authentication on.
+
+    The coordinator also rotates the key automatically every 30 days.
+
+    \b
+    Examples:
+      # Rotate the key now
+      kfctl vip rotate-key
     """
     from kubefort.model.operation import VipRotateKeyArguments
 

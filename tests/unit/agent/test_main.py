@@ -33,10 +33,10 @@ def test_version(capsys: pytest.CaptureFixture[str]) -> None:
 
 def test_plan_without_a_spec_and_with_one_that_asks_for_nothing(host: Host, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["--root", str(host.root), "plan"]) == 0
-    assert capsys.readouterr().out == "This host has no spec yet.\n"
+    assert capsys.readouterr().out.count("desired state") == 1
     files.write(host.path("/var/lib/kubefort/spec.json"), encode(SPEC))
     assert main(["--root", str(host.root), "plan"]) == 0
-    assert capsys.readouterr().out == "Nothing is to be changed.\n"
+    assert capsys.readouterr().out == "No changes.\n"
 
 
 def test_health_is_told_without_a_coordinator(host: Host, capsys: pytest.CaptureFixture[str]) -> None:
@@ -68,7 +68,9 @@ def test_who_is_not_root_is_told_so(
 
     monkeypatch.setattr(Path, "read_bytes", closed)
     assert main(["--root", str(tmp_path), "plan"]) == 1
-    assert "spec.json'\nOnly root may: `sudo kubefort-agent plan`." in capsys.readouterr().err
+    error = capsys.readouterr().err
+    assert "spec.json" in error
+    assert "`sudo kubefort-agent plan`" in error
 
 
 def test_what_costs_much_memory_is_not_loaded_with_the_service() -> None:

@@ -80,15 +80,15 @@ def test_a_link_to_the_program_finds_the_same_modules(root: Path, tmp_path: Path
     assert ended.stdout.startswith("[] cp3")
 
 
-def test_a_python_that_is_not_served_is_named_in_one_sentence(root: Path) -> None:
+def test_an_unsupported_python_is_reported_with_the_supported_versions(root: Path) -> None:
     for folder in (root / "usr/lib/kubefort").glob("cp3*"):
         shutil.rmtree(folder)
     (root / "usr/lib/kubefort/cp330").mkdir()
     ended = start(sys.executable, root)
     assert ended.returncode == 1
-    assert ended.stderr == (
-        f"prog: Python 3.{sys.version_info[1]} is not served by this package: install one of python3.30\n"
-    )
+    (line,) = ended.stderr.splitlines()
+    assert line.startswith(f"prog: Python 3.{sys.version_info[1]} ")
+    assert line.endswith(" python3.30")
 
 
 def test_first_line_isolates_from_the_hosts_python() -> None:

@@ -1,10 +1,15 @@
-"""Manual page of a click program."""
+"""The manual page and Markdown reference of a click application, and the files that are generated from kfctl."""
 
 from __future__ import annotations
 
+import subprocess
+import sys
+from pathlib import Path
+
 import click
 
-from pages import escaped, manual
+import pages
+from pages import escaped, manual, markdown
 
 
 @click.group()
@@ -51,3 +56,18 @@ def test_manual_has_each_visible_command_with_its_options() -> None:
 def test_text_never_becomes_a_request() -> None:
     assert escaped(".so /etc/passwd\n'x\na-b\\c") == "\\&.so /etc/passwd\n\\&'x\na\\-b\\ec"
     assert "\n\\&.prog is not a request" in manual(program, "prog", "1")
+
+
+def test_markdown_has_a_heading_and_an_options_table_per_visible_command() -> None:
+    page = markdown(program, "prog")
+    headings = [line for line in page.splitlines() if line.startswith("#")]
+    assert headings == ["# prog", "## prog join", "## prog token", "### prog token list"]
+    assert "| `--dry-run` | Only say what would be done. |" in page
+    assert "| [`prog token list`](#prog-token-list) | All tokens. |" in page
+    assert "```text\nprog join HOST\n.prog is not a request\n```" in page
+
+
+def test_help_pages_match_the_golden_file_and_the_reference() -> None:
+    generator = Path(pages.__file__).with_name("reference.py")
+    result = subprocess.run([sys.executable, generator, "--check"], capture_output=True, text=True, check=False)
+    assert (result.returncode, result.stderr) == (0, "")

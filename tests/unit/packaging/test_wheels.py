@@ -11,7 +11,7 @@ from wheels import Wheel, place, unpack, wanted
 
 
 @pytest.mark.parametrize(
-    ("name", "project", "serves_all"),
+    ("name", "project", "is_universal"),
     [
         ("click-8.5.1-py3-none-any.whl", "click", True),
         ("cryptography-50.0.2-cp39-abi3-manylinux_2_28_x86_64.whl", "cryptography", True),
@@ -20,9 +20,9 @@ from wheels import Wheel, place, unpack, wanted
         ("thing-1.0-2-cp312-cp312-manylinux_2_28_x86_64.whl", "thing", False),
     ],
 )
-def test_a_wheels_name_says_whom_it_serves(name: str, project: str, serves_all: bool) -> None:
+def test_the_file_name_gives_project_and_compatibility(name: str, project: str, is_universal: bool) -> None:
     wheel = Wheel(Path(name))
-    assert (wheel.project, wheel.serves_all) == (project, serves_all)
+    assert (wheel.project, wheel.is_universal) == (project, is_universal)
 
 
 @pytest.mark.parametrize(

@@ -83,9 +83,9 @@ def test_silence_is_told(kfctl: Kfctl) -> None:
     ("typed", "code", "words"),
     [
         ("logs coredns", 1, "no host has a component coredns\n  there are etcd, kubelet; pods are kubectl's"),
-        ("logs etcd -f -p", 2, "what was said before cannot be followed"),
+        ("logs etcd -f -p", 2, "--follow and --previous"),
         ("logs etcd --tail=-2", 2, "-2 is not in the range"),
-        ("logs etcd --since=soon", 2, "is not a duration"),
+        ("logs etcd --since=soon", 2, "'--since'"),
     ],
 )
 def test_what_makes_no_sense_is_refused(kfctl: Kfctl, typed: str, code: int, words: str) -> None:

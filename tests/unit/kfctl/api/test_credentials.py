@@ -77,7 +77,10 @@ def test_a_certificate_that_ended_says_where_a_new_one_is_made(
 def test_a_host_is_revoked_after_a_yes_only(kfctl: Kfctl, fake: FakeCoordinator) -> None:
     assert kfctl("node", "revoke", "w1", input="n\n").exit_code == 1
     assert fake.requests("RevokeHost") == []
-    assert kfctl("node", "revoke", "w1", "--yes").stdout == "the identity of w1 is revoked\n"
+    assert json.loads(kfctl("node", "revoke", "w1", "--yes", "-o", "json").stdout) == {
+        "status": "revoked",
+        "host": "w1",
+    }
     assert [each.name for each in fake.requests("RevokeHost")] == ["w1"]
 
 
@@ -94,5 +97,6 @@ def test_operators_are_listed_with_the_one_who_asks(kfctl: Kfctl) -> None:
 def test_an_operator_is_revoked_after_a_yes_only(kfctl: Kfctl, fake: FakeCoordinator) -> None:
     assert kfctl("operator", "revoke", "admin@laptop", input="n\n").exit_code == 1
     assert fake.requests("RevokeOperator") == []
-    assert kfctl("operator", "revoke", "admin@laptop", "--yes").stdout == "admin@laptop is revoked\n"
+    result = kfctl("operator", "revoke", "admin@laptop", "--yes", "-o", "json")
+    assert json.loads(result.stdout) == {"status": "revoked", "operator": "admin@laptop"}
     assert [each.name for each in fake.requests("RevokeOperator")] == ["admin@laptop"]

@@ -1,23 +1,25 @@
-"""Help has an example of every command that the command itself understands; what changes something can be rehearsed."""
+"""Rules that hold for every kfctl command: summaries, examples, shared flags and dry runs."""
 
 from __future__ import annotations
 
 import json
+import pkgutil
 import shlex
 from pathlib import Path
 
 import click
 import pytest
-from click.testing import CliRunner
-from kfctl.main import cli
+from kfctl import commands as kfctl_commands
+from kfctl.main import SECTIONS, cli
 from kubefort.model.overview import Overview
 
-from pages import manual
+from pages import EXAMPLES, blocks, manual, root_context, walk
 from tests.support.kfctl.cli import COMMANDS, Kfctl
 from tests.support.kfctl.fake_coordinator import FakeCoordinator, operation
 
+ROOT = root_context(cli, "kfctl")
 PRINTS_A_DOCUMENT = {"config print-defaults", "config schema", "kubeconfig", "completion"}
-ONLY_LOOK = {
+READ_ONLY = {
     "token list",
     "certs csr",
     "status",
@@ -46,21 +48,34 @@ ONLY_LOOK = {
 
 
 @pytest.mark.parametrize("path", sorted(COMMANDS))
-def test_an_example_is_understood_and_shown(path: str) -> None:
-    command, context = COMMANDS[path]
-    assert command.epilog
-    shown = command.epilog.splitlines()[-1].strip()
-    typed = shown.partition(" > ")[0].removeprefix("source <(").removesuffix(")")
-    words = shlex.split(typed)
-    begin = ["kfctl", *path.split()]
-    assert words[: len(begin)] == begin
-    command.make_context(path, words[len(begin) :], parent=context.parent)
-    said = CliRunner().invoke(cli, [*path.split(), "--help"]).output
-    assert f"Example:\n\n    {shown}\n" in said
+def test_every_command_has_commented_examples_that_parse(path: str) -> None:
+    *_, (block, preformatted) = blocks(COMMANDS[path][0].help or "")
+    assert preformatted
+    assert block.startswith(EXAMPLES)
+    lines = [line.strip() for line in block.removeprefix(EXAMPLES).splitlines()]
+    shown = []
+    for comment, example in zip(lines[::2], lines[1::2], strict=True):
+        assert comment.startswith("# ")
+        line = example.partition(" > ")[0].removeprefix("source <(").removesuffix(")")
+        (name,) = (each for each in COMMANDS if f"{line} ".startswith(f"kfctl {each} "))
+        command, context = COMMANDS[name]
+        command.make_context(name, shlex.split(line.removeprefix(f"kfctl {name}")), parent=context.parent)
+        shown.append(name)
+    assert path in shown
 
 
-def test_the_manual_page_has_them_too() -> None:
-    assert "\n.nf\n  kfctl vip move cp2\n.fi" in manual(cli, "kfctl", "1")
+def test_the_manual_page_includes_the_examples() -> None:
+    assert "\n  kfctl vip move cp2\n.fi" in manual(cli, "kfctl", "1")
+
+
+def test_the_main_help_lists_every_command_module_once_with_its_summary() -> None:
+    listed = [entry for section in SECTIONS.values() for entry in section.items()]
+    modules = {module.name.replace("_", "-") for module in pkgutil.iter_modules(kfctl_commands.__path__)}
+    assert sorted(name for name, _ in listed) == sorted(modules)
+    summaries = {
+        context.info_name: each.get_short_help_str(200) for each, context in walk(cli, ROOT) if context.parent is ROOT
+    }
+    assert dict(listed) == summaries
 
 
 def flags(path: str) -> dict[str, click.Option]:
@@ -71,7 +86,7 @@ def flags(path: str) -> dict[str, click.Option]:
 @pytest.mark.parametrize("path", sorted(COMMANDS))
 def test_exactly_the_mutating_commands_accept_yes_and_dry_run(path: str) -> None:
     shared = {"-y", "--yes", "--dry-run"}
-    assert shared & flags(path).keys() == (set() if path in ONLY_LOOK else shared)
+    assert shared & flags(path).keys() == (set() if path in READ_ONLY else shared)
 
 
 @pytest.mark.parametrize("path", sorted(COMMANDS))
@@ -96,9 +111,9 @@ def test_yes_is_accepted_by_a_command_that_does_not_prompt(kfctl: Kfctl, fake: F
 
 
 @pytest.mark.parametrize(
-    ("typed", "says"),
+    ("arguments", "fact"),
     [
-        ("token create --role control-plane --ttl 2h", "would make a token for the role control-plane, good for 2 h"),
+        ("token create --role control-plane --ttl 2h", "control-plane token, valid for 2 h"),
         ("token delete abcdef", "would delete token abcdef"),
         ("operator revoke admin@laptop", "would revoke admin@laptop"),
         ("operation abort op-1", "would abort"),
@@ -107,27 +122,27 @@ def test_yes_is_accepted_by_a_command_that_does_not_prompt(kfctl: Kfctl, fake: F
         ("bundle create v1.36.2 --image example.org/x:1", "would download Kubernetes v1.36.2 for amd64"),
     ],
 )
-def test_a_rehearsal_says_what_would_be_done_and_changes_nothing(
-    kfctl: Kfctl, fake: FakeCoordinator, typed: str, says: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+def test_dry_run_describes_the_change_without_making_it(
+    kfctl: Kfctl, fake: FakeCoordinator, arguments: str, fact: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
     fake.overview = Overview("1", 0.0, None, (), (operation("failed"),))
-    result = kfctl(*typed.split(), "--dry-run")
-    assert (result.exit_code, says in result.output) == (0, True), result.output
+    result = kfctl(*arguments.split(), "--dry-run")
+    assert (result.exit_code, fact in result.output) == (0, True), result.output
     for name in ("CreateToken", "DeleteToken", "RevokeOperator", "AbortOperation", "ResumeOperation"):
         assert not fake.requests(name)
     assert not list(tmp_path.glob("bundle-*"))
 
 
-@pytest.mark.parametrize("typed", ["token delete zzzzzz", "operator revoke nobody", "operation abort none-9"])
-def test_a_rehearsal_fails_where_the_deed_would(kfctl: Kfctl, typed: str) -> None:
-    result = kfctl(*typed.split(), "--dry-run")
+@pytest.mark.parametrize("arguments", ["token delete zzzzzz", "operator revoke nobody", "operation abort none-9"])
+def test_dry_run_fails_for_an_unknown_name(kfctl: Kfctl, arguments: str) -> None:
+    result = kfctl(*arguments.split(), "--dry-run")
     assert result.exit_code == 1
-    assert "there is no" in result.stderr
+    assert arguments.split()[-1] in result.stderr
 
 
 @pytest.mark.parametrize("command", ["cordon", "uncordon", "drain", "remove"])
-def test_a_node_s_rehearsal_is_the_coordinator_s(kfctl: Kfctl, fake: FakeCoordinator, command: str) -> None:
+def test_node_dry_run_is_planned_by_the_coordinator(kfctl: Kfctl, fake: FakeCoordinator, command: str) -> None:
     fake.states = [operation("running")]
     result = kfctl("node", command, "w1", "--dry-run", "-o", "json")
     assert [request.dry_run for request in fake.requests("StartOperation")] == [True]

@@ -15,7 +15,7 @@ import yaml
 from click.testing import CliRunner
 from kfctl.api import credentials
 from kfctl.api.credentials import Operator
-from kfctl.main import COMMANDS, cli
+from kfctl.main import SECTIONS, cli
 from kubefort.errors import Refused
 from kubefort.model import document
 from kubefort.model.cluster import Cluster, ComponentSettings
@@ -62,7 +62,7 @@ def test_a_command_starts_without_what_takes_long_to_import(
     assert shown in said.stdout
 
 
-@pytest.mark.parametrize("name", sorted(COMMANDS))
+@pytest.mark.parametrize("name", sorted(name for section in SECTIONS.values() for name in section))
 def test_every_command_has_help(name: str) -> None:
     result = CliRunner().invoke(cli, [name, "--help"])
     assert result.exit_code == 0
@@ -129,15 +129,19 @@ def test_status_without_a_cluster_is_not_healthy(kfctl: Kfctl) -> None:
 @pytest.mark.parametrize(
     ("overview", "code", "said"),
     [
-        (FINE, 0, "Nothing is to be changed."),
+        (FINE, 0, "No changes"),
         (
             with_status(converged=False, pending=(Pending("file", "OutOfSync", "~ /etc/fstab: swap"),)),
             3,
             "cp1:\n  ~ /etc/fstab: swap",
         ),
-        (with_status(observed_generation=2), 3, "generation 2 becomes 3"),
+        (with_status(observed_generation=2), 3, "generation 2, want 3"),
         (with_status(converged=False), 3, "not converged yet"),
-        (msgspec.structs.replace(FINE, hosts=(msgspec.structs.replace(HOST, connected=False),)), 1, "cp1: not known"),
+        (
+            msgspec.structs.replace(FINE, hosts=(msgspec.structs.replace(HOST, connected=False),)),
+            1,
+            "cp1: state unknown",
+        ),
     ],
 )
 def test_plan_tells_by_its_exit_code(
@@ -157,9 +161,9 @@ def test_doctor_says_what_why_and_what_to_type(kfctl: Kfctl, fake: FakeCoordinat
     assert result.exit_code == 1
     assert result.stdout.splitlines()[:4] == [
         "error: Join w1 failed",
-        "  why   Prepare w1: no space left on w1",
-        "  do    free space on w1",
-        "  do    kfctl operation resume op-1",
+        "  cause  Prepare w1: no space left on w1",
+        "  fix    free space on w1",
+        "  fix    kfctl operation resume op-1",
     ]
 
 
@@ -190,11 +194,11 @@ def test_doctor_knows_of_its_own_host_where_the_coordinator_does_not_answer(
     assert result.exit_code == 1
     assert result.stdout.splitlines()[2:8] == [
         "error: cp1: etcd is not well",
-        "  why   it does not run",
-        "  do    on cp1: docker logs --tail 50 kubefort-etcd",
+        "  cause  it does not run",
+        "  fix    on cp1: docker logs --tail 50 kubefort-etcd",
         "error: cp1: kubelet is not well",
-        "  why   it hangs",
-        "  do    on cp1: journalctl -u kubelet -n 50",
+        "  cause  it hangs",
+        "  fix    on cp1: journalctl -u kubelet -n 50",
     ]
 
 
@@ -209,7 +213,7 @@ def test_token_create_prints_what_to_type_and_sends_what_was_asked(kfctl: Kfctl,
 def test_a_duration_that_is_none_is_wrong_usage(kfctl: Kfctl, ttl: str) -> None:
     result = kfctl("token", "create", "--ttl", ttl)
     assert result.exit_code == 2
-    assert "is not a duration" in result.stderr
+    assert f'"{ttl}"' in result.stderr
 
 
 def test_token_list_and_delete(kfctl: Kfctl, fake: FakeCoordinator) -> None:
@@ -263,7 +267,7 @@ def test_kubeconfig_renews_its_own_file_and_keeps_one_that_leads_elsewhere_too(k
     both["clusters"].append({"name": "work", "cluster": {"certificate-authority-data": "another"}})
     target.write_text(yaml.safe_dump(both))
     result = kfctl("kubeconfig", "--output-file", str(target))
-    assert (result.exit_code, "choose another file" in result.stderr) == (1, True)
+    assert (result.exit_code, "--output-file" in result.stderr) == (1, True)
     assert yaml.safe_load(target.read_text()) == both
 
 
@@ -338,7 +342,7 @@ def test_operation_list_and_abort(kfctl: Kfctl, fake: FakeCoordinator) -> None:
 
 
 def test_bundle_add_sends_an_absolute_path(kfctl: Kfctl, fake: FakeCoordinator) -> None:
-    assert kfctl("bundle", "add", "here").stdout == "the coordinator has the bundle of v1.36.2\n"
+    assert "v1.36.2" in kfctl("bundle", "add", "here").stdout
     assert fake.requests("AddBundle")[0].folder == str(Path("here").absolute())
     assert "v1.36.2     3.6.13  12     3 MiB" in kfctl("bundle", "list").stdout
 

@@ -30,5 +30,5 @@ def test_what_is_so_is_not_done_again_unless_it_was_left_half_done(
     last = msgspec.structs.replace(operation(), kind="load-balancer", status=status)
     fake.overview = Overview("9", 100.0, CLUSTER, operations=(last,))
     fake.states = [operation()]
-    said = kfctl("load-balancer", "set", "nginx", "--dry-run").output
-    assert ("nothing is to be changed" in said) == (status == "succeeded")
+    assert kfctl("load-balancer", "set", "nginx", "--dry-run").exit_code == 0
+    assert len(fake.requests("StartOperation")) == (0 if status == "succeeded" else 1)

@@ -120,7 +120,7 @@ def test_turns_are_given_by_patterns(kfctl: Kfctl, fake: FakeCoordinator) -> Non
 
 @pytest.mark.parametrize(
     ("words", "said"),
-    [(("--ignore-gates", "weather"), "there is no gate weather")],
+    [(("--ignore-gates", "weather"), "--ignore-gates: weather")],
 )
 def test_turns_that_make_no_sense_are_refused(kfctl: Kfctl, words: tuple[str, ...], said: str) -> None:
     assert said in kfctl("upgrade", "apply", "v1.36.2", *words).output
