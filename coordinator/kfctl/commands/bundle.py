@@ -116,7 +116,6 @@ def verify(directory: Path, output: Output) -> None:
 )
 @click.option(
     "--binaries-url",
-    "downloads",
     default="https://dl.k8s.io",
     show_default=True,
     metavar="URL",
@@ -124,7 +123,6 @@ def verify(directory: Path, output: Output) -> None:
 )
 @click.option(
     "--github-url",
-    "github",
     default="https://github.com",
     show_default=True,
     metavar="URL",

@@ -200,13 +200,16 @@ def rotate_ca(
     use     All certificates are reissued by the new CA.
     drop    Components stop trusting the old CA.
 
-    Kubeconfig files that you have distributed contain only the old CA and stop working during the rotation. To avoid
-    that, pass --until accept, distribute new files from `kfctl kubeconfig`, and then finish the rotation.
+    Kubeconfig files that you have distributed stop working during the rotation. To keep access without a gap, stop
+    twice and distribute new files from `kfctl kubeconfig` each time. Files issued after the accept step trust the new
+    CA. Files issued after the use step also have a client certificate that remains valid after the drop step.
 
     \b
     Examples:
-      # Start the rotation and stop while both CAs are trusted
+      # Start the rotation, then distribute new kubeconfig files
       kfctl certs rotate-ca --until accept
+      # Switch to the new CA, then distribute new kubeconfig files again
+      kfctl certs rotate-ca --until use
       # Finish the rotation
       kfctl certs rotate-ca
       # Rotate only the etcd CA

@@ -16,7 +16,7 @@ from kfctl.cli.options import config_of, run
     type=click.Path(path_type=Path, dir_okay=False),
     metavar="FILE",
     help="Write the kubeconfig to this file, with mode 0600. An existing file is overwritten only if it is "
-    "a kubeconfig for this cluster alone.",
+    "a kubeconfig for this cluster alone, with the same CA.",
 )
 @click.pass_context
 def command(context: click.Context, file: Path | None) -> None:

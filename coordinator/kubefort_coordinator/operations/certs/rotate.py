@@ -129,8 +129,8 @@ def warnings(arguments: RotateArguments, coordinator: Coordinator) -> tuple[str,
     found = who_notices(coordinator)
     if "kubernetes" in arguments.keys:
         found.append(
-            "kubeconfigs that you gave away end with the old authority: stop at --until accept, hand out new ones "
-            "(`kfctl kubeconfig`), then go on"
+            "distributed kubeconfig files stop working; to avoid a gap, issue new ones with `kfctl kubeconfig` "
+            "after --until accept, and again after --until use"
         )
     if "service-account" in arguments.keys and arguments.tokens_s < RotateArguments(()).tokens_s:
         found.append("pods that still have a token of the old key at `drop` lose the API until they get a new one")
