@@ -176,6 +176,8 @@ class Host(ABC):
             with subprocess.Popen(["tar", "-C", local, "-c", "."], stdout=subprocess.PIPE) as source:
                 assert source.stdout is not None
                 _feed(source.stdout.fileno(), self._on_files("tar", "-C", remote, "-x"))
+            if source.returncode:
+                raise LabError(f"cannot read {local}: tar exited with {source.returncode}")
             return
         with local.open("rb") as handle:
             self._write(handle.fileno(), remote, local.stat().st_mode & 0o7777 if mode is None else mode)
@@ -197,7 +199,11 @@ class Host(ABC):
         return run(*self._on_files("cat", remote))
 
     def exists(self, remote: str) -> bool:
-        return run_coded(*self._on_files("test", "-e", remote), check=False)[0] == 0
+        """Return whether a path exists. Raises LabError if the host cannot be reached."""
+        code = run_coded(*self._on_files("test", "-e", remote), check=False)[0]
+        if code not in (0, 1):
+            raise LabError(f"cannot check {remote} on {self.name}: exit code {code}")
+        return code == 0
 
     def get(self, remote: str, local: Path) -> None:
         """Copy a folder's or a file's content below the folder `local`."""

@@ -13,7 +13,13 @@ from tests.support.cluster.operator import BUNDLE, CLUSTER_FILE, Operator
 pytestmark = [pytest.mark.vm, pytest.mark.slow, pytest.mark.timeout(3600)]
 
 # On an emulated CPU the default leases of 15 s expire while the control plane starts.
-LEASES = {"extraArgs": {"leader-elect-lease-duration": "120s", "leader-elect-renew-deadline": "100s"}}
+LEASES = {"extraArgs": {"leader-elect-lease-duration": "300s", "leader-elect-renew-deadline": "280s"}}
+
+
+def slow_probes(component: str) -> dict[str, object]:
+    """Return settings with which kubelet does not kill a component that an emulated CPU makes slow."""
+    probe = {"failureThreshold": 100, "timeoutSeconds": 60, "periodSeconds": 30}
+    return {"patch": {"spec": {"containers": [{"name": component, "livenessProbe": probe, "startupProbe": probe}]}}}
 
 
 @pytest.fixture(scope="module")
@@ -21,7 +27,12 @@ def operator(lab: Lab) -> Iterator[Operator]:
     bundle.ensure(artifacts.CURRENT)
     vm = lab.create("cp1", "trixie", wait=False, vm=True)
     operator = Operator(lab, vm.suite, artifacts.CURRENT, [vm], [], vip=f"{vm.address.rpartition('.')[0]}.250")
-    operator.settings["components"] = {"kube-controller-manager": LEASES, "kube-scheduler": LEASES}
+    operator.settings["components"] = {
+        "etcd": slow_probes("etcd"),
+        "kube-apiserver": slow_probes("kube-apiserver"),
+        "kube-controller-manager": LEASES | slow_probes("kube-controller-manager"),
+        "kube-scheduler": LEASES | slow_probes("kube-scheduler"),
+    }
     with operator.steps.step("first boot of cp1"):
         assert vm.wait_boot() == "running"
     yield operator
