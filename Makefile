@@ -56,6 +56,7 @@ generate: $(READY) ## Regenerate the protobuf code, JSON Schemas, CLI reference 
 	@$(PYTHON) proto/generate.py
 	@$(PYTHON) packaging/schemas.py generate
 	@$(PYTHON) packaging/reference.py
+	@$(PYTHON) packaging/cluster_reference.py
 
 .PHONY: schema-baseline
 schema-baseline: $(READY) ## Accept the current documents and .proto files as the compatibility baseline
@@ -65,11 +66,16 @@ schema-baseline: $(READY) ## Accept the current documents and .proto files as th
 packages: $(READY) ## Build the .deb and .rpm packages into dist/
 	@$(PYTHON) packaging/build.py
 
+.PHONY: docs
+docs: $(READY) ## Build the documentation site in build/site, and check its links
+	@NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build --strict
+	@echo "to read it at http://localhost:8000, run: python3 -m http.server --bind localhost --directory build/site"
+
 ## Test
 
-LINTS := lint-style lint-format lint-types lint-imports lint-proto lint-generated lint-schemas
+LINTS := lint-style lint-format lint-types lint-imports lint-proto lint-generated lint-schemas lint-docs
 .PHONY: lint $(LINTS)
-lint: $(READY) ## Run ruff, mypy, import-linter and buf, and check generated files (make -k runs all)
+lint: $(READY) ## Run ruff, mypy, import-linter and buf, and check generated files and links (make -k runs all)
 	@$(MAKE) --no-print-directory -j2 --output-sync TOGETHER=1 $(LINTS)
 
 lint-style: $(READY)
@@ -90,6 +96,10 @@ lint-proto: $(READY)
 lint-generated: $(READY)
 	$(PYTHON) proto/generate.py --check
 	$(PYTHON) packaging/reference.py --check
+	$(PYTHON) packaging/cluster_reference.py --check
+
+lint-docs: docs
+	$(PYTHON) packaging/links.py
 
 lint-schemas: $(READY)
 	$(PYTHON) packaging/schemas.py check

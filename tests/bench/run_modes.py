@@ -8,7 +8,7 @@ restart   s without a good answer of its health check while `kfctl restart` star
 start     s from the host's power on to the first good answer
 
 BENCH_CONTROL_PLANES: 1 or 3 (3). BENCH_ROUNDS: restarts of each component, and starts of the host; medians count (3).
-Prints the table of README, its figures by component, and one JSON object.
+Prints the "Run modes" table of docs/measured-history.md, its figures by component, and one JSON object.
 """
 
 from __future__ import annotations
@@ -83,7 +83,7 @@ def measure(operator: Operator, rounds: int) -> Figures:
 
 
 def table(found: dict[str, Figures]) -> str:
-    """README's, by run mode."""
+    """Return the summary table, by run mode."""
     rows = {
         "memory of the four components on a host": [
             f"{sum(each['memory'].values()):.0f} MB" for each in found.values()

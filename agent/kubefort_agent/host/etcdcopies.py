@@ -1,4 +1,4 @@
-"""Old etcd data on this host. The agent renames `member`, and only the operator deletes it (docs/data-retention.md)."""
+"""Old etcd data. The agent renames `member`; only the operator deletes it (docs/concepts/data-retention.md)."""
 
 from __future__ import annotations
 

@@ -72,7 +72,7 @@ class Found:
 def cluster_file(found: Found) -> Object:
     """Raises Refused that lists all that Kubefort cannot take over."""
     if obstacles := [*_obstacles(found)]:
-        raise Refused("\n".join(obstacles), "nothing was changed; docs/adopt.md says what a cluster must be like")
+        raise Refused("\n".join(obstacles), "nothing was changed; see docs/tasks/adopt-kubeadm.md")
     said = found.cluster
     network, shared = said["networking"], said.get("controlPlaneEndpoint", "")
     endpoint = shared or min(found.endpoints.values())

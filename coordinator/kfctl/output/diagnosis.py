@@ -30,7 +30,7 @@ LATE_SNAPSHOT_S = 2 * 3600.0
 class Finding:
     """One thing that is not as it should be. `command` is what to type, several lines where it takes more.
 
-    `reason` is one CamelCase word for programs (docs/health.md); empty for findings that have none yet.
+    `reason` is one CamelCase word for programs (docs/concepts/health.md); empty for findings that have none yet.
     """
 
     what: str

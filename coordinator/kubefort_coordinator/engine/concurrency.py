@@ -1,4 +1,4 @@
-"""What becomes of a new operation while another one runs: the table, as docs/operations.md has it too."""
+"""Decide what happens to a new operation while another runs. docs/reference/operation-concurrency.md has the table."""
 
 from __future__ import annotations
 

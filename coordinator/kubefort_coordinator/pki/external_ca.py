@@ -25,7 +25,7 @@ HINT = "`kfctl certs csr --output-dir FOLDER`, have them signed, then `kfctl cer
 
 def read(given: GivenAuthority) -> Authority:
     """Raises InvalidInput where the files are not those of an authority that all our clients can trust."""
-    hint = "see `authorities` in docs/cluster-yaml.md"
+    hint = "see `authorities` in docs/reference/cluster-yaml.md"
     try:
         chain = x509.load_pem_x509_certificates(Path(given.cert_file).read_bytes())
         key = Path(given.key_file).read_text() if given.key_file else ""

@@ -1,4 +1,4 @@
-"""Which etcd snapshots expire. Pure, and the same rule for the coordinator, the hosts and S3 (docs/data-retention.md).
+"""Decide which etcd snapshots expire on the coordinator, the hosts and S3 (docs/concepts/data-retention.md).
 
 The rule reads names only, so it also covers snapshots that a coordinator restored from an older backup does not know.
 """

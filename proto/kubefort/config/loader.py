@@ -21,7 +21,7 @@ __all__ = ["ClusterFile", "Named", "Problem", "load", "named", "problems", "sche
 
 Named = Mapping[str, Any]
 
-HINT = "see docs/cluster-yaml.md, or `kfctl config print-defaults` for a complete example"
+HINT = "see docs/reference/cluster-yaml.md, or `kfctl config print-defaults` for a complete example"
 
 
 class ClusterFile(Cluster, frozen=True, kw_only=True):
@@ -100,7 +100,7 @@ def named(path: Path) -> Named:
 
 
 def schema() -> bytes:
-    """JSON Schema of cluster.yaml, pretty, as docs/cluster.schema.json holds it."""
+    """JSON Schema of cluster.yaml, pretty, as docs/reference/cluster.schema.json holds it."""
     described: dict[str, Any] = msgspec.json.schema(ClusterFile, schema_hook=lambda _: {"description": "any value"})
     described = {
         "$schema": "https://json-schema.org/draft/2020-12/schema",

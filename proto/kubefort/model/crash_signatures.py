@@ -1,7 +1,7 @@
 """Why components end, in their own words: what stands in their log → the cause → what to type. Pure.
 
-docs/crashes.md lists the same table, and a test holds the two together. What etcd says of its data is proven by a test
-that damages real members of 3.4, 3.5 and 3.6.
+docs/reference/crash-signatures.md lists the same table, and a test holds the two together.
+What etcd says of its data is proven by a test that damages real members of 3.4, 3.5 and 3.6.
 """
 
 from __future__ import annotations

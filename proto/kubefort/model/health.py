@@ -12,7 +12,7 @@ ADDONS_CHECK = "Addons"
 MAX_ANSWER_BYTES = 64 * 1024
 """The largest encoded HostHealth that the coordinator accepts."""
 
-# Reasons that agents report. docs/health.md describes every reason.
+# Reasons that agents report. docs/concepts/health.md describes every reason.
 DNS_TIMEOUT = "DNSTimeout"
 DNS_FAILED = "DNSLookupFailed"
 LOCAL_DNS_FAILED = "NodeLocalDNSFailed"

@@ -24,7 +24,7 @@ class Outside:
         return ("-CA", self.certificate, "-CAkey", self.key)
 
     def sign(self, request: str, *options: str) -> str:
-        """As docs/external.md says it."""
+        """As docs/tasks/external-ca-etcd.md says it."""
         file = self.key.with_suffix(".csr")
         file.write_text(request)
         signed = file.with_suffix(".signed")

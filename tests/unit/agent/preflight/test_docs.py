@@ -1,4 +1,4 @@
-"""docs/preflight.md names the checks that there are."""
+"""docs/reference/preflight-checks.md names the checks that there are."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from kubefort_coordinator.cluster.preflight import COMPARISONS
 
 from tests.support.paths import REPOSITORY
 
-PAGE = REPOSITORY / "docs" / "preflight.md"
+PAGE = REPOSITORY / "docs/reference/preflight-checks.md"
 
 
 def test_the_tables_and_the_registries_name_the_same_checks() -> None:

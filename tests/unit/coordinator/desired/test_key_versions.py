@@ -97,7 +97,7 @@ def test_only_who_reads_a_secret_at_its_start_starts_again_for_it() -> None:
 
 
 def test_the_operators_handbook_has_the_table_of_readers() -> None:
-    text = (REPOSITORY / "docs/operations.md").read_text()
+    text = (REPOSITORY / "docs/reference/key-consumers.md").read_text()
     rows = re.findall(r"^\| (.+?) \| `(.+?)` \| (.+?) \| (.+?) \|$", text, re.MULTILINE)
     assert [(each.name, each.secret, each.use, each.learns) for each in READERS] == [
         row for row in rows if row[1] in {each.secret for each in READERS}

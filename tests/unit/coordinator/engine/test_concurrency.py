@@ -51,7 +51,7 @@ def test_what_another_version_began_is_waited_for() -> None:
 
 
 def test_the_operators_handbook_has_the_same_table_and_says_what_its_words_stand_for() -> None:
-    text = (REPOSITORY / "docs/operations.md").read_text()
+    text = (REPOSITORY / "docs/reference/operation-concurrency.md").read_text()
     assert TABLE in text
     explained = dict(re.findall(r"^- `([a-z]+)`: (.+)$", text.partition(TABLE)[2].partition("\n## ")[0], re.MULTILINE))
     assert {group: re.findall(r"`([a-z-]+)`", words) for group, words in explained.items()} == {

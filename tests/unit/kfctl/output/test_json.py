@@ -1,4 +1,4 @@
-"""`-o json` of every command has the shape that docs/json-output.txt shows: programs rely on it."""
+"""`-o json` of every command has the shape that docs/reference/json-output.txt shows: programs rely on it."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from tests.support.kfctl.kubeadm import found as kubeadms
 from tests.support.paths import REPOSITORY
 from tests.support.vip.status import ACTIVE
 
-PUBLISHED = REPOSITORY / "docs" / "json-output.txt"
+PUBLISHED = REPOSITORY / "docs/reference/json-output.txt"
 OWN_FORM = {"config print-defaults", "config schema", "kubeconfig", "completion"}
 """What these print is a document of its own."""
 

@@ -14,7 +14,7 @@ from kubefort.config.template import DEFAULTS
 from tests.support.cluster_file import HEAD, SHAPES
 from tests.support.paths import REPOSITORY
 
-DOCS = REPOSITORY / "docs"
+DOCS = REPOSITORY / "docs/reference"
 SCHEMA = Draft202012Validator(json.loads((DOCS / "cluster.schema.json").read_text()))
 
 EVERYTHING = """
@@ -46,10 +46,10 @@ hosts:
 
 
 def example() -> str:
-    """The example of docs/cluster-yaml.md."""
-    found = re.search(r"^    apiVersion: .*?(?=^\S)", (DOCS / "cluster-yaml.md").read_text(), re.DOTALL | re.MULTILINE)
+    """The example of docs/reference/cluster-yaml.md."""
+    found = re.search(r"^```yaml\n(.*?)^```", (DOCS / "cluster-yaml.md").read_text(), re.DOTALL | re.MULTILINE)
     assert found is not None
-    return "\n".join(line[4:] for line in found[0].splitlines())
+    return found[1]
 
 
 @pytest.mark.parametrize("text", [DEFAULTS, example(), HEAD + EVERYTHING, HEAD])

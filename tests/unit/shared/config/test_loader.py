@@ -104,8 +104,8 @@ def test_the_commented_examples_in_the_defaults_are_valid() -> None:
 
 
 def test_the_published_schema_is_up_to_date() -> None:
-    published = (REPOSITORY / "docs" / "cluster.schema.json").read_bytes()
-    assert published == loader.schema(), "type: kfctl config schema > docs/cluster.schema.json"
+    published = (REPOSITORY / "docs/reference/cluster.schema.json").read_bytes()
+    assert published == loader.schema(), "type: kfctl config schema > docs/reference/cluster.schema.json"
 
 
 def test_a_loaded_file_gives_the_cluster_with_a_version(tmp_path: Path) -> None:

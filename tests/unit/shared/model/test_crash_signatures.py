@@ -9,8 +9,8 @@ from kubefort.model.crash_signatures import CAUSES, LONGEST, explain, last_words
 
 from tests.support.paths import REPOSITORY
 
-PUBLISHED = REPOSITORY / "docs" / "crashes.md"
-HEADING = "| component | its log says | because | what to type |\n|---|---|---|---|\n"
+PUBLISHED = REPOSITORY / "docs/reference/crash-signatures.md"
+HEADING = "| Component | Log pattern | Cause | What to run |\n|---|---|---|---|\n"
 
 TRACE = """\
 

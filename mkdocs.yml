@@ -1,0 +1,88 @@
+site_name: Kubefort
+site_dir: build/site
+strict: true
+
+theme:
+  name: material
+  font: false  # no web fonts: the site loads nothing from other servers
+  features: [navigation.sections, navigation.footer, content.code.copy, search.highlight]
+  palette:
+    - media: "(prefers-color-scheme: light)"
+      scheme: default
+      toggle: {icon: material/weather-night, name: Switch to dark mode}
+    - media: "(prefers-color-scheme: dark)"
+      scheme: slate
+      toggle: {icon: material/weather-sunny, name: Switch to light mode}
+
+extra_css: [style.css]
+plugins: [search]
+
+markdown_extensions:
+  - toc: {permalink: true}
+  - pymdownx.highlight
+  - pymdownx.superfences
+  - pymdownx.snippets: {check_paths: true, base_path: [!relative $config_dir]}
+
+validation:
+  omitted_files: warn
+  absolute_links: warn
+  unrecognized_links: warn
+  anchors: warn
+
+nav:
+  - Home: index.md
+  - Disaster recovery:
+      - recovery/index.md
+      - etcd quorum lost: recovery/etcd-quorum-lost.md
+      - Coordinator host lost: recovery/coordinator-lost.md
+      - All hosts lost: recovery/all-hosts-lost.md
+      - One host or etcd member lost: recovery/host-lost.md
+      - etcd is full: recovery/etcd-full.md
+      - Expired certificates: recovery/expired-certificates.md
+      - Power outage: recovery/power-outage.md
+      - Stuck or failed operation: recovery/failed-operation.md
+      - Compromised host or key: recovery/compromised.md
+  - Tasks:
+      - tasks/install.md
+      - tasks/create-cluster.md
+      - tasks/air-gap.md
+      - tasks/adopt-kubeadm.md
+      - tasks/add-nodes.md
+      - tasks/remove-nodes.md
+      - tasks/drain-and-pause.md
+      - tasks/backups.md
+      - tasks/upgrade.md
+      - tasks/roll-back.md
+      - tasks/upgrade-component.md
+      - tasks/self-upgrade.md
+      - tasks/change-settings.md
+      - tasks/run-modes.md
+      - tasks/load-balancer.md
+      - tasks/virtual-ip.md
+      - tasks/certificates.md
+      - tasks/external-ca-etcd.md
+      - tasks/three-coordinators.md
+      - tasks/operators-and-tokens.md
+      - tasks/troubleshoot.md
+  - Concepts:
+      - concepts/architecture.md
+      - concepts/health.md
+      - concepts/virtual-ip.md
+      - concepts/data-retention.md
+      - concepts/glossary.md
+  - Reference:
+      - kfctl: reference/kfctl.md
+      - reference/cluster-yaml.md
+      - reference/ports.md
+      - reference/preflight-checks.md
+      - reference/exit-codes.md
+      - reference/json-output.md
+      - reference/crash-signatures.md
+      - reference/operation-concurrency.md
+      - reference/key-consumers.md
+      - reference/support-matrix.md
+  - About:
+      - Comparison: comparison.md
+      - testing.md
+      - measured.md
+      - measured-history.md
