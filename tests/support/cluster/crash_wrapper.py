@@ -90,7 +90,7 @@ def around_resources(deaths: Deaths) -> None:
 
     apply, alone = converge._apply, asyncio.Lock()
 
-    async def apply_mortally(host: Any, resource: Any, gate: Any, doing: Any) -> tuple[str, ...]:
+    async def apply_mortally(host: Any, resource: Any, gate: Any, doing: Any) -> Any:
         async with alone:  # else a neighbour's death hides that this one was reached
             deaths.die_once("before", resource.key)
             left = await apply(host, resource, gate, doing)
