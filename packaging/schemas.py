@@ -22,7 +22,7 @@ from kubefort.model.bundle import Manifest
 from kubefort.model.coordinators import Coordinators
 from kubefort.model.health import HostHealth
 from kubefort.model.log import LogLine, LogQuery
-from kubefort.model.operation import OperationState
+from kubefort.model.operation import OperationState, Plan
 from kubefort.model.overview import Overview
 from kubefort.model.spec import Artifact, NodeSpec, Upgrade
 from kubefort.model.status import Check, Event, Facts, NodeStatus
@@ -30,7 +30,7 @@ from kubefort_agent.reconcile.ledger import Entry
 from kubefort_agent.service.config import AgentConfig
 from kubefort_agent.vip.sequence_store import _Saved
 from kubefort_coordinator.cluster.backup_coverage import Receipt
-from kubefort_coordinator.operations.registry import KINDS
+from kubefort_coordinator.operations.registry import KINDS, PLANNERS
 from kubefort_coordinator.state import records
 from kubefort_coordinator.state.store.etcd import Change, Head
 
@@ -52,6 +52,8 @@ DOCUMENTS: dict[str, Any] = {
     "wire/log-lines": tuple[LogLine, ...],
     "wire/overview": Overview,
     "wire/operation-state": OperationState,
+    "wire/plan": Plan,
+    **{f"plans/{name}": planner.arguments for name, planner in PLANNERS.items()},
     **{f"operations/{name}": kind.arguments for name, kind in KINDS.items()},
     "store/settings": records.Settings,
     "store/cluster": records.ClusterRecord,

@@ -1,4 +1,4 @@
-"""`kfctl apply` and `kfctl plan -f`: what a file changes, shown and done."""
+"""`kfctl apply` and `kfctl plan -f`: send a cluster.yaml to the coordinator, which plans and runs the changes."""
 
 from __future__ import annotations
 
@@ -6,50 +6,47 @@ from pathlib import Path
 
 import click
 from kubefort.config import loader
-from kubefort.model.operation import OperationState
-from kubefort.model.overview import Overview
+from kubefort.model.operation import ApplyArguments, Plan
 
-from kfctl.actions.changes import Changes, changes
-from kfctl.actions.operation import perform
-from kfctl.api.client import connect
+from kfctl.actions.operation import follow_queue
+from kfctl.api.client import Client, connect
 from kfctl.cli.options import Output
 from kfctl.output.formatting import echo_json
 from kfctl.output.progress import reporter
 
 
 async def show(config: Path, file: Path, output: Output) -> bool:
-    """Print what a file changes, and in which steps; whether there is anything."""
+    """Print what the file would change, and the operations for that. Return whether there are any."""
     async with connect(config) as client:
-        found = _changes(await client.overview(), file)
-        states = [await client.start(kind, arguments, dry_run=True) for kind, arguments in found.operations]
+        plan = await _send(client, file, dry_run=True)
     if output == "json":
-        echo_json({"differences": found.differences, "operations": states})
+        echo_json({"differences": plan.differences, "operations": plan.operations})
     else:
-        click.echo(_page(found, states))
-    return bool(found.operations)
+        click.echo(_page(plan))
+    return bool(plan.operations)
 
 
 async def apply(config: Path, file: Path, timeout: float, output: Output) -> None:
-    """Do it, one operation after the other. Typed again after a failure, it does what is left."""
+    """Apply the file and follow the operations, which continue if kfctl exits. Raises what stopped one."""
     async with connect(config) as client:
-        found = _changes(await client.overview(), file)
-    for kind, arguments in found.operations:
-        await perform(config, kind, arguments, timeout, False, output)
-    status = "applied" if found.operations else "unchanged"
-    text = f"The cluster is as {file} says" + ("." if found.operations else " already: nothing was changed.")
-    reporter(output).result(text, status=status, differences=found.differences)
+        plan = await _send(client, file, dry_run=False)
+        if plan.operations:
+            await follow_queue(client, plan.operations[0].id, timeout, output)
+    status = "applied" if plan.operations else "unchanged"
+    text = f"The cluster matches {file}." if plan.operations else f"The cluster already matches {file}."
+    reporter(output).result(text, status=status, differences=plan.differences)
 
 
-def _changes(overview: Overview, path: Path) -> Changes:
-    file, warnings = loader.load(path, overview.cluster)
-    for warning in warnings:
+async def _send(client: Client, file: Path, *, dry_run: bool) -> Plan:
+    plan = await client.start_plan("apply", ApplyArguments(str(file), loader.read(file)), dry_run)
+    for warning in plan.warnings:
         click.echo(f"warning: {warning}", err=True)
-    return changes(overview, file, loader.named(path))
+    return plan
 
 
-def _page(found: Changes, states: list[OperationState]) -> str:
-    if not found.operations:
+def _page(plan: Plan) -> str:
+    if not plan.operations:
         return "Nothing is to be changed."
-    parts = ["\n".join(found.differences)]
-    parts += ["\n  ".join([f"{state.title}:", *(phase.title for phase in state.phases)]) for state in states]
+    parts = ["\n".join(plan.differences)]
+    parts += ["\n  ".join([f"{state.title}:", *(phase.title for phase in state.phases)]) for state in plan.operations]
     return "\n\n".join(parts)

@@ -2,18 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable
+from functools import partial
 from pathlib import Path
 
 import click
 from kubefort.errors import Refused
 from kubefort.model.document import Document
+from kubefort.model.operation import OperationState
 
 from kfctl.api.client import Client, connect
 from kfctl.cli.options import Output
 from kfctl.output.diagnosis import running
 from kfctl.output.formatting import echo_json
-from kfctl.output.progress import demand, follow, reporter
+from kfctl.output.progress import Report, demand, follow, reporter
 
 
 async def watch_operation(config: Path, id: str | None, timeout: float, output: Output) -> None:
@@ -24,13 +26,13 @@ async def watch_operation(config: Path, id: str | None, timeout: float, output: 
             if not under_way:
                 raise Refused("no operation is under way", "see `kfctl operation list`")
             id = under_way[0].id
-        await _to_the_end(client, id, timeout, output)
+        await follow_queue(client, id, timeout, output)
 
 
 async def resume_operation(config: Path, id: str, ignored: tuple[str, ...], timeout: float, output: Output) -> None:
     """Take up a failed operation and follow it."""
     async with connect(config) as client:
-        await _to_the_end(client, (await client.resume(id, ignored)).id, timeout, output)
+        await follow_queue(client, (await client.resume(id, ignored)).id, timeout, output)
 
 
 async def perform(
@@ -59,7 +61,7 @@ async def perform(
                 for warning in operation.warnings:
                     if warning not in confirmed.warnings:  # for example, a host failed during the prompt
                         click.echo(f"Warning: {warning}.", err=True)
-            await _to_the_end(client, operation.id, timeout, output)
+            await follow_queue(client, operation.id, timeout, output)
         elif output == "json":
             echo_json(operation)
         else:
@@ -68,11 +70,34 @@ async def perform(
                 click.echo(f"Mind: {warning}.")
 
 
-async def _to_the_end(client: Client, id: str, timeout: float, output: Output) -> None:
-    report = reporter(output)
-    try:
-        operation = await follow(lambda: client.states(id), report, timeout)
-        demand(operation)
-        report.result(f"{operation.title}: done.", id=operation.id, status=operation.status)
-    finally:
-        report.close()
+def _done(operation: OperationState) -> str:
+    return f"{operation.title}: done."
+
+
+async def follow_queue(
+    client: Client, id: str, timeout: float, output: Output, result: Callable[[OperationState], str] = _done
+) -> None:
+    """Follow an operation and those queued after it, each for up to `timeout` seconds. Raises what stopped one.
+
+    `result` returns the sentence to print for the last one. The caller prints the warnings of the first one.
+    """
+
+    async def states(id: str, report: Report) -> AsyncIterator[OperationState]:
+        async for state in client.states(id):
+            if state.phases and state.id not in warned:  # a queued operation gets its warnings when it starts
+                warned.add(state.id)
+                for warning in state.warnings:
+                    report.note(f"warning: {warning}")
+            yield state
+
+    warned = {id}
+    while id:
+        report = reporter(output)
+        try:
+            operation = await follow(partial(states, id, report), report, timeout)
+            demand(operation)
+            text = _done(operation) if operation.next else result(operation)
+            report.result(text, id=operation.id, status=operation.status)
+        finally:
+            report.close()
+        id = operation.next

@@ -21,10 +21,11 @@ from kubefort.model.operation import (
 from kubefort.model.overview import HostOverview, Overview
 from kubefort.model.versions import Version, parse
 
+from kfctl.actions.operation import follow_queue
 from kfctl.api.client import Client, connect
 from kfctl.cli.options import Output
 from kfctl.output.formatting import clock, columns, duration, echo_json, taken
-from kfctl.output.progress import demand, follow, reporter
+from kfctl.output.progress import reporter
 
 KINDS = ("upgrade", "upgrade-component")
 SIGNS = {"pending": "·", "running": "▶", "done": "✔", "failed": "✘"}
@@ -52,12 +53,20 @@ class Wish:
         return UpgradeArguments(version, back=back, **{each.name: getattr(self, each.name) for each in fields(self)})
 
 
+def _newest(overview: Overview) -> OperationState | None:
+    """Return the upgrade that is running, or else the one that started last. Queued upgrades have not started."""
+    upgrades = [each for each in overview.operations if each.kind in KINDS and each.status != "queued"]
+    succeeded = {each.id for each in upgrades if each.status == "succeeded"}
+    due = [each for each in upgrades if each.phases or not each.after or each.after in succeeded]
+    return max(due, key=lambda each: (each.status == "running", each.created), default=None)
+
+
 def newest(overview: Overview) -> OperationState:
     """The newest upgrade; raises Refused where there was none."""
-    upgrades = [operation for operation in overview.operations if operation.kind in KINDS]
-    if not upgrades:
+    operation = _newest(overview)
+    if operation is None:
         raise Refused("there is no upgrade", "begin one with `kfctl upgrade apply VERSION`")
-    return max(upgrades, key=lambda operation: operation.created)
+    return operation
 
 
 def normal(version: str) -> str:
@@ -71,26 +80,13 @@ def targets(current: Version, bundles: list[str]) -> list[tuple[str, str]]:
     return [(str(each), rules.obstacle(current, each)) for each in newer if rules.order(each) > rules.order(current)]
 
 
-def legs(current: Version, target: Version, bundles: list[str]) -> list[str]:
-    """The versions on the way, one minor after the other, each the newest there is a bundle of. Raises Refused."""
-    way = []
-    for minor in range(current.minor + 1, target.minor):
-        there = sorted((v for v in map(parse, bundles) if v.minor == minor and not v.suffix), key=rules.order)
-        if not there:
-            raise Refused(f"there is no bundle of any v1.{minor}", "add one with `kfctl bundle add FOLDER`")
-        way.append(str(there[-1]))
-    return [*way, str(target)]
-
-
-def way_through(overview: Overview, version: str, bundles: list[str]) -> list[str]:
-    """The same from where the cluster is: an upgrade that has begun is ended first. Raises Refused."""
-    if overview.cluster is None:
-        raise Refused("there is no cluster yet", "make one with `kfctl init`")
-    if version not in bundles:
-        raise Refused(f"there is no bundle of {version}", "add it with `kfctl bundle add FOLDER`")
-    begun = next((host.upgrading_to for host in members(overview) if host.upgrading_to), "")
-    rest = legs(parse(begun or overview.cluster.kubernetes_version), parse(version), bundles)
-    return [begun, *rest] if begun and rules.order(parse(begun)) < rules.order(parse(version)) else rest
+async def _start(
+    client: Client, wanted: UpgradeArguments, *, multi_minor: bool = False, dry_run: bool = False
+) -> tuple[OperationState, ...]:
+    """Request the upgrade. Return its operation, followed by those that are queued for later minors."""
+    if multi_minor:
+        return (await client.start_plan("multi-minor-upgrade", wanted, dry_run)).operations
+    return (await client.start("upgrade", wanted, dry_run),)
 
 
 async def show_plan(config: Path, version: str, wish: Wish, output: Output, *, through: bool = False) -> bool:
@@ -118,20 +114,26 @@ async def show_plan(config: Path, version: str, wish: Wish, output: Output, *, t
             else:
                 click.echo(f"The cluster has {current} already: nothing is to be done.")
             return False
-        first, *later = way_through(overview, normal(version), bundles) if through else [normal(version)]
-        wanted = wish.arguments(first)
-        operation = await client.start("upgrade", wanted, dry_run=True)
+        wanted = wish.arguments(normal(version))
+        operation, *later = await _start(client, wanted, multi_minor=through, dry_run=True)
     print_plan(overview, wanted, operation, output, later)
     return True
 
 
 def print_plan(
-    overview: Overview, wanted: UpgradeArguments, operation: OperationState, output: Output, later: Sequence[str] = ()
+    overview: Overview,
+    wanted: UpgradeArguments,
+    operation: OperationState,
+    output: Output,
+    later: Sequence[OperationState] = (),
 ) -> None:
-    """What a dry run said; `later`: the versions that follow."""
+    """Print the result of a dry run. `later` holds the upgrades that would be queued after `operation`."""
     took, warnings = durations(overview), operation.warnings
     if later:
-        warnings += (f"the same follows for {', then '.join(later)}; each is checked when its turn has come",)
+        queued = ", then ".join(each.title for each in later)
+        warnings += (
+            f'these steps are for "{operation.title}". Queued after it, each checked when it starts: {queued}',
+        )
     unreachable = [host.name for host in members(overview) if host.role == "worker" and not host.connected]
     staying = dict.fromkeys(unreachable if wanted.skip_unreachable else (), "(stays)")
     hosts = [(h.name, h.role, h.kubernetes_version, staying.get(h.name, wanted.version)) for h in members(overview)]
@@ -148,7 +150,7 @@ def print_plan(
         click.echo(f"\nMind: {warning}.")
     all_in_all = sum(took.get(phase.name, 0.0) for phase in operation.phases)
     click.echo(f"\nBy that it takes {duration(all_in_all)}." if took else "")
-    target = f"{later[-1]} --multi-minor" if later else wanted.version
+    target = f"{wanted.version} --multi-minor" if later else wanted.version
     command = "rollback" if wanted.back else f"apply {target}"
     click.echo(f"Nothing was changed. To do it: kfctl upgrade {command}")
 
@@ -167,12 +169,7 @@ async def apply(
     async with connect(config) as client:
         for folder in folders:
             await client.add_bundle(str(folder.absolute()))
-        way = [normal(version)]
-        if through:
-            bundles = [bundle.kubernetes_version for bundle in await client.bundles()]
-            way = way_through(await client.overview(), normal(version), bundles)
-        for leg in way:
-            await _to_the_end(client, wish.arguments(leg), timeout, output)
+        await _to_the_end(client, wish.arguments(normal(version)), timeout, output, multi_minor=through)
 
 
 async def of_component(
@@ -199,33 +196,41 @@ async def rollback(config: Path, wish: Wish, timeout: float, dry_run: bool, outp
         await _to_the_end(client, wanted, timeout, output)
 
 
-async def _to_the_end(client: Client, wanted: UpgradeArguments, timeout: float, output: Output) -> None:
-    operation = await client.start("upgrade", wanted)
+async def _to_the_end(
+    client: Client, wanted: UpgradeArguments, timeout: float, output: Output, *, multi_minor: bool = False
+) -> None:
+    first, *later = await _start(client, wanted, multi_minor=multi_minor)
     report = reporter(output)
-    try:
-        for warning in operation.warnings:
-            report.note(f"mind: {warning}")
-        operation = await follow(lambda: client.states(operation.id), report, timeout)
-        demand(operation)
-        took = duration(operation.ended - operation.created)
-        report.result(f"The cluster has {wanted.version} ({took}).", id=operation.id, status=operation.status)
-    finally:
-        report.close()
+    for warning in first.warnings:
+        report.note(f"mind: {warning}")
+    for each in later:
+        report.note(f"queued: {each.title} ({each.id})")
+
+    reaches_version = multi_minor or not first.next  # otherwise it attached to a queue that goes further
+
+    def result(last: OperationState) -> str:
+        took = duration(last.ended - first.created)
+        return f"The cluster has {wanted.version} ({took})." if reaches_version else f"{last.title}: done."
+
+    await follow_queue(client, first.id, timeout, output, result)
 
 
 async def show_status(config: Path, output: Output) -> None:
     """Print the newest upgrade and the hosts' versions."""
     async with connect(config) as client:
         overview = await client.overview()
-    last = max((o for o in overview.operations if o.kind in KINDS), key=lambda o: o.created, default=None)
+    last = _newest(overview)
+    queued = [each for each in overview.operations if each.kind in KINDS and each.status == "queued"]
     hosts = members(overview)
     if output == "json":
         versions = {h.name: {"version": h.kubernetes_version, "upgradingTo": h.upgrading_to} for h in hosts}
-        echo_json({"operation": last, "hosts": versions})
+        echo_json({"operation": last, "queued": queued, "hosts": versions})
         return
     rows = [(h.name, h.role, h.kubernetes_version, f"→ {h.upgrading_to}" if h.upgrading_to else "") for h in hosts]
     click.echo(columns([("HOST", "ROLE", "KUBERNETES", ""), *rows]))
     click.echo("\nThe cluster was never upgraded." if last is None else "\n" + tree(last, overview.time))
+    for each in queued:
+        click.echo(f"{each.title} ({each.id}): queued after {each.after}")
 
 
 def tree(operation: OperationState, now: float) -> str:

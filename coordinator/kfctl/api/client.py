@@ -16,7 +16,7 @@ from kubefort.model import document
 from kubefort.model.document import Document
 from kubefort.model.health import NOT_SUPPORTED, ClusterHealth, Problem
 from kubefort.model.log import LogLine, LogQuery
-from kubefort.model.operation import OperationState
+from kubefort.model.operation import OperationState, Plan
 from kubefort.model.overview import Overview
 from kubefort.model.status import Event
 from kubefort.pki import identity
@@ -100,6 +100,12 @@ class Client:
         request = wire.StartOperationRequest(kind=kind, arguments=document.encode(arguments), dry_run=dry_run)
         answer = await self._call(self._stub.StartOperation(request, timeout=START_S))
         return _operation(answer.operation)
+
+    async def start_plan(self, kind: str, arguments: Document, dry_run: bool = False) -> Plan:
+        """Ask the coordinator to plan a request that needs several operations and, unless `dry_run`, to queue them."""
+        request = wire.StartPlanRequest(kind=kind, arguments=document.encode(arguments), dry_run=dry_run)
+        answer = await self._call(self._stub.StartPlan(request, timeout=START_S))
+        return document.decode(answer.plan, Plan, "the coordinator's plan")
 
     async def abort(self, id: str) -> OperationState:
         answer = await self._call(self._stub.AbortOperation(wire.AbortOperationRequest(id=id), timeout=QUICK_S))

@@ -41,6 +41,8 @@ def list_operations(context: click.Context, output: Output) -> None:
     from kfctl.output.formatting import clock, columns, duration, echo_json
 
     def row(o: OperationState) -> tuple[str, ...]:
+        if o.status == "queued":
+            return o.id, o.title, o.status, o.requested_by, "", "", f"waiting for {o.after} to succeed"
         elapsed = duration((o.ended or overview.time) - o.created)
         waiting = next((p.waiting_for for p in o.phases if p.status == "running" and p.waiting_for), "")
         note = o.error.partition("\n")[0] or (f"waiting for {waiting}" if waiting and o.status == "running" else "")

@@ -79,6 +79,7 @@ def _findings(overview: Overview) -> Iterator[Finding]:
     if overview.cluster is None:
         yield Finding("there is no cluster yet", command="kfctl init --bundle FOLDER")
     yield from _operations(overview)
+    yield from _blocked(overview)
     for host in overview.hosts:
         yield from _host(host, overview)
     yield from _quorum(overview)
@@ -199,6 +200,20 @@ def _operations(overview: Overview) -> Iterator[Finding]:
             if operation.id not in operation.hint:
                 commands.append(f"kfctl operation resume {operation.id}")
             yield Finding(f"{operation.title} failed", why, "\n".join(commands))
+
+
+def _blocked(overview: Overview) -> Iterator[Finding]:
+    """Report queued operations that wait for one that has stopped."""
+    stopped = {each.id: each for each in overview.operations if each.status in ("failed", "paused", "aborted")}
+    for operation in overview.operations:
+        if operation.status == "queued" and (before := stopped.get(operation.after)):
+            yield Finding(
+                f"{operation.title} ({operation.id}) is queued and cannot start",
+                f"it waits for {before.id}, whose status is {before.status}",
+                f"kfctl operation resume {before.id}\nor, to cancel it: kfctl operation abort {operation.id}",
+                severity="warning",
+                reason="OperationBlocked",
+            )
 
 
 def _certificates(host: HostOverview, overview: Overview) -> Iterator[Finding]:

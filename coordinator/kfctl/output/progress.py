@@ -147,4 +147,6 @@ def demand(operation: OperationState) -> None:
     hints = [operation.hint] if operation.hint else []
     if operation.status == "failed" and operation.id not in operation.hint:
         hints.append(f"then take it up again: `kfctl operation resume {operation.id}`")
+    if operation.next:
+        hints.append(f"{operation.next} does not start until {operation.id} succeeds")
     raise KubefortError(f"{operation.title}: " + (f"{where}: " if where else "") + what, "\n".join(hints))

@@ -17,6 +17,8 @@ def page(overview: Overview) -> str:
     if overview.hosts:
         parts.append(hosts(overview))
     parts += [_operation(operation, overview.time) for operation in running(overview)]
+    if queued := [each for each in overview.operations if each.status == "queued"]:
+        parts.append("\n".join(f"Queued: {each.title} ({each.id}), after {each.after}" for each in queued))
     found = findings(overview)
     # A long reason, such as preflight's report, is doctor's to print.
     reasons = [f.why.partition("\n")[0].rstrip(":") for f in found]

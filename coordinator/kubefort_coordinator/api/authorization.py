@@ -33,6 +33,7 @@ ACCESS: dict[str, tuple[str, ...]] = {
     "/kubefort.v1.FleetService/RenewIdentity": (identity.AGENTS, identity.OPERATORS),
     "/kubefort.v1.FleetService/WatchOwnOperation": (identity.AGENTS,),
     "/kubefort.v1.ControlService/StartOperation": (identity.OPERATORS,),
+    "/kubefort.v1.ControlService/StartPlan": (identity.OPERATORS,),
     "/kubefort.v1.ControlService/WatchOperation": (identity.OPERATORS,),
     "/kubefort.v1.ControlService/AbortOperation": (identity.OPERATORS,),
     "/kubefort.v1.ControlService/ResumeOperation": (identity.OPERATORS,),

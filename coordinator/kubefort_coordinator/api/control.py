@@ -27,7 +27,9 @@ from kubefort_coordinator.cluster import backup_coverage
 from kubefort_coordinator.cluster.health import cluster as cluster_health
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired.render import node_of, running_version
+from kubefort_coordinator.engine import planner
 from kubefort_coordinator.engine.runner import Runner
+from kubefort_coordinator.operations.registry import PLANNERS
 from kubefort_coordinator.pki import external_ca
 from kubefort_coordinator.state.records import SnapshotRecord
 from kubefort_coordinator.util import memory
@@ -53,6 +55,18 @@ class Control(ControlServiceServicer):
             found = await kind.survey(arguments, self._coordinator)
             state = msgspec.structs.replace(state, warnings=(*state.warnings, *found))
         return wire.StartOperationResponse(operation=document.encode(state))
+
+    async def StartPlan(self, request: wire.StartPlanRequest, context: Any) -> wire.StartPlanResponse:
+        chosen = PLANNERS.get(request.kind)
+        if chosen is None:
+            raise InvalidInput(f"unknown kind of plan {request.kind!r}", f"choose from {', '.join(PLANNERS)}")
+        arguments = document.decode(request.arguments, chosen.arguments, f"arguments of {request.kind}")
+        if request.dry_run:
+            plan = await planner.preview(chosen, arguments, self._runner, self._coordinator)
+        else:
+            operator = f"operator/{CALLER.get().name}"
+            plan = planner.start(chosen, arguments, self._runner, self._coordinator, requested_by=operator)
+        return wire.StartPlanResponse(plan=document.encode(plan))
 
     async def WatchOperation(
         self, request: wire.WatchOperationRequest, context: Any

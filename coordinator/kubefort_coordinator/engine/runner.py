@@ -5,16 +5,17 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Mapping
-from typing import Any, Literal, cast
+from typing import Literal
 
 import msgspec
 from kubefort.errors import InvalidInput, KubefortError, Refused, Unavailable
-from kubefort.model.document import Document, encode
+from kubefort.model.document import Document
 from kubefort.model.operation import OperationState, PhaseState
 from kubefort.system import log
 from kubefort.system.retry import within
 
 from kubefort_coordinator.context import Coordinator
+from kubefort_coordinator.engine import journal, queue
 from kubefort_coordinator.engine.concurrency import Policy
 from kubefort_coordinator.engine.operation import Kind
 from kubefort_coordinator.engine.phase import Done, Outcome, Pause, Phase, Wait
@@ -23,8 +24,6 @@ from kubefort_coordinator.util import memory
 
 LOG = log.get("operations")
 
-ENDED_KEPT = 100
-
 _RESUMABLE = ("failed", "aborted", "paused")
 
 
@@ -32,7 +31,8 @@ class Runner:
     """Operations run in the order in which they were begun or resumed, beside each other where INTERRUPTIONS says so; a
     queued one says whom it waits for.
 
-    Journalled is each phase's beginning and end. What a phase waits for is kept in memory only.
+    Journalled is each phase's beginning and end. What a phase waits for is kept in memory only. For operations that
+    were requested together, see engine.queue.
     """
 
     def __init__(self, coordinator: Coordinator, kinds: Mapping[str, Kind], policy: Policy) -> None:
@@ -62,24 +62,22 @@ class Runner:
         """
         kind = self.kind(kind_name)
         arguments = kind.resolve(arguments, self._coordinator)
-        raw = msgspec.json.decode(encode(arguments), type=dict[str, object])
-        alike = [each for each in self._records.operations() if each.state.kind == kind_name and _same(each, raw)]
-        same = alike[-1] if alike else None
+        same = journal.find_same(self._records, kind_name, arguments)
         if same is not None and anew:
             self.abort(same.state.id)
         elif same is not None and not dry_run:
             if same.state.status == "running":
                 return self.state(same.state.id)
-            if same.state.status in _RESUMABLE and not self._outdated(same):
-                return self.resume(same.state.id)
+            if same.state.status in _RESUMABLE and not journal.outdated(self._records, same):
+                with self._records.transaction():
+                    queue.drop_after(self._coordinator, same.state.id)  # this request does not ask for them
+                    return self.resume(same.state.id)
         kind.check(arguments, self._coordinator)
         if kind.satisfied(arguments, self._coordinator):
             return OperationState("", kind_name, kind.title(arguments), "succeeded", ())
-        hosts = kind.hosts(arguments)
-        interrupted = self._make_way(kind_name, hosts)
-        number = max((_number(each.state.id) for each in self._records.operations()), default=0) + 1
+        interrupted = self._make_way(kind_name, kind.hosts(arguments))
         state = OperationState(
-            id=f"{kind_name}-{number}",
+            id=journal.new_id(self._records, kind_name),
             kind=kind_name,
             title=kind.title(arguments),
             status="running",
@@ -93,26 +91,29 @@ class Runner:
         for id in interrupted:
             self.abort(id)
         with self._coordinator.publisher.transaction():
-            kind.begin(arguments, self._coordinator)
-            phases = kind.phases(arguments, self._coordinator)
-            state = msgspec.structs.replace(state, phases=self._journal(phases))
-            self._records.put_operation(OperationRecord(state, raw, hosts))
-            self._prune()
+            self._start(kind, arguments, state)
+            queue.drop_outdated(self._coordinator)
+            journal.prune(self._records)
         return self.state(state.id)
 
     def resume(self, id: str, ignored_checks: tuple[str, ...] = ()) -> OperationState:
         """Take a failed or aborted operation up where it stopped, with other checks ignored if any are named.
 
+        If it waits for an earlier operation of its queue, resume that one and return its state.
         Raises Refused where it has nothing left to do, or where one that runs keeps it out.
         """
         record = self._records.need_operation(id)
         if record.state.status == "running":
             return self.state(id)
-        if why := self._outdated(record):
+        if why := journal.outdated(self._records, record):
             raise Refused(f"{id} does not go on: {why}", "see `kfctl operation list`")
+        if queue.is_blocked(self._records, record):
+            with self._records.transaction():
+                journal.update(self._records, record, status="queued", hint="", ended=0.0)
+                return self.resume(record.state.after, ignored_checks)
         # Who has the virtual IP, and who gets connections, was free to change since: for the host at which it stopped,
         # all begins anew.
-        stopped = next(phase.host for phase in record.state.phases if phase.status != "done")
+        stopped = next((phase.host for phase in record.state.phases if phase.status != "done"), "")
         phases = tuple(
             phase
             if phase.status == "done" and phase.host != (stopped or None)
@@ -125,7 +126,7 @@ class Runner:
             # Written anew it is the last in order: what runs meanwhile was there before it.
             self._records.delete_operation(id)
             record = msgspec.structs.replace(record, pausing=False)
-            self._put(record, status="running", error="", hint="", ended=0.0, phases=phases)
+            journal.update(self._records, record, status="running", error="", hint="", ended=0.0, phases=phases)
             for host in record.hosts if ignored_checks else ():
                 if self._records.host(host) is not None:
                     self._coordinator.publisher.update_host(host, ignored_checks=ignored_checks)
@@ -136,8 +137,8 @@ class Runner:
     def abort(self, id: str) -> OperationState:
         """End a running operation between two steps of it; everything it did stays, and it may be resumed."""
         record = self._records.need_operation(id)
-        if record.state.status == "running":
-            self._end(record, status="aborted", hint=_resume_hint(id))
+        if record.state.status in ("running", "queued"):
+            self._end(record, status="aborted", hint=journal.resume_hint(id))
             if id in self._tasks:
                 self._tasks[id].cancel()
         return self.state(id)
@@ -145,10 +146,10 @@ class Runner:
     def pause(self, id: str) -> OperationState:
         """End a running operation when the phase that runs now has ended, and no sooner; it may be resumed."""
         record = self._records.need_operation(id)
-        if record.state.status != "running":
+        if record.state.status not in ("running", "queued"):
             raise Refused(f"{id} does not run: it has {record.state.status}", "see `kfctl operation list`")
         if not any(phase.status == "running" for phase in record.state.phases):
-            self._end(record, status="paused", hint=_resume_hint(id))
+            self._end(record, status="paused", hint=journal.resume_hint(id))
         elif not record.pausing:
             self._records.put_operation(msgspec.structs.replace(record, pausing=True))
         return self.state(id)
@@ -161,7 +162,11 @@ class Runner:
         return [self._with_waiting(record.state) for record in self._records.operations()]
 
     async def watch(self, id: str) -> AsyncIterator[OperationState]:
-        """States as they change, the last one when the operation has ended."""
+        """States as they change, the last one when the operation has ended.
+
+        For a queued operation, these are the states of the operation that it waits for.
+        """
+        id = queue.blocker(self._records, id)
         last: OperationState | None = None
         while True:
             seen = self._coordinator.changed.count
@@ -229,17 +234,37 @@ class Runner:
                 interrupted.append(running.state.id)
         return interrupted
 
+    def _start(self, kind: Kind, arguments: Document, state: OperationState, request: str = "") -> None:
+        """Record what the operation changes when it begins, and journal it with its phases."""
+        with self._coordinator.publisher.transaction():
+            kind.begin(arguments, self._coordinator)
+            state = msgspec.structs.replace(state, phases=self._journal(kind.phases(arguments, self._coordinator)))
+            record = OperationRecord(state, journal.stored(arguments), kind.hosts(arguments), request=request)
+            self._records.put_operation(record)
+
+    def _start_deferred(self, kind: Kind, record: OperationRecord) -> None:
+        arguments = kind.resolve(msgspec.convert(record.arguments, kind.arguments), self._coordinator)
+        kind.check(arguments, self._coordinator)
+        state = msgspec.structs.replace(record.state, warnings=kind.warnings(arguments, self._coordinator))
+        self._start(kind, arguments, state, record.request)
+
     async def _execute(self, id: str) -> None:
         record = self._records.need_operation(id)
         try:
             kind = self.kind(record.state.kind)
+            if record.deferred:
+                await queue.wait_for_agents(self._coordinator)
+                if self.state(id).status != "running":
+                    return
+                self._start_deferred(kind, self._records.need_operation(id))
+                record = self._records.need_operation(id)
             phases = kind.phases(msgspec.convert(record.arguments, kind.arguments), self._coordinator)
             if [(each.name, each.host) for each in phases] != [(each.name, each.host) for each in record.state.phases]:
                 # The cluster or Kubefort changed since. From the beginning, then: each phase sees what is done already.
-                self._put(record, phases=self._journal(phases))
+                journal.update(self._records, record, phases=self._journal(phases))
             for index, phase in enumerate(phases):
                 if self._records.need_operation(id).pausing:
-                    self._end(self._records.need_operation(id), status="paused", hint=_resume_hint(id))
+                    self._end(self._records.need_operation(id), status="paused", hint=journal.resume_hint(id))
                     return
                 if self._records.need_operation(id).state.phases[index].status != "done":
                     self._phase(id, index, status="running", started=self._coordinator.clock())
@@ -294,48 +319,23 @@ class Runner:
     def _running(self) -> list[OperationRecord]:
         return [record for record in self._records.operations() if record.state.status == "running"]
 
-    def _outdated(self, record: OperationRecord) -> str:
-        """Why resuming makes no sense, "" where it does: nothing is left, or a later operation undid or replaced it."""
-        if all(phase.status == "done" for phase in record.state.phases):
-            return f"it has {record.state.status}"
-        number = _number(record.state.id)  # not the time: a clock may be set back
-        for later in self._records.operations():
-            alike = later.state.kind in (record.state.kind, "reset")
-            common = later.hosts == record.hosts or {*later.hosts} & {*record.hosts}
-            if _number(later.state.id) > number and alike and common:
-                return f"{later.state.title} ({later.state.id}) came after it"
-        return ""
-
     def _journal(self, phases: tuple[Phase, ...]) -> tuple[PhaseState, ...]:
         return tuple(PhaseState(name=phase.name, title=phase.title, host=phase.host) for phase in phases)
-
-    def _prune(self) -> None:
-        """Forget what ended long ago, but not what says how the cluster and each host came to be."""
-        operations = self._records.operations()
-        ended = [each.state.id for each in operations if each.state.status != "running"]
-        origins = [each.state.id for each in operations if each.state.kind in ("bootstrap", "adopt")][-1:]
-        newest = [self._records.operation_of(host.name) for host in self._records.hosts()]
-        kept = {*origins, *(each.state.id for each in newest if each is not None)}
-        for id in ended[:-ENDED_KEPT]:
-            if id not in kept:
-                self._records.delete_operation(id)
-
-    def _put(self, record: OperationRecord, **changes: object) -> None:
-        state = msgspec.structs.replace(record.state, **changes)
-        self._records.put_operation(msgspec.structs.replace(record, state=state))
 
     def _end(self, record: OperationRecord, **changes: object) -> None:
         kind = self._kinds.get(record.state.kind)
         with self._records.transaction():
-            self._put(record, ended=self._coordinator.clock(), **changes)
-            if kind is not None:
+            journal.update(self._records, record, ended=self._coordinator.clock(), **changes)
+            if kind is not None and not record.deferred:
                 kind.ended(self._coordinator)
+            if changes["status"] == "succeeded":
+                queue.advance(self._coordinator, record)
 
     def _phase(self, id: str, index: int, **changes: object) -> None:
         record = self._records.need_operation(id)
         phases = list(record.state.phases)
         phases[index] = msgspec.structs.replace(phases[index], **changes)
-        self._put(record, phases=tuple(phases))
+        journal.update(self._records, record, phases=tuple(phases))
 
     def _stop(self, id: str, error: KubefortError, status: Literal["failed", "paused"]) -> None:
         record = self._records.need_operation(id)
@@ -344,7 +344,7 @@ class Runner:
             msgspec.structs.replace(phase, status="failed", ended=now) if phase.status == "running" else phase
             for phase in record.state.phases
         )
-        hint = error.hint or _resume_hint(id)
+        hint = error.hint or journal.resume_hint(id)
         self._end(record, status=status, phases=phases, error=error.message, hint=hint)
         self._coordinator.events.record(
             "", f"Operation{status.capitalize()}", f"{record.state.title}: {error.message}", warning=True
@@ -362,17 +362,3 @@ class Runner:
         phases = list(state.phases)
         phases[index] = msgspec.structs.replace(phases[index], waiting_for=waiting)
         return msgspec.structs.replace(state, phases=tuple(phases))
-
-
-def _same(record: OperationRecord, arguments: Mapping[str, Any]) -> bool:
-    """Compare arguments, ignoring the order of hosts: it depends on which host holds the VIP."""
-    one, other = ({**each, "hosts": sorted(cast(Any, each.get("hosts", ())))} for each in (record.arguments, arguments))
-    return one == other
-
-
-def _number(id: str) -> int:
-    return int(id.rpartition("-")[2])
-
-
-def _resume_hint(id: str) -> str:
-    return f"go on with `kfctl operation resume {id}`"

@@ -6,13 +6,15 @@ from collections.abc import Mapping
 
 from kubefort_coordinator.engine.concurrency import INTERRUPTIONS, Interruption
 from kubefort_coordinator.engine.operation import Kind
+from kubefort_coordinator.engine.planner import Planner
+from kubefort_coordinator.operations.apply import planner as apply
 from kubefort_coordinator.operations.certs import import_signed, renew, rotate
 from kubefort_coordinator.operations.etcd import defragment, rebuild, restore, snapshot
 from kubefort_coordinator.operations.ha import force_sync, store
 from kubefort_coordinator.operations.lifecycle import adopt, bootstrap, join, reset
 from kubefort_coordinator.operations.node import drain, labels
 from kubefort_coordinator.operations.reconfigure import convert, load_balancer, restart, settings
-from kubefort_coordinator.operations.upgrade import cluster, component, self_upgrade
+from kubefort_coordinator.operations.upgrade import cluster, component, multi_minor, self_upgrade
 from kubefort_coordinator.operations.vip import move, rotate_key
 
 GROUPS: Mapping[str, tuple[Kind, ...]] = {
@@ -48,6 +50,7 @@ GROUPS: Mapping[str, tuple[Kind, ...]] = {
     "restore": (restore.KIND,),
 }
 KINDS: Mapping[str, Kind] = {kind.name: kind for kinds in GROUPS.values() for kind in kinds}
+PLANNERS: Mapping[str, Planner] = {each.name: each for each in (apply.PLANNER, multi_minor.PLANNER)}
 
 _GROUP_OF = {kind.name: group for group, kinds in GROUPS.items() for kind in kinds}
 

@@ -17,7 +17,7 @@ from kubefort.errors import InvalidInput
 from kubefort.model import document
 from kubefort.model.cluster import Cluster, HostEntry
 
-__all__ = ["ClusterFile", "Named", "Problem", "load", "named", "problems", "schema", "validate"]
+__all__ = ["ClusterFile", "Named", "Problem", "load", "named", "parse", "problems", "read", "schema", "validate"]
 
 Named = Mapping[str, Any]
 
@@ -78,23 +78,31 @@ def _laid_over(living: Cluster, file: ClusterFile, said: Named) -> Cluster:
     return msgspec.structs.replace(living, **values | {"components": {**living.components, **file.components}})
 
 
-def load(path: Path, living: Cluster | None = None) -> tuple[ClusterFile, list[str]]:
-    """Read and check cluster.yaml; returns it with the warnings. Raises InvalidInput that lists all mistakes. `living`
-    as for `problems`."""
+def read(path: Path) -> bytes:
+    """Return the content of cluster.yaml, at most one byte more than `parse` accepts. Raises InvalidInput."""
     try:
         with path.open("rb") as stream:
-            content = stream.read(strict_yaml.MAX_BYTES + 1)
+            return stream.read(strict_yaml.MAX_BYTES + 1)
     except OSError as error:
         raise InvalidInput(f"{path} cannot be read: {error.strerror}", "name an existing file") from error
-    file, errors, warnings = problems(content, str(path), living)
+
+
+def parse(content: bytes, name: str, living: Cluster | None = None) -> tuple[ClusterFile, list[str]]:
+    """Validate cluster.yaml and return it with its warnings. Raises InvalidInput with all errors. See `problems`."""
+    file, errors, warnings = problems(content, name, living)
     if file is None or errors:
-        raise InvalidInput("\n".join(errors) or f"{path}: empty", HINT)
+        raise InvalidInput("\n".join(errors) or f"{name}: empty", HINT)
     return file, warnings
 
 
-def named(path: Path) -> Named:
-    """What a file that `load` takes says itself, without any default."""
-    data = strict_yaml.parse(path.read_bytes(), str(path)).data
+def load(path: Path) -> tuple[ClusterFile, list[str]]:
+    """Read and validate the cluster.yaml of a new cluster. See `parse`."""
+    return parse(read(path), str(path))
+
+
+def named(content: bytes, name: str) -> Named:
+    """Return the settings that a valid cluster.yaml sets explicitly, without defaults."""
+    data = strict_yaml.parse(content, name).data
     assert isinstance(data, dict)
     return data
 

@@ -18,7 +18,7 @@ from kubefort.model.document import Document
 from kubefort.model.keys import Key, KeyStep
 
 PhaseStatus = Literal["pending", "running", "done", "failed"]
-OperationStatus = Literal["running", "succeeded", "failed", "aborted", "paused"]
+OperationStatus = Literal["queued", "running", "succeeded", "failed", "aborted", "paused"]
 
 
 class BootstrapArguments(Document, frozen=True):
@@ -93,6 +93,13 @@ class ConfigureArguments(Document, frozen=True):
     nodes: dict[str, NodeChange] = {}
     snapshots: EtcdSnapshots | None = None
     hosts: tuple[str, ...] = ()
+
+
+class ApplyArguments(Document, frozen=True):
+    """Make the cluster match a cluster.yaml. `name` is the path that the operator gave, for error messages."""
+
+    name: str
+    content: bytes
 
 
 class RebuildEtcdArguments(Document, frozen=True):
@@ -339,6 +346,9 @@ class OperationState(Document, frozen=True):
 
     `requested_by` is who started it: "operator/NAME", "host/NAME" (a host that enrolled) or "scheduler". Resuming the
     operation does not change it.
+
+    `after` and `next` are the IDs of the operations before and after this one in its queue, or "". A queued operation
+    starts when `after` has succeeded, and has no phases until then.
     """
 
     id: str
@@ -352,3 +362,16 @@ class OperationState(Document, frozen=True):
     hint: str = ""
     warnings: tuple[str, ...] = ()
     requested_by: str = ""
+    after: str = ""
+    next: str = ""
+
+
+class Plan(Document, frozen=True):
+    """The operations that a request needs, in order; empty if there is nothing to change.
+
+    `differences` has one line for each setting that changes. `warnings` are about the request, such as a cluster.yaml.
+    """
+
+    operations: tuple[OperationState, ...] = ()
+    differences: tuple[str, ...] = ()
+    warnings: tuple[str, ...] = ()

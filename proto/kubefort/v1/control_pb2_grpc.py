@@ -40,6 +40,11 @@ class ControlServiceStub:
                 request_serializer=kubefort_dot_v1_dot_control__pb2.StartOperationRequest.SerializeToString,
                 response_deserializer=kubefort_dot_v1_dot_control__pb2.StartOperationResponse.FromString,
                 _registered_method=True)
+        self.StartPlan = channel.unary_unary(
+                '/kubefort.v1.ControlService/StartPlan',
+                request_serializer=kubefort_dot_v1_dot_control__pb2.StartPlanRequest.SerializeToString,
+                response_deserializer=kubefort_dot_v1_dot_control__pb2.StartPlanResponse.FromString,
+                _registered_method=True)
         self.WatchOperation = channel.unary_stream(
                 '/kubefort.v1.ControlService/WatchOperation',
                 request_serializer=kubefort_dot_v1_dot_control__pb2.WatchOperationRequest.SerializeToString,
@@ -128,6 +133,13 @@ class ControlServiceServicer:
 
     def StartOperation(self, request, context):
         """Begin an operation: bootstrap, join, reset, ... With dry_run nothing is changed and the phases are returned.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def StartPlan(self, request, context):
+        """Plan the operations that a request needs and journal them as one queue. With dry_run, only return the plan.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -248,6 +260,11 @@ def add_ControlServiceServicer_to_server(servicer, server):
                     request_deserializer=kubefort_dot_v1_dot_control__pb2.StartOperationRequest.FromString,
                     response_serializer=kubefort_dot_v1_dot_control__pb2.StartOperationResponse.SerializeToString,
             ),
+            'StartPlan': grpc.unary_unary_rpc_method_handler(
+                    servicer.StartPlan,
+                    request_deserializer=kubefort_dot_v1_dot_control__pb2.StartPlanRequest.FromString,
+                    response_serializer=kubefort_dot_v1_dot_control__pb2.StartPlanResponse.SerializeToString,
+            ),
             'WatchOperation': grpc.unary_stream_rpc_method_handler(
                     servicer.WatchOperation,
                     request_deserializer=kubefort_dot_v1_dot_control__pb2.WatchOperationRequest.FromString,
@@ -357,6 +374,33 @@ class ControlService:
             '/kubefort.v1.ControlService/StartOperation',
             kubefort_dot_v1_dot_control__pb2.StartOperationRequest.SerializeToString,
             kubefort_dot_v1_dot_control__pb2.StartOperationResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def StartPlan(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kubefort.v1.ControlService/StartPlan',
+            kubefort_dot_v1_dot_control__pb2.StartPlanRequest.SerializeToString,
+            kubefort_dot_v1_dot_control__pb2.StartPlanResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -35,6 +35,8 @@ class ControlServiceStub:
     def __new__(cls, channel: _aio.Channel) -> ControlServiceAsyncStub: ...
     StartOperation: _grpc.UnaryUnaryMultiCallable[_control_pb2.StartOperationRequest, _control_pb2.StartOperationResponse]
     """Begin an operation: bootstrap, join, reset, ... With dry_run nothing is changed and the phases are returned."""
+    StartPlan: _grpc.UnaryUnaryMultiCallable[_control_pb2.StartPlanRequest, _control_pb2.StartPlanResponse]
+    """Plan the operations that a request needs and journal them as one queue. With dry_run, only return the plan."""
     WatchOperation: _grpc.UnaryStreamMultiCallable[_control_pb2.WatchOperationRequest, _control_pb2.WatchOperationResponse]
     """States of an operation until it ends."""
     AbortOperation: _grpc.UnaryUnaryMultiCallable[_control_pb2.AbortOperationRequest, _control_pb2.AbortOperationResponse]
@@ -70,6 +72,8 @@ class ControlServiceAsyncStub(ControlServiceStub):
     def __init__(self, channel: _aio.Channel) -> None: ...
     StartOperation: _aio.UnaryUnaryMultiCallable[_control_pb2.StartOperationRequest, _control_pb2.StartOperationResponse]  # type: ignore[assignment]
     """Begin an operation: bootstrap, join, reset, ... With dry_run nothing is changed and the phases are returned."""
+    StartPlan: _aio.UnaryUnaryMultiCallable[_control_pb2.StartPlanRequest, _control_pb2.StartPlanResponse]  # type: ignore[assignment]
+    """Plan the operations that a request needs and journal them as one queue. With dry_run, only return the plan."""
     WatchOperation: _aio.UnaryStreamMultiCallable[_control_pb2.WatchOperationRequest, _control_pb2.WatchOperationResponse]  # type: ignore[assignment]
     """States of an operation until it ends."""
     AbortOperation: _aio.UnaryUnaryMultiCallable[_control_pb2.AbortOperationRequest, _control_pb2.AbortOperationResponse]  # type: ignore[assignment]
@@ -108,6 +112,14 @@ class ControlServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.StartOperationResponse, _abc.Awaitable[_control_pb2.StartOperationResponse]]:
         """Begin an operation: bootstrap, join, reset, ... With dry_run nothing is changed and the phases are returned."""
+
+    @_abc_1.abstractmethod
+    def StartPlan(
+        self,
+        request: _control_pb2.StartPlanRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_control_pb2.StartPlanResponse, _abc.Awaitable[_control_pb2.StartPlanResponse]]:
+        """Plan the operations that a request needs and journal them as one queue. With dry_run, only return the plan."""
 
     @_abc_1.abstractmethod
     def WatchOperation(

@@ -10,8 +10,10 @@ import pytest
 from tests.lab import Lab, bundle
 from tests.lab.artifacts import CURRENT
 from tests.support.cluster import checks
+from tests.support.cluster.background_command import Typed
 from tests.support.cluster.operator import BUNDLE, CLUSTER_FILE, Operator
 from tests.support.cluster.retry import bootstrap
+from tests.support.cluster.run_modes import ways
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1200)]
 VERSION = CURRENT
@@ -100,4 +102,24 @@ def test_keys_and_names_of_certificates(operator: Operator) -> None:
 
 
 def test_a_second_plan_has_nothing_to_change(operator: Operator) -> None:
+    checks.nothing_to_change(operator)
+
+
+def test_apply_finishes_after_kfctl_is_killed(operator: Operator) -> None:
+    def statuses() -> dict[str, str]:
+        listed = json.loads(operator.first.run("kfctl", "operation", "list", "--output=json"))
+        return {each["kind"]: each["status"] for each in listed if each["kind"] in ("convert", "configure")}
+
+    components = {"kube-controller-manager": {"runMode": "systemd"}, "kube-scheduler": {"extraArgs": {"v": "3"}}}
+    document = {"apiVersion": "kubefort.dev/v1", "kind": "Cluster", "components": components}
+    operator.first.write("/root/changed.yaml", json.dumps(document))
+    with Typed(operator.first, "kfctl", "apply", "-f", "/root/changed.yaml") as applying:
+        applying.wait_for("Run kube-controller-manager", 120)
+        applying.signal("KILL")
+        assert "Restart kube-scheduler" not in applying.wait()[1], "kfctl was killed during the first operation"
+    succeeded = {"convert": "succeeded", "configure": "succeeded"}
+    operator.retry("both operations have succeeded", lambda: statuses() == succeeded, 600)
+    assert ways(operator.first, "kube-controller-manager") == ["systemd"]
+    assert "--v=3" in operator.first.run("pgrep", "-ax", "kube-scheduler")
+    operator.first.run("kfctl", "plan", "-f", "/root/changed.yaml")  # exits with 3 if anything is left
     checks.nothing_to_change(operator)

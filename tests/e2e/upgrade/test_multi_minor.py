@@ -28,6 +28,13 @@ def operator(lab: Lab) -> Operator:
     return operator
 
 
+def unfinished_operations(operator: Operator) -> list[str]:
+    """Return the statuses of the upgrades to BETWEEN and NEW that have not succeeded, in that order."""
+    listed = json.loads(operator.first.run("kfctl", "operation", "list", "--output=json"))
+    status = {each["title"]: each["status"] for each in listed}
+    return [each for version in (BETWEEN, NEW) if (each := status[f"Upgrade to {version}"]) != "succeeded"]
+
+
 def test_a_host_that_lacks_a_program_is_found_before_anything_changes(operator: Operator) -> None:
     (worker,) = operator.workers
     worker.run("mv", NSENTER, f"{NSENTER}.away")
@@ -48,18 +55,23 @@ def test_nobody_notices_a_patch_release(operator: Operator) -> None:
     assert checks.kubelets(operator) == {PATCH}
 
 
-def test_nobody_notices_two_minors_with_a_pause_in_the_first(operator: Operator) -> None:
+def test_two_minors_finish_under_load_after_a_pause_and_a_killed_kfctl(operator: Operator) -> None:
     for version in (BETWEEN, NEW):
         operator.add_bundle(bundle.ensure(version))
     through = ("upgrade", "apply", NEW, "--multi-minor")
-    assert f"the same follows for {NEW}" in operator.kfctl(*through, "--dry-run")
+    assert f"Upgrade to {NEW}" in operator.kfctl(*through, "--dry-run")
     with web.unnoticed(operator, f"{BETWEEN} and {NEW}"):
         with Typed(operator.first, "kfctl", *through) as typed:
             typed.wait_for("Install kube-proxy", 1500)
             operator.kfctl("upgrade", "pause")
             typed.wait()
         assert checks.kubelets(operator) == {PATCH, BETWEEN}
-        operator.kfctl(*through, timeout=1500)
+        assert unfinished_operations(operator) == ["paused", "queued"]
+        with Typed(operator.first, "kfctl", *through) as typed:
+            typed.wait_for("queued: ", 120)
+            typed.signal("KILL")
+        assert unfinished_operations(operator) == ["running", "queued"]
+        operator.retry("both upgrades have succeeded", lambda: not unfinished_operations(operator), 1500)
     operations = json.loads(operator.first.run("kfctl", "operation", "list", "--output=json"))
     ended = [each["title"] for each in operations if (each["kind"], each["status"]) == ("upgrade", "succeeded")]
     assert sorted(ended) == [f"Upgrade to {version}" for version in (PATCH, BETWEEN, NEW)]

@@ -22,7 +22,7 @@ from kubefort.errors import KubefortError
 from kubefort.model import document
 from kubefort.model.health import ClusterHealth
 from kubefort.model.log import LogLine
-from kubefort.model.operation import OperationState, PhaseState
+from kubefort.model.operation import OperationState, PhaseState, Plan
 from kubefort.model.overview import Overview
 from kubefort.model.status import Event, Facts
 from kubefort.pki import identity
@@ -106,6 +106,7 @@ class FakeCoordinator(ControlServiceServicer, EnrolmentServiceServicer, FleetSer
     overview: Overview = field(default_factory=lambda: Overview(version="9.9.9", time=1000.0))
     health: ClusterHealth | None = field(default_factory=ClusterHealth)
     states: list[OperationState] = field(default_factory=list)
+    plan: Plan = field(default_factory=Plan)
     events: list[Event] = field(default_factory=list)
     versions: list[str] = field(default_factory=lambda: ["v1.36.2"])
     logs: dict[str, list[tuple[LogLine, ...]]] = field(default_factory=dict)
@@ -133,6 +134,10 @@ class FakeCoordinator(ControlServiceServicer, EnrolmentServiceServicer, FleetSer
     async def StartOperation(self, request: Any, context: Any) -> control_pb2.StartOperationResponse:
         await self._note("StartOperation", request, context)
         return control_pb2.StartOperationResponse(operation=document.encode(self.states[0]))
+
+    async def StartPlan(self, request: Any, context: Any) -> control_pb2.StartPlanResponse:
+        await self._note("StartPlan", request, context)
+        return control_pb2.StartPlanResponse(plan=document.encode(self.plan))
 
     async def ResumeOperation(self, request: Any, context: Any) -> control_pb2.ResumeOperationResponse:
         await self._note("ResumeOperation", request, context)

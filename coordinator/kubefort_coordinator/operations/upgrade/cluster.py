@@ -102,7 +102,13 @@ def check(arguments: UpgradeArguments, coordinator: Coordinator) -> None:
         hint = "`kfctl upgrade rollback` goes back there" if back else "see `kfctl upgrade plan`"
         raise Refused(f"the cluster cannot go to {arguments.version}: {obstacle}", hint)
     restore_tool(coordinator)
-    if obstacle := version_overrides.etcd_obstacle(*_etcd(arguments, coordinator)):
+    check_bundle(arguments, coordinator)
+
+
+def check_bundle(arguments: UpgradeArguments, coordinator: Coordinator, old: str = "") -> None:
+    """Raise Refused if the new bundle is incomplete, or its etcd cannot follow that of `old` (default: now)."""
+    record, members = coordinator.records.need_cluster(), coordinator.hosts.members()
+    if obstacle := version_overrides.etcd_obstacle(*_etcd(arguments, coordinator, old)):
         raise Refused(f"the cluster cannot go to {arguments.version}: {obstacle}", "see `kfctl upgrade component -h`")
     artifacts = coordinator.bundles.artifacts(arguments.version)
     found = {artifact.name for artifact in artifacts}

@@ -256,9 +256,17 @@ class RequestRecord(Document, frozen=True):
 
 
 class OperationRecord(Document, frozen=True):
-    """An operation as it is journalled. `hosts`: the names of those it changes; `pausing`: it stops after its phase."""
+    """A journalled operation.
+
+    hosts      the hosts that it changes
+    pausing    it stops after the current phase
+    deferred   it was queued and has not started: its arguments are not resolved, and it has no hosts or phases yet
+    request    "<planner>:<digest>" of the request that its queue was planned for; "" if it was started on its own
+    """
 
     state: OperationState
     arguments: dict[str, object]
     hosts: tuple[str, ...] = ()
     pausing: bool = False
+    deferred: bool = False
+    request: str = ""

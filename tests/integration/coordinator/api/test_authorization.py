@@ -58,6 +58,7 @@ def table(joining: str, artifact: str) -> list[tuple[str, Any, set[str]]]:
         ("FleetService/RenewIdentity", fleet_pb2.RenewIdentityRequest(certificate_request=request), AGENTS | OPERATOR),
         ("FleetService/WatchOwnOperation", fleet_pb2.WatchOwnOperationRequest(), AGENTS),
         ("ControlService/StartOperation", control_pb2.StartOperationRequest(kind="?"), OPERATOR),
+        ("ControlService/StartPlan", control_pb2.StartPlanRequest(kind="?"), OPERATOR),
         ("ControlService/WatchOperation", control_pb2.WatchOperationRequest(id=joining), OPERATOR),
         ("ControlService/AbortOperation", control_pb2.AbortOperationRequest(id=joining), OPERATOR),
         ("ControlService/ResumeOperation", control_pb2.ResumeOperationRequest(id=joining), OPERATOR),

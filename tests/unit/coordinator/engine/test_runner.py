@@ -37,7 +37,7 @@ async def test_a_waiting_phase_says_for_what_and_is_run_again_on_a_change(bench:
 async def test_what_ended_long_ago_is_forgotten_but_not_how_the_cluster_and_its_hosts_came_to_be(
     bench: Bench, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("kubefort_coordinator.engine.runner.ENDED_KEPT", 2)
+    monkeypatch.setattr("kubefort_coordinator.engine.journal.ENDED_KEPT", 2)
     facts = Facts("old", "machine", "192.0.2.1")
     bench.coordinator.records.put_host(HostRecord("old", "worker", "192.0.2.1", facts, 0))
     for kind, host in (("bootstrap", "first"), ("join", "old"), ("join", "a"), ("join", "b"), ("join", "c")):

@@ -5,13 +5,12 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
-import msgspec
 import pytest
-from kfctl.actions.upgrade import legs, targets, tree, way_through
+from kfctl.actions.upgrade import targets, tree
 from kubefort.errors import Refused
 from kubefort.model import document
 from kubefort.model.cluster import Cluster
-from kubefort.model.operation import DrainSettings, GateSettings, NodeArguments, PhaseState, UpgradeArguments
+from kubefort.model.operation import DrainSettings, GateSettings, NodeArguments, PhaseState, Plan, UpgradeArguments
 from kubefort.model.overview import HostOverview, Overview
 from kubefort.model.versions import parse
 
@@ -134,48 +133,31 @@ def test_a_plan_says_how_long_such_steps_took_last(kfctl: Kfctl, fake: FakeCoord
     assert "By that it takes 2 s." in said
 
 
-def test_several_minors_are_taken_one_after_the_other(kfctl: Kfctl, fake: FakeCoordinator) -> None:
-    assert "no bundle of v1.37.1" in kfctl("upgrade", "apply", "v1.37.1", "--multi-minor").output
-    fake.versions.append("v1.37.1")
+def test_the_coordinator_plans_a_multi_minor_upgrade(kfctl: Kfctl, fake: FakeCoordinator) -> None:
+    fake.plan = Plan((*fake.states, operation("queued", "upgrade-2", "upgrade", title="Upgrade to v1.37.1")))
     planned = kfctl("upgrade", "apply", "v1.37.1", "--multi-minor", "--dry-run").output
-    assert "the same follows for v1.37.1" in planned
-    assert "To do it: kfctl upgrade apply v1.37.1 --multi-minor" in planned
-    assert asked(fake).version == "v1.36.2"
-    fake.asked.clear()
+    assert "Upgrade to v1.37.1" in planned
+    assert "kfctl upgrade apply v1.37.1 --multi-minor" in planned
     assert kfctl("upgrade", "apply", "v1.37.1", "--multi-minor").exit_code == 0
-    versions = [
-        document.decode(request.arguments, UpgradeArguments, "arguments").version
-        for request in fake.requests("StartOperation")
+    sent = [
+        (request.kind, document.decode(request.arguments, UpgradeArguments, "arguments"), request.dry_run)
+        for request in fake.requests("StartPlan")
     ]
-    assert versions == ["v1.36.2", "v1.37.1"]
+    assert sent == [("multi-minor-upgrade", UpgradeArguments("v1.37.1"), dry_run) for dry_run in (True, False)]
+    assert fake.requests("StartOperation") == []
 
 
-@pytest.mark.parametrize(
-    ("cluster", "begun", "way"),
-    [
-        ("v1.35.6", "", ["v1.36.3", "v1.37.0"]),
-        ("v1.35.6", "v1.36.2", ["v1.36.2", "v1.37.0"]),
-        ("v1.36.2", "v1.36.2", ["v1.36.2", "v1.37.0"]),
-        ("v1.36.2", "v1.37.0", ["v1.37.0"]),
-    ],
-)
-def test_a_minor_that_was_begun_is_ended_first(cluster: str, begun: str, way: list[str]) -> None:
-    worker = msgspec.structs.replace(host("w1", "worker"), upgrading_to=begun)
-    overview = Overview("9.9.9", 9.0, Cluster(cluster), (host("cp1"), worker))
-    assert way_through(overview, "v1.37.0", ["v1.36.2", "v1.36.3", "v1.37.0"]) == way
+@pytest.mark.parametrize("status", ["queued", "aborted"])
+def test_resume_ignores_an_upgrade_that_has_not_started(kfctl: Kfctl, fake: FakeCoordinator, status: str) -> None:
+    later = operation(status, "upgrade-2", "upgrade", phases=(), created=2.0, after="upgrade-1")
+    fake.overview = Overview("9.9.9", 9.0, operations=(operation("paused", "upgrade-1", "upgrade"), later))
+    assert kfctl("upgrade", "resume").exit_code == 0
+    assert [request.id for request in fake.requests("ResumeOperation")] == ["upgrade-1"]
 
 
 def test_errors_of_preflight_are_ignored_by_name(kfctl: Kfctl, fake: FakeCoordinator) -> None:
     assert kfctl("upgrade", "apply", "v1.36.2", "--ignore-preflight-errors=Mem,DiskSpace").exit_code == 0
     assert asked(fake).ignored_checks == ("Mem", "DiskSpace")
-
-
-def test_on_the_way_lies_the_newest_patch_of_each_minor() -> None:
-    bundles = ["v1.36.2", "v1.36.10", "v1.36.11-rc.1", "v1.37.0"]
-    assert legs(parse("v1.35.6"), parse("v1.38.0"), bundles) == ["v1.36.10", "v1.37.0", "v1.38.0"]
-    assert legs(parse("v1.35.6"), parse("v1.35.7"), []) == ["v1.35.7"]
-    with pytest.raises(Refused, match=r"no bundle of any v1\.37"):
-        legs(parse("v1.35.6"), parse("v1.38.0"), ["v1.36.2"])
 
 
 def test_rollback_asks_for_the_former_version(kfctl: Kfctl, fake: FakeCoordinator) -> None:

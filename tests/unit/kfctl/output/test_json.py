@@ -16,7 +16,7 @@ from kfctl.local import this_host
 from kubefort.model.cluster import Cluster, EtcdSnapshots, HostEntry, VirtualIP
 from kubefort.model.health import ClusterHealth, Problem
 from kubefort.model.log import LogLine
-from kubefort.model.operation import OperationState, PhaseState
+from kubefort.model.operation import OperationState, PhaseState, Plan
 from kubefort.model.overview import BackupOverview, HostOverview, Overview, SigningRequest, SnapshotOverview
 from kubefort.model.status import CertificateState, Check, Condition, Event, Facts, NodeStatus, Pending
 from kubefort.model.vip import VipStatus
@@ -180,6 +180,7 @@ def world(fake: FakeCoordinator, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     fake.overview = msgspec.structs.replace(fake.overview, backup=backup)
     fake.health = ClusterHealth((Problem("DNSTimeout", "no DNS", "no response", "ip route", ("cp1",)),))
     fake.states = [operation("succeeded", warnings=("mind",))]
+    fake.plan = Plan(tuple(fake.states), ("components.etcd.extraArgs: {} becomes {}",))
     fake.logs = {"cp1": [(LogLine(1000.0, "ready"),)]}
     fake.events = [Event(1000.0, "w1", "Drift", "put back", "Warning", ("- a",))]
     hosts = msgspec.to_builtins((HostEntry("cp1", "control-plane"), HostEntry("cp2", "control-plane")))

@@ -1,19 +1,19 @@
-"""From a changed cluster.yaml to the operations that make a living cluster so. Pure.
+"""Compare a cluster.yaml with the running cluster, and list the operations that remove the differences. Pure.
 
-What the file does not name stays as it is; what it names becomes what it says, whole.
+A setting that the file omits stays as it is. A setting that the file has replaces the current value as a whole.
 """
 
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 
 import msgspec
 from kubefort.config.loader import ClusterFile, Named
-from kubefort.errors import InvalidInput, Refused
-from kubefort.kubeadm.names import BALANCERS, PROXY, components_of
-from kubefort.model.cluster import CONTROL_PLANE, Cluster, ComponentSettings, HostEntry, RunMode, Taint
+from kubefort.errors import InvalidInput
+from kubefort.kubeadm.names import BALANCERS, components_of
+from kubefort.model.cluster import CONTROL_PLANE, Cluster, ComponentSettings, HostEntry, RunMode, StoreKind, Taint
 from kubefort.model.document import Document
 from kubefort.model.operation import (
     ConfigureArguments,
@@ -22,7 +22,9 @@ from kubefort.model.operation import (
     NodeChange,
     StoreArguments,
 )
-from kubefort.model.overview import HostOverview, Overview
+
+from kubefort_coordinator.desired.render import run_modes
+from kubefort_coordinator.state.records import HostRecord
 
 CHANGEABLE = {"components", "cert_sans", "etcd_snapshots", "load_balancer", "store"}
 """Settings of a cluster that can change while it lives."""
@@ -48,18 +50,21 @@ class Changes:
         return old != new
 
 
-def changes(overview: Overview, file: ClusterFile, named: Named) -> Changes:
-    """What a file changes; `named` is what stands in it. Raises InvalidInput that lists all that cannot be changed."""
-    if overview.cluster is None:
-        raise Refused("there is no cluster yet", "make it with this file: `kfctl init --config FILE`")
-    refusals = [*_fixed(overview.cluster, file, named), *_fixed_hosts(overview, file)]
+def changes(
+    cluster: Cluster, store: StoreKind, members: Sequence[HostRecord], file: ClusterFile, named: Named
+) -> Changes:
+    """Return what `file` changes. `store` is the store in use, and `named` holds the settings that the file sets.
+
+    Raises InvalidInput that lists every setting that cannot be changed.
+    """
+    refusals = [*_fixed(cluster, file, named), *_fixed_hosts(members, file)]
     if refusals:
         raise InvalidInput("\n".join(refusals), "put these back, then type the same command again; nothing was changed")
     found = Changes()
-    modes = _run_modes(found, overview, file, named)
-    _configure(found, overview, file, named, modes)
-    _load_balancer(found, overview.cluster, file, named)
-    if "store" in named and found.note("store", overview.store, file.store):
+    modes = _run_modes(found, cluster, members, file, named)
+    _configure(found, cluster, members, file, named, modes)
+    _load_balancer(found, cluster, file, named)
+    if "store" in named and found.note("store", store, file.store):
         found.operations.append(("store", StoreArguments(file.store)))
     return found
 
@@ -76,8 +81,8 @@ def _fixed(cluster: Cluster, file: ClusterFile, named: Named) -> Iterator[str]:
         yield f"{setting.encode_name} is {_short(old)} and cannot become {_short(new)}: {instead}"
 
 
-def _fixed_hosts(overview: Overview, file: ClusterFile) -> Iterator[str]:
-    hosts = {host.name: host for host in overview.hosts if host.stage == "node"}
+def _fixed_hosts(members: Sequence[HostRecord], file: ClusterFile) -> Iterator[str]:
+    hosts = {host.name: host for host in members}
     for entry in file.hosts:
         host = hosts.get(entry.name)
         if host is None:
@@ -89,19 +94,16 @@ def _fixed_hosts(overview: Overview, file: ClusterFile) -> Iterator[str]:
             yield f"hosts: {entry.name} has the address {host.address}, which holds as long as it is a member"
 
 
-def _run_modes(found: Changes, overview: Overview, file: ClusterFile, named: Named) -> dict[str, RunMode]:
+def _run_modes(
+    found: Changes, cluster: Cluster, members: Sequence[HostRecord], file: ClusterFile, named: Named
+) -> dict[str, RunMode]:
     """Conversions; and what of the cluster's own settings they leave to be recorded."""
-    assert overview.cluster is not None
-    members = [host for host in overview.hosts if host.stage == "node"]
     entries = {entry.name: entry for entry in file.hosts}
     wanted: dict[tuple[RunMode, tuple[str, ...], bool], list[str]] = {}
     left: dict[str, RunMode] = {}
     for name in components_of(CONTROL_PLANE):
-        now = {
-            host.name: mode
-            for host in members
-            if (mode := host.run_modes.get(name, "static-pod" if name == PROXY else None))
-        }
+        external = name == "etcd" and cluster.external_etcd
+        now = {host.name: mode for host in members if not external and (mode := run_modes(cluster, host).get(name))}
         planes = [host for host in members if host.name in now]
         said = file.component(name).run_mode if "runMode" in _settings(named, name) else None
         modes = {host.name: _mode(entries.get(host.name), name) or said or now[host.name] for host in planes}
@@ -113,7 +115,7 @@ def _run_modes(found: Changes, overview: Overview, file: ClusterFile, named: Nam
             hosts = tuple(host for host in moving if modes[host] == mode)
             wanted.setdefault((mode, hosts, False), []).append(name)
         if said is not None and found.note(
-            f"components.{name}.runMode, for hosts to come", overview.cluster.component(name).run_mode, said
+            f"components.{name}.runMode, for hosts to come", cluster.component(name).run_mode, said
         ):
             left[name] = said
     found.operations += [
@@ -123,13 +125,18 @@ def _run_modes(found: Changes, overview: Overview, file: ClusterFile, named: Nam
     return left
 
 
-def _configure(found: Changes, overview: Overview, file: ClusterFile, named: Named, modes: dict[str, RunMode]) -> None:
-    assert overview.cluster is not None
-    members = [host for host in overview.hosts if host.stage == "node"]
+def _configure(
+    found: Changes,
+    cluster: Cluster,
+    members: Sequence[HostRecord],
+    file: ClusterFile,
+    named: Named,
+    modes: dict[str, RunMode],
+) -> None:
     components: dict[str, ComponentSettings] = {}
-    unfinished = {name: None for host in members for name in host.unfinished}
+    unfinished = {name: None for host in members for name in sorted(host.settings)}
     for name in dict.fromkeys((*(named.get("components") or {}), *unfinished)):
-        old, new = overview.cluster.component(name), _component(overview.cluster, file, named, name)
+        old, new = cluster.component(name), _component(cluster, file, named, name)
         differs = [
             found.note(f"components.{name}.{each.encode_name}", getattr(old, each.name), getattr(new, each.name))
             for each in msgspec.structs.fields(ComponentSettings)
@@ -139,17 +146,17 @@ def _configure(found: Changes, overview: Overview, file: ClusterFile, named: Nam
             found.differences.append(f"components.{name}: a change that stopped half way is brought to its end")
         if any(differs) or name in unfinished:
             components[name] = new
-    names = tuple(name for name in file.cert_sans if name not in overview.cluster.cert_sans)
+    names = tuple(name for name in file.cert_sans if name not in cluster.cert_sans)
     found.differences += [f"certSans: {name} comes to it" for name in names]
     nodes = dict(_nodes(found, members, file, named))
-    before, after = overview.cluster.etcd_snapshots, file.etcd_snapshots
+    before, after = cluster.etcd_snapshots, file.etcd_snapshots
     snapshots = after if "etcdSnapshots" in named and found.note("etcdSnapshots", before, after) else None
     if components or modes or names or nodes or snapshots:
         found.operations.append(("configure", ConfigureArguments(components, modes, names, nodes, snapshots)))
 
 
 def _nodes(
-    found: Changes, members: list[HostOverview], file: ClusterFile, named: Named
+    found: Changes, members: Sequence[HostRecord], file: ClusterFile, named: Named
 ) -> Iterator[tuple[str, NodeChange]]:
     """Labels and taints that change, by host."""
     hosts = {host.name: host for host in members}
@@ -162,7 +169,7 @@ def _nodes(
             yield entry.name, _node_change(host, labels, taints)
 
 
-def _node_change(host: HostOverview, labels: dict[str, str], taints: tuple[Taint, ...]) -> NodeChange:
+def _node_change(host: HostRecord, labels: dict[str, str], taints: tuple[Taint, ...]) -> NodeChange:
     """What makes these a host's labels and taints."""
     wanted = {(taint.key, taint.effect) for taint in taints}
     return NodeChange(
@@ -207,7 +214,7 @@ def _mode(entry: HostEntry | None, component: str) -> RunMode | None:
     return entry.run_modes.get(component) if entry else None
 
 
-def _path(host: HostOverview, component: str) -> str:
+def _path(host: HostRecord, component: str) -> str:
     return f"{component} of {host.name}"
 
 

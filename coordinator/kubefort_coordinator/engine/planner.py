@@ -1,0 +1,114 @@
+"""Requests that need several operations: plan them, then journal them as one queue (see engine.queue)."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any
+
+import msgspec
+from kubefort.errors import Refused
+from kubefort.model.document import Document, encode
+from kubefort.model.operation import OperationState, PhaseState, Plan
+
+from kubefort_coordinator.context import Coordinator
+from kubefort_coordinator.engine import journal, queue
+from kubefort_coordinator.engine.runner import Runner
+from kubefort_coordinator.state.records import OperationRecord
+
+
+@dataclass(frozen=True)
+class Steps:
+    """A planner's result: `operations` as (kind, arguments), in order. See Plan for the other fields.
+
+    All kinds must be in one group of the concurrency table, because only the first is checked against that table.
+    """
+
+    operations: tuple[tuple[str, Document], ...]
+    differences: tuple[str, ...] = ()
+    warnings: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True)
+class Planner:
+    """A kind of request that needs several operations.
+
+    plan          returns the steps and changes nothing; raises if it can tell that a later step would be refused
+    identity      the bytes by which a repeated request is recognized
+    predictable   whether a dry run can list the phases of later operations before the earlier ones have run
+    """
+
+    name: str
+    arguments: type[Any]
+    plan: Callable[[Any, Coordinator], Steps]
+    identity: Callable[[Any], bytes] = encode
+    predictable: bool = False
+
+
+async def preview(planner: Planner, arguments: Document, runner: Runner, coordinator: Coordinator) -> Plan:
+    """Return the plan without changing anything. Raises Refused or InvalidInput if `start` would."""
+    steps = planner.plan(arguments, coordinator)
+    states: list[OperationState] = []
+    for name, step in steps.operations:
+        kind = runner.kind(name)
+        if states:
+            phases = kind.phases(kind.resolve(step, coordinator), coordinator) if planner.predictable else ()
+            listed = tuple(PhaseState(phase.name, phase.title, host=phase.host) for phase in phases)
+            states.append(OperationState("", name, kind.title(step), "queued", listed))
+        else:
+            first = runner.begin(name, step, dry_run=True)
+            warnings = (*first.warnings, *await kind.survey(step, coordinator))
+            states.append(msgspec.structs.replace(first, warnings=warnings))
+    return Plan(tuple(states), steps.differences, steps.warnings)
+
+
+def start(
+    planner: Planner, arguments: Document, runner: Runner, coordinator: Coordinator, requested_by: str = ""
+) -> Plan:
+    """Journal all operations of the plan in one transaction. Raises Refused or InvalidInput before changing anything.
+
+    If the same request is running, return its unfinished operations. If it has stopped, plan again, because the cluster
+    may have changed: the runner resumes the first operation if it is the same, and the rest of the queue is replaced.
+    """
+    records = coordinator.records
+    request = f"{planner.name}:{hashlib.sha256(planner.identity(arguments)).hexdigest()}"
+    earlier = [each for each in records.operations() if each.request.partition(":")[0] == planner.name]
+    if running := next((each for each in earlier if each.state.status == "running"), None):
+        id = running.state.id
+        if running.request != request:
+            raise Refused(
+                f"{running.state.title} is running ({id}) for a different request",
+                f"wait for it with `kfctl operation watch {id}`, or run `kfctl operation abort {id}`",
+            )
+        return Plan(_states(runner, coordinator, id))
+    steps = planner.plan(arguments, coordinator)
+    titles = [runner.kind(name).title(step) for name, step in steps.operations]
+    with coordinator.publisher.transaction():
+        for record in earlier:
+            if record.deferred and records.operation(record.state.id) is not None:
+                queue.drop_after(coordinator, record.state.after, replanned=titles)
+        first = _journal(steps, request, requested_by, runner, coordinator) if steps.operations else ""
+    return Plan(_states(runner, coordinator, first), steps.differences, steps.warnings)
+
+
+def _journal(steps: Steps, request: str, requested_by: str, runner: Runner, coordinator: Coordinator) -> str:
+    """Begin the first operation, queue the others behind it, and return the ID of the first."""
+    records = coordinator.records
+    (name, step), *later = steps.operations
+    first = runner.begin(name, step, requested_by=requested_by).id
+    last = msgspec.structs.replace(records.need_operation(first), request=request)
+    records.put_operation(last)
+    for name, step in later:
+        id, title = journal.new_id(records, name), runner.kind(name).title(step)
+        journal.update(records, last, next=id)
+        state = OperationState(
+            id, name, title, "queued", (), created=coordinator.clock(), requested_by=requested_by, after=last.state.id
+        )
+        last = OperationRecord(state, journal.stored(step), deferred=True, request=request)
+        records.put_operation(last)
+    return first
+
+
+def _states(runner: Runner, coordinator: Coordinator, first: str) -> tuple[OperationState, ...]:
+    return tuple(runner.state(each.state.id) for each in queue.starting_at(coordinator.records, first))

@@ -1,0 +1,1 @@
+"""Make the cluster match a cluster.yaml."""

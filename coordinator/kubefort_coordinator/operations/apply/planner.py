@@ -1,0 +1,48 @@
+"""Plan `kfctl apply`: validate the file, compare it with the cluster, and check every resulting operation."""
+
+from __future__ import annotations
+
+import msgspec
+from kubefort.model.cluster import RunMode
+from kubefort.model.document import Document
+from kubefort.model.operation import ApplyArguments, ConfigureArguments, ConvertArguments
+
+from kubefort_coordinator.context import Coordinator
+from kubefort_coordinator.engine.planner import Planner, Steps
+from kubefort_coordinator.operations.ha import store
+from kubefort_coordinator.operations.reconfigure import convert, load_balancer, settings
+
+_KINDS = {kind.name: kind for kind in (convert.KIND, settings.KIND, load_balancer.KIND, store.KIND)}
+
+
+def plan(arguments: ApplyArguments, coordinator: Coordinator) -> Steps:
+    """Return the operations that make the cluster match the file.
+
+    Raises InvalidInput if the file is invalid or changes an immutable setting, and Refused if an operation cannot run.
+    """
+    # Imported here, so that the YAML parser takes no memory until a file is applied.
+    from kubefort.config import loader
+
+    from kubefort_coordinator.operations.apply.diff import changes
+
+    cluster = coordinator.records.need_whole_cluster().cluster
+    file, warnings = loader.parse(arguments.content, arguments.name, cluster)
+    named = loader.named(arguments.content, arguments.name)
+    found = changes(cluster, coordinator.store_kind, coordinator.hosts.members(), file, named)
+    _check(found.operations, coordinator)
+    return Steps(tuple(found.operations), tuple(found.differences), tuple(warnings))
+
+
+def _check(operations: list[tuple[str, Document]], coordinator: Coordinator) -> None:
+    """Check each operation now. Settings are validated with the run modes that the conversions before them leave."""
+    converted: dict[str, RunMode] = {}
+    for name, step in operations:
+        arguments = _KINDS[name].resolve(step, coordinator)
+        if isinstance(arguments, ConvertArguments) and arguments.whole:
+            converted |= dict.fromkeys(arguments.components, arguments.to)
+        elif isinstance(arguments, ConfigureArguments):
+            arguments = msgspec.structs.replace(arguments, run_modes=converted | arguments.run_modes)
+        _KINDS[name].check(arguments, coordinator)
+
+
+PLANNER = Planner("apply", ApplyArguments, plan, identity=lambda arguments: arguments.content, predictable=True)

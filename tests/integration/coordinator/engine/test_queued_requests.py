@@ -1,0 +1,230 @@
+"""`kfctl apply` and a multi-minor upgrade finish without kfctl. kfctl is a real process, and agents are fakes."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import signal
+import sys
+from collections.abc import AsyncIterator
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+import grpc.aio
+import pytest
+from kfctl.api import credentials
+from kubefort.model import document
+from kubefort.model.cluster import HostEntry
+from kubefort.model.operation import ApplyArguments, GateSettings, OperationState, Plan, UpgradeArguments
+from kubefort.system.retry import within
+from kubefort.v1 import control_pb2
+from kubefort_coordinator.cluster import host_health
+from kubefort_coordinator.engine import queue
+from kubefort_coordinator.operations.upgrade import node_phases
+
+from tests.support.coordinator.crash_injection import Killed
+from tests.support.coordinator.fakes import bundle
+from tests.support.coordinator.running import Running, arguments, serving
+from tests.support.coordinator.world import LONG
+
+pytestmark = pytest.mark.timeout(600)
+
+OLD, MIDDLE, NEW = "v1.34.1", "v1.35.6", "v1.36.2"
+ENTRIES = (HostEntry("cp-1", "control-plane"), HostEntry("w-1", "worker"))
+COMPONENTS = {"etcd": {"runMode": "systemd"}, "kube-scheduler": {"runMode": "docker", "extraArgs": {"v": "4"}}}
+"""Needs three operations: two conversions and a change of settings."""
+UPGRADE = UpgradeArguments(NEW, gate=GateSettings(0.0))
+
+
+def cluster_file(**settings: Any) -> bytes:
+    return json.dumps({"apiVersion": "kubefort.dev/v1", "kind": "Cluster", **settings}).encode()
+
+
+APPLY = ApplyArguments("cluster.yaml", cluster_file(components=COMPONENTS))
+
+
+@dataclass
+class Cluster:
+    """A bootstrapped cluster at version OLD, with the bundle of NEW."""
+
+    running: Running
+    processes: list[asyncio.subprocess.Process] = field(default_factory=list)
+
+    async def add_bundle(self, version: str, **options: Any) -> None:
+        directory = bundle(self.running.world.folder / version, version, **options)
+        async with self.running.world.control() as stub:
+            await stub.AddBundle(control_pb2.AddBundleRequest(folder=str(directory)), timeout=LONG)
+
+    async def start_plan(self, kind: str, request: document.Document, *, dry_run: bool = False) -> Plan:
+        message = control_pb2.StartPlanRequest(kind=kind, arguments=document.encode(request), dry_run=dry_run)
+        async with self.running.world.control() as stub:
+            return document.decode((await stub.StartPlan(message, timeout=LONG)).plan, Plan, "plan")
+
+    async def kfctl(self, *words: str) -> asyncio.subprocess.Process:
+        world = self.running.world
+        credentials.save(world.folder / "kfctl.json", credentials.admitted(world.fleet_address, world.operator))
+        command = (str(Path(sys.executable).with_name("kfctl")), "--kfctl-config", "kfctl.json", *words)
+        pipe, merged = asyncio.subprocess.PIPE, asyncio.subprocess.STDOUT
+        self.processes.append(
+            await asyncio.create_subprocess_exec(*command, cwd=world.folder, stdout=pipe, stderr=merged)
+        )
+        return self.processes[-1]
+
+    def operations(self) -> list[OperationState]:
+        states = self.running.world.server.runner.states()
+        return sorted((each for each in states if each.kind != "bootstrap"), key=lambda each: each.id[-1])
+
+    def statuses(self) -> list[str]:
+        return [each.status for each in self.operations()]
+
+    async def stopped(self) -> list[str]:
+        """Wait until no operation is running, and return the statuses."""
+        await self.running.world.until(lambda: "running" not in self.statuses())
+        return self.statuses()
+
+    async def set_reporting(self, *, reports: bool) -> None:
+        """Stop or resume the status reports of cp-1. Without them, the first operation cannot finish."""
+        host = self.running.world.host_named("cp-1")
+        host.reports = reports
+        if reports:
+            await host.stop()
+            host.start()
+
+    def assert_applied(self) -> None:
+        cluster = self.running.world.coordinator.records.need_cluster().cluster
+        specs = [host.specs[-1].cluster for host in self.running.world.hosts if host.name == "cp-1"]
+        for each in (cluster, *specs):
+            etcd, scheduler = each.component("etcd"), each.component("kube-scheduler")
+            assert (etcd.run_mode, scheduler.run_mode, scheduler.extra_args) == ("systemd", "docker", {"v": "4"})
+
+    def assert_upgraded(self) -> None:
+        for host in self.running.world.hosts:
+            assert [*dict.fromkeys(spec.cluster.kubernetes_version for spec in host.specs)] == [OLD, MIDDLE, NEW]
+
+
+@pytest.fixture
+async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Cluster]:
+    monkeypatch.setattr(host_health, "SETTLED_S", 0.0)
+    monkeypatch.setattr(node_phases, "POLL_S", 0.02)
+    (tmp_path / "cluster.yaml").write_bytes(APPLY.content)
+    async with serving(tmp_path) as running:
+        result = Cluster(running)
+        await result.add_bundle(OLD)
+        state = await running.start("bootstrap", arguments(ENTRIES, kubernetes_version=OLD))
+        for entry in ENTRIES:
+            await running.join(entry.name, entry.role)
+        assert (await running.end(state.id)).status == "succeeded"
+        yield result
+        for process in result.processes:
+            if process.returncode is None:
+                process.kill()
+            await process.wait()
+
+
+async def first_line(process: asyncio.subprocess.Process) -> str:
+    assert process.stdout is not None
+    return (await within(LONG, process.stdout.readline())).decode()
+
+
+async def finish(process: asyncio.subprocess.Process) -> tuple[int | None, str]:
+    output, _ = await within(LONG, process.communicate())
+    return process.returncode, output.decode()
+
+
+async def kill_during_first_operation(cluster: Cluster, *words: str) -> list[str]:
+    """Run kfctl, kill it while the first operation waits for cp-1, and return the statuses at that time."""
+    await cluster.set_reporting(reports=False)
+    process = await cluster.kfctl(*words)
+    line = await first_line(process)
+    assert cluster.operations(), line
+    await cluster.running.world.until(lambda: any(phase.waiting_for for phase in cluster.operations()[0].phases))
+    process.kill()
+    assert await process.wait() == -signal.SIGKILL
+    statuses = cluster.statuses()
+    await cluster.set_reporting(reports=True)
+    return statuses
+
+
+async def test_apply_finishes_after_kfctl_is_killed(cluster: Cluster) -> None:
+    assert await kill_during_first_operation(cluster, "apply", "-f", "cluster.yaml") == ["running", "queued", "queued"]
+    assert await cluster.stopped() == ["succeeded"] * 3
+    cluster.assert_applied()
+    assert {each.requested_by for each in cluster.operations()} == {"operator/admin"}
+    assert await cluster.start_plan("apply", APPLY) == Plan()
+
+
+async def test_a_multi_minor_upgrade_finishes_after_kfctl_is_killed(cluster: Cluster) -> None:
+    await cluster.add_bundle(MIDDLE)
+    command = ("upgrade", "apply", NEW, "--multi-minor")
+    assert await kill_during_first_operation(cluster, *command) == ["running", "queued"]
+    assert await cluster.stopped() == ["succeeded"] * 2
+    cluster.assert_upgraded()
+
+
+async def test_a_second_kfctl_attaches_to_the_queue_and_follows_it_to_the_end(cluster: Cluster) -> None:
+    planned = await cluster.start_plan("apply", APPLY, dry_run=True)
+    assert (cluster.operations(), [bool(each.phases) for each in planned.operations]) == ([], [True] * 3)
+    await cluster.set_reporting(reports=False)
+    ids = [each.id for each in (await cluster.start_plan("apply", APPLY)).operations]
+    process = await cluster.kfctl("apply", "-f", "./cluster.yaml", "-o", "json")
+    assert json.loads(await first_line(process))["operation"]["id"] == ids[0]
+    await cluster.set_reporting(reports=True)
+    code, output = await finish(process)
+    results = [each for each in map(json.loads, output.splitlines()) if each["type"] == "result"]
+    assert (code, [each.get("id", each["status"]) for each in results]) == (0, [*ids, "applied"])
+    assert [each.title for each in cluster.operations()] == [each.title for each in planned.operations]
+    cluster.assert_applied()
+
+
+@pytest.mark.parametrize("point", ["advance", "wait_for_agents"], ids=["before-commit", "after-commit"])
+async def test_the_queue_survives_a_coordinator_crash_between_two_operations(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, point: str
+) -> None:
+    def crash(*_: object) -> None:
+        raise Killed
+
+    world = cluster.running.world
+    await cluster.add_bundle(MIDDLE)
+    with monkeypatch.context() as patch:
+        patch.setattr(queue, point, crash)
+        await cluster.start_plan("multi-minor-upgrade", UpgradeArguments(NEW, gate=UPGRADE.gate, skip_unreachable=True))
+        await asyncio.wait({world.server._loops[0]}, timeout=LONG)
+        assert cluster.statuses() == (["running", "queued"] if point == "advance" else ["succeeded", "running"])
+        await world.stop()
+    await world.start()
+    assert await cluster.stopped() == ["succeeded"] * 2
+    cluster.assert_upgraded()  # w-1 was not skipped, although it was disconnected when the coordinator started
+
+
+async def test_a_failed_operation_visibly_holds_the_rest_until_it_is_resumed(cluster: Cluster) -> None:
+    await cluster.add_bundle(MIDDLE)
+    pods = cluster.running.fakes.kubernetes.pods
+    metadata = {"name": "unmanaged", "namespace": "default"}
+    pods.append({"metadata": metadata, "spec": {"nodeName": "w-1"}, "status": {"phase": "Running"}})
+    failed, queued = (await cluster.start_plan("multi-minor-upgrade", UPGRADE)).operations
+    assert await cluster.stopped() == ["failed", "queued"]
+    listed, doctor = await cluster.kfctl("operation", "list"), await cluster.kfctl("doctor", "-o", "json")
+    row = (await finish(listed))[1].splitlines()[-1].split()
+    assert (row[0], "queued" in row, failed.id in row) == (queued.id, True, True)
+    (blocked,) = [each for each in json.loads((await finish(doctor))[1]) if each["reason"] == "OperationBlocked"]
+    assert f"kfctl operation resume {failed.id}" in blocked["command"]
+    pods.clear()
+    code, output = await finish(await cluster.kfctl("operation", "resume", failed.id))
+    assert (code, cluster.statuses()) == (0, ["succeeded"] * 2), output
+    cluster.assert_upgraded()
+
+
+async def test_a_later_operation_that_cannot_run_is_refused_before_anything_changes(cluster: Cluster) -> None:
+    with pytest.raises(grpc.aio.AioRpcError, match=r"v1\.35"):
+        await cluster.start_plan("multi-minor-upgrade", UPGRADE)
+    await cluster.add_bundle(MIDDLE)
+    await cluster.add_bundle("v1.37.0", etcd="3.8.0")
+    with pytest.raises(grpc.aio.AioRpcError, match=r"v1\.37\.0.*3\.8"):
+        await cluster.start_plan("multi-minor-upgrade", UpgradeArguments("v1.37.0"))
+    with pytest.raises(grpc.aio.AioRpcError, match="kfctl coordinator store etcd"):
+        await cluster.start_plan("apply", ApplyArguments("f", cluster_file(components=COMPONENTS, store="etcd")))
+    with pytest.raises(grpc.aio.AioRpcError, match=r"bad\.yaml:1:\d+: "):
+        await cluster.start_plan("apply", ApplyArguments("bad.yaml", cluster_file(unknown=1)))
+    assert cluster.operations() == []
+    assert cluster.running.world.coordinator.records.need_cluster().upgrade is None

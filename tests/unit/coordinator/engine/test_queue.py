@@ -1,0 +1,181 @@
+"""Queues of operations: order, stopping, resuming, and repeated or newer requests."""
+
+from __future__ import annotations
+
+import dataclasses
+
+import pytest
+from kubefort.errors import Refused
+from kubefort_coordinator.context import Coordinator
+from kubefort_coordinator.engine import journal, planner
+from kubefort_coordinator.engine.phase import Outcome, Wait
+from kubefort_coordinator.engine.planner import Planner, Steps
+from kubefort_coordinator.state.records import OperationRecord
+
+from tests.support.coordinator.runner import Arguments, Bench
+
+RESTART_EACH = Planner(
+    "restart-each", Arguments, lambda request, _: Steps(tuple(("restart", Arguments((h,))) for h in request.hosts))
+)
+
+
+def start(bench: Bench, hosts: str) -> list[str]:
+    """Queue one operation for each letter of `hosts`, and return the IDs."""
+    plan = planner.start(RESTART_EACH, Arguments(tuple(hosts)), bench.runner, bench.coordinator)
+    return [state.id for state in plan.operations]
+
+
+def statuses(bench: Bench) -> list[str]:
+    return [state.status for state in sorted(bench.runner.states(), key=lambda state: state.id[-1])]
+
+
+def dequeued(bench: Bench) -> int:
+    return sum(event.reason == "OperationDequeued" for _, event in bench.coordinator.records.events())
+
+
+def fail() -> Outcome:
+    raise Refused("broken")
+
+
+async def held_at_a(bench: Bench) -> list[str]:
+    bench.steps["a"] = lambda: Wait("the test", 3600)
+    ids = start(bench, "abc")
+    await bench.until(lambda: "a" in bench.log)
+    return ids
+
+
+async def failed_at_a(bench: Bench) -> list[str]:
+    bench.steps["a"] = fail
+    ids = start(bench, "abc")
+    await bench.until(lambda: statuses(bench)[0] == "failed")
+    bench.steps.clear()
+    return ids
+
+
+async def release_until(bench: Bench, *expected: str) -> None:
+    bench.steps.clear()
+    bench.coordinator.changed.notify()
+    await bench.until(lambda: statuses(bench) == [*expected])
+
+
+async def test_a_queue_runs_in_order_and_nothing_starts_in_between(bench: Bench) -> None:
+    await held_at_a(bench)
+    assert statuses(bench) == ["running", "queued", "queued"]
+    bench.runner.begin("join", Arguments(("j",)))
+    await release_until(bench, *["succeeded"] * 4)
+    assert [*dict.fromkeys(bench.log)] == ["a", "b", "c", "j"]
+
+
+async def test_a_queue_is_journalled_completely_or_not_at_all(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+    put = bench.coordinator.records.put_operation
+
+    def put_two(record: OperationRecord) -> None:
+        if record.state.id == "restart-3":
+            raise OSError("disk full")
+        put(record)
+
+    monkeypatch.setattr(bench.coordinator.records, "put_operation", put_two)
+    with pytest.raises(OSError, match="disk full"):
+        start(bench, "abc")
+    assert statuses(bench) == []
+
+
+async def test_the_same_request_attaches_and_another_is_refused(bench: Bench) -> None:
+    ids = await held_at_a(bench)
+    assert start(bench, "abc") == ids
+    with pytest.raises(Refused, match=ids[0]):
+        start(bench, "")
+    assert statuses(bench) == ["running", "queued", "queued"]
+
+
+@pytest.mark.parametrize("resumed", [0, 2])
+async def test_a_failure_holds_the_rest_until_any_of_the_queue_is_resumed(bench: Bench, resumed: int) -> None:
+    ids = await failed_at_a(bench)
+    assert statuses(bench) == ["failed", "queued", "queued"]
+    assert [(state.id, state.status) async for state in bench.runner.watch(ids[2])] == [(ids[0], "failed")]
+    assert bench.runner.resume(ids[resumed]).id == ids[0]
+    await release_until(bench, "succeeded", "succeeded", "succeeded")
+    assert bench.log == ["a", "a", "b", "c"]
+
+
+async def test_an_abort_holds_the_rest(bench: Bench) -> None:
+    ids = await held_at_a(bench)
+    bench.runner.abort(ids[0])
+    await release_until(bench, "aborted", "queued", "queued")
+    bench.runner.resume(ids[0])
+    await release_until(bench, "succeeded", "succeeded", "succeeded")
+
+
+async def test_a_pause_during_the_last_phase_holds_the_next_operation(bench: Bench) -> None:
+    ids = await held_at_a(bench)
+    bench.runner.pause(ids[0])
+    await release_until(bench, "succeeded", "paused", "queued")
+    assert "b" not in bench.log
+    bench.runner.resume(ids[1])
+    await release_until(bench, "succeeded", "succeeded", "succeeded")
+
+
+async def test_aborting_a_queued_operation_does_not_disturb_the_running_one(bench: Bench) -> None:
+    cleanups: list[Coordinator] = []
+    bench.runner._kinds["restart"] = dataclasses.replace(bench.runner.kind("restart"), ended=cleanups.append)  # type: ignore[index]
+    ids = await held_at_a(bench)
+    bench.runner.abort(ids[1])
+    assert (statuses(bench), cleanups) == (["running", "aborted", "queued"], [])
+    bench.runner.resume(ids[1])
+    assert statuses(bench) == ["running", "queued", "queued"]
+    bench.runner.abort(ids[1])
+    await release_until(bench, "succeeded", "aborted", "queued")
+    assert "b" not in bench.log
+
+
+async def test_a_queued_operation_is_checked_when_it_starts(bench: Bench) -> None:
+    refused = {("b",)}
+
+    def check(arguments: Arguments, coordinator: Coordinator) -> None:
+        if arguments.hosts in refused:
+            raise Refused("not now")
+
+    bench.runner._kinds["restart"] = dataclasses.replace(bench.runner.kind("restart"), check=check)  # type: ignore[index]
+    ids = start(bench, "abc")
+    await release_until(bench, "succeeded", "failed", "queued")
+    assert (bench.runner.state(ids[1]).error, bench.log) == ("not now", ["a"])
+    refused.clear()
+    bench.runner.resume(ids[1])
+    await release_until(bench, "succeeded", "succeeded", "succeeded")
+
+
+async def test_repeating_a_failed_request_resumes_it(bench: Bench) -> None:
+    ids = await failed_at_a(bench)
+    assert start(bench, "abc") == ids
+    await release_until(bench, "succeeded", "succeeded", "succeeded")
+    assert dequeued(bench) == 0
+
+
+async def test_a_newer_request_replaces_the_rest_of_a_stopped_queue(bench: Bench) -> None:
+    ids = await failed_at_a(bench)
+    assert start(bench, "") == []
+    assert (statuses(bench), dequeued(bench), bench.runner.state(ids[0]).next) == (["failed"], 2, "")
+
+
+@pytest.mark.parametrize(
+    ("kind", "host", "left"),
+    [
+        ("restart", "a", ["succeeded"]),
+        ("restart", "x", ["failed", "succeeded"]),
+        ("reset", "a", ["failed", "succeeded"]),
+    ],
+)
+async def test_a_newer_operation_replaces_the_rest_too(bench: Bench, kind: str, host: str, left: list[str]) -> None:
+    await failed_at_a(bench)
+    bench.runner.begin(kind, Arguments((host,)))
+    await release_until(bench, *left)
+    assert (dequeued(bench), "b" in bench.log) == (2, False)
+
+
+async def test_a_stopped_queue_survives_unrelated_operations(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(journal, "ENDED_KEPT", 1)
+    ids = await failed_at_a(bench)
+    for host in "xyz":
+        await bench.end(bench.runner.begin("etcd-snapshot", Arguments((host,))).id)
+    bench.runner.resume(ids[0])
+    await bench.until(lambda: bench.runner.state(ids[2]).status == "succeeded")

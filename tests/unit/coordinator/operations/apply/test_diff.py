@@ -1,0 +1,177 @@
+"""What a changed cluster.yaml does to a living cluster."""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+import msgspec
+import pytest
+from kubefort.config import loader
+from kubefort.errors import InvalidInput
+from kubefort.model.cluster import Cluster, ComponentSettings, Role, Taint, VirtualIP
+from kubefort.model.operation import (
+    ConfigureArguments,
+    ConvertArguments,
+    LoadBalancerArguments,
+    NodeChange,
+    StoreArguments,
+)
+from kubefort.model.status import Facts
+from kubefort_coordinator.operations.apply.diff import Changes, changes
+from kubefort_coordinator.state.records import HostRecord
+
+AUDIT = ComponentSettings(extra_args={"audit-log-maxage": "30"})
+CLUSTER = Cluster(
+    "v1.36.2",
+    endpoint="10.0.0.100:6443",
+    vip=VirtualIP("10.0.0.100"),
+    cert_sans=("old.example",),
+    components={"kube-apiserver": AUDIT, "etcd": ComponentSettings("static-pod", {"quota-backend-bytes": "1"})},
+)
+
+
+def host(name: str, number: int, **changes: Any) -> HostRecord:
+    role: Role = "worker" if name.startswith("w") else "control-plane"
+    facts = Facts(name, "m", f"10.0.0.{number}")
+    return HostRecord(name, role, facts.address, facts, number, "node", joined=True, **changes)
+
+
+W1 = host("w1", 4, labels={"disk": "ssd"}, taints=(Taint("dedicated", "NoSchedule"),))
+HOSTS = (host("cp1", 1), host("cp2", 2), host("cp3", 3), W1)
+PLANES = ("cp1", "cp2", "cp3")
+
+
+def content(**settings: Any) -> bytes:
+    return json.dumps({"apiVersion": "kubefort.dev/v1", "kind": "Cluster", **settings}).encode()
+
+
+def found(cluster: Cluster = CLUSTER, members: tuple[HostRecord, ...] = HOSTS, /, **settings: Any) -> Changes:
+    file, _ = loader.parse(content(**settings), "cluster.yaml", cluster)
+    return changes(cluster, "sqlite", members, file, loader.named(content(**settings), "cluster.yaml"))
+
+
+def entry(name: str, **more: Any) -> dict[str, Any]:
+    return {"name": name, "role": "worker" if name.startswith("w") else "control-plane", **more}
+
+
+def components(**settings: Any) -> dict[str, Any]:
+    return {"components": {name.replace("_", "-"): each for name, each in settings.items()}}
+
+
+def configured(**arguments: Any) -> tuple[str, ConfigureArguments]:
+    return "configure", ConfigureArguments(**arguments)
+
+
+EVERYTHING = msgspec.to_builtins(CLUSTER) | {"hosts": [entry("cp1", address="10.0.0.1"), entry("w1")]}
+
+
+@pytest.mark.parametrize(
+    "settings", [{}, EVERYTHING, {"kubernetesVersion": "", "endpoint": ""}, {"certSans": []}, {"hosts": [entry("cp2")]}]
+)
+def test_what_is_so_already_or_not_named_changes_nothing(settings: dict[str, Any]) -> None:
+    assert found(**settings) == Changes()
+
+
+@pytest.mark.parametrize(
+    ("settings", "operations"),
+    [
+        (
+            components(kube_apiserver={"extraArgs": {"v": "4"}}),
+            [configured(components={"kube-apiserver": ComponentSettings(extra_args={"v": "4"})})],
+        ),
+        (
+            components(kube_apiserver={"patch": {"spec": {}}}),  # its flags are not named, and stay
+            [configured(components={"kube-apiserver": msgspec.structs.replace(AUDIT, patch={"spec": {}})})],
+        ),
+        (
+            components(kube_apiserver={"extraArgs": {}}),
+            [configured(components={"kube-apiserver": ComponentSettings()})],
+        ),
+        (
+            components(etcd={"runMode": "systemd"}, kube_scheduler={"runMode": "systemd"}),
+            [("convert", ConvertArguments(("etcd", "kube-scheduler"), "systemd", PLANES, whole=True))],
+        ),
+        (
+            components(kube_proxy={"runMode": "docker"}),
+            [("convert", ConvertArguments(("kube-proxy",), "docker", (*PLANES, "w1"), whole=True))],
+        ),
+        (
+            components(etcd={"runMode": "systemd"}) | {"hosts": [entry("cp2", runModes={"etcd": "docker"})]},
+            [
+                ("convert", ConvertArguments(("etcd",), "systemd", ("cp1", "cp3"))),
+                ("convert", ConvertArguments(("etcd",), "docker", ("cp2",))),
+                configured(run_modes={"etcd": "systemd"}),
+            ],
+        ),
+        (
+            {"hosts": [entry("cp3", runModes={"etcd": "docker"})]},
+            [("convert", ConvertArguments(("etcd",), "docker", ("cp3",)))],
+        ),
+        (
+            {"hosts": [entry("cp1"), entry("w1", labels={"disk": "hdd"})]},
+            [configured(nodes={"w1": NodeChange({"disk": "hdd"})})],
+        ),
+        (
+            {"hosts": [entry("cp1"), entry("w1", taints=[])]},
+            [configured(nodes={"w1": NodeChange(untaint=("dedicated:NoSchedule",))})],
+        ),
+        ({"hosts": [entry("w1", labels={})]}, [configured(nodes={"w1": NodeChange({"disk": None})})]),
+        ({"store": "etcd"}, [("store", StoreArguments("etcd"))]),
+        ({"certSans": ["api.example"]}, [configured(cert_sans=("api.example",))]),
+        ({"loadBalancer": "haproxy"}, [("load-balancer", LoadBalancerArguments("haproxy", "none"))]),
+        (
+            {"loadBalancer": "external", "endpoint": "lb.example:443"},
+            [("load-balancer", LoadBalancerArguments("external", "none", "lb.example:443"))],
+        ),
+        (
+            {"loadBalancer": "local", **components(haproxy={"runMode": "systemd"})},
+            [("load-balancer", LoadBalancerArguments("local", "none", "", "systemd"))],
+        ),
+    ],
+)
+def test_each_difference_is_an_operation(settings: dict[str, Any], operations: list[object]) -> None:
+    changed = found(**settings)
+    assert changed.operations == operations
+    assert changed.differences
+
+
+def test_what_the_file_does_not_name_is_the_living_cluster_s_also_when_it_is_checked() -> None:
+    elsewhere = msgspec.structs.replace(CLUSTER, pod_subnets=("172.16.0.0/16",))
+    plane = msgspec.structs.replace(HOSTS[0], address="10.244.0.1")  # inside the default podSubnets
+    hosts = [entry("cp1", address="10.244.0.1")]
+    assert found(elsewhere, (plane,), hosts=hosts) == Changes()
+    with pytest.raises(InvalidInput, match=r"10\.244\.0\.1 lies inside podSubnets"):
+        loader.parse(content(hosts=hosts), "cluster.yaml")
+
+
+def test_a_change_that_stopped_half_way_is_ended_also_by_the_file_from_before() -> None:
+    left = msgspec.structs.replace(HOSTS[0], settings={"kube-apiserver": ComponentSettings()})
+    changed = found(CLUSTER, (left, *HOSTS[1:]), **components(kube_apiserver={"extraArgs": AUDIT.extra_args}))
+    assert changed.operations == [("configure", ConfigureArguments({"kube-apiserver": AUDIT}))]
+
+
+@pytest.mark.parametrize(
+    ("settings", "words"),
+    [
+        (
+            {"podSubnets": ["10.9.0.0/16"]},
+            'podSubnets is ["10.244.0.0/16"] and cannot become ["10.9.0.0/16"]: it holds',
+        ),
+        ({"kubernetesVersion": "v1.37.0"}, "`kfctl upgrade apply v1.37.0` changes it"),
+        ({"endpoint": "api.example:6443"}, "`kfctl load-balancer set external --endpoint api.example:6443`"),
+        ({"vip": None}, "vip is "),
+        ({"keyAlgorithm": "RSA-2048"}, "keyAlgorithm is ECDSA-P256 and cannot become RSA-2048"),
+        (
+            {"hosts": [entry("cp1"), entry("w9")]},
+            "w9 is no member of the cluster yet: `kfctl token create --role worker`",
+        ),
+        ({"hosts": [entry("cp1"), {"name": "w1", "role": "control-plane"}]}, "w1 is a worker: `kfctl reset w1`"),
+        ({"hosts": [entry("cp1", address="10.0.0.9")]}, "cp1 has the address 10.0.0.1"),
+    ],
+)
+def test_what_cannot_change_is_refused_with_what_to_do(settings: dict[str, Any], words: str) -> None:
+    with pytest.raises(InvalidInput) as caught:
+        found(**settings, **components(kube_apiserver={"extraArgs": {}}))
+    assert words in caught.value.message
+    assert "nothing was changed" in caught.value.hint
