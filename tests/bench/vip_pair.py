@@ -16,9 +16,9 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from tests.bench.pinger import Pinger
-from tests.support.netns.address_monitor import together, watch
+from tests.support.netns.address_monitor import dual_holder_seconds, start_monitor
 from tests.support.netns.hosts import VIP, Host, Lab, wait_for
-from tests.support.netns.switch import Adverts, Link
+from tests.support.netns.switch import AdvertisementSniffer, Link
 from tests.support.netns.traffic import serve, traffic
 
 KEY = {"id": 1, "secret": "000102030405060708090a0b0c0d0e0f101112131415161718191a1b1c1d1e1f"}
@@ -62,7 +62,7 @@ class Pair:
         self._open.callback(self.lab.close)
         self.hosts = (self.lab.host(), self.lab.host())
         self.client = self.lab.host()
-        self._holding = {host.number: watch(host) for host in self.hosts}
+        self._holding = {host.number: start_monitor(host) for host in self.hosts}
         for holding in self._holding.values():
             self._open.callback(holding.close)
         self._start(self.hosts[0])
@@ -70,7 +70,7 @@ class Pair:
         self._start(self.hosts[1])
         self.pinger = Pinger(self.client, VIP)
         self._open.callback(self.pinger.close)
-        self._adverts = Adverts(self.client)
+        self._adverts = AdvertisementSniffer(self.client)
         self._open.callback(self._adverts.close)
         self._links = {host.number: Link(self.lab.switch, host) for host in self.hosts}
         for link in self._links.values():
@@ -144,7 +144,7 @@ class Pair:
         self.until(lambda: self.holds(other), "the other takes over")
         with contextlib.suppress(AssertionError):
             wait_for(lambda: not self.holds(active), "", most)
-        result = together(self._holding[active.number], self._holding[other.number], since) * 1000
+        result = dual_holder_seconds(self._holding[active.number], self._holding[other.number], since) * 1000
         if number == signal.SIGSTOP:
             active.kill(signal.SIGCONT)
         else:

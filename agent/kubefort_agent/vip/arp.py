@@ -1,4 +1,7 @@
-"""Announcements of a taken address: gratuitous ARP (RFC 5227), unsolicited neighbour advertisement (RFC 4861 7.2.6)."""
+"""Announce the VIP to neighbours, and detect whether another host already uses it.
+
+IPv4 uses gratuitous ARP (RFC 5227). IPv6 uses unsolicited neighbour advertisements (RFC 4861 section 7.2.6).
+"""
 
 from __future__ import annotations
 
@@ -11,7 +14,7 @@ from kubefort_agent.vip import bpf_filter
 from kubefort_agent.vip.codec import checksum, text
 
 _ETH_ARP, _ETH_IPV6 = 0x0806, 0x86DD
-_FIRST_REPEAT = 0.02
+_FIRST_REPEAT_S = 0.02
 _BROADCAST = b"\xff" * 6
 _ALL_NODES = bytes.fromhex("ff020000000000000000000000000001")
 _ALL_NODES_MAC = bytes.fromhex("333300000001")
@@ -20,14 +23,17 @@ _SOLICITED_NODE = bytes.fromhex("ff0200000000000000000001ff")
 
 
 def gratuitous(mac: bytes, address: bytes) -> list[bytes]:
-    """The Ethernet frames that announce `address` (packed) at `mac`: request and reply form for IPv4, one for IPv6."""
+    """Build the Ethernet frames that map the packed `address` to `mac`.
+
+    Returns an ARP request and an ARP reply for IPv4, or one neighbour advertisement for IPv6.
+    """
     if len(address) == 16:
         return [_advertisement(mac, address)]
     return [arp(1, mac, address, bytes(6), address), arp(2, mac, address, _BROADCAST, address)]
 
 
 def arp(operation: int, mac: bytes, sender: bytes, target_mac: bytes, target: bytes) -> bytes:
-    """A broadcast ARP frame; operation 1 is a request, 2 a reply."""
+    """Build a broadcast ARP frame. `operation` is 1 for a request and 2 for a reply."""
     body = struct.pack("!HHBBH", 1, 0x0800, 6, 4, operation) + mac + sender + target_mac + target
     return _BROADCAST + mac + _ETH_ARP.to_bytes(2, "big") + body
 
@@ -38,7 +44,7 @@ def _advertisement(mac: bytes, address: bytes) -> bytes:
 
 
 def solicitation(mac: bytes, address: bytes) -> bytes:
-    """The frame of duplicate address detection (RFC 4862 5.4.2): who has this IPv6 address (packed)?"""
+    """Build the neighbour solicitation that duplicate address detection sends for a packed address (RFC 4862 5.4.2)."""
     body = struct.pack("!BBHI", _NEIGHBOUR_SOLICITATION, 0, 0, 0) + address
     return _icmpv6(mac, bytes(16), b"\x33\x33\xff" + address[13:], _SOLICITED_NODE + address[13:], body)
 
@@ -51,11 +57,14 @@ def _icmpv6(mac: bytes, source: bytes, target_mac: bytes, target: bytes, body: b
 
 
 class Announcer:
-    """Sends announcements on one interface: at once, then `repeat` more, then every `refresh_s` while it is held."""
+    """Announces addresses on one interface.
+
+    Sends one announcement immediately, then `repeat` more at `interval` seconds, then one every `refresh` seconds.
+    """
 
     def __init__(self, interface: str, mac: bytes, repeat: int, interval: float, refresh: float) -> None:
         self._mac, self._repeat, self._interval, self._refresh = mac, repeat, interval, refresh
-        self._left = 0
+        self._repeats_left = 0
         self.deadline: float | None = None
         self._frames: list[bytes] = []
         self._socket = socket.socket(socket.AF_PACKET, socket.SOCK_RAW | socket.SOCK_CLOEXEC, 0)
@@ -66,9 +75,9 @@ class Announcer:
         self._socket.close()
 
     def start(self, now: float, addresses: list[bytes]) -> bool:
-        """Announce now and repeat; False when a frame could not be sent."""
+        """Send the first announcement and schedule the repeats. Return False if a frame could not be sent."""
         self._frames = [frame for address in addresses for frame in gratuitous(self._mac, address)]
-        self._left = self._repeat
+        self._repeats_left = self._repeat
         return self._send(now)
 
     def stop(self) -> None:
@@ -85,19 +94,19 @@ class Announcer:
                 self._socket.send(frame)
             except OSError:
                 sent = False
-        self._left -= 1
-        pause = self._interval if self._left >= 0 else self._refresh
-        if self._left == self._repeat - 1:
-            # Sooner the first time: the former holder may have answered for it in the same moment.
-            pause = min(pause, _FIRST_REPEAT)
-        self.deadline = now + pause if pause else None
+        self._repeats_left -= 1
+        delay = self._interval if self._repeats_left >= 0 else self._refresh
+        if self._repeats_left == self._repeat - 1:
+            # Send the first repeat early: the previous master may have answered for the address at the same moment.
+            delay = min(delay, _FIRST_REPEAT_S)
+        self.deadline = now + delay if delay else None
         return sent
 
 
-class Detector:
-    """Does anybody have one of these addresses already (all IPv4: RFC 5227, or all IPv6: RFC 4862)?
+class ConflictDetector:
+    """Detects whether another host uses one of the addresses (all IPv4: RFC 5227, or all IPv6: RFC 4862).
 
-    `fileno` is readable when somebody says something about addresses.
+    Call `read` when `fileno` is readable. `conflict` then describes the conflict, or is empty if there is none.
     """
 
     def __init__(self, interface: str, mac: bytes, addresses: Sequence[bytes]) -> None:
@@ -108,7 +117,7 @@ class Detector:
         if kind == _ETH_IPV6:
             bpf_filter.attach(self._socket, bpf_filter.icmpv6(_NEIGHBOUR_ADVERTISEMENT))
         self._socket.bind((interface, kind))
-        self.found = ""
+        self.conflict = ""
 
     def fileno(self) -> int:
         return self._socket.fileno()
@@ -116,27 +125,27 @@ class Detector:
     def close(self) -> None:
         self._socket.close()
 
-    def ask(self) -> None:
-        """Ask again, and forget what was found."""
-        self.found = ""
+    def probe(self) -> None:
+        """Clear `conflict` and send a probe for each address."""
+        self.conflict = ""
         for address in self._addresses:
             with contextlib.suppress(OSError):
-                probe = arp(1, self._mac, bytes(4), bytes(6), address) if len(address) == 4 else None
-                self._socket.send(probe or solicitation(self._mac, address))
+                arp_probe = arp(1, self._mac, bytes(4), bytes(6), address) if len(address) == 4 else None
+                self._socket.send(arp_probe or solicitation(self._mac, address))
 
     def read(self) -> None:
-        """Take in what has arrived, at most so much that the loop goes on."""
+        """Process the received frames. Read at most 64, so that a flood cannot stall the event loop."""
         for _ in range(64):
             try:
-                claimed = claim_in(self._socket.recv(256))
+                claimed = parse_claim(self._socket.recv(256))
             except OSError:
                 return
             if claimed and claimed[0] != self._mac and claimed[1] in self._addresses:
-                self.found = f"{text(claimed[1])} is in use by {claimed[0].hex(':')}"
+                self.conflict = f"{text(claimed[1])} is in use by {claimed[0].hex(':')}"
 
 
-def claim_in(frame: bytes) -> tuple[bytes, bytes] | None:
-    """(MAC, address) that an ARP or neighbour advertisement frame says belong together; None for anything else."""
+def parse_claim(frame: bytes) -> tuple[bytes, bytes] | None:
+    """Return the (MAC, IP address) mapping in an ARP or neighbour advertisement frame, or None for other frames."""
     if frame[12:14] == b"\x86\xdd" and len(frame) >= 78 and (frame[20], frame[54]) == (58, _NEIGHBOUR_ADVERTISEMENT):
         return frame[6:12], frame[62:78]
     if len(frame) < 42 or frame[12:20] != b"\x08\x06\x00\x01\x08\x00\x06\x04":

@@ -1,9 +1,12 @@
-"""The HMAC-SHA256 trailer of adverts (keepalived 2.4 `auth_hmac`, draft-cassen-vrrp-auth-hmac). Pure.
+"""Sign and verify the HMAC-SHA256 trailer of advertisements. This module does no I/O.
 
-    type=1 (1)  key id (1)  reserved=0 (2)  seconds (4)  1/65536 s (2)  counter (2)  HMAC-SHA256 cut to 16 bytes
+The format is that of `auth_hmac` in keepalived 2.4 (draft-cassen-vrrp-auth-hmac):
 
-The eight bytes from seconds to counter are one sequence number, compared by serial arithmetic (RFC 1982): a sender's
-grows with every advert. It starts from the clock, yet nobody needs a right clock: see Sequence and Verifier.
+    type=1 (1)  key id (1)  reserved=0 (2)  seconds (4)  1/65536 s (2)  counter (2)  HMAC-SHA256 truncated (16)
+
+The eight bytes from "seconds" to "counter" form one sequence number, which is compared with serial number arithmetic
+(RFC 1982). A sender increases it with every advertisement. The number is derived from the clock, but no host needs a
+correct clock: see Sequence and Verifier.
 """
 
 from __future__ import annotations
@@ -14,50 +17,50 @@ from collections.abc import Mapping
 
 import msgspec
 
-from kubefort_agent.vip.codec import TRAILER_SIZE, Advert, Decoded, message
+from kubefort_agent.vip.codec import TRAILER_SIZE, Advertisement, Decoded, message
 
 _HEAD = struct.Struct("!BBHQ")
 _TYPE_HMAC = 1
 _MOD = 1 << 64
-_UNIX = 1 << 32  # one second, in units of the sequence
+_ONE_SECOND = 1 << 32  # one second, in sequence number units
 
 
 class AuthError(Exception):
-    """The advert is refused; `cause` is a word to count by: auth-missing, auth-key, auth-forged, ..."""
+    """An advertisement failed authentication. `cause` labels the counter: auth-missing, auth-key, auth-forged, ..."""
 
     def __init__(self, cause: str, message: str) -> None:
         super().__init__(message)
         self.cause = cause
 
 
-def digest(key: bytes, advert: Advert, source: bytes, head: bytes) -> bytes:
-    """The HMAC over pseudo-header, advert with zero checksum, and trailer with zero HMAC."""
+def digest(key: bytes, advertisement: Advertisement, source: bytes, head: bytes) -> bytes:
+    """Compute the HMAC of the pseudo-header, the advertisement (checksum zeroed) and the trailer (HMAC zeroed)."""
     family = 4 if len(source) == 4 else 6
-    pseudo = bytes((family, advert.version, advert.vrid, 0)) + source.ljust(16, b"\0")
-    return hmac.digest(key, pseudo + message(advert) + head + bytes(16), "sha256")[:16]
+    pseudo = bytes((family, advertisement.version, advertisement.vrid, 0)) + source.ljust(16, b"\0")
+    return hmac.digest(key, pseudo + message(advertisement) + head + bytes(16), "sha256")[:16]
 
 
-def trailer(key_id: int, key: bytes, sequence: int, advert: Advert, source: bytes) -> bytes:
-    """The 28 bytes that follow the advert."""
+def trailer(key_id: int, key: bytes, sequence: int, advertisement: Advertisement, source: bytes) -> bytes:
+    """Build the 28-byte trailer that follows the advertisement."""
     head = _HEAD.pack(_TYPE_HMAC, key_id, 0, sequence % _MOD)
-    return head + digest(key, advert, source, head)
+    return head + digest(key, advertisement, source, head)
 
 
 def newer(one: int, other: int) -> bool:
-    """Whether sequence `one` comes after `other`, by serial arithmetic."""
+    """Return whether sequence number `one` comes after `other` in serial number arithmetic."""
     return 0 < (one - other) % _MOD < _MOD // 2
 
 
 def clock_sequence(unix_time: float) -> int:
-    """The sequence a right clock gives: seconds and 1/65536 seconds, counter 0."""
+    """Convert a Unix time to a sequence number: seconds, 1/65536 seconds, and a counter of 0."""
     return (int(unix_time * 65536) << 16) % _MOD
 
 
 class Sequence(msgspec.Struct):
-    """A sender's numbers: from the clock while that runs forward, otherwise the last one plus 1.
+    """Generates a sender's sequence numbers: from the clock while it moves forward, otherwise the last number plus 1.
 
-    `last` must not be behind what was sent before a restart: a host that comes back with its clock in the past would
-    send what its peers have seen already, and not be heard.
+    After a restart, `last` must be at least the last number sent. Otherwise a host whose clock was set back would
+    reuse old numbers, and its peers would reject its advertisements as replays.
     """
 
     last: int = 0
@@ -65,16 +68,17 @@ class Sequence(msgspec.Struct):
     def next(self, unix_time: float) -> int:
         candidate = clock_sequence(unix_time)
         forward = not self.last or newer(candidate, self.last)
-        # 0 means that nothing was sent yet.
+        # Skip 0, which means that nothing has been sent yet.
         self.last = (candidate if forward else (self.last + 1) % _MOD) or 1
         return self.last
 
 
 class Verifier(msgspec.Struct):
-    """A receiver's side: which keys it knows, and the highest sequence heard of each (source, key id).
+    """Verifies received advertisements, and tracks the highest sequence number for each (source, key ID).
 
-    `mode` as in VipAuth. `window_s` None: any growth is fresh (no clock is trusted); a number: the sender's clock must
-    be within so many seconds of ours as well. A new key id starts a new sequence, so rotation also heals a lost one.
+    `mode` is VipAuth.mode. If `window_s` is None, any higher sequence number is accepted and no clock is trusted.
+    Otherwise the sender's clock must also be within `window_s` seconds of the local clock. Each key ID has its own
+    sequence, so rotating the key also recovers a sender that has lost its sequence number.
     """
 
     mode: str
@@ -83,31 +87,32 @@ class Verifier(msgspec.Struct):
     seen: dict[tuple[bytes, int], int] = msgspec.field(default_factory=dict)
 
     def check(self, decoded: Decoded, source: bytes, unix_time: float) -> float | None:
-        """Raise AuthError, or remember the sequence and return the sender's clock minus ours (seconds).
+        """Verify the trailer and record its sequence number. Raises AuthError if the advertisement must be rejected.
 
-        None for an advert without trailer, in the modes that accept it.
+        Returns the sender's clock minus the local clock in seconds, or None if there is no trailer and the mode
+        allows that.
         """
         if not decoded.trailer:
             if self.mode == "enforce":
-                raise AuthError("auth-missing", "the advert carries no authentication")
+                raise AuthError("auth-missing", "the advertisement is not authenticated, but the mode is enforce")
             return None
         if self.mode == "off":
-            raise AuthError("auth-unexpected", "the advert carries authentication, which is off here")
+            raise AuthError("auth-unexpected", "the advertisement is authenticated, but authentication is off")
         kind, key_id, reserved, sequence = _HEAD.unpack_from(decoded.trailer)
         if kind != _TYPE_HMAC or reserved or len(decoded.trailer) != TRAILER_SIZE:
-            raise AuthError("auth-type", f"authentication type {kind} is unknown")
+            raise AuthError("auth-type", f"unknown authentication type {kind}")
         key = self.keys.get(key_id)
         if key is None:
-            raise AuthError("auth-key", f"key id {key_id} is unknown")
-        expected = digest(key, decoded.advert, source, decoded.trailer[: _HEAD.size])
+            raise AuthError("auth-key", f"unknown key ID {key_id}")
+        expected = digest(key, decoded.advertisement, source, decoded.trailer[: _HEAD.size])
         if not hmac.compare_digest(expected, decoded.trailer[_HEAD.size :]):
-            raise AuthError("auth-forged", f"the HMAC of key id {key_id} does not match")
+            raise AuthError("auth-forged", f"invalid HMAC for key ID {key_id}")
         last = self.seen.get((source, key_id))
         if last is not None and not newer(sequence, last):
-            raise AuthError("auth-replayed", "the sequence has been seen, or is older than one seen")
-        offset = _signed(sequence - clock_sequence(unix_time)) / _UNIX
+            raise AuthError("auth-replayed", "the sequence number is not higher than the last one received")
+        offset = _signed(sequence - clock_sequence(unix_time)) / _ONE_SECOND
         if self.window_s is not None and abs(offset) > self.window_s:
-            raise AuthError("auth-clock", f"the sender's clock is {offset:+.1f} s off, allowed are {self.window_s:g} s")
+            raise AuthError("auth-clock", f"the sender's clock is off by {offset:+.1f} s (limit {self.window_s:g} s)")
         self.seen[source, key_id] = sequence
         return offset
 

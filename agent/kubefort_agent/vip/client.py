@@ -1,4 +1,4 @@
-"""Asking kubefort-vip, from other processes."""
+"""Send requests to the status socket of kubefort-vip from another process."""
 
 from __future__ import annotations
 
@@ -13,31 +13,31 @@ from kubefort.system.retry import within
 
 
 async def ask(request: VipRequest, path: Path = SOCKET_PATH, timeout: float = 10.0) -> VipReply:
-    """One request, one reply; `timeout` in seconds. Raises Unavailable when there is no answer."""
+    """Send one request and return the reply. Raises Unavailable if no valid reply arrives in `timeout` seconds."""
     try:
-        return msgspec.json.decode(await within(timeout, _ask(request, path)), type=VipReply)
+        return msgspec.json.decode(await within(timeout, _exchange(request, path)), type=VipReply)
     except (OSError, ValueError, TimeoutError, msgspec.DecodeError) as error:
         raise Unavailable(
-            f"kubefort-vip does not answer on {path}: {error or 'no answer in time'}",
-            "`systemctl status kubefort-vip` and `journalctl -u kubefort-vip` say why.",
+            f"no reply from kubefort-vip on {path}: {error or 'timed out'}",
+            "Run `systemctl status kubefort-vip` and `journalctl -u kubefort-vip` to find the cause.",
         ) from error
 
 
 async def status(path: Path = SOCKET_PATH) -> dict[str, object]:
-    """Its status document; empty while it does not answer, or answers what we could not pass on.
+    """Return the status document, or {} if kubefort-vip does not reply or the document cannot be encoded again.
 
-    It reads packets of the network and has few rights, so its word is not taken for more than it is.
+    kubefort-vip parses packets from the network and runs with few privileges, so its reply is untrusted input.
     """
     try:
-        answer = msgspec.json.decode(await within(1.0, _ask(VipRequest(command="status"), path)))
-        found = answer.get("status") if isinstance(answer, dict) else None
-        encode(found)
+        reply = msgspec.json.decode(await within(1.0, _exchange(VipRequest(command="status"), path)))
+        document = reply.get("status") if isinstance(reply, dict) else None
+        encode(document)
     except (OSError, ValueError, RecursionError, TimeoutError, msgspec.DecodeError):
         return {}
-    return found if isinstance(found, dict) else {}
+    return document if isinstance(document, dict) else {}
 
 
-async def _ask(request: VipRequest, path: Path) -> bytes:
+async def _exchange(request: VipRequest, path: Path) -> bytes:
     reader, writer = await asyncio.open_unix_connection(str(path))
     try:
         writer.write(msgspec.json.encode(request) + b"\n")

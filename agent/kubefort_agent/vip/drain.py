@@ -1,10 +1,11 @@
-"""Connections that outlive a planned move: the former holder goes on serving them, the new holder forwards them to it.
+"""Drain connections after a planned move: the new master forwards them to the old master, which keeps serving them.
 
-The former holder keeps the address on the loopback interface, where nobody finds it by ARP, with a kernel lifetime. The
-new holder has nftables send it every TCP packet to the address that belongs to no connection begun since the move
-or open here.
-Answers go straight to the clients. Connections from the new holder itself and from its pods are not forwarded, as the
-kernel does not accept answers that come from its own address: they are reset at once. So is what is left at the end.
+The old master keeps the VIP on its loopback interface, with a limited lifetime and without answering ARP for it. On the
+new master, nftables forwards a TCP packet for the VIP to the old master, unless its connection started after the move
+or has a local socket. The old master replies directly to the client.
+
+Connections from the new master itself and from its pods cannot be forwarded, because the kernel drops replies whose
+source is a local address. They are reset immediately. Connections that remain when the drain ends are reset too.
 """
 
 from __future__ import annotations
@@ -27,23 +28,23 @@ from kubefort_agent.vip.realtime import log
 TABLE = "kubefort_vip"
 NFT = ("/usr/sbin/nft", "/sbin/nft", "/usr/bin/nft")
 SS = ("/usr/bin/ss", "/bin/ss", "/usr/sbin/ss")
-# The kernel takes the address away so long after the process should have.
-_GRACE = 5
+# If this process does not remove the address, the kernel does so this many seconds after the drain ends.
+_GRACE_S = 5
 _LOOPBACK = 1
-# Marks a forwarded packet, so that two hosts never send one to and fro.
-_FORWARDED = 63
+# This DSCP value marks forwarded packets, so that they cannot loop between two hosts.
+_FORWARDED_DSCP = 63
 _SYSCTL = Path("/proc/sys/net/ipv4/conf")
 
 
-def ruleset(config: VipFile, interface: str, former: bytes) -> str:
-    """The nftables script that forwards what began before now to `former` (packed address)."""
-    family, kind = ("ip", "ipv4_addr") if len(former) == 4 else ("ip6", "ipv6_addr")
-    version = 4 if len(former) == 4 else 6
-    every = [ipaddress.ip_interface(cidr).ip for cidr in (*config.addresses, *config.extra_addresses)]
-    ours = ", ".join(str(address) for address in every if address.version == version)
-    match = f'iifname "{interface}" {family} daddr {{ {ours} }} meta l4proto tcp'
+def ruleset(config: VipFile, interface: str, old_master: bytes) -> str:
+    """Build the nftables script that forwards existing connections to the old master, given as a packed address."""
+    family, kind = ("ip", "ipv4_addr") if len(old_master) == 4 else ("ip6", "ipv6_addr")
+    version = 4 if len(old_master) == 4 else 6
+    addresses = [ipaddress.ip_interface(cidr).ip for cidr in (*config.addresses, *config.extra_addresses)]
+    vips = ", ".join(str(address) for address in addresses if address.version == version)
+    match = f'iifname "{interface}" {family} daddr {{ {vips} }} meta l4proto tcp'
     flow = f"{family} saddr . {family} daddr . tcp sport . tcp dport"
-    return f"""{forget(family)}
+    return f"""{delete_table(family)}
 table {family} {TABLE} {{
   set begun {{
     type {kind} . {kind} . inet_service . inet_service
@@ -59,23 +60,24 @@ table {family} {TABLE} {{
     tcp flags & (syn | ack) == syn update @begun {{ {flow} }} accept
     {flow} @begun accept
     socket wildcard 0 accept
-    {family} dscp {_FORWARDED} accept
-    {family} dscp set {_FORWARDED} dup to {text(former)} device "{interface}"
+    {family} dscp {_FORWARDED_DSCP} accept
+    {family} dscp set {_FORWARDED_DSCP} dup to {text(old_master)} device "{interface}"
     drop
   }}
 }}
-"""  # noqa: S608 - nftables' language, of validated addresses
+"""  # noqa: S608 - This is nftables syntax, not SQL, and the addresses are validated.
 
 
-def forget(family: str) -> str:
-    """The script that removes our table; adding it first makes that work when there is none."""
+def delete_table(family: str) -> str:
+    """Build the script that deletes the table. It creates the table first, so that it also works if there is none."""
     return f"table {family} {TABLE} {{ }}\ndelete table {family} {TABLE}\n"
 
 
 class Drain:
-    """Both sides. `fileno` (-1: none) becomes readable when `prepare` has ended: call `finish`, then go on.
+    """Implements both sides of a drain: serving on the old master, and forwarding on the new master.
 
-    Without `nft`, or when the host does not let ARP be kept quiet, connections end at a move: `warning` says so.
+    `fileno` (-1 if idle) becomes readable when the child process of `prepare` exits. Call `finish` before continuing.
+    If `nft` is missing or the ARP sysctls cannot be set, a move breaks open connections, and `warning` reports that.
     """
 
     def __init__(self, kernel: Kernel, config: VipFile) -> None:
@@ -86,7 +88,8 @@ class Drain:
         self._child = self._descriptor = -1
         self._serving_until = 0.0
         self.deadline: float | None = None
-        self.warning = "" if self._nft or not config.drain_s else "no nft: connections end when the address moves"
+        missing = config.drain_s and not self._nft
+        self.warning = "nft is not installed: open connections break when the VIP moves" if missing else ""
 
     def fileno(self) -> int:
         return self._descriptor
@@ -96,16 +99,16 @@ class Drain:
             return "forwarding"
         return "serving" if now < self._serving_until else ""
 
-    def prepare(self, now: float, interface: str, former: bytes) -> bool:
-        """Begin to forward; False when that is not possible here."""
+    def prepare(self, now: float, interface: str, old_master: bytes) -> bool:
+        """Start to install the forwarding rules. Return False if this host cannot forward."""
         if not self._nft or not self._config.drain_s:
             return False
-        self._run(self._nft, "-f", "-", script=ruleset(self._config, interface, former))
+        self._run(self._nft, "-f", "-", script=ruleset(self._config, interface, old_master))
         self.deadline = now + self._config.drain_s
         return self._child > 0
 
     def finish(self) -> None:
-        """The program has ended, or is no longer waited for."""
+        """Reap the child process, and kill it if it is still running."""
         if self._descriptor >= 0:
             os.close(self._descriptor)
         if self._child > 0:
@@ -114,7 +117,7 @@ class Drain:
                 os.kill(self._child, signal.SIGKILL)
                 os.waitpid(self._child, 0)
             elif status and self.deadline is not None:
-                self.warning = "nft refused the forwarding rules: connections end when the address moves here"
+                self.warning = "nft rejected the forwarding rules: open connections break when the VIP moves here"
                 log(4, self.warning)
         self._child = self._descriptor = -1
 
@@ -126,7 +129,7 @@ class Drain:
             self._reset_connections()
 
     def _reset_connections(self) -> None:
-        """Those to the address, which nobody will find here any more: their clients might wait for ever."""
+        """Reset the remaining connections to the VIP. Their packets no longer arrive, so clients could hang forever."""
         hosts = [ipaddress.ip_interface(cidr).ip for cidr in self._cidrs]
         words = [word for host in hosts for word in ("or", "src", f"[{host}]" if host.version == 6 else str(host))]
         if self._ss:
@@ -135,10 +138,10 @@ class Drain:
     def stop_forwarding(self) -> None:
         if self.deadline is not None:
             self.deadline = None
-            self._run(self._nft, "-f", "-", script=forget(self._family))
+            self._run(self._nft, "-f", "-", script=delete_table(self._family))
 
     def serve(self, now: float, interface: str) -> None:
-        """Keep the addresses on the loopback interface: before they are taken off the other."""
+        """Add the addresses to the loopback interface. Call this before removing them from `interface`."""
         if not self._config.drain_s:
             return
         try:
@@ -149,12 +152,12 @@ class Drain:
                         path.write_text(f"{value}\n")
             for cidr in self._cidrs:
                 host = ipaddress.ip_interface(cidr).ip
-                self._kernel.put_address(_LOOPBACK, f"{host}/{host.max_prefixlen}", self._config.drain_s + _GRACE)
+                self._kernel.replace_address(_LOOPBACK, f"{host}/{host.max_prefixlen}", self._config.drain_s + _GRACE_S)
             if self._family == "ip6":
-                # The kernel makes an IPv6 address effective a little later; the other is taken off next.
+                # The kernel activates an IPv6 address asynchronously. Wait, because the caller removes the VIP next.
                 time.sleep(0.02)
         except (OSError, ValueError, Unavailable) as error:
-            self.warning = f"connections end when the address moves: {error}"
+            self.warning = f"cannot drain, so open connections break when the VIP moves: {error}"
             log(4, self.warning)
             self.stop_serving()
             return
@@ -165,26 +168,26 @@ class Drain:
         for cidr in self._cidrs:
             host = ipaddress.ip_interface(cidr).ip
             try:
-                self._kernel.drop_address(_LOOPBACK, f"{host}/{host.max_prefixlen}")
+                self._kernel.delete_address(_LOOPBACK, f"{host}/{host.max_prefixlen}")
             except Unavailable as error:
-                log(4, f"not taken off the loopback interface: {error.message}")
+                log(4, f"cannot remove {host} from the loopback interface: {error.message}")
 
     def resume(self, now: float, interface: str) -> None:
-        """Go on with what the process before this one served when it ended, without a packet lost."""
-        with contextlib.suppress(Unavailable):  # no routes of that family yet
+        """Continue a drain that the previous kubefort-vip process started, without dropping a packet."""
+        with contextlib.suppress(Unavailable):  # The host may have no routes for this address family yet.
             if any(self._kernel.is_local(pack(cidr)) for cidr in self._cidrs):
                 self.serve(now, interface)
 
     def clean(self) -> None:
-        """The rules that a former process has left. What it still serves ends by its lifetime."""
+        """Delete the rules left by a previous process. Its loopback addresses expire on their own."""
         if self._nft:
-            self._run(self._nft, "-f", "-", script=forget(self._family))
+            self._run(self._nft, "-f", "-", script=delete_table(self._family))
             if self._descriptor >= 0:
                 select.select([self._descriptor], [], [], 2.0)
             self.finish()
 
     def _run(self, *argv: str, script: str = "") -> None:
-        # Not kubefort.system.process: it needs asyncio, and this process neither has it nor may wait.
+        # kubefort.system.process needs asyncio. This process does not load asyncio and must not block.
         self.finish()
         read, write = os.pipe()
         os.write(write, script.encode())
@@ -194,6 +197,6 @@ class Drain:
             self._child = os.posix_spawn(argv[0], argv, {"PATH": ""}, file_actions=actions)
             self._descriptor = os.pidfd_open(self._child)
         except OSError as error:
-            log(4, f"{argv[0]} does not run: {error.strerror}")
+            log(4, f"cannot run {argv[0]}: {error.strerror}")
         finally:
             os.close(read)

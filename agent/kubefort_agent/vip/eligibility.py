@@ -1,4 +1,4 @@
-"""Whether this host is fit to hold the address: the health check of the settings, or always when there is none."""
+"""Decide whether this host is eligible to hold the VIP. Without a health check, it is always eligible."""
 
 from __future__ import annotations
 
@@ -6,21 +6,21 @@ import ssl
 
 from kubefort.model.vip import HealthStatus, VipHealth
 
-from kubefort_agent.vip.health import Probe, Verdict
+from kubefort_agent.vip.health import HealthState, Probe
 from kubefort_agent.vip.realtime import log
 
 
-class Fitness:
-    """`healthy` is the verdict; `deadline`, `fileno` and `wants_write` are the probe's."""
+class Eligibility:
+    """Runs the health check and reports the result in `healthy`. See Probe for `deadline`, `fileno`, `wants_write`."""
 
     def __init__(self) -> None:
         self._probe: Probe | None = None
-        self._verdict: Verdict | None = None
+        self._state: HealthState | None = None
         self.warning = ""
 
     @property
     def healthy(self) -> bool:
-        return self._verdict is None or self._verdict.healthy
+        return self._state is None or self._state.healthy
 
     @property
     def deadline(self) -> float | None:
@@ -34,32 +34,32 @@ class Fitness:
         return self._probe.fileno() if self._probe else -1
 
     def configure(self, settings: VipHealth | None, now: float) -> None:
-        """Check as the settings say from now on; the verdict so far stays until there is another."""
+        """Apply new health check settings. The current health state stays until the next result."""
         if self._probe is not None:
             self._probe.close()
         self._probe, self.warning = None, ""
         if settings is None:
-            self._verdict = None
+            self._state = None
             return
-        previous, self._verdict = self._verdict, Verdict(settings.rise, settings.fall)
+        previous, self._state = self._state, HealthState(settings.rise, settings.fall)
         if previous is not None:
-            self._verdict.healthy, self._verdict.last = previous.healthy, previous.last
+            self._state.healthy, self._state.last = previous.healthy, previous.last
         try:
             self._probe = Probe(settings, now)
         except (OSError, ssl.SSLError, ValueError) as error:
-            self.warning = f"no health check possible: {error}"
+            self.warning = f"cannot run the health check: {error}"
             log(4, self.warning)
-            self._verdict.healthy = False
+            self._state.healthy = False
 
     def step(self, now: float, ready: bool) -> str:
-        """Go on with the check; a sentence when the verdict has changed."""
-        if self._probe is None or self._verdict is None:
+        """Advance the health check. Return a message if the health state changed, otherwise an empty string."""
+        if self._probe is None or self._state is None:
             return ""
-        before = self._verdict.healthy
+        before = self._state.healthy
         result = self._probe.step(now, ready)
-        if result is None or self._verdict.add(result) == before:
+        if result is None or self._state.add(result) == before:
             return ""
-        return f"health: {'bad' if before else 'good'} ({result.reason})"
+        return f"health check {'failed' if before else 'passed'}: {result.reason}"
 
     def status(self) -> HealthStatus:
-        return self._verdict.status() if self._verdict else HealthStatus(healthy=True, reason="not checked")
+        return self._state.status() if self._state else HealthStatus(healthy=True, reason="not checked")

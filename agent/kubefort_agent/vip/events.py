@@ -10,7 +10,7 @@ from kubefort.model.vip import VipEvent, VipEventReason
 from kubefort_agent.vip.machine import State
 from kubefort_agent.vip.realtime import log, notify
 
-_REASONS: dict[State, VipEventReason] = {State.INITIALIZE: "Initialize", State.BACKUP: "Backup", State.ACTIVE: "Active"}
+_REASONS: dict[State, VipEventReason] = {State.INITIALIZE: "Initialize", State.BACKUP: "Backup", State.MASTER: "Active"}
 
 
 class Events:

@@ -1,6 +1,6 @@
-"""Is our API server fit to be reached through the address? A GET over one kept-alive TLS connection, never blocking.
+"""Check the health of the local API server with non-blocking HTTP GET requests over one keep-alive TLS connection.
 
-The verdict has hysteresis; the cause tells apart who refused, who accepted and never answered, and who said no.
+The health state has hysteresis. A failure's cause distinguishes a refused connection, a timeout and an HTTP error.
 """
 
 from __future__ import annotations
@@ -15,18 +15,22 @@ from kubefort.model.vip import HealthStatus, VipHealth
 
 _URL = re.compile(r"(https?)://(\[[0-9a-fA-F:.]+\]|[^/:\[\]\s]+)(?::(\d+))?(/.*)?")
 _FAILED_CHECK = re.compile(r"^\[-\](\S+)", re.MULTILINE)
-_MOST_BYTES = 65536
+_MAX_BYTES = 65536
 
 
 class Result(msgspec.Struct, frozen=True):
-    """One check's outcome; `cause` as in HealthStatus, empty when healthy."""
+    """The result of one check. `cause` is a HealthStatus.cause, and is empty if the check passed."""
 
     cause: str
     reason: str
 
 
-class Verdict:
-    """Hysteresis: `rise` good results in a row make healthy, `fall` bad ones unhealthy; the first counts at once."""
+class HealthState:
+    """The health state, with hysteresis.
+
+    It becomes healthy after `rise` consecutive successes and unhealthy after `fall` consecutive failures. The very
+    first result applies immediately.
+    """
 
     def __init__(self, rise: int, fall: int) -> None:
         self._rise, self._fall = rise, fall
@@ -36,7 +40,7 @@ class Verdict:
         self.checks = self.failures = 0
 
     def add(self, result: Result) -> bool:
-        """The verdict after one more result."""
+        """Record a result and return whether the state is now healthy."""
         good = not result.cause
         self.checks += 1
         self.failures += not good
@@ -60,15 +64,16 @@ class Verdict:
 
 
 class Probe:
-    """Asks again and again. Use `deadline`, `fileno` (-1: none), `wants_write`; call `step` at either.
+    """Runs the HTTP check periodically. Call `step` at `deadline`, or when `fileno` (-1 if idle) is ready.
 
-    Raises ValueError for a URL it does not understand, OSError or ssl.SSLError for an unusable CA file.
+    Wait for `fileno` to be writable if `wants_write` is true, otherwise readable. The constructor raises ValueError
+    for an invalid URL, and OSError or ssl.SSLError for an unusable CA file.
     """
 
     def __init__(self, settings: VipHealth, now: float) -> None:
         match = _URL.fullmatch(settings.url)
         if match is None:
-            raise ValueError(f"health url {settings.url!r} is not understood")
+            raise ValueError(f"invalid health check URL {settings.url!r}")
         scheme, host, port, path = match.groups()
         self._host = host.strip("[]")
         self._port = int(port or (443 if scheme == "https" else 80))
@@ -81,7 +86,7 @@ class Probe:
         self._socket: socket.socket | None = None
         self._phase = "idle"
         self._reused = False
-        self._began = now
+        self._started = now
         self._received = b""
         self.deadline = now
         self.wants_write = False
@@ -90,17 +95,17 @@ class Probe:
         return self._socket.fileno() if self._socket is not None and self._phase != "idle" else -1
 
     def close(self) -> None:
-        self._drop()
+        self._disconnect()
 
     def step(self, now: float, ready: bool) -> Result | None:
-        """Go as far as possible; a Result when a check has ended. `ready`: the file descriptor is."""
+        """Advance without blocking, and return a Result if a check finished. `ready` means that `fileno` is ready."""
         if self._phase == "idle":
             if now < self.deadline:
                 return None
             self._begin(now)
         elif now >= self.deadline:
-            what = "no connection" if self._phase == "connecting" else "accepted, but no answer"
-            return self._end(now, Result("hung", f"{what} within {self._timeout * 1000:.0f} ms"))
+            what = "connection" if self._phase == "connecting" else "connected, but the response"
+            return self._end(now, Result("hung", f"{what} timed out after {self._timeout * 1000:.0f} ms"))
         elif not ready:
             return None
         try:
@@ -110,15 +115,15 @@ class Probe:
         except ssl.SSLWantWriteError:
             self.wants_write = True
         except ssl.SSLCertVerificationError as error:
-            return self._end(now, Result("tls", f"certificate not accepted: {error.verify_message}"))
+            return self._end(now, Result("tls", f"cannot verify the server certificate: {error.verify_message}"))
         except ConnectionRefusedError:
-            return self._end(now, Result("refused", f"port {self._port} refused the connection"))
+            return self._end(now, Result("refused", f"connection refused on port {self._port}"))
         except OSError as error:
-            return self._lost(now, error.strerror or str(error))
+            return self._on_disconnect(now, error.strerror or str(error))
         return None
 
     def _begin(self, now: float) -> None:
-        self._began, self._received = now, b""
+        self._started, self._received = now, b""
         self.deadline = now + self._timeout
         self._reused = self._socket is not None
         if self._socket is None:
@@ -159,21 +164,21 @@ class Probe:
         while self._phase == "receiving":
             data = self._socket.recv(16384)
             if not data:
-                return self._lost(now, "the connection was closed before the answer")
+                return self._on_disconnect(now, "the server closed the connection before it sent a complete response")
             self._received += data
-            answer = parse_response(self._received)
-            if answer is not None:
-                result = judge(*answer[:2])
-                # After a bad answer a new connection: a load balancer may lead it to a server that is well.
-                return self._end(now, result, keep=answer[2] and not result.cause)
-            if len(self._received) > _MOST_BYTES:
-                return self._end(now, Result("http", "the answer is too long"))
+            response = parse_response(self._received)
+            if response is not None:
+                result = interpret_response(*response[:2])
+                # Reconnect after a failure: a load balancer may route the new connection to a healthy server.
+                return self._end(now, result, keep=response[2] and not result.cause)
+            if len(self._received) > _MAX_BYTES:
+                return self._end(now, Result("http", f"the response exceeds {_MAX_BYTES} bytes"))
         return None
 
-    def _lost(self, now: float, why: str) -> Result | None:
+    def _on_disconnect(self, now: float, why: str) -> Result | None:
         if self._reused and not self._received:
-            # A server may close an idle connection at any time: that says nothing about its health.
-            self._drop()
+            # A server may close an idle connection at any time, so retry instead of counting a failure.
+            self._disconnect()
             self._phase, self.deadline = "idle", now
             return None
         cause = "tls" if self._phase == "handshake" else "error"
@@ -181,12 +186,12 @@ class Probe:
 
     def _end(self, now: float, result: Result, keep: bool = False) -> Result:
         if not keep:
-            self._drop()
+            self._disconnect()
         self._phase = "idle"
-        self.deadline = max(now, self._began + self._interval)
+        self.deadline = max(now, self._started + self._interval)
         return result
 
-    def _drop(self) -> None:
+    def _disconnect(self) -> None:
         if self._socket is not None:
             self._socket.close()
         self._socket = None
@@ -194,7 +199,7 @@ class Probe:
 
 
 def parse_response(data: bytes) -> tuple[int, str, bool] | None:
-    """(status code, body, whether the connection stays open) of a complete HTTP/1.1 response, None while incomplete."""
+    """Parse an HTTP/1.1 response into (status code, body, keep-alive). Return None if it is still incomplete."""
     head, separator, body = data.partition(b"\r\n\r\n")
     if not separator:
         return None
@@ -211,13 +216,13 @@ def parse_response(data: bytes) -> tuple[int, str, bool] | None:
     return code, body.decode(errors="replace"), False
 
 
-def judge(code: int, body: str) -> Result:
-    """What a /readyz answer means."""
+def interpret_response(code: int, body: str) -> Result:
+    """Convert a /readyz response to a Result that names the failed checks."""
     if code == 200:
-        return Result("", "answers 200")
+        return Result("", "HTTP 200")
     failed = _FAILED_CHECK.findall(body)
     if failed:
-        return Result("http", f"HTTP {code}, failing: {', '.join(failed[:5])}")
+        return Result("http", f"HTTP {code}, failed checks: {', '.join(failed[:5])}")
     hint = " (anonymous requests are not allowed)" if code in (401, 403) else ""
     return Result("http", f"HTTP {code}{hint}")
 

@@ -1,4 +1,4 @@
-"""The process' one loop: packets, timers, kernel events, health and status, each in turn, none blocking."""
+"""The non-blocking event loop of kubefort-vip: packets, timers, netlink events, health checks and status requests."""
 
 from __future__ import annotations
 
@@ -12,90 +12,90 @@ from kubefort.model import vip
 from kubefort.model.vip import VipReply, VipRequest, VipStatus
 
 from kubefort_agent.vip import codec, realtime
-from kubefort_agent.vip.arp import Detector
+from kubefort_agent.vip.arp import ConflictDetector
 from kubefort_agent.vip.drain import Drain
-from kubefort_agent.vip.eligibility import Fitness
+from kubefort_agent.vip.eligibility import Eligibility
 from kubefort_agent.vip.events import Events
-from kubefort_agent.vip.group import IDENTITY, Group
-from kubefort_agent.vip.machine import Action, Announce, Claim, Machine, Prepare, Release, Send, State, settings
-from kubefort_agent.vip.netlink import AddressGone, Kernel, LinkEvent
+from kubefort_agent.vip.group import REJOIN_FIELDS, Group
+from kubefort_agent.vip.machine import Action, Announce, Claim, Prepare, Release, Send, State, StateMachine, settings
+from kubefort_agent.vip.netlink import AddressRemoved, Kernel, LinkEvent
 from kubefort_agent.vip.ownership import Ownership
 from kubefort_agent.vip.realtime import log, monotonic
 from kubefort_agent.vip.report import Counters, document
-from kubefort_agent.vip.sequence_store import Memory
-from kubefort_agent.vip.sockets import Wire
+from kubefort_agent.vip.sequence_store import SequenceStore
+from kubefort_agent.vip.sockets import VrrpSockets
 from kubefort_agent.vip.status import Client, StatusServer
 
-_PACKETS_A_TURN = 256
-# As many as the receive buffer holds, and some that come meanwhile.
+_PACKET_BATCH = 256
+# Enough to empty a full receive buffer, plus the packets that arrive while it is read.
 _ALL_PACKETS = 2048
-_RETRY = 0.5
-_TOGETHER = 0.05
-_LOOK_AT_FILE = 1.0
+_RETRY_S = 0.5
+_EARLY_RENEWAL_S = 0.05
+_POLL_INTERVAL_S = 1.0
 
 
 class Loop:
-    """Runs one virtual router from its file until SIGTERM. Raises InvalidInput when the file is wrong at the start."""
+    """Runs one virtual router until SIGTERM. Raises InvalidInput if the configuration file is invalid at startup."""
 
-    def __init__(self, path: Path, run_folder: Path, state_folder: Path) -> None:
+    def __init__(self, path: Path, run_dir: Path, state_dir: Path) -> None:
         self._path = path
         self._config = vip.load(path)
-        self._memory = Memory(run_folder, state_folder)
+        self._sequences = SequenceStore(run_dir, state_dir)
         self._kernel = Kernel()
         self._group = Group(self._config)
-        self._memory.restore(self._group.sequence, self._group.verifier)
-        self._machine = Machine(settings(self._config), healthy=self._config.health is None)
-        self._wire: Wire | None = None
+        self._sequences.restore(self._group.sequence, self._group.verifier)
+        self._machine = StateMachine(settings(self._config), healthy=self._config.health is None)
+        self._sockets: VrrpSockets | None = None
         self._ownership: Ownership | None = None
         self._drain = Drain(self._kernel, self._config)
-        self._detector: Detector | None = None
+        self._detector: ConflictDetector | None = None
         self._link_index = 0
-        self._fitness = Fitness()
-        self._status = StatusServer(run_folder / "vip.sock", self._command)
-        self._mover: Client | None = None
+        self._eligibility = Eligibility()
+        self._status = StatusServer(run_dir / "vip.sock", self._command)
+        self._move_client: Client | None = None
         self._events = Events()
         self._warnings: list[str] = []
-        self._refused: list[str] = []
+        self._denied: list[str] = []
         self._counters = Counters(monotonic())
         self._retry_at: float | None = 0.0
         self._file_stamp = self._stamp()
-        self._look_at: float = 0.0
+        self._poll_at: float = 0.0
         self._watchdog = realtime.watchdog_interval()
         self._watchdog_at: float | None = 0.0 if self._watchdog else None
         self._signals = realtime.Signals()
-        self._fitness.configure(self._config.health, monotonic())
+        self._eligibility.configure(self._config.health, monotonic())
 
     def run(self) -> None:
-        """Until told to stop; the address is off when it returns."""
-        self._refused = realtime.enter()
-        for warning in self._refused:
+        """Run until SIGTERM or SIGINT. The VIP is removed from the interface before this returns."""
+        self._denied = realtime.enter()
+        for warning in self._denied:
             log(4, warning)
-        self._memory.save(monotonic(), self._group.sequence, self._group.verifier)
+        self._sequences.save(monotonic(), self._group.sequence, self._group.verifier)
         self._drain.clean()
         self._drain.resume(monotonic(), self._config.interface)
         realtime.notify("READY=1")
         try:
             while not (self._machine.stopping and self._machine.state is State.INITIALIZE):
-                self._turn()
+                self._run_once()
         finally:
             self._leave("stopped")
             self._status.close()
             self._kernel.close()
 
-    def _turn(self) -> None:
+    def _run_once(self) -> None:
         ready = self._wait()
         now = monotonic()
         if self._signals.fileno() in ready:
             self._on_signals(now)
-        # Before the timer is judged, in any case: what came while this process had no processor counts.
+        # Always read packets before the timer fires: those that arrived while this process was not scheduled count.
         due = self._machine.deadline is not None and now >= self._machine.deadline
-        if self._wire is not None and (due or self._wire.fileno() in ready):
-            self._read_wire(now, _ALL_PACKETS if due else _PACKETS_A_TURN)
+        if self._sockets is not None and (due or self._sockets.fileno() in ready):
+            self._read_packets(now, _ALL_PACKETS if due else _PACKET_BATCH)
         if self._detector is not None and self._detector.fileno() in ready:
             self._detector.read()
         if self._drain.fileno() in ready:
             self._drain.finish()
-            self._do(now, self._machine.prepared(now))
+            self._perform(now, self._machine.prepared(now))
         self._on_machine_timer(now)
         if self._ownership is not None and self._ownership.fileno() in ready:
             self._on_renewed(now)
@@ -108,29 +108,29 @@ class Loop:
     def _wait(self) -> set[int]:
         reads = [self._signals.fileno(), self._kernel.fileno(), *self._status.filenos()]
         writes: list[int] = []
-        if self._wire is not None:
-            reads.append(self._wire.fileno())
+        if self._sockets is not None:
+            reads.append(self._sockets.fileno())
         if self._ownership is not None:
             reads.append(self._ownership.fileno())
         if self._detector is not None:
             reads.append(self._detector.fileno())
         if self._drain.fileno() >= 0:
             reads.append(self._drain.fileno())
-        if self._fitness.fileno() >= 0:
-            (writes if self._fitness.wants_write else reads).append(self._fitness.fileno())
+        if self._eligibility.fileno() >= 0:
+            (writes if self._eligibility.wants_write else reads).append(self._eligibility.fileno())
         times = [
             self._machine.deadline,
             self._ownership.deadline if self._ownership else None,
-            self._fitness.deadline,
+            self._eligibility.deadline,
             self._drain.deadline,
             self._retry_at,
-            self._look_at,
-            self._memory.deadline,
+            self._poll_at,
+            self._sequences.deadline,
             self._watchdog_at,
         ]
-        pause = max(0.0, min(at for at in times if at is not None) - monotonic())
-        # select(2) and not epoll: its timeout has microseconds, epoll's milliseconds.
-        readable, writable, _ = select.select(reads, writes, [], pause)
+        timeout = max(0.0, min(at for at in times if at is not None) - monotonic())
+        # Use select(2) because its timeout has microsecond resolution. epoll has only milliseconds.
+        readable, writable, _ = select.select(reads, writes, [], timeout)
         return {*readable, *writable}
 
     def _on_signals(self, now: float) -> None:
@@ -139,32 +139,35 @@ class Loop:
             self._reload(now)
         if (signal.SIGTERM in numbers or signal.SIGINT in numbers) and not self._machine.stopping:
             realtime.notify("STOPPING=1")
-            self._do(now, self._machine.shutdown(now))
+            self._perform(now, self._machine.shutdown(now))
 
-    def _read_wire(self, now: float, most: int) -> None:
-        assert self._wire is not None
-        for packet in self._wire.receive(most):
-            heard = self._group.receive(packet, now)
-            if heard is not None:
+    def _read_packets(self, now: float, limit: int) -> None:
+        assert self._sockets is not None
+        for packet in self._sockets.receive(limit):
+            received = self._group.receive(packet, now)
+            if received is not None:
                 self._stop_detecting()
-                self._do(now, self._machine.advert(now, heard.source, heard.priority, heard.interval, heard.offer))
-            if self._wire is None:
+                self._perform(
+                    now,
+                    self._machine.receive(now, received.source, received.priority, received.interval, received.offer),
+                )
+            if self._sockets is None:
                 return
 
     def _on_machine_timer(self, now: float) -> None:
         if self._machine.deadline is not None and now >= self._machine.deadline:
             late = now - self._machine.deadline
             self._counters.worst_late = max(self._counters.worst_late, late)
-            if self._detector is not None and self._detector.found:
-                self._machine.obstructed(now, self._detector.found)
-                self._detector.ask()
-                self._do(now, [])
+            if self._detector is not None and self._detector.conflict:
+                self._machine.address_conflict(now, self._detector.conflict)
+                self._detector.probe()
+                self._perform(now, [])
                 return
             self._stop_detecting()
-            self._do(now, self._machine.timer(now))
+            self._perform(now, self._machine.timer(now))
             if self._ownership is not None:
-                # Awake anyhow: one turn less.
-                self._ownership.timer(now, early=min(_TOGETHER, self._config.interval_ms / 2000))
+                # Renew a little early while the process is awake, to save a wakeup.
+                self._ownership.timer(now, early=min(_EARLY_RENEWAL_S, self._config.interval_ms / 2000))
 
     def _stop_detecting(self) -> None:
         if self._detector is not None:
@@ -175,94 +178,94 @@ class Loop:
         for event in self._kernel.events():
             if isinstance(event, LinkEvent) and event.index == self._link_index:
                 if event.link is None or not event.link.up:
-                    self._give_up(now, f"{self._config.interface} is down")
-            elif isinstance(event, AddressGone) and event.index == self._link_index:
-                self._on_address_gone(now, event)
+                    self._leave_and_retry(now, f"{self._config.interface} is down")
+            elif isinstance(event, AddressRemoved) and event.index == self._link_index:
+                self._on_address_removed(now, event)
 
     def _on_renewed(self, now: float) -> None:
         assert self._ownership is not None
         try:
             self._ownership.renewed()
         except Unavailable as error:
-            self._give_up(now, error.message)
+            self._leave_and_retry(now, error.message)
 
-    def _on_address_gone(self, now: float, event: AddressGone) -> None:
+    def _on_address_removed(self, now: float, event: AddressRemoved) -> None:
         if event.address == self._group.source:
-            self._give_up(now, f"our own address {self._config.source} is gone")
+            self._leave_and_retry(now, f"the source address {self._config.source} was removed")
         elif self._ownership is not None:
             try:
-                if self._ownership.gone(now, event.index, event.address):
+                if self._ownership.restore(now, event.index, event.address):
                     self._events.add(
-                        "AddressRestored", f"{codec.text(event.address)} was taken off: put back and announced again"
+                        "AddressRestored", f"{codec.text(event.address)} was removed, restored and announced it"
                     )
             except Unavailable as error:
-                self._give_up(now, error.message)
+                self._leave_and_retry(now, error.message)
 
     def _on_other_timers(self, now: float) -> None:
         if self._ownership is not None:
             self._ownership.timer(now)
         self._drain.timer(now)
         if self._retry_at is not None and now >= self._retry_at:
-            self._enter_group(now)
-        if now >= self._look_at:
-            self._look_at = now + _LOOK_AT_FILE
-            if self._wire is not None:
-                self._group.refuse(self._wire.others(_PACKETS_A_TURN), self._wire.overflowed(), now)
-            self._memory.reap()
+            self._join_group(now)
+        if now >= self._poll_at:
+            self._poll_at = now + _POLL_INTERVAL_S
+            if self._sockets is not None:
+                self._group.count_rejected(self._sockets.rejected(_PACKET_BATCH), self._sockets.overflowed(), now)
+            self._sequences.reap()
             if self._stamp() != self._file_stamp:
                 self._reload(now)
-        if now >= self._memory.deadline:
-            self._memory.save(now, self._group.sequence, self._group.verifier)
+        if now >= self._sequences.deadline:
+            self._sequences.save(now, self._group.sequence, self._group.verifier)
         if self._watchdog_at is not None and self._watchdog and now >= self._watchdog_at:
             self._watchdog_at = now + self._watchdog
             realtime.notify("WATCHDOG=1")
 
-    def _enter_group(self, now: float) -> None:
-        """Open the sockets and listen; tried again while the interface or our own address is missing."""
-        self._retry_at = now + _RETRY
+    def _join_group(self, now: float) -> None:
+        """Open the sockets and start as a backup. Retry later if the interface or the source address is missing."""
+        self._retry_at = now + _RETRY_S
         config = self._config
         try:
             link = self._kernel.link(config.interface)
             if link is None or not link.up:
-                self._waiting(f"{config.interface} {'does not exist' if link is None else 'is down'}")
+                self._report_waiting(f"{config.interface} {'does not exist' if link is None else 'is down'}")
                 return
-            self._wire = Wire(link.name, link.index, self._group.source, config.vrid)
+            self._sockets = VrrpSockets(link.name, link.index, self._group.source, config.vrid)
             self._ownership = Ownership(self._kernel, config, link)
-            # Left behind by a process that was killed.
+            # Remove addresses that a killed process left behind.
             self._ownership.release()
-            # Before the first claim only: later on, whoever has the address is a router of the group.
-            self._detector = Detector(link.name, link.mac, self._group.addresses)
-            self._detector.ask()
+            # Detect conflicts only before the first claim. After that, any host with the VIP is a member of the group.
+            self._detector = ConflictDetector(link.name, link.mac, self._group.addresses)
+            self._detector.probe()
         except (OSError, Unavailable) as error:
             why = error.message if isinstance(error, Unavailable) else error.strerror
             self._leave(self._machine.reason)
-            self._waiting(f"{config.interface} with {config.source} cannot be used ({why})")
+            self._report_waiting(f"cannot use {config.source} on {config.interface} ({why})")
             return
         self._link_index = link.index
         self._retry_at = None
-        self._do(now, self._machine.startup(now))
+        self._perform(now, self._machine.startup(now))
 
-    def _waiting(self, what: str) -> None:
-        """Say once what keeps us from entering the group."""
+    def _report_waiting(self, what: str) -> None:
+        """Report why the router cannot join the group, unless this reason has been reported already."""
         if self._machine.reason != f"waiting: {what}":
             self._machine.reason = f"waiting: {what}"
             self._events.add("Waiting", self._machine.reason)
 
-    def _give_up(self, now: float, reason: str) -> None:
-        self._do(now, self._machine.leave(reason))
+    def _leave_and_retry(self, now: float, reason: str) -> None:
+        self._perform(now, self._machine.leave(reason))
         self._leave(reason)
-        self._retry_at = now + _RETRY
+        self._retry_at = now + _RETRY_S
 
     def _leave(self, reason: str) -> None:
         if self._ownership is not None:
             self._ownership.close()
-        if self._wire is not None:
-            self._wire.close()
+        if self._sockets is not None:
+            self._sockets.close()
         self._stop_detecting()
-        self._wire, self._ownership = None, None
+        self._sockets, self._ownership = None, None
         self._machine.reason = reason
 
-    def _do(self, now: float, actions: list[Action]) -> None:
+    def _perform(self, now: float, actions: list[Action]) -> None:
         for action in actions:
             if isinstance(action, Send):
                 self._send(action)
@@ -270,7 +273,7 @@ class Loop:
                 continue
             elif isinstance(action, Prepare):
                 if not self._drain.prepare(now, self._config.interface, action.source):
-                    self._do(now, self._machine.prepared(now))
+                    self._perform(now, self._machine.prepared(now))
                     return
             elif isinstance(action, Claim):
                 try:
@@ -279,7 +282,7 @@ class Loop:
                     self._ownership.claim(now)
                     self._machine.postpone(monotonic() - now)
                 except Unavailable as error:
-                    self._give_up(now, f"the address cannot be put on: {error.message}")
+                    self._leave_and_retry(now, f"cannot add the VIP: {error.message}")
                     return
             elif isinstance(action, Announce):
                 self._ownership.announce(now)
@@ -291,22 +294,22 @@ class Loop:
                 self._ownership.release()
         if self._events.add_state(self._machine.state, self._machine.reason):
             self._counters.since = now
-        if self._mover is not None and not self._machine.handing_over:
-            moved = self._machine.state is not State.ACTIVE
-            self._mover.reply(VipReply(ok=moved, message=self._machine.reason, status=self._document(now)))
-            self._mover = None
+        if self._move_client is not None and not self._machine.handing_over:
+            moved = self._machine.state is not State.MASTER
+            self._move_client.reply(VipReply(ok=moved, message=self._machine.reason, status=self._document(now)))
+            self._move_client = None
 
     def _send(self, action: Send) -> None:
-        if self._wire is None:
+        if self._sockets is None:
             return
-        advert, trailer = self._group.advert(action.priority, action.offer)
+        advertisement, trailer = self._group.next_advertisement(action.priority, action.offer)
         if trailer:
-            self._memory.note(self._group.sequence)
-        everybody = sorted(self._group.peers) or [self._wire.group]
-        receivers = everybody if action.to is None else [action.to]
+            self._sequences.record(self._group.sequence)
+        all_peers = sorted(self._group.peers) or [self._sockets.group]
+        receivers = all_peers if action.to is None else [action.to]
         for receiver in receivers:
             try:
-                self._wire.send(codec.encode(advert, self._group.source, receiver, trailer), receiver)
+                self._sockets.send(codec.encode(advertisement, self._group.source, receiver, trailer), receiver)
                 self._counters.sent += 1
             except OSError:
                 self._counters.send_errors += 1
@@ -317,33 +320,33 @@ class Loop:
         try:
             config = vip.load(self._path)
         except KubefortError as error:
-            self._warnings = [f"still with the former settings: {error.message}"]
+            self._warnings = [f"cannot reload the configuration, keeping the previous one: {error.message}"]
             log(4, self._warnings[0])
             return
         old, self._config = self._config, config
-        if any(getattr(old, name) != getattr(config, name) for name in IDENTITY):
-            if self._machine.state is State.ACTIVE:
+        if any(getattr(old, name) != getattr(config, name) for name in REJOIN_FIELDS):
+            if self._machine.state is State.MASTER:
                 self._send(Send(0))
-            self._do(now, self._machine.leave("settings changed: leaving the group to enter it anew"))
-            self._leave("settings changed")
+            self._perform(now, self._machine.leave("configuration changed, rejoining the group"))
+            self._leave("configuration changed")
             self._retry_at = now
             self._drain.clean()
             self._drain = Drain(self._kernel, config)
         self._group.configure(config)
-        self._do(now, self._machine.reconfigure(now, settings(config)))
+        self._perform(now, self._machine.reconfigure(now, settings(config)))
         if config.health != old.health:
-            self._fitness.configure(config.health, now)
-            self._do(now, self._machine.health(now, self._fitness.healthy))
-        log(6, "settings read again")
+            self._eligibility.configure(config.health, now)
+            self._perform(now, self._machine.health(now, self._eligibility.healthy))
+        log(6, "configuration reloaded")
 
     def _check_health(self, now: float, ready: set[int]) -> None:
-        sentence = self._fitness.step(now, self._fitness.fileno() in ready)
-        if sentence:
-            self._events.add("Healthy" if self._fitness.healthy else "Unhealthy", sentence)
-            self._do(now, self._machine.health(now, self._fitness.healthy))
-            if self._config.interval_ms >= 100:  # it takes 8 ms
-                # A connection was made, which lasts: its cryptography is not needed again soon.
-                realtime.drop_program_pages()
+        message = self._eligibility.step(now, self._eligibility.fileno() in ready)
+        if message:
+            self._events.add("Healthy" if self._eligibility.healthy else "Unhealthy", message)
+            self._perform(now, self._machine.health(now, self._eligibility.healthy))
+            if self._config.interval_ms >= 100:  # Dropping the pages takes 8 ms.
+                # The TLS connection is kept alive, so the handshake code is not needed again soon.
+                realtime.drop_file_pages()
 
     def _command(self, client: Client, request: VipRequest) -> VipReply | None:
         now = monotonic()
@@ -352,22 +355,22 @@ class Loop:
         if request.command == "status":
             return VipReply(ok=True, status=self._document(now))
         if request.command == "take":
-            if self._wire is None:
+            if self._sockets is None:
                 return VipReply(ok=False, message=f"cannot take over: {machine.reason}", status=self._document(now))
-            self._do(now, machine.take(now, hold))
-            return VipReply(ok=True, message="took over", status=self._document(now))
-        if machine.state is not State.ACTIVE:
-            return VipReply(ok=False, message="this host does not hold the address", status=self._document(now))
+            self._perform(now, machine.take(now, hold))
+            return VipReply(ok=True, message="took over the VIP", status=self._document(now))
+        if machine.state is not State.MASTER:
+            return VipReply(ok=False, message="this host does not hold the VIP", status=self._document(now))
         if request.command == "release":
-            self._do(now, machine.release(now, hold))
-            return VipReply(ok=True, message="released", status=self._document(now))
-        if self._mover is not None:
-            return VipReply(ok=False, message="a move is under way")
+            self._perform(now, machine.release(now, hold))
+            return VipReply(ok=True, message="released the VIP", status=self._document(now))
+        if self._move_client is not None:
+            return VipReply(ok=False, message="a move is already in progress")
         to = codec.pack(request.to) if request.to else None
         if to is not None and len(to) != len(self._group.source):
-            return VipReply(ok=False, message=f"{request.to} is of another family than {config.source}")
-        self._mover = client
-        self._do(now, machine.move(now, to))
+            return VipReply(ok=False, message=f"{request.to} is not in the same address family as {config.source}")
+        self._move_client = client
+        self._perform(now, machine.move(now, to))
         return None
 
     def _document(self, now: float) -> VipStatus:
@@ -378,16 +381,16 @@ class Loop:
             self._group,
             self._counters,
             holder=self._ownership is not None and self._ownership.held,
-            fitness=self._fitness,
+            eligibility=self._eligibility,
             drain=self._drain,
-            refused=self._refused,
+            denied=self._denied,
             warnings=self._warnings,
             events=self._events.recent,
         )
 
     def _stamp(self) -> tuple[int, int]:
         try:
-            found = os.stat(self._path)
+            stat = os.stat(self._path)
         except OSError:
             return (0, 0)
-        return (found.st_mtime_ns, found.st_ino)
+        return (stat.st_mtime_ns, stat.st_ino)

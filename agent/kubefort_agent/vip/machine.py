@@ -1,12 +1,16 @@
-"""VRRP's state machine (RFC 9568 section 6.4), pure: events in, actions out, time an argument in seconds.
+"""The VRRP state machine (RFC 9568 section 6.4). It maps events and a time in seconds to actions, and does no I/O.
 
-    Initialize ──startup──▶ Backup ──active down timer──▶ Active
-         ▲                    ▲ ◀──higher priority heard, or handed over──┘
-         └──shutdown, link down┴── from both
+    Initialize ──startup──▶ Backup ──master down timer──▶ Master
+         ▲                    ▲ ◀──higher priority, or handover──┘
+         └──shutdown, link down┴── from both states
 
-What goes beyond the RFC: health lowers the priority instead of leaving the group; a planned hand-over keeps the address
-until the successor is heard; a late own timer means "give up first, then look"; and an Active whose adverts a lower
-rival keeps ignoring (it is not heard: one-way loss, refused authentication) yields.
+It extends the RFC in four ways:
+
+- An unhealthy router lowers its priority instead of leaving the group.
+- In a planned handover, the master keeps the VIP until it receives an advertisement from its successor.
+- A master whose own timer fires too late releases the VIP first, and then listens for another master.
+- A master steps down if a lower-priority master keeps ignoring its advertisements. That indicates one-way packet loss
+  or rejected authentication.
 """
 
 from __future__ import annotations
@@ -19,25 +23,26 @@ from kubefort.model.vip import VipFile
 from kubefort_agent.vip.codec import pack
 
 HEALTH_PENALTY = 100
-# A difference that only health can make, as priorities of one group are meant to be close together.
+# The configured priorities in a group should be close together, so a gap this large means a failed health check.
 HEALTH_GAP = HEALTH_PENALTY // 2
 TAKE_PRIORITY = 255
-UNHEARD_ADVERTS = 8
-UNHEARD_HOLD = 30.0
-OFFER_FOR = 1.0
-PREPARE_FOR = 0.3
+MAX_IGNORED_ADVERTS = 8
+IGNORED_HOLD_S = 30.0
+OFFER_TIMEOUT_S = 1.0
+PREPARE_TIMEOUT_S = 0.3
 
 
 class State(Enum):
     INITIALIZE = "initialize"
     BACKUP = "backup"
-    ACTIVE = "active"
+    MASTER = "active"  # RFC 9568 renamed the Master state of RFC 5798 to Active.
 
 
 class Send(msgspec.Struct, frozen=True):
-    """Send an advert with this priority to all, or (`to`, packed address) to one router.
+    """Send an advertisement with this priority to the group, or only to the router at the packed address `to`.
 
-    `offer`, with priority 0: the sender stays until the successor is heard, so there is time to prepare.
+    `offer` applies to priority 0. It means that the sender keeps the VIP until a successor advertises, so the
+    successor has time to prepare.
     """
 
     priority: int
@@ -46,31 +51,34 @@ class Send(msgspec.Struct, frozen=True):
 
 
 class Prepare(msgspec.Struct, frozen=True):
-    """About to take over from this living Active: get ready to forward to it what it has, then call `prepared`."""
+    """Set up forwarding of existing connections to the live master `source` before a takeover, then call `prepared`."""
 
     source: bytes
 
 
 class Claim(msgspec.Struct, frozen=True):
-    """Put the address on and announce it."""
+    """Add the VIP to the interface and announce it."""
 
 
 class Release(msgspec.Struct, frozen=True):
-    """Take the address off; `drain`: another router has it, go on serving the connections there are."""
+    """Remove the VIP. With `drain`, another router has taken it over: keep serving the existing connections."""
 
     drain: bool = False
 
 
 class Announce(msgspec.Struct, frozen=True):
-    """Announce the address again: somebody else has claimed it meanwhile."""
+    """Announce the VIP again, because another router has claimed it in the meantime."""
 
 
 Action = Send | Prepare | Claim | Release | Announce
 
 
 class Settings(msgspec.Struct, frozen=True):
-    """`source` is packed; `interval` the advertisement interval in seconds; `hold` seconds without preempting;
-    `drain`: a take-over from a living Active waits for `prepared`."""
+    """The settings of the state machine. All times are in seconds.
+
+    `source` is this router's packed address, and `interval` is the advertisement interval. `hold` is how long the
+    router does not preempt after a handover. With `drain`, a takeover from a live master waits for `prepared`.
+    """
 
     priority: int
     source: bytes
@@ -83,7 +91,7 @@ class Settings(msgspec.Struct, frozen=True):
 
 
 def settings(config: VipFile) -> Settings:
-    """The machine's part of the file."""
+    """Extract the settings of the state machine from the configuration file."""
     return Settings(
         priority=config.priority,
         source=pack(config.source),
@@ -96,17 +104,17 @@ def settings(config: VipFile) -> Settings:
     )
 
 
-class Machine:
-    """One virtual router. Call `timer` when `deadline` has come, after all packets that arrived were given in."""
+class StateMachine:
+    """One virtual router. At `deadline`, first pass in all received advertisements, then call `timer`."""
 
-    # Set with the state that they belong to: `startup` begins Backup, `_activate` Active, `_hand_over` a move.
-    active_interval: float
+    # Each of these is set on entry to the state that uses it: by `startup`, `_become_master` or `_hand_over`.
+    master_interval: float
     _preempt_from: float
-    _listened_on: bool
+    _grace_used: bool
     _sent_at: float
     _announced_at: float
-    _rival_adverts: int
-    _rival_since: float
+    _ignored_count: int
+    _ignored_since: float
     _offer_until: float
 
     def __init__(self, settings: Settings, healthy: bool) -> None:
@@ -120,94 +128,94 @@ class Machine:
         self.handing_over = False
         self.stopping = False
         self._preparing: tuple[bytes, str] | None = None
-        self._living: tuple[bytes, float] | None = None
+        self._live_master: tuple[bytes, float] | None = None
         self._hold_until = 0.0
-        self._unheard_until = 0.0
+        self._ignored_until = 0.0
         self._take_until = 0.0
 
     def priority(self, now: float) -> int:
-        """The priority in our adverts at this moment."""
+        """Return the priority that this router advertises at time `now`."""
         if now < self._take_until:
             return TAKE_PRIORITY
         return self.settings.priority if self.healthy else max(1, self.settings.priority - HEALTH_PENALTY)
 
-    def skew(self, now: float) -> float:
-        unit = self.active_interval if self.settings.version == 3 else 1.0
+    def skew_time(self, now: float) -> float:
+        unit = self.master_interval if self.settings.version == 3 else 1.0
         return (256 - self.priority(now)) / 256 * unit
 
-    def down_interval(self, now: float) -> float:
-        """RFC 9568's Active_Down_Interval."""
-        return 3 * self.active_interval + self.skew(now)
+    def master_down_interval(self, now: float) -> float:
+        """Return Master_Down_Interval (Active_Down_Interval in RFC 9568) in seconds."""
+        return 3 * self.master_interval + self.skew_time(now)
 
     def startup(self, now: float) -> list[Action]:
-        self.active_interval = self.settings.interval
+        self.master_interval = self.settings.interval
         self._preempt_from = now + self.settings.preempt_delay
-        self._become(State.BACKUP, "started, listening for an Active")
-        self.deadline = now + self.down_interval(now)
+        self._become(State.BACKUP, "started, listening for a master")
+        self.deadline = now + self.master_down_interval(now)
         return []
 
     def leave(self, reason: str) -> list[Action]:
-        """Leave the group at once, without a word to it."""
-        held = self.state is State.ACTIVE
+        """Leave the group immediately, without sending an advertisement."""
+        held = self.state is State.MASTER
         self._become(State.INITIALIZE, reason)
         self.deadline = None
         return [Release()] if held else []
 
     def shutdown(self, now: float) -> list[Action]:
-        """Leave; an Active does so as soon as a successor is heard, or was given time enough. Done when INITIALIZE."""
+        """Leave the group. A master first waits for a successor or a timeout. Done when the state is INITIALIZE."""
         self.stopping = True
-        if self.state is not State.ACTIVE:
+        if self.state is not State.MASTER:
             return self.leave("stopped")
         return self._hand_over(now, None)
 
     def move(self, now: float, to: bytes | None) -> list[Action]:
-        """Offer the address to `to`, or to whoever is next, and keep it until the successor is heard."""
-        return self._hand_over(now, to) if self.state is State.ACTIVE else []
+        """Offer the VIP to the router `to` (None: to any backup), and keep it until the successor advertises."""
+        return self._hand_over(now, to) if self.state is State.MASTER else []
 
     def take(self, now: float, hold: float) -> list[Action]:
-        """Become Active whatever the priorities are, for `hold` seconds."""
+        """Become the master regardless of priorities, by advertising priority 255 for `hold` seconds."""
         if self.state is State.INITIALIZE:
             return []
         self._take_until = now + hold
-        if self.state is State.ACTIVE:
+        if self.state is State.MASTER:
             return self._advertise(now)
-        return self._take_over(now, "told to take over")
+        return self._take_over(now, "takeover requested")
 
     def prepared(self, now: float) -> list[Action]:
-        """What Prepare asked for is done, or cannot be."""
+        """Continue the takeover after the Prepare action has finished or failed."""
         if self.state is not State.BACKUP or self._preparing is None:
             return []
-        return self._activate(now, self._preparing[1])
+        return self._become_master(now, self._preparing[1])
 
     def release(self, now: float, hold: float) -> list[Action]:
-        """Give the address up at once, and do not preempt for `hold` seconds."""
-        if self.state is not State.ACTIVE:
+        """Release the VIP immediately, and do not preempt for `hold` seconds."""
+        if self.state is not State.MASTER:
             return []
         self._hold_until = now + hold
         self._take_until = 0.0
-        return [Send(0), *self._back_up(now, "told to release")]
+        return [Send(0), *self._become_backup(now, "release requested")]
 
     def reconfigure(self, now: float, settings: Settings) -> list[Action]:
-        """Settings that need no restart of the machine: priority, interval, preemption."""
+        """Apply settings that can change without leaving the group: priority, interval and preemption."""
         self.settings = settings
-        return self._tell(now)
+        return self._advertise_if_master(now)
 
     def health(self, now: float, healthy: bool) -> list[Action]:
         if healthy == self.healthy:
             return []
         self.healthy = healthy
-        return self._tell(now)
+        return self._advertise_if_master(now)
 
-    def advert(self, now: float, source: bytes, priority: int, interval: float, offer: bool = False) -> list[Action]:
-        """A valid advert of our group was heard; `interval` is the one it announces, in seconds; `offer` as in Send."""
-        given_up = self.timer(now) if self._is_too_late(now) else []
-        return given_up + self._advert(now, source, priority, interval, offer)
+    def receive(self, now: float, source: bytes, priority: int, interval: float, offer: bool = False) -> list[Action]:
+        """Handle a valid advertisement. `interval` is the sender's interval in seconds. See Send for `offer`."""
+        released = self.timer(now) if self._is_too_late(now) else []
+        return released + self._dispatch(now, source, priority, interval, offer)
 
-    def _advert(self, now: float, source: bytes, priority: int, interval: float, offer: bool) -> list[Action]:
+    def _dispatch(self, now: float, source: bytes, priority: int, interval: float, offer: bool) -> list[Action]:
         if self.state is State.BACKUP:
-            return self._advert_in_backup(now, source, priority, interval, offer)
-        if self.state is State.ACTIVE:
-            return self._advert_in_active(now, source, priority, interval)
+            return self._receive_as_backup(now, source, priority, interval, offer)
+        if self.state is State.MASTER:
+            return self._receive_as_master(now, source, priority, interval)
         return []
 
     def timer(self, now: float) -> list[Action]:
@@ -215,80 +223,91 @@ class Machine:
             return []
         late = now - self.deadline
         if self.state is State.BACKUP:
-            if late > self.down_interval(now):
+            if late > self.master_down_interval(now):
                 self.late_timers += 1
                 self._preparing = None
-                self.deadline = now + self.down_interval(now)
+                self.deadline = now + self.master_down_interval(now)
                 return []
             if self._preparing is not None:
-                return self._activate(now, self._preparing[1])
-            if late > self.active_interval / 8 and not self._listened_on and not self._lives(now):
-                # Whatever held us up may have held up the Active on its way to us: a stalled network, or hypervisor.
-                self._listened_on = True
+                return self._become_master(now, self._preparing[1])
+            if late > self.master_interval / 8 and not self._grace_used and not self._master_is_alive(now):
+                # A network or hypervisor stall that delayed this timer may also have delayed the master's packets.
+                self._grace_used = True
                 self.late_timers += 1
-                self.deadline = now + self.active_interval / 2
+                self.deadline = now + self.master_interval / 2
                 return []
-            return self._take_over(now, f"no Active heard for {self.down_interval(now) * 1000:.0f} ms")
+            return self._take_over(
+                now, f"no advertisement from a master for {self.master_down_interval(now) * 1000:.0f} ms"
+            )
         if self._is_too_late(now):
             self.late_timers += 1
-            return self._back_up(now, f"own timer {late * 1000:.0f} ms late: gave up to look first")
+            return self._become_backup(
+                now, f"advertisement timer was {late * 1000:.0f} ms late, checking for another master"
+            )
         if self.handing_over and now >= self._offer_until:
             if self.stopping:
-                return [Send(0), *self.leave("stopped, no successor heard")]
-            self._become(State.ACTIVE, "nobody took over: still Active")
+                return [Send(0), *self.leave("stopped, no backup took over")]
+            self._become(State.MASTER, "handover timed out, no backup took over")
         return self._advertise(now, self.deadline)
 
     def postpone(self, seconds: float) -> None:
-        """The Active's next advert is due so much later: the one before was, as the claim took long."""
-        if self.state is State.ACTIVE and self.deadline is not None:
+        """Delay the master's next advertisement by `seconds`, because a slow claim delayed the previous one."""
+        if self.state is State.MASTER and self.deadline is not None:
             self.deadline += seconds
 
-    def obstructed(self, now: float, reason: str) -> None:
-        """It would be our turn, but somebody outside the group has the address: wait and see."""
+    def address_conflict(self, now: float, reason: str) -> None:
+        """Stay a backup for another second, because a host outside the group uses the VIP."""
         self._become(State.BACKUP, reason)
         self.deadline = now + 1.0
 
-    def _advert_in_backup(self, now: float, source: bytes, priority: int, interval: float, offer: bool) -> list[Action]:
+    def _receive_as_backup(
+        self, now: float, source: bytes, priority: int, interval: float, offer: bool
+    ) -> list[Action]:
         if self._preparing is not None and source == self._preparing[0]:
             return []
         self._preparing = None
-        self._listened_on = False
+        self._grace_used = False
         if priority == 0:
-            self._living = (source, now + OFFER_FOR) if offer else None
-            # It has said that it leaves: nothing more to listen for.
-            self._listened_on = True
-            self.deadline = now + self.skew(now)
+            self._live_master = (source, now + OFFER_TIMEOUT_S) if offer else None
+            # The master has announced that it is leaving, so do not extend the wait for it.
+            self._grace_used = True
+            self.deadline = now + self.skew_time(now)
             return []
-        # Connections to a sick one are better reset than forwarded: they come back to us.
-        self._living = None if self._is_sick(now, priority) else (source, now + 2 * interval)
+        # Do not forward connections to an unhealthy master. If they are reset, the clients reconnect to this host.
+        self._live_master = None if self._is_unhealthy(now, priority) else (source, now + 2 * interval)
         if priority >= self.priority(now) or not self._preempts(now, priority):
-            self.active_interval = interval
-            self.deadline = now + self.down_interval(now)
+            self.master_interval = interval
+            self.deadline = now + self.master_down_interval(now)
         else:
-            # Preempting a living one.
-            self._listened_on = True
+            # Preempt the live master: let the master down timer expire, and do not extend it.
+            self._grace_used = True
         return []
 
-    def _advert_in_active(self, now: float, source: bytes, priority: int, interval: float) -> list[Action]:
+    def _receive_as_master(self, now: float, source: bytes, priority: int, interval: float) -> list[Action]:
         own = self.priority(now)
         if priority == 0:
-            return self._tell(now)
+            return self._advertise_if_master(now)
         higher = priority > own or (priority == own and source > self.settings.source)
         if self.handing_over:
             self._hold_until = now + self.settings.hold
             if self.stopping:
                 self.leave("stopped, handed over")
                 return [Release(drain=True)]
-            return self._back_up(now, "handed over", interval, drain=True)
+            return self._become_backup(now, "handed over", interval, drain=True)
         if higher:
-            # One more advert: who stays learns that there were two, and tells clients anew where the address is.
+            # Advertise once more, so that the winner detects the second master and announces the VIP to clients again.
             return [
                 Send(own),
-                *self._back_up(now, f"priority {priority} heard, ours is {own}", interval, drain=self.healthy),
+                *self._become_backup(
+                    now, f"preempted by priority {priority} (local priority {own})", interval, drain=self.healthy
+                ),
             ]
-        if self._ignored_by_rival(now):
-            self._unheard_until = now + UNHEARD_HOLD
-            return self._back_up(now, f"a rival of priority {priority} does not hear us (ours is {own})", interval)
+        if self._is_ignored(now):
+            self._ignored_until = now + IGNORED_HOLD_S
+            reason = (
+                f"a master with priority {priority} does not receive advertisements from this host (priority {own})"
+            )
+            return self._become_backup(now, reason, interval)
         actions: list[Action] = []
         if now - self._announced_at >= self.settings.interval:
             self._announced_at = now
@@ -298,68 +317,70 @@ class Machine:
         return actions
 
     def _is_too_late(self, now: float) -> bool:
-        # The other routers wait 3 intervals from our last advert, and the next one was due after the first.
-        if self.deadline is None or self.state is not State.ACTIVE or self.stopping:
+        # Backups take over 3 intervals after the last advertisement, which is 2 intervals after this deadline.
+        if self.deadline is None or self.state is not State.MASTER or self.stopping:
             return False
         return now - self.deadline >= 2 * self.settings.interval
 
-    def _is_sick(self, now: float, priority: int) -> bool:
+    def _is_unhealthy(self, now: float, priority: int) -> bool:
         return self.healthy and self.priority(now) - priority >= HEALTH_GAP
 
     def _preempts(self, now: float, priority: int) -> bool:
-        if now < self._unheard_until:
+        if now < self._ignored_until:
             return False
-        if self._is_sick(now, priority):
+        if self._is_unhealthy(now, priority):
             return True
         return self.settings.preempt and now >= self._preempt_from and now >= self._hold_until
 
-    def _ignored_by_rival(self, now: float) -> bool:
-        window = 2 * UNHEARD_ADVERTS * self.settings.interval
-        if not self._rival_adverts or now - self._rival_since > window:
-            self._rival_since, self._rival_adverts = now, 0
-        self._rival_adverts += 1
-        return self._rival_adverts >= UNHEARD_ADVERTS and now - self._rival_since >= window / 4
+    def _is_ignored(self, now: float) -> bool:
+        window = 2 * MAX_IGNORED_ADVERTS * self.settings.interval
+        if not self._ignored_count or now - self._ignored_since > window:
+            self._ignored_since, self._ignored_count = now, 0
+        self._ignored_count += 1
+        return self._ignored_count >= MAX_IGNORED_ADVERTS and now - self._ignored_since >= window / 4
 
     def _take_over(self, now: float, reason: str) -> list[Action]:
-        """Become Active; where another Active lives, not before its connections can be forwarded to it."""
-        if not self.settings.drain or self._living is None or not self._lives(now):
-            return self._activate(now, reason)
-        source = self._living[0]
+        """Become the master. If the current master is alive, first set up forwarding of its connections."""
+        if not self.settings.drain or self._live_master is None or not self._master_is_alive(now):
+            return self._become_master(now, reason)
+        source = self._live_master[0]
         self._preparing = (source, reason)
-        self.deadline = now + PREPARE_FOR
+        self.deadline = now + PREPARE_TIMEOUT_S
         return [Prepare(source)]
 
-    def _lives(self, now: float) -> bool:
-        return self._living is not None and now <= self._living[1]
+    def _master_is_alive(self, now: float) -> bool:
+        return self._live_master is not None and now <= self._live_master[1]
 
-    def _activate(self, now: float, reason: str) -> list[Action]:
-        self._become(State.ACTIVE, reason)
-        self._announced_at, self._rival_adverts = now, 0
-        # Claimed before it is said, so that a holder who hands over lets go of an address that is answered for already.
+    def _become_master(self, now: float, reason: str) -> list[Action]:
+        self._become(State.MASTER, reason)
+        self._announced_at, self._ignored_count = now, 0
+        # Claim before advertising, so that this host already serves the VIP when the old master releases it.
         return [Claim(), *self._advertise(now)]
 
-    def _back_up(self, now: float, reason: str, interval: float | None = None, drain: bool = False) -> list[Action]:
+    def _become_backup(
+        self, now: float, reason: str, interval: float | None = None, drain: bool = False
+    ) -> list[Action]:
         self._become(State.BACKUP, reason)
-        self.active_interval = interval or self.settings.interval
-        self.deadline = now + self.down_interval(now)
+        self.master_interval = interval or self.settings.interval
+        self.deadline = now + self.master_down_interval(now)
         return [Release(drain)]
 
     def _hand_over(self, now: float, to: bytes | None) -> list[Action]:
-        """Say 0, and stay until a successor is heard. Who does not know offers just waits its skew time."""
+        """Advertise priority 0 and wait for a successor. A backup that does not support offers waits its skew time."""
         self.handing_over = True
         self._take_until = 0.0
         offer = self.settings.drain and self.settings.version == 3
         unit = self.settings.interval if self.settings.version == 3 else 1.0
-        self._offer_until = now + (OFFER_FOR if offer else unit + 0.05)
+        self._offer_until = now + (OFFER_TIMEOUT_S if offer else unit + 0.05)
         self.deadline = now + self.settings.interval if offer else self._offer_until
         return [Send(0, to, offer)]
 
-    def _tell(self, now: float) -> list[Action]:
-        """An advert out of turn, where we are the Active and stay it."""
-        return self._advertise(now) if self.state is State.ACTIVE and not self.handing_over else []
+    def _advertise_if_master(self, now: float) -> list[Action]:
+        """Advertise immediately if this router is the master and is not handing over."""
+        return self._advertise(now) if self.state is State.MASTER and not self.handing_over else []
 
     def _advertise(self, now: float, due: float = 0.0) -> list[Action]:
-        """`due`: when it was this advert's turn, by which the next one's is reckoned unless that is over, too."""
+        """Advertise, and schedule the next one an interval after `due`, or after `now` if that time has passed."""
         following = due + self.settings.interval
         self.deadline = following if following > now else now + self.settings.interval
         self._sent_at = now
@@ -370,5 +391,5 @@ class Machine:
             self.transitions += 1
         self.state, self.reason = state, reason
         self.handing_over = False
-        self._preparing = self._living = None
-        self._listened_on = False
+        self._preparing = self._live_master = None
+        self._grace_used = False

@@ -1,6 +1,6 @@
 """The command line of kubefort-vip, which holds the cluster's virtual IP using VRRP.
 
-The module `vipfile` defines its configuration file and its status socket.
+kubefort.model.vip defines its configuration file and its status socket.
 """
 
 from __future__ import annotations
@@ -19,8 +19,8 @@ from kubefort.model import vip  # noqa: E402
 from kubefort_agent.vip.drain import Drain  # noqa: E402
 from kubefort_agent.vip.loop import Loop  # noqa: E402
 from kubefort_agent.vip.netlink import Kernel  # noqa: E402
-from kubefort_agent.vip.ownership import drop  # noqa: E402
-from kubefort_agent.vip.probe import PROBE_FOR, probe  # noqa: E402
+from kubefort_agent.vip.ownership import remove_all  # noqa: E402
+from kubefort_agent.vip.probe import PROBE_DURATION_S, probe  # noqa: E402
 from kubefort_agent.vip.realtime import log  # noqa: E402
 
 USAGE = """usage: kubefort-vip COMMAND [--config FILE] [--run-dir DIR] [--state-dir DIR]
@@ -43,13 +43,13 @@ options:
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run a kubefort-vip command and return its exit code."""
     # Parse by hand: argparse would add 0.5 MB to a long-running process whose memory is locked.
-    words = list(sys.argv[1:] if arguments is None else arguments)
+    argv = list(sys.argv[1:] if arguments is None else arguments)
     paths = {
         "--config": vip.CONFIG_PATH,
         "--run-dir": vip.SOCKET_PATH.parent,
         "--state-dir": Path("/var/lib/kubefort-vip"),
     }
-    command, options = (words[0] if words else ""), words[1:]
+    command, options = (argv[0] if argv else ""), argv[1:]
     names, values = options[::2], options[1::2]
     if (
         command not in ("run", "cleanup", "probe", "metrics")
@@ -64,7 +64,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         if command == "cleanup":
             cleanup(paths["--config"])
         elif command == "probe":
-            print(msgspec.json.encode(probe(vip.load(paths["--config"]), PROBE_FOR)).decode())
+            print(msgspec.json.encode(probe(vip.load(paths["--config"]), PROBE_DURATION_S)).decode())
         elif command == "metrics":
             # Import lazily: the long-running process does not need asyncio.
             import asyncio
@@ -90,7 +90,7 @@ def cleanup(path: Path) -> None:
     config = vip.load(path)
     kernel = Kernel()
     link = kernel.link(config.interface)
-    if link is not None and drop(kernel, link.index, config):
+    if link is not None and remove_all(kernel, link.index, config):
         log(6, f"removed {', '.join(config.addresses)} from {config.interface}")
     Drain(kernel, config).clean()
     kernel.close()

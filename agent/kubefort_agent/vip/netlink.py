@@ -1,6 +1,6 @@
-"""The kernel's side of the address: rtnetlink by hand, because pyroute2 would double this process' memory.
+"""Manage addresses and routes with rtnetlink(7). This is hand-written because pyroute2 would double the memory use.
 
-Addresses get a valid lifetime, so that the kernel takes them away when nobody renews them (rtnetlink(7)).
+Every address gets a valid lifetime, so the kernel removes it if this process stops renewing it.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ _IFF_UP, _IFF_RUNNING = 0x1, 0x40
 
 
 class Link(msgspec.Struct, frozen=True):
-    """A network interface; `up` means administratively up and with a carrier. `mac` may be empty (tunnels)."""
+    """A network interface. `up` means administratively up and with carrier. `mac` may be empty, as for tunnels."""
 
     index: int
     name: str
@@ -47,28 +47,31 @@ class Link(msgspec.Struct, frozen=True):
 
 
 class LinkEvent(msgspec.Struct, frozen=True):
-    """The interface changed; `link` None: it is gone."""
+    """An interface changed. `link` is None if the interface was deleted."""
 
     index: int
     link: Link | None
 
 
-class AddressGone(msgspec.Struct, frozen=True):
-    """An address (packed) was taken off an interface, by us, by its lifetime or by somebody else."""
+class AddressRemoved(msgspec.Struct, frozen=True):
+    """A packed address was removed from an interface: by this process, by another one, or because it expired."""
 
     index: int
     address: bytes
 
 
 class Kernel:
-    """One socket for requests, one (`fileno`) for events. Raises Unavailable when the kernel refuses."""
+    """An rtnetlink client with one socket for requests and one (`fileno`) for events.
+
+    Requests raise Unavailable if the kernel rejects them.
+    """
 
     def __init__(self, events: bool = True) -> None:
         self._requests = _open(0)
         self._requests.settimeout(2.0)
         self._events = _open(_GROUPS if events else 0)
         self._events.setblocking(False)
-        bpf_filter.attach(self._events, bpf_filter.no_renewals())
+        bpf_filter.attach(self._events, bpf_filter.ignore_new_addresses())
         self._sequence = 0
 
     def fileno(self) -> int:
@@ -79,37 +82,37 @@ class Kernel:
         self._events.close()
 
     def link(self, name: str) -> Link | None:
-        """The interface of that name, or None."""
+        """Return the interface with this name, or None if it does not exist."""
         body = _IFINFO.pack(socket.AF_UNSPEC, 0, 0, 0, 0) + _attribute(_IFLA_IFNAME, name.encode() + b"\0")
-        reply = self._ask(RTM_GETLINK, 0, body, absent=(errno.ENODEV,))
+        reply = self._request(RTM_GETLINK, 0, body, absent=(errno.ENODEV,))
         return _parse_link(reply) if reply else None
 
-    def put_address(self, index: int, cidr: str, lifetime_s: int) -> None:
-        """Add the address, or renew it, for so many seconds. IPv6 without duplicate detection: VRRP has decided."""
+    def replace_address(self, index: int, cidr: str, lifetime_s: int) -> None:
+        """Add or renew an address for `lifetime_s` seconds. Skip IPv6 DAD, because VRRP has elected the owner."""
         interface = ipaddress.ip_interface(cidr)
-        # An IPv6 address past its preferred lifetime is never chosen as a source of our own connections.
+        # Mark an IPv6 address as deprecated, so that outgoing connections do not choose it as their source.
         preferred = lifetime_s if interface.version == 4 else 0
         body = _address_body(index, cidr) + _attribute(
             _IFA_CACHEINFO, struct.pack("=IIII", preferred, lifetime_s, 0, 0)
         )
         if interface.version == 6:
             body += _attribute(_IFA_FLAGS, struct.pack("=I", _IFA_F_NODAD))
-        self._ask(RTM_NEWADDR, _CREATE | _REPLACE, body)
+        self._request(RTM_NEWADDR, _CREATE | _REPLACE, body)
 
-    def drop_address(self, index: int, cidr: str) -> bool:
-        """Take the address off; False when it was not there."""
+    def delete_address(self, index: int, cidr: str) -> bool:
+        """Remove an address. Return False if it was not on the interface."""
         absent = (errno.EADDRNOTAVAIL, errno.ENODEV)
-        return self._ask(RTM_DELADDR, 0, _address_body(index, cidr), absent=absent) is not None
+        return self._request(RTM_DELADDR, 0, _address_body(index, cidr), absent=absent) is not None
 
     def is_local(self, address: bytes) -> bool:
-        """Whether packets to an address (packed) reach this host."""
+        """Return whether the kernel delivers packets for this packed address locally."""
         family = socket.AF_INET if len(address) == 4 else socket.AF_INET6
         body = _ROUTE.pack(family, len(address) * 8, 0, 0, 0, 0, 0, 0, 0) + _attribute(_RTA_DST, address)
-        reply = self._ask(RTM_GETROUTE, 0, body, absent=(errno.ENETUNREACH, errno.EHOSTUNREACH))
+        reply = self._request(RTM_GETROUTE, 0, body, absent=(errno.ENETUNREACH, errno.EHOSTUNREACH))
         return reply is not None and len(reply) >= _ROUTE.size and _ROUTE.unpack_from(reply)[7] == _RTN_LOCAL
 
     def wait_local(self, address: bytes, seconds: float) -> bool:
-        """Wait until packets to an address (packed) reach this host: the kernel adds IPv6's routes a little later."""
+        """Wait up to `seconds` until `is_local` is true. The kernel adds local IPv6 routes asynchronously."""
         end = time.monotonic() + seconds
         while not self.is_local(address):
             if time.monotonic() > end:
@@ -117,16 +120,16 @@ class Kernel:
             time.sleep(0.0005)
         return True
 
-    def put_route(self, index: int, destination: str, gateway: str) -> None:
-        self._ask(RTM_NEWROUTE, _CREATE | _REPLACE, _route_body(index, destination, gateway))
+    def replace_route(self, index: int, destination: str, gateway: str) -> None:
+        self._request(RTM_NEWROUTE, _CREATE | _REPLACE, _route_body(index, destination, gateway))
 
-    def drop_route(self, index: int, destination: str, gateway: str) -> bool:
+    def delete_route(self, index: int, destination: str, gateway: str) -> bool:
         absent = (errno.ESRCH, errno.ENODEV)
-        return self._ask(RTM_DELROUTE, 0, _route_body(index, destination, gateway), absent=absent) is not None
+        return self._request(RTM_DELROUTE, 0, _route_body(index, destination, gateway), absent=absent) is not None
 
-    def events(self) -> list[LinkEvent | AddressGone]:
-        """What happened since the last call; never blocks."""
-        found: list[LinkEvent | AddressGone] = []
+    def events(self) -> list[LinkEvent | AddressRemoved]:
+        """Return the events since the last call, without blocking."""
+        found: list[LinkEvent | AddressRemoved] = []
         while True:
             try:
                 data = self._events.recv(65536)
@@ -145,25 +148,25 @@ class Kernel:
                     attributes = _attributes(body[_IFADDR.size :])
                     address = attributes.get(_IFA_LOCAL) or attributes.get(_IFA_ADDRESS)
                     if address:
-                        found.append(AddressGone(index, address))
+                        found.append(AddressRemoved(index, address))
 
-    def _ask(self, kind: int, flags: int, body: bytes, absent: tuple[int, ...] = ()) -> bytes | None:
+    def _request(self, kind: int, flags: int, body: bytes, absent: tuple[int, ...] = ()) -> bytes | None:
         self._sequence += 1
         size = _HEADER.size + len(body)
         self._requests.send(_HEADER.pack(size, kind, _REQUEST | _ACK | flags, self._sequence, 0) + body)
-        answer = b""
+        reply = b""
         while True:
             data = self._requests.recv(65536)
             for code, content in _messages(data, self._sequence):
                 if code != _ERROR:
-                    answer = content
+                    reply = content
                     continue
                 number = -struct.unpack_from("=i", content)[0]
                 if number in absent:
                     return None
                 if number:
-                    raise Unavailable(f"the kernel refused a change of the network: {os.strerror(number)}")
-                return answer
+                    raise Unavailable(f"netlink request failed: {os.strerror(number)}")
+                return reply
 
 
 def _open(groups: int) -> socket.socket:

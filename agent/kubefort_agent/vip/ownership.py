@@ -1,4 +1,4 @@
-"""Holding the address: on the interface with a kernel lifetime that must be renewed, announced, with its routes."""
+"""Hold the VIP: add it to the interface with a limited lifetime, renew it, announce it, and install its routes."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from kubefort_agent.vip.netlink import Kernel, Link
 from kubefort_agent.vip.realtime import log
 from kubefort_agent.vip.renewal import Renewal
 
-# Renewed this often within a lifetime: the kernel rounds to a few hundredths, and one renewal may be late.
-_RENEWALS = 3.3
+# Renewals per lifetime. This allows for one late renewal, and for the kernel's rounding by some hundredths of a second.
+_RENEWALS_PER_LIFETIME = 3.3
 
 
 class Ownership:
-    """`deadline` is when `timer` wants to be called; None while nothing is held."""
+    """Manages the VIP on one interface. Call `timer` at `deadline`, which is None while the VIP is not held."""
 
     def __init__(self, kernel: Kernel, config: VipFile, link: Link) -> None:
         self._kernel, self._config, self._link = kernel, config, link
@@ -27,9 +27,9 @@ class Ownership:
         self._renewal: float | None = None
         self.held = False
         announce = config.announce
-        pause = announce.interval_ms / 1000
+        interval = announce.interval_ms / 1000
         self._renewing = Renewal(link.index, self._cidrs, self._lifetime)
-        self._announcer = Announcer(link.name, link.mac, announce.repeat, pause, announce.refresh_s)
+        self._announcer = Announcer(link.name, link.mac, announce.repeat, interval, announce.refresh_s)
 
     @property
     def deadline(self) -> float | None:
@@ -37,32 +37,32 @@ class Ownership:
         return min(times) if times else None
 
     def fileno(self) -> int:
-        """Readable when a renewal has ended: call `renewed`."""
+        """Return a descriptor that becomes readable when a renewal needs attention. Then call `renewed`."""
         return self._renewing.fileno()
 
     def renewed(self) -> None:
-        """Raises Unavailable when the kernel refused it."""
+        """Handle a finished renewal. Raises Unavailable if the kernel rejected it."""
         if not self.held:
-            # It may have been put on again after it was taken off.
-            drop(self._kernel, self._link.index, self._config)
+            # A renewal that was in progress during the release may have added the VIP again.
+            remove_all(self._kernel, self._link.index, self._config)
         self._renewing.finish()
 
     def claim(self, now: float) -> None:
-        """Raises Unavailable when the kernel refuses the address."""
-        self._put(now)
+        """Add the addresses and routes, and announce the addresses. Raises Unavailable if the kernel rejects one."""
+        self._add_addresses(now)
         for address in map(pack, self._cidrs):
             if len(address) == 16:
                 self._kernel.wait_local(address, 0.1)
         self.held = self._renewing.quiet = True
         self.announce(now)
         for route in self._config.routes:
-            self._kernel.put_route(self._link.index, route.destination, route.gateway)
+            self._kernel.replace_route(self._link.index, route.destination, route.gateway)
 
     def release(self) -> None:
         self.held, self._renewal = False, None
         self._renewing.quiet = False
         self._announcer.stop()
-        drop(self._kernel, self._link.index, self._config)
+        remove_all(self._kernel, self._link.index, self._config)
 
     def close(self) -> None:
         self.release()
@@ -73,35 +73,35 @@ class Ownership:
         self._announcer.start(now, [pack(cidr) for cidr in self._cidrs])
 
     def timer(self, now: float, early: float = 0.0) -> None:
-        """Renew and announce what is due, and renew what will be within `early` seconds."""
+        """Run the renewal and announcement that are due. Also run a renewal that is due within `early` seconds."""
         if self._renewal is not None and now + early >= self._renewal:
-            # Tried again soon when the last one has not ended.
-            pause = self._lifetime / _RENEWALS
-            self._renewal = now + (pause if self._renewing.start() else pause / 4)
+            # Retry sooner if the previous renewal is still running.
+            interval = self._lifetime / _RENEWALS_PER_LIFETIME
+            self._renewal = now + (interval if self._renewing.start() else interval / 4)
         self._announcer.timer(now)
 
-    def gone(self, now: float, index: int, address: bytes) -> bool:
-        """An address was taken off: if it is one we hold, put it back and announce it again."""
+    def restore(self, now: float, index: int, address: bytes) -> bool:
+        """Handle a removed address. If it is a VIP that this host holds, restore and announce it, and return True."""
         if not self.held or index != self._link.index or address not in map(pack, self._cidrs):
             return False
-        self._put(now)
+        self._add_addresses(now)
         self.announce(now)
         return True
 
-    def _put(self, now: float) -> None:
+    def _add_addresses(self, now: float) -> None:
         for cidr in self._cidrs:
-            self._kernel.put_address(self._link.index, cidr, self._lifetime)
-        self._renewal = now + self._lifetime / _RENEWALS
+            self._kernel.replace_address(self._link.index, cidr, self._lifetime)
+        self._renewal = now + self._lifetime / _RENEWALS_PER_LIFETIME
 
 
-def drop(kernel: Kernel, index: int, config: VipFile) -> bool:
-    """Take every route and address of the file off the interface; True when there was one."""
-    drops = [partial(kernel.drop_route, index, route.destination, route.gateway) for route in config.routes]
-    drops += [partial(kernel.drop_address, index, cidr) for cidr in (*config.addresses, *config.extra_addresses)]
+def remove_all(kernel: Kernel, index: int, config: VipFile) -> bool:
+    """Remove all configured routes and addresses from the interface. Return True if there was any."""
+    removals = [partial(kernel.delete_route, index, route.destination, route.gateway) for route in config.routes]
+    removals += [partial(kernel.delete_address, index, cidr) for cidr in (*config.addresses, *config.extra_addresses)]
     found = False
-    for one in drops:
+    for remove in removals:
         try:
-            found |= one()
+            found |= remove()
         except Unavailable as error:
-            log(4, f"not taken off: {error.message}")
+            log(4, f"cannot remove an address or route of the VIP: {error.message}")
     return found

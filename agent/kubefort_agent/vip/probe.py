@@ -1,4 +1,4 @@
-"""Before an address is used for the first time: does somebody else have it, or speak VRRP here?"""
+"""Check before the first use of a VIP whether another host uses it, and which VRRP routers are on the network."""
 
 from __future__ import annotations
 
@@ -9,44 +9,44 @@ from kubefort.errors import InvalidInput, Unavailable
 from kubefort.model.vip import Speaker, VipFile, VipProbe
 
 from kubefort_agent.vip import codec
-from kubefort_agent.vip.arp import Detector
+from kubefort_agent.vip.arp import ConflictDetector
 from kubefort_agent.vip.codec import CodecError
 from kubefort_agent.vip.netlink import Kernel, Link
-from kubefort_agent.vip.sockets import Packet, Wire
+from kubefort_agent.vip.sockets import Packet, VrrpSockets
 
-# Three adverts of a router with the usual interval of a second.
-PROBE_FOR = 3.2
-_ASK_EVERY = 0.5
+# Long enough for three advertisements at the common interval of one second.
+PROBE_DURATION_S = 3.2
+_PROBE_INTERVAL_S = 0.5
 
 
 def probe(config: VipFile, seconds: float) -> VipProbe:
-    """Listen for so long, asking for the address meanwhile. Blocks. Raises Unavailable or InvalidInput."""
+    """Listen for VRRP routers and probe the addresses. Blocks for `seconds`. Raises Unavailable or InvalidInput."""
     link = _link(config.interface)
     addresses = [codec.pack(address) for address in config.addresses]
     speakers: dict[tuple[bytes, int], Speaker] = {}
     try:
-        wire = Wire(link.name, link.index, codec.pack(config.source))
-        detector = Detector(link.name, link.mac, addresses)
+        sockets = VrrpSockets(link.name, link.index, codec.pack(config.source))
+        detector = ConflictDetector(link.name, link.mac, addresses)
     except OSError as error:
-        raise Unavailable(f"nothing can be heard on {config.interface}: {error.strerror}") from error
+        raise Unavailable(f"cannot listen on {config.interface}: {error.strerror}") from error
     in_use = ""
     end = time.monotonic() + seconds
     try:
         while (left := end - time.monotonic()) > 0:
             if not in_use:
-                detector.ask()
-            pause = min(left, _ASK_EVERY)
+                detector.probe()
+            pause = min(left, _PROBE_INTERVAL_S)
             until = time.monotonic() + pause
             while (rest := until - time.monotonic()) > 0:
-                select.select([wire.fileno(), detector.fileno()], [], [], rest)
+                select.select([sockets.fileno(), detector.fileno()], [], [], rest)
                 detector.read()
-                in_use = in_use or detector.found
-                for packet in wire.receive(64):
+                in_use = in_use or detector.conflict
+                for packet in sockets.receive(64):
                     speaker = _speaker(packet)
                     if speaker is not None and len(speakers) < 64:
                         speakers[packet.source, speaker.vrid] = speaker
     finally:
-        wire.close()
+        sockets.close()
         detector.close()
     return VipProbe(speakers=tuple(speakers.values()), in_use=in_use)
 
@@ -58,22 +58,22 @@ def _link(name: str) -> Link:
     finally:
         kernel.close()
     if link is None:
-        raise InvalidInput(f"there is no interface {name}", "`ip -br link` lists those there are.")
+        raise InvalidInput(f"interface {name} does not exist", "Run `ip -br link` to list the interfaces.")
     return link
 
 
 def _speaker(packet: Packet) -> Speaker | None:
     try:
-        decoded = codec.decode(packet.payload, packet.source, packet.destination, verify=not packet.sum_checked)
+        decoded = codec.decode(packet.payload, packet.source, packet.destination, verify=not packet.checksum_verified)
     except CodecError:
         return None
-    advert = decoded.advert
+    advertisement = decoded.advertisement
     return Speaker(
         address=codec.text(packet.source),
-        vrid=advert.vrid,
-        version=advert.version,
-        priority=advert.priority,
-        interval_ms=advert.interval_ms,
-        addresses=tuple(codec.text(address) for address in advert.addresses),
+        vrid=advertisement.vrid,
+        version=advertisement.version,
+        priority=advertisement.priority,
+        interval_ms=advertisement.interval_ms,
+        addresses=tuple(codec.text(address) for address in advertisement.addresses),
         authenticated=bool(decoded.trailer),
     )

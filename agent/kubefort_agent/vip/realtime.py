@@ -1,4 +1,4 @@
-"""What keeps the loop on time, and systemd informed; each part degrades to a warning where the host refuses it."""
+"""Keep the event loop on time and notify systemd. If the host denies a feature, warn and continue without it."""
 
 from __future__ import annotations
 
@@ -16,68 +16,68 @@ _PRIORITY = 50
 
 
 def monotonic() -> float:
-    """Seconds that go on while the host is suspended, and never jump."""
+    """Return a time in seconds that never jumps and keeps counting while the host is suspended."""
     return time.clock_gettime(time.CLOCK_BOOTTIME)
 
 
 def log(level: int, message: str) -> None:
-    """One line for journald (level: 3 error, 4 warning, 6 information). structlog would cost 8 MB here."""
+    """Log one line for journald at a syslog level (3 error, 4 warning, 6 info). structlog would add 8 MB."""
     prefix = f"<{level}>" if "JOURNAL_STREAM" in os.environ else ""
     print(f"{prefix}{message}", file=sys.stderr, flush=True)
 
 
 def enter() -> list[str]:
-    """Real-time scheduling, memory locked, no cyclic garbage collection; what could not be had, in words."""
-    refused = []
-    # Before it is locked.
-    lean()
+    """Enable real-time scheduling, lock memory and disable the cyclic GC. Return a warning for each denied feature."""
+    denied = []
+    # Free memory before locking it.
+    trim_memory()
     try:
         schedule()
     except OSError as error:
-        refused.append(f"no real-time scheduling ({error.strerror}): adverts may be late on a busy host")
-    # Pages are locked as they are touched: locking all that is mapped would double the memory.
+        denied.append(f"no real-time scheduling ({error.strerror}): advertisements may be late on a busy host")
+    # Lock pages on first access. Locking all mapped pages would double the memory use.
     flags = _MCL_CURRENT | _MCL_FUTURE | _MCL_ONFAULT
     libc = ctypes.CDLL(None, use_errno=True)
     if libc.mlockall(flags) != 0:
-        refused.append(
-            f"memory not locked ({os.strerror(ctypes.get_errno())}): adverts may be late under memory pressure"
+        denied.append(
+            f"memory not locked ({os.strerror(ctypes.get_errno())}): advertisements may be late under memory pressure"
         )
-    return refused
+    return denied
 
 
-def lean() -> None:
-    """Let go of the heap that only starting took."""
+def trim_memory() -> None:
+    """Free the memory that only startup needed, and disable the cyclic garbage collector."""
     gc.collect()
     gc.freeze()
     gc.disable()
     ctypes.CDLL(None).malloc_trim(0)
-    drop_program_pages()
+    drop_file_pages()
 
 
-def drop_program_pages() -> None:
-    """Let go of what programs and libraries have in memory, to come back as it is used: most of it is used once."""
+def drop_file_pages() -> None:
+    """Drop the resident pages of the executable and libraries. Most are used once, and the rest fault back in."""
     advise = ctypes.CDLL(None).madvise
     advise.argtypes = (ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int)
     start = end = 0
     with open("/proc/self/smaps", encoding="utf-8", errors="replace") as maps:
         for line in maps:
-            words = line.split(None, 5)
-            if "-" in words[0]:
-                droppable = len(words) == 6 and words[5].startswith("/") and "w" not in words[1]
-                start, end = (int(number, 16) for number in words[0].split("-")) if droppable else (0, 0)
-            elif line.startswith("Anonymous:") and end and words[1] == "0":
-                # What was written to, once by the loader even, is nowhere else.
+            fields = line.split(None, 5)
+            if "-" in fields[0]:
+                droppable = len(fields) == 6 and fields[5].startswith("/") and "w" not in fields[1]
+                start, end = (int(number, 16) for number in fields[0].split("-")) if droppable else (0, 0)
+            elif line.startswith("Anonymous:") and end and fields[1] == "0":
+                # Skip mappings with anonymous pages: modified pages, even by the loader, cannot be read from the file.
                 for advice in _MADV_DONTNEED, _MADV_DONTNEED_LOCKED:
                     advise(start, end - start, advice)
 
 
 def schedule() -> None:
-    """Real-time scheduling for the calling thread, and not for what it starts. Raises OSError where that is refused."""
+    """Enable real-time scheduling for this thread, but not for its children. Raises OSError if it is denied."""
     os.sched_setscheduler(0, os.SCHED_FIFO | os.SCHED_RESET_ON_FORK, os.sched_param(_PRIORITY))
 
 
 def notify(message: str) -> None:
-    """Tell systemd (sd_notify(3)); nothing happens without it."""
+    """Send a message to systemd (sd_notify(3)). Do nothing if the process does not run under systemd."""
     path = os.environ.get("NOTIFY_SOCKET", "")
     if not path:
         return
@@ -87,18 +87,18 @@ def notify(message: str) -> None:
         try:
             unix.sendto(message.encode(), address)
         except OSError as error:
-            log(4, f"systemd was not told {message!r}: {error.strerror}")
+            log(4, f"cannot send {message!r} to systemd: {error.strerror}")
 
 
 def watchdog_interval() -> float | None:
-    """Seconds between two signs of life, a third of what systemd allows; None without a watchdog."""
+    """Return the seconds between watchdog pings, a third of systemd's timeout, or None if there is no watchdog."""
     allowed = os.environ.get("WATCHDOG_USEC", "")
     mine = os.environ.get("WATCHDOG_PID", str(os.getpid())) == str(os.getpid())
     return int(allowed) / 3e6 if allowed.isdigit() and mine else None
 
 
 class Signals:
-    """SIGTERM, SIGINT and SIGHUP as bytes to read from `fileno`, so that they interrupt nothing."""
+    """Delivers SIGTERM, SIGINT and SIGHUP as bytes on `fileno`, so that a signal never interrupts running code."""
 
     def __init__(self) -> None:
         self._out, self._in = socket.socketpair()
@@ -112,5 +112,5 @@ class Signals:
         return self._out.fileno()
 
     def read(self) -> set[int]:
-        """The signals' numbers since the last time."""
+        """Return the numbers of the signals received since the last call."""
         return set(self._out.recv(256))

@@ -1,7 +1,7 @@
-"""Renewing the address beside the loop: the kernel's network lock may be held for long by others, adverts may not wait.
+"""Renew the VIP's lifetime in a thread, so that advertisements never wait for the kernel's RTNL lock.
 
-The thread renews only when the loop says so. A process that is stopped, starved or hung says nothing, and the kernel
-takes the address away.
+Other processes can hold that lock for a long time. The thread renews only at the request of the event loop. If the
+loop is stopped, starved of CPU or hung, the renewals stop and the kernel removes the VIP.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ _DONE, _FAILED = b".", b"!"
 
 
 class Renewal:
-    """`fileno` is readable when a renewal has failed, and, unless `quiet`, when one has ended: call `finish`."""
+    """The renewal thread. Call `finish` when `fileno` is readable: after a failure, or a success unless `quiet`."""
 
     def __init__(self, index: int, cidrs: tuple[str, ...], lifetime_s: int) -> None:
         self._index, self._cidrs, self._lifetime = index, cidrs, lifetime_s
@@ -36,11 +36,11 @@ class Renewal:
         return self._loop.fileno()
 
     def close(self) -> None:
-        """The thread ends by itself, once what it does has ended."""
+        """Stop the thread. It exits after it completes the current renewal."""
         self._loop.close()
 
     def start(self) -> bool:
-        """Renew once; False when the former renewal has not ended yet."""
+        """Request one renewal. Return False if the previous one is still running."""
         if self.busy:
             return False
         self.busy = True
@@ -49,7 +49,7 @@ class Renewal:
         return True
 
     def finish(self) -> None:
-        """Raises Unavailable when the kernel refused the renewal."""
+        """Read the result of a renewal. Raises Unavailable if the kernel rejected it."""
         try:
             failed = _FAILED in self._loop.recv(16)
         except BlockingIOError:
@@ -59,15 +59,15 @@ class Renewal:
 
     def _work(self) -> None:
         with contextlib.suppress(OSError):
-            # Not left behind the loop: both share the interpreter's lock.
+            # Use the same priority as the event loop, because both threads share the GIL.
             schedule()
         with self._worker, contextlib.suppress(OSError):
             while self._worker.recv(1):
                 try:
                     for cidr in self._cidrs:
-                        self._kernel.put_address(self._index, cidr, self._lifetime)
+                        self._kernel.replace_address(self._index, cidr, self._lifetime)
                     self.busy = False
-                    # Looked at after the address was put on: who is no longer quiet takes it off again.
+                    # Read `quiet` after the renewal: if the VIP was released meanwhile, the loop must remove it again.
                     if not self.quiet:
                         self._worker.send(_DONE)
                 except Unavailable as error:

@@ -1,4 +1,4 @@
-"""The status document, put together from what the parts of the process know."""
+"""Build the status document from the state of the other components."""
 
 from __future__ import annotations
 
@@ -9,13 +9,13 @@ from kubefort.model.vip import VipEvent, VipFile, VipStatus
 
 from kubefort_agent.vip import codec
 from kubefort_agent.vip.drain import Drain
-from kubefort_agent.vip.eligibility import Fitness
+from kubefort_agent.vip.eligibility import Eligibility
 from kubefort_agent.vip.group import Group
-from kubefort_agent.vip.machine import Machine, State
+from kubefort_agent.vip.machine import State, StateMachine
 
 
 class Counters(msgspec.Struct):
-    """The loop's own numbers; times in seconds, on its clock."""
+    """The counters of the event loop. Times are in seconds on its monotonic clock."""
 
     since: float
     sent: int = 0
@@ -26,18 +26,18 @@ class Counters(msgspec.Struct):
 def document(
     now: float,
     config: VipFile,
-    machine: Machine,
+    machine: StateMachine,
     group: Group,
     counters: Counters,
     *,
     holder: bool,
-    fitness: Fitness,
+    eligibility: Eligibility,
     drain: Drain,
-    refused: list[str],
+    denied: list[str],
     warnings: list[str],
     events: Iterable[VipEvent],
 ) -> VipStatus:
-    active = max(group.routers, key=lambda address: group.routers[address].heard, default=b"")
+    active = max(group.routers, key=lambda address: group.routers[address].last_seen, default=b"")
     rejected = dict(group.rejected)
     if counters.send_errors:
         rejected["send-failed"] = counters.send_errors
@@ -54,23 +54,23 @@ def document(
         priority=config.priority,
         effective_priority=machine.priority(now),
         interval_ms=config.interval_ms,
-        active=config.source if machine.state is State.ACTIVE else (codec.text(active) if active else ""),
+        active=config.source if machine.state is State.MASTER else (codec.text(active) if active else ""),
         transitions=machine.transitions,
         sent=counters.sent,
         received=group.received,
         lost=group.lost,
         rejected=rejected,
-        peers=group.peers_heard(now),
+        peers=group.peer_statuses(now),
         auth_mode=config.auth.mode,
         auth_send_key_id=config.auth.send_key_id,
         auth_key_ids=tuple(key.id for key in config.auth.keys),
-        health=fitness.status(),
-        strangers=tuple(group.strangers.values()),
+        health=eligibility.status(),
+        strangers=tuple(group.foreign_routers.values()),
         checksum=form,  # type: ignore[arg-type]
         draining=drain.state(now),  # type: ignore[arg-type]
         late_timers=machine.late_timers,
         worst_late_ms=round(counters.worst_late * 1000, 3),
-        real_time=not refused,
-        warnings=tuple(one for one in (*refused, *warnings, fitness.warning, drain.warning) if one),
+        real_time=not denied,
+        warnings=tuple(one for one in (*denied, *warnings, eligibility.warning, drain.warning) if one),
         events=tuple(events),
     )

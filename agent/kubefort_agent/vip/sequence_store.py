@@ -1,8 +1,8 @@
-"""What must outlive the process: our advert sequence, and the highest one heard of each router.
+"""Persist this router's sequence number, and the highest one received from each peer, across restarts.
 
-The exact number lies in a memory-mapped file below /run, written at every advert and safe against kill -9. The one on
-disk, written every few minutes, is ahead of anything sent till the next write: after a power loss with a dead clock
-battery we go on from there, and our peers do not take our adverts for replayed ones.
+The exact number is written at every advertisement to a memory-mapped file in /run, which survives SIGKILL. A second
+file is written to disk every few minutes, with a number higher than any that is sent before the next write. After a
+power loss that also resets the clock, the router resumes from that number, so its peers do not see a replay.
 """
 
 from __future__ import annotations
@@ -17,8 +17,8 @@ import msgspec
 from kubefort_agent.vip import auth, codec
 from kubefort_agent.vip.realtime import log
 
-_SAVE_EVERY = 300.0
-_AHEAD = int(2 * _SAVE_EVERY) << 32
+_SAVE_INTERVAL_S = 300.0
+_AHEAD = int(2 * _SAVE_INTERVAL_S) << 32
 
 
 class _Saved(msgspec.Struct, frozen=True):
@@ -26,13 +26,13 @@ class _Saved(msgspec.Struct, frozen=True):
     seen: dict[str, int]
 
 
-class Memory:
-    """Raises OSError when the folders cannot be used."""
+class SequenceStore:
+    """Stores sequence numbers in the two files. Raises OSError if the directories are not usable."""
 
-    def __init__(self, run_folder: Path, state_folder: Path) -> None:
-        run_folder.mkdir(parents=True, exist_ok=True)
-        self._path = state_folder / "sequence.json"
-        exact = run_folder / "sequence"
+    def __init__(self, run_dir: Path, state_dir: Path) -> None:
+        run_dir.mkdir(parents=True, exist_ok=True)
+        self._path = state_dir / "sequence.json"
+        exact = run_dir / "sequence"
         with exact.open("a+b") as file:
             if file.seek(0, 2) != 8:
                 file.truncate(8)
@@ -41,14 +41,14 @@ class Memory:
         self._child = 0
 
     def restore(self, sequence: auth.Sequence, verifier: auth.Verifier) -> None:
-        """Set both to where they were; a sender that must agree with the clock trusts only the exact number."""
+        """Restore the saved state. If peers check the sender's clock, never resume from the advanced number on disk."""
         sequence.last = struct.unpack("=Q", self._map[:8])[0]
         try:
             saved = msgspec.json.decode(self._path.read_bytes(), type=_Saved)
         except FileNotFoundError:
             return
         except (OSError, msgspec.DecodeError, UnicodeDecodeError) as error:
-            log(4, f"{self._path} is not usable, adverts start from the clock: {error}")
+            log(4, f"cannot load {self._path}, starting the sequence number from the clock: {error}")
             return
         if not sequence.last and verifier.window_s is None:
             sequence.last = saved.sent
@@ -56,18 +56,18 @@ class Memory:
             address, _, key_id = name.rpartition("/")
             verifier.seen[codec.pack(address), int(key_id)] = number
 
-    def note(self, sequence: auth.Sequence) -> None:
-        """Remember the number just used."""
+    def record(self, sequence: auth.Sequence) -> None:
+        """Record the sequence number that was just used."""
         self._map[:8] = struct.pack("=Q", sequence.last)
 
     def save(self, now: float, sequence: auth.Sequence, verifier: auth.Verifier) -> None:
-        """Write the file on disk in a process of its own: an fsync may take seconds, and adverts may not."""
-        self.deadline = now + _SAVE_EVERY
+        """Write the file on disk in a child process. An fsync can take seconds, and advertisements cannot wait."""
+        self.deadline = now + _SAVE_INTERVAL_S
         content = self.content(sequence, verifier)
         self.reap()
         if self._child:
             return
-        # A fork and not a thread: a thread would compete with the loop for the interpreter.
+        # Fork instead of starting a thread, which would compete with the event loop for the GIL.
         self._child = os.fork()
         if self._child == 0:
             try:
@@ -76,20 +76,20 @@ class Memory:
                 os._exit(0)
 
     def reap(self) -> None:
-        """Nothing stays of a process that has written."""
+        """Reap the child process if it has exited."""
         if self._child and os.waitpid(self._child, os.WNOHANG)[0]:
             self._child = 0
 
     def content(self, sequence: auth.Sequence, verifier: auth.Verifier) -> bytes:
-        """What goes to the disk."""
+        """Encode the content of the file on disk."""
         seen = {f"{codec.text(source)}/{key_id}": number for (source, key_id), number in verifier.seen.items()}
         return msgspec.json.encode(_Saved((sequence.last + _AHEAD) % (1 << 64), seen))
 
     def _write(self, content: bytes) -> None:
-        # Imported in the child only, for the sake of the parent's memory.
+        # Import this only in the child, to keep the parent process small.
         from kubefort.system import files
 
         try:
             files.write(self._path, content, mode=0o600)
         except OSError as error:
-            log(4, f"{self._path} was not written: {error.strerror}")
+            log(4, f"cannot write {self._path}: {error.strerror}")

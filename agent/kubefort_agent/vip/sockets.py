@@ -1,4 +1,4 @@
-"""Raw sockets for VRRP (IP protocol 112): multicast or unicast, IPv4 or IPv6, TTL 255 both ways."""
+"""Raw sockets for VRRP (IP protocol 112): multicast or unicast, over IPv4 or IPv6, with TTL 255."""
 
 from __future__ import annotations
 
@@ -17,21 +17,24 @@ _SO_MEMINFO = 55
 _SO_BINDTODEVICE = 25
 _INTERNETWORK_CONTROL = 0xC0
 _IPV6_CHECKSUM = 7
-_CHECKSUM_AT = 6
+_CHECKSUM_OFFSET = 6
 
 
 class Packet(msgspec.Struct, frozen=True):
-    """One received packet without its IP header; addresses are packed. `sum_checked`: the kernel did it (IPv6)."""
+    """A received IP payload with packed addresses. `checksum_verified` is true if the kernel verified it (IPv6)."""
 
     source: bytes
     destination: bytes
     ttl: int
     payload: bytes
-    sum_checked: bool
+    checksum_verified: bool
 
 
-class Wire:
-    """The sockets of one virtual router (None: of all) on one interface. Raises OSError when the host refuses them."""
+class VrrpSockets:
+    """The sockets of one virtual router on one interface. If `vrid` is None, they receive every group.
+
+    Raises OSError if the sockets cannot be opened.
+    """
 
     def __init__(self, interface: str, index: int, source: bytes, vrid: int | None = None) -> None:
         self._ipv6 = len(source) == 16
@@ -41,21 +44,21 @@ class Wire:
         family = socket.AF_INET6 if self._ipv6 else socket.AF_INET
         self._in = socket.socket(family, socket.SOCK_RAW | socket.SOCK_CLOEXEC, PROTOCOL)
         self._out = socket.socket(family, socket.SOCK_RAW | socket.SOCK_CLOEXEC, PROTOCOL)
-        # What cannot be of our group, to be counted at leisure; with IPv6 it comes with the rest.
-        self._others = socket.socket(family, socket.SOCK_RAW | socket.SOCK_CLOEXEC, PROTOCOL)
+        # Receives the packets that the BPF filter rejects, so they can be counted later. IPv6 has no filter.
+        self._rejected = socket.socket(family, socket.SOCK_RAW | socket.SOCK_CLOEXEC, PROTOCOL)
         try:
-            for end in (self._in, self._out, self._others):
-                end.setblocking(False)
-                end.setsockopt(socket.SOL_SOCKET, _SO_BINDTODEVICE, interface.encode() + b"\0")
+            for sock in (self._in, self._out, self._rejected):
+                sock.setblocking(False)
+                sock.setsockopt(socket.SOL_SOCKET, _SO_BINDTODEVICE, interface.encode() + b"\0")
             self._in.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1 << 20)
-            # The sending socket receives nothing, or its buffer would fill up.
+            # The sending socket is never read, so give it no receive buffer to fill.
             self._out.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 0)
             self._out.setsockopt(socket.SOL_SOCKET, socket.SO_PRIORITY, 6)
             if self._ipv6 or vrid is None:
-                self._others.close()
+                self._rejected.close()
             else:
                 bpf_filter.attach(self._in, bpf_filter.program(vrid, others=False))
-                bpf_filter.attach(self._others, bpf_filter.program(vrid, others=True))
+                bpf_filter.attach(self._rejected, bpf_filter.program(vrid, others=True))
             if self._ipv6:
                 self._set_up_ipv6()
                 self._out.bind((socket.inet_ntop(family, source), 0, 0, index))
@@ -80,8 +83,8 @@ class Wire:
         self._in.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_JOIN_GROUP, member)
         self._in.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_RECVHOPLIMIT, 1)
         self._in.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_RECVPKTINFO, 1)
-        for end in (self._in, self._out):
-            end.setsockopt(socket.IPPROTO_IPV6, _IPV6_CHECKSUM, _CHECKSUM_AT)
+        for sock in (self._in, self._out):
+            sock.setsockopt(socket.IPPROTO_IPV6, _IPV6_CHECKSUM, _CHECKSUM_OFFSET)
         self._out.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_MULTICAST_IF, self._index)
         self._out.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_MULTICAST_HOPS, 255)
         self._out.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_MULTICAST_LOOP, 0)
@@ -94,35 +97,37 @@ class Wire:
     def close(self) -> None:
         self._in.close()
         self._out.close()
-        self._others.close()
+        self._rejected.close()
 
-    def others(self, most: int) -> Iterator[Packet]:
-        """Some of what cannot be of our group: what its small buffer had room for."""
+    def rejected(self, limit: int) -> Iterator[Packet]:
+        """Yield up to `limit` packets that the BPF filter rejected. The buffer is small, so a flood is only sampled."""
         try:
-            for _ in range(most if self._others.fileno() >= 0 else 0):
-                packet = _parse_ipv4(self._others.recv(2048))
+            for _ in range(limit if self._rejected.fileno() >= 0 else 0):
+                packet = _parse_ipv4(self._rejected.recv(2048))
                 if packet:
                     yield packet
         except BlockingIOError:
             return
 
     def overflowed(self) -> int:
-        """How many packets found no room, since the last call."""
-        ends = [end for end in (self._in, self._others) if end.fileno() >= 0]
-        total = sum(struct.unpack_from("=I", end.getsockopt(socket.SOL_SOCKET, _SO_MEMINFO, 36), 32)[0] for end in ends)
+        """Return how many packets the kernel dropped since the last call because a receive buffer was full."""
+        socks = [sock for sock in (self._in, self._rejected) if sock.fileno() >= 0]
+        total = sum(
+            struct.unpack_from("=I", sock.getsockopt(socket.SOL_SOCKET, _SO_MEMINFO, 36), 32)[0] for sock in socks
+        )
         self._overflowed, before = total, self._overflowed
         return int(total - before) % (1 << 32)
 
     def send(self, payload: bytes, destination: bytes) -> None:
-        """Raises OSError (interface down, address gone, buffer full)."""
+        """Send one packet. Raises OSError if the link is down, the source address is gone or the buffer is full."""
         if self._ipv6:
             self._out.sendto(payload, (socket.inet_ntop(socket.AF_INET6, destination), 0, 0, self._index))
         else:
             self._out.sendto(payload, (socket.inet_ntop(socket.AF_INET, destination), 0))
 
-    def receive(self, most: int) -> Iterator[Packet]:
-        """What has arrived, at most so many packets, so that a flood cannot keep timers from running."""
-        for _ in range(most):
+    def receive(self, limit: int) -> Iterator[Packet]:
+        """Yield up to `limit` received packets. The limit keeps a flood from starving the timers."""
+        for _ in range(limit):
             try:
                 packet = self._receive_ipv6() if self._ipv6 else _parse_ipv4(self._in.recv(2048))
             except BlockingIOError:

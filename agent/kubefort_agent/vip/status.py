@@ -1,4 +1,4 @@
-"""The status socket: one line with a VipRequest, one line back with a VipReply, then the connection is closed."""
+"""Serve the status socket: read one line with a VipRequest, write one line with a VipReply, close the connection."""
 
 from __future__ import annotations
 
@@ -11,36 +11,36 @@ from pathlib import Path
 import msgspec
 from kubefort.model.vip import VipReply, VipRequest
 
-_MOST_CLIENTS = 16
-_MOST_BYTES = 4096
-_PATIENCE = 5.0
+_MAX_CLIENTS = 16
+_MAX_BYTES = 4096
+_CLIENT_TIMEOUT_S = 5.0
 
 Handler = Callable[["Client", VipRequest], "VipReply | None"]
 
 
 class Client:
-    """One connection. A handler that returned None answers later, by `reply`."""
+    """One client connection. A handler that returns None must call `reply` later."""
 
-    def __init__(self, connection: socket.socket, until: float) -> None:
-        self.connection, self.until = connection, until
+    def __init__(self, connection: socket.socket, deadline: float) -> None:
+        self.connection, self.deadline = connection, deadline
         self.line = b""
-        self.asked = False
+        self.has_request = False
 
-    def reply(self, answer: VipReply) -> None:
+    def reply(self, reply: VipReply) -> None:
         with contextlib.suppress(OSError):
             self.connection.setblocking(True)
             self.connection.settimeout(0.05)
-            self.connection.sendall(msgspec.json.encode(answer) + b"\n")
+            self.connection.sendall(msgspec.json.encode(reply) + b"\n")
         self.connection.close()
 
 
 class StatusServer:
-    """Never blocks. Give `step` the file descriptors that are ready."""
+    """A non-blocking server for the status socket. Call `step` with the file descriptors that are ready."""
 
     def __init__(self, path: Path, handler: Handler) -> None:
         self._path, self._handler = path, handler
         self._clients: dict[int, Client] = {}
-        # Under its name only when it listens: who sees it can connect.
+        # Listen under a temporary name and then rename, so that a client can connect as soon as the path exists.
         unready = path.with_name(f".{path.name}.new")
         with contextlib.suppress(FileNotFoundError):
             unready.unlink()
@@ -55,7 +55,9 @@ class StatusServer:
         unready.rename(path)
 
     def filenos(self) -> list[int]:
-        waiting = [n for n, client in self._clients.items() if not client.asked and client.connection.fileno() == n]
+        waiting = [
+            n for n, client in self._clients.items() if not client.has_request and client.connection.fileno() == n
+        ]
         return [self._listener.fileno(), *waiting]
 
     def close(self) -> None:
@@ -67,10 +69,10 @@ class StatusServer:
 
     def step(self, now: float, ready: set[int]) -> None:
         for number, client in list(self._clients.items()):
-            if client.connection.fileno() == -1 or now > client.until:
+            if client.connection.fileno() == -1 or now > client.deadline:
                 client.connection.close()
                 del self._clients[number]
-            elif number in ready and not client.asked:
+            elif number in ready and not client.has_request:
                 self._read(client)
         if self._listener.fileno() in ready:
             self._accept(now)
@@ -79,29 +81,29 @@ class StatusServer:
         with contextlib.suppress(OSError):
             connection, _ = self._listener.accept()
             connection.setblocking(False)
-            if len(self._clients) >= _MOST_CLIENTS:
+            if len(self._clients) >= _MAX_CLIENTS:
                 connection.close()
                 return
-            client = self._clients[connection.fileno()] = Client(connection, now + _PATIENCE)
+            client = self._clients[connection.fileno()] = Client(connection, now + _CLIENT_TIMEOUT_S)
             self._read(client)
 
     def _read(self, client: Client) -> None:
         try:
-            data = client.connection.recv(_MOST_BYTES)
+            data = client.connection.recv(_MAX_BYTES)
         except BlockingIOError:
             return
         except OSError:
             data = b""
         client.line += data
-        if not data or len(client.line) > _MOST_BYTES:
+        if not data or len(client.line) > _MAX_BYTES:
             client.connection.close()
         elif b"\n" in client.line:
-            client.asked = True
+            client.has_request = True
             try:
                 request = msgspec.json.decode(client.line.partition(b"\n")[0], type=VipRequest)
             except (msgspec.DecodeError, UnicodeDecodeError) as error:
-                client.reply(VipReply(ok=False, message=f"request not understood: {error}"))
+                client.reply(VipReply(ok=False, message=f"invalid request: {error}"))
                 return
-            answer = self._handler(client, request)
-            if answer is not None:
-                client.reply(answer)
+            reply = self._handler(client, request)
+            if reply is not None:
+                client.reply(reply)

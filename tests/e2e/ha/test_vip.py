@@ -24,7 +24,7 @@ from tests.support.cluster.load import Load
 from tests.support.cluster.operator import ADMIN, Operator
 from tests.support.cluster.probe import Probe
 from tests.support.cluster.vip_monitor import Claims
-from tests.support.netns.address_monitor import BOTH_AT_MOST
+from tests.support.netns.address_monitor import MAX_DUAL_HOLDER_S
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(3600)]
 KILLS = int(os.environ.get("KUBEFORT_KILLS", "50"))
@@ -119,7 +119,7 @@ def test_never_two_holders_and_never_an_unfit_one_beside_a_fit_one(operator: Ope
             wrong = ", ".join(f"{name} {seconds:.2f} s" for name, seconds in claims.longest.items())
             told = f"{number}: {struck} ({host.name}): no answer for {outage:.2f} s; {wrong or 'one fit holder'}"
             say(told)
-            assert claims.longest.get("two holders", 0.0) <= BOTH_AT_MOST, told
+            assert claims.longest.get("two holders", 0.0) <= MAX_DUAL_HOLDER_S, told
             assert claims.longest.get("unfit holder", 0.0) <= UNFIT_AT_MOST, told
     for struck, found in sorted(outages.items()):
         print(

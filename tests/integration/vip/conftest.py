@@ -14,16 +14,16 @@ from tests.support.netns.hosts import Lab
 def lab(tmp_path: Path) -> Iterator[Lab]:
     if os.geteuid() != 0 or not shutil.which("ip"):
         pytest.fail("network namespaces need root and iproute2: run `make integration` as root")
-    one = Lab(tmp_path)
+    created = Lab(tmp_path)
     try:
-        yield one
+        yield created
     finally:
-        one.close()
+        created.close()
 
 
 @pytest.fixture
 def keepalived() -> str:
-    program = shutil.which("keepalived")
-    if program is None:
+    binary = shutil.which("keepalived")
+    if binary is None:
         pytest.fail("keepalived is not installed: `make integration` installs it")
-    return program
+    return binary

@@ -28,7 +28,7 @@ def test_cold_start_elects_one_and_graceful_stop_hands_over(lab: Lab) -> None:
         return sorted(host.status()["state"] for host in hosts) == ["active", "backup"] and len(lab.holders()) == 1
 
     wait_for(elected, "one holder")
-    # On a busy machine the second may have been started late, or the first been the late one.
+    # On a busy machine, either host can win the election.
     one, two = sorted(hosts, key=lambda host: not host.holds())
     assert one.holds("10.99.0.101")
     assert "10.77.0.0/16" in one.inside("ip", "route")
@@ -39,7 +39,7 @@ def test_cold_start_elects_one_and_graceful_stop_hands_over(lab: Lab) -> None:
     assert two.status()["rejected"] == {}, two.status()
 
 
-def test_cut_cable_moves_the_address_and_it_does_not_come_back_by_itself(lab: Lab) -> None:
+def test_link_failure_moves_the_vip_and_it_does_not_move_back(lab: Lab) -> None:
     one, _ = lab.pair()
     with measured(lab, "cable pulled"):
         one.cable(plugged=False)
@@ -49,7 +49,7 @@ def test_cut_cable_moves_the_address_and_it_does_not_come_back_by_itself(lab: La
     lab.wait_holder(2)
 
 
-def test_preemption_brings_it_back(lab: Lab) -> None:
+def test_preemption_moves_the_vip_back(lab: Lab) -> None:
     one, _ = lab.pair(preempt=True)
     one.cable(plugged=False)
     lab.wait_holder(2)
@@ -57,7 +57,7 @@ def test_preemption_brings_it_back(lab: Lab) -> None:
     lab.wait_holder(1)
 
 
-def test_a_killed_process_loses_the_address_by_its_lifetime(lab: Lab) -> None:
+def test_vip_expires_after_the_process_is_killed(lab: Lab) -> None:
     one, two = lab.pair()
     with measured(lab, "SIGKILL"):
         one.kill(signal.SIGKILL)
@@ -67,7 +67,7 @@ def test_a_killed_process_loses_the_address_by_its_lifetime(lab: Lab) -> None:
 
 
 @pytest.mark.parametrize("seconds", [1, pytest.param(30, marks=pytest.mark.slow)])
-def test_a_stopped_process_loses_the_address_and_gives_up_when_it_goes_on(lab: Lab, seconds: float) -> None:
+def test_stopped_process_loses_the_vip_and_resumes_as_backup(lab: Lab, seconds: float) -> None:
     one, two = lab.pair()
     with measured(lab, f"SIGSTOP for {seconds} s"):
         one.kill(signal.SIGSTOP)
@@ -78,20 +78,21 @@ def test_a_stopped_process_loses_the_address_and_gives_up_when_it_goes_on(lab: L
     assert two.status()["transitions"] == 2
 
 
-def test_an_address_taken_off_by_hand_comes_back(lab: Lab) -> None:
+def test_manually_removed_vip_is_restored(lab: Lab) -> None:
     one, _ = lab.pair()
     with measured(lab, "address removed by hand"):
         one.inside("ip", "address", "delete", f"{VIP}/32", "dev", "eth0")
         lab.wait_holder(1)
         wait_for(
-            lambda: any(event["reason"] == "AddressRestored" for event in one.status()["events"]), "the event is told"
+            lambda: any(event["reason"] == "AddressRestored" for event in one.status()["events"]),
+            "the event is reported",
         )
 
 
 def test_move_take_and_release(lab: Lab) -> None:
     one, two = lab.pair()
-    answer = one.ask("move", to=two.address)
-    assert answer["ok"], answer
+    reply = one.ask("move", to=two.address)
+    assert reply["ok"], reply
     lab.wait_holder(2)
     assert not one.ask("move")["ok"]
     assert one.ask("take")["ok"]
@@ -101,12 +102,12 @@ def test_move_take_and_release(lab: Lab) -> None:
     assert not one.ask("dance")["ok"]
 
 
-def test_move_with_nobody_to_move_to_keeps_the_address(lab: Lab) -> None:
+def test_move_without_a_backup_keeps_the_vip(lab: Lab) -> None:
     one = lab.host().vip()
     lab.wait_holder(1)
-    answer = one.ask("move")
-    assert not answer["ok"]
-    assert "nobody took over" in answer["message"]
+    reply = one.ask("move")
+    assert not reply["ok"]
+    assert "timed out" in reply["message"]
     assert one.holds()
 
 
@@ -128,26 +129,26 @@ def test_keys_rotate_and_authentication_rolls_out_in_place(lab: Lab) -> None:
                 lambda host=host, expected=expected: (  # type: ignore[misc]
                     (host.status()["auth_mode"], host.status()["auth_send_key_id"]) == expected
                 ),
-                f"{auth} is in force",
+                f"{auth} is applied",
             )
     before = two.status()["received"]
-    wait_for(lambda: two.status()["received"] > before + 3, "adverts with the new key are heard")
+    wait_for(lambda: two.status()["received"] > before + 3, "advertisements with the new key")
     assert (one.status()["transitions"], two.status()["transitions"]) == (2, 1)
     assert two.status()["rejected"] == {}
 
 
-def test_a_stranger_without_the_key_changes_nothing(lab: Lab) -> None:
+def test_foreign_router_without_the_key_is_ignored(lab: Lab) -> None:
     one, two = lab.pair(auth=ENFORCE)
-    stranger = lab.host().vip(auth={**ENFORCE, "keys": [{**KEY, "secret": "aa" * 32}]})
-    wait_for(lambda: stranger.status()["state"] == "backup", "it listens")
-    assert stranger.ask("take")["ok"]
-    wait_for(lambda: one.status()["rejected"].get("auth-forged", 0) > 3, "forged adverts are counted")
+    foreign = lab.host().vip(auth={**ENFORCE, "keys": [{**KEY, "secret": "aa" * 32}]})
+    wait_for(lambda: foreign.status()["state"] == "backup", "the foreign router starts")
+    assert foreign.ask("take")["ok"]
+    wait_for(lambda: one.status()["rejected"].get("auth-forged", 0) > 3, "forged advertisements are counted")
     assert one.status()["state"] == "active"
     assert two.status()["state"] == "backup"
-    assert any(stranger["address"] == "10.99.0.3" for stranger in one.status()["strangers"])
+    assert any(router["address"] == "10.99.0.3" for router in one.status()["strangers"])
 
 
-def test_wrong_settings_change_nothing(lab: Lab) -> None:
+def test_invalid_configuration_is_ignored_on_reload(lab: Lab) -> None:
     one, _ = lab.pair()
     one.config.write_text('{"interface": 7}')
     one.kill(signal.SIGHUP)
@@ -182,33 +183,33 @@ http.server.ThreadingHTTPServer(("127.0.0.1", 6443), Handler).serve_forever()
 
 
 def serve_readyz(host: Host) -> Any:
-    """A pretended API server; it is sick while the returned file exists."""
-    process, sick = host.process, host.folder / f"sick{host.number}"
-    host.server = host.spawn(sys.executable, "-c", READYZ, str(sick))
+    """Start a fake API server, and return the path of a file that makes it unhealthy while it exists."""
+    process, unhealthy = host.process, host.folder / f"sick{host.number}"
+    host.server = host.spawn(sys.executable, "-c", READYZ, str(unhealthy))
     host.process = process
-    return sick
+    return unhealthy
 
 
-def test_the_address_is_with_somebody_healthy_and_with_somebody_when_nobody_is(lab: Lab) -> None:
+def test_vip_prefers_a_healthy_host_and_stays_assigned_if_none_is_healthy(lab: Lab) -> None:
     one, two = lab.host(), lab.host()
     health = {"url": "http://127.0.0.1:6443/readyz", "interval_ms": 100}
     one.vip(health=health)
-    lab.wait_holder(1)  # nobody is healthy: one holder all the same
+    lab.wait_holder(1)  # No host is healthy, but one still holds the VIP.
     assert one.status()["health"]["cause"] == "refused"
-    sick_two = serve_readyz(two)
+    unhealthy_two = serve_readyz(two)
     two.vip(health=health)
     lab.wait_holder(2)
-    sick_one = serve_readyz(one)
-    wait_for(lambda: one.status()["health"]["healthy"], "the first is healthy")
-    sick_two.touch()
+    unhealthy_one = serve_readyz(one)
+    wait_for(lambda: one.status()["health"]["healthy"], "host 1 is healthy")
+    unhealthy_two.touch()
     lab.wait_holder(1)
     assert "etcd" in two.status()["health"]["reason"]
-    sick_one.touch()
-    wait_for(lambda: not one.status()["health"]["healthy"], "the first is sick too")
+    unhealthy_one.touch()
+    wait_for(lambda: not one.status()["health"]["healthy"], "host 1 is unhealthy too")
     lab.wait_holder(1)
 
 
-def test_cleanup_takes_off_what_was_left(lab: Lab) -> None:
+def test_cleanup_removes_a_leftover_vip(lab: Lab) -> None:
     one = lab.host()
     one.write()
     one.inside("ip", "address", "add", f"{VIP}/32", "dev", "eth0")
@@ -217,56 +218,58 @@ def test_cleanup_takes_off_what_was_left(lab: Lab) -> None:
     assert json.loads(one.config.read_text())["vrid"] == 51
 
 
-def test_an_address_that_a_stranger_has_is_not_claimed_before_it_is_free(lab: Lab) -> None:
-    one, stranger = lab.host(), lab.host()
-    stranger.inside("ip", "address", "add", f"{VIP}/32", "dev", "eth0")
-    mac = json.loads(stranger.inside("ip", "-j", "link", "show", "eth0"))[0]["address"]
+def test_vip_is_not_claimed_while_another_host_uses_it(lab: Lab) -> None:
+    one, foreign = lab.host(), lab.host()
+    foreign.inside("ip", "address", "add", f"{VIP}/32", "dev", "eth0")
+    mac = json.loads(foreign.inside("ip", "-j", "link", "show", "eth0"))[0]["address"]
     one.vip()
-    wait_for(lambda: f"in use by {mac}" in one.status()["reason"], "the stranger is named")
+    wait_for(lambda: f"in use by {mac}" in one.status()["reason"], "the conflict is reported")
     assert not one.holds()
-    stranger.inside("ip", "address", "delete", f"{VIP}/32", "dev", "eth0")
+    foreign.inside("ip", "address", "delete", f"{VIP}/32", "dev", "eth0")
     lab.wait_holder(1)
 
 
-def test_probe_hears_other_routers_and_who_has_the_address(lab: Lab) -> None:
+def test_probe_reports_other_routers_and_the_address_conflict(lab: Lab) -> None:
     one = lab.host().vip()
     lab.wait_holder(1)
     two = lab.host()
     two.write()
-    said = json.loads(two.inside(sys.executable, "-m", "kubefort_agent.vip.main", "probe", "--config", str(two.config)))
-    assert [(speaker["address"], speaker["vrid"]) for speaker in said["speakers"]] == [(one.address, 51)]
-    assert VIP in said["in_use"]
+    output = json.loads(
+        two.inside(sys.executable, "-m", "kubefort_agent.vip.main", "probe", "--config", str(two.config))
+    )
+    assert [(speaker["address"], speaker["vrid"]) for speaker in output["speakers"]] == [(one.address, 51)]
+    assert VIP in output["in_use"]
 
 
-def test_a_host_that_hears_but_is_not_heard_yields(lab: Lab) -> None:
+def test_master_steps_down_on_one_way_packet_loss(lab: Lab) -> None:
     one, two = lab.pair(preempt=True)
     with measured(lab, "one-way loss"):
-        one.mute(muted=True)
+        one.drop_outgoing(enabled=True)
         lab.wait_holder(2)
-        assert "does not hear us" in one.status()["reason"]
-        one.mute(muted=False)
+        assert "does not receive" in one.status()["reason"]
+        one.drop_outgoing(enabled=False)
     assert two.status()["state"] == "active"
 
 
-def test_a_third_of_all_packets_lost_for_ten_seconds(lab: Lab) -> None:
+def test_thirty_percent_packet_loss_leaves_one_holder(lab: Lab) -> None:
     _, two = lab.pair()
     with measured(lab, "30 % random loss for 10 s"), lab.filtered("numgen random mod 100 < 30 drop"):
         time.sleep(10)
     assert two.status()["lost"] > 5
 
 
-def test_delayed_doubled_and_reordered_adverts_leave_one_holder(lab: Lab) -> None:
+def test_delayed_duplicated_and_reordered_advertisements_leave_one_holder(lab: Lab) -> None:
     one, two = lab.pair(auth=ENFORCE)
-    with measured(lab, "adverts up to 150 ms late, 30 % of them twice, for 5 s"), Relay(lab, one, two, 0.15, 0.3):
+    with measured(lab, "up to 150 ms delay and 30 % duplicates for 5 s"), Relay(lab, one, two, 0.15, 0.3):
         time.sleep(5)
     assert two.status()["rejected"]["auth-replayed"] > 5
 
 
-def test_two_holders_of_a_split_network_are_one_when_it_heals_and_clients_find_it(lab: Lab) -> None:
+def test_healed_partition_leaves_one_holder_and_updates_client_arp_caches(lab: Lab) -> None:
     one, two = lab.pair()
     client = lab.host()
 
-    def split(how: str) -> None:
+    def partition(how: str) -> None:
         for host in (one, two):
             sh("ip", "-n", lab.switch, "link", "set", host.port, "type", "bridge_slave", "isolated", how)
 
@@ -274,18 +277,18 @@ def test_two_holders_of_a_split_network_are_one_when_it_heals_and_clients_find_i
         mac = json.loads(host.inside("ip", "-j", "link", "show", "eth0"))[0]["address"]
         return mac in client.inside("ip", "neighbour", "show", VIP)
 
-    with inside(client.namespace, lambda: socket.socket(socket.AF_INET, socket.SOCK_DGRAM)) as anything:
-        anything.sendto(b"", (VIP, 9))
-    split("on")
+    with inside(client.namespace, lambda: socket.socket(socket.AF_INET, socket.SOCK_DGRAM)) as udp:
+        udp.sendto(b"", (VIP, 9))
+    partition("on")
     lab.wait_holder(1, 2)
-    wait_for(lambda: sends_to(two), "the client believes the second")
-    with measured(lab, "a split heals", holders=2):
-        split("off")
+    wait_for(lambda: sends_to(two), "the client's ARP entry points to host 2")
+    with measured(lab, "a partition heals", holders=2):
+        partition("off")
     assert one.holds()
-    wait_for(lambda: sends_to(one), "the client finds the one that is left")
+    wait_for(lambda: sends_to(one), "the client's ARP entry points to host 1")
 
 
-# Sees the clock so many seconds ahead as a file says at that moment.
+# Runs kubefort-vip with its clock shifted by the number of seconds in a file, which is read on every call.
 SHIFTED = """
 import pathlib, sys, time
 file, real = pathlib.Path(sys.argv.pop(1)), time.time
@@ -296,8 +299,8 @@ sys.exit(main())
 YEAR = 31_536_000
 
 
-@pytest.mark.parametrize("whose", [0, 1], ids=["the-holders", "the-backups"])
-def test_a_clock_that_jumps_by_a_year_neither_loses_nor_steals_the_address(lab: Lab, whose: int) -> None:
+@pytest.mark.parametrize("shifted", [0, 1], ids=["master", "backup"])
+def test_clock_jump_of_a_year_does_not_move_the_vip(lab: Lab, shifted: int) -> None:
     hosts = [lab.host(), lab.host()]
 
     def set_clock(number: int, ahead: int) -> None:
@@ -310,33 +313,33 @@ def test_a_clock_that_jumps_by_a_year_neither_loses_nor_steals_the_address(lab: 
         host.vip(auth=ENFORCE)
         lab.wait_holder(1)
     two = hosts[1]
-    with measured(lab, f"the clock of host {whose + 1} a year ahead, then a year behind"):
+    with measured(lab, f"the clock of host {shifted + 1} a year ahead, then a year behind"):
         for ahead in (YEAR, -YEAR):
-            heard = two.status()["received"]
-            set_clock(whose, ahead)
-            wait_for(lambda heard=heard: two.status()["received"] > heard + 10, "adverts are heard")  # type: ignore[misc]
-    assert one_change_each(hosts)
+            received = two.status()["received"]
+            set_clock(shifted, ahead)
+            wait_for(lambda received=received: two.status()["received"] > received + 10, "advertisements")  # type: ignore[misc]
+    assert no_failover(hosts)
     assert two.status()["rejected"] == {}
 
 
-def one_change_each(hosts: list[Host]) -> bool:
-    """Since they started nobody took the address from the first."""
+def no_failover(hosts: list[Host]) -> bool:
+    """Return whether the first host has stayed the master since the election."""
     return [host.status()["transitions"] for host in hosts] == [2, 1]
 
 
-def test_a_stranger_with_our_vrid_and_another_address_changes_nothing(lab: Lab) -> None:
+def test_foreign_router_with_the_same_vrid_and_another_address_is_ignored(lab: Lab) -> None:
     one, two = lab.pair()
-    with measured(lab, "another group with our VRID for 3 s"):
-        stranger = lab.host().vip(addresses=["10.99.0.200/32"], priority=254)
-        wait_for(lambda: stranger.holds("10.99.0.200"), "it has its own address")
+    with measured(lab, "a foreign router with the same VRID for 3 s"):
+        foreign = lab.host().vip(addresses=["10.99.0.200/32"], priority=254)
+        wait_for(lambda: foreign.holds("10.99.0.200"), "the foreign router holds its own address")
         time.sleep(3)
-    assert one_change_each([one, two])
+    assert no_failover([one, two])
     assert two.status()["strangers"][0]["cause"] == "addresses"
     assert "10.99.0.200" in two.status()["strangers"][0]["message"]
 
 
 def test_metrics_are_printed_for_the_running_process(lab: Lab) -> None:
     one, _ = lab.pair()
-    said = one.inside(sys.executable, "-m", "kubefort_agent.vip.main", "metrics", "--run-dir", str(one.run_folder))
-    assert "kubefort_vip_holder 1\n" in said
-    assert 'kubefort_vip_state{state="active"} 1\n' in said
+    output = one.inside(sys.executable, "-m", "kubefort_agent.vip.main", "metrics", "--run-dir", str(one.run_dir))
+    assert "kubefort_vip_holder 1\n" in output
+    assert 'kubefort_vip_state{state="active"} 1\n' in output

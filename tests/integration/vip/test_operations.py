@@ -1,4 +1,4 @@
-"""The coordinator's operations with real kubefort-vips: specs become files as the agent makes them."""
+"""Test the coordinator's VIP operations against real kubefort-vip processes, configured as the agent does it."""
 
 from __future__ import annotations
 
@@ -31,12 +31,12 @@ from tests.support.netns.traffic import serve, traffic
 VIRTUAL = VirtualIP(VIP)
 
 
-class Steered:
-    """A coordinator, and for each of three hosts as much of an agent as concerns the virtual IP."""
+class VipCluster:
+    """A real coordinator and three hosts, each with only the VIP part of an agent."""
 
-    def __init__(self, lab: Lab, folder: Path, *, keys: bool) -> None:
-        self.lab, self.folder = lab, folder
-        self.coordinator = Coordinator(folder / "coordinator")
+    def __init__(self, lab: Lab, directory: Path, *, keys: bool) -> None:
+        self.lab, self.directory = lab, directory
+        self.coordinator = Coordinator(directory / "coordinator")
         records = self.coordinator.records
         records.put_settings(Settings("10.99.0.1"))
         record = ClusterRecord(Cluster("v1.36.2", vip=VIRTUAL), "cp1", bootstrapped=True)
@@ -44,7 +44,7 @@ class Steered:
             record = msgspec.structs.replace(record, vip_keys=(VipKey(1, self.coordinator.pki.ensure_vip_key(1)),))
         records.put_cluster(record)
         self.hosts: dict[str, Host] = {}
-        self.taken: dict[str, NodeSpec] = {}
+        self.applied: dict[str, NodeSpec] = {}
         self.reports: dict[str, Report] = {}
         self.watches: dict[str, VipWatch] = {}
         for index in range(3):
@@ -58,25 +58,25 @@ class Steered:
             self.watches[name] = VipWatch(report, partial(self.coordinator.publisher.spec, name))
         self.coordinator.publisher.publish()
         for name in self.hosts:
-            self.take_up(name, self.coordinator.publisher.spec(name))
+            self.apply_spec(name, self.coordinator.publisher.spec(name))
 
-    def take_up(self, name: str, spec: NodeSpec) -> None:
-        """As the agent does: the file is replaced, nobody is told."""
+    def apply_spec(self, name: str, spec: NodeSpec) -> None:
+        """Replace the configuration file without signalling kubefort-vip, as the agent does."""
         secrets = {key.id: self.coordinator.pki.secret(key.secret).hex() for key in spec.vip_keys}
         made = msgspec.structs.replace(vip_file(spec, VIRTUAL, "eth0", secrets), health=None)
         path = self.hosts[name].config.with_suffix(".new")
         path.write_bytes(vip.encode(made))
         path.rename(self.hosts[name].config)
-        self.taken[name] = spec
+        self.applied[name] = spec
 
     async def agents(self) -> None:
         while True:
             for name in self.hosts:
                 spec = self.coordinator.publisher.spec(name)
-                if spec != self.taken[name]:
-                    self.take_up(name, spec)
+                if spec != self.applied[name]:
+                    self.apply_spec(name, spec)
                 with pytest.MonkeyPatch.context() as patch:
-                    patch.setattr(client, "status", partial(client.status, self.hosts[name].run_folder / "vip.sock"))
+                    patch.setattr(client, "status", partial(client.status, self.hosts[name].run_dir / "vip.sock"))
                     await self.watches[name].look(spec)
                 facts = self.coordinator.records.need_host(name).facts
                 found = self.reports[name].status().vip
@@ -100,8 +100,8 @@ class Steered:
         while any(self.coordinator.observer.sight(name).status is None for name in self.hosts):
             await asyncio.sleep(0.05)
 
-    def told(self, name: str) -> list[str]:
-        """The events of a host's agent."""
+    def reported(self, name: str) -> list[str]:
+        """Return the reasons of the events that a host's agent reported."""
         return [event.reason for event in self.reports[name].events]
 
     async def close(self) -> None:
@@ -112,63 +112,63 @@ class Steered:
 
 
 @pytest.fixture
-async def steered(lab: Lab, tmp_path: Path, request: pytest.FixtureRequest) -> AsyncIterator[Steered]:
-    result = Steered(lab, tmp_path, keys=getattr(request, "param", True))
+async def cluster(lab: Lab, tmp_path: Path, request: pytest.FixtureRequest) -> AsyncIterator[VipCluster]:
+    result = VipCluster(lab, tmp_path, keys=getattr(request, "param", True))
     await result.start()
     yield result
     await result.close()
 
 
 @pytest.mark.alone
-async def test_a_move_breaks_nothing(steered: Steered) -> None:
-    for host in steered.hosts.values():
+async def test_move_drops_no_request_or_connection(cluster: VipCluster) -> None:
+    for host in cluster.hosts.values():
         serve(host)
-    running = traffic(steered.lab.host(), VIP)
-    state = await steered.perform("vip-move", VipMoveArguments("cp2"))
+    running = traffic(cluster.lab.host(), VIP)
+    state = await cluster.perform("vip-move", VipMoveArguments("cp2"))
     assert state.status == "succeeded", state
-    assert steered.lab.holders() == [2]
+    assert cluster.lab.holders() == [2]
     await asyncio.sleep(1)
-    assert steered.told("cp1") == ["VipTaken", "VipReleased"]
-    assert steered.told("cp2") == ["VipTaken"]
-    assert "priority 254 heard, ours is 253" in steered.reports["cp1"].events[-1].message
+    assert cluster.reported("cp1") == ["VipTaken", "VipReleased"]
+    assert cluster.reported("cp2") == ["VipTaken"]
+    assert "priority 254 (local priority 253)" in cluster.reports["cp1"].events[-1].message
     output, _ = running.communicate("\n", timeout=30)
-    told = json.loads(output)
-    assert told["errors"] == []
-    assert told["before"] == told["after"] == ["1"] * 21
-    assert told["requests"].get("1", 0) > 10
-    assert told["requests"].get("2", 0) > 10
+    reported = json.loads(output)
+    assert reported["errors"] == []
+    assert reported["before"] == reported["after"] == ["1"] * 21
+    assert reported["requests"].get("1", 0) > 10
+    assert reported["requests"].get("2", 0) > 10
 
 
-async def test_moves_go_round_and_when_one_is_over_nobody_takes_the_address_back(steered: Steered) -> None:
+async def test_moves_rotate_through_the_hosts_and_no_host_takes_the_vip_back(cluster: VipCluster) -> None:
     for number, arguments in ((3, VipMoveArguments("cp3")), (1, VipMoveArguments()), (2, VipMoveArguments())):
-        state = await steered.perform("vip-move", arguments)
+        state = await cluster.perform("vip-move", arguments)
         assert state.status == "succeeded", state
-        assert steered.lab.holders() == [number]
-        assert {steered.coordinator.publisher.spec(name).vip_holder for name in steered.hosts} == {""}
+        assert cluster.lab.holders() == [number]
+        assert {cluster.coordinator.publisher.spec(name).vip_holder for name in cluster.hosts} == {""}
 
-        def usual() -> bool:
-            statuses = [host.status() for host in steered.hosts.values()]
+        def priorities_restored() -> bool:
+            statuses = [host.status() for host in cluster.hosts.values()]
             return [status["priority"] for status in statuses] == [254, 253, 252]
 
-        await asyncio.to_thread(wait_for, usual, "everybody has his usual priority")
-        heard = sum(host.status()["received"] for host in steered.hosts.values())
-        more = lambda: sum(host.status()["received"] for host in steered.hosts.values()) > heard + 20  # noqa: B023, E731
-        await asyncio.to_thread(wait_for, more, "ten adverts")
-        assert steered.lab.holders() == [number]
+        await asyncio.to_thread(wait_for, priorities_restored, "every host has its configured priority")
+        received = sum(host.status()["received"] for host in cluster.hosts.values())
+        more = lambda: sum(host.status()["received"] for host in cluster.hosts.values()) > received + 20  # noqa: B023, E731
+        await asyncio.to_thread(wait_for, more, "ten advertisements")
+        assert cluster.lab.holders() == [number]
 
 
-@pytest.mark.parametrize("steered", [True, False], indirect=True, ids=["rotation", "from-no-authentication"])
-async def test_a_new_key_costs_no_advert(steered: Steered) -> None:
-    before = {name: host.status() for name, host in steered.hosts.items()}
-    state = await steered.perform("vip-rotate-key", VipRotateKeyArguments())
+@pytest.mark.parametrize("cluster", [True, False], indirect=True, ids=["rotation", "from-no-authentication"])
+async def test_key_rotation_loses_no_advertisement(cluster: VipCluster) -> None:
+    before = {name: host.status() for name, host in cluster.hosts.items()}
+    state = await cluster.perform("vip-rotate-key", VipRotateKeyArguments())
     assert state.status == "succeeded", state
-    key = steered.coordinator.records.need_cluster().vip_keys[-1].id
-    for name, host in steered.hosts.items():
+    key = cluster.coordinator.records.need_cluster().vip_keys[-1].id
+    for name, host in cluster.hosts.items():
         status = host.status()
         assert (status["auth_mode"], status["auth_send_key_id"], status["auth_key_ids"]) == ("enforce", key, [key])
         assert status["transitions"] == before[name]["transitions"]
         assert status["rejected"] == {}
-    assert steered.lab.holders() == [1]
-    # And nobody without the key gets anywhere.
-    heard = steered.hosts["cp2"].status()["received"]
-    wait_for(lambda: steered.hosts["cp2"].status()["received"] > heard + 3, "adverts with the new key are heard")
+    assert cluster.lab.holders() == [1]
+    # The backups accept advertisements that are signed with the new key.
+    received = cluster.hosts["cp2"].status()["received"]
+    wait_for(lambda: cluster.hosts["cp2"].status()["received"] > received + 3, "advertisements with the new key")

@@ -1,4 +1,4 @@
-"""Planned moves under traffic: requests, and connections that were open before."""
+"""Test planned moves under traffic, with new requests and with connections that were already open."""
 
 from __future__ import annotations
 
@@ -17,17 +17,17 @@ pytestmark = pytest.mark.alone
 
 
 @pytest.mark.parametrize("how", ["move", "take", "stop", "move-ipv6"])
-def test_a_planned_move_breaks_nothing(lab: Lab, how: str) -> None:
+def test_planned_move_drops_no_request_or_connection(lab: Lab, how: str) -> None:
     one, two, client = lab.host(), lab.host(), lab.host()
     for host in (one, two):
         serve(host)
     ipv6 = how.endswith("ipv6")
     vip = VIP6 if ipv6 else VIP
     for host in (one, two):
-        more = {"addresses": ["fe80::5e:1/64", f"{VIP6}/128"], "source": host.address6} if ipv6 else {}
-        host.vip(peers=[peer.address6 for peer in (one, two) if ipv6 and peer is not host], **more)
+        overrides = {"addresses": ["fe80::5e:1/64", f"{VIP6}/128"], "source": host.address6} if ipv6 else {}
+        host.vip(peers=[peer.address6 for peer in (one, two) if ipv6 and peer is not host], **overrides)
         lab.wait_holder(1, address=vip)
-    wait_for(lambda: two.status()["received"], "the second hears the first")
+    wait_for(lambda: two.status()["received"], "the backup receives an advertisement")
     running = traffic(client, vip)
     time.sleep(0.5)
     if how.startswith("move"):
@@ -37,27 +37,27 @@ def test_a_planned_move_breaks_nothing(lab: Lab, how: str) -> None:
     else:
         one.kill(signal.SIGTERM)
         lab.wait_holder(2, address=vip)
-        one.vip()  # as a restart does
+        one.vip()  # Simulate a restart.
     lab.wait_holder(2, address=vip)
     time.sleep(1)
     assert two.status()["draining"] == "forwarding", two.status()
     output, _ = running.communicate("\n", timeout=30)
-    told = json.loads(output)
-    assert told["errors"] == []
-    assert told["before"] == told["after"] == ["1"] * 21
-    assert told["requests"].get("1", 0) > 0
-    assert told["requests"].get("2", 0) > 0
+    result = json.loads(output)
+    assert result["errors"] == []
+    assert result["before"] == result["after"] == ["1"] * 21
+    assert result["requests"].get("1", 0) > 0
+    assert result["requests"].get("2", 0) > 0
 
 
 # A restart takes seconds on a busy machine.
 @pytest.mark.parametrize(("how", "drain_s"), [("move", 3), ("restart", 10)])
-def test_what_is_left_at_the_end_of_the_drain_time_is_reset_and_does_not_hang(lab: Lab, how: str, drain_s: int) -> None:
+def test_connections_left_after_the_drain_are_reset(lab: Lab, how: str, drain_s: int) -> None:
     one, two, client = lab.host(), lab.host(), lab.host()
     for host in (one, two):
         serve(host)
         host.vip(drain_s=drain_s)
         lab.wait_holder(1)
-    wait_for(lambda: two.status()["received"], "the second hears the first")
+    wait_for(lambda: two.status()["received"], "the backup receives an advertisement")
     with inside(client.namespace, lambda: socket.create_connection((VIP, 6443), 40)) as idle:
         idle.sendall(b"?\n")
         assert idle.recv(9) == b"1\n"

@@ -1,4 +1,4 @@
-"""The agent's check of a virtual IP that this host does not hold yet, on a real network."""
+"""Test the agent's preflight check of a virtual IP that the host does not hold yet, on a real network."""
 
 from __future__ import annotations
 
@@ -33,27 +33,27 @@ def check(host: Host, address: str = VIP, member: Host | None = None) -> dict[st
 
     cluster = Cluster("v1.36.2", vip=VirtualIP(address))
     spec = NodeSpec(1, cluster, node(host), "enrolled", peers=(node(member),) if member else ())
-    said: Any = json.loads(host.inside(sys.executable, "-c", CHECK, encode(spec).decode()))
-    return dict(said)
+    output: Any = json.loads(host.inside(sys.executable, "-c", CHECK, encode(spec).decode()))
+    return dict(output)
 
 
 @pytest.mark.parametrize(("address", "interval_ms"), [(VIP, 100), (VIP, 1000), (VIP6, 1000)])
-def test_a_stranger_with_our_vrid_and_address_is_heard_and_a_member_is_not_one(
+def test_foreign_router_with_the_same_vrid_and_address_is_reported_but_a_member_is_not(
     lab: Lab, address: str, interval_ms: int
 ) -> None:
-    stranger, new = lab.host(), lab.host()
-    source = stranger.address6 if ":" in address else stranger.address
-    stranger.vip(addresses=[f"{address}/{128 if ':' in address else 32}"], source=source, interval_ms=interval_ms)
+    foreign, new = lab.host(), lab.host()
+    source = foreign.address6 if ":" in address else foreign.address
+    foreign.vip(addresses=[f"{address}/{128 if ':' in address else 32}"], source=source, interval_ms=interval_ms)
     lab.wait_holder(1, address=address)
     found = check(new, address)
     assert set(found) == {"VirtualIP-VRID", "VirtualIP-Address"}
     assert f"{source} speaks VRRP here with the VRID 51, for {address}" in found["VirtualIP-VRID"]
     assert f"{address} is in use by" in found["VirtualIP-Address"]
-    assert check(new, address, member=stranger) == {}
+    assert check(new, address, member=foreign) == {}
 
 
 @pytest.mark.parametrize("address", [VIP, VIP6])
-def test_an_address_that_somebody_answers_for(lab: Lab, address: str) -> None:
+def test_address_in_use_is_reported(lab: Lab, address: str) -> None:
     other, new = lab.host(), lab.host()
     assert check(new, address) == {}
     other.inside("ip", "address", "add", address, "dev", "eth0", *(("nodad",) if ":" in address else ()))

@@ -1,4 +1,4 @@
-"""kubefort-vip with the privileges of its unit, and with fewer."""
+"""Test kubefort-vip with the capabilities of its systemd unit, and with fewer."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ UNIT = REPOSITORY / "packaging/systemd/kubefort-vip.service"
 
 
 def capabilities() -> set[str]:
-    """Those that the unit leaves, as setpriv(1) writes them."""
+    """Return the unit's capability bounding set in the notation of setpriv(1)."""
     unit = configparser.RawConfigParser(strict=False)
     unit.read(UNIT)
     return {word.lower().removeprefix("cap_") for word in unit["Service"]["CapabilityBoundingSet"].split()}
@@ -22,20 +22,20 @@ def capabilities() -> set[str]:
 @pytest.mark.parametrize(
     ("without", "warnings"),
     [(set(), []), ({"sys_nice", "ipc_lock"}, ["no real-time scheduling", "memory not locked"])],
-    ids=["as-in-the-unit", "nothing-real-time"],
+    ids=["unit-capabilities", "without-real-time"],
 )
-def test_it_needs_no_more_than_its_unit_gives_and_does_with_less(
+def test_unit_capabilities_are_sufficient_and_real_time_is_optional(
     lab: Lab, without: set[str], warnings: list[str]
 ) -> None:
-    left = ",".join(f"+{name}" for name in sorted(capabilities() - without))
+    kept = ",".join(f"+{name}" for name in sorted(capabilities() - without))
     one, two = lab.host(), lab.host()
     for host in (one, two):
         limits = ("prlimit", "--memlock=65536", "--rtprio=0", "--")
-        host.program = (*limits, "setpriv", "--no-new-privs", f"--bounding-set=-all,{left}", "--", *host.program)
+        host.program = (*limits, "setpriv", "--no-new-privs", f"--bounding-set=-all,{kept}", "--", *host.program)
         host.vip()
         lab.wait_holder(1)
     assert [warning.partition(" (")[0] for warning in one.status()["warnings"]] == warnings
-    wait_for(lambda: two.status()["received"], "the second hears the first")
+    wait_for(lambda: two.status()["received"], "the backup receives an advertisement")
     assert one.ask("move", to=two.address)["ok"]
     lab.wait_holder(2)
     assert (one.status()["draining"], two.status()["draining"]) == ("serving", "forwarding")

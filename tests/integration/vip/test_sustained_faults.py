@@ -1,4 +1,4 @@
-"""Faults that go on for a while: the times without holder and with two are printed, and bounded by the protocol."""
+"""Test sustained faults. Each test prints the time with no holder and with two, which the protocol bounds."""
 
 from __future__ import annotations
 
@@ -27,18 +27,18 @@ def link(host: Host, *words: str) -> None:
     host.inside("ip", "link", "set", *words)
 
 
-def test_an_interface_that_is_renamed_and_named_back(lab: Lab) -> None:
+def test_router_rejoins_after_its_interface_is_renamed_and_renamed_back(lab: Lab) -> None:
     one, _ = lab.pair()
     with measured(lab, "interface renamed (down, lan0, up)"):
         link(one, "eth0", "down")
         link(one, "eth0", "name", "lan0")
         link(one, "lan0", "up")
         lab.wait_holder(2)
-        wait_for(lambda: "eth0 does not exist" in one.status()["reason"], "the missing name is said")
+        wait_for(lambda: "eth0 does not exist" in one.status()["reason"], "the missing interface is reported")
         link(one, "lan0", "down")
         link(one, "lan0", "name", "eth0")
         link(one, "eth0", "up")
-        wait_for(lambda: one.status()["state"] == "backup", "the first is back as a backup")
+        wait_for(lambda: one.status()["state"] == "backup", "host 1 rejoins as a backup")
 
 
 def test_a_link_that_flaps_ends_with_one_holder(lab: Lab) -> None:
@@ -54,28 +54,28 @@ def test_an_mtu_too_small_for_ipv6_still_leaves_one_holder(lab: Lab) -> None:
     with measured(lab, "MTU 100"):
         for host in (one, two):
             link(host, "eth0", "mtu", "100")
-        heard = two.status()["received"]
-        wait_for(lambda: two.status()["received"] > heard + 10, "adverts go on")
+        received = two.status()["received"]
+        wait_for(lambda: two.status()["received"] > received + 10, "more advertisements")
 
 
-def flooded(lab: Lab, kind: str) -> float:
-    """Packets a second that two strangers sent together."""
-    strangers = [lab.host(), lab.host()]
+def run_flood(lab: Lab, kind: str) -> float:
+    """Flood the group from two foreign hosts, and return their combined rate in packets per second."""
+    senders = [lab.host(), lab.host()]
     running = [
         subprocess.Popen(
             [*MORTAL, "ip", "netns", "exec", host.namespace, sys.executable, flood.__file__, host.address, kind],
             stdout=subprocess.PIPE,
             text=True,
         )
-        for host in strangers
+        for host in senders
     ]
     return sum(float(process.communicate(timeout=60)[0]) for process in running)
 
 
-def test_a_flood_of_garbage_changes_nothing(lab: Lab) -> None:
+def test_flood_of_garbage_does_not_move_the_vip(lab: Lab) -> None:
     one, two = lab.pair(auth=ENFORCE)
     with measured(lab, "flood of garbage"):
-        rate = flooded(lab, "garbage")
+        rate = run_flood(lab, "garbage")
         print(f"\n{rate:.0f} packets/s")
         counted = wait_for(lambda: sum(two.status()["rejected"].values()) > rate, "garbage is counted")
     assert counted
@@ -83,10 +83,10 @@ def test_a_flood_of_garbage_changes_nothing(lab: Lab) -> None:
     assert two.status()["transitions"] == 1
 
 
-def test_a_flood_of_forged_adverts_never_makes_two_holders_for_long(lab: Lab) -> None:
+def test_flood_of_forged_advertisements_does_not_cause_a_lasting_split_brain(lab: Lab) -> None:
     _, two = lab.pair(auth=ENFORCE)
-    with measured(lab, "flood of adverts that look right, forged"):
-        print(f"\n{flooded(lab, 'forged'):.0f} packets/s")
+    with measured(lab, "flood of well-formed, forged advertisements"):
+        print(f"\n{run_flood(lab, 'forged'):.0f} packets/s")
     assert sum(two.status()["rejected"].values()) > 1000
 
 
@@ -97,16 +97,16 @@ def test_eight_busy_loops_leave_one_holder(lab: Lab) -> None:
     one, two = lab.pair(interval_ms=10)
     loops = [subprocess.Popen([*MORTAL, sys.executable, "-c", BUSY]) for _ in range(8)]
     try:
-        with measured(lab, "8 busy loops for 10 s, adverts every 10 ms"):
+        with measured(lab, "8 busy loops for 10 s, advertisements every 10 ms"):
             time.sleep(10)
     finally:
         for process in loops:
             process.kill()
             process.wait()
-    print(f"\nchanges of state: {one.status()['transitions']}, {two.status()['transitions']} (2 and 1: none since)")
+    print(f"\ntransitions: {one.status()['transitions']}, {two.status()['transitions']} (2 and 1 mean no failover)")
 
 
-# Fills its memory group to the limit, again and again, with pages of a file and its own.
+# Keeps its cgroup at the memory limit, with both page cache and anonymous memory.
 HOG = """
 import sys
 while True:
@@ -118,29 +118,29 @@ while True:
 
 
 @contextlib.contextmanager
-def memory_group(name: str, limit: int) -> Iterator[Path]:
-    """A control group (either version) with so much memory."""
+def memory_cgroup(name: str, limit: int) -> Iterator[Path]:
+    """Create a cgroup (v1 or v2) with a memory limit in bytes."""
     root = Path("/sys/fs/cgroup")
-    first = (root / "memory").is_dir()
-    group = (root / "memory" if first else root) / name
+    cgroup_v1 = (root / "memory").is_dir()
+    group = (root / "memory" if cgroup_v1 else root) / name
     group.mkdir()
     try:
-        if not first:
+        if not cgroup_v1:
             (root / "cgroup.subtree_control").write_text("+memory")
-        (group / ("memory.limit_in_bytes" if first else "memory.max")).write_text(str(limit))
+        (group / ("memory.limit_in_bytes" if cgroup_v1 else "memory.max")).write_text(str(limit))
         yield group
     finally:
-        wait_for(lambda: not (group / "cgroup.procs").read_text(), "the group is empty")
+        wait_for(lambda: not (group / "cgroup.procs").read_text(), "the cgroup is empty")
         group.rmdir()
 
 
-def test_memory_pressure_changes_nothing(lab: Lab, tmp_path: Path) -> None:
+def test_memory_pressure_does_not_prevent_failover(lab: Lab, tmp_path: Path) -> None:
     one, two = lab.pair()
     big = tmp_path / "big"
     with big.open("wb") as file:
         for _ in range(96):
             file.write(os.urandom(1 << 20))
-    with memory_group(f"{lab.prefix}mem", 64 << 20) as group:
+    with memory_cgroup(f"{lab.prefix}mem", 64 << 20) as group:
         hog = subprocess.Popen([*MORTAL, sys.executable, "-c", HOG, str(big)])
         try:
             assert one.process is not None
@@ -157,12 +157,12 @@ def test_memory_pressure_changes_nothing(lab: Lab, tmp_path: Path) -> None:
     assert two.status()["state"] == "active"
 
 
-def test_an_ipv6_address_that_a_stranger_has_is_not_claimed_before_it_is_free(lab: Lab) -> None:
-    one, stranger = lab.host(), lab.host()
-    stranger.inside("ip", "address", "add", f"{VIP6}/128", "dev", "eth0", "nodad")
-    mac = json.loads(stranger.inside("ip", "-j", "link", "show", "eth0"))[0]["address"]
+def test_ipv6_vip_is_not_claimed_while_another_host_uses_it(lab: Lab) -> None:
+    one, foreign = lab.host(), lab.host()
+    foreign.inside("ip", "address", "add", f"{VIP6}/128", "dev", "eth0", "nodad")
+    mac = json.loads(foreign.inside("ip", "-j", "link", "show", "eth0"))[0]["address"]
     one.vip(addresses=["fe80::5e:1/64", f"{VIP6}/128"], source=one.address6)
-    wait_for(lambda: f"{VIP6} is in use by {mac}" in one.status()["reason"], "the stranger is named")
+    wait_for(lambda: f"{VIP6} is in use by {mac}" in one.status()["reason"], "the conflict is reported")
     assert not one.holds(VIP6)
-    stranger.inside("ip", "address", "delete", f"{VIP6}/128", "dev", "eth0")
+    foreign.inside("ip", "address", "delete", f"{VIP6}/128", "dev", "eth0")
     lab.wait_holder(1, address=VIP6)

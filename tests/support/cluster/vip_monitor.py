@@ -9,7 +9,7 @@ import time
 from tests.lab import Host
 from tests.support.cluster.operator import Operator
 from tests.support.cluster.probe import Probe
-from tests.support.netns.address_monitor import WATCH, Holding
+from tests.support.netns.address_monitor import MONITOR_COMMAND, AddressMonitor
 
 FIT_FOR = 1.5
 
@@ -23,7 +23,7 @@ class Claims:
 
     def __init__(self, operator: Operator) -> None:
         self._vip = operator.vip
-        self._watches: dict[str, Holding] = {}
+        self._watches: dict[str, AddressMonitor] = {}
         self._probes = {host.name: Probe(host.address, interval=0.5, timeout=1.0) for host in operator.control_planes}
         self.longest: dict[str, float] = {}
         self._stop = threading.Event()
@@ -48,7 +48,7 @@ class Claims:
     def follow(self, host: Host) -> None:
         """At the beginning, and after each start of the host. Renewals of the address tell who has it already."""
         before = self._watches.get(host.name)
-        self._watches[host.name] = Holding(host.popen(*WATCH), self._vip)
+        self._watches[host.name] = AddressMonitor(host.popen(*MONITOR_COMMAND), self._vip)
         if before is not None:
             before.close()
 

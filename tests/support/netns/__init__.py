@@ -1,1 +1,1 @@
-"""Hosts as network namespaces on one machine, for the integration tests and the benchmarks of the virtual IP."""
+"""Simulate hosts with network namespaces, for the integration tests and benchmarks of the virtual IP."""

@@ -1,4 +1,4 @@
-"""Who has the virtual IP when: the kernel's own reports of addresses put on and taken off."""
+"""Record which host holds the virtual IP and when, from the kernel's address events."""
 
 from __future__ import annotations
 
@@ -13,21 +13,22 @@ from datetime import datetime
 from tests.support.netns.hosts import VIP, Host, Lab, wait_for
 from tests.support.pdeathsig import MORTAL
 
-WATCH = ("ip", "-ts", "-o", "monitor", "address")
-BOTH_AT_MOST = 2.3
-"""Seconds: the kernel takes an unrenewed address away after its lifetime (1 s, counted in whole seconds), 3 adverts."""
+MONITOR_COMMAND = ("ip", "-ts", "-o", "monitor", "address")
+MAX_DUAL_HOLDER_S = 2.3
+"""The longest allowed time with two holders, in seconds: a 1 s lifetime that the kernel counts in whole seconds, plus
+3 advertisement intervals."""
 
 _LINE = re.compile(r"\[(\S+)\] (Deleted )?\d+: (?!lo\b)\S+\s+inet (\S+)/")
 
 
-def watch(host: Host) -> Holding:
-    """Of a host that is a network namespace."""
+def start_monitor(host: Host) -> AddressMonitor:
+    """Start to monitor a host that is a network namespace."""
     inside = ("ip", "netns", "exec", host.namespace)
-    return Holding(subprocess.Popen([*MORTAL, *inside, *WATCH], stdout=subprocess.PIPE))
+    return AddressMonitor(subprocess.Popen([*MORTAL, *inside, *MONITOR_COMMAND], stdout=subprocess.PIPE))
 
 
-class Holding:
-    """Watches one host, by WATCH running there; times are seconds since 1970."""
+class AddressMonitor:
+    """Parses the output of MONITOR_COMMAND on one host. All times are Unix times in seconds."""
 
     def __init__(self, process: subprocess.Popen[bytes], address: str = VIP) -> None:
         self._process, self._address = process, address
@@ -38,14 +39,14 @@ class Holding:
         self._changes: list[tuple[float, bool]] = []
 
     def changes(self) -> list[tuple[float, bool]]:
-        """When it was taken (True) and lost (False); renewals are none."""
+        """Return the times at which the host gained (True) or lost (False) the address. Renewals are ignored."""
         while True:
             try:
                 data = os.read(self._pipe, 65536)
             except BlockingIOError:
                 break
             if not data:
-                self._change(time.time(), has=False)  # the host is dead
+                self._change(time.time(), has=False)  # The host is down.
                 break
             *lines, self._rest = (self._rest + data).split(b"\n")
             for line in lines:
@@ -66,23 +67,23 @@ class Holding:
         return bool(self._changes) and self._changes[-1][1]
 
     def holds(self) -> bool:
-        """Whether it has it now."""
+        """Return whether the host holds the address now."""
         self.changes()
         return self.holds_now
 
     def spans(self, since: float) -> list[tuple[float, float]]:
-        """When it had it, from `since` on."""
-        result, begun = [], None
+        """Return the (start, end) periods after `since` in which the host held the address."""
+        result, start = [], None
         for at, has in [*self.changes(), (time.time(), False)]:
             if has:
-                begun = at
-            elif begun is not None and at > since:
-                result.append((max(begun, since), at))
-                begun = None
+                start = at
+            elif start is not None and at > since:
+                result.append((max(start, since), at))
+                start = None
         return result
 
-    def held(self) -> None:
-        """For a watch that begins when the host has the address already."""
+    def mark_held(self) -> None:
+        """Record that the host already held the address when monitoring started."""
         self._changes.insert(0, (0.0, True))
 
     def close(self) -> None:
@@ -90,16 +91,16 @@ class Holding:
         self._process.wait()
 
 
-def together(one: Holding, other: Holding, since: float) -> float:
-    """Seconds in which both had it."""
+def dual_holder_seconds(one: AddressMonitor, other: AddressMonitor, since: float) -> float:
+    """Return the seconds after `since` in which both hosts held the address."""
     pairs = [(a, b) for a in one.spans(since) for b in other.spans(since)]
     return sum(max(0.0, min(a[1], b[1]) - max(a[0], b[0])) for a, b in pairs)
 
 
-def without(watches: list[Holding], since: float) -> float:
-    """Seconds in which none had it, till now."""
+def no_holder_seconds(monitors: list[AddressMonitor], since: float) -> float:
+    """Return the seconds between `since` and now in which no host held the address."""
     end, covered, at = time.time(), 0.0, since
-    for start, stop in sorted(span for watch in watches for span in watch.spans(since)):
+    for start, stop in sorted(span for start_monitor in monitors for span in start_monitor.spans(since)):
         covered += max(0.0, stop - max(start, at))
         at = max(at, stop)
     return max(0.0, end - since - covered)
@@ -107,11 +108,14 @@ def without(watches: list[Holding], since: float) -> float:
 
 @contextlib.contextmanager
 def measured(lab: Lab, fault: str, holders: int = 1) -> Iterator[None]:
-    """What happens to the address, which the first host holds, or both of them: in the end there is one holder."""
-    watches = [watch(host) for host in lab.hosts[:2]]
-    for each in watches[:holders]:
-        each.held()
-    # One that is not there yet when something happens would miss it.
+    """Monitor the first two hosts during a fault, and assert that exactly one of them holds the VIP afterwards.
+
+    `holders` is the number of hosts that hold the VIP at the start: the first host, or both.
+    """
+    monitors = [start_monitor(host) for host in lab.hosts[:2]]
+    for each in monitors[:holders]:
+        each.mark_held()
+    # Let the monitors start, or they would miss the first events.
     time.sleep(0.3)
     since = time.time()
     try:
@@ -123,11 +127,11 @@ def measured(lab: Lab, fault: str, holders: int = 1) -> Iterator[None]:
             ),
             f"one holder after: {fault}",
         )
-        # What the kernel told last is read as well.
+        # Wait for the kernel's last events to arrive.
         time.sleep(0.2)
-        nobody, both = without(watches, since), together(watches[0], watches[1], since)
-        print(f"\n{fault}: {nobody * 1000:.0f} ms without holder, {both * 1000:.0f} ms with two")
-        assert both <= BOTH_AT_MOST, f"{both} s with two holders"
+        no_holder, both = no_holder_seconds(monitors, since), dual_holder_seconds(monitors[0], monitors[1], since)
+        print(f"\n{fault}: {no_holder * 1000:.0f} ms without holder, {both * 1000:.0f} ms with two")
+        assert both <= MAX_DUAL_HOLDER_S, f"{both} s with two holders"
     finally:
-        for each in watches:
+        for each in monitors:
             each.close()

@@ -1,6 +1,6 @@
-"""Packets of VRRP's protocol to its group, as many as a processor can send: `python flood.py SOURCE garbage|forged`.
+"""Flood the VRRP multicast group as fast as one CPU can: `python flood.py SOURCE garbage|forged`.
 
-Prints how many a second they were. By sendmmsg(2), as a call for each packet would take most of the time.
+Prints the rate in packets per second. Uses sendmmsg(2), because one system call per packet would limit the rate.
 """
 
 from __future__ import annotations
@@ -13,10 +13,10 @@ import sys
 import time
 
 SECONDS = 3.0
-AT_ONCE = 64
+BATCH_SIZE = 64
 
 
-class _Part(ctypes.Structure):
+class _IoVec(ctypes.Structure):
     _fields_ = [("base", ctypes.c_char_p), ("size", ctypes.c_size_t)]
 
 
@@ -26,7 +26,7 @@ class _Message(ctypes.Structure):
     _fields_ = [
         ("name", ctypes.c_void_p),
         ("name_size", ctypes.c_uint32),
-        ("parts", ctypes.POINTER(_Part)),
+        ("parts", ctypes.POINTER(_IoVec)),
         ("parts_count", ctypes.c_size_t),
         ("control", ctypes.c_void_p),
         ("control_size", ctypes.c_size_t),
@@ -36,7 +36,7 @@ class _Message(ctypes.Structure):
 
 
 def packet(kind: str) -> bytes:
-    """Garbage begins as an advert of our group; what is forged has its shape too, and only the key is missing."""
+    """Build a packet. "garbage" only starts like an advertisement. "forged" is well-formed but has a random trailer."""
     if kind == "forged":
         return bytes([0x31, 51, 254, 1, 0, 10, 0, 0, 10, 99, 0, 100]) + random.randbytes(28)
     return bytes([0x31, 51]) + random.randbytes(random.randrange(60))
@@ -47,16 +47,16 @@ def main(source: str, kind: str) -> None:
     raw.setsockopt(socket.IPPROTO_IP, socket.IP_MULTICAST_TTL, 255)
     raw.setsockopt(socket.IPPROTO_IP, socket.IP_MULTICAST_IF, socket.inet_aton(source))
     raw.connect(("224.0.0.18", 0))
-    packets = [packet(kind) for _ in range(AT_ONCE)]
-    parts = [_Part(each, len(each)) for each in packets]
-    messages = (_Message * AT_ONCE)(*(_Message(parts=ctypes.pointer(part), parts_count=1) for part in parts))
+    packets = [packet(kind) for _ in range(BATCH_SIZE)]
+    parts = [_IoVec(each, len(each)) for each in packets]
+    messages = (_Message * BATCH_SIZE)(*(_Message(parts=ctypes.pointer(part), parts_count=1) for part in parts))
     send = ctypes.CDLL(None).sendmmsg
-    # Before all that is usual, whatever else runs; kubefort-vip comes before this.
+    # Run ahead of all normal processes, whatever the load, but behind kubefort-vip.
     os.sched_setscheduler(0, os.SCHED_FIFO, os.sched_param(1))
-    sent, begun = 0, time.monotonic()
-    while time.monotonic() < begun + SECONDS:
-        sent += max(0, send(raw.fileno(), messages, AT_ONCE, 0))
-    print(sent / (time.monotonic() - begun))
+    sent, start = 0, time.monotonic()
+    while time.monotonic() < start + SECONDS:
+        sent += max(0, send(raw.fileno(), messages, BATCH_SIZE, 0))
+    print(sent / (time.monotonic() - start))
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Hosts as network namespaces on one bridge, with kubefort-vip or keepalived in them. Needs root, leaves nothing."""
+"""Run kubefort-vip or keepalived in network namespaces on one bridge. Requires root, and cleans up on close."""
 
 from __future__ import annotations
 
@@ -30,13 +30,13 @@ def sh(*argv: str, check: bool = True) -> str:
 
 
 def wait_for(condition: Callable[[], Any], what: str, seconds: float = 20.0) -> Any:
-    """Poll until the condition is true; generous, as the machine may be busy."""
+    """Poll until the condition is true, and return its value. The timeout is long because the machine may be busy."""
     end = time.monotonic() + seconds
     while True:
         found = condition()
         if found:
             return found
-        assert time.monotonic() < end, f"not within {seconds:g} s: {what}"
+        assert time.monotonic() < end, f"timed out after {seconds:g} s waiting for: {what}"
         time.sleep(0.02)
 
 
@@ -52,7 +52,7 @@ class Host:
         self.server: subprocess.Popen[bytes] | None = None
         self.log = folder / f"log{number}"
         self.config = folder / f"vip{number}.json"
-        self.run_folder = folder / f"run{number}"
+        self.run_dir = folder / f"run{number}"
         self.program: tuple[str, ...] = (sys.executable, "-m", "kubefort_agent.vip.main")
 
     def inside(self, *argv: str, check: bool = True) -> str:
@@ -77,11 +77,11 @@ class Host:
         return self.start()
 
     def start(self) -> Host:
-        """kubefort-vip with the file that was written."""
-        (self.run_folder / "vip.sock").unlink(missing_ok=True)
-        folders = ("--run-dir", str(self.run_folder), "--state-dir", str(self.folder / f"state{self.number}"))
-        self.spawn(*self.program, "run", "--config", str(self.config), *folders)
-        wait_for(lambda: (self.run_folder / "vip.sock").exists(), f"status socket of {self.namespace}: {self.said()}")
+        """Start kubefort-vip with the configuration from the last `write`."""
+        (self.run_dir / "vip.sock").unlink(missing_ok=True)
+        dirs = ("--run-dir", str(self.run_dir), "--state-dir", str(self.folder / f"state{self.number}"))
+        self.spawn(*self.program, "run", "--config", str(self.config), *dirs)
+        wait_for(lambda: (self.run_dir / "vip.sock").exists(), f"status socket of {self.namespace}: {self.logs()}")
         return self
 
     def keepalived(self, program: str = "keepalived", version: int = 3, extra: str = "", **settings: Any) -> Host:
@@ -109,7 +109,7 @@ class Host:
     def ask(self, command: str = "status", **more: Any) -> dict[str, Any]:
         with socket.socket(socket.AF_UNIX) as unix:
             unix.settimeout(10)
-            unix.connect(str(self.run_folder / "vip.sock"))
+            unix.connect(str(self.run_dir / "vip.sock"))
             unix.sendall(json.dumps({"command": command, **more}).encode() + b"\n")
             data = b""
             while chunk := unix.recv(65536):
@@ -121,20 +121,20 @@ class Host:
         status: dict[str, Any] = self.ask()["status"]
         return status
 
-    def told(self) -> dict[str, Any]:
-        """The status for a failure's message; nothing when there is none."""
+    def status_or_empty(self) -> dict[str, Any]:
+        """Return the status for a failure message, or {} if the process does not reply."""
         with contextlib.suppress(OSError):
             return self.status()
         return {}
 
     def holds(self, address: str = VIP) -> bool:
-        # Nothing is held by an interface that is not there.
-        said = sh("ip", "-n", self.namespace, "-j", "address", "show", "dev", "eth0", check=False)
-        found = json.loads(said or "[]")
+        # Ignore errors: a missing interface holds no address.
+        output = sh("ip", "-n", self.namespace, "-j", "address", "show", "dev", "eth0", check=False)
+        found = json.loads(output or "[]")
         return any(entry.get("local") == address for link in found for entry in link.get("addr_info", []))
 
     def cable(self, plugged: bool) -> None:
-        """Pull at the switch's side: the host's own interface loses its carrier too."""
+        """Plug or unplug the cable at the switch port. The host's interface loses its carrier too."""
         sh(
             "ip",
             "-n",
@@ -145,12 +145,12 @@ class Host:
             "up" if plugged else "down",
         )
 
-    def mute(self, muted: bool) -> None:
-        """Drop everything that leaves the host, with its link staying up."""
-        kind = ("add" if muted else "del", "dev", "eth0", "root")
-        sh("tc", "-n", self.namespace, "qdisc", *kind, *(("pfifo", "limit", "0") if muted else ()), check=False)
+    def drop_outgoing(self, enabled: bool) -> None:
+        """Drop all outgoing packets of the host while its link stays up."""
+        kind = ("add" if enabled else "del", "dev", "eth0", "root")
+        sh("tc", "-n", self.namespace, "qdisc", *kind, *(("pfifo", "limit", "0") if enabled else ()), check=False)
 
-    def said(self) -> str:
+    def logs(self) -> str:
         return self.log.read_text(errors="replace") if self.log.exists() else ""
 
 
@@ -179,17 +179,17 @@ class Lab:
         return host
 
     def pair(self, **settings: Any) -> tuple[Host, Host]:
-        """Two hosts with kubefort-vip: the holder, and one that hears it."""
+        """Start kubefort-vip on two hosts, and return (master, backup) once the backup receives advertisements."""
         one, two = self.host(), self.host()
         one.vip(**settings)
         self.wait_holder(1)
         two.vip(**settings)
-        wait_for(lambda: two.status()["state"] == "backup" and two.status()["received"], "the second hears the first")
+        wait_for(lambda: two.status()["state"] == "backup" and two.status()["received"], "the first advertisement")
         return one, two
 
     @contextlib.contextmanager
     def filtered(self, rule: str) -> Iterator[None]:
-        """With a rule of nftables for every frame that passes the switch."""
+        """Apply an nftables rule to every frame that the switch forwards."""
         chain = f"chain forward {{ type filter hook forward priority 0; {rule}\n }}"
         nft = ("ip", "netns", "exec", self.switch, "nft")
         sh(*nft, f"table bridge faults {{ {chain}\n }}")
@@ -206,8 +206,10 @@ class Lab:
         try:
             wait_for(found, f"holders {list(numbers)}")
         except AssertionError as error:
-            logs = "\n".join(f"--- {host.namespace} {host.told()}\n{host.said()[-3000:]}" for host in self.hosts)
-            raise AssertionError(f"{error}, but {self.holders(address)}\n{logs}") from None
+            logs = "\n".join(
+                f"--- {host.namespace} {host.status_or_empty()}\n{host.logs()[-3000:]}" for host in self.hosts
+            )
+            raise AssertionError(f"{error}, found {self.holders(address)}\n{logs}") from None
 
     def close(self) -> None:
         for host in self.hosts:

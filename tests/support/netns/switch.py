@@ -1,4 +1,4 @@
-"""The switch of a lab from inside this process: adverts are heard and links cut at once, without a program's start."""
+"""Capture advertisements and cut links from within this process, without the delay of starting a command."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ T = TypeVar("T")
 
 
 class Link:
-    """The cable of a host, at the switch's side."""
+    """The switch port of one host."""
 
     def __init__(self, switch: str, host: Host) -> None:
         self._port = host.port.encode()
@@ -40,14 +40,14 @@ class Link:
         self._socket.close()
 
 
-class Adverts:
-    """Hears the VRRP adverts that reach a host by multicast."""
+class AdvertisementSniffer:
+    """Captures the VRRP advertisements that reach a host by multicast."""
 
     def __init__(self, host: Host) -> None:
         self._socket = inside(host.namespace, lambda: _listener(host.address))
 
     def next(self, sender: str, seconds: float) -> float:
-        """The moment (monotonic) of the next advert from an address; now where none comes."""
+        """Wait up to `seconds` for the next advertisement from `sender`, and return the monotonic time after that."""
         with contextlib.suppress(BlockingIOError):
             while self._socket.recv(2048):
                 pass
@@ -72,7 +72,10 @@ def _listener(address: str) -> socket.socket:
 
 
 def inside(namespace: str, make: Callable[[], T]) -> T:
-    """What `make` makes in a network namespace: a socket stays there. In a thread, whose namespace alone changes."""
+    """Call `make` in a network namespace and return its result. A socket created there stays in that namespace.
+
+    The call runs in a new thread, so that only that thread changes its namespace.
+    """
     made: list[T] = []
     failed: list[BaseException] = []
 

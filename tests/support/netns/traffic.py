@@ -1,4 +1,4 @@
-"""200 requests a second through the virtual IP, and connections that stay open meanwhile: 20 watches and a session."""
+"""Send 200 requests per second through the virtual IP, and keep 21 connections open: 20 watches and one session."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ class Server(socketserver.ThreadingTCPServer):
 Server(("::", 6443), Handler).serve_forever()
 """
 
-# Prints what became of open connections and of single requests, when told to stop (standard input is closed).
+# When its standard input is closed, the client prints the results for the open connections and the requests.
 CLIENT = """
 import json, select, socket, sys, time
 address = (sys.argv[1], 6443)
@@ -36,7 +36,7 @@ def ask(one):
     if not answer:
         raise OSError("closed")
     return answer.decode().strip()
-# The last one is used all the time, as an exec session is.
+# The last connection is used continuously, like an exec session.
 watches = [connect() for _ in range(21)]
 before = [ask(one) for one in watches]
 print("ready", flush=True)

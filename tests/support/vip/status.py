@@ -1,4 +1,4 @@
-"""What kubefort-vip says of itself, for everybody who reads it."""
+"""Example status documents of kubefort-vip, for tests of the code that reads them."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from kubefort.model.vip import HealthStatus, VipStatus
 BACKUP = VipStatus(
     state="backup",
     holder=False,
-    reason="started, listening for an Active",
+    reason="started, listening for a master",
     since_s=200,
     interface="eth0",
     addresses=("10.0.0.100/32",),
@@ -27,8 +27,13 @@ BACKUP = VipStatus(
     auth_mode="enforce",
     auth_send_key_id=2,
     auth_key_ids=(2,),
-    health=HealthStatus(healthy=True, reason="answers 200"),
+    health=HealthStatus(healthy=True, reason="HTTP 200"),
 )
 ACTIVE = msgspec.structs.replace(
-    BACKUP, state="active", holder=True, priority=254, effective_priority=254, reason="no Active heard for 302 ms"
+    BACKUP,
+    state="active",
+    holder=True,
+    priority=254,
+    effective_priority=254,
+    reason="no advertisement from a master for 302 ms",
 )

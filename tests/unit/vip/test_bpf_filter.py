@@ -4,17 +4,17 @@ import struct
 
 import pytest
 from kubefort_agent.vip import bpf_filter
-from kubefort_agent.vip.arp import claim_in, gratuitous, solicitation
+from kubefort_agent.vip.arp import gratuitous, parse_claim, solicitation
 from kubefort_agent.vip.bpf_filter import Instruction
 from kubefort_agent.vip.codec import checksum, pack
 
 
-def run(lines: list[Instruction], packet: bytes) -> bool:
-    """Classic BPF, as far as it is used here, by its definition (networking/filter.rst): whether the packet passes."""
+def run(instructions: list[Instruction], packet: bytes) -> bool:
+    """Return whether the filter accepts the packet, by interpreting classic BPF (Linux networking/filter.rst)."""
     a = x = at = 0
     memory = [0] * 16
     while True:
-        code, yes, no, k = lines[at]
+        code, yes, no, k = instructions[at]
         at += 1
         if code in (0x30, 0x50):
             a = packet[k + (x if code == 0x50 else 0)]
@@ -49,7 +49,7 @@ def packet(kind: int = 0x31, vrid: int = 51, ttl: int = 255, count: int = 1, tai
 
 
 @pytest.mark.parametrize(
-    ("data", "ours"),
+    ("data", "accepted"),
     [
         (packet(), True),
         (packet(tail=28), True),
@@ -63,30 +63,30 @@ def packet(kind: int = 0x31, vrid: int = 51, ttl: int = 255, count: int = 1, tai
         (packet(tail=1), False),
     ],
 )
-def test_a_packet_goes_to_one_of_the_two_sockets(data: bytes, ours: bool) -> None:
-    assert run(bpf_filter.program(51, others=False), data) is ours
-    assert run(bpf_filter.program(51, others=True), data) is not ours
+def test_each_packet_reaches_exactly_one_of_the_two_sockets(data: bytes, accepted: bool) -> None:
+    assert run(bpf_filter.program(51, others=False), data) is accepted
+    assert run(bpf_filter.program(51, others=True), data) is not accepted
 
 
-@pytest.mark.parametrize(("kind", "heard"), [(20, False), (21, True), (16, True)])
-def test_of_addresses_only_those_that_go_are_told(kind: int, heard: bool) -> None:
-    assert run(bpf_filter.no_renewals(), struct.pack("=IHHII", 16, kind, 0, 0, 0)) is heard
+@pytest.mark.parametrize(("kind", "accepted"), [(20, False), (21, True), (16, True)])
+def test_netlink_filter_drops_only_new_address_events(kind: int, accepted: bool) -> None:
+    assert run(bpf_filter.ignore_new_addresses(), struct.pack("=IHHII", 16, kind, 0, 0, 0)) is accepted
 
 
 def test_only_neighbour_advertisements_reach_the_detector() -> None:
     mac, address = b"\x02\0\0\0\0\1", pack("fd99::100")
     (advertisement,) = gratuitous(mac, address)
     assert run(bpf_filter.icmpv6(136), advertisement)
-    assert claim_in(advertisement) == (mac, address)
+    assert parse_claim(advertisement) == (mac, address)
     assert not run(bpf_filter.icmpv6(136), solicitation(mac, address))
-    assert claim_in(solicitation(mac, address)) is None
+    assert parse_claim(solicitation(mac, address)) is None
 
 
-def test_a_solicitation_asks_as_duplicate_address_detection_does() -> None:
+def test_solicitation_has_the_format_of_duplicate_address_detection() -> None:
     frame = solicitation(b"\x02\0\0\0\0\1", pack("fd99::1:2:3"))
     assert frame[:6] == bytes.fromhex("3333ff020003")
     assert frame[22:38] == bytes(16)
     assert frame[38:54] == pack("ff02::1:ff02:3")
     assert frame[62:] == pack("fd99::1:2:3")
-    # Over the pseudo-header and itself, a right checksum sums up to nothing.
+    # The checksum of the pseudo-header and a message that includes a valid checksum is zero.
     assert checksum(frame[22:54] + struct.pack("!II", 24, 58) + frame[54:]) == 0

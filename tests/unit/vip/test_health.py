@@ -15,19 +15,19 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 from kubefort.model.vip import VipHealth
-from kubefort_agent.vip.health import Probe, Result, Verdict, judge, parse_response
+from kubefort_agent.vip.health import HealthState, Probe, Result, interpret_response, parse_response
 
 OK = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok"
-SICK = (
+NOT_READY = (
     b"HTTP/1.1 500 Internal Server Error\r\nContent-Length: 49\r\n\r\n"
     b"[+]ping ok\n[-]etcd failed: reason withheld\nfailed\n"
 )
 
 
-def verdicts(one: Verdict, results: str) -> str:
-    """The verdict after each of `results` (+ good, - bad), as + and -."""
+def states_after(state: HealthState, results: str) -> str:
+    """Return the health state after each of `results`, with + for healthy and - for unhealthy."""
     causes = {"+": Result("", ""), "-": Result("refused", "")}
-    return "".join("+" if one.add(causes[result]) else "-" for result in results)
+    return "".join("+" if state.add(causes[result]) else "-" for result in results)
 
 
 @pytest.mark.parametrize(
@@ -41,14 +41,14 @@ def verdicts(one: Verdict, results: str) -> str:
         ("-++", "--+"),
     ],
 )
-def test_hysteresis_of_two_and_two(results: str, expected: str) -> None:
-    assert verdicts(Verdict(2, 2), results) == expected
+def test_state_changes_after_two_consecutive_results(results: str, expected: str) -> None:
+    assert states_after(HealthState(2, 2), results) == expected
 
 
-def test_status_counts() -> None:
-    one = Verdict(1, 1)
-    verdicts(one, "+--")
-    status = one.status()
+def test_status_counts_checks_and_failures() -> None:
+    state = HealthState(1, 1)
+    states_after(state, "+--")
+    status = state.status()
     assert (status.healthy, status.cause, status.checks, status.failures) == (False, "refused", 3, 2)
 
 
@@ -63,20 +63,23 @@ def test_status_counts() -> None:
         (b"garbage\r\n\r\n", (0, "", False)),
     ],
 )
-def test_responses(data: bytes, expected: tuple[int, str, bool] | None) -> None:
+def test_parse_response(data: bytes, expected: tuple[int, str, bool] | None) -> None:
     assert parse_response(data) == expected
 
 
-def test_what_an_answer_means() -> None:
-    assert judge(200, "ok") == Result("", "answers 200")
-    assert "etcd" in judge(500, "[+]ping ok\n[-]etcd failed: reason withheld\n[-]poststarthook/x failed\n").reason
-    assert "anonymous" in judge(401, "").reason
-    assert judge(503, "").cause == "http"
+def test_result_explains_the_readyz_response() -> None:
+    assert interpret_response(200, "ok") == Result("", "HTTP 200")
+    assert (
+        "etcd"
+        in interpret_response(500, "[+]ping ok\n[-]etcd failed: reason withheld\n[-]poststarthook/x failed\n").reason
+    )
+    assert "anonymous" in interpret_response(401, "").reason
+    assert interpret_response(503, "").cause == "http"
 
 
 @contextmanager
-def server(answer: Callable[[socket.socket], None]) -> Iterator[int]:
-    """A TCP server that gives each connection to `answer`; yields its port."""
+def server(handle: Callable[[socket.socket], None]) -> Iterator[int]:
+    """Run a TCP server that passes each connection to `answer`, and yield its port."""
     with socket.create_server(("127.0.0.1", 0)) as listener:
 
         def serve() -> None:
@@ -86,7 +89,7 @@ def server(answer: Callable[[socket.socket], None]) -> Iterator[int]:
                 except OSError:
                     return
                 with connection:
-                    answer(connection)
+                    handle(connection)
 
         thread = threading.Thread(target=serve, daemon=True)
         thread.start()
@@ -95,7 +98,7 @@ def server(answer: Callable[[socket.socket], None]) -> Iterator[int]:
 
 
 def check(probe: Probe, now: float) -> Result:
-    """Drive one check to its end; its clock stands still unless nothing can happen any more."""
+    """Run one check to completion. The clock stays at `now`, so the check cannot time out."""
     probe.deadline = min(probe.deadline, now)
     result = probe.step(now, False)
     while result is None:
@@ -106,56 +109,56 @@ def check(probe: Probe, now: float) -> Result:
     return result
 
 
-def probe_of(port: int) -> Probe:
+def probe_for(port: int) -> Probe:
     return Probe(VipHealth(url=f"http://127.0.0.1:{port}/readyz"), 0.0)
 
 
-def test_one_connection_serves_many_checks_until_a_bad_answer() -> None:
-    replies = [(OK, OK, SICK), (OK,)]
+def test_connection_is_reused_until_a_check_fails() -> None:
+    replies = [(OK, OK, NOT_READY), (OK,)]
 
-    def answer(connection: socket.socket) -> None:
+    def handle(connection: socket.socket) -> None:
         for reply in replies.pop(0):
             connection.recv(1000)
             connection.sendall(reply)
 
-    with server(answer) as port:
-        probe = probe_of(port)
+    with server(handle) as port:
+        probe = probe_for(port)
         results = [check(probe, now).cause for now in (0.0, 1.0, 2.0, 3.0)]
     assert results == ["", "", "http", ""]
     assert replies == []
 
 
-def test_a_closed_idle_connection_is_no_failure() -> None:
-    def answer(connection: socket.socket) -> None:
+def test_closed_idle_connection_is_not_a_failure() -> None:
+    def handle(connection: socket.socket) -> None:
         connection.recv(1000)
         connection.sendall(OK)
 
-    with server(answer) as port:
-        probe = probe_of(port)
+    with server(handle) as port:
+        probe = probe_for(port)
         assert [check(probe, now).cause for now in (0.0, 1.0, 2.0)] == ["", "", ""]
 
 
-def test_refused_and_hung_are_told_apart() -> None:
+def test_refused_connection_and_timeout_have_different_causes() -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener:
         port = listener.getsockname()[1]
-        hung = probe_of(port)
+        hung = probe_for(port)
         assert hung.step(0.0, False) is None
         select.select([], [hung.fileno()], [], 10)
         assert hung.step(0.1, True) is None
         result = hung.step(5.0, False)
     assert result is not None
-    assert (result.cause, "no answer" in result.reason) == ("hung", True)
-    assert check(probe_of(port), 0.0).cause == "refused"
+    assert (result.cause, "response" in result.reason) == ("hung", True)
+    assert check(probe_for(port), 0.0).cause == "refused"
 
 
 @pytest.mark.parametrize("url", ["https://", "https://a b/", "http://host:port/"])
-def test_urls_that_are_not_understood(url: str) -> None:
-    with pytest.raises(ValueError, match="not understood"):
+def test_invalid_url_is_rejected(url: str) -> None:
+    with pytest.raises(ValueError, match=url):
         Probe(VipHealth(url=url), 0.0)
 
 
-def certificate(folder: Path, name: str) -> tuple[Path, Path]:
-    """A self-signed certificate for `name`, as (certificate, key) files."""
+def certificate(directory: Path, name: str) -> tuple[Path, Path]:
+    """Create a self-signed certificate for `name`, and return the paths of the certificate and the key."""
     key = ec.generate_private_key(ec.SECP256R1())
     subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
     now = datetime.datetime.now(datetime.timezone.utc)
@@ -171,7 +174,7 @@ def certificate(folder: Path, name: str) -> tuple[Path, Path]:
         .add_extension(x509.BasicConstraints(ca=True, path_length=None), critical=True)
         .sign(key, hashes.SHA256())
     )
-    paths = folder / f"{name}.crt", folder / f"{name}.key"
+    paths = directory / f"{name}.crt", directory / f"{name}.key"
     paths[0].write_bytes(built.public_bytes(serialization.Encoding.PEM))
     paths[1].write_bytes(
         key.private_bytes(serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
@@ -189,7 +192,7 @@ def test_tls_is_verified_with_the_given_ca_and_name(tmp_path: Path, trusted: str
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(own, key)
 
-    def answer(connection: socket.socket) -> None:
+    def handle(connection: socket.socket) -> None:
         try:
             with context.wrap_socket(connection, server_side=True) as encrypted:
                 for _ in range(2):
@@ -198,7 +201,7 @@ def test_tls_is_verified_with_the_given_ca_and_name(tmp_path: Path, trusted: str
         except OSError:
             return
 
-    with server(answer) as port:
+    with server(handle) as port:
         settings = VipHealth(
             url=f"https://127.0.0.1:{port}/readyz",
             ca_file=str(tmp_path / f"{trusted}.crt") if trusted else "",

@@ -1,4 +1,4 @@
-"""VRRP's state machine at its corners: what it ignores, and exactly how long it waits."""
+"""Edge cases of the VRRP state machine: the events that it ignores, and its exact timeouts."""
 
 from __future__ import annotations
 
@@ -6,197 +6,209 @@ from typing import Any
 
 import msgspec
 import pytest
-from kubefort_agent.vip.machine import Action, Announce, Claim, Machine, Prepare, Release, Send, State
+from kubefort_agent.vip.machine import Action, Announce, Claim, Prepare, Release, Send, State, StateMachine
 
-from tests.support.vip.machine import USUAL, B, I, active, machine, offered
-
-
-def asked(one: Machine, now: float) -> list[list[Action]]:
-    """The answers to everything that only an Active acts upon."""
-    return [one.move(now, B), one.release(now, 60.0), one.reconfigure(now, USUAL), one.health(now, not one.healthy)]
+from tests.support.vip.machine import DEFAULTS, B, I, machine, master, receive_offer
 
 
-def test_before_it_is_started_nothing_moves_it() -> None:
-    one = machine()
-    assert (one.reason, one.transitions, one.late_timers) == ("not started", 0, 0)
-    assert (one.stopping, one.handing_over) == (False, False)
-    assert asked(one, 1.0) == [[], [], [], []]
-    assert [one.timer(1.0), one.advert(1.0, B, 254, I), one.take(1.0, 60.0), one.prepared(1.0)] == [[], [], [], []]
-    assert (one.state, one.deadline) == (State.INITIALIZE, None)
+def master_only_events(router: StateMachine, now: float) -> list[list[Action]]:
+    """Send each event that only a master reacts to, and return the resulting actions."""
+    return [
+        router.move(now, B),
+        router.release(now, 60.0),
+        router.reconfigure(now, DEFAULTS),
+        router.health(now, not router.healthy),
+    ]
 
 
-def test_a_backup_has_nothing_to_give() -> None:
-    one = machine()
-    one.startup(0.0)
-    due = one.deadline
-    one.postpone(1.0)
-    assert asked(one, 0.1) == [[], [], [], []]
-    assert (one.state, one.deadline) == (State.BACKUP, due)
-    assert one.shutdown(0.2) == []
-    assert (one.state, one.reason, one.deadline) == (State.INITIALIZE, "stopped", None)
+def test_events_before_startup_are_ignored() -> None:
+    router = machine()
+    assert (router.reason, router.transitions, router.late_timers) == ("not started", 0, 0)
+    assert (router.stopping, router.handing_over) == (False, False)
+    assert master_only_events(router, 1.0) == [[], [], [], []]
+    assert [router.timer(1.0), router.receive(1.0, B, 254, I), router.take(1.0, 60.0), router.prepared(1.0)] == [
+        [],
+        [],
+        [],
+        [],
+    ]
+    assert (router.state, router.deadline) == (State.INITIALIZE, None)
 
 
-def test_who_enters_the_group_again_waits_by_its_own_interval() -> None:
-    one = machine()
-    one.startup(0.0)
-    one.advert(0.1, B, 255, 1.0)
-    one.leave("eth0 is down")
-    one.startup(1.0)
-    assert one.deadline == pytest.approx(1.0 + 3 * I + 2 / 256 * I)
-    assert one.transitions == 3
+def test_backup_ignores_master_only_events() -> None:
+    router = machine()
+    router.startup(0.0)
+    due = router.deadline
+    router.postpone(1.0)
+    assert master_only_events(router, 0.1) == [[], [], [], []]
+    assert (router.state, router.deadline) == (State.BACKUP, due)
+    assert router.shutdown(0.2) == []
+    assert (router.state, router.reason, router.deadline) == (State.INITIALIZE, "stopped", None)
+
+
+def test_rejoining_resets_the_master_interval_to_the_configured_one() -> None:
+    router = machine()
+    router.startup(0.0)
+    router.receive(0.1, B, 255, 1.0)
+    router.leave("eth0 is down")
+    router.startup(1.0)
+    assert router.deadline == pytest.approx(1.0 + 3 * I + 2 / 256 * I)
+    assert router.transitions == 3
 
 
 @pytest.mark.parametrize(("own", "sick"), [(254, 154), (102, 2), (101, 1), (7, 1)])
-def test_a_sick_router_never_says_0_which_would_mean_that_it_leaves(own: int, sick: int) -> None:
-    one = machine(own)
-    one.health(0.0, False)
-    assert one.priority(0.0) == sick
+def test_unhealthy_priority_never_drops_to_the_reserved_value_0(own: int, sick: int) -> None:
+    router = machine(own)
+    router.health(0.0, False)
+    assert router.priority(0.0) == sick
 
 
-def test_an_active_says_at_once_what_is_new() -> None:
-    one = active(254)
-    assert one.health(0.35, True) == []
-    assert one.take(0.35, 60.0) == [Send(255)]
-    assert (one.priority(60.3), one.priority(60.4)) == (255, 254)
-    assert one.reconfigure(61.0, msgspec.structs.replace(USUAL, priority=200, interval=0.2)) == [Send(200)]
-    assert one.deadline == pytest.approx(61.2)
-    assert one.advert(61.1, B, 0, I) == [Send(200)]
+def test_master_advertises_changes_immediately() -> None:
+    router = master(254)
+    assert router.health(0.35, True) == []
+    assert router.take(0.35, 60.0) == [Send(255)]
+    assert (router.priority(60.3), router.priority(60.4)) == (255, 254)
+    assert router.reconfigure(61.0, msgspec.structs.replace(DEFAULTS, priority=200, interval=0.2)) == [Send(200)]
+    assert router.deadline == pytest.approx(61.2)
+    assert router.receive(61.1, B, 0, I) == [Send(200)]
 
 
-def test_who_hands_over_says_nothing_more_and_is_no_longer_above_all() -> None:
-    one = active(254)
-    one.take(0.4, 60.0)
-    one.move(0.5, B)
-    assert one.priority(0.5) == 254
-    assert one.advert(0.51, B, 0, I) == one.health(0.52, False) == one.reconfigure(0.53, USUAL) == []
+def test_handover_suppresses_extra_advertisements_and_ends_priority_255() -> None:
+    router = master(254)
+    router.take(0.4, 60.0)
+    router.move(0.5, B)
+    assert router.priority(0.5) == 254
+    assert router.receive(0.51, B, 0, I) == router.health(0.52, False) == router.reconfigure(0.53, DEFAULTS) == []
 
 
-def test_who_was_told_to_release_does_not_preempt_for_a_while() -> None:
-    one = active(254, preempt=True)
-    one.take(0.4, 60.0)
-    assert one.release(0.5, 60.0) == [Send(0), Release()]
-    assert (one.state, one.reason, one.priority(0.5)) == (State.BACKUP, "told to release", 254)
-    assert preempts(one, 60.4, 60.6) == [False, True]
+def test_release_disables_preemption_for_the_hold_time() -> None:
+    router = master(254, preempt=True)
+    router.take(0.4, 60.0)
+    assert router.release(0.5, 60.0) == [Send(0), Release()]
+    assert (router.state, router.reason, router.priority(0.5)) == (State.BACKUP, "release requested", 254)
+    assert preempts(router, 60.4, 60.6) == [False, True]
 
 
-def preempts(one: Machine, *times: float) -> list[bool]:
-    """Whether a lower Active's advert at each time leaves the timer running."""
+def preempts(router: StateMachine, *times: float) -> list[bool]:
+    """Return for each time whether a lower-priority advertisement leaves the master down timer running."""
     found = []
     for now in times:
-        before = one.deadline
-        one.advert(now, B, 253, I)
-        found.append(one.deadline == before)
+        before = router.deadline
+        router.receive(now, B, 253, I)
+        found.append(router.deadline == before)
     return found
 
 
 @pytest.mark.parametrize(
-    ("more", "said", "waits"),
+    ("overrides", "expected", "timeout"),
     [
         ({}, Send(0), I + 0.05),
         ({"version": 2, "interval": 2.0, "drain": True}, Send(0), 1.05),
         ({"drain": True}, Send(0, offer=True), I),
     ],
 )
-def test_how_long_a_successor_has(more: dict[str, Any], said: Send, waits: float) -> None:
-    one = active(254, **more)
-    assert one.move(10.0, None) == [said]
-    assert one.deadline == pytest.approx(10.0 + waits)
+def test_handover_deadline_depends_on_version_and_drain(
+    overrides: dict[str, Any], expected: Send, timeout: float
+) -> None:
+    router = master(254, **overrides)
+    assert router.move(10.0, None) == [expected]
+    assert router.deadline == pytest.approx(10.0 + timeout)
 
 
-def test_after_a_claim_that_took_long_the_next_advert_is_later() -> None:
-    one = active()
-    due = one.deadline
+def test_slow_claim_postpones_the_next_advertisement() -> None:
+    router = master()
+    due = router.deadline
     assert due is not None
-    one.postpone(0.05)
-    assert one.deadline == due + 0.05
+    router.postpone(0.05)
+    assert router.deadline == due + 0.05
 
 
-def test_an_advert_that_is_late_moves_those_after_it() -> None:
-    one = active()
-    assert one.deadline is not None
-    late = one.deadline + 1.5 * I
-    assert one.timer(late) == [Send(254)]
-    assert one.deadline == pytest.approx(late + I)
+def test_late_advertisement_shifts_the_schedule() -> None:
+    router = master()
+    assert router.deadline is not None
+    late = router.deadline + 1.5 * I
+    assert router.timer(late) == [Send(254)]
+    assert router.deadline == pytest.approx(late + I)
 
 
-def test_an_address_that_somebody_else_has_is_waited_for() -> None:
-    one = machine()
-    one.startup(0.0)
-    one.obstructed(0.31, "02:00:00:00:00:01 answers for it")
-    assert (one.state, one.reason) == (State.BACKUP, "02:00:00:00:00:01 answers for it")
-    assert one.deadline == pytest.approx(1.31)
+def test_address_conflict_delays_the_claim() -> None:
+    router = machine()
+    router.startup(0.0)
+    router.address_conflict(0.31, "02:00:00:00:00:01 answers for it")
+    assert (router.state, router.reason) == (State.BACKUP, "02:00:00:00:00:01 answers for it")
+    assert router.deadline == pytest.approx(1.31)
 
 
-def test_who_yields_waits_by_the_interval_of_the_new_active_and_who_gives_up_by_its_own() -> None:
-    one, other = active(253), active(253)
-    one.advert(0.35, B, 254, 1.0)
-    assert one.deadline == pytest.approx(0.35 + 3.0 + 3 / 256)
+def test_preempted_master_adopts_the_new_interval_and_late_master_keeps_its_own() -> None:
+    router, other = master(253), master(253)
+    router.receive(0.35, B, 254, 1.0)
+    assert router.deadline == pytest.approx(0.35 + 3.0 + 3 / 256)
     other.timer(1.0)
     assert other.deadline == pytest.approx(1.0 + 3 * I + 3 / 256 * I)
 
 
-def test_who_was_suspended_while_it_prepared_looks_again() -> None:
-    one = machine(253, drain=True)
-    one.startup(0.0)
-    offered(one, 0.2)
-    assert one.timer(0.25) == [Prepare(B)]
-    assert one.timer(10.0) == one.prepared(10.01) == []
+def test_suspend_during_preparation_cancels_the_takeover() -> None:
+    router = machine(253, drain=True)
+    router.startup(0.0)
+    receive_offer(router, 0.2)
+    assert router.timer(0.25) == [Prepare(B)]
+    assert router.timer(10.0) == router.prepared(10.01) == []
 
 
 @pytest.mark.parametrize(("intervals", "first"), [(1.9, Prepare(B)), (2.1, Claim())])
-def test_an_active_counts_as_living_for_two_intervals(intervals: float, first: object) -> None:
-    one = machine(100, drain=True)
-    one.startup(0.0)
-    one.advert(0.1, B, 120, I)
-    assert one.take(0.1 + intervals * I, 60.0)[0] == first
+def test_master_counts_as_alive_for_two_intervals(intervals: float, first: object) -> None:
+    router = machine(100, drain=True)
+    router.startup(0.0)
+    router.receive(0.1, B, 120, I)
+    assert router.take(0.1 + intervals * I, 60.0)[0] == first
 
 
-def test_who_leaves_without_an_offer_is_not_forwarded_to() -> None:
-    one = machine(253, drain=True)
-    one.startup(0.0)
-    one.advert(0.1, B, 0, I)
-    assert one.timer(0.11) == [Claim(), Send(253)]
+def test_priority_0_without_an_offer_skips_forwarding() -> None:
+    router = machine(253, drain=True)
+    router.startup(0.0)
+    router.receive(0.1, B, 0, I)
+    assert router.timer(0.11) == [Claim(), Send(253)]
 
 
-def test_each_time_that_its_timer_is_late_a_backup_listens_once() -> None:
-    one = machine(253)
-    one.startup(0.0)
-    for heard in (0.0, 1.0, 2.0):
-        assert one.deadline is not None
-        assert one.timer(one.deadline + I / 4) == []
-        one.advert(heard + 0.5, B, 254, I)
-    assert one.deadline is not None
-    assert one.timer(one.deadline + 0.12 * I) == [Claim(), Send(253)]  # as late as any timer may be
-    one.advert(one.deadline, B, 254, I)
-    assert one.timer(one.deadline + I / 4) == []
-    assert one.state is State.BACKUP
+def test_timer_is_extended_once_each_time_it_is_late() -> None:
+    router = machine(253)
+    router.startup(0.0)
+    for received in (0.0, 1.0, 2.0):
+        assert router.deadline is not None
+        assert router.timer(router.deadline + I / 4) == []
+        router.receive(received + 0.5, B, 254, I)
+    assert router.deadline is not None
+    assert router.timer(router.deadline + 0.12 * I) == [Claim(), Send(253)]  # This delay is within the tolerance.
+    router.receive(router.deadline, B, 254, I)
+    assert router.timer(router.deadline + I / 4) == []
+    assert router.state is State.BACKUP
 
 
-def test_an_active_answers_a_lower_rival_now_and_then() -> None:
-    one = active(254)
-    assert one.deadline is not None
-    since = one.deadline - I
-    answers = [one.advert(since + part * I, B, 253, I) for part in (0.22, 0.27, 1.1, 1.2, 2.2)]
-    assert answers == [[], [Send(254)], [Announce(), Send(254)], [], [Announce(), Send(254)]]
+def test_master_rate_limits_replies_to_a_lower_priority_master() -> None:
+    router = master(254)
+    assert router.deadline is not None
+    since = router.deadline - I
+    replies = [router.receive(since + part * I, B, 253, I) for part in (0.22, 0.27, 1.1, 1.2, 2.2)]
+    assert replies == [[], [Send(254)], [Announce(), Send(254)], [], [Announce(), Send(254)]]
 
 
 @pytest.mark.parametrize(
-    ("apart", "adverts"),
+    ("spacing", "advertisements"),
     [
         (1.0, 8),
-        (0.55, 9),  # 8 are too soon to tell
-        (2.5, 0),  # the first is forgotten before the eighth comes
+        (0.55, 9),  # Eight arrive in too short a time to be conclusive.
+        (2.5, 0),  # The first one leaves the window before the eighth arrives.
     ],
 )
-def test_how_many_adverts_of_a_lower_rival_mean_that_it_does_not_hear_us(apart: float, adverts: int) -> None:
-    one = active(254, since=100.0, preempt=True)
-    now, heard = 100.31, 0
-    while one.state is State.ACTIVE and heard < 50:
-        now += apart * I
-        while one.deadline is not None and one.deadline <= now:
-            one.timer(one.deadline)
-        one.advert(now, B, 253, I)
-        heard += 1
-    assert heard == (adverts or 50)
-    if adverts:
-        assert preempts(one, now + 29.9, now + 30.1) == [False, True]
+def test_number_of_ignored_advertisements_before_the_master_steps_down(spacing: float, advertisements: int) -> None:
+    router = master(254, since=100.0, preempt=True)
+    now, received = 100.31, 0
+    while router.state is State.MASTER and received < 50:
+        now += spacing * I
+        while router.deadline is not None and router.deadline <= now:
+            router.timer(router.deadline)
+        router.receive(now, B, 253, I)
+        received += 1
+    assert received == (advertisements or 50)
+    if advertisements:
+        assert preempts(router, now + 29.9, now + 30.1) == [False, True]

@@ -46,6 +46,6 @@ def test_every_line_is_in_the_exposition_format() -> None:
         assert (comment if line.startswith("#") else sample).fullmatch(line), line
 
 
-def test_a_label_cannot_end_its_quotes() -> None:
+def test_label_values_are_escaped() -> None:
     odd = msgspec.structs.replace(STATUS, rejected={'a"b\\c\n': 1})
     assert r'kubefort_vip_packets_refused_total{reason="a\"b\\c\n"} 1' in metrics.text(odd)

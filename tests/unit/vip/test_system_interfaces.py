@@ -12,8 +12,8 @@ import msgspec
 import pytest
 from kubefort.model.vip import VipFile, VipReply, VipRequest
 from kubefort_agent.vip import arp, auth, codec, drain, netlink
-from kubefort_agent.vip.group import OFFER_MS, Group
-from kubefort_agent.vip.sequence_store import Memory
+from kubefort_agent.vip.group import OFFER_MARKER_MS, Group
+from kubefort_agent.vip.sequence_store import SequenceStore
 from kubefort_agent.vip.sockets import Packet
 from kubefort_agent.vip.status import Client, StatusServer
 
@@ -21,27 +21,27 @@ A, B, GROUP = codec.pack("10.0.0.1"), codec.pack("10.0.0.2"), codec.pack("224.0.
 MAC = bytes.fromhex("020000000001")
 
 
-def config(**more: Any) -> VipFile:
+def config(**overrides: Any) -> VipFile:
     base: dict[str, Any] = {"interface": "eth0", "addresses": ("10.0.0.100/32",), "vrid": 51, "priority": 254}
-    return VipFile(**{**base, "source": "10.0.0.1", **more})
+    return VipFile(**{**base, "source": "10.0.0.1", **overrides})
 
 
 def packet(sender: Group, priority: int = 200, ttl: int = 255, offer: bool = False) -> Packet:
-    advert, trailer = sender.advert(priority, offer)
-    return Packet(sender.source, GROUP, ttl, codec.encode(advert, sender.source, GROUP, trailer), False)
+    advertisement, trailer = sender.next_advertisement(priority, offer)
+    return Packet(sender.source, GROUP, ttl, codec.encode(advertisement, sender.source, GROUP, trailer), False)
 
 
-def test_a_group_hears_its_members() -> None:
-    ours, theirs = Group(config()), Group(config(source="10.0.0.2"))
-    heard = ours.receive(packet(theirs, 200), 1.0)
-    assert heard is not None
-    assert (heard.source, heard.priority, heard.interval, heard.offer) == (B, 200, 0.1, False)
-    assert ours.peers_heard(1.5)[0].ago_s == 0.5
-    assert ours.pseudo_header is True
+def test_group_accepts_advertisements_from_its_members() -> None:
+    local, remote = Group(config()), Group(config(source="10.0.0.2"))
+    received = local.receive(packet(remote, 200), 1.0)
+    assert received is not None
+    assert (received.source, received.priority, received.interval, received.offer) == (B, 200, 0.1, False)
+    assert local.peer_statuses(1.5)[0].ago_s == 0.5
+    assert local.pseudo_header is True
 
 
 @pytest.mark.parametrize(
-    ("theirs", "ours", "ttl", "cause"),
+    ("remote", "local", "ttl", "cause"),
     [
         ({"vrid": 52}, {}, 255, "vrid"),
         ({}, {}, 254, "ttl"),
@@ -52,9 +52,11 @@ def test_a_group_hears_its_members() -> None:
         ({"version": 2, "interval_ms": 2000}, {"version": 2, "interval_ms": 1000}, 255, "interval"),
     ],
 )
-def test_what_must_not_matter_is_counted(theirs: dict[str, Any], ours: dict[str, Any], ttl: int, cause: str) -> None:
-    group = Group(config(**ours))
-    sender = Group(config(**{"source": "10.0.0.2", **theirs}))
+def test_rejected_packets_are_counted_by_cause(
+    remote: dict[str, Any], local: dict[str, Any], ttl: int, cause: str
+) -> None:
+    group = Group(config(**local))
+    sender = Group(config(**{"source": "10.0.0.2", **remote}))
     assert group.receive(packet(sender, ttl=ttl), 0.0) is None
     assert group.rejected == {cause: 1}
     assert group.received == 0
@@ -74,25 +76,25 @@ def test_an_offer_is_a_priority_0_with_a_longer_interval() -> None:
     assert leave is not None
     assert (offer.offer, leave.offer) == (True, False)
     assert offer.interval == 0.1
-    assert sender.advert(0, offer=True)[0].interval_ms == 100 + OFFER_MS
+    assert sender.next_advertisement(0, offer=True)[0].interval_ms == 100 + OFFER_MARKER_MS
 
 
-def test_lost_adverts_are_counted() -> None:
+def test_lost_advertisements_are_counted() -> None:
     group, sender = Group(config()), Group(config(source="10.0.0.2"))
     for now in (0.0, 0.1, 0.2, 0.5, 0.61):
         group.receive(packet(sender), now)
     assert group.lost == 2
 
 
-def test_gratuitous_arp_says_where_the_address_is() -> None:
+def test_gratuitous_arp_maps_the_address_to_the_mac() -> None:
     request, reply = arp.gratuitous(MAC, A)
-    assert arp.claim_in(request) == arp.claim_in(reply) == (MAC, A)
+    assert arp.parse_claim(request) == arp.parse_claim(reply) == (MAC, A)
     assert (request[21], reply[21]) == (1, 2)
-    assert arp.claim_in(arp.arp(1, MAC, bytes(4), bytes(6), A)) is None
-    assert arp.claim_in(b"\0" * 60) is None
+    assert arp.parse_claim(arp.arp(1, MAC, bytes(4), bytes(6), A)) is None
+    assert arp.parse_claim(b"\0" * 60) is None
 
 
-def test_neighbour_advertisement_overrides_and_has_a_right_checksum() -> None:
+def test_neighbour_advertisement_has_the_override_flag_and_a_valid_checksum() -> None:
     address = codec.pack("fd00::100")
     (frame,) = arp.gratuitous(MAC, address)
     header, body = frame[14:54], frame[54:]
@@ -103,7 +105,7 @@ def test_neighbour_advertisement_overrides_and_has_a_right_checksum() -> None:
     assert codec.checksum(pseudo + body) == 0
 
 
-def test_netlink_messages_are_read_and_broken_ones_end() -> None:
+def test_netlink_parser_reads_valid_messages_and_stops_at_malformed_ones() -> None:
     assert netlink._messages(b"") == []
     assert netlink._messages(struct.pack("=IHHII", 3, 16, 0, 0, 0)) == []
     assert netlink._attributes(netlink._attribute(3, b"eth0\0") + netlink._attribute(1, MAC)) == {3: b"eth0\0", 1: MAC}
@@ -112,12 +114,12 @@ def test_netlink_messages_are_read_and_broken_ones_end() -> None:
 
 
 @pytest.mark.parametrize(("source", "family"), [("10.0.0.1", "ip"), ("fd00::1", "ip6")])
-def test_the_forwarding_rules_name_address_interface_and_former_holder(source: str, family: str) -> None:
+def test_forwarding_rules_contain_the_vip_and_the_old_master(source: str, family: str) -> None:
     address = "10.0.0.100/32" if family == "ip" else "fd00::100/128"
-    former = "10.0.0.2" if family == "ip" else "fd00::2"
-    rules = drain.ruleset(config(source=source, addresses=(address,)), "eth0", codec.pack(former))
+    old_master = "10.0.0.2" if family == "ip" else "fd00::2"
+    rules = drain.ruleset(config(source=source, addresses=(address,)), "eth0", codec.pack(old_master))
     assert f"table {family} kubefort_vip" in rules
-    assert f"dup to {former}" in rules
+    assert f"dup to {old_master}" in rules
     assert address.partition("/")[0] in rules
     nft = shutil.which("nft", path="/usr/sbin:/usr/bin")
     if nft is not None:
@@ -125,7 +127,7 @@ def test_the_forwarding_rules_name_address_interface_and_former_holder(source: s
         assert checked.returncode == 0 or "permitted" in checked.stderr, checked.stderr
 
 
-def test_what_a_former_process_served_is_served_on_without_a_gap() -> None:
+def test_drain_resumes_after_a_restart_without_removing_the_address() -> None:
     class Recorder:
         def __init__(self, local: bool) -> None:
             self.local, self.changes = local, list[str]()
@@ -133,48 +135,48 @@ def test_what_a_former_process_served_is_served_on_without_a_gap() -> None:
         def is_local(self, _: bytes) -> bool:
             return self.local
 
-        def put_address(self, index: int, cidr: str, _: int) -> None:
+        def replace_address(self, index: int, cidr: str, _: int) -> None:
             self.changes.append(f"put {cidr} on {index}")
 
-        def drop_address(self, index: int, cidr: str) -> None:
+        def delete_address(self, index: int, cidr: str) -> None:
             self.changes.append(f"drop {cidr} from {index}")
 
     settings = config(source="fd00::1", addresses=("fd00::100/64",))
     for local, changes, state in ((True, ["put fd00::100/128 on 1"], "serving"), (False, [], "")):
         kernel = Recorder(local)
-        one = drain.Drain(cast(netlink.Kernel, kernel), settings)
-        one.resume(5.0, "eth0")
-        assert (kernel.changes, one.state(5.0)) == (changes, state)
+        resumed = drain.Drain(cast(netlink.Kernel, kernel), settings)
+        resumed.resume(5.0, "eth0")
+        assert (kernel.changes, resumed.state(5.0)) == (changes, state)
 
 
-def test_memory_goes_on_after_a_kill_and_after_a_power_loss(tmp_path: Path) -> None:
+def test_sequence_number_survives_sigkill_and_power_loss(tmp_path: Path) -> None:
     run, state = tmp_path / "run", tmp_path / "state"
     sequence, verifier = auth.Sequence(), auth.Verifier("enforce", {})
-    memory = Memory(run, state)
+    store = SequenceStore(run, state)
     sent = sequence.next(1_800_000_000.0)
-    memory.note(sequence)
+    store.record(sequence)
     verifier.seen[B, 7] = 12345
-    memory._write(memory.content(sequence, verifier))
+    store._write(store.content(sequence, verifier))
 
-    killed, heard = auth.Sequence(), auth.Verifier("enforce", {})
-    Memory(run, state).restore(killed, heard)
-    assert killed.last == sent
-    assert heard.seen == {(B, 7): 12345}
+    after_kill, receiver_state = auth.Sequence(), auth.Verifier("enforce", {})
+    SequenceStore(run, state).restore(after_kill, receiver_state)
+    assert after_kill.last == sent
+    assert receiver_state.seen == {(B, 7): 12345}
 
-    powerless = auth.Sequence()
-    Memory(tmp_path / "new-run", state).restore(powerless, auth.Verifier("enforce", {}))
-    assert auth.newer(powerless.last, sent)
-    assert auth.newer(powerless.next(0.0), sent)  # with a clock that starts in 1970
+    after_power_loss = auth.Sequence()
+    SequenceStore(tmp_path / "new-run", state).restore(after_power_loss, auth.Verifier("enforce", {}))
+    assert auth.newer(after_power_loss.last, sent)
+    assert auth.newer(after_power_loss.next(0.0), sent)  # The clock was reset to 1970.
 
     exact = auth.Sequence()
-    Memory(tmp_path / "third-run", state).restore(exact, auth.Verifier("enforce", {}, window_s=5.0))
+    SequenceStore(tmp_path / "third-run", state).restore(exact, auth.Verifier("enforce", {}, window_s=5.0))
     assert exact.last == 0
 
 
-def test_memory_that_is_not_usable_is_no_obstacle(tmp_path: Path) -> None:
+def test_corrupt_sequence_file_is_ignored(tmp_path: Path) -> None:
     (tmp_path / "sequence.json").write_bytes(b"\xff{")
     sequence = auth.Sequence()
-    Memory(tmp_path / "run", tmp_path).restore(sequence, auth.Verifier("enforce", {}))
+    SequenceStore(tmp_path / "run", tmp_path).restore(sequence, auth.Verifier("enforce", {}))
     assert sequence.last == 0
 
 
@@ -188,7 +190,7 @@ def ask(path: Path, server: StatusServer, line: bytes) -> dict[str, Any]:
         return answer
 
 
-def test_status_socket_answers_one_line_for_one_line(tmp_path: Path) -> None:
+def test_status_socket_replies_to_each_request_with_one_line(tmp_path: Path) -> None:
     path = tmp_path / "vip.sock"
 
     def handle(_: Client, request: VipRequest) -> VipReply:

@@ -36,12 +36,12 @@ def changed(status: VipStatus, **changes: Any) -> VipStatus:
 def test_the_page_says_who_holds_it_why_and_how_all_others_are() -> None:
     seen = page(overview(host("cp2", BACKUP, clock=99.0), host("cp1", ACTIVE)))
     lines = [" ".join(line.split()) for line in seen.splitlines()]
-    assert "Holder cp1, for 3 min: no Active heard for 302 ms" in lines
+    assert "Holder cp1, for 3 min: no advertisement from a master for 302 ms" in lines
     assert "Group VRID 51, VRRP version 3" in lines
     assert "Adverts every 100 ms" in lines
     assert "Authentication enforce, signed with key 2" in lines
-    assert "cp1 active 254 yes 2000 3 0 1 +0.5 s for 3 min: no Active heard for 302 ms" in lines
-    assert "cp2 backup 253 yes 2000 3 0 1 +0.0 s for 3 min: started, listening for an Active" in lines
+    assert "cp1 active 254 yes 2000 3 0 1 +0.5 s for 3 min: no advertisement from a master for 302 ms" in lines
+    assert "cp2 backup 253 yes 2000 3 0 1 +0.0 s for 3 min: started, listening for a master" in lines
     assert "To look at" not in seen
 
 
