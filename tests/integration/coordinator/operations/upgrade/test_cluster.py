@@ -169,7 +169,8 @@ async def test_pods_that_would_be_lost_stop_the_drain(running: Running) -> None:
     state = await upgrade(running, wish(EVERYBODY[:4]))
     assert state.status == "failed"
     assert "default/bare belongs to nobody" in state.error
-    assert "default/cache has data on the node" in state.error
+    assert "default/cache" in state.error
+    assert "--delete-emptydir-data" in state.error
     allowed = DrainSettings(local_data=True, unmanaged=True)
     assert (await upgrade(running, wish(EVERYBODY[:4], drain=allowed))).status == "succeeded"
     assert "evict bare" in kubernetes.log
