@@ -48,8 +48,8 @@ DESCRIPTIONS = {
         "components": "Settings by component: `etcd`, `kube-apiserver`, `kube-controller-manager`, `kube-scheduler`, "
         "`kube-proxy`, `kubelet`, `coredns`, `haproxy` or `nginx`.",
         "etcdSnapshots": "Automatic [etcd snapshots](../tasks/backups.md).",
-        "authorities": "[Your own CAs](../tasks/external-ca-etcd.md), by name: `kubernetes`, `etcd` or `front-proxy`.",
-        "externalEtcd": "Client URLs of an etcd cluster that you run. Requires `authorities.etcd`.",
+        "certificateAuthorities": "[Your own CAs](../tasks/external-ca-etcd.md), by name: `kubernetes`, `etcd` or `front-proxy`.",
+        "externalEtcd": "Client URLs of an etcd cluster that you run. Requires `certificateAuthorities.etcd`.",
         "store": "Store for the coordinator state. `etcd` runs [three coordinators](../tasks/three-coordinators.md).",
         "hosts": "Hosts that `kfctl init` waits for. If empty, the cluster starts with one host.",
     },
@@ -84,7 +84,7 @@ DESCRIPTIONS = {
         "region": "Region. If empty, the one that the store reports.",
         "prefix": "Prefix for object names.",
     },
-    "authorities.NAME": {
+    "certificateAuthorities.NAME": {
         "certFile": "PEM file on the coordinator's host with the CA certificate and its chain. It is read once.",
         "keyFile": "PEM file with the CA key. If empty, the CA is external and you sign the CSRs.",
     },

@@ -60,7 +60,7 @@ DOCUMENTS: dict[str, Any] = {
     "store/host": records.HostRecord,
     "store/operator": records.OperatorRecord,
     "store/token": records.TokenRecord,
-    "store/request": records.RequestRecord,
+    "store/request": records.CSRRecord,
     "store/operation": records.OperationRecord,
     "store/snapshot": records.SnapshotRecord,
     "store/etcd-head": Head,

@@ -16,22 +16,22 @@ HERE = Path(__file__).resolve().parent
 SUFFIXES = ("_pb2.py", "_pb2.pyi", "_pb2_grpc.py", "_pb2_grpc.pyi")
 
 
-def compile_into(folder: Path, sources: list[Path]) -> None:
+def compile_into(directory: Path, sources: list[Path]) -> None:
     """Run protoc with mypy-protobuf's plugins (found beside this interpreter) into `folder`."""
     os.environ["PATH"] = f"{Path(sys.executable).parent}{os.pathsep}{os.environ.get('PATH', '')}"
     well_known = next(iter(_proto.__path__))
-    outputs = [f"--{kind}_out={folder}" for kind in ("python", "grpc_python")]
-    stubs = [f"--{kind}_out=quiet:{folder}" for kind in ("mypy", "mypy_grpc")]
+    outputs = [f"--{kind}_out={directory}" for kind in ("python", "grpc_python")]
+    stubs = [f"--{kind}_out=quiet:{directory}" for kind in ("mypy", "mypy_grpc")]
     names = [str(source.relative_to(HERE)) for source in sources]
     if protoc.main(["protoc", f"-I{HERE}", f"-I{well_known}", *outputs, *stubs, *names]) != 0:
         sys.exit(1)
 
 
-def generated_below(folder: Path) -> dict[Path, bytes]:
+def generated_below(directory: Path) -> dict[Path, bytes]:
     """Generated files below `folder`: relative path → content."""
     return {
-        path.relative_to(folder): path.read_bytes()
-        for path in sorted(folder.rglob("*_pb2*"))
+        path.relative_to(directory): path.read_bytes()
+        for path in sorted(directory.rglob("*_pb2*"))
         if path.name.endswith(SUFFIXES)
     }
 

@@ -7,7 +7,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from kubefort.kubeadm.addresses import local_api
-from kubefort.kubeadm.certificates import AUTHORITY_FILES, certificates
+from kubefort.kubeadm.certificates import CA_FILES, certificates
 from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS, PROXY
 from kubefort.kubeadm.run_modes import run_modes, runs_proxy
 from kubefort.model.document import encode
@@ -23,17 +23,17 @@ from kubefort_agent.components.kube_apiserver import ENCRYPTION_CONFIG
 from kubefort_agent.components.kubelet import api_server, digest, kubelet
 from kubefort_agent.components.probes import Probe, probes
 from kubefort_agent.components.runtime import pod_network, runtime
-from kubefort_agent.components.self_upgrade import on_trial
+from kubefort_agent.components.self_upgrade import self_upgrade_resources
 from kubefort_agent.components.stagger import stagger
 from kubefort_agent.components.vip import VipConfig
 from kubefort_agent.host.facts import HostFacts
 from kubefort_agent.resources import (
     Binary,
     CertificateFiles,
+    Directory,
     DockerImage,
     EtcdData,
     EtcdOrigin,
-    Folder,
     Image,
     Kubeconfig,
     Masquerade,
@@ -44,11 +44,11 @@ from kubefort_agent.resources import (
     Route,
     Secret,
     Snapshot,
-    Standstill,
+    StopBarrier,
     Sysctl,
     Unit,
 )
-from kubefort_agent.resources.secret import KEPT
+from kubefort_agent.resources.secret import CACHE_DIRECTORY
 from kubefort_agent.runmodes import run
 
 __all__ = ["Probe", "probes", "resources"]
@@ -97,7 +97,7 @@ def _within_minor(found: Iterable[Resource], context: Context) -> Iterator[Resou
     server, scheduler = (_run(name, context)[-1] for name in ("kube-apiserver", "kube-scheduler"))
     late = (server, kubelet(context)[-1])
     for each in found:
-        if isinstance(each, Standstill) and each.name == "version":
+        if isinstance(each, StopBarrier) and each.name == "version":
             yield replace(each, stopped=tuple(other for other in each.stopped if other != server))
         elif each == scheduler:
             yield from (each, *late)
@@ -140,12 +140,12 @@ def _sysctls(spec: NodeSpec) -> Iterator[Sysctl]:
 def _etcd(context: Context) -> Iterator[Resource]:
     if not context.spec.is_control_plane:
         return
-    yield Folder(PKI, 0o755)
+    yield Directory(PKI, 0o755)
     replaced = context.spec.secrets
-    outside = [AUTHORITY_FILES[name].with_suffix(".key") for name in context.spec.cluster.external_authorities]
+    outside = [CA_FILES[name].with_suffix(".key") for name in context.spec.cluster.external_cas]
     secrets = (Secret(KUBERNETES / name, name, mode, replaced.get(name, "")) for name, mode in CONTROL_PLANE_SECRETS)
     yield from (secret for secret in secrets if secret.path not in outside)
-    if "kubernetes" in context.spec.two_keys:
+    if "kubernetes" in context.spec.rotating_keys:
         yield Secret(KUBERNETES / SIGNING, SIGNING, 0o644, replaced.get(SIGNING, ""))
     if context.spec.cluster.encryption_at_rest:
         yield Secret(ENCRYPTION_CONFIG, "encryption-config", 0o600, replaced.get("encryption-config", ""))
@@ -153,7 +153,7 @@ def _etcd(context: Context) -> Iterator[Resource]:
     if outside:  # asked for beside the others, so that all are signed in one go
         yield from (each for each in kubelet(context) if isinstance(each, CertificateFiles))
     if not context.spec.cluster.external_etcd:
-        yield from (Folder(ETCD_DATA, 0o700), *_origin(context), EtcdData())
+        yield from (Directory(ETCD_DATA, 0o700), *_origin(context), EtcdData())
     yield from _changeover(context)
     yield from kubelet(context)
     if context.spec.etcd is not None:
@@ -168,9 +168,9 @@ def _changeover(context: Context) -> Iterator[Resource]:
     """
     if context.spec.serves_api:
         version = context.spec.cluster.kubernetes_version
-        yield Standstill("version", version, tuple(_run(name, context)[-1] for name in CONTROL_PLANE_COMPONENTS[1:]))
+        yield StopBarrier("version", version, tuple(_run(name, context)[-1] for name in CONTROL_PLANE_COMPONENTS[1:]))
         if context.spec.etcd is not None:
-            yield Standstill("minor-version", minor_of(version), _run("etcd", context)[-1:])
+            yield StopBarrier("minor-version", minor_of(version), _run("etcd", context)[-1:])
 
 
 def _member(context: Context) -> Iterator[Resource]:
@@ -186,7 +186,7 @@ def _member(context: Context) -> Iterator[Resource]:
     *needed_too, member = _run("etcd", context, api_server.replaces)
     etcd = component("etcd", context)
     settings = encode((etcd.image, etcd.command, etcd.restarted, context.spec.cluster.component("etcd")))
-    yield from (*needed, *needed_too, Standstill("etcd", digest(settings)[:12], (api_server,)), member)
+    yield from (*needed, *needed_too, StopBarrier("etcd", digest(settings)[:12], (api_server,)), member)
 
 
 def _origin(context: Context) -> Iterator[Resource]:
@@ -209,7 +209,7 @@ def _identities(context: Context) -> Iterator[Resource]:
     for certificate in certificates(spec.cluster, spec.node, spec.peers):
         if certificate.name == "kubelet" or (certificate.name == "super-admin.conf" and not spec.is_first):
             continue
-        certificate = replace(certificate, made_after=spec.renew_before)
+        certificate = replace(certificate, issued_after=spec.renew_before)
         if certificate.kubeconfig is None:
             yield CertificateFiles(certificate, algorithm)
         else:
@@ -225,7 +225,7 @@ def _control_plane(context: Context) -> Iterator[Resource]:
 
 
 def _balancer(context: Context) -> tuple[Resource, ...]:
-    return _run(context.spec.balancer.program, context) if context.spec.balancer else ()
+    return _run(context.spec.balancer.kind, context) if context.spec.balancer else ()
 
 
 def _run(name: str, context: Context, after: tuple[str, ...] = ()) -> tuple[Resource, ...]:
@@ -243,9 +243,9 @@ def _node(context: Context) -> Iterator[Resource]:
         yield from _run(PROXY, context)
     if spec.cluster.pod_network == "routed":
         for peer in spec.peers:
-            yield from (Route(cidr, via) for cidr in peer.pod_cidrs if (via := peer.towards(cidr)))
+            yield from (Route(cidr, via) for cidr in peer.pod_cidrs if (via := peer.address_towards(cidr)))
     if spec.is_control_plane and spec.cluster.vip is not None:
-        yield from (Secret(KEPT / key.secret, key.secret) for key in spec.vip_keys)
+        yield from (Secret(CACHE_DIRECTORY / key.secret, key.secret) for key in spec.vip_keys)
         yield VipConfig(spec, spec.cluster.vip)
         yield Unit(VIP_UNIT, "", restart_on=context.restarted("kubefort-vip"))
     if spec.is_control_plane:
@@ -255,5 +255,5 @@ def _node(context: Context) -> Iterator[Resource]:
         yield from coordinator(spec)
     if spec.containerd:
         yield PackageVersion(("containerd", "containerd.io"), spec.containerd, context.facts.os_family)
-    if spec.trial is not None:
-        yield from on_trial(spec.trial, context.facts.os_family)
+    if spec.self_upgrade is not None:
+        yield from self_upgrade_resources(spec.self_upgrade, context.facts.os_family)

@@ -65,7 +65,7 @@ def main(arguments: list[str] | None = None) -> int:
 async def _run(root: Path) -> int:
     from kubefort_agent.host import memory
 
-    memory.few_arenas()
+    memory.limit_arenas()
     from kubefort_agent import desired
     from kubefort_agent.preflight import preflight
     from kubefort_agent.service.agent import Agent
@@ -87,7 +87,7 @@ async def _plan(root: Path) -> int:
         sys.stdout.write("This host has not received a desired state yet.\n")
         return 0
     resources = desired.resources(spec, await facts.gather(root))
-    outcome = await observe(host, resources, Ledger(host.path(paths.OWNED)))
+    outcome = await observe(host, resources, Ledger(host.path(paths.LEDGER)))
     for each in outcome.pending:
         sys.stdout.write(f"{each.message}\n")
     sys.stdout.write("No changes.\n" if outcome.in_sync else f"{len(outcome.pending)} differences.\n")
@@ -101,12 +101,12 @@ async def _health(root: Path) -> int:
     from kubefort_agent.host import Host
     from kubefort_agent.reconcile.healthcheck import check_components
     from kubefort_agent.reconcile.state import SpecFile
-    from kubefort_agent.reconcile.termination_log import LastWords
+    from kubefort_agent.reconcile.termination_log import TerminationLogs
 
     spec = SpecFile(Host(root).path(paths.SPEC)).spec
     conditions = await check_components(spec, desired.probes(spec), root) if spec else ()
     if spec is not None:
-        conditions = await LastWords(root, first=0.0).add(spec, conditions)
+        conditions = await TerminationLogs(root, first=0.0).add(spec, conditions)
     sys.stdout.write(f"{encode(conditions).decode()}\n")
     return 0 if all(condition.ok for condition in conditions) else 1
 

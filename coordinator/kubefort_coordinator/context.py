@@ -12,12 +12,12 @@ from kubefort.model.cluster import StoreKind
 from kubefort.model.health import HostHealth
 from kubefort.model.spec import Upgrade
 from kubefort.model.status import Check
-from kubefort.system.paths import ENROLMENT_PORT, FLEET_PORT, RECORD
+from kubefort.system.paths import DATABASE, ENROLMENT_PORT, FLEET_PORT
 
-from kubefort_coordinator.agents.log_relay import Logs
-from kubefort_coordinator.agents.remote_checks import Checkups
-from kubefort_coordinator.agents.sessions import Observer
-from kubefort_coordinator.agents.traffic_pause import Holds
+from kubefort_coordinator.agents.log_relay import LogRelay
+from kubefort_coordinator.agents.remote_checks import RemoteChecks
+from kubefort_coordinator.agents.sessions import AgentSessions
+from kubefort_coordinator.agents.traffic_pause import TrafficPauses
 from kubefort_coordinator.artifacts.bundles import Bundles
 from kubefort_coordinator.artifacts.packages import Packages
 from kubefort_coordinator.clients.etcd.client import EtcdClient
@@ -33,7 +33,7 @@ from kubefort_coordinator.state.records import HostRecord, Records
 from kubefort_coordinator.state.store import Store
 from kubefort_coordinator.state.store.migrations import migrate
 from kubefort_coordinator.state.store.sqlite import SqliteStore
-from kubefort_coordinator.util.notifier import Changed
+from kubefort_coordinator.util.notifier import Notifier
 from kubefort_coordinator.util.timers import Timers
 
 
@@ -46,7 +46,7 @@ class Coordinator:
 
     def __init__(
         self,
-        folder: Path,
+        directory: Path,
         store: Store | None = None,
         *,
         clock: Callable[[], float] = time.time,
@@ -54,21 +54,21 @@ class Coordinator:
         enrolment_port: int = ENROLMENT_PORT,
         fleet_port: int = FLEET_PORT,
     ) -> None:
-        self.folder = folder
+        self.directory = directory
         self.clock, self.monotonic = clock, monotonic
         self.enrolment_port, self.fleet_port = enrolment_port, fleet_port
-        self.changed = Changed()
+        self.changed = Notifier()
         self.store_kind: StoreKind = "sqlite" if store is None else "etcd"
         self.moves = asyncio.Event()
 
         # The lambdas look the clocks up on each call, so that replacing one here reaches those components too.
         self.timers = Timers(lambda: self.monotonic())
-        self.records = Records(store or SqliteStore(folder / RECORD.name), self._on_record_change)
+        self.records = Records(store or SqliteStore(directory / DATABASE.name), self._on_record_change)
         migrate(self.records.store)
         self.events = EventRecorder(self.records, lambda: self.clock())
-        self.pki = Pki(folder)
-        self.bundles = Bundles(folder / "bundles")
-        self.packages = Packages(folder / "packages")
+        self.pki = Pki(directory)
+        self.bundles = Bundles(directory / "bundles")
+        self.packages = Packages(directory / "packages")
         self.tokens = Tokens(self.records, clock)
 
         self.hosts = HostQueries(self.records, lambda: self.clock())
@@ -76,11 +76,11 @@ class Coordinator:
         self.publisher = Publisher(self.records, self.bundles, self.pki)
         self.fencing = Fencing(self.records, self.publisher, self.events)
 
-        self.observer = Observer(self.changed, clock)
-        self.logs = Logs(self.publisher.notifier)
-        self.holds = Holds(self.publisher.notifier)
-        self.checkups: Checkups[Upgrade, tuple[Check, ...]] = Checkups(self.publisher.notifier)
-        self.health_checks: Checkups[None, HostHealth] = Checkups(self.publisher.notifier)
+        self.sessions = AgentSessions(self.changed, clock)
+        self.logs = LogRelay(self.publisher.notifier)
+        self.holds = TrafficPauses(self.publisher.notifier)
+        self.remote_checks: RemoteChecks[Upgrade, tuple[Check, ...]] = RemoteChecks(self.publisher.notifier)
+        self.health_checks: RemoteChecks[None, HostHealth] = RemoteChecks(self.publisher.notifier)
 
     def _on_record_change(self, kind: str, name: str) -> None:
         self.publisher.invalidate(kind, name)
@@ -88,14 +88,14 @@ class Coordinator:
 
     def kubernetes(self, *hosts: str) -> KubernetesClient:
         """Return a client for the API servers on the named hosts (default: all control-plane hosts)."""
-        chosen = [self.records.need_host(name) for name in hosts] or self.hosts.control_planes()
+        chosen = [self.records.require_host(name) for name in hosts] or self.hosts.control_planes()
         servers = [f"https://{host_port(host.address)}" for host in chosen]
         return KubernetesClient(servers, *self.credentials.client_tls("kubernetes", "system:masters"))
 
     def etcd(self, *hosts: HostRecord) -> EtcdClient:
         """Return a client for the external etcd if there is one, else for the members on `hosts` (default: all)."""
         endpoints = [f"https://{host_port(host.address, 2379)}" for host in hosts or self.hosts.control_planes("etcd")]
-        external = self.records.need_cluster().cluster.external_etcd
+        external = self.records.require_cluster().cluster.external_etcd
         return EtcdClient(external or endpoints, *self.credentials.client_tls("etcd"))
 
     @property

@@ -11,14 +11,14 @@ from pathlib import Path
 
 from kubefort.errors import InvalidInput, KubefortError, Refused
 from kubefort.pki import identity
-from kubefort.pki.ca import load_request
+from kubefort.pki.ca import load_csr
 from kubefort.system import files, log, paths
 from kubefort.system.sd_notify import notify, watchdog
 
 from kubefort_coordinator.cluster import snapshots
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.daemon import backup
-from kubefort_coordinator.daemon.leadership import Tenure
+from kubefort_coordinator.daemon.leadership import LeaderElection
 from kubefort_coordinator.state.records import OperatorRecord, Settings
 from kubefort_coordinator.util import encryption
 
@@ -104,7 +104,7 @@ def restore_backup(state_dir: Path, file: Path, secret: str, address: str) -> st
         content = file.read_bytes()
     except OSError as error:
         raise InvalidInput(f"{file}: {error.strerror}", "pass a file from `kfctl coordinator backup`") from error
-    backup.unpack(encryption.unlock(content, secret), state_dir)
+    backup.unpack(encryption.decrypt(content, secret), state_dir)
     return backup.take_over(state_dir, address)
 
 
@@ -117,37 +117,37 @@ def _read_secret() -> str:
 
 def setup(state_dir: Path, address: str, csr: Path | None, certificate_out: Path | None) -> str:
     """Create any missing keys and state, sign an operator's CSR if one is given, and return the CA certificate hash."""
-    if (state_dir / paths.REPLICA.name).exists() and not (state_dir / paths.RECORD.name).exists():
+    if (state_dir / paths.REPLICA.name).exists() and not (state_dir / paths.DATABASE.name).exists():
         raise Refused(
             "this host already runs a coordinator whose state is stored in etcd",
             f"root can use kfctl on this host without {paths.OPERATOR_CONFIG}; delete that file if it no longer works",
         )
     coordinator = Coordinator(state_dir)
     try:
-        fleet = coordinator.pki.make_fleet()
+        fleet = coordinator.pki.ensure_fleet_ca()
         snapshots.ensure_key(coordinator)
         coordinator.records.put_settings(Settings(address))
         if csr is not None and certificate_out is not None:
             text = csr.read_text()
-            name = identity.names_of(load_request(text))[1] or "admin"
+            name = identity.subject_names(load_csr(text))[1] or "admin"
             certificate = fleet.sign(text, name, (identity.OPERATORS,))
             known = coordinator.records.operator(name)
-            pins = dict.fromkeys((identity.pin(certificate), *(known.identities if known else ())))
+            pins = dict.fromkeys((identity.certificate_hash(certificate), *(known.key_hashes if known else ())))
             coordinator.records.put_operator(OperatorRecord(name, tuple(pins)))
             files.write(certificate_out, certificate + fleet.certificate, 0o600)
     finally:
         coordinator.close()
-    return identity.pin(fleet.certificate)
+    return identity.certificate_hash(fleet.certificate)
 
 
 async def run(state_dir: Path, listen: str, enrolment_port: int, fleet_port: int) -> None:
     """Serve until SIGTERM or SIGINT."""
-    tenure = Tenure(
+    election = LeaderElection(
         state_dir,
         listen,
         lambda store: Coordinator(state_dir, store, enrolment_port=enrolment_port, fleet_port=fleet_port),
     )
-    work, heartbeat = asyncio.create_task(tenure.run()), asyncio.create_task(watchdog(tenure.sentence))
+    work, heartbeat = asyncio.create_task(election.run()), asyncio.create_task(watchdog(election.summary))
     for number in (signal.SIGTERM, signal.SIGINT):
         asyncio.get_running_loop().add_signal_handler(number, work.cancel)
     with contextlib.suppress(asyncio.CancelledError):

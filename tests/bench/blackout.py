@@ -22,7 +22,7 @@ from tests.support.cluster.run_modes import MODES, convert
 from tests.support.kubeadm.preload import for_kubeadm
 
 VERSION = CURRENT
-PATIENCE = 300.0
+TIMEOUT = 300.0
 
 
 def cut(operator: Operator) -> float:
@@ -32,12 +32,12 @@ def cut(operator: Operator) -> float:
     with Probe(operator.vip, timeout=1.0) as probe:
         begin, back = time.monotonic(), time.time()
         operator.lab.restore_power()
-        took = probe.wait_answer(begin, PATIENCE) - begin
+        took = probe.wait_answer(begin, TIMEOUT) - begin
     say(f"/readyz through {operator.vip} {took:.1f} s after the power's return")
     blackout.heartbeats(operator, back)
-    checks.nodes_ready(operator, PATIENCE)
-    checks.etcd_whole(operator, PATIENCE)
-    checks.api_servers_ready(operator, PATIENCE)
+    checks.nodes_ready(operator, TIMEOUT)
+    checks.etcd_whole(operator, TIMEOUT)
+    checks.api_servers_ready(operator, TIMEOUT)
     return took
 
 

@@ -84,8 +84,8 @@ async def measure(members: Members) -> None:
 
 
 def main() -> None:
-    with tempfile.TemporaryDirectory() as folder:
-        members = Members(Path(folder))
+    with tempfile.TemporaryDirectory() as directory:
+        members = Members(Path(directory))
         try:
             asyncio.run(measure(members))
         finally:

@@ -43,18 +43,20 @@ def processor_s() -> float:
     return used.ru_utime + used.ru_stime
 
 
-async def coordinate(folder: Path, count: int) -> None:
+async def coordinate(directory: Path, count: int) -> None:
     """A coordinator that upgrades its fleet once all agents are there; prints where it listens, then the result."""
     log.setup("error")
-    setup(folder / "state", "127.0.0.1", None, None)
-    coordinator, made = Coordinator(folder / "state", enrolment_port=0, fleet_port=0), fakes()
+    setup(directory / "state", "127.0.0.1", None, None)
+    coordinator, made = Coordinator(directory / "state", enrolment_port=0, fleet_port=0), fakes()
     made.install(coordinator)
-    identities = populate(coordinator, folder, count)
-    (folder / "identities").write_bytes(msgspec.json.encode(identities))
+    identities = populate(coordinator, directory, count)
+    (directory / "identities").write_bytes(msgspec.json.encode(identities))
     server = Server(coordinator)
     await server.start("127.0.0.1")
     print(coordinator.fleet_port, flush=True)
-    while coordinator.observer.present < count or any(not_converged(coordinator, name) for name in names(count)):
+    while coordinator.sessions.connected_count < count or any(
+        not_converged(coordinator, name) for name in names(count)
+    ):
         await asyncio.sleep(1.0)
     at_rest, began, used = resident_mb(), time.monotonic(), processor_s()
     wanted = UpgradeArguments(NEW, names(count), "10%", gate=GateSettings(0.0))
@@ -72,7 +74,7 @@ async def coordinate(folder: Path, count: int) -> None:
         "processor_ms_per_host": round((processor_s() - used) * 1000 / count, 1),
     }
     print(json.dumps(result), flush=True)
-    while coordinator.observer.present:  # gRPC prints a traceback for each stream that it has to end itself
+    while coordinator.sessions.connected_count:  # gRPC prints a traceback for each stream that it has to end itself
         await asyncio.sleep(0.5)
     await server.stop()
     coordinator.close()
@@ -81,13 +83,13 @@ async def coordinate(folder: Path, count: int) -> None:
 async def measure(count: int) -> dict[str, Any]:
     """Run the agents for a coordinator of their own."""
     with tempfile.TemporaryDirectory(prefix="fleet-", dir="/dev/shm") as place:
-        folder = Path(place)
-        argv = [*MORTAL, sys.executable, "-m", "tests.bench.fleet", str(folder), str(count)]
+        directory = Path(place)
+        argv = [*MORTAL, sys.executable, "-m", "tests.bench.fleet", str(directory), str(count)]
         child = await asyncio.create_subprocess_exec(*argv, stdout=asyncio.subprocess.PIPE)
         assert child.stdout is not None
         port = int(await child.stdout.readline())
-        identities = msgspec.json.decode((folder / "identities").read_bytes(), type=dict[str, Identity])
-        fleet = MadeUpFleet(folder / "hosts", f"127.0.0.1:{port}", identities, OLD)
+        identities = msgspec.json.decode((directory / "identities").read_bytes(), type=dict[str, Identity])
+        fleet = MadeUpFleet(directory / "hosts", f"127.0.0.1:{port}", identities, OLD)
         agents = asyncio.create_task(fleet.run())
         said = await child.stdout.readline()
         agents.cancel()

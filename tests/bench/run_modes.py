@@ -29,7 +29,7 @@ from tests.support.cluster.run_modes import COMPONENTS, MODES, build, resident
 
 OLD, VERSION = PREVIOUS_MINOR, CURRENT
 SETTLE = 20.0
-PATIENCE = 240.0
+TIMEOUT = 240.0
 
 Figures = dict[str, dict[str, float]]
 """What was measured → component → figure."""
@@ -39,9 +39,9 @@ def restart(operator: Operator, host: Host, component: str) -> float:
     """Seconds without an answer."""
     with Health(host, component) as health:
         answers = health.of[component]
-        begin = answers.wait_answer(time.monotonic(), PATIENCE)
+        begin = answers.wait_answer(time.monotonic(), TIMEOUT)
         operator.first.run("kfctl", "restart", component, f"--host={host.name}", timeout=900)
-        answers.wait_answer(time.monotonic(), PATIENCE)
+        answers.wait_answer(time.monotonic(), TIMEOUT)
     return answers.longest_gap(begin)
 
 
@@ -51,9 +51,9 @@ def start(operator: Operator, host: Host) -> dict[str, float]:
     begin = time.monotonic()
     host.start()
     with Health(host) as health:
-        took = {name: answers.wait_answer(begin, PATIENCE) - begin for name, answers in health.of.items()}
-    checks.etcd_whole(operator, PATIENCE)
-    checks.api_servers_ready(operator, PATIENCE)
+        took = {name: answers.wait_answer(begin, TIMEOUT) - begin for name, answers in health.of.items()}
+    checks.etcd_whole(operator, TIMEOUT)
+    checks.api_servers_ready(operator, TIMEOUT)
     return took
 
 

@@ -29,11 +29,11 @@ GOALS = {"kfctl --help": 150.0, "kfctl status": 300.0, "agent ready": 1500.0}
 """Milliseconds."""
 
 
-def unpack(folder: Path) -> None:
+def unpack(directory: Path) -> None:
     """The packages as dpkg installs them, bytecode and all."""
     for package in packages():
-        run("dpkg-deb", "--extract", package, folder, timeout=120)
-    home = folder / "usr/lib/kubefort"
+        run("dpkg-deb", "--extract", package, directory, timeout=120)
+    home = directory / "usr/lib/kubefort"
     binary = run("/usr/bin/python3", "-c", "import sys; print('cp%d%d' % sys.version_info[:2])").strip()
     modules = [home / name for name in ("common", binary, "kubefort", "kubefort_agent", "kfctl")]
     run("/usr/bin/python3", "-IS", "-m", "compileall", "-q", "-x", "pygments/(lexers|styles)/", *modules, timeout=300)
@@ -71,12 +71,12 @@ async def ready(agent: Path, root: Path) -> float:
     return took * 1000
 
 
-async def measure(folder: Path, rounds: int) -> dict[str, list[float]]:
+async def measure(directory: Path, rounds: int) -> dict[str, list[float]]:
     """Each round takes all three in turn."""
-    programs, root, config = folder / "usr", folder / "root", folder / "kfctl.json"
+    programs, root, config = directory / "usr", directory / "root", directory / "kfctl.json"
     kfctl = (programs / "bin/kfctl", "--kfctl-config", config)
     found: dict[str, list[float]] = {name: [] for name in GOALS}
-    async with serving(folder) as running:
+    async with serving(directory) as running:
         await running.bootstrap()
         credentials.save(config, credentials.admitted(running.world.fleet_address, running.world.operator))
         identity = running.world.hosts[0].identity
@@ -92,9 +92,9 @@ async def measure(folder: Path, rounds: int) -> dict[str, list[float]]:
 def main() -> int:
     log.setup("error")
     rounds = int(os.environ.get("BENCH_ROUNDS", "20"))
-    with tempfile.TemporaryDirectory() as folder:
-        unpack(Path(folder))
-        found = asyncio.run(measure(Path(folder), rounds))
+    with tempfile.TemporaryDirectory() as directory:
+        unpack(Path(directory))
+        found = asyncio.run(measure(Path(directory), rounds))
     rows = []
     for name, values in found.items():
         least, goal = round(min(values)), GOALS[name]

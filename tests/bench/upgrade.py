@@ -28,7 +28,7 @@ STEPS = {"minor": PREVIOUS_MINOR, "patch": PREVIOUS_PATCH}
 SUITE, OLD, NEW = "trixie", STEPS[os.environ.get("STEP") or "minor"], CURRENT
 IGNORED = "--ignore-preflight-errors=SystemVerification,CoreDNSUnsupportedPlugins,CoreDNSMigration"
 NEW_BINARIES = "/opt/new"
-PATIENCE = 600.0
+TIMEOUT = 600.0
 
 
 @dataclass(frozen=True)
@@ -62,7 +62,7 @@ def measure(operator: Operator, upgrade: Callable[[], None]) -> Found:
         with Available(load, web.NAME) as available, operator.steps.step(f"upgrade to {NEW} under load"):
             begin = time.monotonic()
             upgrade()
-            operator.kubectl("rollout", "status", "--namespace=kube-system", "daemonset/kube-proxy", timeout=PATIENCE)
+            operator.kubectl("rollout", "status", "--namespace=kube-system", "daemonset/kube-proxy", timeout=TIMEOUT)
             took = time.monotonic() - begin
         load.settle()
     print(f"{operator.steps.table()}\n{load.summary()}\n{load.reasons()}", file=sys.stderr)
@@ -106,14 +106,14 @@ def by_kubeadm(operator: Operator) -> None:
             replace(host, "kubeadm")
             words = ("apply", NEW, "--yes") if host == operator.first else ("node",)
             command = ("kubeadm", "upgrade", *words, IGNORED)
-            operator.retry("kubeadm upgrade", lambda h=host, c=command: h.run(*c, timeout=PATIENCE), PATIENCE)
+            operator.retry("kubeadm upgrade", lambda h=host, c=command: h.run(*c, timeout=TIMEOUT), TIMEOUT)
             drain = ("drain", host.name, "--ignore-daemonsets", "--delete-emptydir-data")
-            operator.retry("kubectl drain", lambda d=drain: operator.kubectl(*d, timeout=PATIENCE), PATIENCE)
+            operator.retry("kubectl drain", lambda d=drain: operator.kubectl(*d, timeout=TIMEOUT), TIMEOUT)
             replace(host, "kubelet", "kubectl")
             host.run("systemctl", "daemon-reload")
             host.run("systemctl", "restart", "kubelet")
-            operator.retry("kubectl uncordon", lambda h=host: operator.kubectl("uncordon", h.name), PATIENCE)
-            operator.retry(f"{host.name} Ready with {NEW}", lambda h=host: is_new(operator, h.name), PATIENCE)
+            operator.retry("kubectl uncordon", lambda h=host: operator.kubectl("uncordon", h.name), TIMEOUT)
+            operator.retry(f"{host.name} Ready with {NEW}", lambda h=host: is_new(operator, h.name), TIMEOUT)
 
 
 def replace(host: Host, *programs: str) -> None:

@@ -17,7 +17,7 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 from tests.bench.cpu_stalls import standstills
-from tests.bench.vip_pair import BUSY, OURS, PEER, Pair, Program, at_hand, busy
+from tests.bench.vip_pair import BUSY, OURS, PEER, Pair, RequiredBinary, at_hand, busy
 
 ROUNDS = max(1, int(os.environ.get("BENCH_ROUNDS", "20")))
 PAIRS = 5
@@ -49,7 +49,7 @@ def both(event: str, interval_ms: int, once: Once, pairs: int = 1, loops: int = 
     return row(event, (rounds(program, interval_ms, once, pairs, loops) for program in (OURS, PEER)), **how)
 
 
-def rounds(program: Program, interval_ms: int, once: Once, pairs: int, loops: int) -> list[float]:
+def rounds(program: RequiredBinary, interval_ms: int, once: Once, pairs: int, loops: int) -> list[float]:
     """Spread evenly over the phases between two adverts, and dealt out to so many pairs of hosts at the same time."""
     phases = [(number + 0.5) / ROUNDS for number in range(ROUNDS)]
     hands = [phases[first::pairs] for first in range(min(pairs, ROUNDS))]

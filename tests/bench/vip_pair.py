@@ -24,19 +24,19 @@ from tests.support.netns.traffic import serve, traffic
 KEY = {"id": 1, "secret": "000102030405060708090a0b0c0d0e0f101112131415161718191a1b1c1d1e1f"}
 AUTH = {"mode": "enforce", "keys": [KEY], "send_key_id": 1}
 BUSY = 8
-PATIENCE = 60.0
+TIMEOUT = 60.0
 
 
 @dataclass(frozen=True)
-class Program:
+class RequiredBinary:
     """`start` begins it on a host with a priority and adverts every so many milliseconds; neither preempts."""
 
     name: str
     start: Callable[[Host, int, int], object]
 
 
-OURS = Program("kubefort-vip", lambda host, priority, ms: host.vip(priority=priority, interval_ms=ms, auth=AUTH))
-PEER = Program(
+OURS = RequiredBinary("kubefort-vip", lambda host, priority, ms: host.vip(priority=priority, interval_ms=ms, auth=AUTH))
+PEER = RequiredBinary(
     "keepalived",
     lambda host, priority, ms: host.keepalived(extra="  nopreempt\n", priority=priority, advert_int=ms / 1000),
 )
@@ -45,9 +45,9 @@ PEER = Program(
 class Pair:
     """Priorities 254 and 253, as close as planned moves want them. A context manager."""
 
-    def __init__(self, program: Program, interval_ms: int) -> None:
+    def __init__(self, program: RequiredBinary, interval_ms: int) -> None:
         self.program, self.interval_ms = program, interval_ms
-        self._folder = tempfile.TemporaryDirectory()
+        self._directory = tempfile.TemporaryDirectory()
         self._open = contextlib.ExitStack()
 
     def __enter__(self) -> Pair:
@@ -57,8 +57,8 @@ class Pair:
         return self
 
     def _begin(self) -> None:
-        self.lab = Lab(Path(self._folder.name))
-        self._open.callback(self._folder.cleanup)
+        self.lab = Lab(Path(self._directory.name))
+        self._open.callback(self._directory.cleanup)
         self._open.callback(self.lab.close)
         self.hosts = (self.lab.host(), self.lab.host())
         self.client = self.lab.host()
@@ -84,7 +84,7 @@ class Pair:
         self.program.start(host, 255 - host.number, self.interval_ms)
 
     def until(self, condition: Callable[[], object], what: str) -> None:
-        wait_for(condition, f"{self.program.name}, adverts every {self.interval_ms} ms: {what}", PATIENCE)
+        wait_for(condition, f"{self.program.name}, adverts every {self.interval_ms} ms: {what}", TIMEOUT)
 
     def holds(self, host: Host) -> bool:
         return self._holding[host.number].holds()
@@ -131,7 +131,7 @@ class Pair:
         process = active.process
         assert process is not None
         outage = self._outage(lambda: os.kill(process.pid, signal.SIGTERM), phase)
-        process.wait(PATIENCE)
+        process.wait(TIMEOUT)
         self._start(active)
         self.settle()
         return outage
@@ -171,9 +171,9 @@ class Pair:
             os.kill(process.pid, signal.SIGTERM)
         self.until(lambda: self.holds(other) and not self.holds(active), "the other takes over")
         time.sleep(0.5)
-        told = json.loads(running.communicate("\n", timeout=PATIENCE)[0])
+        told = json.loads(running.communicate("\n", timeout=TIMEOUT)[0])
         if self.program is not OURS:
-            process.wait(PATIENCE)
+            process.wait(TIMEOUT)
             self._start(active)
             self.settle()
         failed = sum(error.startswith("request") for error in told["errors"])

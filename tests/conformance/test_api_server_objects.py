@@ -16,7 +16,7 @@ from kubefort.model.spec import Node
 from kubefort.system.process import run
 from kubefort_coordinator.clients.kubernetes.client import ApiError
 from kubefort_coordinator.clients.kubernetes.install import install
-from kubefort_coordinator.clients.kubernetes.node_labels import mark_node
+from kubefort_coordinator.clients.kubernetes.node_labels import node_patch
 from kubefort_coordinator.clients.kubernetes.objects import addon_objects, cluster_objects
 
 from tests.lab.artifacts import CURRENT, OLDEST, programs
@@ -41,7 +41,7 @@ async def server(version: str, tmp_path_factory: pytest.TempPathFactory) -> Asyn
 def objects(version: str, server: ApiServer) -> list[dict[str, Any]]:
     cluster, artifacts = sample.cluster(version), sample.artifacts(version)
     return [
-        *cluster_objects(cluster, artifacts, [sample.FIRST], server.authority.certificate),
+        *cluster_objects(cluster, artifacts, [sample.FIRST], server.ca.certificate),
         *addon_objects(cluster, artifacts),
     ]
 
@@ -82,12 +82,12 @@ async def test_what_the_operator_changed_stays(version: str, server: ApiServer) 
     assert corefile["data"]["Corefile"] == ". {\n}\n"
 
 
-def kubeconfig(server: ApiServer, folder: Path) -> Path:
+def kubeconfig(server: ApiServer, directory: Path) -> Path:
     """An administrator's kubeconfig file."""
-    user = server.authority.issue("kubernetes-admin", "system:masters")
-    ca = folder / "ca.crt"
-    ca.write_bytes(server.authority.certificate)
-    certificate, key = user.write(folder, "admin")
+    user = server.ca.issue("kubernetes-admin", "system:masters")
+    ca = directory / "ca.crt"
+    ca.write_bytes(server.ca.certificate)
+    certificate, key = user.write(directory, "admin")
     document = {
         "apiVersion": "v1",
         "kind": "Config",
@@ -96,7 +96,7 @@ def kubeconfig(server: ApiServer, folder: Path) -> Path:
         "contexts": [{"name": "x", "context": {"cluster": "c", "user": "u"}}],
         "current-context": "x",
     }
-    path = folder / "admin.conf"
+    path = directory / "admin.conf"
     path.write_text(yaml.safe_dump(document))
     return path
 
@@ -113,7 +113,7 @@ async def test_stock_kubeadm_makes_a_token_and_joins_with_it(version: str, serve
     address = server.url.removeprefix("https://")
     cluster = msgspec.structs.replace(sample.cluster(version), endpoint=address)
     artifacts = sample.artifacts(version)
-    here = cluster_objects(cluster, artifacts, [sample.FIRST], server.authority.certificate)
+    here = cluster_objects(cluster, artifacts, [sample.FIRST], server.ca.certificate)
     await eventually(lambda: install(server.client, [*here, *addon_objects(cluster, artifacts)]), but=Unavailable)
     configuration = kubeconfig(server, tmp_path)
     printed = await run_kubeadm(version, "token", "create", "--print-join-command", f"--kubeconfig={configuration}")
@@ -172,13 +172,13 @@ async def test_a_node_is_marked_once_and_keeps_what_it_had(version: str, server:
     cluster = sample.cluster(version)
     current = await server.client.get("Node", "m1")
     assert current is not None
-    patch = mark_node(current, node, cluster)
+    patch = node_patch(current, node, cluster)
     await server.client.patch_node("m1", patch)
     with pytest.raises(Unavailable):
         await server.client.patch_node("m1", patch)
     marked = await server.client.get("Node", "m1")
     assert marked is not None
-    assert mark_node(marked, node, cluster) == {}
+    assert node_patch(marked, node, cluster) == {}
     assert marked["spec"]["podCIDRs"] == ["10.244.0.0/24"]
     assert marked["metadata"]["labels"]["zone"] == "a"
     role = "master" if version == OLDEST else "control-plane"

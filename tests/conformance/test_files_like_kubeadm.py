@@ -11,10 +11,10 @@ import pytest
 import yaml
 from cryptography import x509
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
-from kubefort.kubeadm.certificates import AUTHORITY_COMMON_NAMES, AUTHORITY_FILES, certificates
+from kubefort.kubeadm.certificates import CA_COMMON_NAMES, CA_FILES, certificates
 from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS
 from kubefort.model.spec import NodeSpec
-from kubefort.pki.ca import AUTHORITY_LIFE, LIFE
+from kubefort.pki.ca import CA_LIFETIME, CERTIFICATE_LIFETIME
 from kubefort.system.paths import KUBELET, KUBERNETES, MANIFESTS, PKI
 from kubefort_agent import desired
 from kubefort_agent.host.facts import HostFacts
@@ -61,25 +61,28 @@ def test_kubelet_flags(theirs: Stock, spec: NodeSpec, facts: HostFacts) -> None:
 
 def test_certificates(theirs: Stock, spec: NodeSpec) -> None:
     ours = {c.path: c for c in certificates(spec.cluster, spec.node) if c.path is not None and c.name != "kubelet"}
-    authorities = {path.relative_to("/") for path in AUTHORITY_FILES.values()}
-    found = {path.relative_to(theirs.root) for path in theirs.file(PKI).rglob("*.crt")} - authorities
+    cas = {path.relative_to("/") for path in CA_FILES.values()}
+    found = {path.relative_to(theirs.root) for path in theirs.file(PKI).rglob("*.crt")} - cas
     assert found == {path.relative_to("/") for path in ours}
     for path, certificate in ours.items():
         parsed = x509.load_pem_x509_certificate(theirs.file(path).read_bytes())
         dns, addresses = alternative_names(parsed)
-        authority = theirs.file(AUTHORITY_FILES[certificate.authority])
-        parsed.verify_directly_issued_by(x509.load_pem_x509_certificate(authority.read_bytes()))
+        ca = theirs.file(CA_FILES[certificate.ca])
+        parsed.verify_directly_issued_by(x509.load_pem_x509_certificate(ca.read_bytes()))
         assert (certificate.common_name, certificate.organizations) == subject(parsed), path
         assert (set(certificate.dns_names), set(certificate.ip_addresses)) == (dns, addresses), path
         assert set(certificate.usages) == usages(parsed), path
-        assert (lifetime(parsed).days, path) in ((LIFE.days, path), (LIFE.days + 1, path))
+        assert (lifetime(parsed).days, path) in (
+            (CERTIFICATE_LIFETIME.days, path),
+            (CERTIFICATE_LIFETIME.days + 1, path),
+        )
 
 
 def test_authorities(theirs: Stock) -> None:
-    for authority, path in AUTHORITY_FILES.items():
+    for ca, path in CA_FILES.items():
         parsed = x509.load_pem_x509_certificate(theirs.file(path).read_bytes())
-        assert subject(parsed) == (AUTHORITY_COMMON_NAMES[authority], ())
-        assert lifetime(parsed).days == AUTHORITY_LIFE.days
+        assert subject(parsed) == (CA_COMMON_NAMES[ca], ())
+        assert lifetime(parsed).days == CA_LIFETIME.days
 
 
 def test_kubeconfigs(theirs: Stock, spec: NodeSpec, facts: HostFacts) -> None:
@@ -89,8 +92,8 @@ def test_kubeconfigs(theirs: Stock, spec: NodeSpec, facts: HostFacts) -> None:
         document = theirs.document(path)
         credentials = document["users"][0]["user"]
         parsed = x509.load_pem_x509_certificate(decoded(credentials["client-certificate-data"]))
-        authority = decoded(document["clusters"][0]["cluster"]["certificate-authority-data"])
-        mine = kubeconfig.document(authority, b"certificate", b"key")
+        ca = decoded(document["clusters"][0]["cluster"]["certificate-authority-data"])
+        mine = kubeconfig.document(ca, b"certificate", b"key")
         found = differences(essence(document), essence(mine))
         assert set(found) == expected(theirs.version, path.name), found
         certificate = kubeconfig.certificate
@@ -112,7 +115,7 @@ def essence(kubeconfig: dict[str, Any]) -> dict[str, Any]:
     (cluster,), (context,), (user,) = kubeconfig["clusters"], kubeconfig["contexts"], kubeconfig["users"]
     return {
         "server": cluster["cluster"]["server"],
-        "authority": cluster["cluster"]["certificate-authority-data"],
+        "ca": cluster["cluster"]["certificate-authority-data"],
         "names": (cluster["name"], context["name"], user["name"]),
         "context": context["context"],
         "current": kubeconfig["current-context"],

@@ -23,7 +23,7 @@ from kubefort.model.spec import EtcdMembership, NodeSpec
 from kubefort.model.status import Facts
 from kubefort_agent import desired
 from kubefort_agent.components import Context, component
-from kubefort_agent.host import Host, Supplies
+from kubefort_agent.host import CoordinatorSource, Host
 from kubefort_agent.host.facts import HostFacts
 from kubefort_agent.resources import CertificateFiles, Kubeconfig, Resource, Secret
 from kubefort_coordinator.clients.kubernetes.client import KubernetesClient
@@ -41,10 +41,10 @@ from tests.support.servers.processes import Process, eventually, free_ports
 pytestmark = pytest.mark.timeout(900)
 
 VERSION, ADDRESS, NAME = CURRENT, "127.0.0.77", "cp1"
-PATIENCE_S = 300.0
+TIMEOUT_S = 300.0
 
 
-class Answers(Supplies):
+class Answers(CoordinatorSource):
     """The coordinator's answers without the wire between."""
 
     def __init__(self, coordinator: Coordinator) -> None:
@@ -56,7 +56,7 @@ class Answers(Supplies):
     async def sign(self, name: str, request: str) -> str:
         spec = self._coordinator.publisher.spec(NAME)
         wanted = next(each for each in certificates(spec.cluster, spec.node) if each.name == name)
-        return self._coordinator.credentials.ca(wanted.authority, NAME).sign(
+        return self._coordinator.credentials.ca(wanted.ca, NAME).sign(
             request, wanted.common_name, wanted.organizations, wanted.usages, wanted.dns_names, wanted.ip_addresses
         )
 
@@ -64,19 +64,19 @@ class Answers(Supplies):
 class ControlPlane:
     """One host's etcd, API server and controller manager, as its spec wants them."""
 
-    def __init__(self, folder: Path) -> None:
-        self.folder, self.root = folder, folder / "host"
+    def __init__(self, directory: Path) -> None:
+        self.directory, self.root = directory, directory / "host"
         (self.root / "tmp").mkdir(parents=True)
-        self.coordinator = Coordinator(folder / "coordinator")
+        self.coordinator = Coordinator(directory / "coordinator")
         records = self.coordinator.records
         records.put_settings(Settings(ADDRESS))
-        self.coordinator.pki.make_cluster("ECDSA-P256")
+        self.coordinator.pki.ensure_cluster_keys("ECDSA-P256")
         cluster = Cluster(VERSION, endpoint=f"{ADDRESS}:6443", encryption_at_rest=True)
         records.put_cluster(ClusterRecord(cluster, NAME, bootstrapped=True))
         etcd = EtcdMembership(((NAME, "https://127.0.0.1:2380"),), "new")
         facts = Facts(NAME, "m", ADDRESS)
         records.put_host(HostRecord(NAME, "control-plane", ADDRESS, facts, 0, "node", etcd=etcd, joined=True))
-        self.host = Host(root=self.root, supplies=Answers(self.coordinator))
+        self.host = Host(root=self.root, source=Answers(self.coordinator))
         self.images = sample.lab_artifacts(VERSION)
         self.processes: list[Process] = []
 
@@ -105,7 +105,7 @@ class ControlPlane:
         server = {"etcd-servers": urls["client-urls"], "bind-address": ADDRESS, "endpoint-reconciler-type": "none"}
         await asyncio.to_thread(_connect, client)
         self.start("kube-apiserver", server)
-        await eventually(self.ready, *self.processes, seconds=PATIENCE_S)
+        await eventually(self.ready, *self.processes, seconds=TIMEOUT_S)
         self.start("kube-controller-manager", {"leader-elect": "false", "secure-port": "0"})
 
     async def put(self, resource: Resource) -> None:
@@ -117,7 +117,7 @@ class ControlPlane:
         flags = dict(component(name, Context(self.spec, HostFacts(containerd_version="1.7.24"))).args) | more
         argv = [f"--{flag}={value}".replace("=/etc/", f"={self.root}/etc/") for flag, value in flags.items()]
         argv = [each.replace("=/var/lib/etcd", f"={self.root}/var/lib/etcd") for each in argv]
-        self.processes.append(Process(self.folder / f"{name}.log", str(programs(VERSION) / name), *argv))
+        self.processes.append(Process(self.directory / f"{name}.log", str(programs(VERSION) / name), *argv))
 
     async def ready(self) -> None:
         ok, why = await self.api.ready()
@@ -135,7 +135,7 @@ class ControlPlane:
             outcome = await phase.run(self.coordinator)
             assert outcome is DONE, outcome
 
-        await eventually(done, *self.processes, but=Unavailable, seconds=PATIENCE_S)
+        await eventually(done, *self.processes, but=Unavailable, seconds=TIMEOUT_S)
 
     async def accepts(self, token: str) -> bool:
         review = {"apiVersion": "authentication.k8s.io/v1", "kind": "TokenReview", "spec": {"token": token}}
@@ -150,7 +150,7 @@ class ControlPlane:
             assert found is not None
             return base64.b64decode(found["data"]["token"]).decode()
 
-        return await eventually(there, *self.processes, but=KeyError, seconds=PATIENCE_S)
+        return await eventually(there, *self.processes, but=KeyError, seconds=TIMEOUT_S)
 
 
 @pytest.fixture
@@ -167,7 +167,7 @@ async def test_a_real_control_plane_gets_other_keys(plane: ControlPlane) -> None
     await eventually(
         lambda: plane.api.apply(_secret("kept", {"stringData": {"word": "mellon"}})),
         but=Unavailable,
-        seconds=PATIENCE_S,
+        seconds=TIMEOUT_S,
     )
     account: dict[str, object] = {"annotations": {"kubernetes.io/service-account.name": "default"}}
     wanted = _secret("token", {"type": "kubernetes.io/service-account-token"}, account)
@@ -175,24 +175,24 @@ async def test_a_real_control_plane_gets_other_keys(plane: ControlPlane) -> None
     async def account_there() -> None:
         assert await plane.api.get("ServiceAccount", "default", "default") is not None
 
-    await eventually(account_there, *plane.processes, but=Unavailable, seconds=PATIENCE_S)
+    await eventually(account_there, *plane.processes, but=Unavailable, seconds=TIMEOUT_S)
     await plane.api.apply(wanted)
     old_token = await plane.token()
     rotate.begin(RotateArguments(tuple(SECRETS)), coordinator)
     for step in STEPS[1:]:
         await plane.take(step)
         await plane.through(RecordKeyStep(step=step))
-        await plane.through(readers.PublishAuthorities())
+        await plane.through(readers.PublishCABundle())
         assert await plane.accepts(old_token) is (step != "drop")
         if step == "use":
-            await plane.through(readers.SealSecrets())
+            await plane.through(readers.ReencryptSecrets())
             await plane.through(readers.RenewTokens())
             assert await plane.accepts(await plane.token())
     assert await plane.accepts(await plane.token())
     kept = await plane.api.get("Secret", "kept", "default")
     assert kept is not None
     assert base64.b64decode(kept["data"]["word"]) == b"mellon"
-    await plane.through(readers.ForgetAuthorities())
+    await plane.through(readers.DropOldCAs())
     await plane.through(CompleteRotation())
     await plane.take()
     shown = await plane.api.get("ConfigMap", "extension-apiserver-authentication", "kube-system")
@@ -202,7 +202,7 @@ async def test_a_real_control_plane_gets_other_keys(plane: ControlPlane) -> None
 
 def _connect(port: int) -> None:
     """Until somebody listens there."""
-    end = time.monotonic() + PATIENCE_S
+    end = time.monotonic() + TIMEOUT_S
     while True:
         try:
             socket.create_connection(("127.0.0.1", port), 5.0).close()

@@ -10,7 +10,7 @@ import pytest
 from kubefort.kubeadm.certificates import certificate, certificates
 from kubefort.model.spec import NodeSpec
 from kubefort_agent import desired
-from kubefort_agent.host import Host, Supplies
+from kubefort_agent.host import CoordinatorSource, Host
 from kubefort_agent.host.facts import HostFacts
 from kubefort_agent.resources import CertificateFiles, Kubeconfig, Secret
 from kubefort_coordinator.pki.keystore import Pki
@@ -20,7 +20,7 @@ from tests.lab.shell import run
 from tests.support.conformance.kubeadm_output import Stock
 
 
-class Answers(Supplies):
+class Answers(CoordinatorSource):
     """The coordinator's answers without the wire between."""
 
     def __init__(self, spec: NodeSpec, pki: Pki) -> None:
@@ -32,7 +32,7 @@ class Answers(Supplies):
     async def sign(self, name: str, request: str) -> str:
         wanted = certificate(name, self._spec.cluster, self._spec.node, self._spec.peers)
         assert wanted is not None
-        return self._pki.cluster(wanted.authority).sign(
+        return self._pki.cluster_ca(wanted.ca).sign(
             request,
             wanted.common_name,
             wanted.organizations,
@@ -48,8 +48,8 @@ def root(spec: NodeSpec, facts: HostFacts, tmp_path: Path) -> Path:
     place = tmp_path / "host"
     (place / "tmp").mkdir(parents=True)
     pki = Pki(tmp_path / "coordinator")
-    pki.make_cluster(spec.cluster.key_algorithm)
-    host = Host(root=place, supplies=Answers(spec, pki))
+    pki.ensure_cluster_keys(spec.cluster.key_algorithm)
+    host = Host(root=place, source=Answers(spec, pki))
 
     async def make() -> None:
         for resource in desired.resources(spec, facts):

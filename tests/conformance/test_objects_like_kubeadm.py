@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 import yaml
-from kubefort.kubeadm.certificates import AUTHORITY_FILES
+from kubefort.kubeadm.certificates import CA_FILES
 from kubefort.model.spec import NodeSpec
 from kubefort.model.versions import parse, rules
 from kubefort_coordinator.clients.kubernetes.objects import addon_objects, cluster_objects
@@ -21,10 +21,10 @@ HASH = "kubeadm.kubernetes.io/component-config.hash"
 
 
 def test_objects(theirs: Stock, spec: NodeSpec) -> None:
-    authority = theirs.file(AUTHORITY_FILES["kubernetes"]).read_bytes()
+    ca = theirs.file(CA_FILES["kubernetes"]).read_bytes()
     ours = by_key(
         [
-            *cluster_objects(spec.cluster, spec.artifacts, [spec.node], authority),
+            *cluster_objects(spec.cluster, spec.artifacts, [spec.node], ca),
             *addon_objects(spec.cluster, spec.artifacts),
         ]
     )

@@ -46,13 +46,15 @@ async def test_who_uses_an_api_that_goes_is_found_out(version: str, server: ApiS
     await server.client.apply(ingress("networking.k8s.io/v1beta1" if old else "networking.k8s.io/v1"))
     gone = metrics.DeprecatedApi("networking.k8s.io", "v1beta1", "ingresses", "1.22")
     assert (gone in metrics.deprecated(await server.client.metrics())) is old
-    kept = {api: await apis.kept_in(server.client, api) for api in apis.REMOVED if api.kind == "Ingress"}
+    kept = {api: await apis.objects_using(server.client, api) for api in apis.REMOVED if api.kind == "Ingress"}
     assert {api.api_version for api, names in kept.items() if names} == ({gone.api_version} if old else set())
 
 
 async def test_what_the_server_itself_keeps_is_nobody_s_mistake(version: str, server: ApiServer) -> None:
     """Objects that a fresh cluster has: none is reported, whatever the versions are."""
-    found = [name for api in apis.REMOVED if api.kind != "Ingress" for name in await apis.kept_in(server.client, api)]
+    found = [
+        name for api in apis.REMOVED if api.kind != "Ingress" for name in await apis.objects_using(server.client, api)
+    ]
     assert found == []
 
 
@@ -62,4 +64,4 @@ async def test_a_deployment_without_pods_is_short_of_them(server: ApiServer) -> 
     spec = {"replicas": 2, "selector": {"matchLabels": labels}, "template": template}
     metadata = {"name": "a", "namespace": NAMESPACE}
     await server.client.apply({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": metadata, "spec": spec})
-    assert await workloads.short(server.client) == {"Deployment default/a": (0, 2)}
+    assert await workloads.underreplicated(server.client) == {"Deployment default/a": (0, 2)}

@@ -28,7 +28,7 @@ def main() -> int:
     commands.add_parser("clean", help="remove every lab, host image and cached file")
     commands.add_parser("list", help="hosts with address and power")
     commands.add_parser("ssh", help="a root shell on a host").add_argument("host")
-    commands.add_parser("logs", help="collect every host's logs").add_argument("folder", type=Path)
+    commands.add_parser("logs", help="collect every host's logs").add_argument("directory", type=Path)
     commands.add_parser("bundle", help="make a Kubernetes bundle, print its folder").add_argument("version")
     options = parser.parse_args()
     try:

@@ -27,7 +27,7 @@ class Image:
     entrypoint: Sequence[str]
     files: dict[str, Path]
     links: dict[str, str]
-    folders: Sequence[str] = ("tmp", "etc")
+    directories: Sequence[str] = ("tmp", "etc")
     base: Sequence[Path] = ()
 
 
@@ -35,8 +35,8 @@ def write(image: Image, target: Path) -> None:
     """Write the image's archive to `target`; a temporary file beside it holds the layer meanwhile."""
     layer = target.with_suffix(".layer")
     with tarfile.open(layer, "w", format=tarfile.GNU_FORMAT) as tar:
-        for folder in sorted({str(parent) for path in _paths(image) for parent in Path(path).parents} - {"."}):
-            tar.addfile(_entry(folder, tarfile.DIRTYPE, 0o1777 if folder == "tmp" else 0o755))
+        for directory in sorted({str(parent) for path in _paths(image) for parent in Path(path).parents} - {"."}):
+            tar.addfile(_entry(directory, tarfile.DIRTYPE, 0o1777 if directory == "tmp" else 0o755))
         for name, source in sorted(image.files.items()):
             entry = _entry(name, tarfile.REGTYPE, 0o755)
             entry.size = source.stat().st_size
@@ -75,7 +75,7 @@ def write(image: Image, target: Path) -> None:
 def _paths(image: Image) -> Iterable[str]:
     yield from image.files
     yield from image.links
-    yield from (f"{folder}/x" for folder in image.folders)
+    yield from (f"{directory}/x" for directory in image.directories)
 
 
 def _entry(path: str, kind: bytes, mode: int) -> tarfile.TarInfo:

@@ -19,7 +19,7 @@ from pathlib import Path
 from tests.lab.paths import cache, locked
 from tests.lab.shell import CommandError, LabError, run, run_coded, say, step, until
 
-FOLDERS = ("etc", "var", "opt", "usr/local")
+DIRECTORIES = ("etc", "var", "opt", "usr/local")
 """What of a host is on its disk; the rest (/usr, /root) is the container's and survives a power cut."""
 
 SIZE_GIB = 20
@@ -36,7 +36,7 @@ class Disk:
 
     def binds(self) -> list[str]:
         """`docker run` arguments that put the disk's folders over the host's."""
-        return [f"--volume={self.mount / folder}:/{folder}" for folder in FOLDERS]
+        return [f"--volume={self.mount / directory}:/{directory}" for directory in DIRECTORIES]
 
     def create(self, image: str) -> None:
         """Make the file anew, filled with what `image` has in these folders."""
@@ -111,9 +111,9 @@ def _fill(image: str, file: Path) -> None:
     run("mount", "-o", "loop", half, mount)
     container = run("docker", "create", image).strip()
     try:
-        for folder in FOLDERS:
-            (mount / folder).parent.mkdir(parents=True, exist_ok=True)
-            run("docker", "cp", "--archive", f"{container}:/{folder}", mount / folder, timeout=120)
+        for directory in DIRECTORIES:
+            (mount / directory).parent.mkdir(parents=True, exist_ok=True)
+            run("docker", "cp", "--archive", f"{container}:/{directory}", mount / directory, timeout=120)
         shutil.rmtree(mount / "lost+found", ignore_errors=True)
     except CommandError as error:
         raise LabError(f"cannot fill a disk from {image}: {error}") from error

@@ -41,7 +41,7 @@ class Lab:
         self.name = name
         self._guard = threading.RLock()
         self._held = ExitStack()
-        self._folder = cache() / "labs" / name
+        self._directory = cache() / "labs" / name
         self._state: _State = {"subnet": "", "hosts": {}, "partitions": []}
         if self._file.exists():
             self._state = json.loads(self._file.read_text())
@@ -96,7 +96,7 @@ class Lab:
 
     def _admit(self, name: str, suite: str, tag: str, kind: str) -> Host:
         if not self._state["subnet"]:
-            self._folder.mkdir(parents=True, exist_ok=True)
+            self._directory.mkdir(parents=True, exist_ok=True)
             with locked("network"):
                 network.remove(self.name)
                 self._state["subnet"] = network.free_subnet()
@@ -183,17 +183,17 @@ class Lab:
 
     # -- evidence
 
-    def logs(self, folder: Path) -> None:
+    def logs(self, directory: Path) -> None:
         """Gather what a person needs to understand a failure into `folder`/HOST/; never raises for a dead host."""
-        each(lambda host: collect(host, folder / host.name), self.hosts)
-        say(f"logs are in {folder}")
+        each(lambda host: collect(host, directory / host.name), self.hosts)
+        say(f"logs are in {directory}")
 
     @property
     def _file(self) -> Path:
-        return self._folder / "state.json"
+        return self._directory / "state.json"
 
     def _save(self) -> None:
-        fresh = self._folder / ".state.json"
+        fresh = self._directory / ".state.json"
         fresh.write_text(json.dumps(self._state, indent=1))
         fresh.replace(self._file)
 

@@ -28,27 +28,33 @@ COMMANDS: dict[str, tuple[str, ...]] = {
         *("get", "nodes,pods,events", "-A", "-o", "wide"),
     ),
 }
-FOLDERS = ("/var/log/pods", "/var/log/containers", "/etc/kubernetes/manifests", "/etc/kubefort", "/var/lib/kubefort")
+DIRECTORIES = (
+    "/var/log/pods",
+    "/var/log/containers",
+    "/etc/kubernetes/manifests",
+    "/etc/kubefort",
+    "/var/lib/kubefort",
+)
 SECRET = ("*.key", "*.db-wal", "*bundles*", "artifacts", "*.tar")
 
 
-def collect(host: Host, folder: Path) -> None:
+def collect(host: Host, directory: Path) -> None:
     """Write the files above and the folders' tar into `folder`; what cannot be had leaves its error in the file."""
-    folder.mkdir(parents=True, exist_ok=True)
+    directory.mkdir(parents=True, exist_ok=True)
     if isinstance(host, VirtualMachine) and host.console.exists():
-        shutil.copy(host.console, folder / "console.txt")
+        shutil.copy(host.console, directory / "console.txt")
     for name, argv in COMMANDS.items():
         try:
             said = host.run(*argv, check=False, timeout=30)
         except LabError as error:
             said = str(error)
-        (folder / name).write_text(said)
+        (directory / name).write_text(said)
     excludes = [f"--exclude={pattern}" for pattern in SECRET]
     try:
-        present = [path for path in FOLDERS if host.exists(path)]
+        present = [path for path in DIRECTORIES if host.exists(path)]
         if present:
             host.run("tar", "-czf", "/tmp/lab-logs.tgz", *excludes, *present, check=False, timeout=60)
-            host.get("/tmp/lab-logs.tgz", folder)
+            host.get("/tmp/lab-logs.tgz", directory)
             host.run("rm", "/tmp/lab-logs.tgz")
     except LabError as error:
-        (folder / "folders-error.txt").write_text(str(error))
+        (directory / "folders-error.txt").write_text(str(error))

@@ -15,9 +15,9 @@ from tests.lab.shell import say
 
 def cache() -> Path:
     """The lab's folder: KUBEFORT_LAB_CACHE, by default ~/.cache/kubefort-lab; made when missing."""
-    folder = Path(os.environ.get("KUBEFORT_LAB_CACHE") or Path.home() / ".cache" / "kubefort-lab")
-    folder.mkdir(parents=True, exist_ok=True)
-    return folder
+    directory = Path(os.environ.get("KUBEFORT_LAB_CACHE") or Path.home() / ".cache" / "kubefort-lab")
+    directory.mkdir(parents=True, exist_ok=True)
+    return directory
 
 
 @contextmanager

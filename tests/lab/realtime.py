@@ -27,5 +27,5 @@ def drop_in(unit: str) -> tuple[str, str]:
     """Path and content of what makes systemd pass the host's part on to the unit, at every start of it."""
     groups = " ".join(f"{CPU}{below}/{BUDGET}" for below in ("", "/system.slice", f"/system.slice/{unit}"))
     command = f"for group in {groups}; do echo {EACH_HOST} >$group; done"
-    folder = f"/usr/local/lib/systemd/system/{unit}.d"
-    return f"{folder}/realtime.conf", f"[Service]\nExecStartPre=+-/bin/sh -c '{command}'\n"
+    directory = f"/usr/local/lib/systemd/system/{unit}.d"
+    return f"{directory}/realtime.conf", f"[Service]\nExecStartPre=+-/bin/sh -c '{command}'\n"

@@ -173,7 +173,7 @@ def has_children(pid: int) -> bool:
     return subprocess.run(["pgrep", "-P", str(pid)], stdout=subprocess.DEVNULL).returncode == 0
 
 
-class Trial:
+class SelfUpgradeSpec:
     """A plugin of pytest: for each mutant, a process that runs the tests which were collected once.
 
     Those that hang are known by what they do, and not by the time they take: on a busy machine everybody is late.
@@ -248,19 +248,20 @@ def main() -> int:
         if os.environ.get("CORE", "") not in core.name:
             continue
         print(f"{core.name}, survivors:", flush=True)
-        trial, parent = Trial(core), os.getpid()
+        self_upgrade, parent = SelfUpgradeSpec(core), os.getpid()
         tests = [str(path) for pattern in core.tests.split() for path in sorted(Path("tests/unit").glob(pattern))]
         with open(os.devnull, "w") as nowhere, contextlib.redirect_stdout(nowhere):
             status = pytest.main(
-                ["-xqsp", "no:cacheprovider", "--tb=no", "--timeout=0", "--hypothesis-profile=mutate", *tests], [trial]
+                ["-xqsp", "no:cacheprovider", "--tb=no", "--timeout=0", "--hypothesis-profile=mutate", *tests],
+                [self_upgrade],
             )
         if os.getpid() != parent:
             os._exit(status)
         faulthandler.cancel_dump_traceback_later()  # which tests/conftest.py began, to end this process
-        if trial.killed is None:
+        if self_upgrade.killed is None:
             print(f"{core.name}: its tests fail without any fault: pytest {' '.join(tests)}", file=sys.stderr)
             return 2
-        total, killed = len(trial.mutants), trial.killed
+        total, killed = len(self_upgrade.mutants), self_upgrade.killed
         table.append(f"{core.name:20}{total:9}{killed:9}{100 * killed / total:9.1f}")
         enough = enough and 100 * killed >= GOAL * total
     print("", *table, sep="\n")

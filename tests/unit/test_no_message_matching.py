@@ -40,7 +40,7 @@ SEARCH_METHODS = {
     *("find", "rfind", "index", "count", "replace", "search", "match", "fullmatch", "findall", "finditer", "sub"),
     "compile",
 }
-MESSAGE_FIELDS = {"message", "hint", "title", "waiting_for", "why", "what"}
+MESSAGE_FIELDS = {"message", "hint", "title", "waiting_for", "why", "what", "summary", "detail"}
 TWO_WORDS = re.compile(r"[A-Za-z]{2,} [a-z]{2,}|[a-z]{2,} [A-Za-z]{2,}")
 WORD = re.compile(r"[A-Za-z]{2,}")
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from kubefort.errors import InvalidInput
 from kubefort.kubeadm.names import BALANCER_IMAGES, BALANCERS
-from kubefort.model.spec import Balancer, BalancerProgram
+from kubefort.model.spec import Balancer, BalancerKind
 from kubefort.system.paths import PKI
 
 from kubefort_agent.components.component import Component, Context, HttpCheck, Mount
@@ -15,31 +15,31 @@ STATUS_PORT = 8404
 
 
 def balancer(
-    name: BalancerProgram, context: Context, settings: LiveFile, words: tuple[str, ...], stop_signal: str
+    name: BalancerKind, context: Context, settings: LiveFile, words: tuple[str, ...], stop_signal: str
 ) -> Component:
     """The component. As a unit it is the program of the host's own package, otherwise the bundle's image."""
-    folder, authority = str(settings.path.parent), str(PKI / "ca.crt")
+    directory, ca = str(settings.path.parent), str(PKI / "ca.crt")
     packaged = context.spec.cluster.component(name).run_mode == "systemd"
     return Component(
         name=name,
         title=f"{name}, before the Kubernetes API servers",
         image="" if packaged else _image(name, context),
         args=(),
-        words=words,
+        subcommand=words,
         port=STATUS_PORT,
         liveness=HttpCheck("/healthz", scheme="HTTP"),
-        mounts=(Mount("config", folder, folder), Mount("authority", authority, authority, kind="")),
+        mounts=(Mount("config", directory, directory), Mount("ca", ca, ca, kind="")),
         requests=(("cpu", "25m"),),
-        other_ports=(wanted(context).port,),
-        program=f"/usr/sbin/{name}",
+        other_ports=(balancer_spec(context).port,),
+        binary=f"/usr/sbin/{name}",
         stop_signal=stop_signal,
         privileged=False,
         settings=(settings,),
-        in_place_of=tuple(other for other in BALANCERS if other != name),
+        replaces_unit=tuple(other for other in BALANCERS if other != name),
     )
 
 
-def wanted(context: Context) -> Balancer:
+def balancer_spec(context: Context) -> Balancer:
     """What the host's balancer shall do. Raises InvalidInput where it shall have none."""
     if context.spec.balancer is None:
         raise InvalidInput(f"the spec of {context.spec.node.name} says nothing about a load balancer")
@@ -51,7 +51,7 @@ def address(balancer: Balancer) -> str:
     return balancer.address or ("::" if any(":" in server for server in balancer.servers) else "0.0.0.0")  # noqa: S104
 
 
-def _image(name: BalancerProgram, context: Context) -> str:
+def _image(name: BalancerKind, context: Context) -> str:
     if not any(each.kind == "image" and each.name == name for each in context.spec.artifacts):
         version = context.spec.cluster.kubernetes_version
         raise InvalidInput(

@@ -16,10 +16,10 @@ _DEBIAN = (
 )
 _REDHAT = (("etc-pki-ca-trust", "/etc/pki/ca-trust"), ("etc-pki-tls-certs", "/etc/pki/tls/certs"))
 
-FOLDERS: dict[str, tuple[tuple[str, str], ...]] = {"debian": _DEBIAN, "el": _REDHAT}
+DIRECTORIES: dict[str, tuple[tuple[str, str], ...]] = {"debian": _DEBIAN, "el": _REDHAT}
 
 
-def authority_mounts(context: Context) -> tuple[Mount, ...]:
+def ca_mounts(context: Context) -> tuple[Mount, ...]:
     """Mounts of the host's family of distributions."""
-    folders = _COMMON + FOLDERS.get(context.facts.os_family, ())
-    return tuple(Mount(name, folder, folder) for name, folder in folders)
+    directories = _COMMON + DIRECTORIES.get(context.facts.os_family, ())
+    return tuple(Mount(name, directory, directory) for name, directory in directories)

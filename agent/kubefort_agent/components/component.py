@@ -78,13 +78,13 @@ class Component:
     patch: Mapping[str, object] = field(default_factory=dict)
     other_ports: tuple[int, ...] = ()
     data: str = ""
-    words: tuple[str, ...] = ()
-    program: str = ""
+    subcommand: tuple[str, ...] = ()
+    binary: str = ""
     stop_signal: str = ""
     privileged: bool = True
     settings: tuple[Resource, ...] = ()
     filters_packets: bool = False
-    in_place_of: tuple[str, ...] = ()
+    replaces_unit: tuple[str, ...] = ()
     restarted: str = ""
 
     @property
@@ -94,7 +94,7 @@ class Component:
     @property
     def command(self) -> tuple[str, ...]:
         """The program and its arguments."""
-        return (self.name, *self.words, *(f"--{flag}={value}" for flag, value in self.args))
+        return (self.name, *self.subcommand, *(f"--{flag}={value}" for flag, value in self.args))
 
 
 @dataclass(frozen=True)

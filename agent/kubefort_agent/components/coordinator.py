@@ -10,7 +10,7 @@ from kubefort.system.paths import COORDINATORS, PKI
 
 from kubefort_agent.components.etcd import CLIENT_PORT
 from kubefort_agent.resources import BundleCopy, CoordinatorUnit, File, Resource, Secret
-from kubefort_agent.resources.secret import KEPT
+from kubefort_agent.resources.secret import CACHE_DIRECTORY
 
 
 def coordinator(spec: NodeSpec) -> tuple[Resource, ...]:
@@ -21,13 +21,13 @@ def coordinator(spec: NodeSpec) -> tuple[Resource, ...]:
         epoch=spec.store_epoch,
         address=spec.node.address,
         addresses=addresses,
-        key=str(KEPT / key),
+        key=str(CACHE_DIRECTORY / key),
         etcd=spec.cluster.external_etcd or tuple(f"https://{host_port(each, CLIENT_PORT)}" for each in own_first),
         etcd_files=(f"{PKI}/etcd/ca.crt", f"{PKI}/apiserver-etcd-client.crt", f"{PKI}/apiserver-etcd-client.key"),
     )
     return (
         *(BundleCopy(version, parts) for version, parts in spec.bundles.items()),
-        Secret(KEPT / key, key),
+        Secret(CACHE_DIRECTORY / key, key),
         File(COORDINATORS, encode(told)),
         CoordinatorUnit("kubefort-coordinator.service", ""),
     )

@@ -9,7 +9,7 @@ from kubefort.kubeadm.addresses import host_port
 from kubefort.model.spec import Balancer
 from kubefort.system.paths import KUBERNETES, PKI
 
-from kubefort_agent.components.balancer import STATUS_PORT, address, balancer, wanted
+from kubefort_agent.components.balancer import STATUS_PORT, address, balancer, balancer_spec
 from kubefort_agent.components.component import Component, Context
 from kubefort_agent.resources import LiveFile
 
@@ -45,7 +45,7 @@ backend kube-apiserver
     balance leastconn
     option httpchk GET /readyz
     http-check expect status 200
-    default-server check check-ssl verify required ca-file {authority} verifyhost kubernetes
+    default-server check check-ssl verify required ca-file {ca} verifyhost kubernetes
     default-server inter 2s fastinter 200ms fall 2 rise 2
 {servers}
 
@@ -66,14 +66,14 @@ frontend status
 
 def component(context: Context) -> Component:
     """The host's haproxy; its master process stays when it reads its settings again."""
-    return balancer("haproxy", context, settings(wanted(context)), ("-W", "-db", "-f", str(CONFIG)), "SIGUSR1")
+    return balancer("haproxy", context, settings(balancer_spec(context)), ("-W", "-db", "-f", str(CONFIG)), "SIGUSR1")
 
 
 def settings(spec: Balancer) -> LiveFile:
     """haproxy.cfg; names of servers are what its statistics show."""
     text = _CONFIG.format(
         listen=f"{address(spec)}:{spec.port}" + (" v4v6" if address(spec) == "::" else ""),
-        authority=PKI / "ca.crt",
+        ca=PKI / "ca.crt",
         servers="\n".join(f"    server {each} {host_port(each)}" for each in spec.servers),
         status=STATUS_PORT,
     )

@@ -7,7 +7,7 @@ from pathlib import Path
 from kubefort.kubeadm.addresses import API_PORT, host_port
 from kubefort.system.paths import KUBERNETES, PKI
 
-from kubefort_agent.components.ca import authority_mounts
+from kubefort_agent.components.ca import ca_mounts
 from kubefort_agent.components.component import Component, Context, HttpCheck, Mount, arguments
 from kubefort_agent.components.etcd import CLIENT_PORT, loopback_of
 
@@ -48,13 +48,13 @@ def component(context: Context) -> Component:
         "tls-private-key-file": f"{PKI}/apiserver.key",
         **dict(table.apiserver_shutdown),
     }
-    mounts = (Mount("k8s-certs", str(PKI), str(PKI)), *authority_mounts(context))
+    mounts = (Mount("k8s-certs", str(PKI), str(PKI)), *ca_mounts(context))
     if table.apiserver_insecure_port:
         flags["insecure-port"] = "0"
     if cluster.encryption_at_rest:
-        folder = str(ENCRYPTION_CONFIG.parent)
+        directory = str(ENCRYPTION_CONFIG.parent)
         flags["encryption-provider-config"] = str(ENCRYPTION_CONFIG)
-        mounts += (Mount("encryption", folder, folder),)
+        mounts += (Mount("encryption", directory, directory),)
     return Component(
         name="kube-apiserver",
         title="Kubernetes API server",

@@ -8,7 +8,7 @@ from kubefort.kubeadm.names import PORTS
 from kubefort.model.keys import SIGNING
 from kubefort.system.paths import KUBERNETES, PKI
 
-from kubefort_agent.components.ca import authority_mounts
+from kubefort_agent.components.ca import ca_mounts
 from kubefort_agent.components.component import Component, Context, HttpCheck, Mount, arguments
 
 (PORT,) = PORTS["kube-controller-manager"]
@@ -19,7 +19,7 @@ _FLEXVOLUMES = "/usr/libexec/kubernetes/kubelet-plugins/volume/exec"
 def component(context: Context) -> Component:
     """The host's controller manager. With routed pods the coordinator gives nodes their pod CIDRs, so this does not."""
     cluster, table = context.spec.cluster, context.rules
-    signing = KUBERNETES / SIGNING if "kubernetes" in context.spec.two_keys else PKI / "ca.crt"
+    signing = KUBERNETES / SIGNING if "kubernetes" in context.spec.rotating_keys else PKI / "ca.crt"
     flags = {
         "allocate-node-cidrs": "false" if cluster.pod_network == "routed" else "true",
         "authentication-kubeconfig": KUBECONFIG,
@@ -39,14 +39,14 @@ def component(context: Context) -> Component:
         "service-cluster-ip-range": ",".join(cluster.service_subnets),
         "use-service-account-credentials": "true",
     }
-    if "kubernetes" in cluster.external_authorities:
+    if "kubernetes" in cluster.external_cas:
         flags |= {"cluster-signing-cert-file": "", "cluster-signing-key-file": ""}
     if table.scheduler_port:
         flags["port"] = "0"
     mounts = [
         Mount("k8s-certs", str(PKI), str(PKI)),
         Mount("kubeconfig", KUBECONFIG, KUBECONFIG, kind="FileOrCreate"),
-        *authority_mounts(context),
+        *ca_mounts(context),
     ]
     if table.flexvolume_mount:
         mounts.append(Mount("flexvolume-dir", _FLEXVOLUMES, _FLEXVOLUMES, read_only=False))

@@ -19,7 +19,7 @@ CONFIG: Path = KUBERNETES / PROXY / "config.yaml"
 
 def component(context: Context) -> Component:
     """The host's kube-proxy. What it would write into /proc/sys is so before it starts: a container cannot."""
-    folder = str(CONFIG.parent)
+    directory = str(CONFIG.parent)
     return Component(
         name=PROXY,
         title="Kubernetes network proxy",
@@ -28,7 +28,7 @@ def component(context: Context) -> Component:
         port=PORT,
         liveness=HttpCheck("/healthz", scheme="HTTP"),
         mounts=(
-            Mount("config", folder, folder),
+            Mount("config", directory, directory),
             Mount("kubeconfig", str(KUBECONFIG), str(KUBECONFIG), kind="FileOrCreate"),
             Mount("run", "/run", "/run", read_only=False),
             Mount("lib-modules", "/lib/modules", "/lib/modules"),

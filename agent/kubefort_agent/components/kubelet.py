@@ -19,7 +19,7 @@ from kubefort.system.paths import CONFIG, KUBELET, KUBERNETES, MANIFESTS, PKI
 
 from kubefort_agent.components.component import Context
 from kubefort_agent.components.patch import merge
-from kubefort_agent.resources import CertificateFiles, File, Folder, Kubeconfig, KubeletFiles, KubeletUnit, Resource
+from kubefort_agent.resources import CertificateFiles, Directory, File, Kubeconfig, KubeletFiles, KubeletUnit, Resource
 
 KUBELET_CONFIG = KUBELET / "config.yaml"
 INSTANCE_CONFIG = KUBELET / "instance-config.yaml"
@@ -73,7 +73,7 @@ def configuration(context: Context) -> dict[str, object]:
         "healthzBindAddress": "127.0.0.1",
         "healthzPort": 10248,
         "resolvConf": facts.resolv_conf or str(RESOLV_CONF),
-        "rotateCertificates": "kubernetes" not in cluster.external_authorities,
+        "rotateCertificates": "kubernetes" not in cluster.external_cas,
         "staticPodPath": str(MANIFESTS),
     }
     if table.runtime_endpoint_in_config:
@@ -136,7 +136,7 @@ def kubelet(context: Context) -> tuple[Resource, ...]:
     # priority classes are made, and kubelet would try again a minute later: so it starts once more.
     complete = ("node",) if spec.reaches("node") else ()
     return (
-        Folder(MANIFESTS, 0o755),
+        Directory(MANIFESTS, 0o755),
         CertificateFiles(identity, algorithm),
         Kubeconfig(identity, algorithm, server, spec.cluster.name, PKI / "ca.crt"),
         *((File(RESOLV_CONF, resolv),) if resolv else ()),

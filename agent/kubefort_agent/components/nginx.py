@@ -9,7 +9,7 @@ from kubefort.kubeadm.addresses import host_port
 from kubefort.model.spec import Balancer
 from kubefort.system.paths import KUBERNETES
 
-from kubefort_agent.components.balancer import STATUS_PORT, address, balancer, wanted
+from kubefort_agent.components.balancer import STATUS_PORT, address, balancer, balancer_spec
 from kubefort_agent.components.component import Component, Context
 from kubefort_agent.resources import LiveFile
 
@@ -64,7 +64,7 @@ http {{
 def component(context: Context) -> Component:
     """The host's nginx; its master process stays when it reads its settings again."""
     arguments = ("-e", "stderr", "-c", str(CONFIG), "-g", "daemon off;")
-    return balancer("nginx", context, settings(wanted(context)), arguments, "SIGQUIT")
+    return balancer("nginx", context, settings(balancer_spec(context)), arguments, "SIGQUIT")
 
 
 def settings(spec: Balancer) -> LiveFile:

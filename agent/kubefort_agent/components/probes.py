@@ -24,7 +24,7 @@ class Probe:
 
     component: str
     url: str
-    authority: Path | None = None
+    ca: Path | None = None
 
 
 def probes(spec: NodeSpec) -> tuple[Probe, ...]:
@@ -35,13 +35,13 @@ def probes(spec: NodeSpec) -> tuple[Probe, ...]:
     if spec.reaches("node") and runs_proxy(spec):
         result.append(Probe(PROXY, f"http://127.0.0.1:{PROXY_PORTS[0]}/healthz"))
     if spec.balancer is not None and spec.reaches("control-plane" if spec.is_control_plane else "node"):
-        result.append(Probe(spec.balancer.program, f"http://127.0.0.1:{STATUS_PORT}/healthz"))
+        result.append(Probe(spec.balancer.kind, f"http://127.0.0.1:{STATUS_PORT}/healthz"))
     if not spec.is_control_plane:
         return tuple(result)
     if spec.reaches("etcd") and spec.etcd is not None:
         result.append(Probe("etcd", f"http://{host_port(loopback_of(spec.node), METRICS_PORT)}/health"))
     if spec.serves_api:
-        result.append(Probe("kube-apiserver", f"{local_api(spec.node)}/readyz", authority=PKI / "ca.crt"))
+        result.append(Probe("kube-apiserver", f"{local_api(spec.node)}/readyz", ca=PKI / "ca.crt"))
         others = {name: ports for name, ports in PORTS.items() if name not in ("etcd", "kube-apiserver")}
         result += [Probe(name, f"https://127.0.0.1:{ports[0]}/healthz") for name, ports in others.items()]
     return tuple(result)

@@ -68,7 +68,7 @@ def containerd_config(context: Context) -> bytes:
         pause=sandbox,
         restricted=json.dumps(facts.oom_restricted),
         systemd=json.dumps(facts.cgroup_driver == "systemd"),
-        folders=f'bin_dir = "{facts.cni_bin_dir}"' if version < (2, 1) else f'bin_dirs = ["{facts.cni_bin_dir}"]',
+        directories=f'bin_dir = "{facts.cni_bin_dir}"' if version < (2, 1) else f'bin_dirs = ["{facts.cni_bin_dir}"]',
     )
     return (text + (_DEBIAN if facts.os_family == "debian" else "")).encode()
 
@@ -100,9 +100,9 @@ def runtime(context: Context) -> tuple[Resource, ...]:
 
 def pod_network(context: Context) -> tuple[Resource, ...]:
     """The CNI configuration, where pods' addresses are ours to give; else the one folder for everybody's plugins."""
-    folder = context.facts.cni_bin_dir
+    directory = context.facts.cni_bin_dir
     if context.spec.cluster.pod_network == "manifest":
-        return () if folder == str(CNI_PLUGINS) else (Link(CNI_PLUGINS, folder),)
+        return () if directory == str(CNI_PLUGINS) else (Link(CNI_PLUGINS, directory),)
     if not context.spec.node.pod_cidrs:
         return ()
     return (File(CNI_CONFIG, cni_config(context)),)

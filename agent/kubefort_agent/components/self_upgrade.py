@@ -5,7 +5,7 @@ It is a dead man's switch. A new agent that hears from its coordinator that all 
 
 from __future__ import annotations
 
-from kubefort.model.spec import Trial
+from kubefort.model.spec import SelfUpgradeSpec
 from kubefort.system.paths import STATE
 
 from kubefort_agent.resources import File, Installed, Packages, Resource, Unit
@@ -68,7 +68,7 @@ StartLimitIntervalSec=0
 
 [Service]
 Type=exec
-WorkingDirectory={folder}
+WorkingDirectory={directory}
 ExecStart=/bin/sh install {kind} {patience}
 RemainAfterExit=yes
 Restart=on-failure
@@ -81,14 +81,18 @@ WantedBy=multi-user.target
 """
 
 
-def on_trial(trial: Trial, os_family: str) -> tuple[Resource, ...]:
+def self_upgrade_resources(self_upgrade: SelfUpgradeSpec, os_family: str) -> tuple[Resource, ...]:
     """Nothing is installed before the way back lies on this host's disk."""
-    folder, kind = STATE / f"trial-{trial.id}", "deb" if os_family == "debian" else "rpm"
-    unit = _UNIT.format(version=trial.version, folder=folder, kind=kind, patience=trial.patience_s)
+    directory, kind = STATE / f"self-upgrade-{self_upgrade.id}", "deb" if os_family == "debian" else "rpm"
+    unit = _UNIT.format(
+        version=self_upgrade.version, directory=directory, kind=kind, timeout=self_upgrade.rollback_timeout_s
+    )
     return (
-        Packages(folder, "former", tuple(each for each in trial.former if each.name.endswith(kind))),
-        Packages(folder, "new", tuple(each for each in trial.packages if each.name.endswith(kind))),
-        File(folder / "install", INSTALLER.encode(), 0o600),
-        Unit("kubefort-trial.service", unit),
-        Installed(folder / "state"),
+        Packages(
+            directory, "former", tuple(each for each in self_upgrade.rollback_packages if each.name.endswith(kind))
+        ),
+        Packages(directory, "new", tuple(each for each in self_upgrade.packages if each.name.endswith(kind))),
+        File(directory / "install", INSTALLER.encode(), 0o600),
+        Unit("kubefort-self-upgrade.service", unit),
+        Installed(directory / "state"),
     )

@@ -12,7 +12,7 @@ from kubefort.model.spec import NodeSpec
 from kubefort_agent.host.systemd import UNITS
 from kubefort_agent.resources import File, Link, Resource
 
-APART_S = 3
+STAGGER_S = 3
 NAME = "kubefort-stagger.service"
 
 _UNIT = """\
@@ -38,6 +38,6 @@ def stagger(spec: NodeSpec) -> tuple[Resource, ...]:
     # A pause that passes while containerd starts would be none.
     after = "network.target" if spec.cluster.component("etcd").run_mode == "systemd" else "containerd.service"
     return (
-        File(UNITS / NAME, _UNIT.format(after=after, seconds=rank * APART_S).encode()),
+        File(UNITS / NAME, _UNIT.format(after=after, seconds=rank * STAGGER_S).encode()),
         Link(UNITS / "multi-user.target.wants" / NAME, str(UNITS / NAME)),
     )

@@ -17,7 +17,7 @@ from kubefort_agent.host import Host
 from kubefort_agent.host.netlink import interface_of
 from kubefort_agent.resources import Resource
 from kubefort_agent.resources.file import difference
-from kubefort_agent.resources.secret import KEPT
+from kubefort_agent.resources.secret import CACHE_DIRECTORY
 from kubefort_agent.resources.undo import RestoreFile, Undo
 
 HIGHEST_PRIORITY = 254
@@ -53,11 +53,11 @@ def vip_file(spec: NodeSpec, vip: VirtualIP, interface: str, secrets: dict[int, 
 
 def vip_health(spec: NodeSpec) -> vipfile.VipHealth:
     """As clients reach an API server through the address: by the load balancer, once clients use that."""
-    authority, digest = f"{PKI}/ca.crt", spec.secrets.get("pki/ca.crt", "")
+    ca, digest = f"{PKI}/ca.crt", spec.secrets.get("pki/ca.crt", "")
     if spec.balancer is None or spec.cluster.load_balancer not in BALANCERS:
-        return vipfile.VipHealth(url=f"{local_api(spec.node)}/readyz", ca_file=authority, ca_digest=digest)
+        return vipfile.VipHealth(url=f"{local_api(spec.node)}/readyz", ca_file=ca, ca_digest=digest)
     url = f"https://{host_port(spec.node.address, spec.balancer.port)}/readyz"
-    return vipfile.VipHealth(url=url, ca_file=authority, ca_digest=digest, server_name="kubernetes", fall=BALANCED_FALL)
+    return vipfile.VipHealth(url=url, ca_file=ca, ca_digest=digest, server_name="kubernetes", fall=BALANCED_FALL)
 
 
 def vip_auth(spec: NodeSpec, secrets: dict[int, str]) -> vipfile.VipAuth:
@@ -98,6 +98,6 @@ class VipConfig(Resource):
         return (RestoreFile(str(vipfile.CONFIG_PATH)),)
 
     def _content(self, host: Host) -> bytes:
-        secrets = {key.id: host.path(KEPT / key.secret).read_bytes().hex() for key in self.spec.vip_keys}
+        secrets = {key.id: host.path(CACHE_DIRECTORY / key.secret).read_bytes().hex() for key in self.spec.vip_keys}
         interface = self.vip.interface or interface_of(self.spec.node.address, host.root)
         return vipfile.encode(vip_file(self.spec, self.vip, interface, secrets))

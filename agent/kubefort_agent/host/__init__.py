@@ -2,6 +2,6 @@
 
 from __future__ import annotations
 
-from kubefort_agent.host.host import Host, Supplies
+from kubefort_agent.host.host import CoordinatorSource, Host
 
-__all__ = ["Host", "Supplies"]
+__all__ = ["CoordinatorSource", "Host"]

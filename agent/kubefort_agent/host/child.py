@@ -13,9 +13,9 @@ from collections.abc import Callable
 from typing import Any
 
 from kubefort.errors import KubefortError
-from kubefort.system.process import CommandFailed, Dialogue
+from kubefort.system.process import CommandFailed, LineProtocolProcess
 
-LINGERS_S = 20.0
+IDLE_TIMEOUT_S = 20.0
 """How long a child waits for more: what was just made is looked at again soon, and each start costs 0.2 s."""
 
 # Isolated (-I): neither the folder that an operator happens to be in nor his environment says what root imports.
@@ -28,7 +28,7 @@ class Child:
     def __init__(self, module: str, timeout: float = 60.0) -> None:
         self._module, self._timeout = module, timeout
         entries = [entry for entry in sys.path if entry]
-        self._dialogue = Dialogue(sys.executable, "-IBS", "-c", _START, module, *entries)
+        self._dialogue = LineProtocolProcess(sys.executable, "-IBS", "-c", _START, module, *entries)
         self._turn = asyncio.Lock()
         self._leaving: asyncio.TimerHandle | None = None
         self._waiting: list[tuple[Any, asyncio.Future[Any]]] = []
@@ -67,7 +67,7 @@ class Child:
             if self._leaving is not None:
                 self._leaving.cancel()
             answer = await self._dialogue.ask(line, self._timeout)
-            self._leaving = asyncio.get_running_loop().call_later(LINGERS_S, self._dialogue.close)
+            self._leaving = asyncio.get_running_loop().call_later(IDLE_TIMEOUT_S, self._dialogue.close)
             return answer
 
 

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 CNI_CONFIGURATIONS = "/etc/cni/net.d"
 """containerd watches it, and makes it itself. A pod network's file that stays here spoils the next cluster's."""
 
-FOLDERS = (
+DIRECTORIES = (
     "/etc/kubernetes",
     "/var/lib/kubelet",
     "/var/lib/etcd",
@@ -58,12 +58,12 @@ POD_SLICE = "kubepods.slice"
 _ESCAPED = re.compile(r"\\([0-7]{3})")
 
 
-def unused_folders(host: Host) -> tuple[str, ...]:
+def unused_directories(host: Host) -> tuple[str, ...]:
     """Those of FOLDERS in which no file lies: what will be in them is ours to remove."""
-    used = {folder for folder in FOLDERS if folder != str(ETCD_DATA) and _has_files(host.path(folder))}
+    used = {directory for directory in DIRECTORIES if directory != str(ETCD_DATA) and _has_files(host.path(directory))}
     if any(path.is_file() or _has_files(path) for path in _etcd_entries(host)):
         used.add(str(ETCD_DATA))
-    return tuple(folder for folder in FOLDERS if folder not in used)
+    return tuple(directory for directory in DIRECTORIES if directory not in used)
 
 
 def _etcd_entries(host: Host) -> list[Path]:
@@ -86,10 +86,10 @@ async def stop(host: Host) -> None:
                 host.path(point).unlink()
 
 
-def keep_artifacts(host: Host, digests: set[str]) -> None:
+def prune_artifacts(host: Host, digests: set[str]) -> None:
     """Remove the artifacts that nothing is made from any more, halves of fetched ones among them."""
-    folder = host.path(ARTIFACTS)
-    for file in folder.iterdir() if folder.is_dir() else ():
+    directory = host.path(ARTIFACTS)
+    for file in directory.iterdir() if directory.is_dir() else ():
         if file.name.removesuffix(".part") not in digests:
             file.unlink(missing_ok=True)
 
@@ -100,9 +100,9 @@ def mount_points(root: Path) -> list[str]:
     return sorted((point for point in _mounts(root) if point.startswith(ours)), key=len, reverse=True)
 
 
-def _real(root: Path, folder: str) -> str:
+def _real(root: Path, directory: str) -> str:
     """Where a folder lies, as the kernel says of mounts: an operator may have linked it to a larger disk."""
-    return f"/{(root / folder.lstrip('/')).resolve().relative_to(root.resolve())}"
+    return f"/{(root / directory.lstrip('/')).resolve().relative_to(root.resolve())}"
 
 
 def _mounts(root: Path) -> list[str]:
@@ -118,9 +118,9 @@ def remove_control_groups(root: Path) -> None:
     base = root / "sys/fs/cgroup"
     for pattern in ("kubepods*", "*/kubepods*"):
         for top in base.glob(pattern):
-            for folder, _, _ in os.walk(top, topdown=False):
+            for directory, _, _ in os.walk(top, topdown=False):
                 with contextlib.suppress(OSError):
-                    os.rmdir(folder)
+                    os.rmdir(directory)
 
 
 async def _stop_pod_slices(host: Host) -> None:
@@ -132,27 +132,27 @@ async def _stop_pod_slices(host: Host) -> None:
         await host.systemd.stop(POD_SLICE)
 
 
-async def wipe(host: Host, folders: tuple[str, ...]) -> None:
+async def wipe(host: Host, directories: tuple[str, ...]) -> None:
     """Remove directories, devices and chains, and restart containerd with its original configuration.
 
     The etcd data directory is removed only if it is empty. Files in SHARED directories are moved, not deleted.
     """
-    if str(ETCD_DATA) in folders:
+    if str(ETCD_DATA) in directories:
         with contextlib.suppress(OSError):
             host.path(ETCD_DATA).rmdir()
-    folders = tuple(folder for folder in folders if folder != str(ETCD_DATA))
-    places = tuple(f"{_real(host.root, folder)}/" for folder in folders)
+    directories = tuple(directory for directory in directories if directory != str(ETCD_DATA))
+    places = tuple(f"{_real(host.root, directory)}/" for directory in directories)
     inside = [point for point in _mounts(host.root) if point.startswith(places)]
     if inside:
         raise KubefortError(
             f"still mounted, so what is in there would be lost: {', '.join(sorted(inside))}",
             f"Find out who uses it (`fuser -vm {inside[0]}`) and `umount {inside[0]}`; the reset goes on by itself.",
         )
-    for folder in folders:
-        place = host.path(folder)
-        if folder in SHARED and _has_files(place):
+    for directory in directories:
+        place = host.path(directory)
+        if directory in SHARED and _has_files(place):
             _move_contents(place)
-        if place.is_dir() and (folder == CNI_CONFIGURATIONS or place.is_mount() or place.is_symlink()):
+        if place.is_dir() and (directory == CNI_CONFIGURATIONS or place.is_mount() or place.is_symlink()):
             for inner in place.iterdir():
                 shutil.rmtree(inner) if inner.is_dir() and not inner.is_symlink() else inner.unlink()
         elif place.exists():
@@ -162,12 +162,12 @@ async def wipe(host: Host, folders: tuple[str, ...]) -> None:
             await host.routes.remove_link(device)
     await firewall.remove_kubernetes()
     with contextlib.suppress(CommandFailed):  # without nft there was no hold
-        await hold.forget()
+        await hold.remove_table()
     remove_control_groups(host.root)
     await _stop_pod_slices(host)
     await host.systemd.reload()
     await run("systemctl", "try-restart", "containerd.service", check=False, timeout=90)
-    host.verdicts.clear()
+    host.check_cache.clear()
 
 
 def _move_contents(directory: Path) -> None:

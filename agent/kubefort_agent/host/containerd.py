@@ -45,12 +45,12 @@ class Containerd:
         self._cleared = False
         self._forgotten = 0
 
-    def forget(self) -> None:
+    def clear_cache(self) -> None:
         """Also what is just being listed: that may be of before."""
         self._images = None
         self._forgotten += 1
 
-    def trace(self, root: Path = Path("/")) -> tuple[int, ...] | None:
+    def change_token(self, root: Path = Path("/")) -> tuple[int, ...] | None:
         """Changes whenever containerd may know other images; None where that cannot be told."""
         return fingerprint(root / RECORDS)
 
@@ -72,7 +72,7 @@ class Containerd:
         blobs = root / BLOBS
         return blobs.is_dir() and not _whole(blobs, self._digests.get(full_reference(ref), ""))
 
-    def distrust(self, ref: str) -> None:
+    def mark_interrupted(self, ref: str) -> None:
         """An image's import was cut off: before the next import, it is removed."""
         self._cut_off.add(full_reference(ref))
 
@@ -100,7 +100,7 @@ class Containerd:
             self._cut_off.add(name)
         await self._clear()
         await _ctr("images", "import", "--digests=false", str(file), timeout=600)
-        self.forget()  # again: another import may have looked in between
+        self.clear_cache()  # again: another import may have looked in between
         now = await self.images()
         if name not in now:
             brought = ", ".join(sorted(set(now) - before)) or "nothing new"
@@ -111,7 +111,7 @@ class Containerd:
         # containerd's own fsync covers its database, not what it unpacked.
         await run("sync", "-f", "/var/lib/containerd", timeout=300)
         await _ctr("images", "label", name, PINNED, DURABLE, timeout=60)
-        self.forget()
+        self.clear_cache()
 
     async def remove_image(self, ref: str) -> None:
         """Remove an image, and the CRI plugin's reference by id once no other name leads to the same image."""
@@ -121,7 +121,7 @@ class Containerd:
             ids = {other for other in same if other.startswith("sha256:")}
             for victim in (name, *(sorted(ids) if same == ids else ())):
                 await _ctr("images", "rm", "--sync", victim, timeout=120)
-        self.forget()
+        self.clear_cache()
 
     async def remove_containers(self) -> tuple[str, ...]:
         """Kill and remove every container of the namespace; their ids."""

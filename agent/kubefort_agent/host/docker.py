@@ -14,7 +14,7 @@ from kubefort.model.log import LogLine, LogQuery
 from kubefort.system.process import run as run_program
 
 from kubefort_agent.host.digest import fingerprint
-from kubefort_agent.host.loglines import Log, in_thread, moment, portions
+from kubefort_agent.host.loglines import Log, batches, in_thread, parse_timestamp
 
 if TYPE_CHECKING:
     from docker import DockerClient
@@ -24,17 +24,17 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 LABEL = "io.kubefort.digest"
-STOP_S = 30
+STOP_TIMEOUT_S = 30
 """As patient as kubelet."""
 
-CALL_S = 120.0
+CALL_TIMEOUT_S = 120.0
 LOG = {"max-size": "10m", "max-file": "3"}
 TASKS = (
     Path("/run/containerd/io.containerd.runtime.v2.task/moby"),
     Path("/run/docker/containerd/daemon/io.containerd.runtime.v2.task/moby"),
 )
 """Where containerd, the host's or Docker's own, has a folder for each container of Docker's that runs."""
-AGAIN_S = 1.0
+RETRY_INTERVAL_S = 1.0
 """Until a container that has ended is looked for again, by whom its log is followed."""
 
 
@@ -46,7 +46,7 @@ def _client() -> Iterator[DockerClient]:
 
     client = None
     try:
-        client = docker.from_env(timeout=int(CALL_S))
+        client = docker.from_env(timeout=int(CALL_TIMEOUT_S))
         yield client
     except docker.errors.APIError as error:
         raise KubefortError(f"Docker refused: {error.explanation or error}") from error
@@ -94,9 +94,9 @@ async def _durably(work: Callable[[DockerClient], None]) -> None:
     await run_program("sync", "-f", await _with_client(call), check=False, timeout=300)
 
 
-def trace(root: Path) -> object:
+def change_token(root: Path) -> object:
     """Another one whenever a container of Docker's has started or ended; None where that cannot be told."""
-    found = tuple(fingerprint(root / str(folder).lstrip("/")) for folder in TASKS)
+    found = tuple(fingerprint(root / str(directory).lstrip("/")) for directory in TASKS)
     return found if any(found) else None
 
 
@@ -151,7 +151,7 @@ async def remove(name: str) -> None:
 
 def _remove(container: Container | None) -> None:
     if container is not None:
-        container.stop(timeout=STOP_S)
+        container.stop(timeout=STOP_TIMEOUT_S)
         container.remove(force=True)
 
 
@@ -169,7 +169,7 @@ async def log(name: str, query: LogQuery) -> Log:
                         last = portion[-1].time
         if not query.follow:
             return
-        await asyncio.sleep(AGAIN_S if follow else 0)
+        await asyncio.sleep(RETRY_INTERVAL_S if follow else 0)
         follow = True
 
 
@@ -178,11 +178,11 @@ async def _said(container: Container, query: LogQuery, since: float, follow: boo
     options: dict[str, Any] = {"since": since} if since else {}
     if not follow:
         options |= {"tail": query.tail} if query.tail >= 0 else {}
-        options |= {"until": moment(container.attrs["State"]["StartedAt"])} if query.previous else {}
+        options |= {"until": parse_timestamp(container.attrs["State"]["StartedAt"])} if query.previous else {}
     said = await asyncio.to_thread(partial(container.logs, stream=True, timestamps=True, follow=follow, **options))
     lines = (line for line in _lines(said) if line.time > since)
     try:
-        async for portion in in_thread(((line,) for line in lines) if follow else portions(lines)):
+        async for portion in in_thread(((line,) for line in lines) if follow else batches(lines)):
             yield portion
     except (asyncio.CancelledError, GeneratorExit):
         said.close()  # a thread waits for the next line
@@ -194,11 +194,11 @@ def _lines(said: Iterable[bytes]) -> Iterator[LogLine]:
     time = 0.0
     for frame in said:
         stamp, _, text = frame.decode(errors="replace").removesuffix("\n").partition(" ")
-        time = moment(stamp) or time
+        time = parse_timestamp(stamp) or time
         yield LogLine(time, text)
 
 
-def images_trace(root: Path) -> object:
+def images_change_token(root: Path) -> object:
     """Another one whenever Docker may have other images; None where that cannot be told."""
     return tuple(fingerprint(file) for file in (root / "var/lib/docker/image").glob("*/repositories.json")) or None
 

@@ -25,7 +25,7 @@ _FIRST_SAVE = 4 * _PIECE
 """More than a member writes at once (its leader sends 1 MiB): as much behind the last whole record may be torn."""
 
 
-def promised_nothing(member: Path) -> bool:
+def is_uncommitted(member: Path) -> bool:
     """Whether the folder of a member holds a log without a promise. False where it holds none, and where in doubt."""
     logs = [path.name for path in member.glob("wal/*.wal")]
     if logs != [FIRST] or any(member.glob("snap/*.snap")):

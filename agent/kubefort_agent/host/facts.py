@@ -18,7 +18,7 @@ from kubefort.system.process import CommandFailed, run
 
 CAP_SYS_RESOURCE = 24
 
-_CNI_FOLDERS = ("/opt/cni/bin", "/usr/lib/cni", "/usr/libexec/cni")
+_CNI_DIRECTORIES = ("/opt/cni/bin", "/usr/lib/cni", "/usr/libexec/cni")
 _RESOLV_CONFS = ("/etc/resolv.conf", "/run/systemd/resolve/resolv.conf")
 
 
@@ -115,8 +115,11 @@ async def _containerd_version() -> str:
 async def gather(root: Path = Path("/")) -> HostFacts:
     """Look at the host that lies at `root`."""
     version = cgroup_version(root)
-    folders = [folder for folder in _CNI_FOLDERS if not (root / folder.lstrip("/")).is_symlink()]
-    cni = next((folder for folder in folders if (root / folder.lstrip("/") / "bridge").exists()), _CNI_FOLDERS[0])
+    directories = [directory for directory in _CNI_DIRECTORIES if not (root / directory.lstrip("/")).is_symlink()]
+    cni = next(
+        (directory for directory in directories if (root / directory.lstrip("/") / "bridge").exists()),
+        _CNI_DIRECTORIES[0],
+    )
     return HostFacts(
         cgroup_driver=_cgroup_driver(version, root),
         cgroup_version=version,

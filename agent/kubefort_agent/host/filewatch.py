@@ -30,7 +30,7 @@ class FileWatch:
     def __init__(self, root: Path, changed: Callable[[Path], None]) -> None:
         self._root, self._changed = root, changed
         self._paths: frozenset[Path] = frozenset()
-        self._folders: dict[int, Path] = {}
+        self._directories: dict[int, Path] = {}
         self._libc = ctypes.CDLL(None, use_errno=True)
         self._descriptor = self._libc.inotify_init1(os.O_NONBLOCK | os.O_CLOEXEC)
         if self._descriptor < 0:
@@ -44,12 +44,12 @@ class FileWatch:
         if self._descriptor < 0:
             return
         self._paths = frozenset(paths)
-        self._folders = {}
-        for folder in {path.parent for path in self._paths}:
-            place = os.fsencode(self._root / str(folder).lstrip("/"))
+        self._directories = {}
+        for directory in {path.parent for path in self._paths}:
+            place = os.fsencode(self._root / str(directory).lstrip("/"))
             watch = self._libc.inotify_add_watch(self._descriptor, place, _MASK)
             if watch >= 0:
-                self._folders[watch] = folder
+                self._directories[watch] = directory
 
     def read(self) -> None:
         """Tell what has happened until now."""
@@ -62,9 +62,9 @@ class FileWatch:
             watch, _, _, length = _EVENT.unpack_from(events, at)
             at += _EVENT.size + length
             name = os.fsdecode(events[at - length : at].rstrip(b"\0"))
-            folder = self._folders.get(watch)
-            if folder is not None and name:
-                for path in {folder / name, folder / "*"} & self._paths:
+            directory = self._directories.get(watch)
+            if directory is not None and name:
+                for path in {directory / name, directory / "*"} & self._paths:
                     self._changed(path)
 
     def close(self) -> None:

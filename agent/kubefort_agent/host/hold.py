@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator
 
 from kubefort.system.process import run
 
-MOST_MS = 1300
+MAX_HOLD_MS = 1300
 """Then the kernel lets go by itself, whatever became of us. TCP tries again after 0.2, 0.6 and 1.4 s: sooner than an
 API server's /readyz gives etcd up (2 s)."""
 _TABLE = "table inet kubefort-hold"
@@ -15,7 +15,7 @@ _FORGET = f"add {_TABLE}\ndelete {_TABLE}\n"
 
 
 def _ruleset(ports: tuple[int, ...]) -> str:
-    elements = ", ".join(f"{port} timeout {MOST_MS}ms" for port in ports)
+    elements = ", ".join(f"{port} timeout {MAX_HOLD_MS}ms" for port in ports)
     return f"""{_FORGET}{_TABLE} {{
     set ports {{ type inet_service; flags timeout; elements = {{ {elements} }}; }}
     chain input {{
@@ -34,9 +34,9 @@ async def held(*ports: int) -> AsyncIterator[None]:
     try:
         yield
     finally:
-        await forget()
+        await remove_table()
 
 
-async def forget() -> None:
+async def remove_table() -> None:
     """Remove the table, which an agent that died in a hold has left. Raises CommandFailed."""
     await run("nft", "-f", "-", stdin=_FORGET.encode(), timeout=5.0)

@@ -27,7 +27,7 @@ def not_reached(what: str) -> Unavailable:
     )
 
 
-class Supplies:
+class CoordinatorSource:
     """What comes from the coordinator. All raise Unavailable while nobody answers, as here, where there is none."""
 
     async def secret(self, name: str) -> bytes:
@@ -54,36 +54,36 @@ class Host:
     """
 
     root: Path = Path("/")
-    supplies: Supplies = field(default_factory=Supplies)
+    source: CoordinatorSource = field(default_factory=CoordinatorSource)
     systemd: Systemd = field(default_factory=Systemd)
     containerd: Containerd = field(default_factory=Containerd)
     routes: Routes = field(default_factory=Routes)
     pki: Pki = field(default_factory=Pki)
-    verdicts: dict[str, object] = field(default_factory=dict)
+    check_cache: dict[str, object] = field(default_factory=dict)
 
     def path(self, path: Path | str) -> Path:
         """Where an absolute path of the host lies for us."""
         return _place(self.root, str(path))
 
-    def followed(self, path: Path) -> Path:
+    def resolve(self, path: Path) -> Path:
         """Where a file lies for us that may be a link, as kubelet's PEM: the link's target is a path of the host."""
         place = self.path(path)
         return self.path(os.readlink(place)) if place.is_symlink() else place
 
-    async def verdict(self, key: str, mark: object, look: Callable[[], Awaitable[tuple[T, ...]]]) -> tuple[T, ...]:
+    async def cached_check(self, key: str, mark: object, look: Callable[[], Awaitable[tuple[T, ...]]]) -> tuple[T, ...]:
         """What a costly look finds wrong. It is spared while `mark`, the signs of a change, is that of a good one."""
-        if mark is not None and self.verdicts.get(key) == mark:
+        if mark is not None and self.check_cache.get(key) == mark:
             return ()
         wrong = await look()
         if not wrong:
-            self.verdicts[key] = mark
+            self.check_cache[key] = mark
         return wrong
 
-    def look_afresh(self) -> None:
+    def clear_caches(self) -> None:
         """Forget what edges remember of an earlier look."""
-        self.systemd.forget()
-        self.containerd.forget()
-        self.routes.forget()
+        self.systemd.clear_cache()
+        self.containerd.clear_cache()
+        self.routes.clear_cache()
 
 
 @functools.lru_cache(1024)

@@ -10,9 +10,9 @@ import msgspec
 from kubefort.model.log import LogLine, LogQuery
 from kubefort.system.process import run, stream
 
-from kubefort_agent.host.loglines import LONGEST, Log
+from kubefort_agent.host.loglines import MAX_LINE_LENGTH, Log
 
-MOST = 4 * LONGEST
+MAX_ENTRIES = 4 * MAX_LINE_LENGTH
 """Bytes of an entry; a longer one is left out."""
 
 
@@ -63,7 +63,7 @@ async def _entries(unit: str, *options: str, lines: str = "all") -> AsyncGenerat
     async with contextlib.aclosing(stream("journalctl", *arguments, *options)) as pieces:
         async for piece in pieces:
             *whole, rest = (rest + piece).split(b"\n")
-            rest = rest if len(rest) <= MOST else b" "
+            rest = rest if len(rest) <= MAX_ENTRIES else b" "
             if entries := [entry for each in whole if (entry := _decoded(each)) is not None]:
                 yield entries
 

@@ -12,14 +12,14 @@ Lines = tuple[LogLine, ...]
 Log = AsyncGenerator[Lines, None]
 """Oldest first, in portions; none is read before it is asked for."""
 
-PORTION = 1 << 16
+BATCH_SIZE = 1 << 16
 """Characters after which a portion is full."""
 
-LONGEST = 1 << 18
+MAX_LINE_LENGTH = 1 << 18
 """Characters of a line; a longer one becomes several."""
 
 
-def moment(stamp: str) -> float | None:
+def parse_timestamp(stamp: str) -> float | None:
     """Seconds since 1970 of a time with any number of decimals (RFC 3339); None where it is none."""
     zone = "+00:00" if stamp.endswith("Z") else stamp[-6:]
     try:
@@ -29,14 +29,14 @@ def moment(stamp: str) -> float | None:
         return None
 
 
-def portions(lines: Iterable[LogLine]) -> Iterator[Lines]:
+def batches(lines: Iterable[LogLine]) -> Iterator[Lines]:
     """All lines, a few at a time."""
     portion: list[LogLine] = []
     size = 0
     for line in lines:
         portion.append(line)
         size += len(line.text) + 50
-        if size >= PORTION:
+        if size >= BATCH_SIZE:
             yield tuple(portion)
             portion, size = [], 0
     if portion:

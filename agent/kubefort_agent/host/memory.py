@@ -8,7 +8,7 @@ import gc
 _M_ARENA_MAX = -8  # malloc.h
 
 
-def few_arenas(most: int = 2) -> None:
+def limit_arenas(most: int = 2) -> None:
     """Let all threads share few of glibc's arenas: each would keep its own free pages. To be called at the start."""
     try:
         ctypes.CDLL(None).mallopt(_M_ARENA_MAX, most)
@@ -16,7 +16,7 @@ def few_arenas(most: int = 2) -> None:
         return
 
 
-def give_back() -> None:
+def release_free_memory() -> None:
     """Collect garbage, and hand the allocator's free pages to the kernel (glibc only; elsewhere nothing happens)."""
     gc.collect()
     try:

@@ -93,7 +93,7 @@ class Routes:
         self._child = Child("kubefort_agent.host.netlink_child", timeout=30.0)
         self._known: set[tuple[str, str]] | None = None
 
-    def forget(self) -> None:
+    def clear_cache(self) -> None:
         self._known = None
 
     def known(self, root: Path) -> set[tuple[str, str]]:
@@ -115,6 +115,6 @@ class Routes:
 
     async def _change(self, command: str, target: str, via: str = "") -> None:
         why_not = await self._child.ask((command, target, via))
-        self.forget()
+        self.clear_cache()
         if why_not:
             raise KubefortError(why_not)

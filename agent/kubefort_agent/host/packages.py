@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from kubefort.system.process import run
 
-PATIENCE_S = 900.0
+TIMEOUT_S = 900.0
 _APT = ("apt-get", "--yes", "--quiet", "-o", "DPkg::Lock::Timeout=300", "-o", "Dpkg::Options::=--force-confold")
 _UNIT = ("systemd-run", "--wait", "--pipe", "--quiet", "--collect", "--setenv=DEBIAN_FRONTEND=noninteractive")
 """Not our child: it needs more than the agent may do, and must not end half way with it."""
@@ -26,10 +26,10 @@ async def install(family: str, name: str, version: str) -> None:
     """Just that version, also an older one; its files of settings stay. Raises CommandFailed."""
     if family == "debian":
         # A source that is away may not be the one that is needed.
-        await run(*_UNIT, *_APT, "update", timeout=PATIENCE_S, check=False)
+        await run(*_UNIT, *_APT, "update", timeout=TIMEOUT_S, check=False)
         words = [*_APT, "install", "--allow-downgrades", "--no-remove", f"{name}={version}"]
     elif family == "suse":
         words = ["zypper", "--non-interactive", "install", "--oldpackage", f"{name}={version}"]
     else:
         words = ["dnf", "--assumeyes", "install", f"{name}-{version}"]
-    await run(*_UNIT, *words, timeout=PATIENCE_S)
+    await run(*_UNIT, *words, timeout=TIMEOUT_S)

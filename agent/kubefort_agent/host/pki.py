@@ -29,7 +29,7 @@ class Pki:
         self._child = Child("kubefort_agent.host.pki_child")
 
     async def faults(
-        self, pem: bytes, key: bytes, authority: bytes, wanted: Certificate, share: float | None = None
+        self, pem: bytes, key: bytes, ca: bytes, wanted: Certificate, share: float | None = None
     ) -> tuple[str, ...]:
         """What is wrong with a certificate: unreadable, another key's, another signer's, other names, soon expired.
 
@@ -41,7 +41,7 @@ class Pki:
                 wanted,
                 pem=pem.decode(errors="replace"),
                 key=key.decode(errors="replace"),
-                authority=authority.decode(errors="replace"),
+                ca=ca.decode(errors="replace"),
                 share=renewal_share(wanted, pem) if share is None else share,
             )
         )
@@ -51,9 +51,9 @@ class Pki:
         key, request = await self._ask("request", wanted, algorithm=algorithm)
         return key.encode(), request
 
-    async def sign(self, request: str, authority: bytes, key: bytes, wanted: Certificate) -> str:
+    async def sign(self, request: str, ca: bytes, key: bytes, wanted: Certificate) -> str:
         """The certificate (PEM) for a request (PEM), signed with an authority's key that this host holds."""
-        return str(await self._ask("sign", wanted, request=request, authority=authority.decode(), key=key.decode()))
+        return str(await self._ask("sign", wanted, request=request, ca=ca.decode(), key=key.decode()))
 
     async def describe(self, pem: bytes) -> tuple[str, str, float, float]:
         """Who signed a certificate (common name, beginning of the key id), and from when to when it is good."""

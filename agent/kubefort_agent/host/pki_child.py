@@ -12,7 +12,8 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.x509.oid import NameOID
 from kubefort.errors import KubefortError
 from kubefort.kubeadm.certificates import Certificate
-from kubefort.pki import ca, identity
+from kubefort.pki import identity
+from kubefort.pki.ca import CERTIFICATE_LIFETIME, CertificateAuthority, csr_for, issued_before
 
 from kubefort_agent.host.child import serve
 
@@ -23,15 +24,15 @@ def key_and_request(wanted: Certificate, algorithm: str) -> tuple[str, str]:
     pem = serialization.load_pem_private_key(key.encode(), None).private_bytes(
         serialization.Encoding.PEM, serialization.PrivateFormat.TraditionalOpenSSL, serialization.NoEncryption()
     )
-    return pem.decode(), ca.request_for(key, wanted)
+    return pem.decode(), csr_for(key, wanted)
 
 
-def sign(request: str, authority: str, key: str, wanted: Certificate) -> str:
+def sign(request: str, ca: str, key: str, wanted: Certificate) -> str:
     """The certificate (PEM) for a request, by an authority whose key this host holds, with the names of `wanted`.
 
     Raises KubefortError where the clock is outside the authority's own life: then it is the clock that is wrong.
     """
-    signer = x509.load_pem_x509_certificate(authority.encode())
+    signer = x509.load_pem_x509_certificate(ca.encode())
     begins, ends = signer.not_valid_before_utc, signer.not_valid_after_utc
     now = datetime.datetime.now(datetime.timezone.utc)
     if not begins <= now <= ends:
@@ -39,18 +40,18 @@ def sign(request: str, authority: str, key: str, wanted: Certificate) -> str:
             f"it is {now:%Y-%m-%d} by this host's clock, and {signer.subject.rfc4514_string()} lives from "
             f"{begins:%Y-%m-%d} to {ends:%Y-%m-%d}: nothing is signed with it"
         )
-    return ca.Authority(authority, key).sign(
+    return CertificateAuthority(ca, key).sign(
         request,
         wanted.common_name,
         wanted.organizations,
         wanted.usages,
         wanted.dns_names,
         wanted.ip_addresses,
-        min(ca.LIFE, ends - now),
+        min(CERTIFICATE_LIFETIME, ends - now),
     )
 
 
-def life_left(pem: bytes) -> float:
+def lifetime_remaining(pem: bytes) -> float:
     """The share of a certificate's life that is left by our clock, from 1 to 0 and below."""
     found = x509.load_pem_x509_certificate(pem)
     begins, ends = found.not_valid_before_utc, found.not_valid_after_utc
@@ -74,12 +75,12 @@ def describe(pem: bytes) -> tuple[str, str, float, float]:
     return str(names[0].value) if names else "", id.hex()[:8], *times
 
 
-def faults(pem: bytes, key: bytes, authority: bytes, wanted: Certificate, share: float) -> tuple[str, ...]:
+def faults(pem: bytes, key: bytes, ca: bytes, wanted: Certificate, share: float) -> tuple[str, ...]:
     """What is wrong with a certificate: unreadable, another key's, another signer's, other names, soon expired."""
     try:
         found = x509.load_pem_x509_certificate(pem)
         private = serialization.load_pem_private_key(key, None)
-        signer = x509.load_pem_x509_certificate(authority)
+        signer = x509.load_pem_x509_certificate(ca)
     except (ValueError, TypeError):
         return ("certificate or key cannot be read",)
     lines = []
@@ -90,9 +91,9 @@ def faults(pem: bytes, key: bytes, authority: bytes, wanted: Certificate, share:
     except (ValueError, TypeError, InvalidSignature):
         lines.append(f"is not signed by {signer.subject.rfc4514_string()}")
     lines += _wrong_names(found, wanted)
-    if life_left(pem) < share:
+    if lifetime_remaining(pem) < share:
         lines.append(f"ends at {found.not_valid_after_utc:%Y-%m-%dT%H:%M:%SZ}, wanted a new one")
-    if ca.made_before(found.not_valid_before_utc.timestamp(), wanted.made_after):
+    if issued_before(found.not_valid_before_utc.timestamp(), wanted.issued_after):
         lines.append(f"was made at {found.not_valid_before_utc:%Y-%m-%dT%H:%M:%SZ}, wanted a new one")
     if found.not_valid_before_utc > datetime.datetime.now(datetime.timezone.utc):
         lines.append(f"is not valid before {found.not_valid_before_utc:%Y-%m-%dT%H:%M:%SZ}")
@@ -127,10 +128,10 @@ def answer(request: dict[str, Any]) -> object:
         return describe(request["pem"].encode())
     wanted = Certificate(**request["wanted"])
     if request["do"] == "faults":
-        pem, key, authority = (request[field].encode() for field in ("pem", "key", "authority"))
-        return faults(pem, key, authority, wanted, request["share"])
+        pem, key, ca = (request[field].encode() for field in ("pem", "key", "ca"))
+        return faults(pem, key, ca, wanted, request["share"])
     if request["do"] == "sign":
-        return sign(request["request"], request["authority"], request["key"], wanted)
+        return sign(request["request"], request["ca"], request["key"], wanted)
     return key_and_request(wanted, request["algorithm"])
 
 

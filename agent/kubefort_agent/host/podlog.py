@@ -19,13 +19,13 @@ from typing import BinaryIO, cast
 
 from kubefort.model.log import LogLine, LogQuery
 
-from kubefort_agent.host.loglines import LONGEST, Log, in_thread, moment, portions
+from kubefort_agent.host.loglines import MAX_LINE_LENGTH, Log, batches, in_thread, parse_timestamp
 
 PODS = "var/log/pods"
-LOOK_S = 0.5
+POLL_INTERVAL_S = 0.5
 """Between two looks at a log that is followed."""
 
-FIRST_LOOK = 1 << 16
+INITIAL_READ_BYTES = 1 << 16
 """Bytes at the end of a log in which a tail is looked for; then four times as many, and so on."""
 
 _NAME = re.compile(r"(\d+)\.log(?:\.(\d{8}-\d{6})(\.gz)?)?")
@@ -35,11 +35,11 @@ _NEWEST = "~"
 async def read(component: str, query: LogQuery, root: Path) -> Log:
     """What a static pod's container says, oldest first."""
     log = PodLog(component, query, root)
-    async for portion in in_thread(portions(log.first())):
+    async for portion in in_thread(batches(log.read_initial())):
         yield portion
     while query.follow:
-        await asyncio.sleep(LOOK_S)
-        async for portion in in_thread(portions(log.news())):
+        await asyncio.sleep(POLL_INTERVAL_S)
+        async for portion in in_thread(batches(log.read_new())):
             yield portion
 
 
@@ -50,7 +50,7 @@ class PodLog:
         self._component, self._query, self._root = component, query, root
         self._ends: dict[int, int] = {}
 
-    def first(self) -> Iterator[LogLine]:
+    def read_initial(self) -> Iterator[LogLine]:
         """What there is and was asked for."""
         starts = runs(self._root, self._component)
         files = [file for start in (starts[:-1] if self._query.previous else starts) for file in start]
@@ -65,7 +65,7 @@ class PodLog:
         left = self._query.tail
         for index in reversed(range(len(files)) if left >= 0 else ()):
             size = 0 if files[index].suffix == ".gz" else _stat(files[index]).st_size
-            for span in (FIRST_LOOK << shift for shift in range(0, 48, 2)):
+            for span in (INITIAL_READ_BYTES << shift for shift in range(0, 48, 2)):
                 begin = max(0, size - span)
                 count = sum(1 for _ in self._lines(files[index], begin))
                 if count > left or not begin:
@@ -75,7 +75,7 @@ class PodLog:
             left -= count
         return 0, 0, 0
 
-    def news(self) -> Iterator[LogLine]:
+    def read_new(self) -> Iterator[LogLine]:
         """What was written since; a compressed log is one that was read before."""
         files = [file for start in runs(self._root, self._component) for file in start if file.suffix != ".gz"]
         before, self._ends = self._ends, {}
@@ -109,16 +109,16 @@ def runs(root: Path, component: str) -> list[list[Path]]:
 def whole_lines(file: BinaryIO) -> Iterator[LogLine]:
     """Lines with their parts put together; what is still being written is left."""
     text, time = "", 0.0
-    while (raw := file.readline(LONGEST)).endswith(b"\n") or len(raw) == LONGEST:
+    while (raw := file.readline(MAX_LINE_LENGTH)).endswith(b"\n") or len(raw) == MAX_LINE_LENGTH:
         line = raw.decode(errors="replace").rstrip("\n")
         stamp, _, rest = line.partition(" ")
-        found = moment(stamp)
+        found = parse_timestamp(stamp)
         if found is None:  # of another runtime, or damaged
             yield LogLine(time, line)
             continue
         time, (_, tag, part) = found, (*rest.split(" ", 2), "", "")[:3]
         text += part
-        if not tag.startswith("P") or len(text) >= LONGEST:
+        if not tag.startswith("P") or len(text) >= MAX_LINE_LENGTH:
             yield LogLine(time, text)
             text = ""
 

@@ -12,7 +12,7 @@ from pathlib import Path
 from kubefort.errors import KubefortError
 
 LISTEN = "0A"
-LOOK_S = 0.1
+POLL_INTERVAL_S = 0.1
 
 
 def listening(root: Path = Path("/")) -> set[int]:
@@ -41,17 +41,17 @@ def age(pid: int, root: Path = Path("/")) -> float:
 def _programs(root: Path) -> Iterator[tuple[int, str]]:
     proc = root / "proc"
     own = _network(proc / "self")
-    for folder in proc.iterdir():
-        if folder.name.isdigit():
+    for directory in proc.iterdir():
+        if directory.name.isdigit():
             with contextlib.suppress(OSError):
-                program = (folder / "cmdline").read_bytes().split(b"\0")[0].decode(errors="replace")
-                if program and _network(folder) == own:
-                    yield int(folder.name), os.path.basename(program)
+                program = (directory / "cmdline").read_bytes().split(b"\0")[0].decode(errors="replace")
+                if program and _network(directory) == own:
+                    yield int(directory.name), os.path.basename(program)
 
 
-def _network(folder: Path) -> str:
+def _network(directory: Path) -> str:
     try:
-        return os.readlink(folder / "ns/net")
+        return os.readlink(directory / "ns/net")
     except OSError:
         return ""
 
@@ -79,7 +79,7 @@ def _parent(root: Path, pid: int) -> int:
         return 0
 
 
-async def gone(name: str, ports: tuple[int, ...], argument: str, root: Path, timeout: float = 90.0) -> None:
+async def wait_until_gone(name: str, ports: tuple[int, ...], argument: str, root: Path, timeout: float = 90.0) -> None:
     """Wait until nobody listens on the ports and, where there is an `argument`, no process of that name has it.
 
     Raises KubefortError after `timeout` seconds.
@@ -93,4 +93,4 @@ async def gone(name: str, ports: tuple[int, ...], argument: str, root: Path, tim
             return
         if time.monotonic() >= end:
             raise KubefortError(f"{name} does not stop: {', '.join(busy)}", f"Look at it: `crictl ps --name {name}`.")
-        await asyncio.sleep(LOOK_S)
+        await asyncio.sleep(POLL_INTERVAL_S)

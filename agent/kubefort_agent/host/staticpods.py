@@ -30,13 +30,13 @@ USUAL_S = 35.0
 _log = log.get("static-pods")
 
 
-async def begun(host: Host) -> None:
+async def wait_until_started(host: Host) -> None:
     """Wait until a running kubelet has started the control plane's programs that have a manifest; START_S at most."""
     names = [name for name in CONTROL_PLANE_COMPONENTS if host.path(MANIFESTS / f"{name}.yaml").exists()]
     deadline = time.monotonic() + START_S
     with contextlib.suppress(OSError):
         while names and processes.named("kubelet", host.root) and time.monotonic() < deadline:
-            await asyncio.sleep(processes.LOOK_S)
+            await asyncio.sleep(processes.POLL_INTERVAL_S)
             names = [name for name in names if not _runs(host, name)]
 
 
@@ -48,7 +48,7 @@ def _runs(host: Host, name: str) -> bool:
     return False
 
 
-async def end(host: Host, name: str, ports: tuple[int, ...], data: str) -> None:
+async def stop(host: Host, name: str, ports: tuple[int, ...], data: str) -> None:
     """Remove the manifest, and wait as `processes.gone` does. Raises KubefortError."""
     manifest = host.path(MANIFESTS / f"{name}.yaml")
     if manifest.exists():
@@ -57,7 +57,7 @@ async def end(host: Host, name: str, ports: tuple[int, ...], data: str) -> None:
                 await asyncio.sleep(YOUNG_S - processes.age(pid, host.root))
         files.remove(manifest)
     try:
-        await processes.gone(name, ports, data, host.root, USUAL_S)
+        await processes.wait_until_gone(name, ports, data, host.root, USUAL_S)
     except KubefortError:
         if left := _in_pods(host, name, data):
             _log.warning("kubelet has not ended a pod", pod=name)
@@ -65,7 +65,7 @@ async def end(host: Host, name: str, ports: tuple[int, ...], data: str) -> None:
             for pid in left:
                 with contextlib.suppress(ProcessLookupError):
                     os.kill(pid, signal.SIGTERM)
-        await processes.gone(name, ports, data, host.root, USUAL_S)
+        await processes.wait_until_gone(name, ports, data, host.root, USUAL_S)
 
 
 def _in_pods(host: Host, name: str, data: str) -> list[int]:

@@ -13,7 +13,7 @@ from kubefort_agent.host.digest import fingerprint
 UNITS = Path("/etc/systemd/system")
 RUNNING = Path("/run/systemd/units")
 
-_PROPERTIES = ("Id", "LoadState", "ActiveState", "SubState", "UnitFileState", "NeedDaemonReload")
+_PROPERTIES = ("Id", "LoadState", "ActiveState", "SubState", "UnitFileState", "RequireDaemonReload")
 
 
 @dataclass(frozen=True)
@@ -53,7 +53,7 @@ class Systemd:
         self._names: set[str] = set()
         self._states: dict[str, UnitState] = {}
 
-    def forget(self) -> None:
+    def clear_cache(self) -> None:
         self._states.clear()
 
     async def show(self, name: str) -> UnitState:
@@ -103,17 +103,17 @@ class Systemd:
         return tuple(line.split()[0] for line in output.stdout.splitlines() if line.split())
 
     async def _change(self, *arguments: str) -> None:
-        self.forget()
+        self.clear_cache()
         await run("systemctl", *arguments, timeout=120)
 
 
-def signs(name: str) -> tuple[Path, ...]:
+def watched_paths(name: str) -> tuple[Path, ...]:
     """Files that change when a unit is stopped, started, enabled, disabled or edited: the link that systemd keeps while
     it runs, the one that starts it at boot, and its own."""
     return RUNNING / f"invocation:{name}", UNITS / "multi-user.target.wants" / name, UNITS / name
 
 
-def trace(name: str, root: Path) -> object:
+def change_token(name: str, root: Path) -> object:
     """Another one whenever a unit was stopped, started, enabled, disabled or edited; None where it does not run."""
     units = root / str(UNITS).lstrip("/")
     try:
@@ -131,5 +131,5 @@ def _parse(block: str) -> UnitState:
         active=fields.get("ActiveState", ""),
         sub=fields.get("SubState", ""),
         file=fields.get("UnitFileState", ""),
-        needs_reload=fields.get("NeedDaemonReload") == "yes",
+        needs_reload=fields.get("RequireDaemonReload") == "yes",
     )

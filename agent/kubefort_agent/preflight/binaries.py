@@ -53,11 +53,11 @@ async def network_plugins(host: Host, spec: NodeSpec) -> list[Check]:
     """The plugins that the pod network of our own calls."""
     if spec.cluster.pod_network != "routed":
         return []
-    folder = (await facts.gather(host.root)).cni_bin_dir
-    missing = [name for name in CNI_PLUGINS if not host.path(f"{folder}/{name}").exists()]
+    directory = (await facts.gather(host.root)).cni_bin_dir
+    missing = [name for name in CNI_PLUGINS if not host.path(f"{directory}/{name}").exists()]
     if not missing:
         return []
-    message = f"the CNI plugins {', '.join(missing)} are not in {folder}"
+    message = f"the CNI plugins {', '.join(missing)} are not in {directory}"
     return [Check("CNI", "error", message, install(host, "containernetworking-plugins"))]
 
 

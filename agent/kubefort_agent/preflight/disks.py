@@ -22,19 +22,21 @@ SLOW_FSYNC = 0.010
 """etcd's own advice: the 99th percentile of wal_fsync below 10 ms."""
 
 
-async def empty_folders(host: Host, spec: NodeSpec) -> list[Check]:
+async def empty_directories(host: Host, spec: NodeSpec) -> list[Check]:
     """kubeadm's DirAvailable: another cluster's manifests or data are not ours to overwrite."""
     wanted = ["/etc/kubernetes/manifests", *(["/var/lib/etcd"] if "etcd" in run_modes(spec) else [])]
     found = []
-    for folder in wanted:
-        place = host.path(folder)
+    for directory in wanted:
+        place = host.path(directory)
         names = sorted(child.name for child in place.iterdir() if child.name != "lost+found") if place.is_dir() else []
-        if folder == "/var/lib/etcd":  # old copies, such as the one that a reset leaves, are not in the way
+        if directory == "/var/lib/etcd":  # old copies, such as the one that a reset leaves, are not in the way
             names = etcdcopies.in_use(place)
         if names:
-            name = "DirAvailable-" + re.sub(r"[^a-z0-9]", "-", folder)
-            message = f"{folder} holds {', '.join(names[:5])}: it seems to belong to another cluster"
-            found.append(Check(name, "error", message, f"Look at it, then move it away: mv {folder} {folder}.old"))
+            name = "DirAvailable-" + re.sub(r"[^a-z0-9]", "-", directory)
+            message = f"{directory} holds {', '.join(names[:5])}: it seems to belong to another cluster"
+            found.append(
+                Check(name, "error", message, f"Look at it, then move it away: mv {directory} {directory}.old")
+            )
     return found
 
 
@@ -50,13 +52,13 @@ async def no_membership(host: Host, spec: NodeSpec) -> list[Check]:
 async def room(host: Host, spec: NodeSpec) -> list[Check]:
     """DiskSpace: what the bundle, its images and etcd need."""
     found = []
-    for folder, least in ROOM.items():
-        place = host.path(folder)
-        needed = least + (3 * sum(artifact.size for artifact in spec.artifacts) if folder == "/var/lib" else 0)
+    for directory, least in ROOM.items():
+        place = host.path(directory)
+        needed = least + (3 * sum(artifact.size for artifact in spec.artifacts) if directory == "/var/lib" else 0)
         free = shutil.disk_usage(place).free if place.is_dir() else needed
         if free < needed:
-            message = f"{free // 2**20} MiB are free in {folder}, needed are {needed // 2**20} MiB"
-            hint = f"df -h {folder}   # make room, or mount a bigger disk"
+            message = f"{free // 2**20} MiB are free in {directory}, needed are {needed // 2**20} MiB"
+            hint = f"df -h {directory}   # make room, or mount a bigger disk"
             found.append(Check("DiskSpace", "error" if free < needed // 4 else "warning", message, hint))
     return found
 
@@ -65,19 +67,19 @@ async def etcd_latency(host: Host, spec: NodeSpec) -> list[Check]:
     """EtcdDiskLatency: the slowest but one of 50 small durable writes."""
     if not spec.is_control_plane:
         return []
-    folder = next(each for each in ("/var/lib/etcd", "/var/lib") if host.path(each).is_dir())
-    worst = await asyncio.to_thread(_fsync_latency, host.path(folder))
+    directory = next(each for each in ("/var/lib/etcd", "/var/lib") if host.path(each).is_dir())
+    worst = await asyncio.to_thread(_fsync_latency, host.path(directory))
     if worst <= SLOW_FSYNC:
         return []
     took, wanted = f"{worst * 1000:.0f} ms", f"{SLOW_FSYNC * 1000:.0f} ms"
-    message = f"a small durable write in {folder} takes up to {took}, etcd wants below {wanted}"
+    message = f"a small durable write in {directory} takes up to {took}, etcd wants below {wanted}"
     return [Check("EtcdDiskLatency", "warning", message, "Put /var/lib/etcd on a faster disk (SSD).")]
 
 
-def _fsync_latency(folder: Path, writes: int = 50) -> float:
+def _fsync_latency(directory: Path, writes: int = 50) -> float:
     """Seconds of the slowest but one; ends after two seconds at the latest."""
     took = []
-    with tempfile.TemporaryFile(dir=folder) as file:
+    with tempfile.TemporaryFile(dir=directory) as file:
         ends = time.monotonic() + 2.0
         for _ in range(writes):
             file.write(b"\0" * 2300)
@@ -91,7 +93,7 @@ def _fsync_latency(folder: Path, writes: int = 50) -> float:
 
 
 CHECKS = {
-    "DirAvailable": empty_folders,
+    "DirAvailable": empty_directories,
     "FileAvailable": no_membership,
     "DiskSpace": room,
     "EtcdDiskLatency": etcd_latency,

@@ -14,15 +14,15 @@ from kubefort.system.process import CommandFailed, run
 
 from kubefort_agent.host import Host, facts
 
-LONGEST = 63
+MAX_LINE_LENGTH = 63
 """The node's name is the value of its label kubernetes.io/hostname."""
 
 
 async def host_name(host: Host, spec: NodeSpec) -> list[Check]:
     """kubeadm's Hostname: a DNS name in lower case that resolves to an address which others reach."""
     name, actual = spec.node.name, socket.gethostname()
-    if not is_name(name) or len(name) > LONGEST:
-        message = f"{name!r} is not a DNS name in lower case of at most {LONGEST} characters"
+    if not is_name(name) or len(name) > MAX_LINE_LENGTH:
+        message = f"{name!r} is not a DNS name in lower case of at most {MAX_LINE_LENGTH} characters"
         return [Check("Hostname", "error", message, f"hostnamectl set-hostname {_suggestion(name)}")]
     found = await _resolution(host, spec, actual)
     if actual.lower() != name:
@@ -32,7 +32,7 @@ async def host_name(host: Host, spec: NodeSpec) -> list[Check]:
 
 
 def _suggestion(name: str) -> str:
-    return re.sub(r"[^a-z0-9.]+", "-", name.lower())[:LONGEST].strip("-.") or "node-1"
+    return re.sub(r"[^a-z0-9.]+", "-", name.lower())[:MAX_LINE_LENGTH].strip("-.") or "node-1"
 
 
 async def _resolution(host: Host, spec: NodeSpec, name: str) -> list[Check]:

@@ -14,7 +14,7 @@ from kubefort_agent.components.vip import vip_file
 from kubefort_agent.host import Host, facts
 from kubefort_agent.host.netlink import interface_of
 
-LISTEN_FOR = 1.3
+LISTEN_S = 1.3
 """Seconds: most routers speak once a second, ours ten times."""
 
 
@@ -32,7 +32,7 @@ async def virtual_ip(host: Host, spec: NodeSpec) -> list[Check]:
         return [Check("VirtualIP-Address", "error", message, "kfctl init --vip=ADDRESS   # one of the hosts' network")]
     try:
         interface = vip.interface or interface_of(spec.node.address, host.root)
-        return [*await host.verdict(address, (vip, interface), lambda: _listen(spec, vip, interface))]
+        return [*await host.cached_check(address, (vip, interface), lambda: _listen(spec, vip, interface))]
     except KubefortError as error:
         return [Check("VirtualIP-Interface", "error", error.message, error.hint)]
 
@@ -40,11 +40,11 @@ async def virtual_ip(host: Host, spec: NodeSpec) -> list[Check]:
 async def _listen(spec: NodeSpec, vip: VirtualIP, interface: str) -> tuple[Check, ...]:
     from kubefort_agent.vip.probe import probe  # only here, for it costs memory
 
-    heard = await asyncio.to_thread(probe, vip_file(spec, vip, interface, {}), LISTEN_FOR)
-    return (*strangers(spec, vip, heard), *holder(spec, vip, heard))
+    heard = await asyncio.to_thread(probe, vip_file(spec, vip, interface, {}), LISTEN_S)
+    return (*foreign_routers(spec, vip, heard), *holder(spec, vip, heard))
 
 
-def strangers(spec: NodeSpec, vip: VirtualIP, heard: VipProbe) -> list[Check]:
+def foreign_routers(spec: NodeSpec, vip: VirtualIP, heard: VipProbe) -> list[Check]:
     """Routers that speak with our VRID and are no members of the cluster."""
     members = {peer.address for peer in spec.peers}
     taken = {speaker.vrid for speaker in heard.speakers}

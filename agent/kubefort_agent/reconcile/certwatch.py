@@ -13,7 +13,7 @@ from typing import Literal
 
 from kubefort.errors import KubefortError
 from kubefort.kubeadm.addresses import API_PORT
-from kubefort.kubeadm.certificates import AUTHORITY_FILES, Certificate, certificates
+from kubefort.kubeadm.certificates import CA_FILES, Certificate, certificates
 from kubefort.model.spec import NodeSpec
 from kubefort.model.status import CertificateState
 from kubefort.system.paths import PKI
@@ -24,7 +24,7 @@ from kubefort_agent.host import Host
 from kubefort_agent.reconcile.report import Report
 from kubefort_agent.resources.kubeconfig import parsed
 
-EVERY = 60.0
+INTERVAL_S = 60.0
 SOON = 5.0
 """While a program serves another one than its file has: API server and etcd read the file again by themselves."""
 
@@ -46,7 +46,7 @@ class CertificateWatch:
         self._states: tuple[CertificateState, ...] = ()
         self._wake = asyncio.Event()
 
-    def soon(self) -> None:
+    def check_soon(self) -> None:
         """Something was changed on the host."""
         self._wake.set()
 
@@ -55,12 +55,12 @@ class CertificateWatch:
         while True:
             self._wake.clear()
             with contextlib.suppress(KubefortError, OSError):
-                await self.look(self._spec())
+                await self.check(self._spec())
             stale = any(state.served == "another" for state in self._states)
             with contextlib.suppress(TimeoutError):
-                await within(SOON if stale else EVERY, self._wake.wait())
+                await within(SOON if stale else INTERVAL_S, self._wake.wait())
 
-    async def look(self, spec: NodeSpec | None) -> None:
+    async def check(self, spec: NodeSpec | None) -> None:
         """Once. Only certificates that are new are taken apart: that costs a process."""
         if spec is None or not spec.reaches("etcd"):
             self._states = ()
@@ -81,19 +81,19 @@ class CertificateWatch:
         self._report.certificates(self._states)
 
     def _state(self, name: str, pem: bytes, shown: bytes | None, bundled_with: str) -> CertificateState:
-        authority, signer, begins, ends = self._described[pem]
+        ca, signer, begins, ends = self._described[pem]
         served: Literal["", "this", "another", "nothing"] = ""
         served_ends = 0.0
         if shown is not None:
             served = "nothing" if not shown else "this" if _same(shown, pem) else "another"
             served_ends = self._described[shown][3] if shown else 0.0
-        return CertificateState(name, authority, signer, begins, ends, served, served_ends, bundled_with)
+        return CertificateState(name, ca, signer, begins, ends, served, served_ends, bundled_with)
 
     def _files(self, spec: NodeSpec) -> tuple[dict[str, bytes], dict[str, str]]:
         """Return name → PEM of every certificate on the host, and name → first CA for additional CAs in a bundle."""
         found: dict[str, bytes] = {}
         bundled_with: dict[str, str] = {}
-        for path in AUTHORITY_FILES.values():
+        for path in CA_FILES.values():
             with contextlib.suppress(OSError):
                 for number, pem in enumerate(_PEM.findall(self._host.path(path).read_bytes())):
                     first = str(path.relative_to(PKI).with_suffix(""))
@@ -108,7 +108,7 @@ class CertificateWatch:
     def _read(self, certificate: Certificate) -> bytes:
         if certificate.path is None and certificate.kubeconfig is not None:
             return parsed(self._host.path(certificate.kubeconfig).read_bytes())[1]
-        return self._host.followed(certificate.path or Path()).read_bytes()
+        return self._host.resolve(certificate.path or Path()).read_bytes()
 
     def _served(self, address: str, port: int) -> bytes:
         """The certificate (PEM) that somebody shows there, b"" where nobody does. Blocks."""

@@ -26,11 +26,11 @@ from kubefort_agent.resources.undo import WipeCluster
 from kubefort_agent.runmodes import RUN_MODES
 from kubefort_agent.vip.client import ask
 
-TOGETHER: tuple[tuple[type[object], ...], ...] = ((Image,), (Binary,), (Route,), (CertificateFiles, Kubeconfig))
+CONCURRENT_KINDS: tuple[tuple[type[object], ...], ...] = ((Image,), (Binary,), (Route,), (CertificateFiles, Kubeconfig))
 """Neighbours of one of these groups do not depend on each other: they are looked at and applied at the same time."""
 
 HEAVY = (Image, Binary)
-AT_ONCE = 2
+MAX_CONCURRENT = 2
 """How many heavy ones at a time."""
 
 SERVING = frozenset(mode.key(name) for mode in RUN_MODES.values() for name in ("kube-apiserver", "etcd", *BALANCERS))
@@ -41,7 +41,7 @@ CLUSTER = "cluster"
 
 _log = log.get("converge")
 
-Doing = Callable[[str], contextlib.AbstractAsyncContextManager[None]]
+Progress = Callable[[str], contextlib.AbstractAsyncContextManager[None]]
 """Reports, for as long as the context is open, that the resource with this key is being applied."""
 
 
@@ -55,7 +55,7 @@ class Outcome:
     error     why the pass ended early, or None
     """
 
-    looked: list[Resource] = field(default_factory=list)
+    checked: list[Resource] = field(default_factory=list)
     applied: list[tuple[str, tuple[str, ...]]] = field(default_factory=list)
     removed: list[str] = field(default_factory=list)
     pending: list[Pending] = field(default_factory=list)
@@ -84,7 +84,7 @@ async def converge(
     host: Host,
     resources: Iterable[Resource],
     ledger: Ledger,
-    doing: Doing,
+    doing: Progress,
     *,
     is_due: Callable[[Resource], bool],
     repair: bool,
@@ -99,7 +99,7 @@ async def converge(
     outcome = Outcome()
     for _, group in itertools.groupby(resources, key=_group):
         due = [resource for resource in group if outcome.applied or is_due(resource)]
-        outcome.looked += due
+        outcome.checked += due
         members = [resource for resource in due if await _make_room(host, resource, ledger, outcome)]
         diffs: list[tuple[Resource, tuple[str, ...]]] = []
         looks = await asyncio.gather(*(resource.diff(host) for resource in members), return_exceptions=True)
@@ -112,7 +112,7 @@ async def converge(
                 diffs.append((resource, look))
         if outcome.error and not repair:
             return outcome
-        gate = asyncio.Semaphore(AT_ONCE)
+        gate = asyncio.Semaphore(MAX_CONCURRENT)
         results = await asyncio.gather(
             *(_apply(host, resource, gate, doing) for resource, _ in diffs), return_exceptions=True
         )
@@ -135,8 +135,8 @@ async def own(host: Host, resources: Sequence[Resource], ledger: Ledger, *, adop
     """Write down how to undo the resources that are new, before any of them is applied."""
     entries = []
     if CLUSTER not in ledger:
-        folders = (*cleanup.unused_folders(host), *(_kubeadms(resources) if adopted else ()))
-        entries.append(Entry(CLUSTER, (WipeCluster(tuple(dict.fromkeys(folders))),)))
+        directories = (*cleanup.unused_directories(host), *(_kubeadms(resources) if adopted else ()))
+        entries.append(Entry(CLUSTER, (WipeCluster(tuple(dict.fromkeys(directories))),)))
     fresh = [resource for resource in resources if resource.key not in ledger]
     ledger.add([*entries, *[Entry(each.key, await each.undo(host), each.late) for each in fresh]])
 
@@ -169,7 +169,7 @@ async def remove_all(host: Host, ledger: Ledger, *, adopted: bool) -> list[str]:
     member, cluster = EtcdData().key, ledger.get(CLUSTER)
     removed = await remove_unwanted(host, {CLUSTER, member}, ledger, late=True)
     wipes = [undo for undo in (cluster.undo if cluster else ()) if isinstance(undo, WipeCluster)]
-    if member in ledger and any(str(ETCD_DATA) in wipe.folders for wipe in wipes):
+    if member in ledger and any(str(ETCD_DATA) in wipe.directories for wipe in wipes):
         etcdcopies.retire(host.path(ETCD_DATA))
     for name in cleanup.KUBEADM_CREDENTIALS if adopted else ():
         files.remove(host.path(KUBERNETES / name))
@@ -194,15 +194,15 @@ async def _undo(host: Host, entry: Entry, ledger: Ledger) -> None:
     _log.info("removing", resource=entry.key)
     for undo in entry.undo:
         await undo.run(host)
-    host.verdicts.pop(entry.key, None)
+    host.check_cache.pop(entry.key, None)
     ledger.drop(entry.key)
 
 
 def _group(resource: Resource) -> object:
-    return next((kinds for kinds in TOGETHER if isinstance(resource, kinds)), resource.key)
+    return next((kinds for kinds in CONCURRENT_KINDS if isinstance(resource, kinds)), resource.key)
 
 
-async def _apply(host: Host, resource: Resource, gate: asyncio.Semaphore, doing: Doing) -> list[Pending]:
+async def _apply(host: Host, resource: Resource, gate: asyncio.Semaphore, doing: Progress) -> list[Pending]:
     """What still differs after the apply."""
     async with gate if isinstance(resource, HEAVY) else contextlib.nullcontext(), doing(resource.key):
         _log.info("applying", resource=resource.key)
@@ -210,7 +210,7 @@ async def _apply(host: Host, resource: Resource, gate: asyncio.Semaphore, doing:
             with contextlib.suppress(Unavailable):  # it does not run here, or not yet
                 await ask(VipRequest(command="move"), host.path(SOCKET_PATH), timeout=3.0)
         await resource.apply(host)
-        host.verdicts.pop(resource.key, None)
+        host.check_cache.pop(resource.key, None)
     return _pending(host, resource, await resource.diff(host))
 
 
@@ -223,15 +223,15 @@ def _pending(host: Host, resource: Resource, diff: tuple[str, ...]) -> list[Pend
 
 def _failed(outcome: Outcome, resource: Resource, error: Exception) -> None:
     reason = error.reason if isinstance(error, ResourceError) else reasons.RECONCILE_FAILED
-    outcome.error = outcome.error or Pending(resource.key, reason, f"{resource.key}: {in_words(error)}")
+    outcome.error = outcome.error or Pending(resource.key, reason, f"{resource.key}: {describe_error(error)}")
     _log.warning("cannot apply", resource=resource.key, error=str(error))
 
 
-def in_words(error: Exception) -> str:
+def describe_error(error: Exception) -> str:
     """What a person is told of an error, with what to type."""
     if isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT):
-        folder = os.path.dirname(str(error.filename or "")) or "/var/lib"
-        return f"{error}\nMake room (`df -h {folder}`); it goes on by itself."
+        directory = os.path.dirname(str(error.filename or "")) or "/var/lib"
+        return f"{error}\nMake room (`df -h {directory}`); it goes on by itself."
     if isinstance(error, OSError) and error.errno == errno.EROFS:
         return f"{error}\nThe kernel made the disk read-only: `dmesg` says why; mend it, then `mount -o remount,rw`."
     return str(error) or type(error).__name__

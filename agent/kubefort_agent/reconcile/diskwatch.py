@@ -17,10 +17,10 @@ from kubefort.system.paths import ETCD_DATA, KUBELET
 from kubefort_agent.host import etcdcopies
 from kubefort_agent.reconcile.report import Report
 
-EVERY_S = 60.0
-FOLDERS = (KUBELET, ETCD_DATA)
+INTERVAL_S = 60.0
+DIRECTORIES = (KUBELET, ETCD_DATA)
 
-LEAST_ROOM, LEAST_INODES = 0.12, 0.07
+MIN_FREE_BYTES, MIN_FREE_INODES = 0.12, 0.07
 """Parts of a disk. kubelet removes images that nobody uses when 15 % are left, so below that it did not help; it evicts
 pods at 10 % (nodefs.available), and at 5 % of the inodes."""
 
@@ -36,19 +36,19 @@ class Disk:
     device: int = 0
 
 
-def warnings(folders: Iterable[tuple[Path, Disk]]) -> Iterator[Check]:
+def warnings(directories: Iterable[tuple[Path, Disk]]) -> Iterator[Check]:
     """One for each disk that is nearly full, with all folders on it."""
     disks: dict[int, Disk] = {}
     shared: dict[int, list[str]] = defaultdict(list)
-    for folder, disk in folders:
+    for directory, disk in directories:
         disks[disk.device] = disk
-        shared[disk.device].append(str(folder))
+        shared[disk.device].append(str(directory))
     for device, disk in disks.items():
         names = shared[device]
-        if disk.free < LEAST_ROOM * disk.size:
+        if disk.free < MIN_FREE_BYTES * disk.size:
             left = f"{disk.free >> 20} of {disk.size >> 20} MiB are"
             hint = f"du -xh --max-depth=3 {_mount(names[0])} | sort -h | tail    # what takes it?"
-        elif disk.free_inodes < LEAST_INODES * disk.inodes:
+        elif disk.free_inodes < MIN_FREE_INODES * disk.inodes:
             left = f"{disk.free_inodes} of {disk.inodes} inodes are"
             hint = f"du -x --inodes --max-depth=3 {_mount(names[0])} | sort -n | tail    # where are the many files?"
         else:
@@ -70,8 +70,8 @@ def old_data(sizes: Mapping[str, int]) -> tuple[Check, ...]:
     return (Check(etcd_copies.LIMIT_REACHED, "warning", message, hint),)
 
 
-def _mount(folder: str) -> str:
-    return f'"$(findmnt -no TARGET --target {folder})"'
+def _mount(directory: str) -> str:
+    return f'"$(findmnt -no TARGET --target {directory})"'
 
 
 class DiskWatch:
@@ -81,14 +81,14 @@ class DiskWatch:
     async def run(self) -> None:
         """For ever."""
         while True:
-            self.look()
-            await asyncio.sleep(EVERY_S)
+            self.check()
+            await asyncio.sleep(INTERVAL_S)
 
-    def look(self) -> None:
+    def check(self) -> None:
         """Once."""
-        places = ((folder, self._root / str(folder).lstrip("/")) for folder in FOLDERS)
+        places = ((directory, self._root / str(directory).lstrip("/")) for directory in DIRECTORIES)
         self._report.warn(
-            "disks", tuple(warnings((folder, _disk(place)) for folder, place in places if place.is_dir()))
+            "disks", tuple(warnings((directory, _disk(place)) for directory, place in places if place.is_dir()))
         )
         kept = etcdcopies.copies(self._root / ETCD_DATA.relative_to("/"))
         self._report.warn("old etcd data", old_data({path.name: _size(path) for path in kept}))

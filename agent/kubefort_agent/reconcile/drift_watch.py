@@ -18,7 +18,7 @@ APART = 5.0
 """Seconds between two such looks: a program may end again and again."""
 
 
-class Signs:
+class DriftWatcher:
     """Calls `wake` soon after something was touched. What a pass changes itself is no sign.
 
     since  resource's key → when it was touched, first, after it was last found right

@@ -15,11 +15,11 @@ from kubefort.model.status import Check
 from kubefort_agent.components.etcd import METRICS_PORT, loopback_of
 from kubefort_agent.reconcile.report import Report
 
-EVERY_S = 60.0
-LOOKS = 10
+INTERVAL_S = 60.0
+SAMPLES = 10
 SLOW_S = 0.512
 """A bucket of etcd's histogram. etcd wants 10 ms; its own alerts begin at half a second (etcdHighFsyncDurations)."""
-SLOW_PART, LEAST_WRITES = 0.01, 100
+SLOW_PART, MIN_WRITES = 0.01, 100
 FULL_PART = 0.8
 
 _FSYNC = "etcd_disk_wal_fsync_duration_seconds"
@@ -53,7 +53,7 @@ def warnings(before: Metrics, now: Metrics) -> tuple[Check, ...]:
     result = []
     since = before if before.writes <= now.writes else Metrics()
     writes, slow = now.writes - since.writes, (now.writes - now.fast) - (since.writes - since.fast)
-    if writes >= LEAST_WRITES and slow > SLOW_PART * writes:
+    if writes >= MIN_WRITES and slow > SLOW_PART * writes:
         message = f"the disk of etcd is slow: {slow:.0f} of the last {writes:.0f} writes took more than half a second"
         hint = "iostat -x 5    # who keeps it busy? etcd wants a disk of its own, or an SSD"
         result.append(Check("EtcdDisk", "warning", message, hint))
@@ -72,15 +72,15 @@ class EtcdWatch:
 
     def __init__(self, report: Report, spec: Callable[[], NodeSpec | None]) -> None:
         self._report, self._spec = report, spec
-        self._seen: deque[Metrics] = deque(maxlen=LOOKS)
+        self._seen: deque[Metrics] = deque(maxlen=SAMPLES)
 
     async def run(self) -> None:
         """For ever."""
         while True:
-            await asyncio.sleep(EVERY_S)
-            await self.look()
+            await asyncio.sleep(INTERVAL_S)
+            await self.check()
 
-    async def look(self) -> None:
+    async def check(self) -> None:
         """Once."""
         spec = self._spec()
         if spec is None or spec.etcd is None:

@@ -14,15 +14,15 @@ from kubefort_agent.components.probes import Probe
 from kubefort_agent.reconcile.converge import Outcome
 from kubefort_agent.reconcile.probes import Prober
 from kubefort_agent.reconcile.report import Report
-from kubefort_agent.reconcile.termination_log import LastWords
+from kubefort_agent.reconcile.termination_log import TerminationLogs
 
-WELL = 10.0
+HEALTHY_INTERVAL_S = 10.0
 
 
 class Health:
     """Looks when asked to by the reconciler, and between that by itself."""
 
-    def __init__(self, report: Report, prober: Prober, last_words: LastWords) -> None:
+    def __init__(self, report: Report, prober: Prober, last_words: TerminationLogs) -> None:
         self._report, self._prober, self._last_words = report, prober, last_words
         self._spec: NodeSpec | None = None
         self._probes: Sequence[Probe] = ()
@@ -45,11 +45,11 @@ class Health:
             self._wake.clear()
             well = await self._look()
             with contextlib.suppress(TimeoutError):
-                await within(WELL if well else next(pauses), self._wake.wait())
+                await within(HEALTHY_INTERVAL_S if well else next(pauses), self._wake.wait())
 
     async def _look(self) -> bool:
         spec = self._spec
-        conditions = await self._prober.look(self._probes)
+        conditions = await self._prober.check(self._probes)
         if spec is not None:
             conditions = await self._last_words.add(spec, conditions)
         if spec is self._spec:

@@ -65,7 +65,7 @@ async def _probe(probes: Sequence[Probe], root: Path) -> tuple[Condition, ...]:
     """Uses its own prober, because the threads of the periodic one may all be waiting for a frozen component."""
     prober = http.Prober(root, threads=max(1, len(probes)))
     try:
-        return await prober.look(probes)
+        return await prober.check(probes)
     finally:
         prober.close()
 

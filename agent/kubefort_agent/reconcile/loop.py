@@ -24,19 +24,19 @@ from kubefort_agent.reconcile.converge import (
     CLUSTER,
     Outcome,
     converge,
-    in_words,
+    describe_error,
     observe,
     own,
     remove_all,
     remove_unwanted,
 )
-from kubefort_agent.reconcile.drift_watch import Signs
+from kubefort_agent.reconcile.drift_watch import DriftWatcher
 from kubefort_agent.reconcile.health import Health
 from kubefort_agent.reconcile.ledger import Ledger
 from kubefort_agent.reconcile.probes import Prober
 from kubefort_agent.reconcile.report import Report, is_paused
 from kubefort_agent.reconcile.state import SpecFile
-from kubefort_agent.reconcile.termination_log import LastWords
+from kubefort_agent.reconcile.termination_log import TerminationLogs
 from kubefort_agent.resources import Resource
 
 TICK = 15.0
@@ -67,12 +67,12 @@ class Reconciler:
         self._host, self._specs, self._ledger = host, specs, ledger
         self._desired, self._preflight, self.report = desired, preflight, report
         self._wake = asyncio.Event()
-        self._signs = Signs(host.root, self._wake.set)
+        self._signs = DriftWatcher(host.root, self._wake.set)
         self._synced: dict[str, tuple[Resource, float]] = {}
         self._checked: tuple[int, tuple[Check, ...]] | None = None
         self._built: tuple[NodeSpec, tuple[Resource, ...]] | None = None
         self._busy = True
-        self.health = Health(report, Prober(host.root), LastWords(host.root))
+        self.health = Health(report, Prober(host.root), TerminationLogs(host.root))
         self.certificates = CertificateWatch(host, report, lambda: specs.spec)
 
     def accept(self, spec: NodeSpec, own_name: str) -> None:
@@ -102,12 +102,12 @@ class Reconciler:
         spec = self._specs.spec
         if spec is None:
             return True
-        self._host.look_afresh()
+        self._host.clear_caches()
         self.report.begin(spec)
         try:
             outcome = await self._pass(spec)
         except (KubefortError, OSError) as error:
-            outcome = Outcome(error=Pending("", RECONCILE_FAILED, in_words(error)))
+            outcome = Outcome(error=Pending("", RECONCILE_FAILED, describe_error(error)))
         except Exception as error:  # noqa: BLE001 - reported, it is better than a restart for ever
             _log.error("a fault of kubefort-agent itself", trace=traceback.format_exc())
             outcome = Outcome(error=Pending("", RECONCILE_FAILED, f"{type(error).__name__}: {error}"))
@@ -116,17 +116,17 @@ class Reconciler:
         self._signs.end([key for key, _ in outcome.applied], in_sync=outcome.in_sync)
         self._rest(outcome)
         if outcome.applied:
-            self.certificates.soon()
+            self.certificates.check_soon()
         await self.health.expect(spec, self._desired.probes(spec), outcome)
         if spec is self._specs.spec:
-            self.report.tell(spec, outcome, self._checked[1] if self._checked else None)
+            self.report.record_outcome(spec, outcome, self._checked[1] if self._checked else None)
         return outcome.in_sync
 
     def _rest(self, outcome: Outcome) -> None:
         """At the first pass that finds nothing to do after some that did, what work took is given back."""
         idle = outcome.in_sync and not outcome.applied and not outcome.removed
         if idle and self._busy:
-            memory.give_back()
+            memory.release_free_memory()
         self._busy = not idle
 
     async def _pass(self, spec: NodeSpec) -> Outcome:
@@ -145,14 +145,16 @@ class Reconciler:
         removed, stuck = await self._remove(wanted | in_place, late=False)
         repair = self._specs.was_reached(spec)
         outcome = await converge(
-            self._host, resources, self._ledger, self.report.doing, is_due=self._is_due, repair=repair
+            self._host, resources, self._ledger, self.report.in_progress, is_due=self._is_due, repair=repair
         )
         if outcome.in_sync:
             self._specs.mark_reached(spec)
             more, stuck = await self._remove(wanted, late=True)
             removed += more
             if outcome.applied or removed:
-                cleanup.keep_artifacts(self._host, {a.sha256 for r in resources if (a := getattr(r, "artifact", None))})
+                cleanup.prune_artifacts(
+                    self._host, {a.sha256 for r in resources if (a := getattr(r, "artifact", None))}
+                )
         outcome.removed, outcome.error = [*outcome.removed, *removed], outcome.error or stuck
         self._remember(resources, outcome)
         return outcome
@@ -162,7 +164,7 @@ class Reconciler:
         try:
             return await remove_unwanted(self._host, wanted, self._ledger, late=late), None
         except (KubefortError, OSError) as error:
-            return [], Pending("", RECONCILE_FAILED, f"removing what is not wanted any more: {in_words(error)}")
+            return [], Pending("", RECONCILE_FAILED, f"removing what is not wanted any more: {describe_error(error)}")
 
     async def _resources(self, spec: NodeSpec) -> tuple[Resource, ...]:
         """Built again for a new spec and after an error, for then the host's facts may be others."""
@@ -179,7 +181,7 @@ class Reconciler:
         """When each is to be looked at again; what is not known to be in sync at the next pass."""
         drift = True
         for key, diff in outcome.applied:
-            resource, known = next(r for r in outcome.looked if r.key == key), self._synced.get(key)
+            resource, known = next(r for r in outcome.checked if r.key == key), self._synced.get(key)
             # What follows from a change that was asked for is no drift.
             drift = drift and known is not None and known[0] == resource
             self.report.applied(resource.key, diff, drift=drift, touched=self._signs.since.get(key, 0.0))
@@ -187,7 +189,9 @@ class Reconciler:
         if outcome.in_sync:
             keys = {resource.key for resource in resources}
             self._synced = {key: known for key, known in self._synced.items() if key in keys}
-            self._synced.update({resource.key: (resource, now + resource.every) for resource in outcome.looked})
+            self._synced.update(
+                {resource.key: (resource, now + resource.check_interval_s) for resource in outcome.checked}
+            )
         else:
             # Those before the failed one are fine, but a look costs little and an error is rare.
             self._synced = {key: (known[0], now) for key, known in self._synced.items()}

@@ -20,7 +20,7 @@ from kubefort_agent.components.probes import Probe
 
 TIMEOUT = 3.0
 WRITES_TO = {"etcd": ETCD_DATA, "kube-apiserver": ETCD_DATA, "kubelet": Path("/var/lib/kubelet")}
-LEAST_ROOM = 64 * 2**20
+MIN_FREE_BYTES = 64 * 2**20
 """Bytes: etcd's log grows by so much at a time, and etcd ends where it cannot."""
 
 
@@ -32,23 +32,25 @@ class Prober:
         self._connections: dict[str, http.client.HTTPConnection] = {}
         self._threads = ThreadPoolExecutor(threads, thread_name_prefix="probe")
 
-    async def look(self, probes: Iterable[Probe]) -> tuple[Condition, ...]:
+    async def check(self, probes: Iterable[Probe]) -> tuple[Condition, ...]:
         loop = asyncio.get_running_loop()
         work = [loop.run_in_executor(self._threads, self._judge, probe) for probe in probes]
         return tuple(await asyncio.gather(*work))
 
     def _judge(self, probe: Probe) -> Condition:
         """A disk without room explains more than what came of it."""
-        found, folder = self._get(probe), WRITES_TO.get(probe.component)
-        if found.ok or folder is None:
+        found, directory = self._get(probe), WRITES_TO.get(probe.component)
+        if found.ok or directory is None:
             return found
         try:
-            disk = os.statvfs(self._place(folder))
+            disk = os.statvfs(self._place(directory))
         except OSError:
             return found
-        if disk.f_bfree * disk.f_frsize >= LEAST_ROOM:
+        if disk.f_bfree * disk.f_frsize >= MIN_FREE_BYTES:
             return found
-        return msgspec.structs.replace(found, message=f"no space left for {folder} (`df -h {folder}`): {found.message}")
+        return msgspec.structs.replace(
+            found, message=f"no space left for {directory} (`df -h {directory}`): {found.message}"
+        )
 
     def _get(self, probe: Probe) -> Condition:
         fresh = probe.url not in self._connections
@@ -85,8 +87,8 @@ class Prober:
         host = url.hostname or "127.0.0.1"
         if url.scheme == "http":
             return http.client.HTTPConnection(host, url.port, timeout=TIMEOUT)
-        if probe.authority:
-            context = ssl.create_default_context(cafile=str(self._place(probe.authority)))
+        if probe.ca:
+            context = ssl.create_default_context(cafile=str(self._place(probe.ca)))
             context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # of Python 3.13: more than Kubernetes asks of a CA
         else:
             context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)

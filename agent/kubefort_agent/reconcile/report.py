@@ -21,10 +21,10 @@ from kubefort.system import log
 from kubefort_agent.host import facts
 from kubefort_agent.reconcile.converge import Outcome
 
-MOST_EVENTS = 500
-MOST_LINES = 400
+MAX_EVENTS = 500
+MAX_LINES = 400
 SLOW_S = 60.0
-TOLD_S = 3600.0
+REPORT_INTERVAL_S = 3600.0
 """The same reason is told again after so long."""
 
 _log = log.get("report")
@@ -41,7 +41,7 @@ class Report:
     def __init__(self, host_name: str, root: Path = Path("/")) -> None:
         self.host_name = host_name
         self.changed = asyncio.Event()
-        self.events: deque[Event] = deque(maxlen=MOST_EVENTS)
+        self.events: deque[Event] = deque(maxlen=MAX_EVENTS)
         self._root = root
         self._spec: NodeSpec | None = None
         self._outcome = Outcome()
@@ -65,7 +65,7 @@ class Report:
         self.changed.set()
 
     @contextlib.asynccontextmanager
-    async def doing(self, resource: str, soon: float = 2.0) -> AsyncIterator[None]:
+    async def in_progress(self, resource: str, soon: float = 2.0) -> AsyncIterator[None]:
         """Report that a resource is being applied, if that takes longer than `soon` seconds."""
         timer = asyncio.get_running_loop().call_later(soon, self._tell_doing, resource)
         try:
@@ -80,7 +80,7 @@ class Report:
         self._doing[resource] = Pending(resource, reasons.APPLYING, f"applying {resource}")
         self.changed.set()
 
-    def tell(self, spec: NodeSpec, outcome: Outcome, checks: tuple[Check, ...] | None) -> None:
+    def record_outcome(self, spec: NodeSpec, outcome: Outcome, checks: tuple[Check, ...] | None) -> None:
         """The outcome of a pass for a spec."""
         old = self._summary()
         self._spec, self._outcome, self._checks = spec, outcome, checks
@@ -109,12 +109,12 @@ class Report:
         cause, now = explain(condition.name, condition.log), time.monotonic()
         if not condition.log or (cause is None and time.time() - condition.since < SLOW_S):
             return
-        known = cause.what if cause else ""
+        known = cause.summary if cause else ""
         told = self._crashes.get(condition.name)
-        if told is None or told[0] != known or now - told[1] > TOLD_S:
+        if told is None or told[0] != known or now - told[1] > REPORT_INTERVAL_S:
             self._crashes[condition.name] = (known, now)
             self.event(
-                "ComponentEnded",
+                "ComponentExited",
                 f"{condition.name} has ended: {known or condition.log[-1]}",
                 diff=condition.log,
                 kind="Warning",
@@ -148,7 +148,7 @@ class Report:
         self, reason: str, message: str, *, diff: tuple[str, ...] = (), kind: Literal["Normal", "Warning"] = "Normal"
     ) -> None:
         _log.info(reason, message=message, diff=list(diff[:10]))
-        self.events.append(Event(time.time(), self.host_name, reason, message, kind, diff[:MOST_LINES]))
+        self.events.append(Event(time.time(), self.host_name, reason, message, kind, diff[:MAX_LINES]))
         self.changed.set()
 
     @property
@@ -166,7 +166,7 @@ class Report:
             converged=self.converged,
             facts=facts.report(self._root, spec.node.address if spec else ""),
             conditions=self._conditions,
-            pending=pending[:MOST_LINES],
+            pending=pending[:MAX_LINES],
             preflight=self._checks,
             version=__version__,
             vip=self._vip,
@@ -174,7 +174,7 @@ class Report:
             warnings=tuple(each for warnings in self._warnings.values() for each in warnings),
         )
 
-    def sentence(self) -> str:
+    def summary(self) -> str:
         """For people who look at the service."""
         if self._spec is None:
             return "waiting for a first spec"

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import msgspec
 from kubefort.errors import KubefortError
-from kubefort.model.crash_signatures import ALL, explain, last_words
+from kubefort.model.crash_signatures import ALL, explain, termination_log
 from kubefort.model.log import LogQuery
 from kubefort.model.spec import NodeSpec
 from kubefort.model.status import Condition
@@ -23,13 +23,13 @@ LINES = 300
 """Enough for a Go program's last words and the threads that it lists behind them."""
 ALIVE_S = 20.0
 """A program that has run for so long is not the one that ended."""
-FIRST_S, AGAIN_S = 5.0, 10.0
+FIRST_S, RETRY_INTERVAL_S = 5.0, 10.0
 """Until the first look into a log (what is restarted on purpose is back by then), and between two."""
 
-LOOK_S = 10.0
+POLL_INTERVAL_S = 10.0
 
 
-class LastWords:
+class TerminationLogs:
     """Remembers them between looks, because a component that ends again and again is there now and then."""
 
     def __init__(self, root: Path = Path("/"), first: float = FIRST_S) -> None:
@@ -53,9 +53,9 @@ class LastWords:
             self._words.pop(name, None)
             return condition
         if now >= self._due.setdefault(name, now + self._first):
-            self._due[name] = now + AGAIN_S
+            self._due[name] = now + RETRY_INTERVAL_S
             with contextlib.suppress(TimeoutError, KubefortError, OSError):  # a reader must not hold up repairs
-                self._words[name] = last_words(name, await within(LOOK_S, self._said(spec, name)))
+                self._words[name] = termination_log(name, await within(POLL_INTERVAL_S, self._said(spec, name)))
         return msgspec.structs.replace(condition, log=self._words.get(name, ()))
 
     async def _said(self, spec: NodeSpec, name: str) -> list[str]:

@@ -16,7 +16,7 @@ from kubefort_agent.vip import client
 
 T = TypeVar("T")
 
-EVERY = 2.0
+INTERVAL_S = 2.0
 EVERY_WHILE_MOVING = 0.5
 
 _STATES = ("Initialize", "Backup", "Active")
@@ -46,10 +46,10 @@ class VipWatch:
         """For ever."""
         while True:
             spec = self._spec()
-            await self.look(spec)
-            await asyncio.sleep(EVERY_WHILE_MOVING if spec is not None and spec.vip_holder else EVERY)
+            await self.check(spec)
+            await asyncio.sleep(EVERY_WHILE_MOVING if spec is not None and spec.vip_holder else INTERVAL_S)
 
-    async def look(self, spec: NodeSpec | None) -> None:
+    async def check(self, spec: NodeSpec | None) -> None:
         """Once."""
         if spec is None or spec.cluster.vip is None or not spec.is_control_plane or not spec.reaches("node"):
             self._report.vip({})
@@ -74,9 +74,9 @@ class VipWatch:
             states = [event.reason for event in old if event.reason in _STATES]
             self._held = states[-1] == "Active" if states else bool(status.get("holder")) and not events[len(old) :]
             self._events = old
-        for event in news(self._events, events):
+        for event in new_events(self._events, events):
             if event.reason == "Active" and not self._held:
-                self._report.event("VipTaken", f"took the virtual IP {address} ({event.message})")
+                self._report.event("VipAcquired", f"took the virtual IP {address} ({event.message})")
             elif event.reason in ("Backup", "Initialize") and self._held:
                 self._report.event("VipReleased", f"gave up the virtual IP {address} ({event.message})")
             elif event.reason in ("Healthy", "Unhealthy"):
@@ -87,7 +87,7 @@ class VipWatch:
         self._events = events
 
 
-def news(before: Sequence[T], after: Sequence[T]) -> Sequence[T]:
+def new_events(before: Sequence[T], after: Sequence[T]) -> Sequence[T]:
     """What `after` has behind the end of `before`; both are the newest of one list, or of two processes' lists."""
     for size in range(min(len(before), len(after)), 0, -1):
         if list(before[-size:]) == list(after[:size]):

@@ -7,7 +7,7 @@ from kubefort_agent.resources.binary import Binary
 from kubefort_agent.resources.certificate import CertificateFiles
 from kubefort_agent.resources.container import Container
 from kubefort_agent.resources.coordinator import BundleCopy, CoordinatorUnit
-from kubefort_agent.resources.directory import Folder
+from kubefort_agent.resources.directory import Directory
 from kubefort_agent.resources.docker_image import DockerImage
 from kubefort_agent.resources.etcd_data import EtcdData
 from kubefort_agent.resources.etcd_origin import EtcdOrigin
@@ -22,12 +22,12 @@ from kubefort_agent.resources.masquerade import Masquerade
 from kubefort_agent.resources.module import Module
 from kubefort_agent.resources.package_version import PackageVersion
 from kubefort_agent.resources.packages import Installed, Packages
-from kubefort_agent.resources.program import Program
+from kubefort_agent.resources.program import RequiredBinary
 from kubefort_agent.resources.route import Route
 from kubefort_agent.resources.secret import Secret
 from kubefort_agent.resources.snapshot import Snapshot
 from kubefort_agent.resources.static_pod import StaticPod
-from kubefort_agent.resources.stop_barrier import Standstill
+from kubefort_agent.resources.stop_barrier import StopBarrier
 from kubefort_agent.resources.swap import NoSwap
 from kubefort_agent.resources.sysctl import Sysctl
 from kubefort_agent.resources.unit import Unit
@@ -38,11 +38,11 @@ __all__ = [
     "CertificateFiles",
     "Container",
     "CoordinatorUnit",
+    "Directory",
     "DockerImage",
     "EtcdData",
     "EtcdOrigin",
     "File",
-    "Folder",
     "Image",
     "Installed",
     "Kubeconfig",
@@ -55,13 +55,13 @@ __all__ = [
     "NoSwap",
     "PackageVersion",
     "Packages",
-    "Program",
+    "RequiredBinary",
     "Resource",
     "Route",
     "Secret",
     "Snapshot",
-    "Standstill",
     "StaticPod",
+    "StopBarrier",
     "Sysctl",
     "Unit",
 ]

@@ -34,7 +34,7 @@ class Resource(ABC):
     late      when it is not wanted any more, it is undone only after everything wanted is there
     """
 
-    every: ClassVar[float] = 5.0
+    check_interval_s: ClassVar[float] = 5.0
     replaces: tuple[str, ...] = ()
     late: bool = False
 

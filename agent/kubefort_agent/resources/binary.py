@@ -20,7 +20,7 @@ from kubefort_agent.resources.base import Resource
 from kubefort_agent.resources.link import Link
 from kubefort_agent.resources.undo import RestoreFile, Undo
 
-FOLDER = Path("/opt/kubefort/bin")
+DIRECTORY = Path("/opt/kubefort/bin")
 LINKS = Path("/usr/local/bin")
 
 TOOLS = ("crictl", "etcdctl", "etcdutl", "kubeadm", "kubectl")
@@ -46,7 +46,7 @@ class Binary(Resource):
 
     @property
     def path(self) -> Path:
-        return FOLDER / self.version / self.artifact.name
+        return DIRECTORY / self.version / self.artifact.name
 
     @property
     def link(self) -> Link:
@@ -60,11 +60,11 @@ class Binary(Resource):
         if self._can_wait(host):
             return ()
         mark = (fingerprint(host.path(self.path)), self.artifact.sha256)
-        return await host.verdict(self.key, mark, lambda: self._look(host.path(self.path)))
+        return await host.cached_check(self.key, mark, lambda: self._look(host.path(self.path)))
 
     def _can_wait(self, host: Host) -> bool:
         with contextlib.suppress(OSError):
-            if self.artifact.name in TOOLS and self.key not in host.verdicts:
+            if self.artifact.name in TOOLS and self.key not in host.check_cache:
                 booting = processes.age(1, host.root) < BOOTING_S
                 return booting and host.path(self.path).stat().st_size == self.artifact.size
         return False
@@ -78,10 +78,10 @@ class Binary(Resource):
         return () if os.access(place, os.X_OK) else (f"{self.path}: cannot be executed",)
 
     async def apply(self, host: Host) -> None:
-        source = await host.supplies.artifact(self.artifact)
+        source = await host.source.artifact(self.artifact)
         await asyncio.to_thread(_install, source, host.path(self.path))
         if self.artifact.name in TOOLS:
-            host.supplies.forget(self.artifact)
+            host.source.forget(self.artifact)
 
     async def undo(self, host: Host) -> tuple[Undo, ...]:
         return RestoreFile(str(self.path)), RestoreFile(str(ARTIFACTS / self.artifact.sha256))
@@ -89,7 +89,7 @@ class Binary(Resource):
 
 def _install(source: Path, place: Path) -> None:
     """A durable copy, never in whole in memory; the running program keeps its old file."""
-    files.make_folder(place.parent)
+    files.make_directory(place.parent)
     temporary = place.with_name(f".{place.name}.tmp")
     try:
         with source.open("rb") as reader, temporary.open("wb") as writer:
@@ -101,4 +101,4 @@ def _install(source: Path, place: Path) -> None:
     except BaseException:  # a disk that is full does not get better by half a program
         temporary.unlink(missing_ok=True)
         raise
-    files.sync_folder(place.parent)
+    files.sync_directory(place.parent)

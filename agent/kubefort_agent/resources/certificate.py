@@ -6,16 +6,16 @@ import time
 from dataclasses import dataclass
 from pathlib import Path
 
-from kubefort.kubeadm.certificates import AUTHORITY_FILES, Certificate
+from kubefort.kubeadm.certificates import CA_FILES, Certificate
 from kubefort.system import files
 
 from kubefort_agent.host import Host
 from kubefort_agent.host.digest import fingerprint
 from kubefort_agent.resources.base import Resource
 from kubefort_agent.resources.file import before
-from kubefort_agent.resources.pair import good_pair, kept_pair, own_hour
+from kubefort_agent.resources.pair import jittered_hour, stored_pair, valid_pair
 from kubefort_agent.resources.starts import forget_start
-from kubefort_agent.resources.undo import RemoveFolder, RestoreFile, Undo
+from kubefort_agent.resources.undo import RemoveDirectory, RestoreFile, Undo
 
 
 @dataclass(frozen=True)
@@ -51,42 +51,42 @@ class CertificateFiles(Resource):
         return (self.path, self.key_path)
 
     async def diff(self, host: Host) -> tuple[str, ...]:
-        authority = AUTHORITY_FILES[self.certificate.authority]
-        prints = tuple(fingerprint(host.followed(path)) for path in (self.path, self.key_path, authority))
-        mark = (prints, self.certificate, own_hour(prints[0]))
-        return await host.verdict(self.key, mark, lambda: self._look(host, authority))
+        ca = CA_FILES[self.certificate.ca]
+        prints = tuple(fingerprint(host.resolve(path)) for path in (self.path, self.key_path, ca))
+        mark = (prints, self.certificate, jittered_hour(prints[0]))
+        return await host.cached_check(self.key, mark, lambda: self._look(host, ca))
 
-    async def _look(self, host: Host, authority: Path) -> tuple[str, ...]:
-        return (*await self._faults(host, authority), *self._modes(host))
+    async def _look(self, host: Host, ca: Path) -> tuple[str, ...]:
+        return (*await self._faults(host, ca), *self._modes(host))
 
     def _modes(self, host: Host) -> tuple[str, ...]:
         """Whether others may read the key, or change the certificate."""
         lines = []
         for path, wanted in ((self.path, 0o644), (self.key_path, 0o600)):
-            place = host.followed(path)
+            place = host.resolve(path)
             found = place.stat().st_mode & 0o7777 if place.exists() else wanted
             if found & ~wanted:
                 lines.append(f"{path}: mode is {found:04o}, wanted {wanted:04o}")
         return tuple(lines)
 
-    async def _faults(self, host: Host, authority: Path) -> tuple[str, ...]:
+    async def _faults(self, host: Host, ca: Path) -> tuple[str, ...]:
         try:
-            certificate = host.followed(self.path).read_bytes()
-            key = host.followed(self.key_path).read_bytes()
-            signer = host.path(authority).read_bytes()
+            certificate = host.resolve(self.path).read_bytes()
+            key = host.resolve(self.key_path).read_bytes()
+            signer = host.path(ca).read_bytes()
         except FileNotFoundError as error:
             return (f"{self.path}: {error.filename} is missing",)
         wrong = await host.pki.faults(certificate, key, signer, self.certificate)
         return tuple(f"{self.path}: {fault}" for fault in wrong)
 
     async def apply(self, host: Host) -> None:
-        authority = AUTHORITY_FILES[self.certificate.authority]
-        if not await self._faults(host, authority):
-            host.followed(self.path).chmod(0o600 if self.is_kubelets else 0o644)
-            host.followed(self.key_path).chmod(0o600)
+        ca = CA_FILES[self.certificate.ca]
+        if not await self._faults(host, ca):
+            host.resolve(self.path).chmod(0o600 if self.is_kubelets else 0o644)
+            host.resolve(self.key_path).chmod(0o600)
             return
-        signer = host.path(authority).read_bytes()
-        signed, key = await good_pair(host, self.certificate, self.algorithm, signer)
+        signer = host.path(ca).read_bytes()
+        signed, key = await valid_pair(host, self.certificate, self.algorithm, signer)
         if self.is_kubelets:
             dated = self.path.with_name(time.strftime("kubelet-client-%Y-%m-%d-%H-%M-%S.pem", time.gmtime()))
             files.write(host.path(dated), signed + key, 0o600)
@@ -97,7 +97,7 @@ class CertificateFiles(Resource):
             files.write(host.path(self.path), signed, 0o644)
 
     async def undo(self, host: Host) -> tuple[Undo, ...]:
-        kept = RestoreFile(str(kept_pair(self.certificate)))
+        kept = RestoreFile(str(stored_pair(self.certificate)))
         if self.is_kubelets:
-            return (RemoveFolder(str(self.path.parent), everything=True), kept)
+            return (RemoveDirectory(str(self.path.parent), recursive=True), kept)
         return (before(host, self.path), before(host, self.key_path), kept)

@@ -36,7 +36,7 @@ class Container(Resource):
 
     @property
     def watched(self) -> tuple[Path, ...]:
-        return tuple(folder / "*" for folder in docker.TASKS)
+        return tuple(directory / "*" for directory in docker.TASKS)
 
     @property
     def key(self) -> str:
@@ -51,9 +51,9 @@ class Container(Resource):
 
     async def diff(self, host: Host) -> tuple[str, ...]:
         """Asks Docker when any container of its has started or ended, and once a minute."""
-        digest, trace = self.digest(host), docker.trace(host.root)
+        digest, trace = self.digest(host), docker.change_token(host.root)
         mark = trace and (trace, digest, time.monotonic() // 60)
-        return await host.verdict(self.key, mark, lambda: docker.difference(self.name, digest))
+        return await host.cached_check(self.key, mark, lambda: docker.difference(self.name, digest))
 
     async def apply(self, host: Host) -> None:
         await docker.run(

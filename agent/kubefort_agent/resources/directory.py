@@ -9,11 +9,11 @@ from kubefort.system import files
 
 from kubefort_agent.host import Host
 from kubefort_agent.resources.base import Resource
-from kubefort_agent.resources.undo import RemoveFolder, Undo
+from kubefort_agent.resources.undo import RemoveDirectory, Undo
 
 
 @dataclass(frozen=True)
-class Folder(Resource):
+class Directory(Resource):
     """A folder with a mode; what lies in it is not our business."""
 
     path: Path
@@ -36,8 +36,8 @@ class Folder(Resource):
 
     async def apply(self, host: Host) -> None:
         place = host.path(self.path)
-        files.make_folder(place, self.mode)
+        files.make_directory(place, self.mode)
         place.chmod(self.mode)
 
     async def undo(self, host: Host) -> tuple[Undo, ...]:
-        return () if host.path(self.path).is_dir() else (RemoveFolder(str(self.path)),)
+        return () if host.path(self.path).is_dir() else (RemoveDirectory(str(self.path)),)

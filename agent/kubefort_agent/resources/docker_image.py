@@ -20,7 +20,7 @@ class DockerImage(Resource):
     """The image is in Docker, and all of it reached the disk: a record of ours says so, written after that."""
 
     artifact: Artifact
-    every = 60.0
+    check_interval_s = 60.0
     late = True
 
     @property
@@ -32,9 +32,9 @@ class DockerImage(Resource):
         return DOCKER_RECORDS / self.artifact.ref.replace("/", "_")
 
     async def diff(self, host: Host) -> tuple[str, ...]:
-        trace = docker.images_trace(host.root)
+        trace = docker.images_change_token(host.root)
         mark = trace and (trace, self.artifact.sha256, fingerprint(host.path(self.record)))
-        return await host.verdict(self.key, mark, lambda: self._look(host))
+        return await host.cached_check(self.key, mark, lambda: self._look(host))
 
     async def _look(self, host: Host) -> tuple[str, ...]:
         if not await docker.has_image(self.artifact.ref):
@@ -46,7 +46,7 @@ class DockerImage(Resource):
         return () if loaded == self.artifact.sha256 else (f"docker image {self.artifact.ref}: is not the bundle's",)
 
     async def apply(self, host: Host) -> None:
-        await docker.load(await host.supplies.artifact(self.artifact), self.artifact.ref)
+        await docker.load(await host.source.artifact(self.artifact), self.artifact.ref)
         files.write(host.path(self.record), self.artifact.sha256, 0o644)
 
     async def undo(self, host: Host) -> tuple[Undo, ...]:

@@ -16,7 +16,7 @@ from kubefort.system.process import run
 
 from kubefort_agent.host import Host, etcdcopies, processes
 from kubefort_agent.host.digest import fingerprint
-from kubefort_agent.host.etcdlog import FIRST, promised_nothing
+from kubefort_agent.host.etcdlog import FIRST, is_uncommitted
 from kubefort_agent.resources.base import Resource
 
 MEMBER = ETCD_DATA / "member"
@@ -36,10 +36,10 @@ class EtcdData(Resource):
 
     async def diff(self, host: Host) -> tuple[str, ...]:
         inode = (fingerprint(host.path(LOG)) or (0,))[0]
-        if host.verdicts.get(self.key) == inode:  # a promise stays one
+        if host.check_cache.get(self.key) == inode:  # a promise stays one
             return ()
-        if not await asyncio.to_thread(promised_nothing, host.path(MEMBER)):
-            host.verdicts[self.key] = inode
+        if not await asyncio.to_thread(is_uncommitted, host.path(MEMBER)):
+            host.check_cache[self.key] = inode
             return ()
         return (f"{MEMBER}: its log was cut off before its first entry",) if await _is_left_over(host) else ()
 
@@ -53,7 +53,7 @@ class EtcdData(Resource):
         running = _ours(host)
         _signal(running, signal.SIGSTOP)
         try:
-            if promised_nothing(host.path(MEMBER)):
+            if is_uncommitted(host.path(MEMBER)):
                 etcdcopies.set_aside(host.path(ETCD_DATA), etcdcopies.TORN)
                 _signal(_ours(host), signal.SIGKILL)
         finally:

@@ -59,10 +59,10 @@ class EtcdOrigin(Resource):
         if not self._is_current(host):
             await self._replace(host)
         await asyncio.to_thread(shutil.rmtree, host.path(ETCD_DATA / etcdcopies.SCRATCH), ignore_errors=True)
-        files.sync_folder(host.path(ETCD_DATA))
+        files.sync_directory(host.path(ETCD_DATA))
         files.write(host.path(MARK), self.token, 0o600)
         if self.restore is not None and self.restore.snapshot is not None:
-            host.supplies.forget(self.restore.snapshot)
+            host.source.forget(self.restore.snapshot)
 
     def _is_current(self, host: Host) -> bool:
         """Return whether `member` holds the data of this membership.
@@ -100,7 +100,7 @@ class EtcdOrigin(Resource):
 
     async def _source(self, host: Host, own: Path) -> Path:
         if self.restore is not None and self.restore.snapshot is not None:
-            return await host.supplies.artifact(self.restore.snapshot)
+            return await host.source.artifact(self.restore.snapshot)
         if not (own / "snap/db").exists():
             raise KubefortError(
                 f"{self.name} has no data of etcd from which the cluster could be restored",

@@ -13,7 +13,7 @@ from kubefort_agent.resources.base import Resource
 from kubefort_agent.resources.starts import forget_start
 from kubefort_agent.resources.undo import RestoreFile, Undo
 
-MOST_LINES = 40
+MAX_LINES = 40
 
 
 @dataclass(frozen=True)
@@ -74,8 +74,8 @@ def text_difference(name: Path, found: bytes, wanted: bytes) -> list[str]:
         for line in difflib.unified_diff(old.splitlines(), new.splitlines(), lineterm="", n=0)
         if not line.startswith(("---", "+++", "@@"))
     ]
-    if len(lines) > MOST_LINES:
-        lines = [*lines[:MOST_LINES], f"{name}: and {len(lines) - MOST_LINES} lines more"]
+    if len(lines) > MAX_LINES:
+        lines = [*lines[:MAX_LINES], f"{name}: and {len(lines) - MAX_LINES} lines more"]
     return lines or [f"{name}: line endings differ"]
 
 
@@ -86,4 +86,4 @@ def before(host: Host, path: Path) -> RestoreFile:
         return RestoreFile(str(path), place.read_bytes(), place.stat().st_mode & 0o7777)
     except OSError:
         made = tuple(str(parent) for parent in path.parents if not host.path(parent).exists())
-        return RestoreFile(str(path), made=made)
+        return RestoreFile(str(path), created=made)

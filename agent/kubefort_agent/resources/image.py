@@ -20,7 +20,7 @@ class Image(Resource):
     """The image is in containerd and pinned; the archive is fetched only where it is not."""
 
     artifact: Artifact
-    every = 20.0
+    check_interval_s = 20.0
     late = True
 
     @property
@@ -33,9 +33,9 @@ class Image(Resource):
 
         Not at every pass: while pods start the records are written to all the time.
         """
-        trace = host.containerd.trace(host.root)
+        trace = host.containerd.change_token(host.root)
         mark = (trace, time.monotonic() // (600 if trace else 60))
-        return await host.verdict(self.key, mark, lambda: self._look(host))
+        return await host.cached_check(self.key, mark, lambda: self._look(host))
 
     async def _look(self, host: Host) -> tuple[str, ...]:
         kept = (await host.containerd.images()).get(full_reference(self.artifact.ref))
@@ -47,11 +47,11 @@ class Image(Resource):
         elif not kept:
             wrong = "its import was cut off, or it is not pinned against garbage collection"
         if wrong:
-            host.containerd.distrust(self.artifact.ref)
+            host.containerd.mark_interrupted(self.artifact.ref)
         return (f"image {self.artifact.ref}: {wrong}",) if wrong else ()
 
     async def apply(self, host: Host) -> None:
-        await host.containerd.load(await host.supplies.artifact(self.artifact), self.artifact.ref)
+        await host.containerd.load(await host.source.artifact(self.artifact), self.artifact.ref)
 
     async def undo(self, host: Host) -> tuple[Undo, ...]:
         try:

@@ -15,7 +15,7 @@ from kubefort_agent.host import Host
 from kubefort_agent.host.digest import fingerprint
 from kubefort_agent.resources.base import Resource
 from kubefort_agent.resources.file import before
-from kubefort_agent.resources.pair import good_pair, kept_pair, own_hour
+from kubefort_agent.resources.pair import jittered_hour, stored_pair, valid_pair
 from kubefort_agent.resources.undo import RestoreFile, Undo
 
 
@@ -28,7 +28,7 @@ class Kubeconfig(Resource):
     algorithm: str
     server: str
     cluster_name: str
-    authority: Path
+    ca: Path
 
     @property
     def key(self) -> str:
@@ -50,13 +50,13 @@ class Kubeconfig(Resource):
 
     async def diff(self, host: Host) -> tuple[str, ...]:
         file = fingerprint(host.path(self.path))
-        mark = (file, fingerprint(host.path(self.authority)), self, own_hour(file))
-        return await host.verdict(self.key, mark, lambda: self._look(host))
+        mark = (file, fingerprint(host.path(self.ca)), self, jittered_hour(file))
+        return await host.cached_check(self.key, mark, lambda: self._look(host))
 
     async def _look(self, host: Host) -> tuple[str, ...]:
         try:
             found, certificate, key = parsed(host.path(self.path).read_bytes())
-            authority = host.path(self.authority).read_bytes()
+            ca = host.path(self.ca).read_bytes()
         except FileNotFoundError as error:
             return (f"{self.path}: {error.filename} is missing",)
         except ValueError as error:
@@ -64,14 +64,14 @@ class Kubeconfig(Resource):
         lines = []
         if host.path(self.path).stat().st_mode & 0o777 != 0o600:
             lines.append(f"{self.path}: mode is not 0600")
-        if found != self.document(authority, certificate, key):
+        if found != self.document(ca, certificate, key):
             lines.append(f"{self.path}: cluster, context or user differ (wanted server {self.server})")
         if not self.names_a_file:
-            faults = await host.pki.faults(certificate, key, authority, self.certificate)
+            faults = await host.pki.faults(certificate, key, ca, self.certificate)
             lines += [f"{self.path}: {fault}" for fault in faults]
         return tuple(lines)
 
-    def document(self, authority: bytes, certificate: bytes, key: bytes) -> dict[str, Any]:
+    def document(self, ca: bytes, certificate: bytes, key: bytes) -> dict[str, Any]:
         """The kubeconfig's content; kubeadm's names of user and context (kubelet's: default-auth)."""
         user = self.certificate.common_name
         if self.names_a_file:
@@ -86,7 +86,7 @@ class Kubeconfig(Resource):
             "clusters": [
                 {
                     "name": self.cluster_name,
-                    "cluster": {"certificate-authority-data": _base64(authority), "server": self.server},
+                    "cluster": {"certificate-authority-data": _base64(ca), "server": self.server},
                 }
             ],
             "contexts": [{"name": context, "context": {"cluster": self.cluster_name, "user": user}}],
@@ -96,25 +96,25 @@ class Kubeconfig(Resource):
         }
 
     async def apply(self, host: Host) -> None:
-        authority = host.path(self.authority).read_bytes()
+        ca = host.path(self.ca).read_bytes()
         certificate, key = b"", b""
         if not self.names_a_file:
-            certificate, key = await self._credentials(host, authority)
-        text = yaml.safe_dump(self.document(authority, certificate, key), sort_keys=False)
+            certificate, key = await self._credentials(host, ca)
+        text = yaml.safe_dump(self.document(ca, certificate, key), sort_keys=False)
         files.write(host.path(self.path), text, 0o600)
 
-    async def _credentials(self, host: Host, authority: bytes) -> tuple[bytes, bytes]:
+    async def _credentials(self, host: Host, ca: bytes) -> tuple[bytes, bytes]:
         """Certificate and key of the file as it is where they are still good, else those that we keep, or new ones."""
         try:
             _, certificate, key = parsed(host.path(self.path).read_bytes())
         except (OSError, ValueError):
             certificate, key = b"", b""
-        if not certificate or await host.pki.faults(certificate, key, authority, self.certificate):
-            return await good_pair(host, self.certificate, self.algorithm, authority)
+        if not certificate or await host.pki.faults(certificate, key, ca, self.certificate):
+            return await valid_pair(host, self.certificate, self.algorithm, ca)
         return certificate, key
 
     async def undo(self, host: Host) -> tuple[Undo, ...]:
-        kept = () if self.names_a_file else (RestoreFile(str(kept_pair(self.certificate))),)
+        kept = () if self.names_a_file else (RestoreFile(str(stored_pair(self.certificate))),)
         return (before(host, self.path), *kept)
 
 

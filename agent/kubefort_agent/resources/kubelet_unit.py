@@ -13,5 +13,5 @@ class KubeletUnit(Unit):
     """Is not restarted while it starts the control plane's pods: they would have to wait for the next kubelet."""
 
     async def apply(self, host: Host) -> None:
-        await staticpods.begun(host)
+        await staticpods.wait_until_started(host)
         await super().apply(host)

@@ -24,7 +24,7 @@ class LiveFile(Resource):
 
     path: Path
     content: bytes
-    program: str
+    process: str
     signal: signal.Signals
 
     @property
@@ -42,13 +42,13 @@ class LiveFile(Resource):
     async def diff(self, host: Host) -> tuple[str, ...]:
         lines = difference(host.path(self.path), self.path, self.content, 0o644)
         if not lines and started_with(host, self.path.name) != self.digest:
-            return (f"{self.path}: {self.program} was not told yet that it is another one",)
+            return (f"{self.path}: {self.process} was not told yet that it is another one",)
         return lines
 
     async def apply(self, host: Host) -> None:
         """A program that starts after the write reads the new one anyway."""
         files.write(host.path(self.path), self.content, 0o644)
-        for pid in processes.masters(self.program, str(self.path), host.root):
+        for pid in processes.masters(self.process, str(self.path), host.root):
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, self.signal)
         record_start(host, self.path.name, self.digest)

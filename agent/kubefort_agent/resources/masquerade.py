@@ -30,7 +30,7 @@ class Masquerade(Resource):
         generation = netfilter.generation()
         every = 60 if generation is None or netfilter.has_legacy(host.root) else 600
         mark = (generation, self.pods, self.services, time.monotonic() // every)
-        return await host.verdict(self.key, mark, lambda: firewall.difference(self.pods, self.services))
+        return await host.cached_check(self.key, mark, lambda: firewall.difference(self.pods, self.services))
 
     async def apply(self, host: Host) -> None:
         await firewall.apply(self.pods, self.services)

@@ -12,7 +12,7 @@ from kubefort.system import files
 
 from kubefort_agent.host import Host
 from kubefort_agent.resources.base import Resource
-from kubefort_agent.resources.undo import RemoveFolder, Undo
+from kubefort_agent.resources.undo import RemoveDirectory, Undo
 
 
 @dataclass(frozen=True)
@@ -22,33 +22,33 @@ class Packages(Resource):
     All of that folder goes with them, and so after the installer: one that found its state gone would begin anew.
     """
 
-    trial: Path
+    self_upgrade: Path
     name: str
     packages: tuple[Artifact, ...]
 
     @property
-    def folder(self) -> Path:
-        return self.trial / self.name
+    def directory(self) -> Path:
+        return self.self_upgrade / self.name
 
     @property
     def key(self) -> str:
-        return f"packages in {self.folder}"
+        return f"packages in {self.directory}"
 
     def _missing(self, host: Host) -> list[Artifact]:
-        return [each for each in self.packages if not host.path(self.folder / each.name).exists()]
+        return [each for each in self.packages if not host.path(self.directory / each.name).exists()]
 
     async def diff(self, host: Host) -> tuple[str, ...]:
-        return tuple(f"{self.folder / each.name}: is missing" for each in self._missing(host))
+        return tuple(f"{self.directory / each.name}: is missing" for each in self._missing(host))
 
     async def apply(self, host: Host) -> None:
-        folder = host.path(self.folder)
-        files.make_folder(folder, 0o700)
+        directory = host.path(self.directory)
+        files.make_directory(directory, 0o700)
         for each in self._missing(host):
-            os.replace(await host.supplies.artifact(each), folder / each.name)
-        files.sync_folder(folder)
+            os.replace(await host.source.artifact(each), directory / each.name)
+        files.sync_directory(directory)
 
     async def undo(self, host: Host) -> tuple[Undo, ...]:
-        return (RemoveFolder(str(self.trial), everything=True),)
+        return (RemoveDirectory(str(self.self_upgrade), recursive=True),)
 
 
 @dataclass(frozen=True)

@@ -12,12 +12,12 @@ from kubefort_agent.resources.base import Resource
 
 
 @dataclass(frozen=True)
-class Program(Resource):
+class RequiredBinary(Resource):
     """It is there; where it is not, its absence is told: installing packages is the operator's business."""
 
     path: str
     package: str
-    every = 60.0
+    check_interval_s = 60.0
 
     @property
     def key(self) -> str:

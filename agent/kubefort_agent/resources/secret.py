@@ -14,7 +14,7 @@ from kubefort_agent.resources.base import Resource
 from kubefort_agent.resources.file import before, difference
 from kubefort_agent.resources.undo import RestoreFile, Undo
 
-KEPT = Path("/var/lib/kubefort/secrets")
+CACHE_DIRECTORY = Path("/var/lib/kubefort/secrets")
 
 
 @dataclass(frozen=True)
@@ -34,8 +34,8 @@ class Secret(Resource):
         return f"secret {self.path}"
 
     @property
-    def kept(self) -> Path:
-        return KEPT / self.name
+    def cache_path(self) -> Path:
+        return CACHE_DIRECTORY / self.name
 
     @property
     def watched(self) -> tuple[Path, ...]:
@@ -43,7 +43,7 @@ class Secret(Resource):
 
     async def diff(self, host: Host) -> tuple[str, ...]:
         try:
-            content = host.path(self.kept).read_bytes()
+            content = host.path(self.cache_path).read_bytes()
         except FileNotFoundError:
             return (f"{self.path}: the secret {self.name} was not fetched yet",)
         if self._is_old(content):
@@ -51,12 +51,12 @@ class Secret(Resource):
         return difference(host.path(self.path), self.path, content, self.mode, secret=True)
 
     async def apply(self, host: Host) -> None:
-        kept = host.path(self.kept)
+        kept = host.path(self.cache_path)
         if not kept.exists() or self._is_old(kept.read_bytes()):
-            content = await host.supplies.secret(self.name)
+            content = await host.source.secret(self.name)
             if self._is_old(content):
                 raise Unavailable(f"the coordinator has another secret {self.name} by now", "It goes on by itself.")
-            files.make_folder(host.path(KEPT), 0o700)
+            files.make_directory(host.path(CACHE_DIRECTORY), 0o700)
             files.write(kept, content, 0o600)
         files.write(host.path(self.path), kept.read_bytes(), self.mode)
 
@@ -64,4 +64,4 @@ class Secret(Resource):
         return bool(self.sha256) and hashlib.sha256(content).hexdigest() != self.sha256
 
     async def undo(self, host: Host) -> tuple[Undo, ...]:
-        return (before(host, self.path), RestoreFile(str(self.kept)))
+        return (before(host, self.path), RestoreFile(str(self.cache_path)))

@@ -21,7 +21,7 @@ from kubefort_agent.host.digest import fingerprint
 from kubefort_agent.resources.base import Resource
 from kubefort_agent.resources.undo import RestoreFile, Undo
 
-AGAIN_S = 3600.0
+RETRY_INTERVAL_S = 3600.0
 SPARE = 1 << 30
 """Bytes that stay free: etcd ends when it cannot write."""
 
@@ -34,7 +34,7 @@ class Snapshot(Resource):
     """
 
     artifact: Artifact
-    every: ClassVar[float] = 60.0
+    check_interval_s: ClassVar[float] = 60.0
     late = True
 
     @property
@@ -50,11 +50,11 @@ class Snapshot(Resource):
         return (self.path,)
 
     async def diff(self, host: Host) -> tuple[str, ...]:
-        again = host.verdicts.get(f"{self.key} is lost")
+        again = host.check_cache.get(f"{self.key} is lost")
         if isinstance(again, float) and time.monotonic() < again:
             return ()
         mark = (fingerprint(host.path(self.path)), self.artifact.sha256)
-        return await host.verdict(self.key, mark, lambda: self._look(host.path(self.path)))
+        return await host.cached_check(self.key, mark, lambda: self._look(host.path(self.path)))
 
     async def _look(self, place: Path) -> tuple[str, ...]:
         if not place.exists():
@@ -63,9 +63,9 @@ class Snapshot(Resource):
         return () if right else (f"{self.path}: is damaged",)
 
     async def apply(self, host: Host) -> None:
-        folder = host.path(SNAPSHOTS)
-        files.make_folder(folder, 0o700)
-        free = shutil.disk_usage(folder).free
+        directory = host.path(SNAPSHOTS)
+        files.make_directory(directory, 0o700)
+        free = shutil.disk_usage(directory).free
         if free < self.artifact.size + SPARE:
             raise KubefortError(
                 f"{free >> 20} MiB are free in {SNAPSHOTS}, and a copy of etcd's data needs "
@@ -73,12 +73,12 @@ class Snapshot(Resource):
                 f"make room: `df -h {SNAPSHOTS}`; it goes on by itself",
             )
         try:
-            os.replace(await host.supplies.artifact(self.artifact), host.path(self.path))
+            os.replace(await host.source.artifact(self.artifact), host.path(self.path))
         except Refused:
-            host.verdicts[f"{self.key} is lost"] = time.monotonic() + AGAIN_S
+            host.check_cache[f"{self.key} is lost"] = time.monotonic() + RETRY_INTERVAL_S
             return
         host.path(self.path).chmod(0o600)
-        files.sync_folder(folder)
+        files.sync_directory(directory)
 
     async def undo(self, host: Host) -> tuple[Undo, ...]:
         return RestoreFile(str(self.path)), RestoreFile(str(ARTIFACTS / self.artifact.sha256))

@@ -13,22 +13,22 @@ from kubefort_agent.resources.base import Resource
 from kubefort_agent.resources.starts import RECORDS, record_start, started_with
 from kubefort_agent.resources.undo import RestoreFile, Undo
 
-_log = log.get("standstill")
+_log = log.get("stop_barrier")
 
 
 @dataclass(frozen=True)
-class Standstill(Resource):
+class StopBarrier(Resource):
     """When `name` gets another `value` than it had, `stopped` stop, all at once. They come later in the host's list
     than what changes, and so start again when it has."""
 
     name: str
     value: str
     stopped: tuple[Resource, ...]
-    every = 60.0
+    check_interval_s = 60.0
 
     @property
     def key(self) -> str:
-        return f"standstill-for-{self.name}"
+        return f"stop-barrier-for-{self.name}"
 
     async def diff(self, host: Host) -> tuple[str, ...]:
         was = started_with(host, self.key)
@@ -49,4 +49,4 @@ async def _stop(host: Host, resource: Resource) -> None:
         await resource.stop(host)
     except KubefortError as error:
         _log.warning("does not stop", resource=resource.key, error=error.message)
-    host.verdicts.pop(resource.key, None)
+    host.check_cache.pop(resource.key, None)

@@ -12,7 +12,7 @@ from typing import Union
 
 import msgspec
 from kubefort.system import files
-from kubefort.system.paths import COORDINATOR, RECORD, STATE
+from kubefort.system.paths import COORDINATOR, DATABASE, STATE
 from kubefort.system.process import CommandFailed
 
 from kubefort_agent.host import Host, cleanup, docker, firewall, kernel, staticpods, swap
@@ -32,7 +32,7 @@ class RestoreFile(_Undo, frozen=True):
     path: str
     content: bytes | None = None
     mode: int = 0o644
-    made: tuple[str, ...] = ()
+    created: tuple[str, ...] = ()
 
     async def run(self, host: Host) -> None:
         place = host.path(self.path)
@@ -40,9 +40,9 @@ class RestoreFile(_Undo, frozen=True):
             files.write(place, self.content, self.mode)
         elif place.parent.is_dir():
             files.remove(place)
-        for folder in self.made:
+        for directory in self.created:
             with contextlib.suppress(OSError):
-                host.path(folder).rmdir()
+                host.path(directory).rmdir()
 
 
 class RestoreLink(_Undo, frozen=True):
@@ -60,18 +60,18 @@ class RestoreLink(_Undo, frozen=True):
             files.remove(path)
         if self.aside and host.path(self.aside).exists():
             host.path(self.aside).rename(path)
-            files.sync_folder(path.parent)
+            files.sync_directory(path.parent)
 
 
-class RemoveFolder(_Undo, frozen=True):
+class RemoveDirectory(_Undo, frozen=True):
     """A folder that we made; `everything`: also what others put into it."""
 
     path: str
-    everything: bool = False
+    recursive: bool = False
 
     async def run(self, host: Host) -> None:
         path = host.path(self.path)
-        if self.everything:
+        if self.recursive:
             shutil.rmtree(path, ignore_errors=True)
         else:
             with contextlib.suppress(OSError):
@@ -107,14 +107,14 @@ class RemoveUnit(_Undo, frozen=True):
 
     name: str
     enabled: bool = False
-    theirs: RestoreFile | None = None
+    original: RestoreFile | None = None
 
     async def run(self, host: Host) -> None:
         path = host.path(f"/etc/systemd/system/{self.name}")
         if path.exists():
             await host.systemd.stop(self.name)
             await host.systemd.disable(self.name)
-        await (self.theirs or RestoreFile(f"/etc/systemd/system/{self.name}")).run(host)
+        await (self.original or RestoreFile(f"/etc/systemd/system/{self.name}")).run(host)
         await host.systemd.reload()
         if self.enabled and (await host.systemd.show(self.name)).exists:
             await host.systemd.enable(self.name)
@@ -136,7 +136,7 @@ class RestoreUnit(_Undo, frozen=True):
         forget_start(host, self.name)
 
 
-class DismissCoordinator(_Undo, frozen=True):
+class RemoveCoordinator(_Undo, frozen=True):
     """One of several coordinators ends, and its keys and its copy of the record go; not so one that is left alone.
 
     The keys and snapshots of earlier clusters (retired-*) stay: no other coordinator has them.
@@ -145,9 +145,9 @@ class DismissCoordinator(_Undo, frozen=True):
     unit: str
 
     async def run(self, host: Host) -> None:
-        if not host.path(RECORD).exists():
+        if not host.path(DATABASE).exists():
             await host.systemd.stop(self.unit)
-        if not host.path(RECORD).exists():
+        if not host.path(DATABASE).exists():
             for entry in host.path(COORDINATOR).glob("*"):
                 if not entry.name.startswith("retired-"):
                     with contextlib.suppress(OSError):
@@ -215,7 +215,7 @@ class StopStaticPod(_Undo, frozen=True):
     data: str = ""
 
     async def run(self, host: Host) -> None:
-        await staticpods.end(host, self.name, self.ports, self.data)
+        await staticpods.stop(host, self.name, self.ports, self.data)
         forget_start(host, f"{self.name}.yaml")
 
 
@@ -250,21 +250,21 @@ async def _docker_exists(host: Host) -> bool:
 class WipeCluster(_Undo, frozen=True):
     """What kubelet, etcd and pods leave: folders that were empty or missing before us, devices, chains."""
 
-    folders: tuple[str, ...]
+    directories: tuple[str, ...]
 
     async def run(self, host: Host) -> None:
-        await cleanup.wipe(host, self.folders)
+        await cleanup.wipe(host, self.directories)
 
 
 Undo = Union[  # noqa: UP007 - msgspec wants the names at run time
     RestoreFile,
     RestoreLink,
-    RemoveFolder,
+    RemoveDirectory,
     RemoveLine,
     RestoreSysctl,
     RemoveUnit,
     RestoreUnit,
-    DismissCoordinator,
+    RemoveCoordinator,
     UnmaskUnit,
     RemoveImage,
     RemoveRoute,

@@ -11,7 +11,7 @@ from kubefort.errors import KubefortError
 from kubefort.system import files
 
 from kubefort_agent.host import Host
-from kubefort_agent.host.systemd import UNITS, signs, trace
+from kubefort_agent.host.systemd import UNITS, change_token, watched_paths
 from kubefort_agent.resources.base import Resource
 from kubefort_agent.resources.file import before, difference
 from kubefort_agent.resources.starts import digest_of, record_start, started_with
@@ -48,13 +48,13 @@ class Unit(Resource):
 
     @property
     def watched(self) -> tuple[Path, ...]:
-        return signs(self.name)
+        return watched_paths(self.name)
 
     async def diff(self, host: Host) -> tuple[str, ...]:
         """Asks systemd when there is a sign of a change, and every ten minutes: that costs a process."""
-        sign = trace(self.name, host.root)
+        sign = change_token(self.name, host.root)
         mark = sign and (sign, self, self._started_as_wanted(host), time.monotonic() // 600)
-        return await host.verdict(self.key, mark, lambda: self._look(host))
+        return await host.cached_check(self.key, mark, lambda: self._look(host))
 
     async def _look(self, host: Host) -> tuple[str, ...]:
         lines: list[str] = []

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Protocol, cast
 
 from kubefort.kubeadm.names import RUN_MODES as NAMES
-from kubefort.kubeadm.run_modes import need_run_mode
+from kubefort.kubeadm.run_modes import require_run_mode
 from kubefort.model.cluster import RunMode as Name
 from kubefort.model.log import LogQuery
 from kubefort.model.spec import NodeSpec
@@ -45,7 +45,7 @@ def run(component: Component, mode: Name, context: Context, after: tuple[str, ..
     after   keys of resources that are undone even before these
     """
     own = RUN_MODES[mode]
-    names = (component.name, *component.in_place_of)
+    names = (component.name, *component.replaces_unit)
     keys = [each.key(name) for name in names for each in RUN_MODES.values()]
     others = tuple(key for key in keys if key != own.key(component.name))
     return (*component.settings, *own.resources(component, context, (*after, *others)))
@@ -53,7 +53,7 @@ def run(component: Component, mode: Name, context: Context, after: tuple[str, ..
 
 def log(spec: NodeSpec, query: LogQuery, root: Path) -> Log:
     """The log of a component of the host, wherever its run mode has it. Raises InvalidInput where there is none."""
-    return RUN_MODES[need_run_mode(spec, query.component)].log(query.component, query, root)
+    return RUN_MODES[require_run_mode(spec, query.component)].log(query.component, query, root)
 
 
 __all__ = ["RUN_MODES", "RunMode", "log", "run"]

@@ -15,8 +15,8 @@ from kubefort.model.log import LogQuery
 from kubefort_agent.components import SCORE, Component, Context, Mount
 from kubefort_agent.host import journal
 from kubefort_agent.host.loglines import Log
-from kubefort_agent.resources import Program, Resource, Unit
-from kubefort_agent.resources.binary import FOLDER
+from kubefort_agent.resources import RequiredBinary, Resource, Unit
+from kubefort_agent.resources.binary import DIRECTORY
 
 SERVICE = """\
 Type=exec
@@ -80,15 +80,15 @@ def resources(component: Component, context: Context, replaces: tuple[str, ...])
         read_at_start=component.read_at_start,
         replaces=replaces,
     )
-    if component.program:
-        return (Program(component.program, component.name), runner)
+    if component.binary:
+        return (RequiredBinary(component.binary, component.name), runner)
     context.artifact("binary", component.name)
     return (runner,)
 
 
 def unit(component: Component, context: Context) -> str:
     """The unit file's text."""
-    program = component.program or str(FOLDER / context.spec.cluster.kubernetes_version / component.name)
+    program = component.binary or str(DIRECTORY / context.spec.cluster.kubernetes_version / component.name)
     command = " \\\n    ".join(quoted(word) for word in (program, *component.command[1:]))
     lines = [
         "[Unit]",

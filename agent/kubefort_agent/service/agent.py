@@ -30,8 +30,8 @@ from kubefort_agent.reconcile.report import Report
 from kubefort_agent.reconcile.state import SpecFile
 from kubefort_agent.reconcile.vipwatch import VipWatch
 from kubefort_agent.service import config
-from kubefort_agent.service.coordinator_client import RemoteSupplies
-from kubefort_agent.service.identity import common_name, ended
+from kubefort_agent.service.coordinator_client import CoordinatorClient
+from kubefort_agent.service.identity import common_name, validity_error
 from kubefort_agent.service.link import Link
 from kubefort_agent.service.renewal import keep_valid
 
@@ -69,8 +69,8 @@ class Agent:
             lambda upgrade: self._check(preflight, upgrade),
             lambda: self._check_health(desired),
         )
-        host.supplies = self._supplies = RemoteSupplies(self._link.stub, host.path(paths.ARTIFACTS))
-        self._root, self._ledger, self._over = root, Ledger(host.path(paths.OWNED)), asyncio.Event()
+        host.source = self._source = CoordinatorClient(self._link.stub, host.path(paths.ARTIFACTS))
+        self._root, self._ledger, self._over = root, Ledger(host.path(paths.LEDGER)), asyncio.Event()
         self._reconciler = Reconciler(host, self._specs, self._ledger, desired, preflight, self._report)
 
     def _refused(self) -> None:
@@ -78,20 +78,22 @@ class Agent:
         spec = self._specs.spec
         if spec is not None and spec.stage == "absent" and len(self._ledger) == 0:
             _log.info("this host was removed from its fleet; it may join again", host=self.name)
-            enrolment_state.forget(self._root)
+            enrolment_state.clear_enrolment(self._root)
             self._over.set()
 
-    def _need_spec(self) -> NodeSpec:
+    def _require_spec(self) -> NodeSpec:
         if self._specs.spec is None:
             raise Unavailable(f"{self.name} does not know yet what runs there", "Try again in a moment.")
         return self._specs.spec
 
     def _read_log(self, query: LogQuery) -> Log:
-        return runmodes.log(self._need_spec(), query, self._root)
+        return runmodes.log(self._require_spec(), query, self._root)
 
     async def _check(self, preflight: Preflight, upgrade: Upgrade) -> tuple[Check, ...]:
         """With a view of the host of its own: the reconciler's remembers what it saw, and may be in mid-pass."""
-        return await preflight(Host(self._root), msgspec.structs.replace(self._need_spec(), upgrade=upgrade).upgraded)
+        return await preflight(
+            Host(self._root), msgspec.structs.replace(self._require_spec(), upgrade=upgrade).upgraded
+        )
 
     async def _check_health(self, desired: Desired) -> HostHealth:
         spec = self._specs.spec
@@ -101,7 +103,7 @@ class Agent:
 
     def _sentence(self) -> str:
         """For people who look at the service."""
-        return ended(self._identity / "tls.crt") or self._report.sentence()
+        return validity_error(self._identity / "tls.crt") or self._report.summary()
 
     async def run(self) -> None:
         """Until SIGTERM or SIGINT, or until the host was removed from its fleet. Components go on running."""
@@ -118,7 +120,7 @@ class Agent:
                 EtcdWatch(self._report, lambda: self._specs.spec).run(),
                 DiskWatch(self._report, self._root).run(),
                 self._link.run(),
-                keep_valid(self._identity, self._supplies),
+                keep_valid(self._identity, self._source),
                 watchdog(self._sentence),
             )
         ]

@@ -16,7 +16,7 @@ from kubefort.system.files import sha256
 from kubefort.system.retry import within
 from kubefort.v1 import fleet_pb2
 
-from kubefort_agent.host.host import Supplies, not_reached
+from kubefort_agent.host.host import CoordinatorSource, not_reached
 
 if TYPE_CHECKING:
     from kubefort.v1.fleet_pb2_grpc import FleetServiceAsyncStub
@@ -27,18 +27,18 @@ CHUNK_TIMEOUT = 60.0
 T = TypeVar("T")
 Method = Callable[..., Awaitable[T]]
 
-_log = log.get("supplies")
+_log = log.get("coordinator-client")
 
 
-class RemoteSupplies(Supplies):
+class CoordinatorClient(CoordinatorSource):
     """Unary calls over the channel that the stream keeps open; Unavailable while there is none.
 
     stub    the service while we are connected, else None
     folder  where artifacts are kept, by sha256
     """
 
-    def __init__(self, stub: Callable[[], FleetServiceAsyncStub | None], folder: Path) -> None:
-        self._stub, self._folder = stub, folder
+    def __init__(self, stub: Callable[[], FleetServiceAsyncStub | None], directory: Path) -> None:
+        self._stub, self._directory = stub, directory
         self._fetching: dict[str, asyncio.Lock] = {}
 
     def _service(self, what: str) -> FleetServiceAsyncStub:
@@ -57,16 +57,16 @@ class RemoteSupplies(Supplies):
         return (await self._ask(f"the secret {name}", lambda stub: stub.FetchSecret, request)).content
 
     async def sign(self, name: str, request: str) -> str:
-        message = fleet_pb2.SignCertificateRequest(name=name, certificate_request=request)
+        message = fleet_pb2.SignCertificateRequest(name=name, csr=request)
         return (await self._ask(f"the certificate {name}", lambda stub: stub.SignCertificate, message)).certificate
 
     async def renew(self, request: str) -> str:
         """A new certificate (PEM) of our own identity."""
-        message = fleet_pb2.RenewIdentityRequest(certificate_request=request)
+        message = fleet_pb2.RenewIdentityRequest(csr=request)
         return (await self._ask("a new identity", lambda stub: stub.RenewIdentity, message)).certificate
 
     async def artifact(self, artifact: Artifact) -> Path:
-        place = self._folder / artifact.sha256
+        place = self._directory / artifact.sha256
         async with self._fetching.setdefault(artifact.sha256, asyncio.Lock()):
             if place.exists() and await asyncio.to_thread(sha256, place) != artifact.sha256:
                 _log.warning("an artifact on disk is damaged, and is fetched again", artifact=artifact.name)
@@ -76,12 +76,12 @@ class RemoteSupplies(Supplies):
         return place
 
     def forget(self, artifact: Artifact) -> None:
-        files.remove(self._folder / artifact.sha256)
+        files.remove(self._directory / artifact.sha256)
 
     async def _fetch(self, artifact: Artifact, place: Path) -> None:
         """Into a .part beside the place, going on where an earlier try ended; renamed once its digest is right."""
         service = self._service(f"the artifact {artifact.name}")
-        files.make_folder(self._folder, 0o700)
+        files.make_directory(self._directory, 0o700)
         part = place.with_name(place.name + ".part")
         with part.open("ab") as file, translated():
             offset = file.tell()
@@ -105,7 +105,7 @@ class RemoteSupplies(Supplies):
                 "Check the bundle on the coordinator: `kfctl bundle verify`.",
             )
         os.replace(part, place)
-        files.sync_folder(self._folder)
+        files.sync_directory(self._directory)
 
 
 async def _receive(service: FleetServiceAsyncStub, artifact: Artifact, file: BinaryIO) -> None:

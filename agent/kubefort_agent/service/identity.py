@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from kubefort.errors import InvalidInput
-from kubefort.pki.enrolment_state import readmission
+from kubefort.pki.enrolment_state import readmission_hint
 
 from kubefort_agent.host.digest import fingerprint
 
@@ -38,17 +38,17 @@ def common_name(certificate: Path) -> str:
     return next((value for rdn in subject for name, value in rdn if name == "commonName"), "")
 
 
-def ended(certificate: Path) -> str:
+def validity_error(certificate: Path) -> str:
     """ "" while the certificate is good; else that it has ended (or is none), and what to type."""
     try:
-        if life_left(certificate) > 0:
+        if lifetime_remaining(certificate) > 0:
             return ""
     except InvalidInput as error:
         return str(error)
-    return f"this host's identity ended at {_decode(certificate)['notAfter']}: {readmission(common_name(certificate))}"
+    return f"this host's identity ended at {_decode(certificate)['notAfter']}: {readmission_hint(common_name(certificate))}"
 
 
-def life_left(certificate: Path) -> float:
+def lifetime_remaining(certificate: Path) -> float:
     """The share of the certificate's life that is left, 1 to 0 and below."""
     fields = _decode(certificate)
     begins, ends = ssl.cert_time_to_seconds(fields["notBefore"]), ssl.cert_time_to_seconds(fields["notAfter"])

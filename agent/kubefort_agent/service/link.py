@@ -24,17 +24,17 @@ from kubefort_agent.host.digest import fingerprint
 from kubefort_agent.reconcile.report import Report
 from kubefort_agent.service import logs
 from kubefort_agent.service.coordinator_client import translated
-from kubefort_agent.service.identity import ended
+from kubefort_agent.service.identity import validity_error
 from kubefort_agent.service.logs import Read
 
 if TYPE_CHECKING:
     from kubefort.v1.fleet_pb2_grpc import FleetServiceAsyncStub
 
 PROTOCOL = 1
-STATUS_EVERY = 10.0
-STEADY = 30.0
+STATUS_INTERVAL_S = 10.0
+STABLE_AFTER_S = 30.0
 """A stream that lived this long (seconds) was a good one: the next pause is a short one again."""
-PATIENCE = 30.0
+TIMEOUT = 30.0
 """After so many seconds without a coordinator it is looked for elsewhere: each address that is dead takes as long."""
 
 _log = log.get("link")
@@ -84,9 +84,9 @@ class Link:
         while True:
             began = time.monotonic()
             await self._round()
-            if time.monotonic() - began > STEADY:
+            if time.monotonic() - began > STABLE_AFTER_S:
                 pauses = backoff(0.5, 10.0)
-            soon = self._several() and time.monotonic() - self._heard < PATIENCE
+            soon = self._several() and time.monotonic() - self._heard < TIMEOUT
             await asyncio.sleep(min(next(pauses), 1.0) if soon else next(pauses))
 
     def _several(self) -> str:
@@ -98,7 +98,7 @@ class Link:
         """Every address in turn."""
         try:
             known = dict.fromkeys(filter(None, (self._last, *self._addresses())))
-            if time.monotonic() - self._heard > PATIENCE:
+            if time.monotonic() - self._heard > TIMEOUT:
                 known |= dict.fromkeys(self._elsewhere())
             elif self._several():
                 known = {}
@@ -112,7 +112,7 @@ class Link:
                 await self._stream(address)
                 _log.info("the stream to the coordinator ended", address=address)
             except KubefortError as error:
-                why = ended(self._identity / "tls.crt") or ": ".join(filter(None, (error.message, error.hint)))
+                why = validity_error(self._identity / "tls.crt") or ": ".join(filter(None, (error.message, error.hint)))
                 _log.warning("no stream to the coordinator", address=address, error=why)
                 if isinstance(error, Refused) and fingerprint(self._identity / "tls.crt") == shown:
                     self._refused()
@@ -156,7 +156,7 @@ class Link:
             try:
                 async with self._hold():
                     with translated():
-                        await stub.Holding(fleet_pb2.HoldingRequest(id=asked.hold.id), timeout=PATIENCE)
+                        await stub.Holding(fleet_pb2.HoldingRequest(id=asked.hold.id), timeout=TIMEOUT)
             except KubefortError as error:
                 _log.warning("requests to etcd were not held while its leader handed over", error=str(error))
         elif asked.HasField("checks") and self._check is not None:
@@ -164,14 +164,14 @@ class Link:
                 found = await self._check(decode(asked.checks.upgrade, Upgrade, "the question for checks"))
                 request = fleet_pb2.ReportChecksRequest(id=asked.checks.id, checks=encode(found))
                 with translated():
-                    await stub.ReportChecks(request, timeout=PATIENCE)
+                    await stub.ReportChecks(request, timeout=TIMEOUT)
             except KubefortError as error:
                 _log.warning("preflight checks were not reported", error=str(error))
         elif asked.HasField("health") and self._health is not None:
             try:
                 result = fleet_pb2.ReportHealthRequest(id=asked.health.id, health=encode(await self._health()))
                 with translated():
-                    await stub.ReportHealth(result, timeout=PATIENCE)
+                    await stub.ReportHealth(result, timeout=TIMEOUT)
             except KubefortError as error:
                 _log.warning("failed to report the result of a health check", error=str(error))
 
@@ -209,5 +209,5 @@ class Link:
                 if report.events and report.events[0] is event:
                     report.events.popleft()
             with contextlib.suppress(TimeoutError):
-                await within(STATUS_EVERY, report.changed.wait())
+                await within(STATUS_INTERVAL_S, report.changed.wait())
         _log.info("another identity, or more coordinators: connecting anew")

@@ -6,7 +6,7 @@ import time
 from collections.abc import Iterable
 
 import msgspec
-from kubefort.model.vip import ForeignRouter, PeerHeard, VipFile
+from kubefort.model.vip import ForeignRouter, PeerStatus, VipFile
 
 from kubefort_agent.vip import auth, codec
 from kubefort_agent.vip.codec import Advertisement, CodecError
@@ -160,9 +160,9 @@ class Group:
         router.adverts += 1
         return router
 
-    def peer_statuses(self, now: float) -> tuple[PeerHeard, ...]:
+    def peer_statuses(self, now: float) -> tuple[PeerStatus, ...]:
         return tuple(
-            PeerHeard(
+            PeerStatus(
                 address=codec.text(address),
                 priority=router.priority,
                 interval_ms=router.interval_ms,

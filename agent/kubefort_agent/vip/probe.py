@@ -6,7 +6,7 @@ import select
 import time
 
 from kubefort.errors import InvalidInput, Unavailable
-from kubefort.model.vip import Speaker, VipFile, VipProbe
+from kubefort.model.vip import ObservedRouter, VipFile, VipProbe
 
 from kubefort_agent.vip import codec
 from kubefort_agent.vip.arp import ConflictDetector
@@ -23,7 +23,7 @@ def probe(config: VipFile, seconds: float) -> VipProbe:
     """Listen for VRRP routers and probe the addresses. Blocks for `seconds`. Raises Unavailable or InvalidInput."""
     link = _link(config.interface)
     addresses = [codec.pack(address) for address in config.addresses]
-    speakers: dict[tuple[bytes, int], Speaker] = {}
+    speakers: dict[tuple[bytes, int], ObservedRouter] = {}
     try:
         sockets = VrrpSockets(link.name, link.index, codec.pack(config.source))
         detector = ConflictDetector(link.name, link.mac, addresses)
@@ -62,13 +62,13 @@ def _link(name: str) -> Link:
     return link
 
 
-def _speaker(packet: Packet) -> Speaker | None:
+def _speaker(packet: Packet) -> ObservedRouter | None:
     try:
         decoded = codec.decode(packet.payload, packet.source, packet.destination, verify=not packet.checksum_verified)
     except CodecError:
         return None
     advertisement = decoded.advertisement
-    return Speaker(
+    return ObservedRouter(
         address=codec.text(packet.source),
         vrid=advertisement.vrid,
         version=advertisement.version,

@@ -65,7 +65,7 @@ def document(
         auth_send_key_id=config.auth.send_key_id,
         auth_key_ids=tuple(key.id for key in config.auth.keys),
         health=eligibility.status(),
-        strangers=tuple(group.foreign_routers.values()),
+        foreign_routers=tuple(group.foreign_routers.values()),
         checksum=form,  # type: ignore[arg-type]
         draining=drain.state(now),  # type: ignore[arg-type]
         late_timers=machine.late_timers,

@@ -16,13 +16,13 @@ from kubefort.model.operation import AdoptArguments
 from kubefort.system import paths
 from kubefort.system.process import CommandFailed, run
 
-from kfctl.actions.adopt_config import Found, Object, cluster_file
-from kfctl.actions.init import call_others, join_first
+from kfctl.actions.adopt_config import KubeadmState, Object, cluster_file
+from kfctl.actions.init import join_first, print_join_commands
 from kfctl.api.client import Client
 from kfctl.cli.options import Output
 from kfctl.local import coordinator_setup, this_host
-from kfctl.output.formatting import conclude
-from kfctl.output.progress import demand, follow, reporter
+from kfctl.output.formatting import print_result
+from kfctl.output.progress import follow, raise_unless_succeeded, reporter
 
 MAY_DIFFER = {"components", "cert_sans", "etcd_snapshots", "key_algorithm", "pod_subnets"}
 """In a cluster.yaml of the operator's own, from what was found."""
@@ -35,7 +35,7 @@ To take it over:                 the same command with --yes"""
 
 
 @dataclass(frozen=True)
-class Wish:
+class AdoptOptions:
     """What the operator typed."""
 
     operator_config: Path
@@ -45,37 +45,41 @@ class Wish:
     proceed: bool
 
 
-async def adopt(wish: Wish, timeout: float, dry_run: bool, output: Output) -> None:
+async def adopt(options: AdoptOptions, timeout: float, dry_run: bool, output: Output) -> None:
     """Read the cluster, set up a coordinator here, and follow the operation."""
     this_host.require_root("adopt")
     found, host = await _look(), this_host.hostname()
     text = yaml.safe_dump(cluster_file(found), sort_keys=False)
-    if dry_run and wish.cluster_file is None:
-        conclude(output, text, "dry-run", clusterFile=text)
+    if dry_run and options.cluster_file is None:
+        print_result(output, text, "dry-run", clusterFile=text)
         return
-    file = _settings(text, wish.cluster_file)
+    file = _settings(text, options.cluster_file)
     address = next((each.address for each in file.hosts if (each.name, each.role) == (host, CONTROL_PLANE)), "")
     if not address:
         raise Refused(f"no control-plane node is named like this host, {host}", "nodes must be named like their hosts")
     if dry_run:
-        conclude(output, f"{wish.cluster_file} fits this cluster", "dry-run", clusterFile=text)
+        print_result(output, f"{options.cluster_file} fits this cluster", "dry-run", clusterFile=text)
         return
     driver = found.kubelet.get("cgroupDriver") or "cgroupfs"
-    arguments = AdoptArguments(file.cluster(), host, file.hosts, wish.ignored, (), driver, wish.proceed)
+    arguments = AdoptArguments(file.cluster(), host, file.hosts, options.ignored, (), driver, options.proceed)
     report = reporter(output)
     try:
-        with this_host.alone("adopt", "wait for it, or watch it: `kfctl operation watch`"):
+        with this_host.exclusive_lock("adopt", "wait for it, or watch it: `kfctl operation watch`"):
             report.note(f"setting up the coordinator on {host} at {address}")
-            async with Client(await coordinator_setup.coordinator(address, wish.operator_config)) as client:
-                for folder in wish.bundles:
-                    report.note(f"the coordinator has the bundle of {await client.add_bundle(str(folder.absolute()))}")
+            async with Client(await coordinator_setup.coordinator(address, options.operator_config)) as client:
+                for directory in options.bundles:
+                    report.note(
+                        f"the coordinator has the bundle of {await client.add_bundle(str(directory.absolute()))}"
+                    )
                 operation = await client.start("adopt", arguments)
-                await join_first(client, host, address, wish.ignored, report)
+                await join_first(client, host, address, options.ignored, report)
                 there = {each.name for each in (await client.overview()).hosts}
-                await call_others(client, [each for each in file.hosts if each.name not in there], "adoption", report)
-                demand(await follow(lambda: client.states(operation.id), report, timeout))
+                await print_join_commands(
+                    client, [each for each in file.hosts if each.name not in there], "adoption", report
+                )
+                raise_unless_succeeded(await follow(lambda: client.states(operation.id), report, timeout))
         done = "The cluster is adopted; do not type kubeadm here any more. Its state: kfctl status"
-        report.result(done if wish.proceed else PLANNED, status="adopted" if wish.proceed else "planned")
+        report.result(done if options.proceed else PLANNED, status="adopted" if options.proceed else "planned")
     finally:
         report.close()
 
@@ -95,10 +99,10 @@ def _settings(text: str, own: Path | None) -> ClusterFile:
     return file
 
 
-async def _look() -> Found:
+async def _look() -> KubeadmState:
     maps = {each["metadata"]["name"]: each.get("data") or {} for each in await _list("configmaps")}
     servers = await _list("pods", "--selector=component=kube-apiserver,tier=control-plane")
-    return Found(maps, await _list("nodes"), servers, {*map(str, paths.PKI.rglob("*"))})
+    return KubeadmState(maps, await _list("nodes"), servers, {*map(str, paths.PKI.rglob("*"))})
 
 
 async def _list(*what: str) -> list[Object]:

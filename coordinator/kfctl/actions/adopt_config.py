@@ -9,7 +9,7 @@ from typing import Any
 import yaml
 from kubefort.errors import Refused
 from kubefort.kubeadm.addresses import API_PORT, host_port
-from kubefort.kubeadm.certificates import AUTHORITY_FILES
+from kubefort.kubeadm.certificates import CA_FILES
 from kubefort.model.cluster import CONTROL_PLANE, WORKER
 from kubefort.model.versions import parse, rules
 from kubefort.system.paths import ETCD_DATA, PKI
@@ -37,7 +37,7 @@ _ZERO_COUNTS = {"conntrack", "iptables", "evictionHard", "evictionSoft", "oomSco
 
 
 @dataclass(frozen=True)
-class Found:
+class KubeadmState:
     """ConfigMaps of kube-system (name → data), Nodes, the API servers' Pods, and the files in /etc/kubernetes/pki."""
 
     maps: Mapping[str, Mapping[str, str]]
@@ -69,7 +69,7 @@ class Found:
         return {pod["spec"]["nodeName"]: pod["metadata"]["annotations"].get(_ENDPOINT, "") for pod in self.api_servers}
 
 
-def cluster_file(found: Found) -> Object:
+def cluster_file(found: KubeadmState) -> Object:
     """Raises Refused that lists all that Kubefort cannot take over."""
     if obstacles := [*_obstacles(found)]:
         raise Refused("\n".join(obstacles), "nothing was changed; see docs/tasks/adopt-kubeadm.md")
@@ -96,7 +96,7 @@ def cluster_file(found: Found) -> Object:
         "serviceSubnets": network["serviceSubnet"].split(","),
         "keyAlgorithm": "ECDSA-P256" if said.get("encryptionAlgorithm", "").startswith("ECDSA") else "RSA-2048",
         "certSans": (said.get("apiServer") or {}).get("certSANs"),
-        "authorities": _authorities(found),
+        "certificateAuthorities": _cas(found),
         "externalEtcd": said["etcd"].get("external", {}).get("endpoints"),
         "components": {name: settings for name, settings in components.items() if settings},
         "hosts": sorted((_host(found, node) for node in found.nodes), key=lambda host: (host["role"], host["name"])),
@@ -104,7 +104,7 @@ def cluster_file(found: Found) -> Object:
     return {key: value for key, value in document.items() if value}
 
 
-def _obstacles(found: Found) -> Iterator[str]:
+def _obstacles(found: KubeadmState) -> Iterator[str]:
     said = found.cluster
     for node in found.nodes:
         host, info = _host(found, node), node["status"]["nodeInfo"]
@@ -128,16 +128,16 @@ def _sections(said: Object) -> dict[str, Object]:
     return {"etcd": said["etcd"].get("local") or {}, **{name: said.get(key) or {} for name, key in _SECTIONS.items()}}
 
 
-def _host(found: Found, node: Object) -> Object:
+def _host(found: KubeadmState, node: Object) -> Object:
     name, labels = node["metadata"]["name"], node["metadata"].get("labels") or {}
     address = next((each["address"] for each in node["status"]["addresses"] if each["type"] == "InternalIP"), "")
     plane = name in found.endpoints or "node-role.kubernetes.io/control-plane" in labels
     return {"name": name, "role": CONTROL_PLANE if plane else WORKER, "address": address}
 
 
-def _authorities(found: Found) -> Object:
+def _cas(found: KubeadmState) -> Object:
     """One whose key is not there is an external one, for kubeadm as well."""
-    places = {name: str(path) for name, path in AUTHORITY_FILES.items()}
+    places = {name: str(path) for name, path in CA_FILES.items()}
     places["etcd"] = found.cluster["etcd"].get("external", {}).get("caFile") or places["etcd"]
     keys = {name: f"{path.removesuffix('.crt')}.key" for name, path in places.items()}
     return {

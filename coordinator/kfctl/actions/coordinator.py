@@ -19,7 +19,7 @@ from kfctl.actions.operation import perform
 from kfctl.api.client import connect
 from kfctl.cli.options import Output
 from kfctl.local import coordinator_setup, this_host
-from kfctl.output.formatting import conclude
+from kfctl.output.formatting import print_result
 
 ELECTION_S = 15.0
 
@@ -27,13 +27,13 @@ ELECTION_S = 15.0
 async def save(file: Path, recipient: str, dry_run: bool, output: Output) -> None:
     """Write the backup of this host's coordinator."""
     if dry_run:
-        conclude(output, f"would save the coordinator in {file}", "dry-run", file=str(file))
+        print_result(output, f"would save the coordinator in {file}", "dry-run", file=str(file))
         return
     this_host.require_root("coordinator backup")
     secret = recipient or _passphrase(new=True)
     await coordinator_setup.call("the coordinator cannot be saved", "backup", str(file.absolute()), stdin=f"{secret}\n")
     text = f"The coordinator is saved in {file}: keep it on another machine, with a snapshot of etcd."
-    conclude(output, text, "saved", file=str(file))
+    print_result(output, text, "saved", file=str(file))
 
 
 async def restore(config: Path, file: Path, identity: Path | None, address: str, dry_run: bool, output: Output) -> None:
@@ -41,7 +41,7 @@ async def restore(config: Path, file: Path, identity: Path | None, address: str,
     address = await this_host.check_address(address) if address else await this_host.advertise_address()
     if dry_run:
         text = f"would make a coordinator at {address} of {file}"
-        conclude(output, text, "dry-run", address=address, file=str(file))
+        print_result(output, text, "dry-run", address=address, file=str(file))
         return
     this_host.require_root("coordinator restore")
     secret = _key(identity) if identity is not None else _passphrase(new=False)
@@ -52,7 +52,7 @@ async def restore(config: Path, file: Path, identity: Path | None, address: str,
         f"The coordinator is at {address}. Every agent looks for it on the control-plane hosts; where this is none,\n"
         "type on each host what `kfctl token create` prints. Then give it the bundle again: `kfctl bundle add FOLDER`."
     )
-    conclude(output, text, "restored", address=address, file=str(file))
+    print_result(output, text, "restored", address=address, file=str(file))
 
 
 async def move(config: Path, to: StoreKind, timeout: float, dry_run: bool, output: Output, *, force: bool) -> None:
@@ -62,14 +62,14 @@ async def move(config: Path, to: StoreKind, timeout: float, dry_run: bool, outpu
     if force and not await _answers(config):
         this_host.require_root("coordinator store")
         told = coordinators.load(paths.COORDINATORS)
-        if told is None or not (paths.COORDINATOR / paths.HOSTS_OPERATOR).exists():
+        if told is None or not (paths.COORDINATOR / paths.LOCAL_OPERATOR).exists():
             raise Refused(
                 "this host has no copy of the record of several coordinators", "type it on a control-plane host"
             )
         if dry_run:
-            conclude(output, "would go on alone here, with this host's copy of the record", "dry-run")
+            print_result(output, "would go on alone here, with this host's copy of the record", "dry-run")
             return
-        files.write(paths.SEIZE, told.address, 0o600)
+        files.write(paths.FORCE_TAKEOVER, told.address, 0o600)
         await this_host.start_service(coordinator_setup.UNIT, restart=True)
         await this_host.wait_for_port(told.address, paths.FLEET_PORT, 60, "the coordinator", coordinator_setup.UNIT)
         await _answers(config)

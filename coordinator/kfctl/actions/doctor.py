@@ -17,7 +17,7 @@ from kubefort.system.process import CommandFailed, run
 from kfctl.api import credentials
 from kfctl.api.client import connect
 from kfctl.local.enrolment import check_valid
-from kfctl.output.diagnosis import Finding, findings, unwell
+from kfctl.output.diagnosis import Finding, findings, unhealthy
 
 _UNITS = ("kubefort-coordinator.service", "kubefort-agent.service", "kubefort-vip.service")
 _PROPERTIES = "UnitFileState,ActiveState,ConditionResult"
@@ -48,7 +48,7 @@ async def _components() -> list[Finding]:
     except (KubefortError, OSError):
         return []  # no member, not root, or no agent: the other findings say so
     return [
-        unwell(spec.node.name, each, run_modes(spec).get(each.name, ""), 0.0, connected=False)
+        unhealthy(spec.node.name, each, run_modes(spec).get(each.name, ""), 0.0, connected=False)
         for each in conditions
         if not each.ok
     ]

@@ -13,7 +13,7 @@ from kubefort.system.retry import backoff
 
 from kfctl.api.client import connect
 from kfctl.cli.options import Output
-from kfctl.output.formatting import clock, whole
+from kfctl.output.formatting import clock, with_defaults
 
 REMEMBERED = 5000
 """More than the coordinator keeps, and so sends again when the connection was lost."""
@@ -40,7 +40,7 @@ async def show_events(config: Path, host: str, follow: bool, output: Output) -> 
                     shown[event] = None
                     if len(shown) > REMEMBERED:
                         del shown[next(iter(shown))]
-                    click.echo(json.dumps(whole(event)) if output == "json" else line(event))
+                    click.echo(json.dumps(with_defaults(event)) if output == "json" else line(event))
         except Unavailable as error:
             if not (follow and ever):
                 raise

@@ -16,39 +16,39 @@ from kubefort.model.overview import Overview
 from kubefort.pki import identity
 from kubefort.system import paths
 
-from kfctl.actions.init_config import Wish, differences, wished_cluster
+from kfctl.actions.init_config import InitOptions, differences, requested_cluster
 from kfctl.api import credentials
 from kfctl.api.client import Client
 from kfctl.cli.options import Output
 from kfctl.local import coordinator_setup, this_host
-from kfctl.local.enrolment import Ticket, enrol, enrolled, own_state, same_cluster, start_agent
-from kfctl.output.progress import Report, demand, follow, reporter
+from kfctl.local.enrolment import JoinTarget, enrol, enrolled, own_state, same_cluster, start_agent
+from kfctl.output.progress import Reporter, follow, raise_unless_succeeded, reporter
 
 TOKEN_LIFETIME_S = 24 * 3600.0
 
 
-async def init(wish: Wish, timeout: float, output: Output) -> None:
+async def init(options: InitOptions, timeout: float, output: Output) -> None:
     """Coordinator, bundles, bootstrap, this host's own membership; then follow the operation to its end."""
     this_host.require_root("init")
     report = reporter(output)
     try:
-        with this_host.alone("init", "wait for it, or watch it: `kfctl operation watch`"):
-            file, host = _read(wish, report)
-            address = await _own_address(wish, file, host)
+        with this_host.exclusive_lock("init", "wait for it, or watch it: `kfctl operation watch`"):
+            file, host = _read(options, report)
+            address = await _own_address(options, file, host)
             report.note(f"setting up the coordinator on {host} at {address}")
-            who = await coordinator_setup.coordinator(address, wish.operator_config)
+            who = await coordinator_setup.coordinator(address, options.operator_config)
             async with Client(who) as client:
-                await _init(wish, file, host, address, client, timeout, report)
+                await _init(options, file, host, address, client, timeout, report)
     finally:
         report.close()
 
 
 async def _init(
-    wish: Wish, file: ClusterFile, host: str, address: str, client: Client, timeout: float, report: Report
+    options: InitOptions, file: ClusterFile, host: str, address: str, client: Client, timeout: float, report: Reporter
 ) -> None:
     member = enrolled()
     if member is not None:
-        same_cluster(member, identity.pin(client.who.identity.authority))
+        same_cluster(member, identity.certificate_hash(client.operator.identity.ca))
     overview = await client.overview()
     earlier = _bootstrap(overview)
     if earlier is not None and earlier.status == "succeeded" and overview.hosts:
@@ -57,22 +57,22 @@ async def _init(
                 f"the cluster is made already, and {host} is no member of it (any more)",
                 "to make it one, type here what this prints: `kfctl token create --role control-plane`",
             )
-        if member.identity.life_left <= 0:
-            await join_first(client, host, address, wish.ignored, report)
+        if member.identity.lifetime_remaining <= 0:
+            await join_first(client, host, address, options.ignored, report)
             report.result(f"{host} is admitted again, with its place in the cluster.", host=host, status="readmitted")
             return
         report.result(f"The cluster is made already, nothing was changed.\n{_next_steps()}", status="unchanged")
         return
-    operation = await _operation(wish, file, host, client, overview, report)
-    await join_first(client, host, address, wish.ignored, report)
-    await call_others(client, [entry for entry in file.hosts if entry.name != host], "bootstrap", report)
+    operation = await _operation(options, file, host, client, overview, report)
+    await join_first(client, host, address, options.ignored, report)
+    await print_join_commands(client, [entry for entry in file.hosts if entry.name != host], "bootstrap", report)
     last = await follow(lambda: client.states(operation.id), report, timeout)
-    demand(last)
+    raise_unless_succeeded(last)
     commands = {role: await join_command(client, role) for role in (CONTROL_PLANE, WORKER)}
     report.result(_finished(commands), status="made", host=host, joinCommands=commands)
 
 
-async def call_others(client: Client, others: Sequence[HostEntry], what: str, report: Report) -> None:
+async def print_join_commands(client: Client, others: Sequence[HostEntry], what: str, report: Reporter) -> None:
     """Say what is to be typed on the hosts that an operation waits for."""
     if others:
         names, roles = ", ".join(entry.name for entry in others), [entry.role for entry in others]
@@ -81,33 +81,33 @@ async def call_others(client: Client, others: Sequence[HostEntry], what: str, re
             report.note(f"{role}: {await join_command(client, role, roles.count(role))}")
 
 
-def _read(wish: Wish, report: Report) -> tuple[ClusterFile, str]:
+def _read(options: InitOptions, report: Reporter) -> tuple[ClusterFile, str]:
     """cluster.yaml (or one with the defaults) and this host's name, which must be among its hosts if it has any."""
     host = this_host.hostname()
-    for folder in wish.bundles:
-        read_manifest(folder)
-    if wish.cluster_file is None:
+    for directory in options.bundles:
+        read_manifest(directory)
+    if options.cluster_file is None:
         return ClusterFile(api_version="kubefort.dev/v1", kind="Cluster"), host
-    file, warnings = loader.load(wish.cluster_file)
+    file, warnings = loader.load(options.cluster_file)
     for warning in warnings:
         report.note(f"warning: {warning}")
     mine = next((entry for entry in file.hosts if entry.name == host), None)
     if file.hosts and (mine is None or mine.role != CONTROL_PLANE):
         planes = ", ".join(entry.name for entry in file.hosts if entry.role == CONTROL_PLANE)
         raise InvalidInput(
-            f"{wish.cluster_file}: this host, {host}, is not one of its control-plane hosts ({planes})",
+            f"{options.cluster_file}: this host, {host}, is not one of its control-plane hosts ({planes})",
             "run `kfctl init` on one of these, or mend the file",
         )
     return file, host
 
 
-async def _own_address(wish: Wish, file: ClusterFile, host: str) -> str:
+async def _own_address(options: InitOptions, file: ClusterFile, host: str) -> str:
     """The address others reach this host by: what was said, else what an earlier init took, else what is found."""
-    named = wish.address or next((entry.address for entry in file.hosts if entry.name == host), "")
+    named = options.address or next((entry.address for entry in file.hosts if entry.name == host), "")
     if named:
         return await this_host.check_address(named)
-    if wish.operator_config.is_file():
-        earlier = credentials.load(wish.operator_config).address.rpartition(":")[0].strip("[]")
+    if options.operator_config.is_file():
+        earlier = credentials.load(options.operator_config).address.rpartition(":")[0].strip("[]")
         if earlier in await this_host.addresses():
             return earlier
     return await this_host.advertise_address()
@@ -120,51 +120,51 @@ def _bootstrap(overview: Overview) -> OperationState | None:
 
 
 async def _operation(
-    wish: Wish, file: ClusterFile, host: str, client: Client, overview: Overview, report: Report
+    options: InitOptions, file: ClusterFile, host: str, client: Client, overview: Overview, report: Reporter
 ) -> OperationState:
     """The bootstrap under way: the running one, the stopped one taken up again, or a new one."""
-    await _add_bundles(wish, client, report)
+    await _add_bundles(options, client, report)
     earlier = _bootstrap(overview)
     if earlier is not None and earlier.status == "running":
         report.note(f"{earlier.title} is under way already")
         return earlier
-    if earlier is not None and not wish.names_cluster:
+    if earlier is not None and not options.names_cluster:
         report.note(f"taking up again: {earlier.title}")
-        return await client.resume(earlier.id, wish.ignored)
-    cluster, warnings = wished_cluster(wish, file, [b.kubernetes_version for b in await client.bundles()])
+        return await client.resume(earlier.id, options.ignored)
+    cluster, warnings = requested_cluster(options, file, [b.kubernetes_version for b in await client.bundles()])
     for warning in warnings:
         report.note(f"warning: {warning}")
     if earlier is not None and overview.cluster is not None:
         changed = differences(overview.cluster, cluster)
         if not changed and not file.hosts:
             report.note(f"taking up again: {earlier.title}")
-            return await client.resume(earlier.id, wish.ignored)
+            return await client.resume(earlier.id, options.ignored)
         report.note(f"the unfinished cluster is begun anew with another {', '.join(changed) or 'list of hosts'}")
-    arguments = _arguments(wish, file, cluster, host)
+    arguments = _arguments(options, file, cluster, host)
     report.note(f"making cluster {cluster.name} with Kubernetes {cluster.kubernetes_version}")
     return await client.start("bootstrap", arguments)
 
 
-def _arguments(wish: Wish, file: ClusterFile, cluster: Cluster, host: str) -> BootstrapArguments:
+def _arguments(options: InitOptions, file: ClusterFile, cluster: Cluster, host: str) -> BootstrapArguments:
     """What begins the bootstrap, the files of podNetworkManifests (relative to cluster.yaml) read."""
-    folder = wish.cluster_file.absolute().parent if wish.cluster_file else Path.cwd()
+    directory = options.cluster_file.absolute().parent if options.cluster_file else Path.cwd()
     return BootstrapArguments(
         cluster=cluster,
         first=host,
         hosts=file.hosts,
-        ignored_checks=wish.ignored,
-        manifests=tuple(manifests.read(folder / each) for each in cluster.pod_network_manifests),
+        ignored_checks=options.ignored,
+        manifests=tuple(manifests.read(directory / each) for each in cluster.pod_network_manifests),
     )
 
 
-async def _add_bundles(wish: Wish, client: Client, report: Report) -> None:
-    for folder in wish.bundles:
-        report.note(f"adding the bundle {folder}")
-        version = await client.add_bundle(str(folder))
+async def _add_bundles(options: InitOptions, client: Client, report: Reporter) -> None:
+    for directory in options.bundles:
+        report.note(f"adding the bundle {directory}")
+        version = await client.add_bundle(str(directory))
         report.note(f"the coordinator has the bundle of {version}")
 
 
-async def join_first(client: Client, host: str, address: str, ignored: tuple[str, ...], report: Report) -> None:
+async def join_first(client: Client, host: str, address: str, ignored: tuple[str, ...], report: Reporter) -> None:
     """This host becomes a member the way every other does, with a token for one use."""
     member = enrolled()
     if member is not None:
@@ -175,7 +175,9 @@ async def join_first(client: Client, host: str, address: str, ignored: tuple[str
     if member is None:
         report.note(f"enrolling {host}")
         token = (await client.create_token(CONTROL_PLANE, 3600.0, 1)).token
-        ticket = Ticket(address, paths.ENROLMENT_PORT, token, identity.pin(client.who.identity.authority))
+        ticket = JoinTarget(
+            address, paths.ENROLMENT_PORT, token, identity.certificate_hash(client.operator.identity.ca)
+        )
         member = await enrol(ticket, address, ignored)
     await start_agent(member)
 
@@ -202,16 +204,16 @@ def _next_steps() -> str:
     )
 
 
-async def dry_init(wish: Wish, output: Output) -> None:
+async def dry_init(options: InitOptions, output: Output) -> None:
     """Check input and say what would be done; asks the coordinator for the phases where it runs already."""
     report = reporter(output)
-    file, host = _read(wish, report)
-    address = await _own_address(wish, file, host)
-    known = [read_manifest(folder).kubernetes_version for folder in wish.bundles]
-    running = wish.operator_config.is_file()
+    file, host = _read(options, report)
+    address = await _own_address(options, file, host)
+    known = [read_manifest(directory).kubernetes_version for directory in options.bundles]
+    running = options.operator_config.is_file()
     phases: list[str] = []
     if running:
-        async with Client(credentials.load(wish.operator_config)) as client:
+        async with Client(credentials.load(options.operator_config)) as client:
             overview = await client.overview()
             earlier = _bootstrap(overview)
             if earlier is not None and earlier.status != "aborted":
@@ -221,14 +223,14 @@ async def dry_init(wish: Wish, output: Output) -> None:
                 return
             there = [bundle.kubernetes_version for bundle in await client.bundles()]
             known += there
-            cluster, _ = wished_cluster(wish, file, known)
-            arguments = _arguments(wish, file, cluster, host)
+            cluster, _ = requested_cluster(options, file, known)
+            arguments = _arguments(options, file, cluster, host)
             if cluster.kubernetes_version in there:  # without its bundle, the coordinator would only refuse
                 rehearsed = await client.start("bootstrap", arguments, dry_run=True)
                 phases = [phase.title for phase in rehearsed.phases]
-    cluster, warnings = wished_cluster(wish, file, known)
+    cluster, warnings = requested_cluster(options, file, known)
     steps = [f"set up the coordinator on {host}: {host_port(address, paths.FLEET_PORT)}"] if not running else []
-    steps += [f"add the bundle {folder}" for folder in wish.bundles]
+    steps += [f"add the bundle {directory}" for directory in options.bundles]
     steps += [f"make cluster {cluster.name} with Kubernetes {cluster.kubernetes_version}", *phases]
     text = "\n".join([*(f"warning: {w}" for w in warnings), "would:", *(f"  {step}" for step in steps)])
     report.result(text, status="dry-run", steps=steps, cluster=cluster)

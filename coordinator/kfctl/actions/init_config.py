@@ -10,13 +10,13 @@ import msgspec
 from kubefort.config.loader import ClusterFile
 from kubefort.config.validation import validate
 from kubefort.errors import InvalidInput
-from kubefort.kubeadm.upgrades import order
+from kubefort.kubeadm.upgrades import sort_key
 from kubefort.model.cluster import Cluster, LoadBalancer, VirtualIP
 from kubefort.model.versions import parse
 
 
 @dataclass(frozen=True)
-class Wish:
+class InitOptions:
     """What the operator typed; empty: take cluster.yaml's, or the default."""
 
     operator_config: Path
@@ -43,13 +43,13 @@ class Wish:
         )
 
 
-def wished_cluster(wish: Wish, file: ClusterFile, bundles: list[str]) -> tuple[Cluster, list[str]]:
+def requested_cluster(options: InitOptions, file: ClusterFile, bundles: list[str]) -> tuple[Cluster, list[str]]:
     """The cluster with the wish over file over defaults, and warnings; raises InvalidInput where that makes no sense.
 
     `bundles`: versions at hand. The newest one is taken where none is asked for.
     """
-    bundles = sorted({*bundles}, key=lambda version: order(parse(version)))
-    version = wish.kubernetes_version or file.kubernetes_version or (bundles[-1] if bundles else "")
+    bundles = sorted({*bundles}, key=lambda version: sort_key(parse(version)))
+    version = options.kubernetes_version or file.kubernetes_version or (bundles[-1] if bundles else "")
     if version and not version.startswith("v"):
         version = f"v{version}"
     if version not in bundles:
@@ -62,15 +62,15 @@ def wished_cluster(wish: Wish, file: ClusterFile, bundles: list[str]) -> tuple[C
         )
     cluster = file.cluster()
     vip = cluster.vip
-    if wish.vip:
-        vip = msgspec.structs.replace(vip, address=wish.vip) if vip else VirtualIP(address=wish.vip)
+    if options.vip:
+        vip = msgspec.structs.replace(vip, address=options.vip) if vip else VirtualIP(address=options.vip)
     cluster = msgspec.structs.replace(
         cluster,
         kubernetes_version=version,
         vip=vip,
-        load_balancer=wish.load_balancer or cluster.load_balancer,
-        pod_subnets=wish.pod_subnets or cluster.pod_subnets,
-        service_subnets=wish.service_subnets or cluster.service_subnets,
+        load_balancer=options.load_balancer or cluster.load_balancer,
+        pod_subnets=options.pod_subnets or cluster.pod_subnets,
+        service_subnets=options.service_subnets or cluster.service_subnets,
     )
     found = validate(cluster, file.hosts)
     errors = [str(problem) for problem in found if problem.severity == "error"]

@@ -12,36 +12,36 @@ from kubefort.pki import identity
 
 from kfctl.cli.options import Output
 from kfctl.local import enrolment, this_host
-from kfctl.local.enrolment import Member, Ticket, enrol, enrolled, own_state, own_states, same_cluster, start_agent
-from kfctl.output.formatting import conclude
-from kfctl.output.progress import Report, demand, follow, reporter
+from kfctl.local.enrolment import JoinTarget, Member, enrol, enrolled, own_state, own_states, same_cluster, start_agent
+from kfctl.output.formatting import print_result
+from kfctl.output.progress import Reporter, follow, raise_unless_succeeded, reporter
 
 _JOINING = ("bootstrap", "adopt", "join")
 
 
 @dataclass(frozen=True)
-class Wish:
+class JoinOptions:
     """What the operator typed; an empty address: find it out."""
 
-    ticket: Ticket
+    ticket: JoinTarget
     address: str
     ignored: tuple[str, ...]
 
 
-async def _own_address(wish: Wish) -> str:
-    if wish.address:
-        return await this_host.check_address(wish.address)
-    return this_host.source_address(wish.ticket.host) or await this_host.advertise_address()
+async def _own_address(options: JoinOptions) -> str:
+    if options.address:
+        return await this_host.check_address(options.address)
+    return this_host.source_address(options.ticket.host) or await this_host.advertise_address()
 
 
-async def join(wish: Wish, timeout: float, output: Output) -> None:
+async def join(options: JoinOptions, timeout: float, output: Output) -> None:
     """Enrol, start the agent, follow this host's operation to its end."""
     this_host.require_root("join")
     name = this_host.hostname()
     report = reporter(output)
     try:
-        async with this_host.in_turn("join", "type it again in a moment: it then follows the same join"):
-            member, state = await become_member(wish, name, report)
+        async with this_host.wait_for_lock("join", "type it again in a moment: it then follows the same join"):
+            member, state = await ensure_enrolled(options, name, report)
             await start_agent(member)
         if member.node:
             report.result(f"{name} is admitted again, with its place in the cluster.", host=name, status="readmitted")
@@ -49,7 +49,7 @@ async def join(wish: Wish, timeout: float, output: Output) -> None:
         if state is not None and (state.status == "succeeded" or state.kind not in _JOINING):
             report.result(f"{name} is a member of the cluster already.", host=name, status="unchanged")
             return
-        if (await watch_own(member, wish.ignored, timeout, report)).kind == "adopt":
+        if (await watch_own(member, options.ignored, timeout, report)).kind == "adopt":
             report.result(f"{name} is enrolled; `kfctl adopt` says how it goes on.", host=name, status="enrolled")
             return
         report.result(f"{name} is a member of the cluster and Ready.", host=name, status="joined")
@@ -57,12 +57,12 @@ async def join(wish: Wish, timeout: float, output: Output) -> None:
         report.close()
 
 
-async def become_member(wish: Wish, name: str, report: Report) -> tuple[Member, OperationState | None]:
+async def ensure_enrolled(options: JoinOptions, name: str, report: Reporter) -> tuple[Member, OperationState | None]:
     """This host's membership, the one on its disk where that still counts; with the operation that changed it last."""
     member = enrolled()
     if member is not None:
-        same_cluster(member, wish.ticket.pin)
-        member = await enrolment.follow(member, wish.ticket)
+        same_cluster(member, options.ticket.ca_cert_hash)
+        member = await enrolment.follow(member, options.ticket)
         try:
             state = await own_state(member)
         except Refused as error:
@@ -70,12 +70,12 @@ async def become_member(wish: Wish, name: str, report: Report) -> tuple[Member, 
         else:
             report.note(f"{name} is enrolled already")
             return member, state
-    member = await enrol(wish.ticket, await _own_address(wish), wish.ignored)
+    member = await enrol(options.ticket, await _own_address(options), options.ignored)
     report.note(f"{name} is enrolled with {member.fleet_address}")
     return member, None
 
 
-async def watch_own(member: Member, ignored: tuple[str, ...], timeout: float, report: Report) -> OperationState:
+async def watch_own(member: Member, ignored: tuple[str, ...], timeout: float, report: Reporter) -> OperationState:
     """Follow the operation that changes this host, taken up again where it failed; raises what stopped it."""
     resume = member.earlier
 
@@ -86,24 +86,24 @@ async def watch_own(member: Member, ignored: tuple[str, ...], timeout: float, re
 
     beginning = "the coordinator to begin this host's operation (`kfctl init` runs, or another operation is first)"
     last = await follow(states, report, timeout, beginning)
-    demand(last)
+    raise_unless_succeeded(last)
     return last
 
 
-async def dry_join(wish: Wish, output: Output) -> None:
+async def dry_join(options: JoinOptions, output: Output) -> None:
     """Check what can be checked without changing anything, and say what would be done."""
-    address = await _own_address(wish)
+    address = await _own_address(options)
     name = this_host.hostname()
     member = enrolled()
     if member is not None:
-        same_cluster(member, wish.ticket.pin)
+        same_cluster(member, options.ticket.ca_cert_hash)
         text = f"{name} is enrolled already; its agent would be started and its operation followed"
-        conclude(output, text, "dry-run", host=name, enrolled=True)
+        print_result(output, text, "dry-run", host=name, enrolled=True)
         return
-    await asyncio.to_thread(identity.fetch_authority, wish.ticket.address, wish.ticket.pin)
+    await asyncio.to_thread(identity.fetch_ca, options.ticket.address, options.ticket.ca_cert_hash)
     text = (
-        f"the coordinator at {wish.ticket.address} answers and has the expected pin\n"
-        f"{name} ({address}) would be enrolled with the token {wish.ticket.token.split('.')[0]}\n"
+        f"the coordinator at {options.ticket.address} answers and has the expected pin\n"
+        f"{name} ({address}) would be enrolled with the token {options.ticket.token.split('.')[0]}\n"
         "kubefort-agent would be started, and preflight checks run before anything else is changed"
     )
-    conclude(output, text, "dry-run", host=name, enrolled=False)
+    print_result(output, text, "dry-run", host=name, enrolled=False)

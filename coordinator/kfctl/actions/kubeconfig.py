@@ -13,7 +13,7 @@ from kfctl.api.client import connect
 USER = "kubernetes-admin"
 
 
-def render(cluster: str, server: str, authority: str, certificate: str, key: str) -> str:
+def render(cluster: str, server: str, ca: str, certificate: str, key: str) -> str:
     """A kubeconfig as kubeadm's admin.conf; authority, certificate and key are PEM."""
 
     def data(pem: str) -> str:
@@ -23,7 +23,7 @@ def render(cluster: str, server: str, authority: str, certificate: str, key: str
     document = {
         "apiVersion": "v1",
         "kind": "Config",
-        "clusters": [{"name": cluster, "cluster": {"certificate-authority-data": data(authority), "server": server}}],
+        "clusters": [{"name": cluster, "cluster": {"certificate-authority-data": data(ca), "server": server}}],
         "contexts": [{"name": context, "context": {"cluster": cluster, "user": USER}}],
         "current-context": context,
         "preferences": {},
@@ -32,7 +32,7 @@ def render(cluster: str, server: str, authority: str, certificate: str, key: str
     return yaml.safe_dump(document, sort_keys=False, width=10**6)
 
 
-def authorities(kubeconfig: bytes) -> list[str]:
+def cas(kubeconfig: bytes) -> list[str]:
     """Those of the clusters that a kubeconfig leads to; none where it is not a kubeconfig."""
     try:
         return [each["cluster"]["certificate-authority-data"] for each in yaml.safe_load(kubeconfig)["clusters"]]
@@ -44,5 +44,5 @@ async def issue(config: Path) -> str:
     """Make a key, have it signed, return the kubeconfig."""
     key = identity.new_key()
     async with connect(config) as client:
-        answer = await client.kubeconfig(identity.certificate_request(key, USER))
-    return render(answer.cluster_name or "kubernetes", answer.server, answer.authority, answer.certificate, key)
+        answer = await client.kubeconfig(identity.new_csr(key, USER))
+    return render(answer.cluster_name or "kubernetes", answer.server, answer.ca, answer.certificate, key)

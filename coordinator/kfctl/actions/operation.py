@@ -15,7 +15,7 @@ from kfctl.api.client import Client, connect
 from kfctl.cli.options import Output
 from kfctl.output.diagnosis import running
 from kfctl.output.formatting import echo_json
-from kfctl.output.progress import Report, demand, follow, reporter
+from kfctl.output.progress import Reporter, follow, raise_unless_succeeded, reporter
 
 
 async def watch_operation(config: Path, id: str | None, timeout: float, output: Output) -> None:
@@ -82,7 +82,7 @@ async def follow_queue(
     `result` returns the sentence to print for the last one. The caller prints the warnings of the first one.
     """
 
-    async def states(id: str, report: Report) -> AsyncIterator[OperationState]:
+    async def states(id: str, report: Reporter) -> AsyncIterator[OperationState]:
         async for state in client.states(id):
             if state.phases and state.id not in warned:  # a queued operation gets its warnings when it starts
                 warned.add(state.id)
@@ -95,7 +95,7 @@ async def follow_queue(
         report = reporter(output)
         try:
             operation = await follow(partial(states, id, report), report, timeout)
-            demand(operation)
+            raise_unless_succeeded(operation)
             text = _done(operation) if operation.next else result(operation)
             report.result(text, id=operation.id, status=operation.status)
         finally:

@@ -10,8 +10,8 @@ from kubefort.model.operation import ResetArguments
 from kfctl.actions.init import join_command
 from kfctl.api.client import Client, connect
 from kfctl.cli.options import Output
-from kfctl.output.formatting import conclude
-from kfctl.output.progress import demand, follow, reporter
+from kfctl.output.formatting import print_result
+from kfctl.output.progress import follow, raise_unless_succeeded, reporter
 
 
 async def replace(config: Path, arguments: ResetArguments, timeout: float, output: Output) -> None:
@@ -21,7 +21,7 @@ async def replace(config: Path, arguments: ResetArguments, timeout: float, outpu
         role = await _role(client, dead)
         operation, report = await client.start("reset", arguments), reporter(output)
         try:
-            demand(await follow(lambda: client.states(operation.id), report, timeout))
+            raise_unless_succeeded(await follow(lambda: client.states(operation.id), report, timeout))
             command = await join_command(client, role)
             text = f"{dead} is forgotten. On {successor}, to take its place:\n\n    {command}"
             report.result(text, id=operation.id, status="succeeded", host=successor, joinCommand=command)
@@ -34,10 +34,10 @@ async def readmit(config: Path, host: str, dry_run: bool, output: Output) -> Non
     async with connect(config) as client:
         role = await _role(client, host)
         if dry_run:
-            conclude(output, f"would make a token that admits {host} again ({role})", "dry-run", host=host)
+            print_result(output, f"would make a token that admits {host} again ({role})", "dry-run", host=host)
             return
         command = await join_command(client, role)
-    conclude(output, f"On {host}, as root:\n\n    {command}", "succeeded", host=host, joinCommand=command)
+    print_result(output, f"On {host}, as root:\n\n    {command}", "succeeded", host=host, joinCommand=command)
 
 
 async def _role(client: Client, name: str) -> str:

@@ -33,7 +33,7 @@ async def clean(timeout: float) -> None:
                 "see `journalctl -u kubefort-agent -n 50`; then type it again",
             ) from error
         await _stop()
-    enrolment_state.forget()
+    enrolment_state.clear_enrolment()
 
 
 async def _stop() -> None:
@@ -45,7 +45,7 @@ async def _stop() -> None:
 
 def _owned() -> int:
     try:
-        return len(document.decode(paths.OWNED.read_bytes(), list[msgspec.Raw], str(paths.OWNED)))
+        return len(document.decode(paths.LEDGER.read_bytes(), list[msgspec.Raw], str(paths.LEDGER)))
     except FileNotFoundError:
         return 0
 

@@ -15,7 +15,7 @@ from kubefort.model.operation import (
     DrainSettings,
     GateSettings,
     OperationState,
-    Upgradable,
+    UpgradableComponent,
     UpgradeArguments,
 )
 from kubefort.model.overview import HostOverview, Overview
@@ -24,11 +24,11 @@ from kubefort.model.versions import Version, parse
 from kfctl.actions.operation import follow_queue
 from kfctl.api.client import Client, connect
 from kfctl.cli.options import Output
-from kfctl.output.formatting import clock, columns, duration, echo_json, taken
+from kfctl.output.formatting import clock, columns, duration, echo_json, elapsed
 from kfctl.output.progress import reporter
 
 KINDS = ("upgrade", "upgrade-component")
-SIGNS = {"pending": "·", "running": "▶", "done": "✔", "failed": "✘"}
+SYMBOLS = {"pending": "·", "running": "▶", "done": "✔", "failed": "✘"}
 
 
 def members(overview: Overview) -> list[HostOverview]:
@@ -37,7 +37,7 @@ def members(overview: Overview) -> list[HostOverview]:
 
 
 @dataclass(frozen=True)
-class Wish:
+class UpgradeOptions:
     """How an operator wants hosts to have their turns; `groups`: names or patterns of workers, the canaries first."""
 
     max_unavailable: str = "1"
@@ -50,7 +50,9 @@ class Wish:
 
     def arguments(self, version: str, *, back: bool = False) -> UpgradeArguments:
         """Return the request to upgrade all hosts to `version`."""
-        return UpgradeArguments(version, back=back, **{each.name: getattr(self, each.name) for each in fields(self)})
+        return UpgradeArguments(
+            version, rollback=back, **{each.name: getattr(self, each.name) for each in fields(self)}
+        )
 
 
 def _newest(overview: Overview) -> OperationState | None:
@@ -69,15 +71,17 @@ def newest(overview: Overview) -> OperationState:
     return operation
 
 
-def normal(version: str) -> str:
+def normalize_version(version: str) -> str:
     """v1.36.2 of 1.36.2; raises InvalidInput."""
     return str(parse(version))
 
 
 def targets(current: Version, bundles: list[str]) -> list[tuple[str, str]]:
     """(version, why the cluster cannot go there, or "") of the bundles that are newer than the cluster."""
-    newer = sorted((parse(each) for each in bundles), key=rules.order)
-    return [(str(each), rules.obstacle(current, each)) for each in newer if rules.order(each) > rules.order(current)]
+    newer = sorted((parse(each) for each in bundles), key=rules.sort_key)
+    return [
+        (str(each), rules.blocker(current, each)) for each in newer if rules.sort_key(each) > rules.sort_key(current)
+    ]
 
 
 async def _start(
@@ -89,7 +93,9 @@ async def _start(
     return (await client.start("upgrade", wanted, dry_run),)
 
 
-async def show_plan(config: Path, version: str, wish: Wish, output: Output, *, through: bool = False) -> bool:
+async def show_plan(
+    config: Path, version: str, options: UpgradeOptions, output: Output, *, through: bool = False
+) -> bool:
     """Print what would be done; whether there is anything. Of several minors, the first one's steps."""
     async with connect(config) as client:
         overview = await client.overview()
@@ -100,7 +106,7 @@ async def show_plan(config: Path, version: str, wish: Wish, output: Output, *, t
         choices = targets(parse(current), bundles)
         if not version:
             if output == "json":
-                echo_json({"current": current, "targets": [{"version": v, "obstacle": o} for v, o in choices]})
+                echo_json({"current": current, "targets": [{"version": v, "blocker": o} for v, o in choices]})
                 return bool(choices)
             click.echo(f"The cluster has {current}.")
             for choice, why in choices:
@@ -108,13 +114,13 @@ async def show_plan(config: Path, version: str, wish: Wish, output: Output, *, t
             if not choices:
                 click.echo("The coordinator has no bundle of a newer version: `kfctl bundle add FOLDER`.")
             return bool(choices)
-        if {normal(version)} == {current, *(host.kubernetes_version for host in members(overview))}:
+        if {normalize_version(version)} == {current, *(host.kubernetes_version for host in members(overview))}:
             if output == "json":
                 echo_json({"hosts": [], "phases": [], "warnings": []})
             else:
                 click.echo(f"The cluster has {current} already: nothing is to be done.")
             return False
-        wanted = wish.arguments(normal(version))
+        wanted = options.arguments(normalize_version(version))
         operation, *later = await _start(client, wanted, multi_minor=through, dry_run=True)
     print_plan(overview, wanted, operation, output, later)
     return True
@@ -151,7 +157,7 @@ def print_plan(
     all_in_all = sum(took.get(phase.name, 0.0) for phase in operation.phases)
     click.echo(f"\nBy that it takes {duration(all_in_all)}." if took else "")
     target = f"{wanted.version} --multi-minor" if later else wanted.version
-    command = "rollback" if wanted.back else f"apply {target}"
+    command = "rollback" if wanted.rollback else f"apply {target}"
     click.echo(f"Nothing was changed. To do it: kfctl upgrade {command}")
 
 
@@ -163,33 +169,40 @@ def durations(overview: Overview) -> dict[str, float]:
 
 
 async def apply(
-    config: Path, version: str, wish: Wish, folders: tuple[Path, ...], timeout: float, output: Output, *, through: bool
+    config: Path,
+    version: str,
+    options: UpgradeOptions,
+    directories: tuple[Path, ...],
+    timeout: float,
+    output: Output,
+    *,
+    through: bool,
 ) -> None:
     """Begin an upgrade, or take it up again, and follow it to its end; raises what stopped it."""
     async with connect(config) as client:
-        for folder in folders:
-            await client.add_bundle(str(folder.absolute()))
-        await _to_the_end(client, wish.arguments(normal(version)), timeout, output, multi_minor=through)
+        for directory in directories:
+            await client.add_bundle(str(directory.absolute()))
+        await _to_the_end(client, options.arguments(normalize_version(version)), timeout, output, multi_minor=through)
 
 
 async def of_component(
-    config: Path, component: Upgradable, version: str, wish: Wish, folders: tuple[Path, ...]
+    config: Path, component: UpgradableComponent, version: str, options: UpgradeOptions, directories: tuple[Path, ...]
 ) -> ComponentUpgradeArguments:
     """What begins the upgrade of one component; the bundles in `folders` are added."""
     async with connect(config) as client:
-        for folder in folders:
-            await client.add_bundle(str(folder.absolute()))
-        turns = wish.arguments(version if component == "containerd" else normal(version))
+        for directory in directories:
+            await client.add_bundle(str(directory.absolute()))
+        turns = options.arguments(version if component == "containerd" else normalize_version(version))
     return ComponentUpgradeArguments(**msgspec.structs.asdict(turns), component=component)
 
 
-async def rollback(config: Path, wish: Wish, timeout: float, dry_run: bool, output: Output) -> None:
+async def rollback(config: Path, options: UpgradeOptions, timeout: float, dry_run: bool, output: Output) -> None:
     """Return to the version that the newest upgrade came from."""
     async with connect(config) as client:
         overview = await client.overview()
-        if not overview.former_version:
+        if not overview.previous_version:
             raise Refused("the cluster was never upgraded, so there is no way back", "see `kfctl upgrade plan`")
-        wanted = wish.arguments(overview.former_version, back=True)
+        wanted = options.arguments(overview.previous_version, back=True)
         if dry_run:
             print_plan(overview, wanted, await client.start("upgrade", wanted, dry_run=True), output)
             return
@@ -237,9 +250,9 @@ def tree(operation: OperationState, now: float) -> str:
     """An operation, its phases below it: done, running (since when, waiting for what), and what is next."""
     lines = [f"{operation.title} ({operation.id}): {operation.status}, begun {clock(operation.created)}"]
     for phase in operation.phases:
-        line = f"  {SIGNS[phase.status]} {phase.title}"
+        line = f"  {SYMBOLS[phase.status]} {phase.title}"
         if phase.status in ("done", "failed"):
-            line += f" ({taken(phase)})"
+            line += f" ({elapsed(phase)})"
         elif phase.status == "running":
             line += f" (for {duration(now - phase.started)})"
             if phase.waiting_for and operation.status == "running":

@@ -31,13 +31,13 @@ from kfctl.cli.options import run
 
 T = TypeVar("T")
 
-QUICK_S = 30.0
+REQUEST_TIMEOUT_S = 30.0
 START_S = 90.0
 """Before an etcd restore, the coordinator checks for up to 60 s which hosts are alive."""
-COPY_S = 900.0
+COPY_TIMEOUT_S = 900.0
 
 
-def readable(error: grpc.aio.AioRpcError, address: str) -> KubefortError:
+def as_user_error(error: grpc.aio.AioRpcError, address: str) -> KubefortError:
     """What the server meant; where there was no server to mean anything, its address and what to look at."""
     details = error.details() or ""
     if error.code() is grpc.StatusCode.UNAVAILABLE and "\n" not in details:
@@ -66,7 +66,7 @@ class Client:
     """A connection to the coordinator; an asynchronous context manager."""
 
     def __init__(self, who: Operator) -> None:
-        self.who, self.address = who, who.address
+        self.operator, self.address = who, who.address
         self._channel = identity.channel(who.address, who.identity)
         self._stub = ControlServiceStub(self._channel)
 
@@ -80,15 +80,17 @@ class Client:
         try:
             return await call
         except grpc.aio.AioRpcError as error:
-            raise readable(error, self.address) from error
+            raise as_user_error(error, self.address) from error
 
     async def overview(self) -> Overview:
-        answer = await self._call(self._stub.GetOverview(wire.GetOverviewRequest(), timeout=QUICK_S))
+        answer = await self._call(self._stub.GetOverview(wire.GetOverviewRequest(), timeout=REQUEST_TIMEOUT_S))
         return document.decode(answer.overview, Overview, "the coordinator's overview")
 
     async def checked_overview(self) -> Overview:
         """Return the overview after the coordinator has checked hosts, nodes and add-ons. `health` is never None."""
-        answer = await self._call(self._stub.GetOverview(wire.GetOverviewRequest(check_health=True), timeout=QUICK_S))
+        answer = await self._call(
+            self._stub.GetOverview(wire.GetOverviewRequest(check_health=True), timeout=REQUEST_TIMEOUT_S)
+        )
         overview = document.decode(answer.overview, Overview, "the coordinator's overview")
         if overview.health is not None:
             return overview
@@ -108,18 +110,20 @@ class Client:
         return document.decode(answer.plan, Plan, "the coordinator's plan")
 
     async def abort(self, id: str) -> OperationState:
-        answer = await self._call(self._stub.AbortOperation(wire.AbortOperationRequest(id=id), timeout=QUICK_S))
+        answer = await self._call(
+            self._stub.AbortOperation(wire.AbortOperationRequest(id=id), timeout=REQUEST_TIMEOUT_S)
+        )
         return _operation(answer.operation)
 
     async def pause(self, id: str) -> OperationState:
         """End an operation when its phase has ended."""
         request = wire.AbortOperationRequest(id=id, pause=True)
-        return _operation((await self._call(self._stub.AbortOperation(request, timeout=QUICK_S))).operation)
+        return _operation((await self._call(self._stub.AbortOperation(request, timeout=REQUEST_TIMEOUT_S))).operation)
 
     async def resume(self, id: str, ignored: tuple[str, ...] = ()) -> OperationState:
         """Take an operation up again; `ignored` preflight checks stand in place of the earlier ones, if any."""
         request = wire.ResumeOperationRequest(id=id, ignored_checks=ignored)
-        answer = await self._call(self._stub.ResumeOperation(request, timeout=QUICK_S))
+        answer = await self._call(self._stub.ResumeOperation(request, timeout=REQUEST_TIMEOUT_S))
         return _operation(answer.operation)
 
     async def states(self, id: str) -> AsyncIterator[OperationState]:
@@ -128,14 +132,14 @@ class Client:
             async for answer in self._stub.WatchOperation(wire.WatchOperationRequest(id=id)):
                 yield _operation(answer.operation)
         except grpc.aio.AioRpcError as error:
-            raise readable(error, self.address) from error
+            raise as_user_error(error, self.address) from error
 
     async def events(self, host: str, follow: bool) -> AsyncIterator[Event]:
         try:
             async for answer in self._stub.WatchEvents(wire.WatchEventsRequest(host=host, follow=follow)):
                 yield document.decode(answer.event, Event, "an event")
         except grpc.aio.AioRpcError as error:
-            raise readable(error, self.address) from error
+            raise as_user_error(error, self.address) from error
 
     async def log(self, host: str, query: LogQuery) -> AsyncIterator[tuple[LogLine, ...]]:
         """Lines of a component's log, a portion at a time."""
@@ -144,50 +148,54 @@ class Client:
             async for answer in self._stub.ReadLog(request):
                 yield document.decode(answer.lines, tuple[LogLine, ...], f"the log from {host}")
         except grpc.aio.AioRpcError as error:
-            raise readable(error, self.address) from error
+            raise as_user_error(error, self.address) from error
 
     async def create_token(self, role: str, lifetime_s: float, uses: int) -> wire.CreateTokenResponse:
         request = wire.CreateTokenRequest(role=role, lifetime_s=lifetime_s, uses=uses)
-        return await self._call(self._stub.CreateToken(request, timeout=QUICK_S))
+        return await self._call(self._stub.CreateToken(request, timeout=REQUEST_TIMEOUT_S))
 
     async def tokens(self) -> list[wire.Token]:
-        return list((await self._call(self._stub.ListTokens(wire.ListTokensRequest(), timeout=QUICK_S))).tokens)
+        return list(
+            (await self._call(self._stub.ListTokens(wire.ListTokensRequest(), timeout=REQUEST_TIMEOUT_S))).tokens
+        )
 
     async def delete_token(self, id: str) -> None:
-        await self._call(self._stub.DeleteToken(wire.DeleteTokenRequest(id=id), timeout=QUICK_S))
+        await self._call(self._stub.DeleteToken(wire.DeleteTokenRequest(id=id), timeout=REQUEST_TIMEOUT_S))
 
-    async def add_bundle(self, folder: str) -> str:
+    async def add_bundle(self, directory: str) -> str:
         """`folder` is an absolute path on the coordinator's host; returns the Kubernetes version."""
-        request = wire.AddBundleRequest(folder=folder)
-        return (await self._call(self._stub.AddBundle(request, timeout=COPY_S))).kubernetes_version
+        request = wire.AddBundleRequest(directory=directory)
+        return (await self._call(self._stub.AddBundle(request, timeout=COPY_TIMEOUT_S))).kubernetes_version
 
     async def bundles(self) -> list[wire.Bundle]:
-        return list((await self._call(self._stub.ListBundles(wire.ListBundlesRequest(), timeout=QUICK_S))).bundles)
+        return list(
+            (await self._call(self._stub.ListBundles(wire.ListBundlesRequest(), timeout=REQUEST_TIMEOUT_S))).bundles
+        )
 
     async def operators(self) -> list[wire.Operator]:
         request = wire.ListOperatorsRequest()
-        return list((await self._call(self._stub.ListOperators(request, timeout=QUICK_S))).operators)
+        return list((await self._call(self._stub.ListOperators(request, timeout=REQUEST_TIMEOUT_S))).operators)
 
     async def revoke_operator(self, name: str) -> None:
-        await self._call(self._stub.RevokeOperator(wire.RevokeOperatorRequest(name=name), timeout=QUICK_S))
+        await self._call(self._stub.RevokeOperator(wire.RevokeOperatorRequest(name=name), timeout=REQUEST_TIMEOUT_S))
 
     async def revoke_host(self, name: str) -> None:
-        await self._call(self._stub.RevokeHost(wire.RevokeHostRequest(name=name), timeout=QUICK_S))
+        await self._call(self._stub.RevokeHost(wire.RevokeHostRequest(name=name), timeout=REQUEST_TIMEOUT_S))
 
     async def pause_host(self, name: str, seconds: float) -> None:
         """0: end a host's pause."""
         request = wire.PauseHostRequest(name=name, seconds=seconds)
-        await self._call(self._stub.PauseHost(request, timeout=2 * QUICK_S))
+        await self._call(self._stub.PauseHost(request, timeout=2 * REQUEST_TIMEOUT_S))
 
-    async def renew(self, certificate_request: str) -> str:
+    async def renew(self, csr: str) -> str:
         """A new certificate (PEM) of the operator who asks."""
-        request = fleet_pb2.RenewIdentityRequest(certificate_request=certificate_request)
-        answer = await self._call(FleetServiceStub(self._channel).RenewIdentity(request, timeout=QUICK_S))
+        request = fleet_pb2.RenewIdentityRequest(csr=csr)
+        answer = await self._call(FleetServiceStub(self._channel).RenewIdentity(request, timeout=REQUEST_TIMEOUT_S))
         return answer.certificate
 
-    async def kubeconfig(self, certificate_request: str) -> wire.IssueKubeconfigResponse:
-        request = wire.IssueKubeconfigRequest(certificate_request=certificate_request)
-        return await self._call(self._stub.IssueKubeconfig(request, timeout=QUICK_S))
+    async def kubeconfig(self, csr: str) -> wire.IssueKubeconfigResponse:
+        request = wire.IssueKubeconfigRequest(csr=csr)
+        return await self._call(self._stub.IssueKubeconfig(request, timeout=REQUEST_TIMEOUT_S))
 
 
 def _operation(data: bytes) -> OperationState:
@@ -199,7 +207,7 @@ async def connect(config: Path) -> AsyncIterator[Client]:
     """A client with kfctl.json's identity, which is kept valid; raises Refused where it has ended."""
     who = credentials.load(config)
     old = who.renew_from <= time.time()
-    if old and who.identity.life_left <= 0:
+    if old and who.identity.lifetime_remaining <= 0:
         raise Refused(
             f"the operator's certificate in {config} ended at {who.identity.expires:%Y-%m-%d %H:%M} UTC",
             "on the coordinator's host, as root, `kfctl init` makes a new one; elsewhere, copy that host's kfctl.json",
@@ -210,7 +218,7 @@ async def connect(config: Path) -> AsyncIterator[Client]:
         yield client
 
 
-def ask(config: Path, question: Callable[[Client], Awaitable[T]]) -> T:
+def call(config: Path, question: Callable[[Client], Awaitable[T]]) -> T:
     """The coordinator's answer to a command that asks one thing."""
 
     async def asking() -> T:

@@ -32,14 +32,14 @@ class Operator(Document, frozen=True):
 
 def admitted(address: str, who: Identity) -> Operator:
     """The operator who has just got this certificate."""
-    return Operator(address, who, identity.ends(who.certificate) - RENEW_BEFORE_S)
+    return Operator(address, who, identity.not_after(who.certificate) - RENEW_BEFORE_S)
 
 
 def load(path: Path) -> Operator:
     """As `read`. On the host of one of several coordinators root needs no file, and knows where all of them are."""
     if path != paths.OPERATOR_CONFIG:
         return read(path)
-    own = paths.COORDINATOR / paths.HOSTS_OPERATOR
+    own = paths.COORDINATOR / paths.LOCAL_OPERATOR
     if not os.path.exists(path) and os.path.exists(own):
         who = admitted(host_port("127.0.0.1", paths.FLEET_PORT), Identity.load(own))
     else:

@@ -21,7 +21,7 @@ async def renew(who: Operator, sign: Callable[[str], Awaitable[str]], config: Pa
     """
     old = who.identity
     try:
-        certificate = await sign(identity.certificate_request(old.key, old.common_name))
+        certificate = await sign(identity.new_csr(old.key, old.common_name))
         credentials.save(config, credentials.admitted(who.address, dataclasses.replace(old, certificate=certificate)))
     except Unavailable:
         return  # what the operator typed will say so

@@ -38,29 +38,31 @@ class Sources:
     architecture: str
 
 
-def create(version: str, folder: Path, sources: Sources, extra: tuple[str, ...]) -> Manifest:
+def create(version: str, directory: Path, sources: Sources, extra: tuple[str, ...]) -> Manifest:
     """Fill `folder`; what is there already with the right checksum is kept."""
     wanted = parse(version)
-    (folder / "bin").mkdir(parents=True, exist_ok=True)
-    (folder / "images").mkdir(exist_ok=True)
+    (directory / "bin").mkdir(parents=True, exist_ok=True)
+    (directory / "images").mkdir(exist_ok=True)
     for name in KUBERNETES:
         url = f"{sources.downloads}/release/{wanted}/bin/linux/{sources.architecture}/{name}"
         click.echo(url, err=True)
-        _binary(folder / "bin" / name, url, text(f"{url}.sha256").split()[0])
-    references = [Reference.parse(line) for line in images(folder / "bin" / "kubeadm", wanted)]
+        _binary(directory / "bin" / name, url, text(f"{url}.sha256").split()[0])
+    references = [Reference.parse(line) for line in images(directory / "bin" / "kubeadm", wanted)]
     etcd = next((r.tag.partition("-")[0] for r in references if r.name == "etcd"), "")
     if not etcd:
         raise InvalidInput(f"kubeadm {wanted} names no image of etcd")
-    _crictl(folder, sources, wanted)
-    _etcdctl(folder, sources, etcd)
-    listed = [_listed(folder, "binary", path) for path in sorted((folder / "bin").iterdir()) if path.name[0] != "."]
+    _crictl(directory, sources, wanted)
+    _etcdctl(directory, sources, etcd)
+    listed = [
+        _listed(directory, "binary", path) for path in sorted((directory / "bin").iterdir()) if path.name[0] != "."
+    ]
     for reference in (*references, *(Reference.parse(each) for each in extra)):
-        target = folder / "images" / f"{reference.name}.tar"
+        target = directory / "images" / f"{reference.name}.tar"
         click.echo(str(reference), err=True)
         _registry(reference, sources).pull(reference, target, sources.architecture)
-        listed.append(_listed(folder, "image", target, str(reference)))
+        listed.append(_listed(directory, "image", target, str(reference)))
     manifest = Manifest(kubernetes_version=str(wanted), etcd_version=etcd, artifacts=tuple(listed))
-    files.write(folder.absolute() / MANIFEST, document.encode(manifest))
+    files.write(directory.absolute() / MANIFEST, document.encode(manifest))
     return manifest
 
 
@@ -83,27 +85,27 @@ def _binary(path: Path, url: str, sha256: str) -> None:
     path.chmod(0o755)
 
 
-def _crictl(folder: Path, sources: Sources, version: Version) -> None:
+def _crictl(directory: Path, sources: Sources, version: Version) -> None:
     release = f"v1.{version.minor}.0"
     name = f"crictl-{release}-linux-{sources.architecture}.tar.gz"
     url = f"{sources.github}/kubernetes-sigs/cri-tools/releases/download/{release}/{name}"
-    _unpacked(folder, url, text(f"{url}.sha256").split()[0], ("crictl",))
+    _unpacked(directory, url, text(f"{url}.sha256").split()[0], ("crictl",))
 
 
-def _etcdctl(folder: Path, sources: Sources, version: str) -> None:
+def _etcdctl(directory: Path, sources: Sources, version: str) -> None:
     base = f"{sources.github}/etcd-io/etcd/releases/download/v{version}"
     name = f"etcd-v{version}-linux-{sources.architecture}.tar.gz"
     found = re.search(rf"^([0-9a-f]{{64}})\s+\*?{re.escape(name)}$", text(f"{base}/SHA256SUMS"), re.MULTILINE)
     if found is None:
         raise InvalidInput(f"{base}/SHA256SUMS does not name {name}")
     etcdutl = ("etcdutl",) if tuple(map(int, version.split(".")[:2])) >= (3, 5) else ()
-    _unpacked(folder, f"{base}/{name}", found[1], ("etcd", "etcdctl", *etcdutl))
+    _unpacked(directory, f"{base}/{name}", found[1], ("etcd", "etcdctl", *etcdutl))
 
 
-def _unpacked(folder: Path, url: str, sha256: str, programs: tuple[str, ...]) -> None:
+def _unpacked(directory: Path, url: str, sha256: str, programs: tuple[str, ...]) -> None:
     """Programs out of an archive that is thrown away."""
     click.echo(url, err=True)
-    archive = folder / "bin" / f".{programs[-1]}.tar.gz"
+    archive = directory / "bin" / f".{programs[-1]}.tar.gz"
     download(url, archive, sha256)
     for program in programs:
         with tarfile.open(archive) as tar:
@@ -111,17 +113,17 @@ def _unpacked(folder: Path, url: str, sha256: str, programs: tuple[str, ...]) ->
             content = tar.extractfile(member) if member else None
             if content is None:
                 raise InvalidInput(f"{url} has no {program} in it")
-            files.write((folder / "bin" / program).absolute(), content.read(), 0o755)
+            files.write((directory / "bin" / program).absolute(), content.read(), 0o755)
     archive.unlink()
 
 
-def _listed(folder: Path, kind: str, path: Path, ref: str = "") -> BundleArtifact:
+def _listed(directory: Path, kind: str, path: Path, ref: str = "") -> BundleArtifact:
     sha256, size = digest(path)
     name = path.stem if kind == "image" else path.name
     return BundleArtifact(
         kind="image" if kind == "image" else "binary",
         name=name,
-        file=str(path.relative_to(folder)),
+        file=str(path.relative_to(directory)),
         sha256=sha256,
         size=size,
         ref=ref,

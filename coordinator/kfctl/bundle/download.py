@@ -24,7 +24,7 @@ TIMEOUT_S = 60.0
 CHUNK = 1 << 20
 
 
-class Answer(KubefortError):
+class HttpError(KubefortError):
     """A server's answer that is no success; `code` is HTTP's. `origin` is the server that sent it, after redirects."""
 
     def __init__(self, url: str, code: int, headers: Mapping[str, str], origin: str) -> None:
@@ -62,7 +62,7 @@ def opened(
             yield response
     except urllib.error.HTTPError as error:
         received = {k.lower(): v for k, v in error.headers.items()}
-        raise Answer(redirects.describe(url), error.code, received, redirects.origins[-1]) from error
+        raise HttpError(redirects.describe(url), error.code, received, redirects.origins[-1]) from error
     except (OSError, http.client.HTTPException) as error:
         why = getattr(error, "reason", None) or error
         raise Unavailable(

@@ -17,7 +17,7 @@ from typing import Any, TypeVar
 
 from kubefort.errors import InvalidInput
 
-from kfctl.bundle.download import Answer, download, opened
+from kfctl.bundle.download import HttpError, download, opened
 
 T = TypeVar("T")
 
@@ -67,15 +67,15 @@ class Registry:
     def pull(self, reference: Reference, target: Path, architecture: str) -> None:
         """Write the image for linux/`architecture` to `target`; every part is checked by its digest."""
         manifest = self._image_manifest(reference, architecture)
-        with tempfile.TemporaryDirectory(dir=target.parent, prefix=".pull-") as folder:
+        with tempfile.TemporaryDirectory(dir=target.parent, prefix=".pull-") as directory:
             blobs = {}
             for blob in (manifest["config"], *manifest["layers"]):
                 digest = _checked(blob["digest"])
-                blobs[digest] = Path(folder) / digest
+                blobs[digest] = Path(directory) / digest
                 url = f"{self._base}/v2/{reference.repository}/blobs/sha256:{digest}"
                 self._authorized(functools.partial(download, url, blobs[digest], digest, self._tokens))
-            _archive(reference, manifest, blobs, Path(folder) / "image.tar")
-            (Path(folder) / "image.tar").replace(target)
+            _archive(reference, manifest, blobs, Path(directory) / "image.tar")
+            (Path(directory) / "image.tar").replace(target)
 
     def _image_manifest(self, reference: Reference, architecture: str) -> dict[str, Any]:
         document = self._manifest(reference, reference.tag)
@@ -115,7 +115,7 @@ class Registry:
         while True:
             try:
                 return request()
-            except Answer as error:
+            except HttpError as error:
                 challenge = error.headers.get("www-authenticate", "")
                 bearer = error.code == 401 and challenge.lower().startswith("bearer ")
                 if not bearer or error.origin in challenged or len(challenged) == _MAX_CHALLENGES:

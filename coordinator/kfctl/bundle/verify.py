@@ -19,13 +19,13 @@ def digest(path: Path) -> tuple[str, int]:
     return hashed.hexdigest(), count
 
 
-def verify(folder: Path) -> Manifest:
+def verify(directory: Path) -> Manifest:
     """The manifest of a bundle all of whose files were found as it says; raises InvalidInput that names the others."""
-    manifest = read_manifest(folder)
+    manifest = read_manifest(directory)
     wrong = []
     for artifact in manifest.artifacts:
         try:
-            found = digest(folder / artifact.file)
+            found = digest(directory / artifact.file)
         except OSError as error:
             wrong.append(f"{artifact.file}: {error.strerror}")
             continue
@@ -35,7 +35,7 @@ def verify(folder: Path) -> Manifest:
             wrong.append(f"{artifact.file}: its checksum is {found[0]}, expected {artifact.sha256}")
     if wrong:
         raise InvalidInput(
-            f"{folder}: {len(wrong)} of {len(manifest.artifacts)} files are damaged:\n" + "\n".join(wrong),
+            f"{directory}: {len(wrong)} of {len(manifest.artifacts)} files are damaged:\n" + "\n".join(wrong),
             "copy the bundle again, or make it again: `kfctl bundle create`",
         )
     return manifest

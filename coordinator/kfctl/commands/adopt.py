@@ -69,6 +69,6 @@ def command(
       # Take over the cluster
       kfctl adopt --bundle /root/bundle --yes
     """
-    from kfctl.actions.adopt import Wish, adopt
+    from kfctl.actions.adopt import AdoptOptions, adopt
 
-    run(adopt(Wish(config_of(context), config, bundle, ignored, yes), timeout, dry_run, output))
+    run(adopt(AdoptOptions(config_of(context), config, bundle, ignored, yes), timeout, dry_run, output))

@@ -33,17 +33,17 @@ def add(context: click.Context, directory: Path, dry_run: bool, output: Output) 
       # Add a bundle before an upgrade
       kfctl bundle add /root/bundle
     """
-    from kfctl.api.client import ask
+    from kfctl.api.client import call
     from kfctl.bundle.verify import verify
-    from kfctl.output.formatting import conclude
+    from kfctl.output.formatting import print_result
 
     if dry_run:
         version = verify(directory).kubernetes_version
         text = f"would add the bundle for {version} to the coordinator; all files verified"
-        conclude(output, text, "dry-run", kubernetesVersion=version)
+        print_result(output, text, "dry-run", kubernetesVersion=version)
         return
-    version = ask(config_of(context), lambda client: client.add_bundle(str(directory.absolute())))
-    conclude(output, f"added the bundle for {version}", "added", kubernetesVersion=version)
+    version = call(config_of(context), lambda client: client.add_bundle(str(directory.absolute())))
+    print_result(output, f"added the bundle for {version}", "added", kubernetesVersion=version)
 
 
 @command.command("list")
@@ -57,10 +57,10 @@ def list_bundles(context: click.Context, output: Output) -> None:
       # Show which Kubernetes and etcd versions are available
       kfctl bundle list
     """
-    from kfctl.api.client import ask
+    from kfctl.api.client import call
     from kfctl.output.formatting import columns, echo_json, size
 
-    bundles = ask(config_of(context), lambda client: client.bundles())
+    bundles = call(config_of(context), lambda client: client.bundles())
     if output == "json":
         names = ("kubernetesVersion", "etcdVersion", "artifacts", "size")
         rows = [(b.kubernetes_version, b.etcd_version, b.artifacts, b.size) for b in bundles]
@@ -84,12 +84,12 @@ def verify(directory: Path, output: Output) -> None:
       kfctl bundle verify /root/bundle
     """
     from kfctl.bundle.verify import verify
-    from kfctl.output.formatting import conclude
+    from kfctl.output.formatting import print_result
 
     manifest = verify(directory)
     version, count = manifest.kubernetes_version, len(manifest.artifacts)
     text = f"{directory}: verified {count} files of Kubernetes {version}"
-    conclude(output, text, "verified", kubernetesVersion=version, files=count)
+    print_result(output, text, "verified", kubernetesVersion=version, files=count)
 
 
 @command.command()
@@ -157,13 +157,13 @@ def create(
       kfctl bundle create v1.36.2 --image docker.io/library/haproxy:3.2-alpine
     """
     from kfctl.bundle.create import Sources, create
-    from kfctl.output.formatting import conclude
+    from kfctl.output.formatting import print_result
 
     directory = output_dir or Path(f"bundle-{version}")
     if dry_run:
         origins = (registry, binaries_url, github_url, *images)
         text = f"would download Kubernetes {version} for {architecture} into {directory}, from:"
-        conclude(output, "\n  ".join((text, *origins)), "dry-run", directory=str(directory), sources=origins)
+        print_result(output, "\n  ".join((text, *origins)), "dry-run", directory=str(directory), sources=origins)
         return
     sources = Sources(registry=registry, downloads=binaries_url, github=github_url, architecture=architecture)
     manifest = create(version, directory, sources, images)
@@ -173,4 +173,4 @@ def create(
         "kubernetesVersion": manifest.kubernetes_version,
         "files": len(manifest.artifacts),
     }
-    conclude(output, text, "created", **fields)
+    print_result(output, text, "created", **fields)

@@ -50,11 +50,11 @@ def list_(context: click.Context, hosts: tuple[str, ...], output: Output) -> Non
       # List the certificates on one host
       kfctl certs list --host cp1
     """
-    from kfctl.api.client import ask
+    from kfctl.api.client import call
     from kfctl.output.certificates import page, rows
     from kfctl.output.formatting import echo_json
 
-    overview = ask(config_of(context), lambda client: client.overview())
+    overview = call(config_of(context), lambda client: client.overview())
     found = rows(overview, hosts)
     if output == "json":
         echo_json([{"host": host, "certificate": each} for host, each in found])
@@ -120,17 +120,17 @@ def csr(context: click.Context, output_dir: Path | None, output: Output) -> None
     """
     from kubefort.system import files
 
-    from kfctl.api.client import ask
+    from kfctl.api.client import call
     from kfctl.output.formatting import columns, echo_json
 
-    found = ask(config_of(context), lambda client: client.overview()).requests
+    found = call(config_of(context), lambda client: client.overview()).csrs
     if output_dir is not None:
         for each in found:
-            files.write(output_dir.absolute() / each.authority / f"{each.name}.csr", each.request)
+            files.write(output_dir.absolute() / each.ca / f"{each.name}.csr", each.csr)
     if output == "json":
         echo_json(found)
     elif found:
-        click.echo(columns([("NAME", "CA"), *((each.name, each.authority) for each in found)]))
+        click.echo(columns([("NAME", "CA"), *((each.name, each.ca) for each in found)]))
         click.echo("\nSign these CSRs, keeping the requested extensions. Then run: kfctl certs import FILE...")
     else:
         click.echo("No pending CSRs.")
@@ -258,7 +258,7 @@ def rotate_sa_key(
       # Invalidate a compromised key as soon as possible
       kfctl certs rotate-sa-key --grace-period 1s
     """
-    _rotate(context, ("service-account",), until, "leave", timeout, dry_run, output, tokens_s=grace_period)
+    _rotate(context, ("service-account",), until, "leave", timeout, dry_run, output, token_refresh_s=grace_period)
 
 
 @command.command("rotate-encryption-key")

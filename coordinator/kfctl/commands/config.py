@@ -47,12 +47,12 @@ def validate(file: Path, output: Output) -> None:
     """
     from kubefort.config.loader import load
 
-    from kfctl.output.formatting import conclude
+    from kfctl.output.formatting import print_result
 
     _, warnings = load(file)
     for warning in warnings:
         click.echo(f"warning: {warning}", err=True)
-    conclude(output, f"{file} is valid", "valid", warnings=warnings)
+    print_result(output, f"{file} is valid", "valid", warnings=warnings)
 
 
 @command.command()

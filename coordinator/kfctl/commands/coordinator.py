@@ -170,8 +170,8 @@ def force_sync(context: click.Context, host: str, timeout: float, dry_run: bool,
       # Revert cp2 to the configuration in the backup
       kfctl coordinator force-sync cp2
     """
-    from kubefort.model.operation import OverruleArguments
+    from kubefort.model.operation import ForceSyncArguments
 
     from kfctl.actions.operation import perform
 
-    run(perform(config_of(context), "force-sync", OverruleArguments(host), timeout, dry_run, output))
+    run(perform(config_of(context), "force-sync", ForceSyncArguments(host), timeout, dry_run, output))

@@ -33,9 +33,9 @@ def command(context: click.Context, output: Output) -> None:
     else:
         for finding in findings:
             prefix = f"{finding.host}: " if finding.host else ""
-            click.echo(click.style(f"{finding.severity}: ", bold=True) + prefix + finding.what)
-            if finding.why:
-                click.echo(f"  cause  {finding.why}")
+            click.echo(click.style(f"{finding.severity}: ", bold=True) + prefix + finding.summary)
+            if finding.detail:
+                click.echo(f"  cause  {finding.detail}")
             for text in finding.command.splitlines():
                 click.echo(f"  fix    {text}")
         if not findings:

@@ -186,19 +186,26 @@ def list_snapshots(context: click.Context, output: Output) -> None:
       # List all snapshots
       kfctl etcd snapshot list
     """
-    from kfctl.api.client import ask
+    from kfctl.api.client import call
     from kfctl.output.formatting import clock, columns, echo_json, size
 
-    overview = ask(config_of(context), lambda client: client.overview())
+    overview = call(config_of(context), lambda client: client.overview())
     if output == "json":
         echo_json(overview.snapshots)
         return
     rows = [("SNAPSHOT", "CREATED", "VERIFIED", "KUBERNETES", "KEYS", "REVISION", "SIZE", "IN S3")]
     for each in overview.snapshots:
-        checked = clock(each.checked) if each.checked else "no"
+        checked = clock(each.verified) if each.verified else "no"
         numbers = (str(each.keys), str(each.revision), size(each.size))
         rows.append(
-            (each.name, clock(each.taken), checked, each.kubernetes_version, *numbers, "yes" if each.uploaded else "no")
+            (
+                each.name,
+                clock(each.created),
+                checked,
+                each.kubernetes_version,
+                *numbers,
+                "yes" if each.uploaded else "no",
+            )
         )
     click.echo(columns(rows))
 

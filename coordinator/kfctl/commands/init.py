@@ -92,9 +92,9 @@ def command(
       kfctl init --bundle /root/bundle --config cluster.yaml
     """
     from kfctl.actions.init import dry_init, init
-    from kfctl.actions.init_config import Wish
+    from kfctl.actions.init_config import InitOptions
 
-    options = Wish(
+    options = InitOptions(
         operator_config=config_of(context),
         cluster_file=config,
         address=advertise_address or "",

@@ -48,8 +48,8 @@ def command(
       # Join the cluster whose coordinator is at 10.0.0.1
       kfctl join 10.0.0.1 --token abcdef.0123456789abcdef --ca-cert-hash sha256:1f2e...
     """
-    from kfctl.actions.join import Wish, dry_join, join
-    from kfctl.local.enrolment import Ticket
+    from kfctl.actions.join import JoinOptions, dry_join, join
+    from kfctl.local.enrolment import JoinTarget
 
-    options = Wish(Ticket.parse(address, token, ca_cert_hash), advertise_address or "", ignored)
+    options = JoinOptions(JoinTarget.parse(address, token, ca_cert_hash), advertise_address or "", ignored)
     run(dry_join(options, output) if dry_run else join(options, timeout, output))

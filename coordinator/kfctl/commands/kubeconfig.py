@@ -33,13 +33,13 @@ def command(context: click.Context, file: Path | None) -> None:
     from kubefort.errors import Refused
     from kubefort.system import files
 
-    from kfctl.actions.kubeconfig import authorities, issue
+    from kfctl.actions.kubeconfig import cas, issue
 
     content = run(issue(config_of(context)))
     if file is None:
         click.echo(content, nl=False)
         return
-    if file.exists() and authorities(file.read_bytes()) != authorities(content.encode()):
+    if file.exists() and cas(file.read_bytes()) != cas(content.encode()):
         raise Refused(
             f"cannot overwrite {file}: it is not a kubeconfig for this cluster alone",
             "move the file away, or pass another path to --output-file",

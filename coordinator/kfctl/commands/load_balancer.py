@@ -83,11 +83,11 @@ def set_kind(
     from kubefort.errors import Refused
 
     from kfctl.actions.operation import perform
-    from kfctl.api.client import ask
+    from kfctl.api.client import call
     from kfctl.output.progress import reporter
 
     config = config_of(context)
-    overview = ask(config, lambda client: client.overview())
+    overview = call(config, lambda client: client.overview())
     if overview.cluster is None:
         raise Refused("the cluster has not been created yet", "run `kfctl init`")
     arguments = LoadBalancerArguments(kind, overview.cluster.load_balancer, endpoint, run_mode)

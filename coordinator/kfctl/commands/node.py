@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import click
 from kubefort.model.document import Document
-from kubefort.model.operation import DrainSettings, MarkArguments, NodeArguments, NodeChange, ResetArguments
+from kubefort.model.operation import DrainSettings, LabelArguments, NodeArguments, NodeChange, ResetArguments
 
 from kfctl.cli.options import (
     DURATION,
@@ -117,7 +117,7 @@ def label(
     """
     from kfctl.actions.labels import labels_of
 
-    _perform(context, "mark", MarkArguments(host, NodeChange(labels_of(labels))), timeout, dry_run, output)
+    _perform(context, "mark", LabelArguments(host, NodeChange(labels_of(labels))), timeout, dry_run, output)
 
 
 @command.command()
@@ -145,7 +145,7 @@ def taint(
     from kfctl.actions.labels import taints_of
 
     added, removed = taints_of(taints)
-    _perform(context, "mark", MarkArguments(host, NodeChange({}, added, removed)), timeout, dry_run, output)
+    _perform(context, "mark", LabelArguments(host, NodeChange({}, added, removed)), timeout, dry_run, output)
 
 
 @command.command()
@@ -255,17 +255,17 @@ def revoke(context: click.Context, host: str, yes: bool, dry_run: bool, output: 
     """
     from kubefort.errors import Refused
 
-    from kfctl.api.client import ask
-    from kfctl.output.formatting import conclude
+    from kfctl.api.client import call
+    from kfctl.output.formatting import print_result
 
     config = config_of(context)
     if not dry_run:
         if not yes:
             confirm(f"Revoke the agent certificate of {host}? kfctl cannot manage the host until you readmit it.")
-        ask(config, lambda client: client.revoke_host(host))
-        conclude(output, f"revoked the agent certificate of {host}", "revoked", host=host)
-    elif host in {each.name for each in ask(config, lambda client: client.overview()).hosts}:
-        conclude(output, f"would revoke the agent certificate of {host}", "dry-run", host=host)
+        call(config, lambda client: client.revoke_host(host))
+        print_result(output, f"revoked the agent certificate of {host}", "revoked", host=host)
+    elif host in {each.name for each in call(config, lambda client: client.overview()).hosts}:
+        print_result(output, f"would revoke the agent certificate of {host}", "dry-run", host=host)
     else:
         raise Refused(f"host {host} not found", "run `kfctl nodes` to list the hosts")
 
@@ -343,17 +343,17 @@ def unpause(context: click.Context, host: str, dry_run: bool, output: Output) ->
 def _pause(context: click.Context, host: str, seconds: float, dry_run: bool, output: Output) -> None:
     from kubefort.errors import Refused
 
-    from kfctl.api.client import ask
-    from kfctl.output.formatting import conclude, duration
+    from kfctl.api.client import call
+    from kfctl.output.formatting import duration, print_result
 
     config = config_of(context)
     if not dry_run:
-        ask(config, lambda client: client.pause_host(host, seconds))
+        call(config, lambda client: client.pause_host(host, seconds))
         text = f"{host} is paused for {duration(seconds)}" if seconds else f"{host} is no longer paused"
-        conclude(output, text, "paused" if seconds else "unpaused", host=host)
-    elif host in {each.name for each in ask(config, lambda client: client.overview()).hosts}:
+        print_result(output, text, "paused" if seconds else "unpaused", host=host)
+    elif host in {each.name for each in call(config, lambda client: client.overview()).hosts}:
         text = f"would pause {host} for {duration(seconds)}" if seconds else f"would unpause {host}"
-        conclude(output, text, "dry-run", host=host)
+        print_result(output, text, "dry-run", host=host)
     else:
         raise Refused(f"host {host} not found", "run `kfctl nodes` to list the hosts")
 

@@ -22,11 +22,11 @@ def command(context: click.Context, output: Output) -> None:
       # Print the full status of every host
       kfctl nodes -o json
     """
-    from kfctl.api.client import ask
+    from kfctl.api.client import call
     from kfctl.output.formatting import echo_json
     from kfctl.output.status import hosts
 
-    overview = ask(config_of(context), lambda client: client.overview())
+    overview = call(config_of(context), lambda client: client.overview())
     if output == "json":
         echo_json(overview.hosts)
     else:

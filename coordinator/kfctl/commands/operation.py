@@ -37,7 +37,7 @@ def list_operations(context: click.Context, output: Output) -> None:
     """
     from kubefort.model.operation import OperationState
 
-    from kfctl.api.client import ask
+    from kfctl.api.client import call
     from kfctl.output.formatting import clock, columns, duration, echo_json
 
     def row(o: OperationState) -> tuple[str, ...]:
@@ -48,7 +48,7 @@ def list_operations(context: click.Context, output: Output) -> None:
         note = o.error.partition("\n")[0] or (f"waiting for {waiting}" if waiting and o.status == "running" else "")
         return o.id, o.title, o.status, o.requested_by, clock(o.created), elapsed, note
 
-    overview = ask(config_of(context), lambda client: client.overview())
+    overview = call(config_of(context), lambda client: client.overview())
     operations = sorted(overview.operations, key=lambda operation: operation.created)
     if output == "json":
         echo_json(operations)
@@ -92,14 +92,14 @@ def abort(context: click.Context, id: str, dry_run: bool, output: Output) -> Non
       # Abort a join
       kfctl operation abort join-4
     """
-    from kfctl.api.client import ask
-    from kfctl.output.formatting import conclude
+    from kfctl.api.client import call
+    from kfctl.output.formatting import print_result
 
     if dry_run:
         _print_dry_run(context, "abort", id, output)
         return
-    operation = ask(config_of(context), lambda client: client.abort(id))
-    conclude(output, f"{operation.title}: {operation.status}", operation.status, id=id)
+    operation = call(config_of(context), lambda client: client.abort(id))
+    print_result(output, f"{operation.title}: {operation.status}", operation.status, id=id)
 
 
 @command.command()
@@ -117,16 +117,16 @@ def pause(context: click.Context, id: str, dry_run: bool, output: Output) -> Non
       # Pause an upgrade
       kfctl operation pause upgrade-7
     """
-    from kfctl.api.client import ask
-    from kfctl.output.formatting import conclude
+    from kfctl.api.client import call
+    from kfctl.output.formatting import print_result
 
     if dry_run:
         _print_dry_run(context, "pause", id, output)
         return
-    operation = ask(config_of(context), lambda client: client.pause(id))
+    operation = call(config_of(context), lambda client: client.pause(id))
     phase = next((phase.title for phase in operation.phases if phase.status == "running"), "")
     text = f"{operation.title}: " + (f"will pause after: {phase}" if phase else operation.status)
-    conclude(output, text, operation.status, id=id, stopsAfter=phase)
+    print_result(output, text, operation.status, id=id, stopsAfter=phase)
 
 
 @command.command()
@@ -162,13 +162,13 @@ def _print_dry_run(context: click.Context, verb: str, id: str, output: Output) -
     """Print the dry-run result of `verb` for operation `id`, with its remaining phases."""
     from kubefort.errors import Refused
 
-    from kfctl.api.client import ask
-    from kfctl.output.formatting import conclude
+    from kfctl.api.client import call
+    from kfctl.output.formatting import print_result
 
-    overview = ask(config_of(context), lambda client: client.overview())
+    overview = call(config_of(context), lambda client: client.overview())
     operation = next((each for each in overview.operations if each.id == id), None)
     if operation is None:
         raise Refused(f"operation {id} not found", "run `kfctl operation list` to list the operations")
     left = [phase.title for phase in operation.phases if phase.status != "done"]
     text = "\n  ".join([f"would {verb} {operation.title} ({operation.status}); remaining phases:", *left])
-    conclude(output, text, "dry-run", id=id, left=left)
+    print_result(output, text, "dry-run", id=id, left=left)

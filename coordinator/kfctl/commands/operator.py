@@ -29,10 +29,10 @@ def list_operators(context: click.Context, output: Output) -> None:
       # List the operators
       kfctl operator list
     """
-    from kfctl.api.client import ask
+    from kfctl.api.client import call
     from kfctl.output.formatting import columns, echo_json
 
-    operators = ask(config_of(context), lambda client: client.operators())
+    operators = call(config_of(context), lambda client: client.operators())
     if output == "json":
         echo_json([{"name": each.name, "keys": each.keys, "caller": each.caller} for each in operators])
     else:
@@ -58,16 +58,16 @@ def revoke(context: click.Context, name: str, yes: bool, dry_run: bool, output: 
     """
     from kubefort.errors import Refused
 
-    from kfctl.api.client import ask
-    from kfctl.output.formatting import conclude
+    from kfctl.api.client import call
+    from kfctl.output.formatting import print_result
 
     config = config_of(context)
     if not dry_run:
         if not yes:
             confirm(f"Revoke operator {name}? Every copy of its kfctl.json will stop working.")
-        ask(config, lambda client: client.revoke_operator(name))
-        conclude(output, f"revoked operator {name}", "revoked", operator=name)
-    elif name in {each.name for each in ask(config, lambda client: client.operators())}:
-        conclude(output, f"would revoke {name}", "dry-run", operator=name)
+        call(config, lambda client: client.revoke_operator(name))
+        print_result(output, f"revoked operator {name}", "revoked", operator=name)
+    elif name in {each.name for each in call(config, lambda client: client.operators())}:
+        print_result(output, f"would revoke {name}", "dry-run", operator=name)
     else:
         raise Refused(f"operator {name} not found", "run `kfctl operator list` to list the operators")

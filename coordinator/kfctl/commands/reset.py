@@ -90,13 +90,13 @@ def command(
 
 def _reset_local(yes: bool, dry_run: bool, timeout: float, output: Output) -> None:
     from kfctl.actions.reset_local import clean
-    from kfctl.output.formatting import conclude
+    from kfctl.output.formatting import print_result
 
     if dry_run:
         text = "would stop all cluster components on this host and remove the files that the agent created"
-        conclude(output, text, "dry-run")
+        print_result(output, text, "dry-run")
         return
     if not yes:
         confirm(f"Reset this host without notifying its cluster? {DATA_LOSS_WARNING}.")
     run(clean(timeout))
-    conclude(output, "this host has been reset and can join a cluster", "clean")
+    print_result(output, "this host has been reset and can join a cluster", "clean")

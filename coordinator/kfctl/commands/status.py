@@ -21,13 +21,13 @@ def command(context: click.Context, output: Output) -> None:
       # Check the cluster
       kfctl status
     """
-    from kfctl.api.client import ask
+    from kfctl.api.client import call
     from kfctl.cli.exit_codes import FAILED
     from kfctl.output.diagnosis import findings, healthy
     from kfctl.output.formatting import echo_json
     from kfctl.output.status import page
 
-    overview = ask(config_of(context), lambda client: client.checked_overview())
+    overview = call(config_of(context), lambda client: client.checked_overview())
     if output == "json":
         echo_json({"healthy": healthy(overview), "findings": findings(overview), "overview": overview})
     else:

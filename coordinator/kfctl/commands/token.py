@@ -49,14 +49,14 @@ def create(context: click.Context, role: str, ttl: float, uses: int, dry_run: bo
       # Create a token for two control-plane hosts
       kfctl token create --role control-plane --uses 2 --ttl 2h
     """
-    from kfctl.api.client import ask
-    from kfctl.output.formatting import conclude, duration, echo_json
+    from kfctl.api.client import call
+    from kfctl.output.formatting import duration, echo_json, print_result
 
     if dry_run:
         text = f"would create a {role} token, valid for {duration(ttl)} and {uses} use(s)"
-        conclude(output, text, "dry-run", role=role, uses=uses)
+        print_result(output, text, "dry-run", role=role, uses=uses)
         return
-    response = ask(config_of(context), lambda client: client.create_token(role, ttl, uses))
+    response = call(config_of(context), lambda client: client.create_token(role, ttl, uses))
     if output == "json":
         echo_json({"token": response.token, "joinCommand": response.join_command, "role": role, "uses": uses})
     else:
@@ -76,10 +76,10 @@ def list_tokens(context: click.Context, output: Output) -> None:
       # List the tokens
       kfctl token list
     """
-    from kfctl.api.client import ask
+    from kfctl.api.client import call
     from kfctl.output.formatting import clock, columns, echo_json
 
-    tokens = ask(config_of(context), lambda client: client.tokens())
+    tokens = call(config_of(context), lambda client: client.tokens())
     if output == "json":
         echo_json([{"id": t.id, "role": t.role, "usesLeft": t.uses_left, "expires": t.expires} for t in tokens])
     else:
@@ -105,14 +105,14 @@ def delete(context: click.Context, id: str, dry_run: bool, output: Output) -> No
     """
     from kubefort.errors import Refused
 
-    from kfctl.api.client import ask
-    from kfctl.output.formatting import conclude
+    from kfctl.api.client import call
+    from kfctl.output.formatting import print_result
 
     config, token_id = config_of(context), id.split(".", 1)[0]
     if not dry_run:
-        ask(config, lambda client: client.delete_token(token_id))
-        conclude(output, f"deleted token {token_id}", "deleted", token=token_id)
-    elif token_id in {token.id for token in ask(config, lambda client: client.tokens())}:
-        conclude(output, f"would delete token {token_id}", "dry-run", token=token_id)
+        call(config, lambda client: client.delete_token(token_id))
+        print_result(output, f"deleted token {token_id}", "deleted", token=token_id)
+    elif token_id in {token.id for token in call(config, lambda client: client.tokens())}:
+        print_result(output, f"would delete token {token_id}", "dry-run", token=token_id)
     else:
         raise Refused(f"token {token_id} not found", "run `kfctl token list` to list the tokens")

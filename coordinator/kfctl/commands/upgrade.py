@@ -21,9 +21,9 @@ from kfctl.cli.options import (
 from kfctl.cli.rollout_options import drain_options, gate_options, order_options
 
 if TYPE_CHECKING:
-    from kubefort.model.operation import Upgradable
+    from kubefort.model.operation import UpgradableComponent
 
-    from kfctl.actions.upgrade import Wish
+    from kfctl.actions.upgrade import UpgradeOptions
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -62,7 +62,7 @@ def rollout_options(function: Callable[..., Any]) -> Callable[..., Any]:
     def wrapper(*args: Any, **values: Any) -> Any:
         from kubefort.model.operation import DrainSettings, GateSettings
 
-        from kfctl.actions.upgrade import Wish
+        from kfctl.actions.upgrade import UpgradeOptions
 
         take = values.pop
         drain = DrainSettings(
@@ -79,7 +79,7 @@ def rollout_options(function: Callable[..., Any]) -> Callable[..., Any]:
         groups = tuple(group for group in (take("canary", ()), *take("groups", ())) if group)
         skip = take("on_unreachable") == "skip"
         bandwidth = take("bandwidth") * 1_000_000
-        rollout = Wish(take("max_unavailable"), drain, gate, groups, skip, bandwidth, take("ignored", ()))
+        rollout = UpgradeOptions(take("max_unavailable"), drain, gate, groups, skip, bandwidth, take("ignored", ()))
         return function(*args, rollout=rollout, **values)
 
     return wrapper
@@ -135,7 +135,9 @@ def command() -> None:
 @rollout_options
 @output_option
 @click.pass_context
-def plan(context: click.Context, version: str | None, multi_minor: bool, rollout: Wish, output: Output) -> None:
+def plan(
+    context: click.Context, version: str | None, multi_minor: bool, rollout: UpgradeOptions, output: Output
+) -> None:
     """Show the available upgrades, or the steps of one.
 
     Without VERSION, the command lists the versions that the cluster can be upgraded to. With VERSION, it shows the
@@ -173,7 +175,7 @@ def apply(
     context: click.Context,
     version: str,
     multi_minor: bool,
-    rollout: Wish,
+    rollout: UpgradeOptions,
     bundles: tuple[Path, ...],
     timeout: float,
     dry_run: bool,
@@ -218,9 +220,9 @@ def apply(
 @click.pass_context
 def component(
     context: click.Context,
-    name: Upgradable,
+    name: UpgradableComponent,
     version: str,
-    rollout: Wish,
+    rollout: UpgradeOptions,
     bundles: tuple[Path, ...],
     timeout: float,
     dry_run: bool,
@@ -257,7 +259,7 @@ def component(
 @mutating()
 @output_option
 @click.pass_context
-def rollback(context: click.Context, rollout: Wish, timeout: float, dry_run: bool, output: Output) -> None:
+def rollback(context: click.Context, rollout: UpgradeOptions, timeout: float, dry_run: bool, output: Output) -> None:
     """Roll back the most recent Kubernetes upgrade.
 
     You can roll back an upgrade that failed, was paused or aborted, or has finished. Hosts return to the previous
@@ -334,10 +336,10 @@ def resume(context: click.Context, timeout: float, dry_run: bool, output: Output
 def _on_latest_upgrade(context: click.Context, verb: str, **values: Any) -> None:
     """Run `kfctl operation VERB` on the most recent upgrade."""
     from kfctl.actions.upgrade import newest
-    from kfctl.api.client import ask
+    from kfctl.api.client import call
     from kfctl.commands import operation
 
-    id = newest(ask(config_of(context), lambda client: client.overview())).id
+    id = newest(call(config_of(context), lambda client: client.overview())).id
     context.invoke(getattr(operation, verb), id=id, **values)
 
 

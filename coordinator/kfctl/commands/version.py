@@ -31,10 +31,10 @@ def command(context: click.Context, only_client: bool, output: Output) -> None:
     if not only_client:
         from kubefort.errors import KubefortError
 
-        from kfctl.api.client import ask
+        from kfctl.api.client import call
 
         try:
-            overview = ask(config_of(context), lambda client: client.overview())
+            overview = call(config_of(context), lambda client: client.overview())
         except KubefortError as error:
             click.echo(f"warning: cannot get the coordinator version: {error.message}", err=True)
         else:

@@ -29,12 +29,12 @@ def status(context: click.Context, output: Output) -> None:
       # Show the state of the virtual IP
       kfctl vip status
     """
-    from kfctl.api.client import ask
+    from kfctl.api.client import call
     from kfctl.cli.exit_codes import FAILED
     from kfctl.output.formatting import echo_json
     from kfctl.output.vip import document, holders, page
 
-    overview = ask(config_of(context), lambda client: client.overview())
+    overview = call(config_of(context), lambda client: client.overview())
     if output == "json":
         echo_json(document(overview))
     else:

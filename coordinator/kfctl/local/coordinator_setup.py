@@ -18,7 +18,7 @@ from kfctl.api.client import Client
 from kfctl.api.credentials import Operator
 from kfctl.local import this_host
 
-PROGRAM = "kubefort-coordinator"
+BINARY = "kubefort-coordinator"
 UNIT = "kubefort-coordinator.service"
 
 
@@ -33,7 +33,7 @@ async def coordinator(address: str, config: Path) -> Operator:
     await this_host.start_service(UNIT)
     await this_host.wait_for_port(address, paths.FLEET_PORT, 60, "the coordinator", UNIT)
     who = _known(config)
-    if who is None or identity.pin(who.identity.authority) != pin or not await _counts(who):
+    if who is None or identity.certificate_hash(who.identity.ca) != pin or not await _counts(who):
         who = await _admit(address)
         credentials.save(config, who)
     return who
@@ -47,28 +47,28 @@ async def _setup(address: str, *more: str) -> str:
 async def call(complaint: str, *arguments: str, stdin: str = "") -> str:
     """What `kubefort-coordinator` prints; raises KubefortError with the complaint, and what the program said."""
     try:
-        return (await run(PROGRAM, *arguments, timeout=120, stdin=stdin.encode())).stdout
+        return (await run(BINARY, *arguments, timeout=120, stdin=stdin.encode())).stdout
     except CommandFailed as error:
         if error.code == 127:
             raise InvalidInput(
-                f"{PROGRAM} is not installed on this host", "install the package kubefort-coordinator"
+                f"{BINARY} is not installed on this host", "install the package kubefort-coordinator"
             ) from error
         raise KubefortError(f"{complaint}: {_last_words(error.stderr) or error}") from error
 
 
 async def _admit(address: str) -> Operator:
     """A new operator, whose key never leaves this process but for kfctl.json."""
-    with tempfile.TemporaryDirectory(prefix="kfctl-") as folder:
-        request, answer = Path(folder) / "operator.csr", Path(folder) / "operator.pem"
+    with tempfile.TemporaryDirectory(prefix="kfctl-") as directory:
+        request, answer = Path(directory) / "operator.csr", Path(directory) / "operator.pem"
         key = identity.new_key()
-        files.write(request, identity.certificate_request(key, _name()), 0o600)
+        files.write(request, identity.new_csr(key, _name()), 0o600)
         await _setup(address, "--operator-csr", str(request), "--operator-cert-out", str(answer))
         return _operator(host_port(address, paths.FLEET_PORT), key, answer)
 
 
 async def _counts(who: Operator) -> bool:
     """Whether the coordinator still takes this operator's certificate."""
-    if who.identity.life_left <= 0:
+    if who.identity.lifetime_remaining <= 0:
         return False
     try:
         async with Client(who) as client:
@@ -91,7 +91,7 @@ def _name() -> str:
 
 def _last_words(stderr: str) -> str:
     """What the program said at its end, without its name."""
-    return stderr.strip().removeprefix(f"{PROGRAM}: ")
+    return stderr.strip().removeprefix(f"{BINARY}: ")
 
 
 def _operator(address: str, key: str, answer: Path) -> Operator:
@@ -99,5 +99,5 @@ def _operator(address: str, key: str, answer: Path) -> Operator:
     end = "-----END CERTIFICATE-----\n"
     parts = [part + end for part in answer.read_text().split(end) if part.strip()]
     if len(parts) != 2:
-        raise KubefortError(f"`{PROGRAM} setup` wrote {len(parts)} certificates, expected 2", "are the versions equal?")
+        raise KubefortError(f"`{BINARY} setup` wrote {len(parts)} certificates, expected 2", "are the versions equal?")
     return credentials.admitted(address, Identity(key, parts[0], parts[1]))

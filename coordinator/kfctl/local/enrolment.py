@@ -18,32 +18,32 @@ from kubefort.kubeadm.addresses import host_port, split_endpoint
 from kubefort.model import document
 from kubefort.model.operation import OperationState
 from kubefort.pki import identity
-from kubefort.pki.enrolment_state import readmission
+from kubefort.pki.enrolment_state import readmission_hint
 from kubefort.pki.identity import Identity
 from kubefort.system import files, paths
 from kubefort.system.retry import within
 from kubefort.v1 import fleet_pb2 as wire
 from kubefort.v1.fleet_pb2_grpc import EnrolmentServiceStub, FleetServiceStub
 
-from kfctl.api.client import readable
+from kfctl.api.client import as_user_error
 from kfctl.local import this_host
 
 AGENT = "kubefort-agent.service"
-QUICK_S = 5.0
+REQUEST_TIMEOUT_S = 5.0
 _REQUEST_KEY = "request.key"
 
 
 @dataclass(frozen=True)
-class Ticket:
+class JoinTarget:
     """What the join command carries: the coordinator's address (host, port), the token, and the authority's pin."""
 
     host: str
     port: int
     token: str
-    pin: str
+    ca_cert_hash: str
 
     @classmethod
-    def parse(cls, address: str, token: str, pin: str) -> Ticket:
+    def parse(cls, address: str, token: str, pin: str) -> JoinTarget:
         """Raises InvalidInput that says which of the three is not what a join command has."""
         again = "copy the join command again, or make a new one with `kfctl token create`"
         match = re.fullmatch(r"(\[[0-9A-Fa-f:.]+\]|[^:\[\]]+)(?::(\d{1,5}))?", address)
@@ -88,19 +88,19 @@ def enrolled() -> Member | None:
 
 def same_cluster(member: Member, pin: str) -> None:
     """Raises Refused where a host is a member of another cluster than the one whose authority has that pin."""
-    if identity.pin(member.identity.authority) != pin:
+    if identity.certificate_hash(member.identity.ca) != pin:
         raise Refused(
             f"this host is a member of another cluster, whose coordinator is {member.fleet_address}",
             "remove it there: `kfctl reset HOST`; if that cluster is gone, clean this host: `kfctl reset --local`",
         )
 
 
-async def follow(member: Member, ticket: Ticket) -> Member:
+async def follow(member: Member, ticket: JoinTarget) -> Member:
     """The membership, with the coordinator where the ticket says: it was restored elsewhere, and has shown the pin."""
     known, port = split_endpoint(member.fleet_address)
     if known == ticket.host:
         return member
-    await asyncio.to_thread(identity.fetch_authority, ticket.address, ticket.pin)
+    await asyncio.to_thread(identity.fetch_ca, ticket.address, ticket.ca_cert_hash)
     fleet = host_port(ticket.host, port)
     _tell_agent(fleet)
     return replace(member, fleet_address=fleet)
@@ -108,45 +108,47 @@ async def follow(member: Member, ticket: Ticket) -> Member:
 
 def check_valid(who: Identity) -> None:
     """Raises Refused where this host's identity has ended."""
-    if who.life_left <= 0:
-        raise Refused(f"this host's identity ended at {who.expires:%Y-%m-%d %H:%M} UTC", readmission(who.common_name))
+    if who.lifetime_remaining <= 0:
+        raise Refused(
+            f"this host's identity ended at {who.expires:%Y-%m-%d %H:%M} UTC", readmission_hint(who.common_name)
+        )
 
 
-def _key(folder: Path) -> str:
+def _key(directory: Path) -> str:
     """A new key for every enrolment, kept until that has ended: the coordinator knows a caller again after a crash."""
-    if (folder / _REQUEST_KEY).is_file():
-        return (folder / _REQUEST_KEY).read_text()
+    if (directory / _REQUEST_KEY).is_file():
+        return (directory / _REQUEST_KEY).read_text()
     key = identity.new_key()
-    files.make_folder(folder, 0o700)
-    files.write(folder / _REQUEST_KEY, key, 0o600)
+    files.make_directory(directory, 0o700)
+    files.write(directory / _REQUEST_KEY, key, 0o600)
     return key
 
 
-async def enrol(ticket: Ticket, address: str, ignored: tuple[str, ...]) -> Member:
+async def enrol(ticket: JoinTarget, address: str, ignored: tuple[str, ...]) -> Member:
     """Exchange the token for an identity and keep it. A failed join of this host is taken up again by that.
 
     `address` is this host's own. Raises Refused (with the coordinator's reason), Unavailable, InvalidInput.
     """
     facts = await this_host.facts(address)
     await this_host.stop_service(AGENT)  # it forgets a membership that ended, but not the one that begins here
-    authority = await asyncio.to_thread(identity.fetch_authority, ticket.address, ticket.pin)
+    ca = await asyncio.to_thread(identity.fetch_ca, ticket.address, ticket.ca_cert_hash)
     key = _key(paths.IDENTITY)
     request = wire.EnrolRequest(
         token=ticket.token,
-        certificate_request=identity.certificate_request(key, facts.hostname),
+        csr=identity.new_csr(key, facts.hostname),
         facts=document.encode(facts),
         version=__version__,
         time=time.time(),
         ignored_checks=ignored,
         bare=not any(path.exists() for path in (paths.ETCD_DATA / "member", paths.KUBERNETES / "kubelet.conf")),
     )
-    async with identity.enrolment_channel(ticket.address, authority) as channel:
+    async with identity.enrolment_channel(ticket.address, ca) as channel:
         try:
             answer = await EnrolmentServiceStub(channel).Enrol(request, timeout=60)
         except grpc.aio.AioRpcError as error:
-            raise readable(error, ticket.address) from error
+            raise as_user_error(error, ticket.address) from error
     fleet = answer.fleet_address or host_port(ticket.host, paths.FLEET_PORT)
-    who = Identity(key, answer.certificate, answer.authority or authority)
+    who = Identity(key, answer.certificate, answer.ca or ca)
     if not answer.member and enrolled() is None:
         # An interrupted reset can leave another cluster's spec behind. Its term would fence this coordinator.
         files.remove(paths.SPEC)
@@ -182,7 +184,7 @@ async def own_states(
             async for answer in FleetServiceStub(channel).WatchOwnOperation(request):
                 yield document.decode(answer.operation, OperationState, "the coordinator's operation")
         except grpc.aio.AioRpcError as error:
-            raise readable(error, member.fleet_address) from error
+            raise as_user_error(error, member.fleet_address) from error
 
 
 async def own_state(member: Member) -> OperationState | None:
@@ -201,6 +203,6 @@ async def own_state(member: Member) -> OperationState | None:
             await states.aclose()
 
     try:
-        return await within(QUICK_S, first())
+        return await within(REQUEST_TIMEOUT_S, first())
     except TimeoutError:
         return None

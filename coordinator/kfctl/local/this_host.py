@@ -21,7 +21,7 @@ from kubefort.system.process import CommandFailed, run
 from kubefort.system.retry import backoff, within
 
 NO_SUCH_UNIT = 5  # systemctl's exit code
-TURN_S = 60.0
+LOCK_TIMEOUT_S = 60.0
 
 
 def require_root(what: str) -> None:
@@ -31,7 +31,7 @@ def require_root(what: str) -> None:
 
 
 @contextlib.contextmanager
-def alone(command: str, hint: str) -> Iterator[None]:
+def exclusive_lock(command: str, hint: str) -> Iterator[None]:
     """One `kfctl COMMAND` at a time on this host; raises Refused, with the hint, where another one runs."""
     paths.RUN.mkdir(parents=True, exist_ok=True)
     with (paths.RUN / f"{command}.lock").open("w") as lock:
@@ -43,13 +43,13 @@ def alone(command: str, hint: str) -> Iterator[None]:
 
 
 @contextlib.asynccontextmanager
-async def in_turn(command: str, hint: str) -> AsyncIterator[None]:
+async def wait_for_lock(command: str, hint: str) -> AsyncIterator[None]:
     """As `alone`, for what takes a moment: waits for its turn, and is refused only after TURN_S seconds."""
-    pauses, end = backoff(0.1, 1.0), time.monotonic() + TURN_S
+    pauses, end = backoff(0.1, 1.0), time.monotonic() + LOCK_TIMEOUT_S
     with contextlib.ExitStack() as stack:
         while True:
             try:
-                stack.enter_context(alone(command, hint))
+                stack.enter_context(exclusive_lock(command, hint))
                 break
             except Refused:
                 if time.monotonic() > end:

@@ -23,7 +23,7 @@ def rows(overview: Overview, hosts: tuple[str, ...] = ()) -> list[tuple[str, Cer
         if host.status is not None and (not hosts or host.name in hosts)
         for each in host.status.certificates
     ]
-    return sorted(found, key=lambda row: (row[1].ends, row[0], row[1].name))
+    return sorted(found, key=lambda row: (row[1].not_after, row[0], row[1].name))
 
 
 def page(found: list[tuple[str, CertificateState]], now: float) -> str:
@@ -32,15 +32,17 @@ def page(found: list[tuple[str, CertificateState]], now: float) -> str:
         return "No host has reported certificates yet."
     table = [("HOST", "CERTIFICATE", "ENDS", "LEFT", "SIGNED BY", "SERVED")]
     for host, each in found:
-        left = duration(each.ends - now) if each.ends > now else "ended"
-        table.append((host, each.name, clock(each.ends), left, f"{each.authority} {each.signer}", served(each)))
+        left = duration(each.not_after - now) if each.not_after > now else "ended"
+        table.append(
+            (host, each.name, clock(each.not_after), left, f"{each.issuer} {each.issuer_key_id}", served(each))
+        )
     return columns(table)
 
 
 def served(certificate: CertificateState) -> str:
     """In words; "-" for one that nobody serves, such as a client's."""
     if certificate.served == "another":
-        return f"another one, which ends {clock(certificate.served_ends)}"
+        return f"another one, which ends {clock(certificate.served_not_after)}"
     return {"": "-", "this": "yes", "nothing": "nobody answers"}[certificate.served]
 
 

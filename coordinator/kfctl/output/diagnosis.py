@@ -14,9 +14,9 @@ from kubefort.model.overview import HostOverview, Overview, SnapshotOverview
 from kubefort.model.status import Condition
 
 from kfctl.output.formatting import duration
-from kfctl.output.vip import claimants, members
+from kfctl.output.vip import conflicting_routers, members
 
-ENDS_SOON_S = 14 * 86400.0
+EXPIRES_SOON_S = 14 * 86400.0
 CLOCK_S = 30.0
 """As much may a host's clock differ when it joins."""
 FIRST_SNAPSHOT_S = 1200.0
@@ -33,8 +33,8 @@ class Finding:
     `reason` is one CamelCase word for programs (docs/concepts/health.md); empty for findings that have none yet.
     """
 
-    what: str
-    why: str = ""
+    summary: str
+    detail: str = ""
     command: str = ""
     host: str = ""
     severity: Literal["error", "warning"] = "error"
@@ -56,7 +56,7 @@ def running(overview: Overview) -> tuple[OperationState, ...]:
     return tuple(sorted((o for o in overview.operations if o.status == "running"), key=lambda o: o.created))
 
 
-def unwell(host: str, condition: Condition, run_mode: str, now: float, *, connected: bool) -> Finding:
+def unhealthy(host: str, condition: Condition, run_mode: str, now: float, *, connected: bool) -> Finding:
     """A component that is not well: since when, why, and where it says more, also where the host's agent is not
     `connected`."""
     component = condition.name
@@ -69,7 +69,7 @@ def unwell(host: str, condition: Condition, run_mode: str, now: float, *, connec
     command = f"kfctl logs {component} --host {host} --tail 50" if connected and component != "docker" else there
     why, cause = condition.message, explain(component, condition.log)
     if cause is not None:
-        why, command = f"{cause.what}; {why}", f"{cause.command.format(host=host)}\n{command}"
+        why, command = f"{cause.summary}; {why}", f"{cause.command.format(host=host)}\n{command}"
     elif condition.log:
         why = f"{why}; it ended with: {condition.log[-1]}"
     return Finding(f"{component} is not well{since}", why, command, host, reason="ComponentUnhealthy")
@@ -102,8 +102,8 @@ def _problems(overview: Overview) -> Iterator[Finding]:
 
 
 def _requests(overview: Overview) -> Iterator[Finding]:
-    if overview.requests:
-        what = f"{len(overview.requests)} certificate(s) wait to be signed by the external CA"
+    if overview.csrs:
+        what = f"{len(overview.csrs)} certificate(s) wait to be signed by the external CA"
         yield Finding(what, "nothing renews them by itself", "kfctl certs csr --output-dir FOLDER", severity="warning")
 
 
@@ -130,7 +130,7 @@ def _quorum(overview: Overview) -> Iterator[Finding]:
 
 def newest_snapshot(overview: Overview) -> SnapshotOverview | None:
     """The newest copy of etcd's data that counts."""
-    return max((each for each in overview.snapshots if each.checked), key=lambda each: each.taken, default=None)
+    return max((each for each in overview.snapshots if each.verified), key=lambda each: each.created, default=None)
 
 
 def _snapshots(overview: Overview) -> Iterator[Finding]:
@@ -143,9 +143,9 @@ def _snapshots(overview: Overview) -> Iterator[Finding]:
         if made and overview.time - made[-1] > FIRST_SNAPSHOT_S:
             why = "what is lost with a majority of the control-plane hosts could not be brought back"
             yield Finding("there is no checked snapshot of etcd", why, command, severity="warning")
-    elif every and overview.time - newest.taken > every + LATE_SNAPSHOT_S:
+    elif every and overview.time - newest.created > every + LATE_SNAPSHOT_S:
         why = f"one is due every {duration(every)}"
-        what = f"the newest checked snapshot of etcd is {duration(overview.time - newest.taken)} old"
+        what = f"the newest checked snapshot of etcd is {duration(overview.time - newest.created)} old"
         yield Finding(what, why, command, severity="warning")
     elif overview.cluster.etcd_snapshots.s3 is not None and not newest.uploaded:
         why = "where it was tried, `kfctl events` says why (EtcdNotUploaded)"
@@ -163,7 +163,7 @@ def _backup(overview: Overview) -> Iterator[Finding]:
     elif overview.cluster is not None and (backup.missing_keys or backup.changed):
         reasons = [f"it lacks {', '.join(backup.missing_keys)}"] if backup.missing_keys else []
         reasons += [f"changed since: {', '.join(backup.changed)}"] if backup.changed else []
-        what = f"the coordinator backup from {duration(overview.time - backup.taken)} ago is out of date"
+        what = f"the coordinator backup from {duration(overview.time - backup.created)} ago is out of date"
         yield Finding(what, "; ".join(reasons), command, severity="warning")
 
 
@@ -177,7 +177,7 @@ def _vip(overview: Overview) -> Iterator[Finding]:
         if member.connected and not member.answers:
             command = f"on {member.name}: systemctl status kubefort-vip; journalctl -u kubefort-vip -n 50"
             yield Finding("its kubefort-vip does not answer", "", command, member.name, reason="VipNotResponding")
-        elif member.status is not None and (why := "; ".join(claimants(member.status))):
+        elif member.status is not None and (why := "; ".join(conflicting_routers(member.status))):
             yield Finding("others disturb the virtual IP", why, "kfctl vip status", member.name, "warning")
     if not holders:
         command = "on a control-plane host: systemctl status kubefort-vip; journalctl -u kubefort-vip -n 50"
@@ -220,12 +220,12 @@ def _certificates(host: HostOverview, overview: Overview) -> Iterator[Finding]:
     """What is served counts, not what lies in a file; and a rotation that nobody goes on with is said."""
     status, busy = host.status, running(overview)
     for each in status.certificates if status is not None and not busy else ():
-        if 0 < each.ends < overview.time + ENDS_SOON_S:
-            left = duration(each.ends - overview.time) if each.ends > overview.time else "no time"
+        if 0 < each.not_after < overview.time + EXPIRES_SOON_S:
+            left = duration(each.not_after - overview.time) if each.not_after > overview.time else "no time"
             why = f"it renews itself in its last third; what is left is {left}"
             command = f"on {host.name}: journalctl -u kubefort-agent -n 50"
             yield Finding(f"its certificate {each.name} ends soon", why, command, host.name, "warning")
-        if each.served == "another" and 0 < each.served_ends < overview.time + ENDS_SOON_S:
+        if each.served == "another" and 0 < each.served_not_after < overview.time + EXPIRES_SOON_S:
             why = "the file has a newer one that its program has not taken up"
             command = f"kfctl certs renew --host {host.name}"
             yield Finding(f"it serves an old certificate {each.name}, which ends soon", why, command, host.name)
@@ -237,14 +237,14 @@ def _certificates(host: HostOverview, overview: Overview) -> Iterator[Finding]:
 def _host(host: HostOverview, overview: Overview) -> Iterator[Finding]:
     name, status = host.name, host.status
     on_it = f"on {name}: systemctl status kubefort-agent; journalctl -u kubefort-agent -n 50"
-    if host.refused:
-        yield Finding("a machine that shows its identity is refused", host.refused, host.refused_hint, name)
-    if host.identity != "good":
+    if host.refusal:
+        yield Finding("a machine that shows its identity is refused", host.refusal, host.refused_hint, name)
+    if host.identity != "valid":
         command = f"kfctl node readmit {name}\non {name}, as root: what that prints; it keeps its place"
         yield Finding(f"its identity {'has ended' if host.identity == 'ended' else 'was revoked'}", "", command, name)
     elif not host.connected:
-        ago = f"last seen {duration(overview.time - host.seen)} ago" if host.seen else "it was never seen"
-        if host.silent:
+        ago = f"last seen {duration(overview.time - host.last_seen)} ago" if host.last_seen else "it was never seen"
+        if host.unreachable:
             why = f"{ago}; nothing at {host.address} answers the coordinator, not even with a refusal"
             command = "look at its power, its network card and cable, and a firewall between the hosts"
             yield Finding("the host does not answer", why, command, name, reason="HostUnreachable")
@@ -264,7 +264,7 @@ def _host(host: HostOverview, overview: Overview) -> Iterator[Finding]:
         yield Finding(f"it has lost its address {host.address}", why, command, name)
     for warning in status.warnings:
         yield Finding(warning.message, "", warning.hint, name, warning.severity)
-    if host.connected and status.facts.time and abs(ahead := status.facts.time - host.seen) > CLOCK_S:
+    if host.connected and status.facts.time and abs(ahead := status.facts.time - host.last_seen) > CLOCK_S:
         what = f"its clock is {duration(abs(ahead))} {'ahead of' if ahead > 0 else 'behind'} the coordinator's"
         why = "certificates, leases and the virtual IP's adverts need clocks that agree"
         yield Finding(
@@ -272,7 +272,7 @@ def _host(host: HostOverview, overview: Overview) -> Iterator[Finding]:
         )
     for condition in status.conditions:
         if not condition.ok:
-            yield unwell(
+            yield unhealthy(
                 name, condition, host.run_modes.get(condition.name, ""), overview.time, connected=host.connected
             )
     yield from _certificates(host, overview)
@@ -280,8 +280,8 @@ def _host(host: HostOverview, overview: Overview) -> Iterator[Finding]:
         what = f"it is paused for another {duration(host.paused_until - overview.time)}"
         why = f"left as it is: {'; '.join(each.message for each in status.pending[:3])}" if status.pending else ""
         yield Finding(what, why, f"kfctl node unpause {name}", name, "warning")
-    elif host.strayed:
-        why = f"it keeps what it has ({', '.join(host.strayed)}): the coordinator was restored from a backup"
+    elif host.diverged:
+        why = f"it keeps what it has ({', '.join(host.diverged)}): the coordinator was restored from a backup"
         yield Finding("it was changed after this record was made", why, f"kfctl coordinator force-sync {name}", name)
     elif not status.converged or status.observed_generation != host.generation:
         if status.observed_generation != host.generation:

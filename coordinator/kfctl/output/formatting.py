@@ -26,7 +26,7 @@ def duration(seconds: float) -> str:
     return f"{max(0.0, seconds):.0f} s"
 
 
-def taken(phase: PhaseState) -> str:
+def elapsed(phase: PhaseState) -> str:
     """How long a phase has taken, until now where it runs; "" for one that has not begun."""
     if not phase.started:
         return ""
@@ -46,7 +46,7 @@ def size(count: int) -> str:
     return f"{number:.0f} {units[0]}"
 
 
-def conclude(output: str, text: str, status: str, **values: object) -> None:
+def print_result(output: str, text: str, status: str, **values: object) -> None:
     """What a command that does one thing says at its end: a sentence, or {"status": ..., ...}."""
     if output == "json":
         echo_json({"status": status, **values})
@@ -54,17 +54,17 @@ def conclude(output: str, text: str, status: str, **values: object) -> None:
         click.echo(text)
 
 
-def whole(value: object) -> object:
+def with_defaults(value: object) -> object:
     """A value as JSON has it, with the defaults that documents leave out: a program finds every key."""
     if isinstance(value, msgspec.Struct):
-        return {field.encode_name: whole(getattr(value, field.name)) for field in msgspec.structs.fields(value)}
+        return {field.encode_name: with_defaults(getattr(value, field.name)) for field in msgspec.structs.fields(value)}
     if isinstance(value, Mapping):
-        return {key: whole(below) for key, below in value.items()}
+        return {key: with_defaults(below) for key, below in value.items()}
     if isinstance(value, (list, tuple)):
-        return [whole(below) for below in value]
+        return [with_defaults(below) for below in value]
     return msgspec.to_builtins(value)
 
 
 def echo_json(value: object) -> None:
     """One JSON document on standard output."""
-    click.echo(json.dumps(whole(value), indent=2))
+    click.echo(json.dumps(with_defaults(value), indent=2))

@@ -10,7 +10,7 @@ from rich.console import Console, ConsoleOptions, RenderResult
 from rich.table import Table
 from rich.text import Text
 
-from kfctl.output.formatting import taken
+from kfctl.output.formatting import elapsed
 
 _SIGNS = {"pending": ("·", "dim"), "running": ("▶", "cyan"), "done": ("✔", "green"), "failed": ("✘", "red")}
 
@@ -42,7 +42,7 @@ class Live:
         for phase in operation.phases[hidden:]:
             sign, style = _SIGNS[phase.status]
             waiting = f"waiting for {phase.waiting_for}" if phase.status == "running" and phase.waiting_for else ""
-            table.add_row(Text(sign, style), Text(phase.title), taken(phase), Text(waiting, "yellow"))
+            table.add_row(Text(sign, style), Text(phase.title), elapsed(phase), Text(waiting, "yellow"))
         yield table
         yield from (Text(phase.warnings, "yellow") for phase in operation.phases if phase.warnings)
 

@@ -15,10 +15,10 @@ from kubefort.model.operation import OperationState
 from kubefort.system.retry import backoff, within
 
 from kfctl.cli.options import Output
-from kfctl.output.formatting import taken, whole
+from kfctl.output.formatting import elapsed, with_defaults
 
 
-class Report(Protocol):
+class Reporter(Protocol):
     """Somebody who shows what happens: states of an operation, sentences beside it, and a result at the end."""
 
     def state(self, operation: OperationState) -> None: ...
@@ -46,7 +46,7 @@ class Lines:
             if phase.status == "running":
                 word = f"waiting for {phase.waiting_for}" if phase.waiting_for else "started"
             else:
-                word = f"{phase.status} ({taken(phase)})" if phase.started else phase.status
+                word = f"{phase.status} ({elapsed(phase)})" if phase.started else phase.status
             self.note(f"{phase.title} ... {word}" + (f", with {phase.warnings}" if phase.warnings else ""))
 
     def note(self, text: str) -> None:
@@ -75,10 +75,10 @@ class Json:
         pass
 
     def _write(self, kind: str, **values: object) -> None:
-        click.echo(json.dumps(whole({"type": kind, **values})))
+        click.echo(json.dumps(with_defaults({"type": kind, **values})))
 
 
-def reporter(output: Output) -> Report:
+def reporter(output: Output) -> Reporter:
     """What suits `output` and the place where standard output goes."""
     if output == "json":
         return Json()
@@ -91,7 +91,7 @@ def reporter(output: Output) -> Report:
 
 async def follow(
     states: Callable[[], AsyncIterator[OperationState]],
-    report: Report,
+    report: Reporter,
     timeout: float,
     beginning: str = "the coordinator to begin the operation",
 ) -> OperationState:
@@ -121,10 +121,10 @@ async def follow(
     try:
         return await within(timeout, watch())
     except TimeoutError as error:
-        raise late(last, timeout, beginning) from error
+        raise timeout_error(last, timeout, beginning) from error
 
 
-def late(last: OperationState | None, timeout: float, beginning: str) -> KubefortError:
+def timeout_error(last: OperationState | None, timeout: float, beginning: str) -> KubefortError:
     """The error for an operation that did not end in time: its title and what it waits for."""
     if last is None:
         return KubefortError(
@@ -138,7 +138,7 @@ def late(last: OperationState | None, timeout: float, beginning: str) -> Kubefor
     )
 
 
-def demand(operation: OperationState) -> None:
+def raise_unless_succeeded(operation: OperationState) -> None:
     """Raise what stopped an operation that did not succeed."""
     if operation.status == "succeeded":
         return

@@ -21,9 +21,9 @@ def page(overview: Overview) -> str:
         parts.append("\n".join(f"Queued: {each.title} ({each.id}), after {each.after}" for each in queued))
     found = findings(overview)
     # A long reason, such as preflight's report, is doctor's to print.
-    reasons = [f.why.partition("\n")[0].rstrip(":") for f in found]
+    reasons = [f.detail.partition("\n")[0].rstrip(":") for f in found]
     sentences = [
-        f"  {f.host + ': ' if f.host else ''}{f.what}" + (f" ({why})" if why else "")
+        f"  {f.host + ': ' if f.host else ''}{f.summary}" + (f" ({why})" if why else "")
         for f, why in zip(found, reasons, strict=True)
     ]
     if sentences:
@@ -44,7 +44,7 @@ def _cluster(overview: Overview) -> str:
         ("Endpoint", cluster.endpoint or "the first control-plane host"),
         ("Virtual IP", f"{cluster.vip.address}, held by {held or 'nobody'}" if cluster.vip else "none"),
         ("Pods, Services", f"{', '.join(cluster.pod_subnets)}; {', '.join(cluster.service_subnets)}"),
-        ("Snapshot of etcd", f"{duration(overview.time - newest.taken)} ago, checked" if newest else "none yet"),
+        ("Snapshot of etcd", f"{duration(overview.time - newest.created)} ago, checked" if newest else "none yet"),
         (
             "Coordinator",
             f"Kubefort {overview.version}" + (f", {overview.address} leads" if overview.store == "etcd" else ""),
@@ -53,7 +53,7 @@ def _cluster(overview: Overview) -> str:
     return columns(rows)
 
 
-def word(host: HostOverview, now: float) -> str:
+def host_state(host: HostOverview, now: float) -> str:
     """A host's state in one word."""
     if not host.connected:
         return "unreachable"
@@ -74,9 +74,9 @@ def hosts(overview: Overview) -> str:
         name: "unknown" if each.reason == AGENT_TIMEOUT else "unhealthy" for each in errors[::-1] for name in each.hosts
     }
     for host in overview.hosts:
-        seen = f"{duration(overview.time - host.seen)} ago" if host.seen else "never"
+        seen = f"{duration(overview.time - host.last_seen)} ago" if host.last_seen else "never"
         version = host.status.version if host.status else ""
-        state = word(host, overview.time)
+        state = host_state(host, overview.time)
         state = failed.get(host.name, state) if state == "ok" else state
         rows.append((host.name, host.role, host.address, host.stage, state, seen, version))
     return columns(rows)

@@ -38,7 +38,7 @@ def members(overview: Overview) -> tuple[Member, ...]:
 
 def _member(host: HostOverview) -> Member:
     status = host.status
-    clock = status.facts.time - host.seen if status is not None and status.facts.time and host.seen else None
+    clock = status.facts.time - host.last_seen if status is not None and status.facts.time and host.last_seen else None
     raw = status.vip if status is not None else {}
     etcd = status.condition("etcd") if status is not None else None
     return Member(
@@ -57,9 +57,9 @@ def holders(overview: Overview) -> tuple[str, ...]:
     return tuple(member.name for member in members(overview) if member.holds)
 
 
-def claimants(status: VipStatus) -> tuple[str, ...]:
+def conflicting_routers(status: VipStatus) -> tuple[str, ...]:
     """Strangers that want to be of our group; other groups on the same network are fine."""
-    return tuple(f"{each.address}: {each.message}" for each in status.strangers if each.cause != "vrid")
+    return tuple(f"{each.address}: {each.message}" for each in status.foreign_routers if each.cause != "vrid")
 
 
 def document(overview: Overview) -> dict[str, object]:
@@ -150,7 +150,7 @@ def _notes(member: Member) -> Iterator[str]:
     if status.rejected:
         causes = ", ".join(f"{count} {cause}" for cause, count in sorted(status.rejected.items()))
         yield f"{member.name}: adverts rejected: {causes}"
-    yield from (f"{member.name}: somebody else: {stranger}" for stranger in claimants(status))
+    yield from (f"{member.name}: somebody else: {stranger}" for stranger in conflicting_routers(status))
     yield from (f"{member.name}: {warning}" for warning in status.warnings)
     if status.draining:
         yield f"{member.name}: {status.draining} connections from before the move"

@@ -14,14 +14,14 @@ from kubefort.model.log import LogQuery
 from kubefort.system.retry import within
 from kubefort.v1.fleet_pb2 import ReadLog, SendLogRequest
 
-from kubefort_coordinator.util.notifier import Changed
+from kubefort_coordinator.util.notifier import Notifier
 
-ANSWER_S = 30.0
+RESPONSE_TIMEOUT_S = 30.0
 """How long an agent may take to begin."""
 
 
 @dataclass(eq=False)
-class Relay:
+class LogRequest:
     """One question, and where its answer comes from once the agent has called."""
 
     host: str
@@ -37,20 +37,20 @@ class Relay:
         return ReadLog(id=self.id, query=document.encode(self.query))
 
 
-class Logs:
+class LogRelay:
     """Brings the questions of operators and the calls of agents together; `about` tells a host of a new one."""
 
-    def __init__(self, about: Callable[[str], Changed]) -> None:
+    def __init__(self, about: Callable[[str], Notifier]) -> None:
         self._about = about
-        self._relays: dict[str, Relay] = {}
+        self._relays: dict[str, LogRequest] = {}
 
-    def questions(self, host: str) -> list[Relay]:
+    def pending(self, host: str) -> list[LogRequest]:
         """Those to a host that it has not taken up."""
         return [each for each in self._relays.values() if each.host == host and not each.source.done()]
 
     async def read(self, host: str, query: LogQuery) -> AsyncGenerator[bytes, None]:
         """Portions of lines, as the agent encodes them. Raises what the agent says, Unavailable where it goes away."""
-        relay = Relay(host, query)
+        relay = LogRequest(host, query)
         self._relays[relay.id] = relay
         self._about(host).notify()
         try:
@@ -76,11 +76,11 @@ class Logs:
         await relay.over.wait()
 
 
-async def _begun(relay: Relay) -> AsyncIterator[SendLogRequest]:
+async def _begun(relay: LogRequest) -> AsyncIterator[SendLogRequest]:
     try:
-        return await within(ANSWER_S, relay.source)
+        return await within(RESPONSE_TIMEOUT_S, relay.source)
     except TimeoutError as error:
         raise Unavailable(
-            f"the agent of {relay.host} did not answer within {ANSWER_S:.0f} s",
+            f"the agent of {relay.host} did not answer within {RESPONSE_TIMEOUT_S:.0f} s",
             f"look at it: `systemctl status kubefort-agent` on {relay.host}",
         ) from error

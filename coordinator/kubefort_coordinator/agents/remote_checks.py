@@ -10,20 +10,20 @@ from typing import Generic, TypeVar
 from kubefort.errors import InvalidInput
 from kubefort.system.retry import within
 
-from kubefort_coordinator.util.notifier import Changed
+from kubefort_coordinator.util.notifier import Notifier
 
 Question = TypeVar("Question")
 Answer = TypeVar("Answer")
 
 
-class Checkups(Generic[Question, Answer]):
+class RemoteChecks(Generic[Question, Answer]):
     """Brings questions and the calls of agents together; `about` tells a host of a new one."""
 
-    def __init__(self, about: Callable[[str], Changed]) -> None:
+    def __init__(self, about: Callable[[str], Notifier]) -> None:
         self._about = about
         self._open: dict[str, dict[str, tuple[Question, asyncio.Future[Answer]]]] = {}
 
-    def questions(self, host: str) -> dict[str, Question]:
+    def pending(self, host: str) -> dict[str, Question]:
         """Return the open questions for a host by their id."""
         return {id: question for id, (question, _) in self._open.get(host, {}).items()}
 

@@ -11,15 +11,15 @@ import msgspec
 from kubefort.model.status import NodeStatus
 from kubefort.system.retry import within
 
-from kubefort_coordinator.util.notifier import Changed
+from kubefort_coordinator.util.notifier import Notifier
 
 KUBELET_PORT = 10250
-PATIENCE_S = 0.5
+TIMEOUT_S = 0.5
 """On a network of one's own a machine that is there says something at once."""
 
 
 @dataclass
-class Sight:
+class AgentSession:
     """The last that was heard of a host: `seen` in seconds since 1970; `left`, when it disconnected, is monotonic.
 
     refused  why somebody who shows its identity is not let in; `refused_hint` says what to do
@@ -28,9 +28,9 @@ class Sight:
     checks_health   its agent runs a health check on request
     """
 
-    left: float
+    disconnected_at: float
     connections: int = 0
-    seen: float = 0.0
+    last_seen: float = 0.0
     status: NodeStatus | None = None
     refused: str = ""
     refused_hint: str = ""
@@ -39,10 +39,10 @@ class Sight:
     checks_health: bool = False
 
 
-async def answers_at(address: str) -> bool:
+async def is_reachable(address: str) -> bool:
     """Whether a machine is there: it takes a connection to kubelet's port, or refuses it."""
     try:
-        _, writer = await within(PATIENCE_S, asyncio.open_connection(address, KUBELET_PORT))
+        _, writer = await within(TIMEOUT_S, asyncio.open_connection(address, KUBELET_PORT))
     except ConnectionRefusedError:
         return True
     except (OSError, TimeoutError):
@@ -56,48 +56,48 @@ def _lasting(status: NodeStatus) -> NodeStatus:
     return msgspec.structs.replace(status, facts=msgspec.structs.replace(status.facts, time=0.0), vip={})
 
 
-class Observer:
+class AgentSessions:
     """Keeps a Sight per host and tells `changed` of every news."""
 
-    def __init__(self, changed: Changed, clock: Callable[[], float] = time.time) -> None:
+    def __init__(self, changed: Notifier, clock: Callable[[], float] = time.time) -> None:
         self._changed = changed
         self._clock = clock
         self._began = time.monotonic()
-        self._hosts: dict[str, Sight] = {}
+        self._hosts: dict[str, AgentSession] = {}
 
-    def sight(self, host: str) -> Sight:
-        return self._hosts.setdefault(host, Sight(self._began))
+    def session(self, host: str) -> AgentSession:
+        return self._hosts.setdefault(host, AgentSession(self._began))
 
     @property
-    def present(self) -> int:
+    def connected_count(self) -> int:
         """How many hosts are connected."""
-        return sum(sight.connections > 0 for sight in self._hosts.values())
+        return sum(session.connections > 0 for session in self._hosts.values())
 
-    def silence(self, host: str) -> float:
+    def disconnected_for(self, host: str) -> float:
         """For how many seconds a host has not been connected, as far as this observer knows."""
-        sight = self.sight(host)
-        return 0.0 if sight.connections else time.monotonic() - sight.left
+        session = self.session(host)
+        return 0.0 if session.connections else time.monotonic() - session.disconnected_at
 
-    def connected(self, host: str) -> Sight:
+    def connected(self, host: str) -> AgentSession:
         """Count a connection; what is returned is for `disconnected`."""
-        sight = self.sight(host)
-        sight.connections += 1
-        sight.seen = self._clock()
+        session = self.session(host)
+        session.connections += 1
+        session.last_seen = self._clock()
         self._changed.notify()
-        return sight
+        return session
 
-    def disconnected(self, host: str, counted: Sight | None = None) -> None:
+    def disconnected(self, host: str, counted: AgentSession | None = None) -> None:
         """Where it was `counted`: a host that was forgotten and came back is not charged for its earlier connection."""
-        sight = counted or self.sight(host)
-        sight.connections -= 1
-        sight.left = time.monotonic()
+        session = counted or self.session(host)
+        session.connections -= 1
+        session.disconnected_at = time.monotonic()
         self._changed.notify()
 
     def status(self, host: str, status: NodeStatus) -> None:
         """Take a status; only one that says something else wakes those who wait, for most say the same again."""
-        sight = self.sight(host)
-        news = sight.status is None or _lasting(status) != _lasting(sight.status)
-        sight.status, sight.seen = status, self._clock()
+        session = self.session(host)
+        news = session.status is None or _lasting(status) != _lasting(session.status)
+        session.status, session.last_seen = status, self._clock()
         if news:
             self._changed.notify()
 
@@ -105,17 +105,17 @@ class Observer:
         self._hosts.pop(host, None)
         self._changed.notify()
 
-    def unsettled(self, name: str, generation: int) -> str:
+    def not_converged(self, name: str, generation: int) -> str:
         """ "" when the host is as its spec of that generation wants it, else what it is waited for, without "waiting
         for"."""
-        sight = self.sight(name)
-        status = sight.status
+        session = self.session(name)
+        status = session.status
         if status is None:
             return f"{name} to report"
         if status.observed_generation > generation:
             return f"{name} to take up generation {generation}: it has {status.observed_generation}, a newer one"
         if status.observed_generation < generation:
-            return f"{name} to take up generation {generation}" + ("" if sight.connections else " (not connected)")
+            return f"{name} to take up generation {generation}" + ("" if session.connections else " (not connected)")
         if status.converged:
             return ""
         bad = [f"{each.name}: {each.message}" for each in status.conditions if not each.ok]

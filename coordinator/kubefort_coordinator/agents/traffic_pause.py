@@ -15,9 +15,9 @@ from kubefort.errors import InvalidInput
 from kubefort.system import log
 from kubefort.system.retry import within
 
-from kubefort_coordinator.util.notifier import Changed
+from kubefort_coordinator.util.notifier import Notifier
 
-ANSWER_S = 0.8
+RESPONSE_TIMEOUT_S = 0.8
 """How long agents are waited for: the hold of the first must outlast the hand-over."""
 UNDER_WAY_S = 0.1
 """What etcd had got before is answered by then."""
@@ -32,19 +32,19 @@ class _Hold:
     over: asyncio.Event = field(default_factory=asyncio.Event)
 
 
-class Holds:
+class TrafficPauses:
     """Brings whoever needs that moment and the calls of agents together; `about` tells a host of it."""
 
-    def __init__(self, about: Callable[[str], Changed]) -> None:
+    def __init__(self, about: Callable[[str], Notifier]) -> None:
         self._about = about
         self._holds: dict[str, _Hold] = {}
 
-    def wanted(self, host: str) -> list[str]:
+    def pending(self, host: str) -> list[str]:
         """Ids of those that wait for a host."""
         return [id for id, hold in self._holds.items() if host in hold.missing]
 
     @contextlib.asynccontextmanager
-    async def on(self, hosts: Iterable[str]) -> AsyncIterator[None]:
+    async def pause(self, hosts: Iterable[str]) -> AsyncIterator[None]:
         """Requests of these hosts wait meanwhile. One that does not answer in time is done without."""
         id = secrets.token_hex(8)
         hold = self._holds[id] = _Hold({*hosts})
@@ -60,14 +60,14 @@ class Holds:
         for host in hold.missing:
             self._about(host).notify()
         try:
-            await within(ANSWER_S, hold.begun.wait())
+            await within(RESPONSE_TIMEOUT_S, hold.begun.wait())
         except TimeoutError:
             LOG.warning("requests to etcd are not held", hosts=sorted(hold.missing))
         await asyncio.sleep(UNDER_WAY_S)
 
     async def holding(self, host: str, id: str) -> None:
         """A host does as it was asked; returns when it may stop. Raises InvalidInput where it was not, or is late."""
-        if id not in self.wanted(host):
+        if id not in self.pending(host):
             raise InvalidInput("nobody waits for this hold (any more)")
         hold = self._holds[id]
         hold.missing.remove(host)

@@ -12,7 +12,7 @@ import grpc
 import grpc.aio
 from kubefort.errors import InvalidInput, KubefortError, Refused, Unavailable
 from kubefort.pki import identity
-from kubefort.pki.enrolment_state import readmission
+from kubefort.pki.enrolment_state import readmission_hint
 from kubefort.system import log
 
 from kubefort_coordinator.state.records import Records
@@ -77,10 +77,10 @@ def authorise(method: str, certificate: str, address: str, records: Records) -> 
     if not certificate:
         raise Refused("a client certificate is needed", "run `kfctl join` on a host, `kfctl init` on the first")
     shown = identity.load_certificate(certificate)
-    organization, name = identity.names_of(shown)
+    organization, name = identity.subject_names(shown)
     if organization not in allowed:
         raise Refused(f"{name} ({organization}) may not call {method.rpartition('/')[2]}")
-    caller = Caller(organization, name, address, identity.pin_of(shown))
+    caller = Caller(organization, name, address, identity.public_key_hash(shown))
     check_key(caller, records)
     return caller
 
@@ -90,11 +90,11 @@ def check_key(caller: Caller, records: Records) -> None:
     if caller.organization == identity.OPERATORS:
         again = "on the coordinator's host, as root, `kfctl init` makes a new one"
         operator = records.operator(caller.name)
-        known = operator.identities if operator else None
+        known = operator.key_hashes if operator else None
     else:
         host = records.host(caller.name)
-        again = readmission(caller.name) if host else "let it join anew: `kfctl token create` prints the command"
-        known = host.identities if host else None
+        again = readmission_hint(caller.name) if host else "let it join anew: `kfctl token create` prints the command"
+        known = host.key_hashes if host else None
     if known is None:
         raise Refused(f"{caller.name} is not known (any more)", again)
     if caller.key not in known:
@@ -126,7 +126,7 @@ def status_of(error: KubefortError) -> tuple[grpc.StatusCode, str]:
 Handler = Callable[[Any, Any], Any]
 
 
-class Gate(grpc.aio.ServerInterceptor):  # type: ignore[misc, unused-ignore]
+class AuthorizationInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc, unused-ignore]
     """Lets calls through that the table allows, with CALLER set."""
 
     def __init__(self, records: Records) -> None:

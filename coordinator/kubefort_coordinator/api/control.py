@@ -12,7 +12,7 @@ import kubefort
 import msgspec
 from kubefort.errors import InvalidInput, Refused, Unavailable
 from kubefort.kubeadm.certificates import certificate
-from kubefort.kubeadm.run_modes import need_run_mode, run_modes
+from kubefort.kubeadm.run_modes import require_run_mode, run_modes
 from kubefort.model import document
 from kubefort.model.cluster import Role
 from kubefort.model.log import LogQuery
@@ -21,7 +21,7 @@ from kubefort.system.retry import within
 from kubefort.v1 import control_pb2 as wire
 from kubefort.v1.control_pb2_grpc import ControlServiceServicer
 
-from kubefort_coordinator.agents.sessions import answers_at
+from kubefort_coordinator.agents.sessions import is_reachable
 from kubefort_coordinator.api.authorization import CALLER
 from kubefort_coordinator.cluster import backup_coverage
 from kubefort_coordinator.cluster.health import cluster as cluster_health
@@ -34,7 +34,7 @@ from kubefort_coordinator.pki import external_ca
 from kubefort_coordinator.state.records import SnapshotRecord
 from kubefort_coordinator.util import memory
 
-HEARD_S = 20.0
+LIVENESS_TIMEOUT_S = 20.0
 """How long an agent may take to hear that it is paused: it ends first what it is just doing."""
 
 
@@ -52,7 +52,7 @@ class Control(ControlServiceServicer):
         operator = f"operator/{CALLER.get().name}"
         state = self._runner.begin(request.kind, arguments, dry_run=request.dry_run, requested_by=operator)
         if request.dry_run:
-            found = await kind.survey(arguments, self._coordinator)
+            found = await kind.live_warnings(arguments, self._coordinator)
             state = msgspec.structs.replace(state, warnings=(*state.warnings, *found))
         return wire.StartOperationResponse(operation=document.encode(state))
 
@@ -84,9 +84,9 @@ class Control(ControlServiceServicer):
 
     async def GetOverview(self, request: wire.GetOverviewRequest, context: Any) -> wire.GetOverviewResponse:
         checked = await cluster_health.check(self._coordinator) if request.check_health else None
-        hosts, observer = self._coordinator.records.hosts(), self._coordinator.observer
-        away = [host for host in hosts if not observer.sight(host.name).connections]
-        answers = await asyncio.gather(*(answers_at(host.address) for host in away))
+        hosts, sessions = self._coordinator.records.hosts(), self._coordinator.sessions
+        away = [host for host in hosts if not sessions.session(host.name).connections]
+        answers = await asyncio.gather(*(is_reachable(host.address) for host in away))
         silent = {host.name for host, answer in zip(away, answers, strict=True) if not answer}
         overview = cluster_health.with_health(self.overview(silent), *checked) if checked else self.overview(silent)
         return wire.GetOverviewResponse(overview=document.encode(overview))
@@ -97,7 +97,7 @@ class Control(ControlServiceServicer):
         record = coordinator.records.cluster()
         hosts = []
         for host in coordinator.records.hosts():
-            sight, spec = coordinator.observer.sight(host.name), coordinator.records.spec(host.name)
+            session, spec = coordinator.sessions.session(host.name), coordinator.records.spec(host.name)
             hosts.append(
                 HostOverview(
                     name=host.name,
@@ -105,21 +105,21 @@ class Control(ControlServiceServicer):
                     address=host.address,
                     stage=host.stage,
                     generation=spec.generation if spec else 0,
-                    connected=sight.connections > 0,
-                    seen=sight.seen,
-                    status=sight.status,
+                    connected=session.connections > 0,
+                    last_seen=session.last_seen,
+                    status=session.status,
                     run_modes=run_modes(spec) if spec else {},
                     kubernetes_version=running_version(record, host) if record else "",
-                    upgrading_to=host.moving.version if host.moving and not host.moving.done else "",
+                    upgrading_to=host.node_upgrade.version if host.node_upgrade and not host.node_upgrade.done else "",
                     identity=host.identity(coordinator.clock()),
                     paused_until=host.paused_until,
                     labels=host.labels,
                     taints=host.taints,
-                    unfinished=tuple(sorted(host.settings)),
-                    refused=sight.refused,
-                    refused_hint=sight.refused_hint,
-                    strayed=tuple(coordinator.fencing.diverged_fields(host.name)),
-                    silent=host.name in silent,
+                    pending_settings=tuple(sorted(host.settings)),
+                    refusal=session.refused,
+                    refused_hint=session.refused_hint,
+                    diverged=tuple(coordinator.fencing.diverged_fields(host.name)),
+                    unreachable=host.name in silent,
                 )
             )
         return Overview(
@@ -128,12 +128,12 @@ class Control(ControlServiceServicer):
             cluster=record.cluster if record else None,
             hosts=tuple(hosts),
             operations=tuple(self._runner.states()),
-            former_version=record.upgrade.old if record and record.upgrade else "",
+            previous_version=record.upgrade.old if record and record.upgrade else "",
             snapshots=tuple(map(_seen, coordinator.records.snapshots())),
-            backup=backup_coverage.last_backup(coordinator.folder, coordinator.records),
+            backup=backup_coverage.last_backup(coordinator.directory, coordinator.records),
             store=coordinator.store_kind,
             address=coordinator.records.settings().address,
-            requests=external_ca.waiting(coordinator.records),
+            csrs=external_ca.pending_csrs(coordinator.records),
         )
 
     async def WatchEvents(
@@ -152,8 +152,8 @@ class Control(ControlServiceServicer):
 
     async def ReadLog(self, request: wire.ReadLogRequest, context: Any) -> AsyncIterator[wire.ReadLogResponse]:
         query = document.decode(request.query, LogQuery, "the question for a log")
-        need_run_mode(self._coordinator.publisher.spec(request.host), query.component)
-        if self._coordinator.observer.sight(request.host).connections <= 0:
+        require_run_mode(self._coordinator.publisher.spec(request.host), query.component)
+        if self._coordinator.sessions.session(request.host).connections <= 0:
             raise Unavailable(
                 f"the agent of {request.host} is not connected, and its logs are read by it",
                 f"on {request.host}: `systemctl status kubefort-agent`",
@@ -167,7 +167,7 @@ class Control(ControlServiceServicer):
             raise InvalidInput(f"role {request.role!r} is not one of {', '.join(get_args(Role))}")
         role = cast(Role, request.role)
         token = self._coordinator.tokens.create(role, request.lifetime_s, request.uses)
-        settings, pin = self._coordinator.records.settings(), self._coordinator.pki.pin
+        settings, pin = self._coordinator.records.settings(), self._coordinator.pki.ca_cert_hash
         command = f"kfctl join {settings.address} --token {token} --ca-cert-hash {pin}"
         return wire.CreateTokenResponse(token=token, join_command=command)
 
@@ -190,7 +190,7 @@ class Control(ControlServiceServicer):
         own = CALLER.get().name
         return wire.ListOperatorsResponse(
             operators=[
-                wire.Operator(name=each.name, keys=len(each.identities), caller=each.name == own)
+                wire.Operator(name=each.name, keys=len(each.key_hashes), caller=each.name == own)
                 for each in self._coordinator.records.operators()
             ]
         )
@@ -204,22 +204,22 @@ class Control(ControlServiceServicer):
         return wire.RevokeOperatorResponse()
 
     async def RevokeHost(self, request: wire.RevokeHostRequest, context: Any) -> wire.RevokeHostResponse:
-        self._coordinator.records.need_host(request.name)
-        self._coordinator.publisher.update_host(request.name, identities=())
+        self._coordinator.records.require_host(request.name)
+        self._coordinator.publisher.update_host(request.name, key_hashes=())
         message = f"{CALLER.get().name} revoked the identity of {request.name}"
         self._coordinator.events.record(request.name, "HostRevoked", message, warning=True)
         return wire.RevokeHostResponse()
 
     async def PauseHost(self, request: wire.PauseHostRequest, context: Any) -> wire.PauseHostResponse:
         coordinator, name, who = self._coordinator, request.name, CALLER.get().name
-        if not coordinator.records.need_host(name).joined:
+        if not coordinator.records.require_host(name).joined:
             raise Refused(f"{name} is no node of the cluster yet", "see `kfctl nodes`")
         until = coordinator.clock() + request.seconds if request.seconds > 0 else 0.0
         coordinator.publisher.update_host(name, paused_until=until)
         what = f"paused {name} for {request.seconds:.0f} s" if until else f"ended the pause of {name}"
         coordinator.events.record(name, "Paused" if until else "Unpaused", f"{who} {what}")
         try:
-            await within(HEARD_S, self._heard(name))
+            await within(LIVENESS_TIMEOUT_S, self._heard(name))
         except TimeoutError as error:
             raise Unavailable(
                 f"that is recorded, but the agent of {name} has not heard it yet: it is busy, or not connected",
@@ -229,33 +229,33 @@ class Control(ControlServiceServicer):
 
     async def _heard(self, name: str) -> None:
         """Until a host's agent acts by its newest spec."""
-        changed, observer = self._coordinator.changed, self._coordinator.observer
+        changed, sessions = self._coordinator.changed, self._coordinator.sessions
         while True:
-            seen, sight = changed.count, observer.sight(name)
+            seen, session = changed.count, sessions.session(name)
             newest = self._coordinator.publisher.spec(name).generation
-            if sight.connections and sight.status is not None and sight.status.observed_generation >= newest:
+            if session.connections and session.status is not None and session.status.observed_generation >= newest:
                 return
             await changed.wait(seen)
 
     async def IssueKubeconfig(self, request: wire.IssueKubeconfigRequest, context: Any) -> wire.IssueKubeconfigResponse:
         coordinator = self._coordinator
-        cluster = coordinator.records.need_cluster().cluster
+        cluster = coordinator.records.require_cluster().cluster
         control_planes = coordinator.hosts.control_planes()
         if not control_planes or not cluster.endpoint:
             raise Refused("the cluster has no control plane yet", "wait for `kfctl init` to end")
         wanted = certificate("admin.conf", cluster, node_of(cluster, control_planes[0]))
         if wanted is None:
             raise Refused("there is no administrator's certificate")
-        authority = coordinator.credentials.ca("kubernetes")
+        ca = coordinator.credentials.ca("kubernetes")
         return wire.IssueKubeconfigResponse(
-            certificate=authority.sign(request.certificate_request, wanted.common_name, wanted.organizations),
-            authority=authority.certificate,
+            certificate=ca.sign(request.csr, wanted.common_name, wanted.organizations),
+            ca=ca.certificate,
             server=f"https://{cluster.endpoint}",
             cluster_name=cluster.name,
         )
 
     async def AddBundle(self, request: wire.AddBundleRequest, context: Any) -> wire.AddBundleResponse:
-        manifest = await asyncio.to_thread(self._coordinator.bundles.add, Path(request.folder))
+        manifest = await asyncio.to_thread(self._coordinator.bundles.add, Path(request.directory))
         memory.trim()
         self._coordinator.publisher.publish()
         return wire.AddBundleResponse(kubernetes_version=manifest.kubernetes_version)

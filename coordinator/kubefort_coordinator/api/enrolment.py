@@ -13,7 +13,7 @@ from kubefort.model.cluster import Cluster
 from kubefort.model.operation import JoinArguments
 from kubefort.model.status import Facts
 from kubefort.pki import identity
-from kubefort.pki.ca import load_request
+from kubefort.pki.ca import load_csr
 from kubefort.system.retry import within
 from kubefort.v1 import fleet_pb2 as wire
 from kubefort.v1.fleet_pb2_grpc import EnrolmentServiceServicer
@@ -72,34 +72,34 @@ class Enrolment(EnrolmentServiceServicer):
         facts = document.decode(request.facts, Facts, "the host's facts")
         # Whoever shows the key of the host that enrolled with it lost our answer: his token is good once more.
         before = coordinator.records.host(facts.hostname)
-        pin = identity.pin_of(load_request(request.certificate_request))
-        again = before is not None and pin in before.identities
+        pin = identity.public_key_hash(load_csr(request.csr))
+        again = before is not None and pin in before.key_hashes
         check_token = partial(coordinator.tokens.check, request.token, CALLER.get().address, spent_before=again)
         check_token()
         check_clock(facts.hostname, request.time, coordinator.clock())
         check_host_name(facts.hostname)
-        coordinator.records.need_cluster()
+        coordinator.records.require_cluster()
         if check_unique(facts, coordinator.records.hosts()) is not None and not again:
             await self._until_gone(facts.hostname)
         # Nothing is awaited from here on: what is found now stays so.
-        token, cluster = check_token(), coordinator.records.need_cluster()
+        token, cluster = check_token(), coordinator.records.require_cluster()
         known = check_unique(facts, coordinator.records.hosts())
-        certificate = coordinator.pki.fleet.sign(request.certificate_request, facts.hostname, (identity.AGENTS,))
+        certificate = coordinator.pki.fleet_ca.sign(request.csr, facts.hostname, (identity.AGENTS,))
         with coordinator.publisher.transaction():
             if not again:
-                coordinator.tokens.spend(token)
+                coordinator.tokens.consume(token)
             host = self._record(facts, token, cluster, known, pin, tuple(request.ignored_checks))
-            host = msgspec.structs.replace(host, identity_ends=identity.ends(certificate))
+            host = msgspec.structs.replace(host, certificate_not_after=identity.not_after(certificate))
             check_families(cluster.cluster, host)
-            anew = request.bare and not again and self._lost(cluster, host)
-            if anew:
+            replace_failed = request.bare and not again and self._lost(cluster, host)
+            if replace_failed:
                 host = msgspec.structs.replace(host, stage="enrolled", joined=False, etcd=None, adopted=False)
             coordinator.records.put_host(host)
-            operation = self._operation(cluster, host, anew=anew)
+            operation = self._operation(cluster, host, replace_failed=replace_failed)
         self._tell(host, known, again=again)
         return wire.EnrolResponse(
             certificate=certificate,
-            authority=coordinator.pki.fleet.certificate,
+            ca=coordinator.pki.fleet_ca.certificate,
             fleet_address=coordinator.fleet_address,
             operation_id=operation,
             member=host.joined and not operation,
@@ -115,10 +115,10 @@ class Enrolment(EnrolmentServiceServicer):
 
     async def _until_gone(self, name: str) -> None:
         """Raises Refused where a host stays connected: a token does not take the place of one that is there."""
-        changed, observer = self._coordinator.changed, self._coordinator.observer
+        changed, sessions = self._coordinator.changed, self._coordinator.sessions
 
         async def gone() -> None:
-            while observer.sight(name).connections > 0:
+            while sessions.session(name).connections > 0:
                 await changed.wait(changed.count)
 
         try:
@@ -137,7 +137,7 @@ class Enrolment(EnrolmentServiceServicer):
         others = [each for each in self._coordinator.hosts.control_planes("etcd") if each.name != host.name]
         message = f"{host.name} was a member and has nothing of the cluster any more: it joins anew"
         if host.etcd is not None and not others:
-            if not any(each.checked for each in self._coordinator.records.snapshots()):
+            if not any(each.verified for each in self._coordinator.records.snapshots()):
                 raise Refused(
                     f"{host.name} had the only etcd member, and its data are gone: so is the cluster",
                     f"forget it with `kfctl reset {host.name} --force`, then make another one with `kfctl init`",
@@ -168,31 +168,37 @@ class Enrolment(EnrolmentServiceServicer):
                     f"make one with `kfctl token create --role {known.role}`, or `kfctl reset {known.name}` first",
                 )
             return msgspec.structs.replace(
-                known, facts=facts, identities=(pin,), reached=0, ignored_checks=ignored or known.ignored_checks
+                known,
+                facts=facts,
+                key_hashes=(pin,),
+                observed_generation=0,
+                ignored_checks=ignored or known.ignored_checks,
             )
         index = free_pod_index(self._coordinator.records.hosts())
         pod_cidrs(cluster.cluster, index)
-        marks = cluster.marks_of(facts.hostname)
+        marks = cluster.labels_and_taints_of(facts.hostname)
         return HostRecord(
             name=facts.hostname,
             role=token.role,
             address=(entry.address if entry and entry.address else facts.address),
             facts=facts,
             pod_index=index,
-            identities=(pin,),
+            key_hashes=(pin,),
             labels=marks.labels,
             taints=marks.taints,
             run_modes=entry.run_modes if entry else {},
             key_step=cluster.rotation.done if cluster.rotation else "",
-            borrowed=cluster.borrowed,
+            overrides=cluster.overrides,
             ignored_checks=ignored,
             enrolled=self._coordinator.clock(),
         )
 
-    def _operation(self, cluster: ClusterRecord, host: HostRecord, *, anew: bool) -> str:
+    def _operation(self, cluster: ClusterRecord, host: HostRecord, *, replace_failed: bool) -> str:
         """The id of the operation that makes the host a member, begun where there is none yet, or `anew`."""
-        if anew:
-            return self._runner.begin("join", JoinArguments(host.name), anew=True, requested_by=f"host/{host.name}").id
+        if replace_failed:
+            return self._runner.begin(
+                "join", JoinArguments(host.name), replace_failed=True, requested_by=f"host/{host.name}"
+            ).id
         if host.joined or (not cluster.bootstrapped and cluster.entry(host.name) is not None):
             return ""
         latest = self._coordinator.records.operation_of(host.name)

@@ -46,7 +46,7 @@ class Fleet(FleetServiceServicer):
         self._coordinator = coordinator
         self._runner = runner
         self._strangers: set[str] = set()
-        self._paces: dict[str, throttle.Pace] = {}
+        self._paces: dict[str, throttle.RateLimiter] = {}
 
     async def Connect(
         self, request_iterator: AsyncIterator[wire.ConnectRequest], context: Any
@@ -60,17 +60,17 @@ class Fleet(FleetServiceServicer):
         self._disk(host, hello.hello.generation)
         self._clock(host, hello.hello.time)
         self._meet(host, hello.hello)
-        sight = self._coordinator.observer.sight(host)
-        sight.holds, sight.checks = hello.hello.holds, hello.hello.checks
-        sight.checks_health = hello.hello.checks_health
-        counted = self._coordinator.observer.connected(host)
+        session = self._coordinator.sessions.session(host)
+        session.holds, session.checks = hello.hello.holds, hello.hello.checks
+        session.checks_health = hello.hello.checks_health
+        counted = self._coordinator.sessions.connected(host)
         reader = asyncio.create_task(self._read(host, request_iterator))
         try:
             async for message in self._messages(host, reader):
                 yield message
         finally:
             # First, for a second cancellation may end what is awaited here: the host would look connected for ever.
-            self._coordinator.observer.disconnected(host, counted)
+            self._coordinator.sessions.disconnected(host, counted)
             reader.cancel()
             await asyncio.wait({reader})
 
@@ -90,39 +90,46 @@ class Fleet(FleetServiceServicer):
 
     def _machine(self, host: str, machine_id: str) -> None:
         """Raises Refused where another machine shows a host's identity: a copy of its disk would do what it does."""
-        sight, known = (
-            self._coordinator.observer.sight(host),
-            self._coordinator.records.need_host(host).facts.machine_id,
+        session, known = (
+            self._coordinator.sessions.session(host),
+            self._coordinator.records.require_host(host).facts.machine_id,
         )
         if not machine_id or not known or machine_id == known:
-            sight.refused = sight.refused_hint = ""
+            session.refused = session.refused_hint = ""
             return
         error = Refused(
             f"a machine with the machine-id {machine_id} shows the identity of {host}, whose machine-id is {known}",
             f"if it is {host}: put the old one back there, `echo {known} >/etc/machine-id`, and reboot\n"
             f"if it is a copy of {host}: `kfctl reset --local` there, then let it join under a name of its own",
         )
-        if not sight.refused:
+        if not session.refused:
             self._coordinator.events.record(host, "HostRefused", f"{error.message}: {error.hint}", warning=True)
-        sight.refused, sight.refused_hint = error.message, error.hint
+        session.refused, session.refused_hint = error.message, error.hint
         raise error
 
     def _disk(self, host: str, generation: int) -> None:
         """An agent keeps each spec on its disk before it acts on it: one that has an older spec has an older disk."""
-        reached = self._coordinator.records.need_host(host).reached
+        reached = self._coordinator.records.require_host(host).observed_generation
         if 0 < generation < reached:
             message = (
                 f"{host} came back with an older copy of its disk: it has generation {generation}, and had {reached}. "
                 "What its pods kept there since is lost; an etcd member that lost what it had acknowledged is rebuilt"
             )
-            self._coordinator.events.record(host, "HostOlder", message, warning=True)
-            self._coordinator.publisher.update_host(host, reached=generation)
+            self._coordinator.events.record(host, "HostGenerationRegressed", message, warning=True)
+            self._coordinator.publisher.update_host(host, observed_generation=generation)
 
     def _reached(self, host: str, status: NodeStatus) -> None:
         """Note what a member has; on its way there it changes too often for that."""
         record = self._coordinator.records.host(host)
-        if record is not None and record.joined and status.converged and status.observed_generation > record.reached:
-            self._coordinator.records.put_host(msgspec.structs.replace(record, reached=status.observed_generation))
+        if (
+            record is not None
+            and record.joined
+            and status.converged
+            and status.observed_generation > record.observed_generation
+        ):
+            self._coordinator.records.put_host(
+                msgspec.structs.replace(record, observed_generation=status.observed_generation)
+            )
 
     def _meet(self, host: str, hello: wire.Hello) -> None:
         try:
@@ -171,13 +178,13 @@ class Fleet(FleetServiceServicer):
             raise error
 
     def _questions(self, host: str) -> Iterator[tuple[str, wire.ConnectResponse]]:
-        for id in self._coordinator.holds.wanted(host):
+        for id in self._coordinator.holds.pending(host):
             yield id, wire.ConnectResponse(hold=wire.HoldRequests(id=id))
-        for id, upgrade in self._coordinator.checkups.questions(host).items():
+        for id, upgrade in self._coordinator.remote_checks.pending(host).items():
             yield id, wire.ConnectResponse(checks=wire.RunChecks(id=id, upgrade=document.encode(upgrade)))
-        for id in self._coordinator.health_checks.questions(host):
+        for id in self._coordinator.health_checks.pending(host):
             yield id, wire.ConnectResponse(health=wire.CheckHealth(id=id))
-        for relay in self._coordinator.logs.questions(host):
+        for relay in self._coordinator.logs.pending(host):
             yield relay.id, wire.ConnectResponse(log=relay.question)
 
     async def _read(self, host: str, messages: AsyncIterator[wire.ConnectRequest]) -> None:
@@ -185,9 +192,9 @@ class Fleet(FleetServiceServicer):
             what = message.WhichOneof("message")
             if what == "status":
                 status = document.decode(message.status, NodeStatus, f"status of {host}")
-                self._coordinator.observer.status(host, status)
+                self._coordinator.sessions.status(host, status)
                 self._reached(host, status)
-                self_upgrade.judge(self._coordinator, host, status)
+                self_upgrade.evaluate(self._coordinator, host, status)
             elif what == "event":
                 event = document.decode(message.event, Event, f"event of {host}")
                 self._coordinator.events.receive(msgspec.structs.replace(event, host=host))
@@ -199,11 +206,11 @@ class Fleet(FleetServiceServicer):
         wanted = certificate(request.name, spec.cluster, spec.node, spec.peers)
         if wanted is None:
             raise Refused(f"{spec.node.name} has no certificate named {request.name}")
-        if wanted.authority in spec.cluster.external_authorities:
-            signed = external_ca.ask(self._coordinator.records, spec.node.name, wanted, request.certificate_request)
+        if wanted.ca in spec.cluster.external_cas:
+            signed = external_ca.request_certificate(self._coordinator.records, spec.node.name, wanted, request.csr)
             return wire.SignCertificateResponse(certificate=signed)
-        signed = self._coordinator.credentials.ca(wanted.authority, spec.node.name).sign(
-            request.certificate_request,
+        signed = self._coordinator.credentials.ca(wanted.ca, spec.node.name).sign(
+            request.csr,
             wanted.common_name,
             wanted.organizations,
             wanted.usages,
@@ -222,11 +229,11 @@ class Fleet(FleetServiceServicer):
         self, request: wire.FetchArtifactRequest, context: Any
     ) -> AsyncIterator[wire.FetchArtifactResponse]:
         rate = throttle.limit(self._coordinator.records)
-        pace = self._paces.setdefault(CALLER.get().name, throttle.Pace())
+        pace = self._paces.setdefault(CALLER.get().name, throttle.RateLimiter())
         async with self._file(request.sha256) as path:
             async for chunk in _chunks(path, request.offset):
                 if rate:
-                    await asyncio.sleep(pace.pause(len(chunk), rate, self._coordinator.monotonic()))
+                    await asyncio.sleep(pace.delay(len(chunk), rate, self._coordinator.monotonic()))
                 yield wire.FetchArtifactResponse(chunk=chunk)
 
     @contextlib.asynccontextmanager
@@ -239,13 +246,13 @@ class Fleet(FleetServiceServicer):
                     lost = f"this coordinator has no file of the snapshot {record.name}, which another one made"
                     coordinator.events.record(CALLER.get().name, "SnapshotMissing", lost, warning=True)
                     raise Refused(lost)
-                if not record.checked:
+                if not record.verified:
                     raise Refused(f"the coordinator's file of the snapshot {record.name} failed verification")
                 yield snapshots.path(coordinator, record)
                 return
             membership = coordinator.publisher.spec(CALLER.get().name).etcd
             if sha256 == record.data_sha256 and membership and membership.restore == EtcdRestore(record.data):
-                async with snapshots.opened(coordinator, record) as plain:
+                async with snapshots.decrypted(coordinator, record) as plain:
                     yield plain
                 return
         yield coordinator.packages.find(sha256) or coordinator.bundles.find(sha256)
@@ -261,7 +268,7 @@ class Fleet(FleetServiceServicer):
     async def ReportChecks(self, request: wire.ReportChecksRequest, context: Any) -> wire.ReportChecksResponse:
         host = CALLER.get().name
         found = document.decode(request.checks, tuple[Check, ...], f"checks of {host}")
-        self._coordinator.checkups.answer(host, request.id, found)
+        self._coordinator.remote_checks.answer(host, request.id, found)
         return wire.ReportChecksResponse()
 
     async def ReportHealth(self, request: wire.ReportHealthRequest, context: Any) -> wire.ReportHealthResponse:
@@ -274,17 +281,19 @@ class Fleet(FleetServiceServicer):
 
     async def RenewIdentity(self, request: wire.RenewIdentityRequest, context: Any) -> wire.RenewIdentityResponse:
         caller, coordinator = CALLER.get(), self._coordinator
-        signed = coordinator.pki.fleet.sign(request.certificate_request, caller.name, (caller.organization,))
-        pin = identity.pin(signed)
+        signed = coordinator.pki.fleet_ca.sign(request.csr, caller.name, (caller.organization,))
+        pin = identity.certificate_hash(signed)
         if caller.organization == identity.OPERATORS:
             operator = coordinator.records.operator(caller.name)
-            known = operator.identities if operator else ()
+            known = operator.key_hashes if operator else ()
             coordinator.records.put_operator(OperatorRecord(caller.name, tuple(dict.fromkeys((pin, *known)))))
         else:
-            host = coordinator.records.need_host(caller.name)
+            host = coordinator.records.require_host(caller.name)
             # The one before stays good until the agent has written the new one and shown it.
-            known = tuple(dict.fromkeys((pin, *host.identities)))[:2]
-            coordinator.publisher.update_host(host.name, identities=known, identity_ends=identity.ends(signed))
+            known = tuple(dict.fromkeys((pin, *host.key_hashes)))[:2]
+            coordinator.publisher.update_host(
+                host.name, key_hashes=known, certificate_not_after=identity.not_after(signed)
+            )
         return wire.RenewIdentityResponse(certificate=signed)
 
     async def WatchOwnOperation(

@@ -17,7 +17,7 @@ from kubefort.model.spec import Artifact
 from kubefort.system import files
 from kubefort.system.etcdutl import TOOLS
 
-from kubefort_coordinator.util.disk_space import need_room, no_room
+from kubefort_coordinator.util.disk_space import disk_full_error, require_disk_space
 
 CHUNK = 256 << 10
 
@@ -25,18 +25,18 @@ CHUNK = 256 << 10
 class Bundles:
     """The coordinator's bundles, each in a folder named after its Kubernetes version."""
 
-    def __init__(self, folder: Path) -> None:
-        self._folder = folder
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
         self._manifests: dict[str, Manifest] = {}
         self._adding = threading.Lock()
 
     def recover(self) -> None:
         """Put right what a crash left of `add`; to be called before anybody may call that."""
-        for old in self._folder.glob(".*.old"):
-            there = self._folder / old.name[1 : -len(".old")]
+        for old in self._directory.glob(".*.old"):
+            there = self._directory / old.name[1 : -len(".old")]
             if not there.exists():
                 os.replace(old, there)
-        for left in (*self._folder.glob(".*.old"), *self._folder.glob(".*.new")):
+        for left in (*self._directory.glob(".*.old"), *self._directory.glob(".*.new")):
             shutil.rmtree(left, ignore_errors=True)
 
     def add(self, source: Path) -> Manifest:
@@ -49,53 +49,55 @@ class Bundles:
 
     def _add(self, source: Path) -> Manifest:
         manifest = read_manifest(source)
-        target = self._folder / manifest.kubernetes_version
+        target = self._directory / manifest.kubernetes_version
         if target.is_dir() and read_manifest(target) == manifest:
             return manifest
-        fresh = self._folder / f".{manifest.kubernetes_version}.new"
+        fresh = self._directory / f".{manifest.kubernetes_version}.new"
         shutil.rmtree(fresh, ignore_errors=True)
         try:
-            need_room(self._folder, manifest.size, f"the bundle of {manifest.kubernetes_version}")
+            require_disk_space(self._directory, manifest.size, f"the bundle of {manifest.kubernetes_version}")
             for artifact in manifest.artifacts:
                 _copy(source / artifact.file, fresh / artifact.file, artifact)
             files.write(fresh / MANIFEST, document.encode(manifest))
-            for folder in {(fresh / artifact.file).parent for artifact in manifest.artifacts}:
-                files.sync_folder(folder)
+            for directory in {(fresh / artifact.file).parent for artifact in manifest.artifacts}:
+                files.sync_directory(directory)
         except OSError as error:
             shutil.rmtree(fresh, ignore_errors=True)
             if error.errno in (errno.ENOSPC, errno.EDQUOT):
-                raise no_room(self._folder, f"no space is left in {self._folder} for the bundle {source}") from error
+                raise disk_full_error(
+                    self._directory, f"no space is left in {self._directory} for the bundle {source}"
+                ) from error
             hint = f"see what is wrong with it: `kfctl bundle verify {source}`"
             raise KubefortError(f"copying the bundle {source}: {error}", hint) from error
         except KubefortError:
             shutil.rmtree(fresh, ignore_errors=True)
             raise
-        old = self._folder / f".{manifest.kubernetes_version}.old"
+        old = self._directory / f".{manifest.kubernetes_version}.old"
         if target.exists():
             os.replace(target, old)
         os.replace(fresh, target)
-        files.sync_folder(self._folder)
+        files.sync_directory(self._directory)
         shutil.rmtree(old, ignore_errors=True)
         self._manifests.pop(manifest.kubernetes_version, None)
         return manifest
 
     def all(self) -> list[Manifest]:
         """All bundles, by version."""
-        return [self.get(path.parent.name) for path in sorted(self._folder.glob(f"v*/{MANIFEST}"))]
+        return [self.get(path.parent.name) for path in sorted(self._directory.glob(f"v*/{MANIFEST}"))]
 
     def get(self, version: str) -> Manifest:
         """The bundle of a Kubernetes version; raises Refused where there is none."""
         if version not in self._manifests:
-            folder = self._folder / version
-            if not (folder / MANIFEST).is_file():
+            directory = self._directory / version
+            if not (directory / MANIFEST).is_file():
                 raise Refused(f"there is no bundle for {version}", "add one with `kfctl bundle add FOLDER`")
-            self._manifests[version] = read_manifest(folder)
+            self._manifests[version] = read_manifest(directory)
         return self._manifests[version]
 
     def artifacts(self, version: str) -> tuple[Artifact, ...]:
         return tuple(line.artifact for line in self.get(version).artifacts)
 
-    def need_programs(self, version: str, components: Iterable[str]) -> None:
+    def require_binaries(self, version: str, components: Iterable[str]) -> None:
         """Raises Refused where the bundle of a version has no programs of components that shall run as units."""
         there = {artifact.name for artifact in self.artifacts(version) if artifact.kind == "binary"}
         missing = [name for name in components if name not in there]
@@ -112,7 +114,7 @@ class Bundles:
         for name in TOOLS if old else TOOLS[:1]:
             for line in manifest.artifacts:
                 if (line.kind, line.name) == ("binary", name):
-                    program = self._folder / version / line.file
+                    program = self._directory / version / line.file
                     program.chmod(0o700)
                     return program
         raise Refused(
@@ -124,7 +126,7 @@ class Bundles:
         """Version → all files of its bundle, named by their paths in it, the manifest last."""
         found = {}
         for manifest in self.all():
-            index = self._folder / manifest.kubernetes_version / MANIFEST
+            index = self._directory / manifest.kubernetes_version / MANIFEST
             lines = (Artifact("file", line.file, line.sha256, line.size) for line in manifest.artifacts)
             found[index.parent.name] = (*lines, Artifact("file", MANIFEST, files.sha256(index), index.stat().st_size))
         return found
@@ -134,13 +136,13 @@ class Bundles:
         for version, lines in self.copies().items():
             for line in lines:
                 if line.sha256 == sha256:
-                    return self._folder / version / line.name
+                    return self._directory / version / line.name
         raise Refused(f"no bundle has the artifact {sha256}")
 
 
 def _copy(source: Path, target: Path, expected: BundleArtifact) -> None:
     digest, size = hashlib.sha256(), 0
-    files.make_folder(target.parent, 0o700)
+    files.make_directory(target.parent, 0o700)
     with source.open("rb") as reader, target.open("wb") as writer:
         while chunk := reader.read(CHUNK):
             digest.update(chunk)

@@ -11,13 +11,13 @@ def limit(records: Records) -> int:
     return min((each for each in said if isinstance(each, int) and each > 0), default=0)
 
 
-class Pace:
+class RateLimiter:
     """Shared by all that one host fetches at the same time. Time that was not used is not saved up."""
 
     def __init__(self) -> None:
         self._free = 0.0
 
-    def pause(self, size: int, rate: int, now: float) -> float:
+    def delay(self, size: int, rate: int, now: float) -> float:
         """Seconds to wait before `size` bytes are sent at `rate` bytes a second; `now` by a monotonic clock."""
         begin = max(self._free, now)
         self._free = begin + size / rate

@@ -35,7 +35,7 @@ class Bucket:
     """`folder` lies below the prefix; `credentials` is a file like ~/.aws/credentials. Methods raise KubefortError."""
 
     settings: S3
-    folder: str
+    directory: str
     credentials: Path
 
     def __str__(self) -> str:
@@ -62,7 +62,7 @@ class Bucket:
         await self._call(lambda client: client.remove_object(self.settings.bucket, self._key(name)))
 
     def _key(self, name: str) -> str:
-        return f"{self.settings.prefix.strip('/')}/{self.folder}/{name}".lstrip("/")
+        return f"{self.settings.prefix.strip('/')}/{self.directory}/{name}".lstrip("/")
 
     def _keys(self) -> tuple[str, str]:
         """What is wrong with the file is never quoted: it may be a secret."""

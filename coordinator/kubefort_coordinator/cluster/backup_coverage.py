@@ -25,7 +25,7 @@ _REPLACEABLE = ("secrets/vip-key-", "secrets/store-key-")
 class Receipt(document.Document, frozen=True):
     """A backup: `taken` in seconds since 1970; `keys` (file name) and `state` (subject) map to SHA-256 digests."""
 
-    taken: float
+    created: float
     keys: dict[str, str]
     state: dict[str, str]
 
@@ -45,16 +45,16 @@ def receipt(contents: Mapping[str, bytes], records: Records, now: float) -> Rece
     )
 
 
-def last_backup(folder: Path, records: Records) -> BackupOverview | None:
+def last_backup(directory: Path, records: Records) -> BackupOverview | None:
     """Compare the last backup with the coordinator in `folder`; None if there is no readable receipt."""
     try:
-        then = document.decode((folder / RECEIPT).read_bytes(), Receipt, RECEIPT)
+        then = document.decode((directory / RECEIPT).read_bytes(), Receipt, RECEIPT)
     except (OSError, InvalidInput):
         return None
-    paths = (*folder.glob("pki/**/*"), *folder.glob("secrets/**/*"), folder / "s3-credentials")
-    names = (path.relative_to(folder).as_posix() for path in paths if path.is_file())
-    now = receipt({name: (folder / name).read_bytes() for name in names if _is_key(name)}, records, 0.0)
-    return BackupOverview(then.taken, _differing(now.keys, then.keys), _differing(now.state, then.state))
+    paths = (*directory.glob("pki/**/*"), *directory.glob("secrets/**/*"), directory / "s3-credentials")
+    names = (path.relative_to(directory).as_posix() for path in paths if path.is_file())
+    now = receipt({name: (directory / name).read_bytes() for name in names if _is_key(name)}, records, 0.0)
+    return BackupOverview(then.created, _differing(now.keys, then.keys), _differing(now.state, then.state))
 
 
 def _is_key(name: str) -> bool:

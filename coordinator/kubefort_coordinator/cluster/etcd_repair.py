@@ -4,38 +4,38 @@ from __future__ import annotations
 
 from itertools import takewhile
 
-from kubefort.model.crash_signatures import Cause, explain
+from kubefort.model.crash_signatures import CrashSignature, explain
 from kubefort.model.etcd_copies import LIMIT_REACHED
 from kubefort.model.operation import DefragmentEtcdArguments, RebuildEtcdArguments
 from kubefort.model.status import Condition
 
-from kubefort_coordinator.clients.etcd.quorum import View, may_remove
+from kubefort_coordinator.clients.etcd.quorum import MemberHealth, remove_blocker
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.state.records import HostRecord
 
-SURE_S = 30.0
+CONFIRM_S = 30.0
 """For so long a member's data must have been unusable: no restart and no slow disk looks like that."""
-AGAIN_S = {"failed": 600.0, "succeeded": 3600.0}
+RETRY_INTERVAL_S = {"failed": 600.0, "succeeded": 3600.0}
 """After how an operation ended, when it may begin again by itself. Data that are damaged again within the hour lie on a
 bad disk, and a database that is full again holds too much; what an operator aborted or paused stays so."""
 
-NOTE_S = 600.0
+REVISION_INTERVAL_S = 600.0
 """Between two looks at etcd's revision."""
 
 
-def damage(coordinator: Coordinator, host: str) -> Cause | None:
+def damage(coordinator: Coordinator, host: str) -> CrashSignature | None:
     """Why the data of a host's member cannot be used any more, by its own last words."""
     condition = _condition(coordinator, host)
     cause = explain("etcd", condition.log) if condition is not None and not condition.ok else None
     return cause if cause is not None and cause.unusable else None
 
 
-def reported(coordinator: Coordinator) -> dict[str, View]:
+def reported(coordinator: Coordinator) -> dict[str, MemberHealth]:
     """etcd's members by their hosts, as the agents see them: who is not connected does not count as healthy."""
     members = [host.name for host in _hosts(coordinator) if host.etcd is not None]
     conditions = {name: _condition(coordinator, name) for name in members}
     return {
-        name: View(index, name, started=True, healthy=condition is not None and condition.ok, learner=False)
+        name: MemberHealth(index, name, started=True, healthy=condition is not None and condition.ok, learner=False)
         for index, (name, condition) in enumerate(conditions.items())
     }
 
@@ -49,18 +49,18 @@ def member_to_rebuild(coordinator: Coordinator) -> RebuildEtcdArguments | None:
     lost = []
     for host in _hosts(coordinator):
         no_data = host.etcd is None or damage(coordinator, host.name) is not None
-        if coordinator.timers.elapsed("etcd-data-lost", host.name, active=no_data) >= SURE_S:
+        if coordinator.timers.elapsed("etcd-data-lost", host.name, active=no_data) >= CONFIRM_S:
             lost.append(host.name)
     views = reported(coordinator)
     if not lost or not views or _running(coordinator):
         return None
     ids = {name: view.id for name, view in views.items()}
-    free = (name for name in lost if name not in ids or not may_remove((*views.values(),), ids[name]))
+    free = (name for name in lost if name not in ids or not remove_blocker((*views.values(),), ids[name]))
     name = next((name for name in free if _may_try(coordinator, name)), None)
     return RebuildEtcdArguments(name) if name is not None else None
 
 
-async def space_to_free(coordinator: Coordinator) -> DefragmentEtcdArguments | None:
+async def needs_defragmentation(coordinator: Coordinator) -> DefragmentEtcdArguments | None:
     """Whether etcd takes no more data, because its database has reached its quota. Asked only where it is not well.
 
     Also while something else goes on: that may wait for a node that cannot tell etcd that it is Ready.
@@ -76,7 +76,7 @@ async def space_to_free(coordinator: Coordinator) -> DefragmentEtcdArguments | N
 async def compare_revision(coordinator: Coordinator) -> None:
     """Tell where etcd knows less than it did: a majority has an older disk, or somebody restored a copy."""
     record, now = coordinator.records.cluster(), coordinator.clock()
-    if record is None or not record.bootstrapped or 0 <= now - record.noted < NOTE_S:
+    if record is None or not record.bootstrapped or 0 <= now - record.revision_time < REVISION_INTERVAL_S:
         return
     async with coordinator.etcd() as etcd:
         revision = await etcd.revision()
@@ -86,16 +86,16 @@ async def compare_revision(coordinator: Coordinator) -> None:
             "or a copy was put back, and what was written since is gone. Where the newer disks are still there, stop "
             "the hosts and put these back; otherwise restart kubelet on every host, which remembers newer objects"
         )
-        coordinator.events.record("", "EtcdOlder", message, warning=True)
-    coordinator.publisher.update_cluster(revision=revision, noted=now)
+        coordinator.events.record("", "EtcdRevisionRegressed", message, warning=True)
+    coordinator.publisher.update_cluster(revision=revision, revision_time=now)
 
 
 def _may_try(coordinator: Coordinator, host: str) -> bool:
     """Whether the host's agent would act now, it may keep another old copy, and the last rebuild is not too young."""
-    sight = coordinator.observer.sight(host)
-    if sight.status is not None and any(each.name == LIMIT_REACHED for each in sight.status.warnings):
+    session = coordinator.sessions.session(host)
+    if session.status is not None and any(each.name == LIMIT_REACHED for each in session.status.warnings):
         return False
-    there = sight.connections > 0
+    there = session.connections > 0
     return there and not coordinator.hosts.is_paused(host) and _rested(coordinator, "rebuild-etcd", host)
 
 
@@ -105,7 +105,7 @@ def _rested(coordinator: Coordinator, kind: str, host: str = "") -> bool:
     newest_first = reversed(coordinator.records.operations())
     since = takewhile(lambda each: (each.state.kind, each.state.status) != ("etcd-restore", "succeeded"), newest_first)
     last = next((each.state for each in since if each.state.kind == kind and (not host or host in each.hosts)), None)
-    return last is None or not 0 <= coordinator.clock() - last.ended < AGAIN_S.get(last.status, float("inf"))
+    return last is None or not 0 <= coordinator.clock() - last.ended < RETRY_INTERVAL_S.get(last.status, float("inf"))
 
 
 def _running(coordinator: Coordinator) -> bool:
@@ -117,5 +117,5 @@ def _hosts(coordinator: Coordinator) -> list[HostRecord]:
 
 
 def _condition(coordinator: Coordinator, host: str) -> Condition | None:
-    sight = coordinator.observer.sight(host)
-    return sight.status.condition("etcd") if sight.status is not None and sight.connections else None
+    session = coordinator.sessions.session(host)
+    return session.status.condition("etcd") if session.status is not None and session.connections else None

@@ -15,9 +15,9 @@ from kubefort.system.process import CommandFailed, run
 from kubefort_coordinator.clients.kubernetes import metrics, workloads
 from kubefort_coordinator.clients.kubernetes.client import readiness
 from kubefort_coordinator.clients.kubernetes.metrics import Requests
-from kubefort_coordinator.cluster.etcd_members import views
+from kubefort_coordinator.cluster.etcd_members import member_health
 from kubefort_coordinator.context import Coordinator
-from kubefort_coordinator.state.records import Before, HostRecord
+from kubefort_coordinator.state.records import HealthBaseline, HostRecord
 
 MOST_FAILED = 0.01
 """Part of the requests that may fail more than before."""
@@ -28,12 +28,12 @@ ENOUGH = 3
 
 def participants(coordinator: Coordinator) -> list[HostRecord]:
     """The members, but for those that the last upgrade left out: they may be off for long."""
-    upgrade = coordinator.records.need_cluster().upgrade
+    upgrade = coordinator.records.require_cluster().upgrade
     skipped = upgrade.skipped if upgrade else ()
     return [host for host in coordinator.hosts.members() if host.name not in skipped]
 
 
-async def nodes(coordinator: Coordinator, before: Before) -> str:
+async def nodes(coordinator: Coordinator, before: HealthBaseline) -> str:
     """Every node is Ready, and every API server."""
     found = {node["metadata"]["name"]: node for node in await coordinator.kubernetes().list("Node")}
     for host in participants(coordinator):
@@ -48,20 +48,20 @@ async def nodes(coordinator: Coordinator, before: Before) -> str:
     return next((f"all API servers to be ready ({why})" for ready, why in servers if not ready), "")
 
 
-async def etcd(coordinator: Coordinator, before: Before) -> str:
+async def etcd(coordinator: Coordinator, before: HealthBaseline) -> str:
     """Every member answers, knows a leader, and votes."""
     async with coordinator.etcd() as client:
-        seen = await views(client, await client.members())
+        seen = await member_health(client, await client.members())
     sick = [view.name for view in seen if view.learner or not view.healthy]
     return f"etcd on {', '.join(sick)} to be well" if sick else ""
 
 
-async def pods(coordinator: Coordinator, before: Before) -> str:
+async def pods(coordinator: Coordinator, before: HealthBaseline) -> str:
     """No workload has fewer ready pods than it shall have, or than it had before."""
-    return workloads.missing(await workloads.short(coordinator.kubernetes()), before.short)
+    return workloads.missing(await workloads.underreplicated(coordinator.kubernetes()), before.ready_pods)
 
 
-CONDITIONS: Mapping[GateName, Callable[[Coordinator, Before], Awaitable[str]]] = {
+CONDITIONS: Mapping[GateName, Callable[[Coordinator, HealthBaseline], Awaitable[str]]] = {
     "nodes": nodes,
     "etcd": etcd,
     "pods": pods,
@@ -85,17 +85,17 @@ async def requests(coordinator: Coordinator) -> dict[str, Requests]:
     return dict(zip(names, map(metrics.requests, texts), strict=True))
 
 
-def errors(now: Mapping[str, Requests], then: Mapping[str, Requests], before: Before) -> str:
+def errors(now: Mapping[str, Requests], then: Mapping[str, Requests], before: HealthBaseline) -> str:
     """The API fails no more often than before, judged by what came in between."""
     passed = sum((now[name].since(then.get(name, Requests())) for name in now), Requests())
-    allowed = max(ENOUGH, passed.answered * (MOST_FAILED + before.failing))
+    allowed = max(ENOUGH, passed.answered * (MOST_FAILED + before.error_ratio))
     if passed.failed <= allowed:
         return ""
     return f"the API to fail less ({passed.failed} of {passed.answered} requests had a server error)"
 
 
-async def as_it_is(coordinator: Coordinator) -> Before:
+async def as_it_is(coordinator: Coordinator) -> HealthBaseline:
     """What is wrong with the cluster already, and so cannot be an operation's fault."""
-    short = await workloads.short(coordinator.kubernetes())
+    short = await workloads.underreplicated(coordinator.kubernetes())
     total = sum((await requests(coordinator)).values(), Requests())
-    return Before({name: ready for name, (ready, _) in short.items()}, total.failed / max(1, total.answered))
+    return HealthBaseline({name: ready for name, (ready, _) in short.items()}, total.failed / max(1, total.answered))

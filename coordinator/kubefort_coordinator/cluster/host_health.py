@@ -5,24 +5,24 @@ from __future__ import annotations
 from typing import Any
 
 from kubefort.errors import Unavailable
-from kubefort.kubeadm.certificates import AUTHORITY_FILES, AUTHORITY_NAMES
+from kubefort.kubeadm.certificates import CA_FILES, CA_NAMES
 from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS
 from kubefort.model.cluster import CONTROL_PLANE
-from kubefort.pki.ca import key_id, made_before
+from kubefort.pki.ca import issued_before, key_id
 
 from kubefort_coordinator.clients.kubernetes.client import readiness
-from kubefort_coordinator.cluster.etcd_members import member_of, spare, views
+from kubefort_coordinator.cluster.etcd_members import member_health, member_of, prepare_stop
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired import version_overrides
 from kubefort_coordinator.desired.render import running_version
 
 Object = dict[str, Any]
 
-MOST_BEHIND = 200
+MAX_RAFT_LAG = 200
 """Raft entries that a member may be behind its leader and still count as in sync."""
 SETTLED_S = 0.5
 """Seconds that a host must stay healthy: two polls in a row. The health gate enforces the longer --min-healthy-time."""
-GONE_S = 15.0
+OFFLINE_AFTER_S = 15.0
 """Seconds of silence after which a host is no longer waited for. An agent reconnects within 10 seconds."""
 PAUSED_GRACE_S = 10.0
 """Seconds that a paused host gets to report that it already matches its spec."""
@@ -35,22 +35,22 @@ def not_converged(coordinator: Coordinator, host: str) -> str:
     """
     if blocker := coordinator.fencing.blocker(host):
         return blocker
-    wait = coordinator.observer.unsettled(host, coordinator.publisher.generation(host))
+    wait = coordinator.sessions.not_converged(host, coordinator.publisher.generation(host))
     stuck = bool(wait) and coordinator.hosts.is_paused(host)
     if coordinator.timers.elapsed("paused-not-converged", host, active=stuck) > PAUSED_GRACE_S:
         coordinator.hosts.require_unpaused(host)
     return wait
 
 
-def well(coordinator: Coordinator, host: str) -> str:
+def healthy(coordinator: Coordinator, host: str) -> str:
     """The host is connected, as its spec wants it, and its components are healthy."""
-    absent = "" if coordinator.observer.sight(host).connections else f"the agent of {host} to connect"
+    absent = "" if coordinator.sessions.session(host).connections else f"the agent of {host} to connect"
     return absent or settled(coordinator, host)
 
 
 def settled(coordinator: Coordinator, host: str) -> str:
     """The host is as its spec wants it, and its components are healthy by its agent's last look."""
-    status = coordinator.observer.sight(host).status
+    status = coordinator.sessions.session(host).status
     bad = [each for each in status.conditions if not each.ok] if status else []
     unhealthy = f"{bad[0].name} of {host} to be healthy ({bad[0].message})" if bad else ""
     return not_converged(coordinator, host) or unhealthy
@@ -58,14 +58,14 @@ def settled(coordinator: Coordinator, host: str) -> str:
 
 def certificates(coordinator: Coordinator, host: str) -> str:
     """All certificates of the host are of the authorities in use, young enough, and those that are served."""
-    record, status = coordinator.records.need_host(host), coordinator.observer.sight(host).status
+    record, status = coordinator.records.require_host(host), coordinator.sessions.session(host).status
     # An external CA need not name its key in what it signs.
-    signers = {"", *(key_id(coordinator.credentials.ca(name, host).certificate) for name in AUTHORITY_FILES)}
+    signers = {"", *(key_id(coordinator.credentials.ca(name, host).certificate) for name in CA_FILES)}
     reported = status.certificates if status else ()
-    found = [each for each in reported if each.name.partition(" ")[0] not in AUTHORITY_NAMES]
+    found = [each for each in reported if each.name.partition(" ")[0] not in CA_NAMES]
     for each in found:
-        too_old = each.name != "kubelet" and made_before(each.begins, record.renew_before)
-        if each.signer not in signers or too_old:
+        too_old = each.name != "kubelet" and issued_before(each.not_before, record.renew_before)
+        if each.issuer_key_id not in signers or too_old:
             return f"{host} to renew its certificate {each.name}"
         if each.served == "another":
             return f"{host} to serve its new certificate {each.name}"
@@ -76,7 +76,8 @@ def well_elsewhere(coordinator: Coordinator, host: str) -> str:
     """Another control-plane host can carry the cluster for a moment, or there is no other."""
     others = [each.name for each in coordinator.hosts.control_planes() if each.name != host]
     waits = [
-        f"{name}, which is paused" if coordinator.hosts.is_paused(name) else well(coordinator, name) for name in others
+        f"{name}, which is paused" if coordinator.hosts.is_paused(name) else healthy(coordinator, name)
+        for name in others
     ]
     return "" if not waits or not all(waits) else waits[0]
 
@@ -88,20 +89,22 @@ async def may_stop(coordinator: Coordinator, host: str, component: str) -> str:
     if component not in CONTROL_PLANE_COMPONENTS:
         return ""
     wait = well_elsewhere(coordinator, host)
-    return wait or (await spare(coordinator, coordinator.records.need_host(host)) if component == "etcd" else "")
+    return wait or (
+        await prepare_stop(coordinator, coordinator.records.require_host(host)) if component == "etcd" else ""
+    )
 
 
 async def started(coordinator: Coordinator, host: str, component: str) -> str:
     """The host is as its spec wants it, and well, with a component that has just been started: etcd's member and the
     API server answer."""
     wait = settled(coordinator, host)
-    record = coordinator.records.need_host(host)
+    record = coordinator.records.require_host(host)
     if wait or record.role != CONTROL_PLANE:
         return wait
     if component == "etcd":
         async with coordinator.etcd() as client:
             own = member_of(await client.members(), record)
-            if own is None or not all(view.healthy for view in await views(client, [own])):
+            if own is None or not all(view.healthy for view in await member_health(client, [own])):
                 return f"the etcd member of {host} to be healthy"
     ready, why = await coordinator.kubernetes(host).ready()
     return "" if ready else f"the API server of {host} to be ready ({why})"
@@ -121,20 +124,20 @@ async def api_server(coordinator: Coordinator, host: str, version: str) -> str:
 
 async def etcd(coordinator: Coordinator, host: str) -> str:
     """The host's member is healthy and no more than a moment behind its leader, and so are all others."""
-    record = coordinator.records.need_host(host)
+    record = coordinator.records.require_host(host)
     async with coordinator.etcd() as client:
         members = await client.members()
-        sick = [view.name for view in await views(client, members) if not view.healthy or view.learner]
+        sick = [view.name for view in await member_health(client, members) if not view.healthy or view.learner]
         if sick:
             return f"etcd on {', '.join(sick)} to be well"
         own = member_of(members, record)
         if own is None:
-            external = coordinator.records.need_cluster().cluster.external_etcd
+            external = coordinator.records.require_cluster().cluster.external_etcd
             return "" if external else f"etcd to list the member of {host}"
         status = await client.status(own.client_urls[0])
         leader = next((member for member in members if member.id == status.leader), own)
         ahead = (await client.status(leader.client_urls[0])).raft_index
-        if ahead - status.raft_applied_index > MOST_BEHIND:
+        if ahead - status.raft_applied_index > MAX_RAFT_LAG:
             return f"etcd on {host} to catch up ({ahead - status.raft_applied_index} entries behind)"
     return ""
 
@@ -145,7 +148,7 @@ async def kubelet(coordinator: Coordinator, host: str, version: str) -> str:
     if wait:
         return wait
     version = version_overrides.source(
-        coordinator.bundles, version, coordinator.records.need_host(host).borrowed, "kubelet"
+        coordinator.bundles, version, coordinator.records.require_host(host).overrides, "kubelet"
     )
     found = await coordinator.kubernetes().get("Node", host)
     reported = ((found or {}).get("status") or {}).get("nodeInfo", {}).get("kubeletVersion", "none")
@@ -157,14 +160,14 @@ async def kubelet(coordinator: Coordinator, host: str, version: str) -> str:
 async def node(coordinator: Coordinator, host: str, version: str) -> str:
     """The same, all of the host is healthy, and a control plane works."""
     wait = settled(coordinator, host)
-    if not wait and coordinator.records.need_host(host).role == CONTROL_PLANE:
+    if not wait and coordinator.records.require_host(host).role == CONTROL_PLANE:
         wait = await api_server(coordinator, host, version) or await etcd(coordinator, host)
     return wait or await kubelet(coordinator, host, version)
 
 
-async def with_keys(coordinator: Coordinator, host: str) -> str:
+async def keys_applied(coordinator: Coordinator, host: str) -> str:
     """The host is well, and all of it runs with the keys and certificates that count there."""
-    version = running_version(coordinator.records.need_cluster(), coordinator.records.need_host(host))
+    version = running_version(coordinator.records.require_cluster(), coordinator.records.require_host(host))
     return await node(coordinator, host, version) or certificates(coordinator, host)
 
 
@@ -173,7 +176,7 @@ def pod_ready(pod: Object) -> bool:
     return any(each.get("type") == "Ready" and each.get("status") == "True" for each in conditions)
 
 
-async def steady(coordinator: Coordinator, name: str, version: str) -> str:
+async def stable(coordinator: Coordinator, name: str, version: str) -> str:
     """What is waited for until a host runs `version`, is well, and has stayed so for a moment."""
     try:
         wait = await node(coordinator, name, version)

@@ -15,7 +15,7 @@ from kubefort_coordinator.desired.render import artifacts_for
 from kubefort_coordinator.state.records import HostRecord
 
 MAX_SKEW_S = 30.0
-ANSWER_S = 15.0
+RESPONSE_TIMEOUT_S = 15.0
 """How long a member has for its checks; the slowest of them ends after 10 s."""
 
 Found = tuple[str, Check]
@@ -34,11 +34,11 @@ def check_clock(host: str, theirs: float, ours: float) -> None:
 
 def clock(coordinator: Coordinator, host: str) -> list[Check]:
     """ClockSkew: certificates and leases need one time; enrolment looked too, but that may be long ago."""
-    sight = coordinator.observer.sight(host)
-    if sight.status is None or not sight.status.facts.time:
+    session = coordinator.sessions.session(host)
+    if session.status is None or not session.status.facts.time:
         return []
     try:
-        check_clock(host, sight.status.facts.time, sight.seen)
+        check_clock(host, session.status.facts.time, session.last_seen)
     except Refused as error:
         return [Check("ClockSkew", "error", error.message, error.hint)]
     return []
@@ -46,7 +46,7 @@ def clock(coordinator: Coordinator, host: str) -> list[Check]:
 
 def product_uuid(coordinator: Coordinator, host: str) -> list[Check]:
     """ProductUUID: clones of one virtual machine, which some storage and network plugins take for one host."""
-    own = coordinator.records.need_host(host).facts.product_uuid.lower()
+    own = coordinator.records.require_host(host).facts.product_uuid.lower()
     others = (each for each in coordinator.records.hosts() if each.name != host)
     twins = [each.name for each in others if own and each.facts.product_uuid.lower() == own]
     if not twins:
@@ -60,7 +60,7 @@ COMPARISONS: dict[str, Callable[[Coordinator, str], list[Check]]] = {"ClockSkew"
 
 def checks(coordinator: Coordinator, host: str) -> list[Check] | None:
     """What was found for the host's newest spec, ignored errors as warnings; None while its agent has not looked."""
-    spec, status = coordinator.publisher.spec(host), coordinator.observer.sight(host).status
+    spec, status = coordinator.publisher.spec(host), coordinator.sessions.session(host).status
     if status is None or status.observed_generation < spec.generation or status.preflight is None:
         return None
     compared = [check for compare in COMPARISONS.values() for check in compare(coordinator, host)]
@@ -77,7 +77,7 @@ def _weighed(found: Iterable[Check], ignored: Iterable[str]) -> list[Check]:
 
 async def of_members(coordinator: Coordinator, version: str, ignored: tuple[str, ...] = ()) -> list[Found]:
     """What the connected members that lack `version` find now, all at once; ignored errors as warnings."""
-    hosts = [host for host in coordinator.hosts.members() if coordinator.observer.sight(host.name).connections]
+    hosts = [host for host in coordinator.hosts.members() if coordinator.sessions.session(host.name).connections]
     hosts = [host for host in hosts if not coordinator.hosts.has_version(host.name, version)]
     answers = await asyncio.gather(*(_of_member(coordinator, host, version) for host in hosts))
     return [
@@ -89,17 +89,17 @@ async def of_members(coordinator: Coordinator, version: str, ignored: tuple[str,
 
 async def _of_member(coordinator: Coordinator, host: HostRecord, version: str) -> list[Check]:
     """An agent of before these questions is not asked."""
-    sight, cluster = coordinator.observer.sight(host.name), coordinator.records.need_cluster().cluster
-    found = [*(sight.status.warnings if sight.status else ()), *clock(coordinator, host.name)]
-    if not sight.checks:
+    session, cluster = coordinator.sessions.session(host.name), coordinator.records.require_cluster().cluster
+    found = [*(session.status.warnings if session.status else ()), *clock(coordinator, host.name)]
+    if not session.checks:
         return [*found, Check("Preflight", "warning", "its agent is too old to run the checks", "kfctl self-upgrade")]
     upgrade = Upgrade(
         version, artifacts_for(cluster, host, coordinator.publisher.artifacts(version, host)), "artifacts"
     )
     try:
-        return [*found, *await coordinator.checkups.ask(host.name, upgrade, ANSWER_S)]
+        return [*found, *await coordinator.remote_checks.ask(host.name, upgrade, RESPONSE_TIMEOUT_S)]
     except TimeoutError:
-        late = f"its agent did not end the checks within {ANSWER_S:.0f} s"
+        late = f"its agent did not end the checks within {RESPONSE_TIMEOUT_S:.0f} s"
         return [*found, Check("Preflight", "error", late, "journalctl -u kubefort-agent")]
 
 
@@ -124,6 +124,6 @@ def report(found: Iterable[Found]) -> str:
     return "\n".join(lines)
 
 
-def sentence(check: Check) -> str:
+def describe(check: Check) -> str:
     """A check in one line."""
     return f"[{check.name}] {check.message}" + (f"; {check.hint}" if check.hint else "")

@@ -20,7 +20,7 @@ def rollout_order(coordinator: Coordinator, hosts: Iterable[str], first: Collect
     held = holders(coordinator)
 
     def rank(name: str) -> tuple[bool, bool, bool]:
-        return coordinator.records.need_host(name).role != CONTROL_PLANE, name not in first, name in held
+        return coordinator.records.require_host(name).role != CONTROL_PLANE, name not in first, name in held
 
     return tuple(sorted(dict.fromkeys(hosts), key=rank))
 

@@ -19,14 +19,14 @@ from kubefort.system.paths import SNAPSHOTS
 
 from kubefort_coordinator.clients.etcd.client import EtcdClient
 from kubefort_coordinator.clients.etcd.snapshots import check, save
-from kubefort_coordinator.cluster.etcd_members import views
+from kubefort_coordinator.cluster.etcd_members import member_health
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired import version_overrides
 from kubefort_coordinator.desired.key_versions import versions
 from kubefort_coordinator.state import retention
 from kubefort_coordinator.state.records import SNAPSHOT_SUFFIX, HostRecord, SnapshotRecord
 from kubefort_coordinator.util import encryption
-from kubefort_coordinator.util.disk_space import need_room
+from kubefort_coordinator.util.disk_space import require_disk_space
 
 WORK = ".work"
 PACKED = 5
@@ -37,18 +37,18 @@ TEST_SIZE = 64 << 20
 
 def restore_tool(coordinator: Coordinator) -> Path:
     """Return the path of the binary that restores this cluster's etcd snapshots. Raises Refused if no bundle has it."""
-    record = coordinator.records.need_cluster()
-    version = version_overrides.source(coordinator.bundles, record.cluster.kubernetes_version, record.borrowed, "etcd")
+    record = coordinator.records.require_cluster()
+    version = version_overrides.source(coordinator.bundles, record.cluster.kubernetes_version, record.overrides, "etcd")
     return coordinator.bundles.restore_tool(version)
 
 
-def folder(coordinator: Coordinator) -> Path:
-    return coordinator.folder / "snapshots"
+def directory(coordinator: Coordinator) -> Path:
+    return coordinator.directory / "snapshots"
 
 
 def path(coordinator: Coordinator, record: SnapshotRecord) -> Path:
     """The file of a copy, packed and encrypted; of one that another coordinator made, that of this host's agent."""
-    own, agents = folder(coordinator) / record.artifact.name, SNAPSHOTS / record.artifact.name
+    own, agents = directory(coordinator) / record.artifact.name, SNAPSHOTS / record.artifact.name
     return agents if not own.exists() and agents.exists() else own
 
 
@@ -72,18 +72,18 @@ def ensure_key(coordinator: Coordinator) -> bool:
 
     A key that recorded snapshots depend on is never replaced: the operator has to restore it from a backup.
     """
-    return not coordinator.records.snapshots() and coordinator.pki.make_snapshot_key()
+    return not coordinator.records.snapshots() and coordinator.pki.ensure_snapshot_key()
 
 
-async def take(coordinator: Coordinator, name: str = "") -> SnapshotRecord:
+async def create(coordinator: Coordinator, name: str = "") -> SnapshotRecord:
     """Copy the data of a healthy member, and drop the oldest copies; raises Unavailable where no member is healthy."""
     async with coordinator.etcd() as etcd:
         source = await _healthy(etcd)
-        need_room_for(coordinator, (await etcd.status(source)).db_size)
+        require_space_for(coordinator, (await etcd.status(source)).db_size)
         async with workspace(coordinator) as work:
             plain = work / "snapshot.db"
             await save(etcd.snapshot(source), plain)
-            record = await keep(coordinator, plain, name or _free_name(coordinator, "etcd"))
+            record = await store(coordinator, plain, name or _free_name(coordinator, "etcd"))
     _drop_expired(coordinator)
     return record
 
@@ -99,36 +99,36 @@ async def add(coordinator: Coordinator, file: Path, name: str = "", *, sealed_on
             ours = sealed_only or reader.read(len(encryption.MAGIC)) == encryption.MAGIC
     except OSError as error:
         raise InvalidInput(f"{file}: {error.strerror}", "name a file on the coordinator's host") from error
-    need_room_for(coordinator, size * (PACKED if ours else 1))
+    require_space_for(coordinator, size * (PACKED if ours else 1))
     async with workspace(coordinator) as work:
         plain, sealed = work / "snapshot.db", work / "snapshot.sealed"
         if ours:  # kept byte for byte, so that the copies on the hosts and in S3 still match
             await asyncio.to_thread(_copy, file, sealed)
             key = coordinator.pki.snapshot_key
             try:  # the copy, because the original may still be growing
-                await asyncio.to_thread(encryption.unseal, sealed, plain, key)
+                await asyncio.to_thread(encryption.decrypt_file, sealed, plain, key)
             except KubefortError as error:
                 raise KubefortError(f"{file} cannot be decrypted: {error.__cause__}", error.hint) from error
         else:
             await asyncio.to_thread(shutil.copyfile, file, plain)
-        return await keep(coordinator, plain, name or _free_name(coordinator, "added"), taken)
+        return await store(coordinator, plain, name or _free_name(coordinator, "added"), taken)
 
 
-async def keep(coordinator: Coordinator, plain: Path, name: str, taken: float = 0.0) -> SnapshotRecord:
+async def store(coordinator: Coordinator, plain: Path, name: str, taken: float = 0.0) -> SnapshotRecord:
     """Verify a snapshot in the workspace, encrypt it unless an encrypted copy is beside it, and record it.
 
     `taken` is in seconds since 1970 (0: now). Raises Refused if a different snapshot has that name.
     """
-    cluster, now = coordinator.records.need_cluster().cluster, coordinator.clock()
+    cluster, now = coordinator.records.require_cluster().cluster, coordinator.clock()
     found = await check(restore_tool(coordinator), plain)
     ensure_key(coordinator)
     sealed = plain.with_suffix(".sealed")
     if not sealed.exists():
-        await asyncio.to_thread(encryption.seal, plain, sealed, coordinator.pki.snapshot_key)
+        await asyncio.to_thread(encryption.encrypt_file, plain, sealed, coordinator.pki.snapshot_key)
     record = SnapshotRecord(
         name=name,
-        taken=taken or now,
-        checked=now,
+        created=taken or now,
+        verified=now,
         size=sealed.stat().st_size,
         revision=found.revision,
         keys=found.keys,
@@ -136,14 +136,14 @@ async def keep(coordinator: Coordinator, plain: Path, name: str, taken: float = 
         data_size=plain.stat().st_size,
         data_sha256=await asyncio.to_thread(files.sha256, plain),
         sha256=await asyncio.to_thread(files.sha256, sealed),
-        encryption=versions(coordinator.records.need_cluster(), "encryption")[0],
+        encryption=versions(coordinator.records.require_cluster(), "encryption")[0],
     )
     await _protect_existing(coordinator, record)
-    os.replace(sealed, folder(coordinator) / record.artifact.name)
-    files.sync_folder(folder(coordinator))
+    os.replace(sealed, directory(coordinator) / record.artifact.name)
+    files.sync_directory(directory(coordinator))
     coordinator.records.put_snapshot(record)
     coordinator.events.record(
-        "", "EtcdSaved", f"etcd's data are saved and checked: {record.name} ({record.size >> 10} KiB)"
+        "", "SnapshotSaved", f"etcd's data are saved and checked: {record.name} ({record.size >> 10} KiB)"
     )
     return record
 
@@ -156,14 +156,14 @@ async def verify(coordinator: Coordinator, record: SnapshotRecord) -> None:
     """
     tool, source = restore_tool(coordinator), path(coordinator, record)
     if not source.exists() or await asyncio.to_thread(files.sha256, source) != record.sha256:
-        coordinator.records.put_snapshot(msgspec.structs.replace(record, checked=0.0))
+        coordinator.records.put_snapshot(msgspec.structs.replace(record, verified=0.0))
         raise KubefortError(
             f"{source} is {'damaged: its checksum has changed' if source.exists() else 'missing'}",
-            f"copy {SNAPSHOTS / source.name} from a control-plane host to {folder(coordinator)}, then verify it again",
+            f"copy {SNAPSHOTS / source.name} from a control-plane host to {directory(coordinator)}, then verify it again",
         )
-    need_room_for(coordinator, record.data_size)
+    require_space_for(coordinator, record.data_size)
     try:
-        async with opened(coordinator, record) as plain:
+        async with decrypted(coordinator, record) as plain:
             await check(tool, plain)
     except (KubefortError, OSError) as error:
         why = error.message if isinstance(error, KubefortError) else str(error)
@@ -171,7 +171,7 @@ async def verify(coordinator: Coordinator, record: SnapshotRecord) -> None:
             f"the file of {record.name} is intact, but the test restore did not finish: {why}",
             f"check disk space, memory and the snapshot key, then run `kfctl etcd snapshot verify {record.name}`",
         ) from error
-    coordinator.records.put_snapshot(msgspec.structs.replace(record, checked=coordinator.clock()))
+    coordinator.records.put_snapshot(msgspec.structs.replace(record, verified=coordinator.clock()))
 
 
 def delete(coordinator: Coordinator, name: str) -> bool:
@@ -183,7 +183,7 @@ def delete(coordinator: Coordinator, name: str) -> bool:
             found |= rest != host.snapshots
             coordinator.publisher.update_host(host.name, snapshots=rest)
         found |= coordinator.records.delete_snapshot(name)
-    return files.remove(folder(coordinator) / file) or found
+    return files.remove(directory(coordinator) / file) or found
 
 
 async def collect(coordinator: Coordinator, host: HostRecord) -> None:
@@ -193,13 +193,13 @@ async def collect(coordinator: Coordinator, host: HostRecord) -> None:
     Raises KubefortError if there is not enough disk space.
     """
     for each in host.snapshots:
-        source, target = SNAPSHOTS / each.name, folder(coordinator) / each.name
+        source, target = SNAPSHOTS / each.name, directory(coordinator) / each.name
         if source.exists() and not target.exists():
-            need_room(folder(coordinator), each.size, f"keeping the snapshot {each.name}")
+            require_disk_space(directory(coordinator), each.size, f"keeping the snapshot {each.name}")
             async with workspace(coordinator) as work:
                 await asyncio.to_thread(_copy, source, work / each.name)
                 os.replace(work / each.name, target)
-            files.sync_folder(target.parent)
+            files.sync_directory(target.parent)
 
 
 def being_restored(coordinator: Coordinator) -> set[str]:
@@ -215,14 +215,14 @@ def for_host(coordinator: Coordinator, host: HostRecord) -> tuple[Artifact, ...]
     The host's copy may be the only good one: the coordinator's is damaged, or its state is older than the snapshot.
     """
     records = coordinator.records.snapshots()
-    verified = {each.name: each.artifact for each in records if each.checked}
+    verified = {each.name: each.artifact for each in records if each.verified}
     held = {each.name.removesuffix(SNAPSHOT_SUFFIX): each for each in host.snapshots}
     gone = retention.expired(held, verified, _retention(coordinator)) - {each.name for each in records}
     return (*(each for name, each in held.items() if name not in {*gone, *verified}), *verified.values())
 
 
 @contextlib.asynccontextmanager
-async def opened(coordinator: Coordinator, record: SnapshotRecord) -> AsyncIterator[Path]:
+async def decrypted(coordinator: Coordinator, record: SnapshotRecord) -> AsyncIterator[Path]:
     """The copy as etcd gave it, for as long as it is needed."""
     source = path(coordinator, record)
     if not source.exists():
@@ -231,20 +231,20 @@ async def opened(coordinator: Coordinator, record: SnapshotRecord) -> AsyncItera
             f"put it back from /var/lib/kubefort/snapshots/{source.name} of a control-plane host, or take another copy",
         )
     async with workspace(coordinator) as work:
-        await asyncio.to_thread(encryption.unseal, source, work / "snapshot.db", coordinator.pki.snapshot_key)
+        await asyncio.to_thread(encryption.decrypt_file, source, work / "snapshot.db", coordinator.pki.snapshot_key)
         yield work / "snapshot.db"
 
 
-def need_room_for(coordinator: Coordinator, size: int) -> None:
+def require_space_for(coordinator: Coordinator, size: int) -> None:
     """Raises KubefortError where so many bytes of data, and a restore of them, would fill the disk."""
-    need_room(folder(coordinator), 3 * size + TEST_SIZE, "a copy of etcd's data, restored in a test,")
+    require_disk_space(directory(coordinator), 3 * size + TEST_SIZE, "a copy of etcd's data, restored in a test,")
 
 
 @contextlib.asynccontextmanager
 async def workspace(coordinator: Coordinator) -> AsyncIterator[Path]:
     """A folder for what is not encrypted, gone after its use; see `clear`."""
-    files.make_folder(folder(coordinator) / WORK, 0o700)
-    work = Path(tempfile.mkdtemp(dir=folder(coordinator) / WORK))
+    files.make_directory(directory(coordinator) / WORK, 0o700)
+    work = Path(tempfile.mkdtemp(dir=directory(coordinator) / WORK))
     try:
         yield work
     finally:
@@ -253,12 +253,12 @@ async def workspace(coordinator: Coordinator) -> AsyncIterator[Path]:
 
 def clear(coordinator: Coordinator) -> None:
     """Remove what a coordinator that was killed left unencrypted."""
-    shutil.rmtree(folder(coordinator) / WORK, ignore_errors=True)
+    shutil.rmtree(directory(coordinator) / WORK, ignore_errors=True)
 
 
 async def _healthy(etcd: EtcdClient) -> str:
     members = await etcd.members()
-    well = {view.id for view in await views(etcd, members) if view.healthy and not view.learner}
+    well = {view.id for view in await member_health(etcd, members) if view.healthy and not view.learner}
     source = next((member for member in members if member.id in well and member.client_urls), None)
     if source is None:
         raise Unavailable("no etcd member is healthy enough to copy its data")
@@ -266,7 +266,7 @@ async def _healthy(etcd: EtcdClient) -> str:
 
 
 def _retention(coordinator: Coordinator) -> int:
-    return coordinator.records.need_cluster().cluster.etcd_snapshots.retention
+    return coordinator.records.require_cluster().cluster.etcd_snapshots.retention
 
 
 def _free_name(coordinator: Coordinator, prefix: str) -> str:
@@ -290,7 +290,7 @@ async def _protect_existing(coordinator: Coordinator, new: SnapshotRecord) -> No
             f"a different snapshot named {new.name} exists on the coordinator or on a control-plane host",
             f"choose another name, or run `kfctl etcd snapshot delete {new.name}` first",
         )
-    file = folder(coordinator) / new.artifact.name
+    file = directory(coordinator) / new.artifact.name
     if known is None and file.exists() and await asyncio.to_thread(files.sha256, file) != new.sha256:
         files.set_aside(file, f"{new.name}-replaced{SNAPSHOT_SUFFIX}")
 
@@ -298,9 +298,9 @@ async def _protect_existing(coordinator: Coordinator, new: SnapshotRecord) -> No
 def _drop_expired(coordinator: Coordinator) -> None:
     """Delete expired snapshots, including files without a record."""
     records = coordinator.records.snapshots()
-    names = {file.name.removesuffix(SNAPSHOT_SUFFIX) for file in folder(coordinator).glob(f"*{SNAPSHOT_SUFFIX}")}
+    names = {file.name.removesuffix(SNAPSHOT_SUFFIX) for file in directory(coordinator).glob(f"*{SNAPSHOT_SUFFIX}")}
     names |= {each.name for each in records}
-    gone = retention.expired(names, (each.name for each in records if each.checked), _retention(coordinator))
+    gone = retention.expired(names, (each.name for each in records if each.verified), _retention(coordinator))
     for name in gone - being_restored(coordinator):
         coordinator.records.delete_snapshot(name)
-        files.remove(folder(coordinator) / f"{name}{SNAPSHOT_SUFFIX}")
+        files.remove(directory(coordinator) / f"{name}{SNAPSHOT_SUFFIX}")

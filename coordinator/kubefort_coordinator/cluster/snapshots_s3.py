@@ -19,11 +19,11 @@ from kubefort_coordinator.state.records import SNAPSHOT_SUFFIX, SnapshotRecord
 def bucket(coordinator: Coordinator) -> Bucket:
     """The cluster's own folder: clusters that share a bucket, and a name, remove nothing of each other's. Raises
     Refused where there is no store."""
-    cluster = coordinator.records.need_cluster().cluster
+    cluster = coordinator.records.require_cluster().cluster
     if cluster.etcd_snapshots.s3 is None:
         raise Refused("this cluster has no S3 store", "name one as etcdSnapshots.s3: `kfctl apply -f cluster.yaml`")
-    folder = f"{cluster.name}-{coordinator.pki.pin[-12:]}"
-    return Bucket(cluster.etcd_snapshots.s3, folder, coordinator.folder / "s3-credentials")
+    directory = f"{cluster.name}-{coordinator.pki.ca_cert_hash[-12:]}"
+    return Bucket(cluster.etcd_snapshots.s3, directory, coordinator.directory / "s3-credentials")
 
 
 async def stored(coordinator: Coordinator) -> dict[str, Stored]:
@@ -40,7 +40,7 @@ async def upload(coordinator: Coordinator) -> None:
     store, there, conflicts = bucket(coordinator), await stored(coordinator), []
     for record in coordinator.records.snapshots():
         file = snapshots.path(coordinator, record)
-        if not record.checked or not file.exists() or (record.uploaded and record.name in there):
+        if not record.verified or not file.exists() or (record.uploaded and record.name in there):
             continue
         if record.name not in there:
             await store.put(file)
@@ -48,9 +48,9 @@ async def upload(coordinator: Coordinator) -> None:
             conflicts.append(record.name)
             continue
         _note(coordinator, record)
-    count = coordinator.records.need_cluster().cluster.etcd_snapshots.retention
+    count = coordinator.records.require_cluster().cluster.etcd_snapshots.retention
     records, there = coordinator.records.snapshots(), await stored(coordinator)
-    safe = (record.name for record in records if record.checked and record.name in there)
+    safe = (record.name for record in records if record.verified and record.name in there)
     for name in sorted(retention.expired(there, safe, count) - {record.name for record in records}):
         await store.remove(there[name].name)
     if conflicts:
@@ -71,7 +71,7 @@ async def delete(coordinator: Coordinator, name: str) -> bool:
 async def _is_same(coordinator: Coordinator, record: SnapshotRecord, found: Stored) -> bool:
     if found.size != record.size:
         return False
-    snapshots.need_room_for(coordinator, found.size)
+    snapshots.require_space_for(coordinator, found.size)
     async with snapshots.workspace(coordinator) as work:
         await bucket(coordinator).get(found.name, work / "fetched")
         return await asyncio.to_thread(files.sha256, work / "fetched") == record.sha256
@@ -83,7 +83,7 @@ async def fetch(coordinator: Coordinator, name: str = "") -> SnapshotRecord:
     name = name or next(reversed(there), "")
     if name not in there:
         raise Refused(f"{store} has no snapshot {name}".strip(), f"it has {', '.join(there) or 'none'}")
-    snapshots.need_room_for(coordinator, there[name].size)
+    snapshots.require_space_for(coordinator, there[name].size)
     async with snapshots.workspace(coordinator) as work:
         file = work / "fetched"
         await store.get(there[name].name, file)

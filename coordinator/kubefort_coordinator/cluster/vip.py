@@ -22,8 +22,8 @@ def candidates(coordinator: Coordinator) -> list[HostRecord]:
 
 def reported(coordinator: Coordinator, name: str) -> VipStatus | None:
     """What kubefort-vip on a host said last; None where the host is not connected or kubefort-vip does not answer."""
-    sight = coordinator.observer.sight(name)
-    return status_of(sight.status.vip) if sight.connections > 0 and sight.status is not None else None
+    session = coordinator.sessions.session(name)
+    return status_of(session.status.vip) if session.connections > 0 and session.status is not None else None
 
 
 def holders(coordinator: Coordinator) -> list[str]:
@@ -31,9 +31,9 @@ def holders(coordinator: Coordinator) -> list[str]:
     return [each.name for each in candidates(coordinator) if (s := reported(coordinator, each.name)) and s.holder]
 
 
-def obstacle(coordinator: Coordinator, name: str) -> str:
+def blocker(coordinator: Coordinator, name: str) -> str:
     """Why a host cannot take the address now, "" where it can."""
-    if coordinator.observer.sight(name).connections <= 0:
+    if coordinator.sessions.session(name).connections <= 0:
         return f"the agent of {name} is not connected"
     if coordinator.hosts.is_paused(name):
         return f"{name} is paused"
@@ -51,13 +51,13 @@ def successor(coordinator: Coordinator) -> str:
     """The first host that does not hold the address and could; "" where there is none."""
     held = holders(coordinator)
     others = [each.name for each in candidates(coordinator) if each.name not in held]
-    return next((name for name in others if not obstacle(coordinator, name)), "")
+    return next((name for name in others if not blocker(coordinator, name)), "")
 
 
-def let_go(coordinator: Coordinator) -> None:
+def clear_preferences(coordinator: Coordinator) -> None:
     """At the end of what led clients: whoever has the address keeps it, and every API server gets connections."""
     if coordinator.records.cluster() is not None:
-        coordinator.publisher.update_cluster(vip_holder="", drained="")
+        coordinator.publisher.update_cluster(vip_holder="", drained_api_server="")
 
 
 def send_key(keys: tuple[VipKey, ...], chosen: int) -> int:

@@ -13,12 +13,12 @@ from kubefort.model.versions import parse
 from kubefort.system import log
 
 from kubefort_coordinator.clients.kubernetes.client import KubernetesClient
-from kubefort_coordinator.clients.kubernetes.drain import LAST_PHASE, lingers
+from kubefort_coordinator.clients.kubernetes.drain import LAST_PHASE, is_stuck_terminating
 from kubefort_coordinator.context import Coordinator
 
 LOG = log.get("lingering")
-LOOK_S = 0.5
-RESTS = 5
+POLL_INTERVAL_S = 0.5
+BACKOFF_FACTOR = 5
 """Times as long as a look took: the list has a pod for each node."""
 
 
@@ -34,20 +34,20 @@ def is_due(coordinator: Coordinator) -> bool:
 async def remove(kubernetes: KubernetesClient) -> None:
     """Raises what the client raises."""
     for pod in await kubernetes.list("Pod", "kube-system", labels="k8s-app=kube-proxy"):
-        if lingers(pod):
+        if is_stuck_terminating(pod):
             await kubernetes.delete("Pod", pod["metadata"]["name"], "kube-system", force=True)
 
 
-async def keep(coordinator: Coordinator) -> None:
+async def run(coordinator: Coordinator) -> None:
     """For ever."""
     while True:
         seen, begun = coordinator.changed.count, coordinator.monotonic()
         if not is_due(coordinator):
             await coordinator.changed.wait(seen)
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(POLL_INTERVAL_S)
             continue
         try:
             await remove(coordinator.kubernetes())
         except KubefortError as error:
             LOG.info("left to kubelet", why=error.message)
-        await asyncio.sleep(max(LOOK_S, RESTS * (coordinator.monotonic() - begun)))
+        await asyncio.sleep(max(POLL_INTERVAL_S, BACKOFF_FACTOR * (coordinator.monotonic() - begun)))

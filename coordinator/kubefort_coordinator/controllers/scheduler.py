@@ -20,10 +20,10 @@ from kubefort_coordinator.engine.runner import Runner
 LOG = log.get("schedule")
 
 ROTATE_AFTER_S = 30 * 86400.0
-LOOK_EVERY_S = 15.0
+POLL_INTERVAL_S = 15.0
 FIRST_AFTER_S = 600.0
 """So long a new cluster has peace before its etcd is copied for the first time."""
-AGAIN_AFTER_S = 3600.0
+RETRY_AFTER_S = 3600.0
 """A copy of etcd's data that failed is tried again no sooner."""
 
 
@@ -53,11 +53,11 @@ def snapshot_due(coordinator: Coordinator) -> bool:
     if any(each.kind == "bootstrap" and 0 <= now - (each.ended or now) < FIRST_AFTER_S for each in states):
         return False
     tries = [each for each in states if each.kind == "etcd-snapshot"]
-    if tries and (tries[-1].status == "running" or (tries[-1].error and 0 <= now - tries[-1].ended < AGAIN_AFTER_S)):
+    if tries and (tries[-1].status == "running" or (tries[-1].error and 0 <= now - tries[-1].ended < RETRY_AFTER_S)):
         return False
     readable = versions(record, "encryption")
-    found = [each for each in coordinator.records.snapshots() if each.checked and each.encryption in readable]
-    newest = max((each.taken for each in found), default=0.0)
+    found = [each for each in coordinator.records.snapshots() if each.verified and each.encryption in readable]
+    newest = max((each.created for each in found), default=0.0)
     return not 0 <= now - newest < record.cluster.etcd_snapshots.interval_hours * 3600.0
 
 
@@ -74,7 +74,7 @@ async def _rotate(coordinator: Coordinator) -> Document | None:
 
 
 JOBS: tuple[tuple[str, Callable[[Coordinator], Awaitable[Document | None]]], ...] = (
-    ("defragment-etcd", etcd_repair.space_to_free),
+    ("defragment-etcd", etcd_repair.needs_defragmentation),
     ("rebuild-etcd", _rebuild),
     ("etcd-snapshot", _snapshot),
     ("vip-rotate-key", _rotate),
@@ -82,7 +82,7 @@ JOBS: tuple[tuple[str, Callable[[Coordinator], Awaitable[Document | None]]], ...
 """Kind of operation, and what gives the arguments with which it is due now; None: it is not."""
 
 
-async def keep(coordinator: Coordinator, runner: Runner, every: float = LOOK_EVERY_S) -> None:
+async def run(coordinator: Coordinator, runner: Runner, every: float = POLL_INTERVAL_S) -> None:
     """For ever."""
     while True:
         await asyncio.sleep(every)

@@ -25,11 +25,11 @@ from kubefort_coordinator.state.records import Records, Settings
 from kubefort_coordinator.state.store.sqlite import SqliteStore
 from kubefort_coordinator.util import encryption
 
-RECORD, REPLICA = paths.RECORD.name, paths.REPLICA.name
+RECORD, REPLICA = paths.DATABASE.name, paths.REPLICA.name
 _LEFT_OUT = {"bundles", "packages", "snapshots", *(a + b for a in (RECORD, REPLICA) for b in ("", "-wal", "-shm"))}
 
 
-def write(folder: Path, file: Path, secret: str) -> None:
+def write(directory: Path, file: Path, secret: str) -> None:
     """Write an encrypted backup of a coordinator, running or not, then record what it covers.
 
     `secret` is a passphrase or an age public key. Raises Refused if `file` exists and is not an age file, and
@@ -37,12 +37,12 @@ def write(folder: Path, file: Path, secret: str) -> None:
     """
     if file.exists() and not _is_replaceable(file):
         raise Refused(f"{file} exists and is not a backup", "choose another file, or move that one away")
-    if (folder / RECORD).exists():  # one of several coordinators gets its keys from the leader
-        with contextlib.closing(Coordinator(folder)) as coordinator:
+    if (directory / RECORD).exists():  # one of several coordinators gets its keys from the leader
+        with contextlib.closing(Coordinator(directory)) as coordinator:
             snapshots.ensure_key(coordinator)
-    contents = _contents(folder)
-    files.write(file.absolute(), encryption.lock(_archive(contents), secret), 0o600)
-    files.write(folder / backup_coverage.RECEIPT, contents[backup_coverage.RECEIPT], 0o600)
+    contents = _contents(directory)
+    files.write(file.absolute(), encryption.encrypt(_archive(contents), secret), 0o600)
+    files.write(directory / backup_coverage.RECEIPT, contents[backup_coverage.RECEIPT], 0o600)
 
 
 def _is_replaceable(file: Path) -> bool:
@@ -52,20 +52,20 @@ def _is_replaceable(file: Path) -> bool:
         return reader.read(len(encryption.MAGIC)) in (b"", encryption.MAGIC)
 
 
-def pack(folder: Path) -> bytes:
+def pack(directory: Path) -> bytes:
     """The backup of a coordinator's folder, also of one that runs; raises KubefortError where there is none."""
-    return _archive(_contents(folder))
+    return _archive(_contents(directory))
 
 
-def _contents(folder: Path) -> dict[str, bytes]:
-    record = next((folder / name for name in (RECORD, REPLICA) if (folder / name).exists()), None)
+def _contents(directory: Path) -> dict[str, bytes]:
+    record = next((directory / name for name in (RECORD, REPLICA) if (directory / name).exists()), None)
     if record is None:
-        raise KubefortError(f"there is no coordinator's record in {folder}", "run this on the coordinator's host")
+        raise KubefortError(f"there is no coordinator's record in {directory}", "run this on the coordinator's host")
     # Keys come and go with the record: those of before and of after it hold all that it names.
-    found = dict(_files(folder))
+    found = dict(_files(directory))
     found[RECORD] = _record(record)
-    found |= {name: content for name, content in _files(folder) if name not in found}
-    with tempfile.TemporaryDirectory(dir=folder, prefix=".backup-") as temporary:
+    found |= {name: content for name, content in _files(directory) if name not in found}
+    with tempfile.TemporaryDirectory(dir=directory, prefix=".backup-") as temporary:
         files.write(Path(temporary) / RECORD, found[RECORD], 0o600)
         with contextlib.closing(SqliteStore(Path(temporary) / RECORD)) as store:
             found[backup_coverage.RECEIPT] = document.encode(
@@ -84,9 +84,9 @@ def _archive(found: Mapping[str, bytes]) -> bytes:
     return archive.getvalue()
 
 
-def _files(folder: Path) -> Iterator[tuple[str, bytes]]:
-    for path in folder.rglob("*"):
-        relative = path.relative_to(folder)
+def _files(directory: Path) -> Iterator[tuple[str, bytes]]:
+    for path in directory.rglob("*"):
+        relative = path.relative_to(directory)
         if not _LEFT_OUT & {*relative.parts} and path.is_file():
             yield relative.as_posix(), path.read_bytes()
 
@@ -108,12 +108,12 @@ def _record(path: Path) -> bytes:
         return copy.read_bytes()
 
 
-def unpack(archive: bytes, folder: Path) -> None:
+def unpack(archive: bytes, directory: Path) -> None:
     """Make a coordinator's folder of a backup; the record comes last, so that half a folder is none."""
-    if (folder / RECORD).exists() or (folder / REPLICA).exists():
+    if (directory / RECORD).exists() or (directory / REPLICA).exists():
         raise Refused(
-            f"{folder} has a coordinator's record already",
-            f"where it is worth nothing: `systemctl stop kubefort-coordinator`, `mv {folder} {folder}.old`",
+            f"{directory} has a coordinator's record already",
+            f"where it is worth nothing: `systemctl stop kubefort-coordinator`, `mv {directory} {directory}.old`",
         )
     try:
         with tarfile.open(fileobj=io.BytesIO(archive), mode="r:gz") as tar:
@@ -123,23 +123,23 @@ def unpack(archive: bytes, folder: Path) -> None:
         raise InvalidInput(f"that is no backup of a coordinator: {error}") from error
     if RECORD not in contents or any(PurePosixPath(n).is_absolute() or ".." in n.split("/") for n in contents):
         raise InvalidInput("that is no backup of a coordinator", "make one with `kfctl coordinator backup`")
-    files.make_folder(folder, 0o700)
-    with tempfile.TemporaryDirectory(dir=folder, prefix=".backup-") as temporary:
+    files.make_directory(directory, 0o700)
+    with tempfile.TemporaryDirectory(dir=directory, prefix=".backup-") as temporary:
         files.write(Path(temporary) / RECORD, contents[RECORD], 0o600)
         SqliteStore(Path(temporary) / RECORD).close()  # refuses a newer schema version before any key is replaced
     for name in sorted(contents, key=lambda name: name == RECORD):
-        files.make_folder((folder / name).parent, 0o700)
-        if (folder / name).is_file() and (folder / name).read_bytes() != contents[name]:  # may be a newer key
-            files.set_aside(folder / name, f"{PurePosixPath(name).name}.replaced")
-        files.write(folder / name, contents[name], 0o600)
+        files.make_directory((directory / name).parent, 0o700)
+        if (directory / name).is_file() and (directory / name).read_bytes() != contents[name]:  # may be a newer key
+            files.set_aside(directory / name, f"{PurePosixPath(name).name}.replaced")
+        files.write(directory / name, contents[name], 0o600)
 
 
-def take_over(folder: Path, address: str) -> str:
+def take_over(directory: Path, address: str) -> str:
     """Let the coordinator in a restored folder take the place of the one before; returns its authority's pin.
 
     What ran when the backup was made has ended or not since, nobody knows: it does not go on by itself.
     """
-    coordinator = Coordinator(folder)
+    coordinator = Coordinator(directory)
     try:
         records, now = coordinator.records, coordinator.clock()
         snapshots.ensure_key(coordinator)
@@ -152,12 +152,12 @@ def take_over(folder: Path, address: str) -> str:
                     records.put_operation(msgspec.structs.replace(operation, state=state))
             for host in records.hosts():
                 if (spec := records.spec(host.name)) is not None:
-                    records.put_host(msgspec.structs.replace(host, inherited=spec.generation))
+                    records.put_host(msgspec.structs.replace(host, restored_generation=spec.generation))
             if (cluster := records.cluster()) is not None:
                 records.put_cluster(msgspec.structs.replace(cluster, term=max(int(now), cluster.term + 1)))
         coordinator.events.record(
             "", "CoordinatorRestored", f"this coordinator was restored from a backup at {address}"
         )
-        return coordinator.pki.pin
+        return coordinator.pki.ca_cert_hash
     finally:
         coordinator.close()

@@ -25,26 +25,26 @@ from kubefort_coordinator.daemon.server import Server
 from kubefort_coordinator.state.records import Settings
 from kubefort_coordinator.state.store import Store
 
-LOG = log.get("tenure")
-LOOK_S = 0.5
-RIVAL_S = 5.0
+LOG = log.get("election")
+POLL_INTERVAL_S = 0.5
+COMPETING_LEADER_S = 5.0
 
 
 @dataclass
-class Tenure:
+class LeaderElection:
     """`make` gives the coordinator of a store, or (None) of its own file; `serving` is that while it serves."""
 
-    folder: Path
+    directory: Path
     listen: str
     make: Callable[[Store | None], Coordinator]
     config: Path = paths.COORDINATORS
     serving: Coordinator | None = field(default=None, init=False)
     _trouble: str = field(default="", init=False)
 
-    def sentence(self) -> str:
+    def summary(self) -> str:
         """For people who look at the service."""
         if self.serving is not None:
-            return f"{self.serving.observer.present} agents are connected"
+            return f"{self.serving.sessions.connected_count} agents are connected"
         return self._trouble or "stands by"
 
     async def run(self) -> None:
@@ -52,31 +52,31 @@ class Tenure:
         self._seize()
         while True:
             told = coordinators.load(self.config)
-            if (self.folder / paths.RECORD.name).exists():
+            if (self.directory / paths.DATABASE.name).exists():
                 with contextlib.closing(self.make(None)) as coordinator:
                     await self._serve(coordinator)
-                move(self.folder, paths.RECORD, paths.REPLICA)
+                move(self.directory, paths.DATABASE, paths.REPLICA)
             elif told is not None:
                 notify("READY=1")
                 try:
-                    if await self._take_part(Replica(self.folder, self.config, told)):
-                        move(self.folder, paths.REPLICA, paths.RECORD)
+                    if await self._take_part(Replica(self.directory, self.config, told)):
+                        move(self.directory, paths.REPLICA, paths.DATABASE)
                 except KubefortError as error:
                     if error.message != self._trouble:
                         LOG.warning("neither leads nor follows", why=str(error))
                     self._trouble = error.message
-                    await asyncio.sleep(LOOK_S)
+                    await asyncio.sleep(POLL_INTERVAL_S)
             else:
                 raise KubefortError("the coordinator is not set up", "run `kfctl init` on this host")
 
     def _seize(self) -> None:
         """Where an operator asks for it, go on alone with the record as it was last heard, as after a restore."""
-        wish = self.folder / paths.SEIZE.name
-        if wish.exists():
-            if not (self.folder / paths.RECORD.name).exists():
-                move(self.folder, paths.REPLICA, paths.RECORD)
-            take_over(self.folder, wish.read_text())
-            files.remove(wish)
+        options = self.directory / paths.FORCE_TAKEOVER.name
+        if options.exists():
+            if not (self.directory / paths.DATABASE.name).exists():
+                move(self.directory, paths.REPLICA, paths.DATABASE)
+            take_over(self.directory, options.read_text())
+            files.remove(options)
 
     async def _take_part(self, replica: Replica) -> bool:
         """Follow, and lead once; whether the record was left to this host."""
@@ -85,21 +85,21 @@ class Tenure:
                 if replica.step():
                     return True
                 self._trouble = ""
-                if replica.leads:
+                if replica.is_leader:
                     await self._lead(replica)
                     break
-                await asyncio.sleep(LOOK_S)
+                await asyncio.sleep(POLL_INTERVAL_S)
         return False
 
     async def _lead(self, replica: Replica) -> None:
-        address = replica.told.address
+        address = replica.initial_config.address
         with contextlib.closing(self.make(replica.store)) as coordinator:
             with coordinator.records.transaction():
                 coordinator.records.put_settings(Settings(address))
                 coordinator.events.record("", "CoordinatorElected", f"the coordinator at {address} leads")
             await self._serve(coordinator, replica)
             if coordinator.moves.is_set():
-                replica.store.bequeath(address)
+                replica.store.hand_over(address)
 
     async def _serve(self, coordinator: Coordinator, replica: Replica | None = None) -> None:
         """Until the record is to move, or the replica leads no more."""
@@ -121,11 +121,11 @@ class Tenure:
 
 
 async def _deposed(replica: Replica) -> None:
-    while replica.leads:  # noqa: ASYNC110 - a lease ends by the clock
-        await asyncio.sleep(LOOK_S)
+    while replica.is_leader:  # noqa: ASYNC110 - a lease ends by the clock
+        await asyncio.sleep(POLL_INTERVAL_S)
 
 
 async def _rivalled(replica: Replica) -> None:
     while True:
-        await asyncio.sleep(RIVAL_S)
-        await asyncio.to_thread(replica.need_no_rival, RIVAL_S)
+        await asyncio.sleep(COMPETING_LEADER_S)
+        await asyncio.to_thread(replica.require_no_competing_leader, COMPETING_LEADER_S)

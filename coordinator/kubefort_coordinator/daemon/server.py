@@ -13,7 +13,7 @@ from kubefort.system import log
 from kubefort.v1.control_pb2_grpc import add_ControlServiceServicer_to_server
 from kubefort.v1.fleet_pb2_grpc import add_EnrolmentServiceServicer_to_server, add_FleetServiceServicer_to_server
 
-from kubefort_coordinator.api.authorization import Gate
+from kubefort_coordinator.api.authorization import AuthorizationInterceptor
 from kubefort_coordinator.api.control import Control
 from kubefort_coordinator.api.enrolment import Enrolment
 from kubefort_coordinator.api.fleet import Fleet
@@ -47,7 +47,7 @@ class Server:
     def __init__(self, coordinator: Coordinator) -> None:
         self._coordinator = coordinator
         self.runner = Runner(coordinator, KINDS, interruption)
-        gate = Gate(coordinator.records)
+        gate = AuthorizationInterceptor(coordinator.records)
         # Everybody may talk to the one, so it listens to nothing long.
         self._enrolment = grpc.aio.server(interceptors=(gate,), options=(*_OPTIONS, (_LENGTH, 256 << 10)))
         self._fleet = grpc.aio.server(interceptors=(gate,), options=(*_OPTIONS, (_LENGTH, 16 << 20)))
@@ -72,7 +72,7 @@ class Server:
         coordinator.publisher.publish()
         await self._enrolment.start()
         await self._fleet.start()
-        keepers = (scheduler.keep(coordinator, self.runner), cordon.keep(coordinator), kube_proxy_gc.keep(coordinator))
+        keepers = (scheduler.run(coordinator, self.runner), cordon.run(coordinator), kube_proxy_gc.run(coordinator))
         self._loops = [asyncio.create_task(each) for each in (self.runner.run(), *keepers)]
         LOG.info("listening", enrolment=coordinator.enrolment_port, fleet=coordinator.fleet_port)
 
@@ -103,8 +103,8 @@ class _Served:
 
     def configuration(self) -> grpc.ServerCertificateConfiguration:
         key, chain = self._coordinator.pki.server(self._address)
-        authority = self._coordinator.pki.fleet.certificate.encode()
-        return grpc.ssl_server_certificate_configuration([(key.encode(), chain.encode())], authority)
+        ca = self._coordinator.pki.fleet_ca.certificate.encode()
+        return grpc.ssl_server_certificate_configuration([(key.encode(), chain.encode())], ca)
 
     def fetcher(self) -> Callable[[], grpc.ServerCertificateConfiguration]:
         """What gRPC asks at every handshake: None while the last one is good."""

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from kubefort.kubeadm.certificates import Authority as AuthorityName
 from kubefort.kubeadm.certificates import Certificate
+from kubefort.kubeadm.certificates import CertificateAuthority as CAName
 from kubefort.pki import identity
-from kubefort.pki.ca import Authority, request_for
+from kubefort.pki.ca import CertificateAuthority, csr_for
 
 from kubefort_coordinator.desired import key_versions
 from kubefort_coordinator.pki import external_ca
@@ -33,16 +33,16 @@ class Credentials:
         key = key_versions.KEY_OF.get(name)
         if key is None:
             return self._pki.secret(name)
-        versions = key_versions.versions(self._records.need_cluster(), key, self._records.need_host(host))
+        versions = key_versions.versions(self._records.require_cluster(), key, self._records.require_host(host))
         return self._pki.secret(name, versions)
 
-    def ca(self, name: AuthorityName, host: str = "") -> Authority:
+    def ca(self, name: CAName, host: str = "") -> CertificateAuthority:
         """Return a cluster CA as `host` uses it or, without `host`, as a client of all hosts needs it."""
-        record = self._records.need_cluster()
-        versions = key_versions.versions(record, name, self._records.need_host(host) if host else None)
-        return self._pki.cluster(name, versions)
+        record = self._records.require_cluster()
+        versions = key_versions.versions(record, name, self._records.require_host(host) if host else None)
+        return self._pki.cluster_ca(name, versions)
 
-    def client_tls(self, name: AuthorityName, *organizations: str) -> tuple[bytes, bytes, bytes]:
+    def client_tls(self, name: CAName, *organizations: str) -> tuple[bytes, bytes, bytes]:
         """Return the CA certificate, client certificate and key (all PEM) with which the coordinator connects.
 
         The client certificate is reissued every day and when the CA changes. With an external CA, this records a CSR
@@ -50,15 +50,15 @@ class Credentials:
         """
         ca = self.ca(name)
         if not ca.key:
-            key = self._pki.client_key(name, self._records.need_cluster().cluster.key_algorithm)
+            key = self._pki.client_key(name, self._records.require_cluster().cluster.key_algorithm)
             template = Certificate(f"coordinator-{name}", name, COMMON_NAME, organizations)
-            signed = external_ca.ask(self._records, "", template, request_for(key, template))
+            signed = external_ca.request_certificate(self._records, "", template, csr_for(key, template))
             return ca.certificate.encode(), signed.encode(), key.encode()
         current = (ca.certificate, int(self._clock() // DAY_S))
         cached = self._issued.get(name)
         if cached is None or cached[0] != current:
             key = identity.new_key()
-            csr = identity.certificate_request(key, COMMON_NAME)
+            csr = identity.new_csr(key, COMMON_NAME)
             cached = self._issued[name] = (current, (key, ca.sign(csr, COMMON_NAME, organizations)))
         key, certificate = cached[1]
         return ca.certificate.encode(), certificate.encode(), key.encode()

@@ -13,7 +13,7 @@ from kubefort.errors import Refused
 from kubefort.model.spec import NodeSpec
 
 from kubefort_coordinator.desired.publisher import Publisher
-from kubefort_coordinator.desired.render import HELD, changed_since
+from kubefort_coordinator.desired.render import HOST_OWNED_FIELDS, changed_since
 from kubefort_coordinator.state.events import EventRecorder
 from kubefort_coordinator.state.records import Records
 
@@ -47,10 +47,10 @@ class Fencing:
         if spec.stage == "enrolled":
             if spec.generation < generation:
                 self._publisher.bump_generation(name, generation)
-        elif term < spec.term and generation > self._records.need_host(name).inherited:
+        elif term < spec.term and generation > self._records.require_host(name).restored_generation:
             self._diverged[name] = (generation, held)
             if not self.may_send_spec(name):
-                self._events.record(name, "RecordOutdated", f"waiting for {self.blocker(name)}", warning=True)
+                self._events.record(name, "HostDiverged", f"waiting for {self.blocker(name)}", warning=True)
 
     def may_send_spec(self, name: str) -> bool:
         """Return whether a host may receive its spec. A diverged host whose spec matches again is synced first."""
@@ -81,5 +81,5 @@ class Fencing:
         if name in self._diverged:
             generation, held = self._diverged.pop(name)
             if held is not None:
-                self._publisher.update_host(name, **{field: getattr(held, field) for field in HELD})
+                self._publisher.update_host(name, **{field: getattr(held, field) for field in HOST_OWNED_FIELDS})
             self._publisher.bump_generation(name, generation)

@@ -31,7 +31,7 @@ class HostQueries:
 
     def has_version(self, name: str, version: str) -> bool:
         """Return whether a host runs this Kubernetes version. A host keeps its old version until its upgrade ends."""
-        return running_version(self._records.need_cluster(), self._records.need_host(name)) == version
+        return running_version(self._records.require_cluster(), self._records.require_host(name)) == version
 
     def is_paused(self, name: str) -> bool:
         """Return whether an operator has paused the host's agent. An unknown host is not paused."""
@@ -42,7 +42,7 @@ class HostQueries:
         """Raise Refused if any of these hosts is paused, because its agent would not apply a change."""
         paused = [name for name in names if self.is_paused(name)]
         if paused:
-            until = max(self._records.need_host(name).paused_until for name in paused)
+            until = max(self._records.require_host(name).paused_until for name in paused)
             raise Refused(
                 f"{', '.join(paused)}: paused until {datetime.fromtimestamp(until, timezone.utc):%Y-%m-%d %H:%M} UTC, "
                 "and changed by nobody",

@@ -19,7 +19,7 @@ def versions(record: ClusterRecord, key: Key, host: HostRecord | None = None) ->
     return by_step[rotation.done if host is None else host.key_step]
 
 
-def replaced(record: ClusterRecord, host: HostRecord) -> dict[str, tuple[int, ...]]:
+def rotated_secrets(record: ClusterRecord, host: HostRecord) -> dict[str, tuple[int, ...]]:
     """Secret → versions, of the secrets that are not (only) those that the cluster was made with."""
     found = {name: versions(record, key, host) for name, key in KEY_OF.items()}
     return {
@@ -27,11 +27,11 @@ def replaced(record: ClusterRecord, host: HostRecord) -> dict[str, tuple[int, ..
     }
 
 
-def two_keys(record: ClusterRecord, host: HostRecord) -> tuple[Key, ...]:
+def rotating_keys(record: ClusterRecord, host: HostRecord) -> tuple[Key, ...]:
     """The keys of which two versions count on a host."""
     return tuple(key for key in SECRETS if len(versions(record, key, host)) > 1)
 
 
-def taken(host: HostRecord, step: KeyStep) -> bool:
+def has_reached_step(host: HostRecord, step: KeyStep) -> bool:
     """Whether a host is at a step, or further."""
     return STEPS.index(host.key_step) >= STEPS.index(step)

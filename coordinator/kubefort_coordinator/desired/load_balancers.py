@@ -8,7 +8,7 @@ from kubefort.errors import Refused
 from kubefort.kubeadm.addresses import API_PORT, LOOPBACK
 from kubefort.kubeadm.names import BALANCER_IMAGES, BALANCERS
 from kubefort.model.cluster import CONTROL_PLANE, WORKER, Cluster, LoadBalancer, Role, RunMode
-from kubefort.model.spec import STAGES, Artifact, Balancer, BalancerProgram
+from kubefort.model.spec import STAGES, Artifact, Balancer, BalancerKind
 
 from kubefort_coordinator.state.records import ClusterRecord, HostRecord
 
@@ -18,19 +18,19 @@ def balanced(record: ClusterRecord | None) -> bool:
     return record is not None and record.cluster.load_balancer in (*BALANCERS, "local")
 
 
-def program_of(kind: LoadBalancer) -> BalancerProgram | None:
+def kind_of(kind: LoadBalancer) -> BalancerKind | None:
     """The program that runs on each control plane, or for `local` on each worker: haproxy, which asks for /readyz."""
     return "haproxy" if kind == "local" else next((each for each in BALANCERS if each == kind), None)
 
 
-def program_for(kind: LoadBalancer, role: Role) -> BalancerProgram | None:
+def kind_for(kind: LoadBalancer, role: Role) -> BalancerKind | None:
     """What a host of that role runs."""
-    return program_of(kind) if role == (WORKER if kind == "local" else CONTROL_PLANE) else None
+    return kind_of(kind) if role == (WORKER if kind == "local" else CONTROL_PLANE) else None
 
 
-def need_image(cluster: Cluster, artifacts: Iterable[Artifact]) -> None:
+def require_image(cluster: Cluster, artifacts: Iterable[Artifact]) -> None:
     """Raises Refused where the load balancer shall run as containers, and the bundle has no image of it."""
-    program = program_of(cluster.load_balancer)
+    program = kind_of(cluster.load_balancer)
     if program is None or cluster.component(program).run_mode == "systemd":
         return
     if not any(each.kind == "image" and each.name == program for each in artifacts):
@@ -42,16 +42,16 @@ def need_image(cluster: Cluster, artifacts: Iterable[Artifact]) -> None:
         )
 
 
-def program_on(record: ClusterRecord, host: HostRecord) -> BalancerProgram | None:
+def kind_on(record: ClusterRecord, host: HostRecord) -> BalancerKind | None:
     """What a host shall run now, also while the cluster's kind changes."""
     if host.balancer:
         return None if host.balancer == "none" else host.balancer
-    return program_for(record.cluster.load_balancer, host.role)
+    return kind_for(record.cluster.load_balancer, host.role)
 
 
 def balancer_of(record: ClusterRecord, host: HostRecord, hosts: Iterable[HostRecord]) -> Balancer | None:
     """The host's part of its spec. A control plane has its own port for it, for its API server has 6443 already."""
-    program = program_on(record, host)
+    program = kind_on(record, host)
     if program is None:
         return None
     servers = api_servers(record, hosts)
@@ -68,7 +68,7 @@ def api_servers(record: ClusterRecord, hosts: Iterable[HostRecord]) -> tuple[str
     planes = [each for each in hosts if each.role == CONTROL_PLANE]
     serving = [each for each in planes if each.joined and STAGES.index(each.stage) >= STAGES.index("control-plane")]
     chosen = serving or [each for each in planes if each.name == record.first] or planes
-    left = [each for each in chosen if each.name != record.drained]
+    left = [each for each in chosen if each.name != record.drained_api_server]
     return tuple(sorted(each.address for each in left or chosen))
 
 

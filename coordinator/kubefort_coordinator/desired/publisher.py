@@ -14,11 +14,11 @@ from kubefort.system import log
 
 from kubefort_coordinator.artifacts.bundles import Bundles
 from kubefort_coordinator.desired import key_versions, version_overrides
-from kubefort_coordinator.desired.render import known_to_all, next_spec, reaches, render, version_of
+from kubefort_coordinator.desired.render import next_spec, reaches, render, shared_peers, version_of
 from kubefort_coordinator.pki.keystore import Pki, may_fetch
 from kubefort_coordinator.state.records import ClusterRecord, HostRecord, Records
 from kubefort_coordinator.state.records.changes import HOST_LOCAL_FIELDS, ClusterChanges, HostChanges
-from kubefort_coordinator.util.notifier import Changed
+from kubefort_coordinator.util.notifier import Notifier
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -35,11 +35,11 @@ class Publisher:
         self._pki = pki
         self._depth = 0
         self._generations: dict[str, int] = {}
-        self._notifiers: dict[str, Changed] = {}
+        self._notifiers: dict[str, Notifier] = {}
 
-    def notifier(self, host: str) -> Changed:
+    def notifier(self, host: str) -> Notifier:
         """Return the notifier for one host's record and spec, so that a change wakes one stream and not hundreds."""
-        return self._notifiers.setdefault(host, Changed())
+        return self._notifiers.setdefault(host, Notifier())
 
     def invalidate(self, kind: str, name: str) -> None:
         """Handle a write to the store: for a host or a spec, drop the cached generation and wake the host's stream."""
@@ -69,7 +69,7 @@ class Publisher:
 
     def update_cluster(self, **changes: Unpack[ClusterChanges]) -> None:
         """Set fields of the cluster record and publish, unless nothing changes. Raises Refused without a cluster."""
-        record = self._records.need_cluster()
+        record = self._records.require_cluster()
         changed = msgspec.structs.replace(record, **changes)
         if changed != record:
             with self.transaction():
@@ -77,7 +77,7 @@ class Publisher:
 
     def update_host(self, name: str, **changes: Unpack[HostChanges]) -> None:
         """Set fields of a host record and publish, unless nothing changes. Raises Refused for an unknown host."""
-        host = self._records.need_host(name)
+        host = self._records.require_host(name)
         changed = msgspec.structs.replace(host, **changes)
         if changed != host:
             only = (name,) if changes.keys() <= HOST_LOCAL_FIELDS else ()
@@ -86,7 +86,7 @@ class Publisher:
 
     def advance_stage(self, name: str, stage: Stage) -> None:
         """Set a host's desired stage to `stage`, unless it is already at that stage or a later one."""
-        if not reaches(self._records.need_host(name), stage):
+        if not reaches(self._records.require_host(name), stage):
             self.update_host(name, stage=stage)
 
     def publish(self, force: Iterable[str] = (), only: Collection[str] = ()) -> None:
@@ -99,7 +99,7 @@ class Publisher:
             return
         hosts, forced = self._records.hosts(), set(force)
         copies = self._bundles.copies() if record.store_epoch else {}
-        known = known_to_all(record.cluster, hosts)
+        known = shared_peers(record.cluster, hosts)
         with self._records.transaction():
             for host in hosts:
                 if only and host.name not in only:
@@ -108,7 +108,7 @@ class Publisher:
                 artifacts = self.artifacts(version, host)
                 if not artifacts and published is not None and published.cluster.kubernetes_version == version:
                     artifacts = published.artifacts  # The bundle is gone, but the agent needs these to repair drift.
-                upcoming = self.artifacts(host.moving.version, host) if host.moving else ()
+                upcoming = self.artifacts(host.node_upgrade.version, host) if host.node_upgrade else ()
                 rendered = render(record, known, host, artifacts, upcoming, self._secret_digests(record, host), copies)
                 spec = next_spec(published, rendered, force=host.name in forced)
                 if spec is not None:
@@ -120,7 +120,7 @@ class Publisher:
 
         Raises Refused for an unknown host, and KubefortError if there is no cluster.
         """
-        self._records.need_host(name)
+        self._records.require_host(name)
         spec = self._records.spec(name)
         if spec is None:
             self.publish()
@@ -147,8 +147,8 @@ class Publisher:
         With `host`, apply that host's component version overrides.
         """
         try:
-            version = version or self._records.need_cluster().cluster.kubernetes_version
-            return version_overrides.artifacts(self._bundles, version, host.borrowed if host else {})
+            version = version or self._records.require_cluster().cluster.kubernetes_version
+            return version_overrides.artifacts(self._bundles, version, host.overrides if host else {})
         except KubefortError:
             return ()
 
@@ -156,6 +156,6 @@ class Publisher:
         """Return name → SHA-256 (hex) for each rotated secret that the host may fetch."""
         return {
             name: hashlib.sha256(self._pki.secret(name, versions)).hexdigest()
-            for name, versions in key_versions.replaced(record, host).items()
+            for name, versions in key_versions.rotated_secrets(record, host).items()
             if may_fetch(host.role, name)
         }

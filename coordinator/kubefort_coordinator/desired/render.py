@@ -13,7 +13,7 @@ from kubefort.model.cluster import CONTROL_PLANE, Cluster, ComponentSettings, Ru
 from kubefort.model.removed_flags import in_version
 from kubefort.model.spec import STAGES, Artifact, Node, NodeSpec, Stage, Upgrade
 
-from kubefort_coordinator.desired.key_versions import two_keys
+from kubefort_coordinator.desired.key_versions import rotating_keys
 from kubefort_coordinator.desired.load_balancers import balancer_mode, balancer_of
 from kubefort_coordinator.state.records import ClusterRecord, HostRecord
 
@@ -65,7 +65,7 @@ def node_of(cluster: Cluster, host: HostRecord) -> Node:
     )
 
 
-def marked_node_of(cluster: Cluster, host: HostRecord) -> Node:
+def labelled_node_of(cluster: Cluster, host: HostRecord) -> Node:
     """The same with the label that keeps the DaemonSet's kube-proxy away, where the host runs its own."""
     node = node_of(cluster, host)
     own = run_modes(cluster, host)[PROXY] != "static-pod"
@@ -131,10 +131,14 @@ def version_of(record: ClusterRecord, host: HostRecord) -> str:
 
 def running_version(record: ClusterRecord, host: HostRecord) -> str:
     """The version of Kubernetes that runs on a host; while it is on its way, the one it leaves."""
-    return host.moving.version if host.moving is not None and host.moving.done else version_of(record, host)
+    return (
+        host.node_upgrade.version
+        if host.node_upgrade is not None and host.node_upgrade.done
+        else version_of(record, host)
+    )
 
 
-def known_to_all(cluster: Cluster, hosts: Iterable[HostRecord]) -> tuple[HostRecord, ...]:
+def shared_peers(cluster: Cluster, hosts: Iterable[HostRecord]) -> tuple[HostRecord, ...]:
     """Those of whom every host is told. Workers only for the routes to their pods: n hosts have n² of these."""
     return tuple(host for host in hosts if host.role == CONTROL_PLANE or cluster.pod_network == "routed")
 
@@ -152,7 +156,7 @@ def render(
     `secrets` and `bundles` as in NodeSpec."""
     cluster = msgspec.structs.replace(with_settings(record.cluster, host.settings), store="sqlite")  # see store_epoch
     record = msgspec.structs.replace(record, cluster=in_version(cluster, version_of(record, host)))
-    hosts, moving = tuple(hosts), host.moving
+    hosts, node_upgrade = tuple(hosts), host.node_upgrade
     peers = sorted(
         (other for other in hosts if other.name != host.name and reaches(other, "prepared")),
         key=lambda other: other.name,
@@ -170,15 +174,17 @@ def render(
         paused_until=host.paused_until,
         restarts=host.restarts,
         secrets=dict(secrets or {}),
-        two_keys=two_keys(record, host),
+        rotating_keys=rotating_keys(record, host),
         renew_before=host.renew_before,
-        upgrade=Upgrade(moving.version, artifacts_for(cluster, host, upcoming), moving.step) if moving else None,
+        upgrade=Upgrade(node_upgrade.version, artifacts_for(cluster, host, upcoming), node_upgrade.step)
+        if node_upgrade
+        else None,
         snapshots=host.snapshots,
         term=record.term,
         adopted=host.adopted,
         store_epoch=record.store_epoch,
         bundles=dict(bundles or {}) if host.role == CONTROL_PLANE else {},
-        trial=host.trial,
+        self_upgrade=host.self_upgrade,
         containerd=host.containerd,
         **(_virtual_ip(record) if host.role == CONTROL_PLANE else {}),
     )
@@ -188,7 +194,7 @@ def _virtual_ip(record: ClusterRecord) -> dict[str, Any]:
     return {name: getattr(record, name) for name in ("vip_keys", "vip_send_key", "vip_auth", "vip_holder")}
 
 
-HELD = ("paused_until", "renew_before", "restarts", "snapshots")
+HOST_OWNED_FIELDS = ("paused_until", "renew_before", "restarts", "snapshots")
 """Fields of a spec that a record may take over from the host where it was restored from a backup."""
 
 
@@ -198,7 +204,9 @@ _STORE = ("store_epoch", "bundles")
 def changed_since(held: NodeSpec, ours: NodeSpec) -> list[str]:
     """What is another in the spec that a host has than in ours, by the names of its fields; those of HELD, and who told
     it, do not count."""
-    fields = [name for name in NodeSpec.__struct_fields__ if name not in ("generation", "term", *_STORE, *HELD)]
+    fields = [
+        name for name in NodeSpec.__struct_fields__ if name not in ("generation", "term", *_STORE, *HOST_OWNED_FIELDS)
+    ]
     return [name for name in fields if getattr(held, name) != getattr(ours, name)]
 
 

@@ -5,25 +5,25 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Literal, Protocol, cast, get_args
 
-Interruption = Literal["beside", "queue", "refuse", "interrupt"]
-"""beside: both run (what must not overlap says so itself, Phase.alone); queue: the new one waits; refuse: it does not
+Interruption = Literal["concurrent", "queue", "refuse", "interrupt"]
+"""concurrent: both run (what must not overlap says so itself, Phase.alone); queue: the new one waits; refuse: it does not
 begin; interrupt: the running one is aborted."""
 
 TABLE = """\
 | runs \\\\ new | bootstrap | join | reset | upgrade | rolling | vip | drain | cordon | mark | snapshot | restore |
 |---|---|---|---|---|---|---|---|---|---|---|---|
-| bootstrap | refuse | queue | refuse | refuse | refuse | refuse | queue | queue | queue | beside | refuse |
-| join | refuse, beside | queue, beside | interrupt, beside | refuse | refuse | beside | queue, beside | queue, beside | queue, beside | beside | interrupt |
-| reset | refuse | queue | interrupt, queue | refuse | refuse | queue | refuse, beside | refuse, beside | refuse, beside | beside | interrupt |
-| upgrade | refuse | queue | refuse | refuse | refuse | refuse | refuse | refuse | beside | beside | interrupt |
-| rolling | refuse | queue | refuse | refuse | refuse | refuse | beside | beside | beside | beside | interrupt |
-| vip | refuse | beside | interrupt | queue | queue | queue | beside | beside | beside | beside | interrupt |
-| drain | refuse | queue, beside | interrupt, beside | refuse | beside | beside | interrupt, beside | interrupt, beside | beside | beside | interrupt |
-| cordon | queue | queue, beside | queue, beside | queue | beside | beside | queue, beside | queue, beside | beside | beside | interrupt |
-| mark | queue | queue, beside | queue, beside | beside | beside | beside | beside | beside | queue, beside | beside | interrupt |
-| snapshot | beside | beside | beside | beside | beside | beside | beside | beside | beside | beside | beside |
-| restore | refuse | queue | queue | refuse | refuse | queue | queue | queue | queue | beside | refuse |
-"""  # noqa: E501
+| bootstrap | refuse | queue | refuse | refuse | refuse | refuse | queue | queue | queue | concurrent | refuse |
+| join | refuse, concurrent | queue, concurrent | interrupt, concurrent | refuse | refuse | concurrent | queue, concurrent | queue, concurrent | queue, concurrent | concurrent | interrupt |
+| reset | refuse | queue | interrupt, queue | refuse | refuse | queue | refuse, concurrent | refuse, concurrent | refuse, concurrent | concurrent | interrupt |
+| upgrade | refuse | queue | refuse | refuse | refuse | refuse | refuse | refuse | concurrent | concurrent | interrupt |
+| rolling | refuse | queue | refuse | refuse | refuse | refuse | concurrent | concurrent | concurrent | concurrent | interrupt |
+| vip | refuse | concurrent | interrupt | queue | queue | queue | concurrent | concurrent | concurrent | concurrent | interrupt |
+| drain | refuse | queue, concurrent | interrupt, concurrent | refuse | concurrent | concurrent | interrupt, concurrent | interrupt, concurrent | concurrent | concurrent | interrupt |
+| cordon | queue | queue, concurrent | queue, concurrent | queue | concurrent | concurrent | queue, concurrent | queue, concurrent | concurrent | concurrent | interrupt |
+| mark | queue | queue, concurrent | queue, concurrent | concurrent | concurrent | concurrent | concurrent | concurrent | queue, concurrent | concurrent | interrupt |
+| snapshot | concurrent | concurrent | concurrent | concurrent | concurrent | concurrent | concurrent | concurrent | concurrent | concurrent | concurrent |
+| restore | refuse | queue | queue | refuse | refuse | queue | queue | queue | queue | concurrent | refuse |
+"""
 """Two words: where both are about the same host, and where they are not."""
 
 

@@ -46,4 +46,4 @@ class Kind:
     begin: Callable[[Any, Coordinator], None] = lambda arguments, coordinator: None
     ended: Callable[[Coordinator], None] = lambda coordinator: None
     warnings: Callable[[Any, Coordinator], tuple[str, ...]] = lambda arguments, coordinator: ()
-    survey: Callable[[Any, Coordinator], Awaitable[tuple[str, ...]]] = _nothing
+    live_warnings: Callable[[Any, Coordinator], Awaitable[tuple[str, ...]]] = _nothing

@@ -53,7 +53,7 @@ class Phase(ABC):
     host: str = ""
     name: ClassVar[str]
     deadline: ClassVar[float] = 900.0
-    alone: ClassVar[bool] = False
+    exclusive: ClassVar[bool] = False
 
     @property
     @abstractmethod
@@ -74,7 +74,7 @@ def wait_for_all(sentences: list[str], retry_after: float = 5.0) -> Outcome:
     return Wait(left[0] + more, retry_after)
 
 
-async def together(work: Iterable[Awaitable[str]], retry_after: float = 0.5) -> Outcome:
+async def wait_concurrently(work: Iterable[Awaitable[str]], retry_after: float = 0.5) -> Outcome:
     """Hosts that have their turn at the same time; one whose API does not answer keeps no other up."""
     waits = []
     for result in await asyncio.gather(*work, return_exceptions=True):

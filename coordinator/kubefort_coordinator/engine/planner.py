@@ -58,7 +58,7 @@ async def preview(planner: Planner, arguments: Document, runner: Runner, coordin
             states.append(OperationState("", name, kind.title(step), "queued", listed))
         else:
             first = runner.begin(name, step, dry_run=True)
-            warnings = (*first.warnings, *await kind.survey(step, coordinator))
+            warnings = (*first.warnings, *await kind.live_warnings(step, coordinator))
             states.append(msgspec.structs.replace(first, warnings=warnings))
     return Plan(tuple(states), steps.differences, steps.warnings)
 
@@ -97,7 +97,7 @@ def _journal(steps: Steps, request: str, requested_by: str, runner: Runner, coor
     records = coordinator.records
     (name, step), *later = steps.operations
     first = runner.begin(name, step, requested_by=requested_by).id
-    last = msgspec.structs.replace(records.need_operation(first), request=request)
+    last = msgspec.structs.replace(records.require_operation(first), request=request)
     records.put_operation(last)
     for name, step in later:
         id, title = journal.new_id(records, name), runner.kind(name).title(step)

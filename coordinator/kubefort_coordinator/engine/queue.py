@@ -30,14 +30,14 @@ def starting_at(records: Records, id: str) -> list[OperationRecord]:
 
 def blocker(records: Records, id: str) -> str:
     """Return the ID of the running or stopped operation that `id` waits for; `id` itself if it is not queued."""
-    while (state := records.need_operation(id).state).status == "queued":
+    while (state := records.require_operation(id).state).status == "queued":
         id = state.after
     return id
 
 
 def is_blocked(records: Records, record: OperationRecord) -> bool:
     """Return whether the operation before `record` in its queue has yet to succeed."""
-    return record.deferred and records.need_operation(record.state.after).state.status != "succeeded"
+    return record.deferred and records.require_operation(record.state.after).state.status != "succeeded"
 
 
 def advance(coordinator: Coordinator, succeeded: OperationRecord) -> None:
@@ -57,7 +57,9 @@ async def wait_for_agents(coordinator: Coordinator) -> None:
     """Give agents time to reconnect. Right after a restart, the coordinator would find every host unreachable."""
     while True:
         seen = coordinator.changed.count
-        if not any(0 < coordinator.observer.silence(host.name) < RECONNECT_S for host in coordinator.hosts.members()):
+        if not any(
+            0 < coordinator.sessions.disconnected_for(host.name) < RECONNECT_S for host in coordinator.hosts.members()
+        ):
             return
         await coordinator.changed.wait(seen, 1.0)
 
@@ -81,7 +83,7 @@ def drop_outdated(coordinator: Coordinator) -> None:
         record = records.operation(id)
         if record is None or record.state.status == "running":
             continue
-        before = records.need_operation(record.state.after)
+        before = records.require_operation(record.state.after)
         stopped = before.state.status not in ("running", "succeeded")
         if journal.outdated(records, record) or (stopped and journal.outdated(records, before)):
             drop_after(coordinator, before.state.id)

@@ -53,7 +53,13 @@ class Runner:
         return self._kinds[name]
 
     def begin(
-        self, kind_name: str, arguments: Document, *, dry_run: bool = False, anew: bool = False, requested_by: str = ""
+        self,
+        kind_name: str,
+        arguments: Document,
+        *,
+        dry_run: bool = False,
+        replace_failed: bool = False,
+        requested_by: str = "",
     ) -> OperationState:
         """Journal a new operation; it runs when its turn comes. With `dry_run`, nothing is changed.
 
@@ -63,7 +69,7 @@ class Runner:
         kind = self.kind(kind_name)
         arguments = kind.resolve(arguments, self._coordinator)
         same = journal.find_same(self._records, kind_name, arguments)
-        if same is not None and anew:
+        if same is not None and replace_failed:
             self.abort(same.state.id)
         elif same is not None and not dry_run:
             if same.state.status == "running":
@@ -102,7 +108,7 @@ class Runner:
         If it waits for an earlier operation of its queue, resume that one and return its state.
         Raises Refused where it has nothing left to do, or where one that runs keeps it out.
         """
-        record = self._records.need_operation(id)
+        record = self._records.require_operation(id)
         if record.state.status == "running":
             return self.state(id)
         if why := journal.outdated(self._records, record):
@@ -136,7 +142,7 @@ class Runner:
 
     def abort(self, id: str) -> OperationState:
         """End a running operation between two steps of it; everything it did stays, and it may be resumed."""
-        record = self._records.need_operation(id)
+        record = self._records.require_operation(id)
         if record.state.status in ("running", "queued"):
             self._end(record, status="aborted", hint=journal.resume_hint(id))
             if id in self._tasks:
@@ -145,7 +151,7 @@ class Runner:
 
     def pause(self, id: str) -> OperationState:
         """End a running operation when the phase that runs now has ended, and no sooner; it may be resumed."""
-        record = self._records.need_operation(id)
+        record = self._records.require_operation(id)
         if record.state.status not in ("running", "queued"):
             raise Refused(f"{id} does not run: it has {record.state.status}", "see `kfctl operation list`")
         if not any(phase.status == "running" for phase in record.state.phases):
@@ -156,7 +162,7 @@ class Runner:
 
     def state(self, id: str) -> OperationState:
         """The journalled state with what it waits for."""
-        return self._with_waiting(self._records.need_operation(id).state)
+        return self._with_waiting(self._records.require_operation(id).state)
 
     def states(self) -> list[OperationState]:
         return [self._with_waiting(record.state) for record in self._records.operations()]
@@ -215,7 +221,7 @@ class Runner:
             if other.state.id == record.state.id:
                 return None
             same_host = bool(set(other.hosts) & set(record.hosts))
-            if self._policy(other.state.kind, record.state.kind, same_host=same_host) != "beside":
+            if self._policy(other.state.kind, record.state.kind, same_host=same_host) != "concurrent":
                 return other.state
         return None
 
@@ -249,24 +255,24 @@ class Runner:
         self._start(kind, arguments, state, record.request)
 
     async def _execute(self, id: str) -> None:
-        record = self._records.need_operation(id)
+        record = self._records.require_operation(id)
         try:
             kind = self.kind(record.state.kind)
             if record.deferred:
                 await queue.wait_for_agents(self._coordinator)
                 if self.state(id).status != "running":
                     return
-                self._start_deferred(kind, self._records.need_operation(id))
-                record = self._records.need_operation(id)
+                self._start_deferred(kind, self._records.require_operation(id))
+                record = self._records.require_operation(id)
             phases = kind.phases(msgspec.convert(record.arguments, kind.arguments), self._coordinator)
             if [(each.name, each.host) for each in phases] != [(each.name, each.host) for each in record.state.phases]:
                 # The cluster or Kubefort changed since. From the beginning, then: each phase sees what is done already.
                 journal.update(self._records, record, phases=self._journal(phases))
             for index, phase in enumerate(phases):
-                if self._records.need_operation(id).pausing:
-                    self._end(self._records.need_operation(id), status="paused", hint=journal.resume_hint(id))
+                if self._records.require_operation(id).pausing:
+                    self._end(self._records.require_operation(id), status="paused", hint=journal.resume_hint(id))
                     return
-                if self._records.need_operation(id).state.phases[index].status != "done":
+                if self._records.require_operation(id).state.phases[index].status != "done":
                     self._phase(id, index, status="running", started=self._coordinator.clock())
                     LOG.info(phase.title, operation=id, phase=phase.name)
                     done = await self._until_done(id, phase)
@@ -283,7 +289,7 @@ class Runner:
                 id, KubefortError(f"internal error: {error!r}", "see `journalctl -u kubefort-coordinator`"), "failed"
             )
             return
-        self._end(self._records.need_operation(id), status="succeeded")
+        self._end(self._records.require_operation(id), status="succeeded")
 
     async def _until_done(self, id: str, phase: Phase) -> Done | Pause:
         changed = self._coordinator.changed
@@ -307,7 +313,7 @@ class Runner:
 
     async def _once(self, phase: Phase, end: float) -> Outcome:
         try:
-            async with self._alone if phase.alone else contextlib.nullcontext():
+            async with self._alone if phase.exclusive else contextlib.nullcontext():
                 return await within(max(1.0, end - self._coordinator.monotonic()), phase.run(self._coordinator))
         except Unavailable as error:
             return Wait(error.message, 0.5)
@@ -332,13 +338,13 @@ class Runner:
                 queue.advance(self._coordinator, record)
 
     def _phase(self, id: str, index: int, **changes: object) -> None:
-        record = self._records.need_operation(id)
+        record = self._records.require_operation(id)
         phases = list(record.state.phases)
         phases[index] = msgspec.structs.replace(phases[index], **changes)
         journal.update(self._records, record, phases=tuple(phases))
 
     def _stop(self, id: str, error: KubefortError, status: Literal["failed", "paused"]) -> None:
-        record = self._records.need_operation(id)
+        record = self._records.require_operation(id)
         now = self._coordinator.clock()
         phases = tuple(
             msgspec.structs.replace(phase, status="failed", ended=now) if phase.status == "running" else phase
@@ -357,7 +363,7 @@ class Runner:
         if index is None:
             return state
         waiting = self._waiting.get(state.id, "")
-        if not waiting and (ahead := self._ahead(self._records.need_operation(state.id))):
+        if not waiting and (ahead := self._ahead(self._records.require_operation(state.id))):
             waiting = f"{ahead.title} ({ahead.id}) to end"
         phases = list(state.phases)
         phases[index] = msgspec.structs.replace(phases[index], waiting_for=waiting)

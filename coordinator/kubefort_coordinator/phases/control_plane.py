@@ -12,15 +12,15 @@ from kubefort.kubeadm.addresses import endpoint
 from kubefort.model.spec import EtcdMembership
 
 from kubefort_coordinator.clients.etcd.client import EtcdClient, Member, NotInSync
-from kubefort_coordinator.clients.etcd.quorum import may_add, may_remove
-from kubefort_coordinator.cluster.etcd_members import member_of, peer_url, views
+from kubefort_coordinator.clients.etcd.quorum import add_blocker, remove_blocker
+from kubefort_coordinator.cluster.etcd_members import member_health, member_of, peer_url
 from kubefort_coordinator.cluster.host_health import not_converged
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired.render import node_of
 from kubefort_coordinator.engine.phase import DONE, Outcome, Phase, Wait
-from kubefort_coordinator.util.text import listed
+from kubefort_coordinator.util.text import format_names
 
-POLL_S = 0.3
+POLL_INTERVAL_S = 0.3
 
 
 @dataclass(frozen=True)
@@ -38,12 +38,12 @@ class StartFirstControlPlane(Phase):
 
     @property
     def title(self) -> str:
-        more = f", and etcd on {listed(self.others)}" if self.others else ""
+        more = f", and etcd on {format_names(self.others)}" if self.others else ""
         return f"Start the control plane on {self.host}{more}"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        cluster = coordinator.records.need_cluster().cluster
-        first, *others = hosts = [coordinator.records.need_host(name) for name in (self.host, *self.others)]
+        cluster = coordinator.records.require_cluster().cluster
+        first, *others = hosts = [coordinator.records.require_host(name) for name in (self.host, *self.others)]
         membership = EtcdMembership(tuple((host.name, peer_url(host)) for host in hosts), "new")
         with coordinator.publisher.transaction():
             address = endpoint(cluster, node_of(cluster, first))
@@ -58,7 +58,7 @@ class StartFirstControlPlane(Phase):
             try:
                 await etcd.members()
             except Unavailable as error:
-                return Wait(f"etcd of {first.name} ({error.message})", POLL_S)
+                return Wait(f"etcd of {first.name} ({error.message})", POLL_INTERVAL_S)
         return DONE
 
 
@@ -67,16 +67,16 @@ class JoinEtcd(Phase):
     """A new etcd member: added as a learner, started, promoted when in sync."""
 
     name: ClassVar[str] = "join-etcd"
-    alone: ClassVar[bool] = True
+    exclusive: ClassVar[bool] = True
 
     @property
     def title(self) -> str:
         return f"Add {self.host} to etcd"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        host = coordinator.records.need_host(self.host)
+        host = coordinator.records.require_host(self.host)
         others = [each for each in coordinator.hosts.control_planes("etcd") if each.name != host.name]
-        if not others and coordinator.records.need_cluster().bootstrapped:
+        if not others and coordinator.records.require_cluster().bootstrapped:
             return Wait("the data of etcd, which are lost, to be brought back: `kfctl etcd restore`")
         if not others:
             raise KubefortError("no control plane has etcd yet", "run `kfctl init` again, so that it is finished first")
@@ -90,14 +90,14 @@ class JoinEtcd(Phase):
                 )
                 members, own = await etcd.members(), None
             if own is None:
-                obstacle = may_add(await views(etcd, members))
-                if obstacle:
-                    return Wait(f"etcd to take another member ({obstacle})", 1.0)
+                blocker = add_blocker(await member_health(etcd, members))
+                if blocker:
+                    return Wait(f"etcd to take another member ({blocker})", 1.0)
                 own = await etcd.add_learner([peer_url(host)])
                 members = await etcd.members()
             if host.etcd is None:
                 named = [(member.name, url) for member in members for url in member.peer_urls if member.id != own.id]
-                first = coordinator.records.need_cluster().first
+                first = coordinator.records.require_cluster().first
                 initial = sorted((*named, (host.name, peer_url(host))), key=lambda each: each[0] != first)
                 coordinator.publisher.update_host(
                     host.name, etcd=EtcdMembership((*initial,), "existing", f"{own.id:x}")
@@ -106,11 +106,11 @@ class JoinEtcd(Phase):
             if not own.is_learner:
                 return DONE
             if not own.started:
-                return Wait(not_converged(coordinator, host.name) or f"etcd on {host.name} to start", POLL_S)
+                return Wait(not_converged(coordinator, host.name) or f"etcd on {host.name} to start", POLL_INTERVAL_S)
             try:
                 await etcd.promote(own.id)
             except NotInSync as error:
-                return Wait(f"etcd on {host.name} to be in sync ({error.message})", POLL_S)
+                return Wait(f"etcd on {host.name} to be in sync ({error.message})", POLL_INTERVAL_S)
         return DONE
 
 
@@ -119,14 +119,14 @@ async def _is_stale(etcd: EtcdClient, members: Sequence[Member], own: Member) ->
 
     Raises Refused where it may not be removed.
     """
-    seen = await views(etcd, members)
+    seen = await member_health(etcd, members)
     view = next(each for each in seen if each.id == own.id)
     if view.healthy or not view.started:
         return False
-    obstacle = may_remove(seen, own.id)
-    if obstacle:
+    blocker = remove_blocker(seen, own.id)
+    if blocker:
         raise Refused(
-            f"etcd still has the member that {view.name} had before, and it may not be removed now: {obstacle}",
+            f"etcd still has the member that {view.name} had before, and it may not be removed now: {blocker}",
             "mend the other members first: `kfctl doctor`",
         )
     return True
@@ -162,5 +162,6 @@ class WaitForApiServer(Phase):
         if ready:
             return DONE
         return Wait(
-            f"the API server of {self.host} to be ready ({why or not_converged(coordinator, self.host)})", POLL_S
+            f"the API server of {self.host} to be ready ({why or not_converged(coordinator, self.host)})",
+            POLL_INTERVAL_S,
         )

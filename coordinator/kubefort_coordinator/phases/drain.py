@@ -13,7 +13,7 @@ from kubefort_coordinator.cluster import cordon as cordons
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.engine.phase import DONE, Outcome, Phase, Wait
 
-POLL_S = 0.5
+POLL_INTERVAL_S = 0.5
 
 
 @dataclass(frozen=True)
@@ -46,12 +46,12 @@ class UncordonNode(Phase):
 
 async def _mark(coordinator: Coordinator, name: str, unschedulable: bool) -> Outcome:
     """What an operator says now counts, not what was before some operation."""
-    cordon = coordinator.records.need_host(name).cordon
+    cordon = coordinator.records.require_host(name).cordon
     if cordon is not None:
         coordinator.publisher.update_host(
-            name, cordon=msgspec.structs.replace(cordon, before=unschedulable, keep=False)
+            name, cordon=msgspec.structs.replace(cordon, was_cordoned=unschedulable, keep=False)
         )
-    if not await cordons.mark(coordinator, name, unschedulable):
+    if not await cordons.set_unschedulable(coordinator, name, unschedulable):
         raise Refused(f"there is no node {name}", "see `kubectl get nodes`")
     return DONE
 
@@ -70,8 +70,8 @@ class DrainNode(Phase):
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         await cordons.hold(coordinator, self.host, keep=True)
-        wait = await cordons.empty(coordinator, self.host, self.settings)
+        wait = await cordons.evict_pods(coordinator, self.host, self.settings)
         if wait:
-            return Wait(wait, POLL_S)
+            return Wait(wait, POLL_INTERVAL_S)
         await cordons.release(coordinator, self.host)
         return DONE

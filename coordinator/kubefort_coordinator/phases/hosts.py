@@ -43,7 +43,7 @@ class Preflight(Phase):
         return f"Check {_names(self.hosts)}"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        unchanged = [name for name in self.hosts if not reaches(coordinator.records.need_host(name), "prepared")]
+        unchanged = [name for name in self.hosts if not reaches(coordinator.records.require_host(name), "prepared")]
         checks = {name: preflight.checks(coordinator, name) for name in unchanged}
         waits = [f"{name} to report its checks" for name, some in checks.items() if some is None]
         if waits:
@@ -51,7 +51,7 @@ class Preflight(Phase):
         found = [(name, check) for name, some in checks.items() for check in some or ()]
         done = _judged(found)
         for name, check in found:
-            coordinator.events.record(name, "PreflightWarning", preflight.sentence(check), warning=True)
+            coordinator.events.record(name, "PreflightWarning", preflight.describe(check), warning=True)
         return done
 
 
@@ -69,7 +69,7 @@ class PreflightMembers(Phase):
         return f"Check every host for {self.version}"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        waits = [host_health.well(coordinator, host.name) for host in health_gates.participants(coordinator)]
+        waits = [host_health.healthy(coordinator, host.name) for host in health_gates.participants(coordinator)]
         if any(waits):  # after a restart of the coordinator nobody is there to be asked
             return wait_for_all(waits)
         return _judged(await preflight.of_members(coordinator, self.version, self.ignored))
@@ -99,7 +99,7 @@ class PrepareHosts(Phase):
         return f"Prepare {_names(self.hosts)}" + (f", first {_names(self.needed)}" if self.needed else "")
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        version = coordinator.records.need_cluster().cluster.kubernetes_version
+        version = coordinator.records.require_cluster().cluster.kubernetes_version
         coordinator.bundles.get(version)
         with coordinator.publisher.transaction():
             for name in self.hosts:

@@ -8,12 +8,12 @@ from typing import ClassVar
 from kubefort.model.cluster import CONTROL_PLANE
 
 from kubefort_coordinator.clients.kubernetes.client import KubernetesClient
-from kubefort_coordinator.clients.kubernetes.node_labels import mark_node
+from kubefort_coordinator.clients.kubernetes.node_labels import node_patch
 from kubefort_coordinator.cluster.host_health import not_converged
 from kubefort_coordinator.context import Coordinator
-from kubefort_coordinator.desired.render import marked_node_of, reaches
+from kubefort_coordinator.desired.render import labelled_node_of, reaches
 from kubefort_coordinator.engine.phase import DONE, Outcome, Phase, Wait, wait_for_all
-from kubefort_coordinator.phases.control_plane import POLL_S
+from kubefort_coordinator.phases.control_plane import POLL_INTERVAL_S
 from kubefort_coordinator.state.records import HostRecord
 
 
@@ -34,7 +34,9 @@ class RegisterNode(Phase):
         coordinator.publisher.advance_stage(self.host, "etcd")
         node = await coordinator.kubernetes().get("Node", self.host)
         if node is None:
-            return Wait(not_converged(coordinator, self.host) or f"the kubelet of {self.host} to register", POLL_S)
+            return Wait(
+                not_converged(coordinator, self.host) or f"the kubelet of {self.host} to register", POLL_INTERVAL_S
+            )
         return DONE
 
 
@@ -52,14 +54,14 @@ class StartNodes(Phase):
     async def run(self, coordinator: Coordinator) -> Outcome:
         waits = []
         for name in self.hosts:
-            host = coordinator.records.need_host(name)
+            host = coordinator.records.require_host(name)
             if host.role == CONTROL_PLANE and reaches(host, "control-plane"):
                 ready, why = await coordinator.kubernetes(name).ready()
                 if not ready:
                     waits.append(f"the API server of {name} to be ready ({why or not_converged(coordinator, name)})")
                     continue
             coordinator.publisher.advance_stage(name, "node")
-        return wait_for_all(waits, POLL_S)
+        return wait_for_all(waits, POLL_INTERVAL_S)
 
 
 @dataclass(frozen=True)
@@ -77,21 +79,21 @@ class RegisterNodes(Phase):
         kubernetes = coordinator.kubernetes()
         waits = []
         for name in self.hosts:
-            host = coordinator.records.need_host(name)
+            host = coordinator.records.require_host(name)
             wait = await self._register(coordinator, kubernetes, host)
             if wait:
                 waits.append(wait)
             elif not host.joined:
                 coordinator.publisher.update_host(name, joined=True)
                 coordinator.events.record(name, "NodeReady", f"{name} is a Ready node of the cluster")
-        return wait_for_all(waits, POLL_S * 2)
+        return wait_for_all(waits, POLL_INTERVAL_S * 2)
 
     async def _register(self, coordinator: Coordinator, kubernetes: KubernetesClient, host: HostRecord) -> str:
-        cluster = coordinator.records.need_cluster().cluster
+        cluster = coordinator.records.require_cluster().cluster
         current = await kubernetes.get("Node", host.name)
         if current is None:
             return not_converged(coordinator, host.name) or f"the kubelet of {host.name} to register"
-        patch = mark_node(current, marked_node_of(cluster, host), cluster)
+        patch = node_patch(current, labelled_node_of(cluster, host), cluster)
         if patch:
             await kubernetes.patch_node(host.name, patch)
         ready, why = await kubernetes.node_ready(host.name)

@@ -26,7 +26,7 @@ class ApplyObjects(Phase):
         return "Write roles and settings into the cluster"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        cluster = coordinator.records.need_cluster().cluster
+        cluster = coordinator.records.require_cluster().cluster
         cluster = in_version(cluster, cluster.kubernetes_version)
         control_planes = coordinator.hosts.control_planes()
         version = control_planes[0].facts.cgroup_version or 2
@@ -70,6 +70,6 @@ class ApplyAddons(Phase):
         return "Install kube-proxy and CoreDNS"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        wanted = addon_objects(coordinator.records.need_cluster().cluster, coordinator.publisher.artifacts())
+        wanted = addon_objects(coordinator.records.require_cluster().cluster, coordinator.publisher.artifacts())
         await install(coordinator.kubernetes(), wanted)
         return DONE

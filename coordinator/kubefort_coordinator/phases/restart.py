@@ -15,7 +15,7 @@ from kubefort_coordinator.engine.phase import Outcome, Phase, Wait, wait_for_all
 from kubefort_coordinator.state.records import HostRecord
 from kubefort_coordinator.state.records.changes import HostChanges
 
-POLL_S = 1.0
+POLL_INTERVAL_S = 1.0
 
 
 def now(coordinator: Coordinator) -> str:
@@ -31,32 +31,32 @@ class Restart(Phase):
     """
 
     component: str = ""
-    asked: str = ""
+    requested_at: str = ""
     settings: ComponentSettings | None = None
     name: ClassVar[str] = "restart"
     deadline: ClassVar[float] = 600.0
-    alone: ClassVar[bool] = True
+    exclusive: ClassVar[bool] = True
 
     @property
     def title(self) -> str:
         return f"Restart {self.component} of {self.host}" + (" with its new settings" if self.settings else "")
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        host = coordinator.records.need_host(self.host)
-        if host.restarts.get(self.component) != self.asked and not self._has_settings(coordinator, host):
-            obstacle = await host_health.may_stop(coordinator, self.host, self.component)
-            if obstacle:
-                return Wait(obstacle, POLL_S)
-            changes: HostChanges = {"restarts": {**host.restarts, self.component: self.asked}}
+        host = coordinator.records.require_host(self.host)
+        if host.restarts.get(self.component) != self.requested_at and not self._has_settings(coordinator, host):
+            blocker = await host_health.may_stop(coordinator, self.host, self.component)
+            if blocker:
+                return Wait(blocker, POLL_INTERVAL_S)
+            changes: HostChanges = {"restarts": {**host.restarts, self.component: self.requested_at}}
             if self.settings is not None:
                 changes["settings"] = {**host.settings, self.component: self.settings}
             coordinator.publisher.update_host(self.host, **changes)
-        return wait_for_all([await host_health.started(coordinator, self.host, self.component)], POLL_S)
+        return wait_for_all([await host_health.started(coordinator, self.host, self.component)], POLL_INTERVAL_S)
 
     def _has_settings(self, coordinator: Coordinator, host: HostRecord) -> bool:
         """Whether the component has the new settings already: then it is left alone."""
         if self.settings is None:
             return False
-        cluster = coordinator.records.need_cluster().cluster
+        cluster = coordinator.records.require_cluster().cluster
         own = with_settings(cluster, host.settings).component(self.component)
         return own == with_settings(cluster, {self.component: self.settings}).component(self.component)

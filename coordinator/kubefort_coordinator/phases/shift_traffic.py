@@ -12,19 +12,19 @@ from kubefort_coordinator.desired.load_balancers import balanced
 from kubefort_coordinator.engine.phase import DONE, Outcome, Phase, Wait, wait_for_all
 
 
-def make_way(coordinator: Coordinator, host: str, version: str = "") -> tuple[Phase, ...]:
+def shift_traffic_phases(coordinator: Coordinator, host: str, version: str = "") -> tuple[Phase, ...]:
     """What is to be done before; nothing where the host has `version` already."""
-    record = coordinator.records.need_cluster()
+    record = coordinator.records.require_cluster()
     moves = record.cluster.vip is not None and len(coordinator.hosts.control_planes()) > 1
     return (
-        *((LeaveVirtualIP(host, version),) if moves else ()),
+        *((HandOverVirtualIP(host, version),) if moves else ()),
         *((DrainApiServer(host, version),) if balanced(record) else ()),
     )
 
 
-def who_notices(coordinator: Coordinator) -> list[str]:
+def downtime_warning(coordinator: Coordinator) -> list[str]:
     """Who is not served when the control planes restart one after the other, in sentences."""
-    record, planes = coordinator.records.need_cluster(), coordinator.hosts.control_planes()
+    record, planes = coordinator.records.require_cluster(), coordinator.hosts.control_planes()
     if len(planes) == 1:
         return [f"{planes[0].name} is the only control plane: the API is away while it restarts, up to a minute"]
     found = []
@@ -36,11 +36,11 @@ def who_notices(coordinator: Coordinator) -> list[str]:
 
 
 @dataclass(frozen=True)
-class LeaveVirtualIP(Phase):
+class HandOverVirtualIP(Phase):
     """Another fit host has the address, or takes it, and is to keep it. Without another host, it stays."""
 
     version: str = ""
-    name: ClassVar[str] = "leave-vip"
+    name: ClassVar[str] = "hand-over-vip"
     deadline: ClassVar[float] = 300.0
 
     @property
@@ -51,8 +51,8 @@ class LeaveVirtualIP(Phase):
         others = [each.name for each in vip.candidates(coordinator) if each.name != self.host]
         if not others or coordinator.hosts.has_version(self.host, self.version):
             return DONE
-        held, chosen = vip.holders(coordinator), coordinator.records.need_cluster().vip_holder
-        obstacles = {name: vip.obstacle(coordinator, name) for name in others}
+        held, chosen = vip.holders(coordinator), coordinator.records.require_cluster().vip_holder
+        obstacles = {name: vip.blocker(coordinator, name) for name in others}
         fit = [name for name in others if not obstacles[name]]
         keeper = next((name for name in (*held, chosen, *fit) if name in fit), "")
         if not keeper:
@@ -76,8 +76,8 @@ class DrainApiServer(Phase):
     async def run(self, coordinator: Coordinator) -> Outcome:
         if coordinator.hosts.has_version(self.host, self.version):
             return DONE
-        coordinator.publisher.update_cluster(drained=self.host)
+        coordinator.publisher.update_cluster(drained_api_server=self.host)
         specs = {host.name: coordinator.publisher.spec(host.name) for host in coordinator.records.hosts()}
         used = [name for name, spec in specs.items() if spec.balancer and name != self.host]
-        there = [name for name in used if coordinator.observer.sight(name).connections > 0]
+        there = [name for name in used if coordinator.sessions.session(name).connections > 0]
         return wait_for_all([not_converged(coordinator, name) for name in there], 1.0)

@@ -10,11 +10,11 @@ from kubefort.errors import KubefortError
 from kubefort.system.retry import within
 
 from kubefort_coordinator.cluster import snapshots, snapshots_s3
-from kubefort_coordinator.cluster.host_health import GONE_S, not_converged
+from kubefort_coordinator.cluster.host_health import OFFLINE_AFTER_S, not_converged
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.engine.phase import DONE, Done, Outcome, Phase, Wait
 
-PATIENCE_S = 60.0
+TIMEOUT_S = 60.0
 """How long the next host waits for its copy while one has not got it."""
 
 
@@ -25,7 +25,7 @@ class SaveSnapshot(Phase):
     snapshot: str = ""
     file: str = ""
     name: ClassVar[str] = "save-snapshot"
-    alone: ClassVar[bool] = True
+    exclusive: ClassVar[bool] = True
 
     @property
     def title(self) -> str:
@@ -36,7 +36,7 @@ class SaveSnapshot(Phase):
             if self.file:
                 await snapshots.add(coordinator, Path(self.file), self.snapshot)
             else:
-                await snapshots.take(coordinator, self.snapshot)
+                await snapshots.create(coordinator, self.snapshot)
         return DONE
 
 
@@ -61,16 +61,16 @@ class CopySnapshots(Phase):
                 coordinator.timers.reset("snapshot-copy", host.name)
                 coordinator.publisher.update_host(host.name, snapshots=wanted)
             wait = not_converged(coordinator, host.name)
-            there = coordinator.observer.silence(host.name) <= GONE_S
-            if wait and there and coordinator.timers.elapsed("snapshot-copy", host.name) < PATIENCE_S:
+            there = coordinator.sessions.disconnected_for(host.name) <= OFFLINE_AFTER_S
+            if wait and there and coordinator.timers.elapsed("snapshot-copy", host.name) < TIMEOUT_S:
                 return Wait(wait, 1.0)
             late += [f"{host.name} may not have them yet: {wait}"] if wait else []
         return Done("\n".join(late))
 
 
-def spread(coordinator: Coordinator) -> tuple[Phase, ...]:
+def replication_phases(coordinator: Coordinator) -> tuple[Phase, ...]:
     """The phases that bring copies to wherever else they are kept."""
-    s3 = coordinator.records.need_cluster().cluster.etcd_snapshots.s3
+    s3 = coordinator.records.require_cluster().cluster.etcd_snapshots.s3
     return (CopySnapshots(), *((UploadSnapshots(),) if s3 else ()))
 
 
@@ -95,7 +95,7 @@ class UploadSnapshots(Phase):
         else:
             return DONE
         message = f"the S3 store is not up to date: {why}"
-        coordinator.events.record("", "EtcdNotUploaded", message, warning=True)
+        coordinator.events.record("", "SnapshotUploadFailed", message, warning=True)
         return Done(message)
 
 
@@ -106,7 +106,7 @@ class FetchSnapshot(Phase):
     snapshot: str = ""
     name: ClassVar[str] = "fetch-snapshot"
     deadline: ClassVar[float] = 3600.0
-    alone: ClassVar[bool] = True
+    exclusive: ClassVar[bool] = True
 
     @property
     def title(self) -> str:
@@ -123,7 +123,7 @@ class DeleteSnapshot(Phase):
 
     snapshot: str = ""
     name: ClassVar[str] = "delete-snapshot"
-    alone: ClassVar[bool] = True
+    exclusive: ClassVar[bool] = True
 
     @property
     def title(self) -> str:
@@ -131,7 +131,7 @@ class DeleteSnapshot(Phase):
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         found = snapshots.delete(coordinator, self.snapshot)
-        if coordinator.records.need_cluster().cluster.etcd_snapshots.s3 is not None:
+        if coordinator.records.require_cluster().cluster.etcd_snapshots.s3 is not None:
             found |= await snapshots_s3.delete(coordinator, self.snapshot)
         if not found:
             return Done(f"no snapshot named {self.snapshot} was found; see `kfctl etcd snapshot list`")
@@ -145,12 +145,12 @@ class VerifySnapshot(Phase):
 
     snapshot: str = ""
     name: ClassVar[str] = "verify-snapshot"
-    alone: ClassVar[bool] = True
+    exclusive: ClassVar[bool] = True
 
     @property
     def title(self) -> str:
         return f"Restore {self.snapshot} in a test"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        await snapshots.verify(coordinator, coordinator.records.need_snapshot(self.snapshot))
+        await snapshots.verify(coordinator, coordinator.records.require_snapshot(self.snapshot))
         return DONE

@@ -13,19 +13,19 @@ from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives import serialization
 from kubefort.errors import InvalidInput, Refused, Unavailable
 from kubefort.kubeadm.certificates import Certificate
-from kubefort.model.cluster import GivenAuthority
+from kubefort.model.cluster import ProvidedCA
 from kubefort.model.overview import SigningRequest
 from kubefort.pki import identity
-from kubefort.pki.ca import Authority, asks_for, load_request
+from kubefort.pki.ca import CertificateAuthority, csr_matches, load_csr
 
-from kubefort_coordinator.state.records import Records, RequestRecord
+from kubefort_coordinator.state.records import CSRRecord, Records
 
 HINT = "`kfctl certs csr --output-dir FOLDER`, have them signed, then `kfctl certs import FILE...`"
 
 
-def read(given: GivenAuthority) -> Authority:
+def read(given: ProvidedCA) -> CertificateAuthority:
     """Raises InvalidInput where the files are not those of an authority that all our clients can trust."""
-    hint = "see `authorities` in docs/reference/cluster-yaml.md"
+    hint = "see `certificateAuthorities` in docs/reference/cluster-yaml.md"
     try:
         chain = x509.load_pem_x509_certificates(Path(given.cert_file).read_bytes())
         key = Path(given.key_file).read_text() if given.key_file else ""
@@ -43,44 +43,45 @@ def read(given: GivenAuthority) -> Authority:
         raise InvalidInput(f"{given.key_file} is not the key of {given.cert_file}", hint)
     if private is not None and len(chain) > 1:
         raise InvalidInput(f"{given.cert_file} is a chain, and Kubernetes signs with none: leave keyFile out", hint)
-    return Authority("".join(map(pem, chain)), key)
+    return CertificateAuthority("".join(map(pem, chain)), key)
 
 
 def pem(certificate: x509.Certificate) -> str:
     return certificate.public_bytes(serialization.Encoding.PEM).decode()
 
 
-def ask(records: Records, host: str, wanted: Certificate, request: str) -> str:
+def request_certificate(records: Records, host: str, wanted: Certificate, request: str) -> str:
     """The certificate for a request. Raises Unavailable while it waits, Refused where it asks for more than `wanted`:
     whoever signs outside may rely on that."""
     name = ".".join(filter(None, (host, wanted.name.replace("/", "-"))))
-    if not asks_for(request, wanted):
+    if not csr_matches(request, wanted):
         raise Refused(f"the request for {name} has other names or purposes than that certificate may have")
-    known = records.request(name)
-    if known is None or load_request(known.asked.request).public_key() != load_request(request).public_key():
-        known = RequestRecord(host, SigningRequest(name, wanted.authority, request))
-        records.put_request(known)
+    known = records.csr(name)
+    if known is None or load_csr(known.request.csr).public_key() != load_csr(request).public_key():
+        known = CSRRecord(host, SigningRequest(name, wanted.ca, request))
+        records.put_csr(known)
     if not known.certificate:
         raise Unavailable(f"a signature of the external CA is needed for {name} (`kfctl certs csr`)", HINT)
     return known.certificate
 
 
-def waiting(records: Records) -> tuple[SigningRequest, ...]:
+def pending_csrs(records: Records) -> tuple[SigningRequest, ...]:
     """What is to be signed now. Hosts ask anew in a certificate's last third; the coordinator's request stays."""
     return tuple(
-        each.asked
-        for each in records.requests()
-        if not each.certificate or (not each.host and identity.Identity("", each.certificate, "").life_left < 1 / 3)
+        each.request
+        for each in records.csrs()
+        if not each.certificate
+        or (not each.host and identity.Identity("", each.certificate, "").lifetime_remaining < 1 / 3)
     )
 
 
-def fault(found: x509.Certificate, request: str, authority: str, now: float) -> str:
+def validation_error(found: x509.Certificate, request: str, ca: str, now: float) -> str:
     """Why a certificate is no answer to a request for its key, "" where it is one."""
-    asked, signer = load_request(request), identity.load_certificate(authority)
+    asked, signer = load_csr(request), identity.load_certificate(ca)
     begins, ends = found.not_valid_before_utc, found.not_valid_after_utc
     if not _signed_by(found, signer):
         return f"is not signed by {signer.subject.rfc4514_string()}"
-    if identity.names_of(found) != identity.names_of(asked):
+    if identity.subject_names(found) != identity.subject_names(asked):
         return f"is for {found.subject.rfc4514_string()}, wanted {asked.subject.rfc4514_string()}"
     names, usages = (
         [{*(_extension(each, kind) or ())} for each in (found, asked)]

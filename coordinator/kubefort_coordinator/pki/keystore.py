@@ -16,19 +16,19 @@ from typing import Any
 import yaml
 from cryptography.hazmat.primitives import serialization
 from kubefort.errors import KubefortError
-from kubefort.kubeadm.certificates import AUTHORITY_COMMON_NAMES
-from kubefort.kubeadm.certificates import Authority as AuthorityName
+from kubefort.kubeadm.certificates import CA_COMMON_NAMES
+from kubefort.kubeadm.certificates import CertificateAuthority as CAName
 from kubefort.model.cluster import CONTROL_PLANE, KeyAlgorithm, Role
 from kubefort.model.keys import SECRETS, SIGNING, Key
 from kubefort.pki import identity
-from kubefort.pki.ca import AUTHORITY_LIFE, Authority
+from kubefort.pki.ca import CA_LIFETIME, CertificateAuthority
 from kubefort.system import files
-from kubefort.system.paths import HOSTS_OPERATOR
+from kubefort.system.paths import LOCAL_OPERATOR
 
 from kubefort_coordinator.util import encryption
 
 _FLEET = "pki/fleet-ca"
-_CLUSTER: dict[AuthorityName, str] = {"kubernetes": "ca", "etcd": "etcd/ca", "front-proxy": "front-proxy-ca"}
+_CLUSTER: dict[CAName, str] = {"kubernetes": "ca", "etcd": "etcd/ca", "front-proxy": "front-proxy-ca"}
 _EVERYBODY = ("pki/ca.crt",)
 _CONTROL_PLANE = (
     *_EVERYBODY,
@@ -58,40 +58,42 @@ class Pki:
     it is only read, and KubefortError says where it is lost: another one in its place would be worse than none.
     """
 
-    def __init__(self, folder: Path) -> None:
-        self._folder = folder
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
 
-    def make_fleet(self) -> Authority:
+    def ensure_fleet_ca(self) -> CertificateAuthority:
         """The authority of agents', operators' and the coordinator's own identities, made where there is none."""
-        return self._make_authority(_FLEET, "kubefort-fleet-ca")
+        return self._make_ca(_FLEET, "kubefort-fleet-ca")
 
-    def make_cluster(self, algorithm: KeyAlgorithm, given: Mapping[AuthorityName, Authority] | None = None) -> None:
+    def ensure_cluster_keys(
+        self, algorithm: KeyAlgorithm, given: Mapping[CAName, CertificateAuthority] | None = None
+    ) -> None:
         """A cluster's authorities and secrets, made where they are missing; only while no host has any of them."""
         for name, stem in _CLUSTER.items():
-            key_file = self._folder / _place(f"pki/{stem}.key", 1)
+            key_file = self._directory / _place(f"pki/{stem}.key", 1)
             if given and name in given:
-                self.take(f"pki/{stem}.key", given[name].key)
-                self.take(f"pki/{stem}.crt", given[name].certificate)
+                self.import_secret(f"pki/{stem}.key", given[name].key)
+                self.import_secret(f"pki/{stem}.crt", given[name].certificate)
             elif key_file.exists() and not key_file.read_bytes():  # an earlier try named an external one
                 files.remove(key_file.with_suffix(".crt"))
                 files.remove(key_file)
         for key in SECRETS:
-            self.make_key(key, 1, algorithm)
+            self.ensure_key(key, 1, algorithm)
 
-    def take(self, name: str, content: str) -> None:
+    def import_secret(self, name: str, content: str) -> None:
         """Store a secret that was created elsewhere. A different one in its place is renamed to NAME.replaced."""
-        path = self._folder / _place(name, 1)
+        path = self._directory / _place(name, 1)
         if path.exists() and path.read_bytes() != content.encode():
             files.set_aside(path, f"{path.name}.replaced")
         self._make(_place(name, 1), lambda: content)
 
-    def client_key(self, name: AuthorityName, algorithm: KeyAlgorithm) -> str:
+    def client_key(self, name: CAName, algorithm: KeyAlgorithm) -> str:
         """The key of the coordinator's own certificate from an external authority."""
         place = f"pki/cluster/coordinator-{name}.key"
         self._make(place, lambda: identity.new_key(algorithm))
         return self._read(place).decode()
 
-    def make_key(self, key: Key, version: int, algorithm: KeyAlgorithm) -> None:
+    def ensure_key(self, key: Key, version: int, algorithm: KeyAlgorithm) -> None:
         """A version of one of the cluster's keys, where it is missing. Those before stay: nothing is overwritten."""
         if key == "service-account":
             self._make(_place("pki/sa.key", version), lambda: identity.new_key(algorithm))
@@ -99,36 +101,38 @@ class Pki:
             self._make(_place("encryption-config", version), lambda: _encryption_config([_encryption_key(version)]))
         else:
             stem = _place(f"pki/{_CLUSTER[key]}", version)
-            self._make_authority(stem, AUTHORITY_COMMON_NAMES[key], algorithm)
+            self._make_ca(stem, CA_COMMON_NAMES[key], algorithm)
 
     @cached_property
-    def fleet(self) -> Authority:
-        return self._authority(_FLEET)
+    def fleet_ca(self) -> CertificateAuthority:
+        return self._ca(_FLEET)
 
     @property
-    def pin(self) -> str:
-        return identity.pin(self.fleet.certificate)
+    def ca_cert_hash(self) -> str:
+        return identity.certificate_hash(self.fleet_ca.certificate)
 
-    def cluster(self, name: AuthorityName, versions: Sequence[int] = (1,)) -> Authority:
+    def cluster_ca(self, name: CAName, versions: Sequence[int] = (1,)) -> CertificateAuthority:
         """One of the cluster's authorities: the first of `versions` signs, the certificates are those of all."""
         stem = f"pki/{_CLUSTER[name]}"
-        return Authority(self.secret(f"{stem}.crt", versions).decode(), self.secret(f"{stem}.key", versions).decode())
+        return CertificateAuthority(
+            self.secret(f"{stem}.crt", versions).decode(), self.secret(f"{stem}.key", versions).decode()
+        )
 
     def retire_cluster(self) -> None:
         """Put the cluster's authorities, secrets and etcd's copies aside, because its last host is gone; nothing is
         deleted."""
-        number = next(n for n in range(1, 10_000) if not (self._folder / f"retired-{n}").exists())
-        key = self._folder / "pki/snapshots.key"
-        if key.exists() and any(self._folder.glob("snapshots/*.age")):  # joining other coordinators replaces the key
-            files.make_folder(self._folder / f"retired-{number}", 0o700)
-            files.write(self._folder / f"retired-{number}" / key.name, key.read_bytes(), 0o600)
-        for path in (self._folder / "pki/cluster", self._folder / "secrets", self._folder / "snapshots"):
+        number = next(n for n in range(1, 10_000) if not (self._directory / f"retired-{n}").exists())
+        key = self._directory / "pki/snapshots.key"
+        if key.exists() and any(self._directory.glob("snapshots/*.age")):  # joining other coordinators replaces the key
+            files.make_directory(self._directory / f"retired-{number}", 0o700)
+            files.write(self._directory / f"retired-{number}" / key.name, key.read_bytes(), 0o600)
+        for path in (self._directory / "pki/cluster", self._directory / "secrets", self._directory / "snapshots"):
             if path.is_dir():
-                target = self._folder / f"retired-{number}" / path.name
-                files.make_folder(target.parent, 0o700)
+                target = self._directory / f"retired-{number}" / path.name
+                files.make_directory(target.parent, 0o700)
                 os.replace(path, target)
-                files.sync_folder(target.parent)
-                files.sync_folder(path.parent)
+                files.sync_directory(target.parent)
+                files.sync_directory(path.parent)
 
     def server(self, address: str) -> tuple[str, str]:
         """Key and certificate chain (PEM) of the coordinator's servers; only the key is kept on disk."""
@@ -140,11 +144,11 @@ class Pki:
             addresses.append(str(ipaddress.ip_address(address)))
         except ValueError:
             dns.append(address)
-        request = identity.certificate_request(key, identity.SERVER_NAME)
-        leaf = self.fleet.sign(
+        request = identity.new_csr(key, identity.SERVER_NAME)
+        leaf = self.fleet_ca.sign(
             request, identity.SERVER_NAME, usages=("server",), dns_names=dict.fromkeys(dns), ip_addresses=addresses
         )
-        return key, leaf + self.fleet.certificate
+        return key, leaf + self.fleet_ca.certificate
 
     def secret(self, name: str, versions: Sequence[int] = (1,)) -> bytes:
         """The content of a secret of the cluster; `may_fetch` knows their names. Of `versions` the first is used."""
@@ -165,26 +169,26 @@ class Pki:
         self._make(f"secrets/{name}", lambda: secrets.token_bytes(32))
         return name
 
-    def make_for_several(self, epoch: int, operator: str) -> str:
+    def ensure_ha_keys(self, epoch: int, operator: str) -> str:
         """What several coordinators need: the key of their record in etcd, and an identity for root on their hosts, who
         has the fleet's authority anyway. Returns the pin of that."""
         self._make(f"secrets/store-key-{epoch}", lambda: secrets.token_bytes(32))
         key = identity.new_key()
-        request = identity.certificate_request(key, operator)
-        certificate = self.fleet.sign(request, operator, (identity.OPERATORS,), lifetime=AUTHORITY_LIFE)
-        if not (self._folder / HOSTS_OPERATOR / "tls.crt").exists():
-            identity.Identity(key, certificate, self.fleet.certificate).save(self._folder / HOSTS_OPERATOR)
-        return identity.pin(identity.Identity.load(self._folder / HOSTS_OPERATOR).certificate)
+        request = identity.new_csr(key, operator)
+        certificate = self.fleet_ca.sign(request, operator, (identity.OPERATORS,), lifetime=CA_LIFETIME)
+        if not (self._directory / LOCAL_OPERATOR / "tls.crt").exists():
+            identity.Identity(key, certificate, self.fleet_ca.certificate).save(self._directory / LOCAL_OPERATOR)
+        return identity.certificate_hash(identity.Identity.load(self._directory / LOCAL_OPERATOR).certificate)
 
-    def keep_vip_key(self, id: int) -> None:
+    def prune_vip_keys(self, id: int) -> None:
         """Remove every other key of the virtual IP's adverts: an id that comes round again gets a new secret."""
-        for path in (self._folder / "secrets").glob("vip-key-*"):
+        for path in (self._directory / "secrets").glob("vip-key-*"):
             if path.name != f"vip-key-{id}":
                 files.remove(path)
 
-    def make_snapshot_key(self) -> bool:
+    def ensure_snapshot_key(self) -> bool:
         """Create the snapshot encryption key if it is missing; return whether it was. See `snapshots.ensure_key`."""
-        missing = not (self._folder / "pki/snapshots.key").exists()
+        missing = not (self._directory / "pki/snapshots.key").exists()
         self._make("pki/snapshots.key", encryption.new_key)
         return missing
 
@@ -193,13 +197,13 @@ class Pki:
         return self._read("pki/snapshots.key").decode()
 
     def _make(self, name: str, content: Callable[[], bytes | str]) -> None:
-        path = self._folder / name
+        path = self._directory / name
         if not path.exists():
-            files.make_folder(path.parent, 0o700)
+            files.make_directory(path.parent, 0o700)
             files.write(path, content(), 0o600)
 
     def _read(self, name: str) -> bytes:
-        path = self._folder / name
+        path = self._directory / name
         try:
             return path.read_bytes()
         except FileNotFoundError as error:
@@ -208,21 +212,24 @@ class Pki:
                 "put it back from a copy; control-plane hosts have the cluster's in /var/lib/kubefort/secrets",
             ) from error
 
-    def _make_authority(self, stem: str, common_name: str, algorithm: KeyAlgorithm = "ECDSA-P256") -> Authority:
+    def _make_ca(self, stem: str, common_name: str, algorithm: KeyAlgorithm = "ECDSA-P256") -> CertificateAuthority:
         """A key without its certificate is what a crash leaves: it is kept. The other way round the key is lost."""
-        if not (self._folder / f"{stem}.crt").exists():
+        if not (self._directory / f"{stem}.crt").exists():
             self._make(f"{stem}.key", lambda: identity.new_key(algorithm))
-            self._make(f"{stem}.crt", lambda: Authority.of(self._read(f"{stem}.key").decode(), common_name).certificate)
-        return self._authority(stem)
+            self._make(
+                f"{stem}.crt",
+                lambda: CertificateAuthority.from_key(self._read(f"{stem}.key").decode(), common_name).certificate,
+            )
+        return self._ca(stem)
 
-    def _authority(self, stem: str) -> Authority:
-        return Authority(self._read(f"{stem}.crt").decode(), self._read(f"{stem}.key").decode())
+    def _ca(self, stem: str) -> CertificateAuthority:
+        return CertificateAuthority(self._read(f"{stem}.crt").decode(), self._read(f"{stem}.key").decode())
 
 
 def _place(name: str, version: int) -> str:
     """Where a version of a secret lies; the first one beside those that have no versions."""
-    folder, rest = ("pki/cluster", name[4:]) if name.startswith("pki/") else ("secrets", name)
-    return f"{folder}/{rest}" if version == 1 else f"{folder}/version-{version}/{rest}"
+    directory, rest = ("pki/cluster", name[4:]) if name.startswith("pki/") else ("secrets", name)
+    return f"{directory}/{rest}" if version == 1 else f"{directory}/version-{version}/{rest}"
 
 
 def _public(key: bytes) -> bytes:

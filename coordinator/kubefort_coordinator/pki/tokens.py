@@ -106,6 +106,6 @@ class Tokens:
             raise Refused("this token is used up", _HINT)
         return record
 
-    def spend(self, record: TokenRecord) -> None:
+    def consume(self, record: TokenRecord) -> None:
         """One use less; to be called in the transaction that registers the host."""
         self._records.put_token(msgspec.structs.replace(record, uses_left=record.uses_left - 1))

@@ -27,12 +27,12 @@ def new_key() -> str:
     return str(pyrage.x25519.Identity.generate())
 
 
-def public(key: str) -> str:
+def public_key(key: str) -> str:
     """The public key, age1..., of a private one."""
     return str(pyrage.x25519.Identity.from_str(key.strip()).to_public())
 
 
-def seal(source: Path, target: Path, key: str) -> None:
+def encrypt_file(source: Path, target: Path, key: str) -> None:
     """Write `source` into `target`, durably, so that only `key` opens it. Blocks; other threads go on."""
     recipient = pyrage.x25519.Identity.from_str(key.strip()).to_public()
     with source.open("rb") as reader, target.open("wb") as writer:
@@ -42,7 +42,7 @@ def seal(source: Path, target: Path, key: str) -> None:
         os.fsync(writer.fileno())
 
 
-def unseal(source: Path, target: Path, key: str) -> None:
+def decrypt_file(source: Path, target: Path, key: str) -> None:
     """The other way round; raises KubefortError where the file is damaged, or was sealed with another key. Blocks."""
     identity = pyrage.x25519.Identity.from_str(key.strip())
     with source.open("rb") as reader, target.open("wb") as writer:
@@ -56,7 +56,7 @@ def unseal(source: Path, target: Path, key: str) -> None:
             ) from error
 
 
-def lock(content: bytes, secret: str) -> bytes:
+def encrypt(content: bytes, secret: str) -> bytes:
     """What is small, for whoever knows `secret`: a passphrase, or the holder of the key of age1..."""
     if not secret.startswith("age1"):
         return bytes(pyrage.passphrase.encrypt(content, secret))
@@ -67,7 +67,7 @@ def lock(content: bytes, secret: str) -> bytes:
     return bytes(pyrage.encrypt(content, [recipient]))
 
 
-def unlock(content: bytes, secret: str) -> bytes:
+def decrypt(content: bytes, secret: str) -> bytes:
     """The other way round; `secret` is the passphrase, or the private key AGE-SECRET-KEY-1... Raises InvalidInput."""
     tries = 1 if secret.startswith("AGE-SECRET-KEY-") else TRIES
     while True:

@@ -7,7 +7,7 @@ import asyncio
 from kubefort.system.retry import within
 
 
-class Changed:
+class Notifier:
     """Counts changes; whoever remembers the count before looking misses none."""
 
     def __init__(self) -> None:

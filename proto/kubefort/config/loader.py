@@ -17,7 +17,18 @@ from kubefort.errors import InvalidInput
 from kubefort.model import document
 from kubefort.model.cluster import Cluster, HostEntry
 
-__all__ = ["ClusterFile", "Named", "Problem", "load", "named", "parse", "problems", "read", "schema", "validate"]
+__all__ = [
+    "ClusterFile",
+    "Named",
+    "Problem",
+    "explicit_settings",
+    "load",
+    "parse",
+    "problems",
+    "read",
+    "schema",
+    "validate",
+]
 
 Named = Mapping[str, Any]
 
@@ -43,7 +54,7 @@ class ClusterFile(Cluster, frozen=True, kw_only=True):
 
 
 def _placed(source: strict_yaml.Source, problem: Problem, name: str) -> str:
-    place = source.keys.get(problem.path) if problem.at_key else source.place(problem.path)
+    place = source.keys.get(problem.path) if problem.at_key else source.position(problem.path)
     where = f"{name}:{place.line}:{place.column}" if place else name
     return f"{where}: {problem}"
 
@@ -100,7 +111,7 @@ def load(path: Path) -> tuple[ClusterFile, list[str]]:
     return parse(read(path), str(path))
 
 
-def named(content: bytes, name: str) -> Named:
+def explicit_settings(content: bytes, name: str) -> Named:
     """Return the settings that a valid cluster.yaml sets explicitly, without defaults."""
     data = strict_yaml.parse(content, name).data
     assert isinstance(data, dict)

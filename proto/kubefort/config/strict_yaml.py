@@ -20,7 +20,7 @@ MAX_DEPTH = 40
 _PLAIN = {f"tag:yaml.org,2002:{name}" for name in ("null", "bool", "int", "float", "str", "timestamp", "map", "seq")}
 
 
-class Place(NamedTuple):
+class Position(NamedTuple):
     """Line and column, both from 1."""
 
     line: int
@@ -32,10 +32,10 @@ class Source:
     """A document's plain data; `values` and `keys` map paths such as hosts[2].role to where they stand."""
 
     data: Any
-    values: dict[str, Place] = field(default_factory=dict)
-    keys: dict[str, Place] = field(default_factory=dict)
+    values: dict[str, Position] = field(default_factory=dict)
+    keys: dict[str, Position] = field(default_factory=dict)
 
-    def place(self, path: str) -> Place | None:
+    def position(self, path: str) -> Position | None:
         """Where the value at `path` stands, or the nearest value around it."""
         while path not in self.values:
             if not path:
@@ -106,15 +106,15 @@ class _Loader(yaml.SafeLoader):
 class _Reader:
     def __init__(self, name: str, loader: _Loader) -> None:
         self.name, self.loader = name, loader
-        self.values: dict[str, Place] = {}
-        self.keys: dict[str, Place] = {}
+        self.values: dict[str, Position] = {}
+        self.keys: dict[str, Position] = {}
 
     def read(self, node: yaml.Node | None) -> Source:
         data = None if node is None else self.value(node, "")
         return Source(data, self.values, self.keys)
 
     def value(self, node: yaml.Node, path: str) -> Any:
-        self.values[path] = Place(node.start_mark.line + 1, node.start_mark.column + 1)
+        self.values[path] = Position(node.start_mark.line + 1, node.start_mark.column + 1)
         if node.tag not in _PLAIN:
             raise _Refusal(node.start_mark, f"the tag {node.tag} is not allowed")
         if isinstance(node, yaml.MappingNode):
@@ -137,7 +137,7 @@ class _Reader:
                 raise _Refusal(key_node.start_mark, "a key must be text")
             key = str(key_node.value)
             here = child(path, key)
-            place = Place(key_node.start_mark.line + 1, key_node.start_mark.column + 1)
+            place = Position(key_node.start_mark.line + 1, key_node.start_mark.column + 1)
             if key in result:
                 first = self.keys[here].line
                 raise _Refusal(key_node.start_mark, f"the key {here} stands twice, first in line {first}")

@@ -45,8 +45,8 @@ keyAlgorithm: ECDSA-P256
 
 # Certificate authorities of your own (kubernetes, etcd, front-proxy): files on the coordinator's host. One without
 # keyFile is an external CA: you sign what `kfctl certs csr` gives you.
-authorities: {}
-# authorities:
+certificateAuthorities: {}
+# certificateAuthorities:
 #   kubernetes: {certFile: /root/ca.crt}
 
 # An etcd that you run yourself, in the place of ours; its authority must be named above.

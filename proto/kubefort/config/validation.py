@@ -18,7 +18,7 @@ from kubefort.kubeadm.names import BALANCERS, PORTS, PROXY, PROXY_PORTS, compone
 from kubefort.model.cluster import CONTROL_PLANE, Cluster, ComponentSettings, EtcdSnapshots, HostEntry, Taint, VirtualIP
 from kubefort.model.versions import NEWEST, parse
 
-TAKEN_PORTS = {7443, 7444, 8404, 10250}.union(PROXY_PORTS, *PORTS.values())
+RESERVED_PORTS = {7443, 7444, 8404, 10250}.union(PROXY_PORTS, *PORTS.values())
 
 NODE_PREFIX = {4: 24, 6: 64}
 _NO_RUN_MODE = {
@@ -61,7 +61,7 @@ def is_host_name(text: str) -> bool:
     return is_name(text) and len(text) <= 63 and text.split(".")[0] != "localhost"
 
 
-def host_name_like(text: str) -> str:
+def suggest_host_name(text: str) -> str:
     """The nearest host name that can be a node's."""
     name = re.sub(r"[^a-z0-9.]+", "-", text.lower())[:63]
     name = ".".join(part.strip("-") for part in name.split(".") if part.strip("-"))
@@ -73,7 +73,7 @@ def check_host_name(text: str) -> str:
     if not is_host_name(text):
         raise InvalidInput(
             f'the host name "{text}" cannot be a node\'s name: {HOST_NAME}',
-            f"type `hostnamectl set-hostname {host_name_like(text)}`, then the same command again",
+            f"type `hostnamectl set-hostname {suggest_host_name(text)}`, then the same command again",
         )
     return text
 
@@ -117,14 +117,14 @@ def validate(cluster: Cluster, hosts: Iterable[HostEntry] = ()) -> list[Problem]
 
 
 def _external(cluster: Cluster) -> Iterator[Problem]:
-    for name, given in cluster.authorities.items():
+    for name, given in cluster.certificate_authorities.items():
         if not all(path.startswith("/") for path in (given.cert_file, given.key_file or "/")):
-            yield Problem(f"authorities.{name}", "needs absolute paths, of files on the coordinator's host")
+            yield Problem(f"certificateAuthorities.{name}", "needs absolute paths, of files on the coordinator's host")
     for number, url in enumerate(cluster.external_etcd):
         if not re.fullmatch(r"https://[-\w.:\[\]]+:\d+", url):
             yield Problem(f"externalEtcd[{number}]", f'"{url}" is not like https://10.0.0.21:2379')
-    if cluster.external_etcd and "etcd" not in cluster.authorities:
-        yield Problem("externalEtcd", "needs the authority of its certificates: authorities.etcd.certFile")
+    if cluster.external_etcd and "etcd" not in cluster.certificate_authorities:
+        yield Problem("externalEtcd", "needs the authority of its certificates: certificateAuthorities.etcd.certFile")
     if cluster.external_etcd and "etcd" in cluster.components:
         yield Problem("components.etcd", "says nothing with externalEtcd: leave it out", at_key=True)
 
@@ -176,7 +176,7 @@ def _load_balancer(cluster: Cluster) -> Iterator[Problem]:
     if cluster.load_balancer == "external" and not cluster.endpoint:
         yield Problem("loadBalancer", "external needs endpoint: the host:port that somebody else balances")
     port = cluster.load_balancer_port
-    if not 1024 <= port <= 65535 or port in TAKEN_PORTS:
+    if not 1024 <= port <= 65535 or port in RESERVED_PORTS:
         yield Problem("loadBalancerPort", f"{port} is not within 1024 to 65535, or is a port that others here need")
     for name in BALANCERS:
         if cluster.component(name).extra_args:
@@ -318,12 +318,12 @@ def _hosts(hosts: Sequence[HostEntry]) -> Iterator[Problem]:
     for number, host in enumerate(hosts):
         path = f"hosts[{number}]"
         if not is_host_name(host.name):
-            mend = f"{HOST_NAME}, for example {host_name_like(host.name)}"
+            mend = f"{HOST_NAME}, for example {suggest_host_name(host.name)}"
             yield Problem(f"{path}.name", f'"{host.name}" cannot be a node\'s name: {mend}')
         parsed = address(host.address)
         if host.address and (parsed is None or not _usable(parsed)):
             yield Problem(f"{path}.address", f'"{host.address}" is not an address that other hosts can reach')
-        yield from check_marks(path, host.labels, host.taints)
+        yield from check_labels_and_taints(path, host.labels, host.taints)
         for component in host.run_modes:
             if component not in components_of(host.role):
                 known = f"it chooses for {', '.join(components_of(host.role))}"
@@ -331,7 +331,7 @@ def _hosts(hosts: Sequence[HostEntry]) -> Iterator[Problem]:
     yield from _together(hosts)
 
 
-def check_marks(path: str, labels: Mapping[str, str], taints: Sequence[Taint]) -> Iterator[Problem]:
+def check_labels_and_taints(path: str, labels: Mapping[str, str], taints: Sequence[Taint]) -> Iterator[Problem]:
     """What is wrong with a node's labels and taints."""
     for key, value in labels.items():
         if not _key(key) or (value and not _LABEL_NAME.fullmatch(value)):

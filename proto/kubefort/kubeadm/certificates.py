@@ -13,26 +13,26 @@ from typing import Literal
 
 from kubefort.kubeadm.addresses import LOOPBACK, endpoint, service_address, split_endpoint
 from kubefort.kubeadm.names import PROXY
-from kubefort.model.cluster import CONTROL_PLANE, AuthorityName, Cluster
+from kubefort.model.cluster import CONTROL_PLANE, CAName, Cluster
 from kubefort.model.spec import Node
 from kubefort.model.versions import Rules, parse, rules
 from kubefort.system.paths import KUBELET, KUBERNETES, PKI
 
-Authority = AuthorityName
+CertificateAuthority = CAName
 Usage = Literal["server", "client"]
 
-AUTHORITY_FILES: dict[Authority, Path] = {
+CA_FILES: dict[CertificateAuthority, Path] = {
     "kubernetes": PKI / "ca.crt",
     "etcd": PKI / "etcd/ca.crt",
     "front-proxy": PKI / "front-proxy-ca.crt",
 }
-AUTHORITY_COMMON_NAMES: dict[Authority, str] = {
+CA_COMMON_NAMES: dict[CertificateAuthority, str] = {
     "kubernetes": "kubernetes",
     "etcd": "etcd-ca",
     "front-proxy": "front-proxy-ca",
 }
 
-AUTHORITY_NAMES = tuple(str(path.relative_to(PKI).with_suffix("")) for path in AUTHORITY_FILES.values())
+CA_NAMES = tuple(str(path.relative_to(PKI).with_suffix("")) for path in CA_FILES.values())
 """As certificates are named after their files."""
 
 KUBELET_PEM = KUBELET / "pki/kubelet-client-current.pem"
@@ -48,7 +48,7 @@ class Certificate:
     """
 
     name: str
-    authority: Authority
+    ca: CertificateAuthority
     common_name: str
     organizations: tuple[str, ...] = ()
     usages: tuple[Usage, ...] = ("client",)
@@ -56,7 +56,7 @@ class Certificate:
     ip_addresses: tuple[str, ...] = ()
     path: Path | None = None
     kubeconfig: Path | None = None
-    made_after: float = 0.0
+    issued_after: float = 0.0
 
 
 def certificates(cluster: Cluster, node: Node, peers: tuple[Node, ...] = ()) -> tuple[Certificate, ...]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import get_args
 
 from kubefort.model.cluster import RunMode
-from kubefort.model.spec import BalancerProgram
+from kubefort.model.spec import BalancerKind
 
 PORTS: dict[str, tuple[int, ...]] = {
     "etcd": (2379, 2380, 2381),
@@ -23,10 +23,10 @@ PROXY_PORTS = (10256, 10249)
 OWN_PROXY = "kubefort.io/own-kube-proxy"
 """Label of a node that runs its own; the DaemonSet keeps away from it."""
 
-BALANCERS: tuple[BalancerProgram, ...] = ("haproxy", "nginx")
+BALANCERS: tuple[BalancerKind, ...] = ("haproxy", "nginx")
 """Programs that can stand before the API servers."""
 
-BALANCER_IMAGES: dict[BalancerProgram, str] = {
+BALANCER_IMAGES: dict[BalancerKind, str] = {
     "haproxy": "docker.io/library/haproxy:3.2-alpine",
     "nginx": "docker.io/library/nginx:1.28-alpine",
 }

@@ -17,7 +17,7 @@ def run_modes(spec: NodeSpec) -> dict[str, RunMode]:
     """Component's name → run mode, of everything that a host runs and that is not an ordinary pod."""
     chosen = [*(control_plane_of(spec.cluster) if spec.is_control_plane else ())]
     chosen += [PROXY] if runs_proxy(spec) else []
-    chosen += [spec.balancer.program] if spec.balancer else []
+    chosen += [spec.balancer.kind] if spec.balancer else []
     services = [*SERVICES, *([VIP] if spec.is_control_plane and spec.cluster.vip else [])]
     modes = {name: spec.cluster.component(name).run_mode for name in chosen}
     return {**modes, **dict.fromkeys(services, "systemd")}
@@ -33,7 +33,7 @@ def runs_proxy(spec: NodeSpec) -> bool:
     return spec.cluster.component(PROXY).run_mode != "static-pod"
 
 
-def need_run_mode(spec: NodeSpec, component: str) -> RunMode:
+def require_run_mode(spec: NodeSpec, component: str) -> RunMode:
     """How a host runs a component. Raises InvalidInput where it does not."""
     modes = run_modes(spec)
     if component not in modes:

@@ -43,14 +43,14 @@ class Manifest(Document, frozen=True):
         return sum(each.size for each in self.artifacts)
 
 
-def read_manifest(folder: Path) -> Manifest:
+def read_manifest(directory: Path) -> Manifest:
     """The manifest of a bundle; raises InvalidInput where there is none, or one that is not to be trusted."""
-    path = folder / MANIFEST
+    path = directory / MANIFEST
     try:
         manifest = document.decode(path.read_bytes(), Manifest, str(path))
     except OSError as error:
         raise InvalidInput(
-            f"{folder} is not a bundle: {path.name}: {error.strerror}", "make one: `kfctl bundle create v1.36.2`"
+            f"{directory} is not a bundle: {path.name}: {error.strerror}", "make one: `kfctl bundle create v1.36.2`"
         ) from error
     parse(manifest.kubernetes_version)
     for artifact in manifest.artifacts:

@@ -11,7 +11,7 @@ RunMode = Literal["static-pod", "systemd", "docker"]
 KeyAlgorithm = Literal["ECDSA-P256", "RSA-2048"]
 LoadBalancer = Literal["none", "haproxy", "nginx", "local", "external"]
 StoreKind = Literal["sqlite", "etcd"]
-AuthorityName = Literal["kubernetes", "etcd", "front-proxy"]
+CAName = Literal["kubernetes", "etcd", "front-proxy"]
 
 CONTROL_PLANE: Role = "control-plane"
 WORKER: Role = "worker"
@@ -84,7 +84,7 @@ class EtcdSnapshots(Document, frozen=True):
     s3: S3 | None = None
 
 
-class GivenAuthority(Document, frozen=True):
+class ProvidedCA(Document, frozen=True):
     """A certificate authority that is there already: PEM files on the coordinator's host, read once.
 
     Without its key it is an external CA: requests are signed outside (`kfctl certs csr`).
@@ -125,14 +125,14 @@ class Cluster(Document, frozen=True):
     cert_sans: tuple[str, ...] = ()
     components: dict[str, ComponentSettings] = {}
     etcd_snapshots: EtcdSnapshots = EtcdSnapshots()
-    authorities: dict[AuthorityName, GivenAuthority] = {}
+    certificate_authorities: dict[CAName, ProvidedCA] = {}
     external_etcd: tuple[str, ...] = ()
     store: StoreKind = "sqlite"
 
     @property
-    def external_authorities(self) -> tuple[AuthorityName, ...]:
+    def external_cas(self) -> tuple[CAName, ...]:
         """Those whose key nobody in the cluster has."""
-        return tuple(name for name, given in self.authorities.items() if not given.key_file)
+        return tuple(name for name, given in self.certificate_authorities.items() if not given.key_file)
 
     def component(self, name: str) -> ComponentSettings:
         """Settings of a component, defaults where none are given."""

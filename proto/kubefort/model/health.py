@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Literal
 
-from kubefort.model.status import Check, Condition, Told
+from kubefort.model.status import AgentReport, Check, Condition
 
 ADDONS_CHECK = "Addons"
 """The name in --ignore-preflight-errors that stops `init` and `join` from waiting for add-ons, DNS and Services."""
@@ -32,7 +32,7 @@ AGENT_TIMEOUT = "AgentNotResponding"
 NOT_SUPPORTED = "HealthCheckUnsupported"
 
 
-class HostHealth(Told, frozen=True):
+class HostHealth(AgentReport, frozen=True):
     """An agent's answer to CheckHealth. Everything in it was measured after the request arrived.
 
     conditions   the host's components and container runtimes
@@ -45,7 +45,7 @@ class HostHealth(Told, frozen=True):
     checks: tuple[Check, ...] = ()
 
 
-class Problem(Told, frozen=True):
+class Problem(AgentReport, frozen=True):
     """A failed check, or one that could not run.
 
     reason    one CamelCase word for programs
@@ -62,7 +62,7 @@ class Problem(Told, frozen=True):
     severity: Literal["error", "warning"] = "error"
 
 
-class ClusterHealth(Told, frozen=True):
+class ClusterHealth(AgentReport, frozen=True):
     """The result of a health check. Unhealthy components are not listed here, but in the conditions of each host."""
 
     problems: tuple[Problem, ...] = ()

@@ -14,7 +14,7 @@ from typing import Literal
 
 Key = Literal["kubernetes", "etcd", "front-proxy", "service-account", "encryption"]
 KeyStep = Literal["", "accept", "use", "drop"]
-Learns = Literal["itself", "restart", "rewritten", "coordinator", "restarted pod", "operator"]
+ReloadMethod = Literal["itself", "restart", "rewritten", "coordinator", "restarted pod", "operator"]
 
 STEPS: tuple[KeyStep, ...] = ("", "accept", "use", "drop")
 
@@ -45,7 +45,7 @@ class Reader:
     name: str
     secret: str
     use: str
-    learns: Learns
+    reload_method: ReloadMethod
 
 
 READERS: tuple[Reader, ...] = (
@@ -76,4 +76,6 @@ READERS: tuple[Reader, ...] = (
 def restarted_for(keys: Iterable[Key]) -> tuple[str, ...]:
     """The components that learn of other versions of these keys by a restart only."""
     secrets = {secret for key in keys for secret in SECRETS[key]}
-    return tuple(dict.fromkeys(each.name for each in READERS if each.learns == "restart" and each.secret in secrets))
+    return tuple(
+        dict.fromkeys(each.name for each in READERS if each.reload_method == "restart" and each.secret in secrets)
+    )

@@ -57,7 +57,7 @@ class ConvertArguments(Document, frozen=True):
     components: tuple[str, ...]
     to: RunMode
     hosts: tuple[str, ...] = ()
-    whole: bool = False
+    cluster_wide: bool = False
 
 
 class RestartArguments(Document, frozen=True):
@@ -119,7 +119,7 @@ class LoadBalancerArguments(Document, frozen=True):
     rollout order."""
 
     to: LoadBalancer
-    was: LoadBalancer
+    previous: LoadBalancer
     endpoint: str = ""
     run_mode: RunMode = "static-pod"
     hosts: tuple[str, ...] = ()
@@ -181,7 +181,7 @@ class StoreArguments(Document, frozen=True):
     to: StoreKind
 
 
-class OverruleArguments(Document, frozen=True):
+class ForceSyncArguments(Document, frozen=True):
     """A host that has changed since the coordinator's backup was made becomes as the record says."""
 
     host: str
@@ -196,10 +196,10 @@ class DrainSettings(Document, frozen=True):
     unmanaged     pods that nobody will start again may go
     """
 
-    deadline_s: float = 600.0
-    late: Literal["stop", "delete", "ignore"] = "stop"
-    local_data: bool = False
-    unmanaged: bool = False
+    timeout_s: float = 600.0
+    on_timeout: Literal["stop", "delete", "ignore"] = "stop"
+    delete_emptydir_data: bool = False
+    delete_unmanaged_pods: bool = False
 
 
 GateName = Literal["nodes", "etcd", "pods", "errors"]
@@ -258,19 +258,19 @@ class UpgradeArguments(Document, frozen=True):
     gate: GateSettings = GateSettings()
     groups: tuple[tuple[str, ...], ...] = ()
     skipped: tuple[str, ...] = ()
-    back: bool = False
+    rollback: bool = False
     bandwidth: int = 0
     ignored_checks: tuple[str, ...] = ()
     skip_unreachable: bool = False
 
 
-Upgradable = Literal["etcd", "kubelet", "containerd"]
+UpgradableComponent = Literal["etcd", "kubelet", "containerd"]
 
 
 class ComponentUpgradeArguments(UpgradeArguments, frozen=True, kw_only=True):
     """One component alone. `version`: of the bundle that has it; of containerd, as the package manager names it."""
 
-    component: Upgradable
+    component: UpgradableComponent
 
 
 class SelfUpgradeArguments(Document, frozen=True):
@@ -283,8 +283,8 @@ class SelfUpgradeArguments(Document, frozen=True):
 
     version: str
     hosts: tuple[str, ...] = ()
-    folders: tuple[str, ...] = ()
-    patience_s: int = 120
+    directories: tuple[str, ...] = ()
+    rollback_timeout_s: int = 120
     max_unavailable: str = "1"
 
 
@@ -295,7 +295,7 @@ class NodeArguments(Document, frozen=True):
     drain: DrainSettings = DrainSettings()
 
 
-class MarkArguments(Document, frozen=True):
+class LabelArguments(Document, frozen=True):
     """Labels and taints of a host's node change."""
 
     host: str
@@ -316,7 +316,7 @@ class RotateArguments(Document, frozen=True):
     keys: tuple[Key, ...]
     until: KeyStep = "drop"
     pods: Literal["restart", "leave"] = "restart"
-    tokens_s: float = 3900.0
+    token_refresh_s: float = 3900.0
 
 
 class ImportArguments(Document, frozen=True):

@@ -4,22 +4,22 @@ from __future__ import annotations
 
 from typing import Literal
 
-from kubefort.model.cluster import AuthorityName, Cluster, RunMode, StoreKind, Taint
+from kubefort.model.cluster import CAName, Cluster, RunMode, StoreKind, Taint
 from kubefort.model.document import Document
 from kubefort.model.health import ClusterHealth
 from kubefort.model.operation import OperationState
 from kubefort.model.spec import Stage
 from kubefort.model.status import NodeStatus
 
-IdentityState = Literal["good", "ended", "revoked"]
+IdentityState = Literal["valid", "expired", "revoked"]
 
 
 class SigningRequest(Document, frozen=True):
     """What waits to be signed by an external CA. `name` is like cp1.apiserver; `request` is PEM."""
 
     name: str
-    authority: AuthorityName
-    request: str
+    ca: CAName
+    csr: str
 
 
 class HostOverview(Document, frozen=True):
@@ -42,20 +42,20 @@ class HostOverview(Document, frozen=True):
     stage: Stage
     generation: int
     connected: bool
-    seen: float = 0.0
+    last_seen: float = 0.0
     status: NodeStatus | None = None
     run_modes: dict[str, RunMode] = {}
     kubernetes_version: str = ""
     upgrading_to: str = ""
-    identity: IdentityState = "good"
+    identity: IdentityState = "valid"
     paused_until: float = 0.0
     labels: dict[str, str] = {}
     taints: tuple[Taint, ...] = ()
-    unfinished: tuple[str, ...] = ()
-    refused: str = ""
+    pending_settings: tuple[str, ...] = ()
+    refusal: str = ""
     refused_hint: str = ""
-    strayed: tuple[str, ...] = ()
-    silent: bool = False
+    diverged: tuple[str, ...] = ()
+    unreachable: bool = False
 
 
 class SnapshotOverview(Document, frozen=True):
@@ -63,8 +63,8 @@ class SnapshotOverview(Document, frozen=True):
     seconds since 1970; `size` in bytes, packed and encrypted; `revision` and `keys` of etcd's; `uploaded`: to S3."""
 
     name: str
-    taken: float
-    checked: float
+    created: float
+    verified: float
     size: int
     revision: int
     keys: int
@@ -79,7 +79,7 @@ class BackupOverview(Document, frozen=True):
     changed        parts of the coordinator's state that changed after the backup, such as "hosts"
     """
 
-    taken: float
+    created: float
     missing_keys: tuple[str, ...] = ()
     changed: tuple[str, ...] = ()
 
@@ -96,9 +96,9 @@ class Overview(Document, frozen=True):
     cluster: Cluster | None = None
     hosts: tuple[HostOverview, ...] = ()
     operations: tuple[OperationState, ...] = ()
-    former_version: str = ""
+    previous_version: str = ""
     snapshots: tuple[SnapshotOverview, ...] = ()
-    requests: tuple[SigningRequest, ...] = ()
+    csrs: tuple[SigningRequest, ...] = ()
     store: StoreKind = "sqlite"
     address: str = ""
     backup: BackupOverview | None = None

@@ -23,7 +23,7 @@ node           (control plane) kubelet talks to its own API server; (worker) kub
 """
 
 VipAuthMode = Literal["receive-only", "permissive", "enforce"]
-BalancerProgram = Literal["haproxy", "nginx"]
+BalancerKind = Literal["haproxy", "nginx"]
 
 UpgradeStep = Literal["artifacts", "node"]
 """How much of another version shall be on a host:
@@ -59,7 +59,7 @@ class Node(Document, frozen=True):
     taints: tuple[Taint, ...] = ()
     second_address: str = ""
 
-    def towards(self, network: str) -> str:
+    def address_towards(self, network: str) -> str:
         """The address by which others reach a network of this node's pods: of the same family, "" where it has none."""
         own = (self.address, self.second_address)
         return next((each for each in own if each and (":" in each) == (":" in network)), "")
@@ -98,7 +98,7 @@ class Balancer(Document, frozen=True):
     address   what it listens on beside `port`; "": every address of the host
     """
 
-    program: BalancerProgram
+    kind: BalancerKind
     port: int
     servers: tuple[str, ...]
     address: str = ""
@@ -117,7 +117,7 @@ class Upgrade(Document, frozen=True):
     step: UpgradeStep
 
 
-class Trial(Document, frozen=True):
+class SelfUpgradeSpec(Document, frozen=True):
     """Another version of Kubefort itself, on trial: the host installs `packages`, and `former` again unless this has
     left its spec within `patience_s` seconds. For that both the new agent and the coordinator must work.
 
@@ -127,8 +127,8 @@ class Trial(Document, frozen=True):
     id: int
     version: str
     packages: tuple[Artifact, ...]
-    former: tuple[Artifact, ...]
-    patience_s: int
+    rollback_packages: tuple[Artifact, ...]
+    rollback_timeout_s: int
 
 
 class NodeSpec(Document, frozen=True):
@@ -171,11 +171,11 @@ class NodeSpec(Document, frozen=True):
     balancer: Balancer | None = None
     restarts: dict[str, str] = {}
     secrets: dict[str, str] = {}
-    two_keys: tuple[Key, ...] = ()
+    rotating_keys: tuple[Key, ...] = ()
     renew_before: float = 0.0
     snapshots: tuple[Artifact, ...] = ()
     term: int = 0
-    trial: Trial | None = None
+    self_upgrade: SelfUpgradeSpec | None = None
     containerd: str = ""
     adopted: bool = False
     store_epoch: int = 0

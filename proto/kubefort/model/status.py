@@ -7,11 +7,11 @@ from typing import Literal
 from kubefort.model.document import Document
 
 
-class Told(Document, frozen=True, forbid_unknown_fields=False):
+class AgentReport(Document, frozen=True, forbid_unknown_fields=False):
     """What an agent tells. A newer one may tell more than its coordinator knows of: that is passed over."""
 
 
-class Facts(Told, frozen=True):
+class Facts(AgentReport, frozen=True):
     """What a host is. `time` in seconds since 1970 by its own clock; memory in bytes."""
 
     hostname: str
@@ -28,7 +28,7 @@ class Facts(Told, frozen=True):
     time: float = 0.0
 
 
-class Check(Told, frozen=True):
+class Check(AgentReport, frozen=True):
     """A preflight check that did not pass: kubeadm's name, what was found and needed, and the command that mends it."""
 
     name: str
@@ -37,7 +37,7 @@ class Check(Told, frozen=True):
     hint: str = ""
 
 
-class Condition(Told, frozen=True):
+class Condition(AgentReport, frozen=True):
     """One thing that is or is not as it should be, in words; named like the component. `since` when it is not ok,
     seconds since 1970; `log` the lines that say why its program ended, where it did (see crash_signatures.py)."""
 
@@ -48,7 +48,7 @@ class Condition(Told, frozen=True):
     log: tuple[str, ...] = ()
 
 
-class CertificateState(Told, frozen=True):
+class CertificateState(AgentReport, frozen=True):
     """A certificate on a host, named like its file or kubeconfig; times in seconds since 1970.
 
     authority     who signed it, by common name; `signer` begins that one's key id, which tells two of a name apart
@@ -58,16 +58,16 @@ class CertificateState(Told, frozen=True):
     """
 
     name: str
-    authority: str
-    signer: str
-    begins: float
-    ends: float
+    issuer: str
+    issuer_key_id: str
+    not_before: float
+    not_after: float
     served: Literal["", "this", "another", "nothing"] = ""
-    served_ends: float = 0.0
+    served_not_after: float = 0.0
     bundled_with: str = ""
 
 
-class Pending(Told, frozen=True):
+class Pending(AgentReport, frozen=True):
     """One reason why a host has not converged.
 
     resource   the key of the agent's resource, such as "static-pod etcd"; "" if it is about the whole host
@@ -80,7 +80,7 @@ class Pending(Told, frozen=True):
     message: str
 
 
-class NodeStatus(Told, frozen=True):
+class NodeStatus(AgentReport, frozen=True):
     """State of a host for generation `observed_generation`.
 
     converged   everything the spec asks for was observed to be so
@@ -113,7 +113,7 @@ class NodeStatus(Told, frozen=True):
         return self.converged and all(c.ok for c in self.conditions)
 
 
-class Event(Told, frozen=True):
+class Event(AgentReport, frozen=True):
     """Something happened. `time` in seconds since 1970; reason is one CamelCase word, like Kubernetes' events."""
 
     time: float

@@ -170,7 +170,7 @@ class VipFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=T
             )
 
 
-class PeerHeard(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+class PeerStatus(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """A router of our group, as last heard; `ago_s` seconds since."""
 
     address: str
@@ -234,11 +234,11 @@ class VipStatus(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only
     received: int
     lost: int
     rejected: dict[str, int]
-    peers: tuple[PeerHeard, ...]
+    peers: tuple[PeerStatus, ...]
     auth_mode: AuthMode
     auth_send_key_id: int | None
     health: HealthStatus
-    strangers: tuple[ForeignRouter, ...] = ()
+    foreign_routers: tuple[ForeignRouter, ...] = ()
     auth_key_ids: tuple[int, ...] = ()
     checksum: Literal["", "with-pseudo-header", "without-pseudo-header"] = ""
     draining: Literal["", "serving", "forwarding"] = ""
@@ -273,7 +273,7 @@ class VipReply(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=
     status: VipStatus | None = None
 
 
-class Speaker(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+class ObservedRouter(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """A VRRP router heard on the segment, of whatever group."""
 
     address: str
@@ -288,7 +288,7 @@ class Speaker(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=T
 class VipProbe(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """What `kubefort-vip probe` found before the address is ever claimed; `in_use` empty: nobody answers for it."""
 
-    speakers: tuple[Speaker, ...]
+    speakers: tuple[ObservedRouter, ...]
     in_use: str
 
 

@@ -20,8 +20,8 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from kubefort.errors import InvalidInput, Refused
 from kubefort.kubeadm.certificates import Certificate
 
-AUTHORITY_LIFE = datetime.timedelta(days=3650)
-LIFE = datetime.timedelta(days=365)
+CA_LIFETIME = datetime.timedelta(days=3650)
+CERTIFICATE_LIFETIME = datetime.timedelta(days=365)
 BACKDATED = datetime.timedelta(minutes=5)
 SKEW = datetime.timedelta(seconds=30)
 """By how much hosts' clocks may differ (preflight fails above it)."""
@@ -29,19 +29,19 @@ _USAGES = {"server": ExtendedKeyUsageOID.SERVER_AUTH, "client": ExtendedKeyUsage
 
 
 @dataclass(frozen=True)
-class Authority:
+class CertificateAuthority:
     """A certificate authority: certificate and key, PEM. The key of an external one is ""."""
 
     certificate: str
     key: str
 
     @classmethod
-    def of(cls, key: str, common_name: str) -> Authority:
+    def from_key(cls, key: str, common_name: str) -> CertificateAuthority:
         """The authority of a key, with a new certificate for ten years that it signs itself."""
         private: Any = serialization.load_pem_private_key(key.encode(), None)
         name, public = subject(common_name), private.public_key()
         builder = (
-            _builder(name, name, public, AUTHORITY_LIFE, signs=True)
+            _builder(name, name, public, CA_LIFETIME, signs=True)
             .add_extension(x509.SubjectKeyIdentifier.from_public_key(public), critical=False)
             .add_extension(x509.SubjectAlternativeName([x509.DNSName(common_name)]), critical=False)
         )
@@ -55,7 +55,7 @@ class Authority:
         usages: Iterable[str] = ("client",),
         dns_names: Iterable[str] = (),
         ip_addresses: Iterable[str] = (),
-        lifetime: datetime.timedelta = LIFE,
+        lifetime: datetime.timedelta = CERTIFICATE_LIFETIME,
     ) -> str:
         """A certificate (PEM) for the public key of `request`; nothing else of the request is taken.
 
@@ -66,7 +66,7 @@ class Authority:
                 "this authority is an external one: nothing is signed with it here",
                 "have a certificate signed there; each control-plane host has /etc/kubernetes/admin.conf",
             )
-        public: Any = load_request(request).public_key()
+        public: Any = load_csr(request).public_key()
         issuer = x509.load_pem_x509_certificate(self.certificate.encode())
         identifier = _identifier(issuer)
         builder = _builder(
@@ -77,7 +77,7 @@ class Authority:
         return _signed(builder, serialization.load_pem_private_key(self.key.encode(), None))
 
 
-def made_before(begins: float, time: float) -> bool:
+def issued_before(begins: float, time: float) -> bool:
     """Whether a certificate that is good from `begins` on was made before `time`, whichever host's clock said so."""
     return begins + (BACKDATED + SKEW).total_seconds() < time
 
@@ -87,11 +87,11 @@ def key_id(certificate: str) -> str:
     return _identifier(x509.load_pem_x509_certificate(certificate.encode())).digest.hex()[:8]
 
 
-def _identifier(authority: x509.Certificate) -> x509.SubjectKeyIdentifier:
+def _identifier(ca: x509.Certificate) -> x509.SubjectKeyIdentifier:
     try:
-        return authority.extensions.get_extension_for_class(x509.SubjectKeyIdentifier).value
+        return ca.extensions.get_extension_for_class(x509.SubjectKeyIdentifier).value
     except x509.ExtensionNotFound:  # kubeadm's before v1.19
-        return x509.SubjectKeyIdentifier.from_public_key(authority.public_key())
+        return x509.SubjectKeyIdentifier.from_public_key(ca.public_key())
 
 
 def _purposes(usages: Iterable[str], dns_names: Iterable[str], ip_addresses: Iterable[str]) -> list[x509.ExtensionType]:
@@ -101,7 +101,7 @@ def _purposes(usages: Iterable[str], dns_names: Iterable[str], ip_addresses: Ite
     return [usage, x509.SubjectAlternativeName(names)] if names else [usage]
 
 
-def request_for(key: str, wanted: Certificate) -> str:
+def csr_for(key: str, wanted: Certificate) -> str:
     """A request (PEM) that says all that somebody outside must know to sign it."""
     private: Any = serialization.load_pem_private_key(key.encode(), None)
     builder = x509.CertificateSigningRequestBuilder().subject_name(subject(wanted.common_name, wanted.organizations))
@@ -110,9 +110,9 @@ def request_for(key: str, wanted: Certificate) -> str:
     return builder.sign(private, hashes.SHA256()).public_bytes(serialization.Encoding.PEM).decode()
 
 
-def asks_for(request: str, wanted: Certificate) -> bool:
+def csr_matches(request: str, wanted: Certificate) -> bool:
     """Whether a request asks for just that, and nothing more. Raises InvalidInput where it is none."""
-    found = load_request(request)
+    found = load_csr(request)
     purposes = _purposes(wanted.usages, wanted.dns_names, wanted.ip_addresses)
     named = found.subject == subject(wanted.common_name, wanted.organizations)
     return named and [each.value for each in found.extensions] == purposes
@@ -126,7 +126,7 @@ def subject(common_name: str, organizations: Iterable[str] = ()) -> x509.Name:
         return x509.Name([*attributes, x509.NameAttribute(NameOID.COMMON_NAME, common_name, _validate=False)])
 
 
-def load_request(request: str) -> x509.CertificateSigningRequest:
+def load_csr(request: str) -> x509.CertificateSigningRequest:
     """A certificate request (PEM) whose signature is right; raises InvalidInput otherwise."""
     try:
         loaded = x509.load_pem_x509_csr(request.encode())

@@ -8,12 +8,12 @@ from pathlib import Path
 from kubefort.system import files, paths
 
 
-def readmission(host: str) -> str:
+def readmission_hint(host: str) -> str:
     """What to type where a host's identity has ended or was revoked."""
     return f"on the coordinator's host, `kfctl node readmit {host}` prints a command: type that on this host"
 
 
-def forget(root: Path = Path("/")) -> None:
+def clear_enrolment(root: Path = Path("/")) -> None:
     """Remove identity, spec, artifacts and what the agent noted down; agent.yaml becomes the package's again.
 
     The certificate goes last but for the spec: as long as it is there, the agent is started, and can do this again.
@@ -23,7 +23,7 @@ def forget(root: Path = Path("/")) -> None:
         return root / str(path).lstrip("/")
 
     shutil.rmtree(below(paths.ARTIFACTS), ignore_errors=True)
-    files.remove(below(paths.OWNED))
+    files.remove(below(paths.LEDGER))
     try:
         files.write(below(paths.AGENT_CONFIG), below(paths.AGENT_CONFIG_DEFAULT).read_bytes())
     except FileNotFoundError:

@@ -24,12 +24,12 @@ SERVER_NAME = "kubefort-coordinator"
 AGENTS = "kubefort:agents"
 OPERATORS = "kubefort:operators"
 
-CALLS_ONCE = ("grpc.enable_retries", 0)
+NO_RETRY_OPTIONS = ("grpc.enable_retries", 0)
 """A call on a connection that its server is just closing is repeated by gRPC without a pause, without an end and on the
 same connection: gigabytes within seconds. Whoever calls tries again anyway, after a pause."""
 
 _OPTIONS: tuple[tuple[str, int], ...] = (
-    CALLS_ONCE,
+    NO_RETRY_OPTIONS,
     ("grpc.keepalive_time_ms", 10_000),
     ("grpc.keepalive_timeout_ms", 5_000),
     ("grpc.keepalive_permit_without_calls", 1),
@@ -68,7 +68,7 @@ def new_key(algorithm: str = "ECDSA-P256") -> str:
     return pem.decode()
 
 
-def certificate_request(key: str, common_name: str) -> str:
+def new_csr(key: str, common_name: str) -> str:
     """A certificate request (PKCS #10, PEM) that proves the possession of `key`."""
     from cryptography import x509
     from cryptography.hazmat.primitives import hashes, serialization
@@ -93,7 +93,7 @@ def load_certificate(data: str | bytes) -> Certificate:
         raise InvalidInput(f"not a certificate: {error}") from error
 
 
-def pin_of(holder: Certificate | CertificateSigningRequest) -> str:
+def public_key_hash(holder: Certificate | CertificateSigningRequest) -> str:
     """The pin of a public key in kubeadm's form: sha256: and the hash of its SubjectPublicKeyInfo."""
     from cryptography.hazmat.primitives import serialization
 
@@ -101,7 +101,7 @@ def pin_of(holder: Certificate | CertificateSigningRequest) -> str:
     return f"sha256:{hashlib.sha256(info).hexdigest()}"
 
 
-def names_of(holder: Certificate | CertificateSigningRequest) -> tuple[str, str]:
+def subject_names(holder: Certificate | CertificateSigningRequest) -> tuple[str, str]:
     """Organization and common name of a subject, "" for what it has not."""
     from cryptography.x509.oid import NameOID
 
@@ -110,17 +110,17 @@ def names_of(holder: Certificate | CertificateSigningRequest) -> tuple[str, str]
     return organization, common_name
 
 
-def pin(certificate: str) -> str:
+def certificate_hash(certificate: str) -> str:
     """The pin of a certificate's (PEM) public key."""
-    return pin_of(load_certificate(certificate))
+    return public_key_hash(load_certificate(certificate))
 
 
-def ends(certificate: str) -> float:
+def not_after(certificate: str) -> float:
     """End of a certificate's (PEM) validity, seconds since 1970."""
     return load_certificate(certificate).not_valid_after_utc.timestamp()
 
 
-def fetch_authority(address: str, pin: str, timeout: float = 10.0) -> str:
+def fetch_ca(address: str, pin: str, timeout: float = 10.0) -> str:
     """The authority's certificate (PEM) that the server at `address` (host:port) shows and whose pin is `pin`.
 
     Raises Refused where it shows none with this pin or our clock is far off, Unavailable without an answer. Blocks.
@@ -146,7 +146,7 @@ def fetch_authority(address: str, pin: str, timeout: float = 10.0) -> str:
         ) from error
     found = [load_certificate(der) for der in chain]
     for certificate in found:
-        if pin_of(certificate) == pin.lower():
+        if public_key_hash(certificate) == pin.lower():
             _check_time(found)
             return certificate.public_bytes(serialization.Encoding.PEM).decode()
     raise Refused(
@@ -174,28 +174,28 @@ class Identity:
 
     key: str
     certificate: str
-    authority: str
+    ca: str
 
     @classmethod
-    def load(cls, folder: Path) -> Identity:
+    def load(cls, directory: Path) -> Identity:
         """Read an identity that `save` wrote; raises Unavailable where there is none."""
         try:
-            return cls(*((folder / name).read_text() for name in ("tls.key", "tls.crt", "ca.crt")))
+            return cls(*((directory / name).read_text() for name in ("tls.key", "tls.crt", "ca.crt")))
         except FileNotFoundError as error:
             raise Unavailable(
-                f"no identity in {folder}", "run `kfctl join` on a host, `kfctl init` on the first"
+                f"no identity in {directory}", "run `kfctl join` on a host, `kfctl init` on the first"
             ) from error
 
-    def save(self, folder: Path) -> None:
+    def save(self, directory: Path) -> None:
         """Write durably as tls.key, tls.crt and ca.crt, for the owner's eyes only."""
-        files.make_folder(folder, 0o700)
-        files.write(folder / "ca.crt", self.authority, 0o600)
-        files.write(folder / "tls.key", self.key, 0o600)
-        files.write(folder / "tls.crt", self.certificate, 0o600)
+        files.make_directory(directory, 0o700)
+        files.write(directory / "ca.crt", self.ca, 0o600)
+        files.write(directory / "tls.key", self.key, 0o600)
+        files.write(directory / "tls.crt", self.certificate, 0o600)
 
     @property
     def common_name(self) -> str:
-        return names_of(load_certificate(self.certificate))[1]
+        return subject_names(load_certificate(self.certificate))[1]
 
     @property
     def expires(self) -> datetime.datetime:
@@ -203,7 +203,7 @@ class Identity:
         return load_certificate(self.certificate).not_valid_after_utc
 
     @property
-    def life_left(self) -> float:
+    def lifetime_remaining(self) -> float:
         """The share of the certificate's life that is left, 1 to 0 and below."""
         certificate = load_certificate(self.certificate)
         whole = certificate.not_valid_after_utc - certificate.not_valid_before_utc
@@ -225,16 +225,16 @@ def channel(address: str, identity: Identity) -> grpc.aio.Channel:
     import grpc
 
     credentials = grpc.ssl_channel_credentials(
-        identity.authority.encode(), identity.key.encode(), identity.certificate.encode()
+        identity.ca.encode(), identity.key.encode(), identity.certificate.encode()
     )
     return _channel(address, credentials)
 
 
-def enrolment_channel(address: str, authority: str) -> grpc.aio.Channel:
+def enrolment_channel(address: str, ca: str) -> grpc.aio.Channel:
     """A channel to EnrolmentService at `address` (host:port) that checks the server by `authority` (PEM)."""
     import grpc
 
-    return _channel(address, grpc.ssl_channel_credentials(authority.encode()))
+    return _channel(address, grpc.ssl_channel_credentials(ca.encode()))
 
 
 def as_error(error: grpc.aio.AioRpcError) -> KubefortError:

@@ -19,24 +19,24 @@ def sha256(path: Path) -> str:
     return digest.hexdigest()
 
 
-def sync_folder(folder: Path) -> None:
+def sync_directory(directory: Path) -> None:
     """Make names in `folder` durable (fsync of the folder)."""
-    descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
+    descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
     try:
         os.fsync(descriptor)
     finally:
         os.close(descriptor)
 
 
-def make_folder(folder: Path, mode: int = 0o755) -> None:
+def make_directory(directory: Path, mode: int = 0o755) -> None:
     """Make `folder` and what is missing above it, durably; an existing folder keeps its mode."""
-    if folder.is_dir():
+    if directory.is_dir():
         return
-    if folder.parent != folder:
-        make_folder(folder.parent)
+    if directory.parent != directory:
+        make_directory(directory.parent)
     with contextlib.suppress(FileExistsError):
-        folder.mkdir(mode=mode)
-    sync_folder(folder.parent)
+        directory.mkdir(mode=mode)
+    sync_directory(directory.parent)
 
 
 def write(path: Path, content: bytes | str, mode: int = 0o644, owner: tuple[int, int] | None = None) -> None:
@@ -46,7 +46,7 @@ def write(path: Path, content: bytes | str, mode: int = 0o644, owner: tuple[int,
     umask is; `owner` is (uid, gid).
     """
     data = content.encode() if isinstance(content, str) else content
-    make_folder(path.parent)
+    make_directory(path.parent)
     descriptor, name = tempfile.mkstemp(prefix=f".{path.name}.", suffix=".tmp", dir=path.parent)
     temporary = Path(name)
     try:
@@ -62,29 +62,29 @@ def write(path: Path, content: bytes | str, mode: int = 0o644, owner: tuple[int,
         with contextlib.suppress(FileNotFoundError):
             temporary.unlink()
         raise
-    sync_folder(path.parent)
+    sync_directory(path.parent)
 
 
 def link(path: Path, target: str) -> None:
     """Make `path` a symbolic link to `target`, replacing atomically what was there, durably."""
-    make_folder(path.parent)
+    make_directory(path.parent)
     temporary = path.parent / f".{path.name}.{os.getpid()}.tmp"
     with contextlib.suppress(FileNotFoundError):
         temporary.unlink()
     temporary.symlink_to(target)
     os.replace(temporary, path)
-    sync_folder(path.parent)
+    sync_directory(path.parent)
 
 
-def share(source: Path, path: Path) -> None:
+def link_or_copy(source: Path, path: Path) -> None:
     """Give a durable file a second name; on another file system, a copy."""
-    make_folder(path.parent)
+    make_directory(path.parent)
     path.unlink(missing_ok=True)
     try:
         os.link(source, path)
     except OSError:
         write(path, source.read_bytes(), 0o600)
-    sync_folder(path.parent)
+    sync_directory(path.parent)
 
 
 def set_aside(path: Path, name: str) -> Path:
@@ -95,7 +95,7 @@ def set_aside(path: Path, name: str) -> Path:
     names = (path.with_name(name if number == 1 else f"{name}.{number}") for number in itertools.count(1))
     target = next(each for each in names if not os.path.lexists(each))
     os.replace(path, target)
-    sync_folder(path.parent)
+    sync_directory(path.parent)
     return target
 
 
@@ -105,5 +105,5 @@ def remove(path: Path) -> bool:
         path.unlink()
     except FileNotFoundError:
         return False
-    sync_folder(path.parent)
+    sync_directory(path.parent)
     return True

@@ -12,8 +12,8 @@ from dataclasses import dataclass
 from kubefort.errors import KubefortError
 from kubefort.system.retry import within
 
-LINE_AT_MOST = 16 << 20
-PIECE = 1 << 16
+MAX_LINE_BYTES = 16 << 20
+CHUNK_BYTES = 1 << 16
 """Bytes that `stream` gives at once, at most."""
 
 
@@ -73,9 +73,9 @@ async def stream(*argv: str) -> AsyncGenerator[bytes, None]:
     assert process.stdout is not None
     assert process.stderr is not None
     try:
-        while piece := await process.stdout.read(PIECE):
+        while piece := await process.stdout.read(CHUNK_BYTES):
             yield piece
-        code, said = await process.wait(), await process.stderr.read(PIECE)
+        code, said = await process.wait(), await process.stderr.read(CHUNK_BYTES)
     finally:
         if process.returncode is None:
             await _kill(process)
@@ -83,7 +83,7 @@ async def stream(*argv: str) -> AsyncGenerator[bytes, None]:
         raise CommandFailed(argv, code, "", said.decode(errors="replace"))
 
 
-class Dialogue:
+class LineProtocolProcess:
     """A program that answers each line of its input with one line, and ends with its input: started when it is asked
     something, and ended by `close`. One question at a time."""
 
@@ -94,7 +94,7 @@ class Dialogue:
     async def ask(self, line: bytes, timeout: float) -> bytes:
         """Its answer. Raises CommandFailed when it ends instead, or does not answer in time: it is killed then."""
         if self._process is None or self._process.returncode is not None:
-            self._process = await _start(self._argv, asyncio.subprocess.PIPE, limit=LINE_AT_MOST)
+            self._process = await _start(self._argv, asyncio.subprocess.PIPE, limit=MAX_LINE_BYTES)
         process = self._process
         try:
             answer, said = await within(timeout, _exchange(process, line))
@@ -131,7 +131,7 @@ async def _exchange(process: asyncio.subprocess.Process, line: bytes) -> tuple[b
 
 
 async def _start(
-    argv: Sequence[str], stdin: int, env: Mapping[str, str] | None = None, limit: int = PIECE
+    argv: Sequence[str], stdin: int, env: Mapping[str, str] | None = None, limit: int = CHUNK_BYTES
 ) -> asyncio.subprocess.Process:
     try:
         return await asyncio.create_subprocess_exec(

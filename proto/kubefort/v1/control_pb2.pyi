@@ -678,16 +678,16 @@ Global___PauseHostResponse: _TypeAlias = PauseHostResponse  # noqa: Y015
 class IssueKubeconfigRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
-    CERTIFICATE_REQUEST_FIELD_NUMBER: _builtins.int
-    certificate_request: _builtins.str
+    CSR_FIELD_NUMBER: _builtins.int
+    csr: _builtins.str
     def __init__(
         self,
         *,
-        certificate_request: _builtins.str = ...,
+        csr: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificate_request", b"certificate_request"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["csr", b"csr"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -698,24 +698,24 @@ class IssueKubeconfigResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     CERTIFICATE_FIELD_NUMBER: _builtins.int
-    AUTHORITY_FIELD_NUMBER: _builtins.int
+    CA_FIELD_NUMBER: _builtins.int
     SERVER_FIELD_NUMBER: _builtins.int
     CLUSTER_NAME_FIELD_NUMBER: _builtins.int
     certificate: _builtins.str
-    authority: _builtins.str
+    ca: _builtins.str
     server: _builtins.str
     cluster_name: _builtins.str
     def __init__(
         self,
         *,
         certificate: _builtins.str = ...,
-        authority: _builtins.str = ...,
+        ca: _builtins.str = ...,
         server: _builtins.str = ...,
         cluster_name: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["authority", b"authority", "certificate", b"certificate", "cluster_name", b"cluster_name", "server", b"server"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ca", b"ca", "certificate", b"certificate", "cluster_name", b"cluster_name", "server", b"server"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -725,17 +725,17 @@ Global___IssueKubeconfigResponse: _TypeAlias = IssueKubeconfigResponse  # noqa: 
 class AddBundleRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
-    FOLDER_FIELD_NUMBER: _builtins.int
-    folder: _builtins.str
+    DIRECTORY_FIELD_NUMBER: _builtins.int
+    directory: _builtins.str
     """Absolute path on the coordinator's host."""
     def __init__(
         self,
         *,
-        folder: _builtins.str = ...,
+        directory: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["folder", b"folder"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["directory", b"directory"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

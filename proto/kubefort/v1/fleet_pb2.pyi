@@ -23,14 +23,14 @@ class EnrolRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     TOKEN_FIELD_NUMBER: _builtins.int
-    CERTIFICATE_REQUEST_FIELD_NUMBER: _builtins.int
+    CSR_FIELD_NUMBER: _builtins.int
     FACTS_FIELD_NUMBER: _builtins.int
     VERSION_FIELD_NUMBER: _builtins.int
     TIME_FIELD_NUMBER: _builtins.int
     IGNORED_CHECKS_FIELD_NUMBER: _builtins.int
     BARE_FIELD_NUMBER: _builtins.int
     token: _builtins.str
-    certificate_request: _builtins.str
+    csr: _builtins.str
     """PEM, the key stays with the caller; only its public key is taken."""
     facts: _builtins.bytes
     """Facts (kubefort.model.status.Facts), JSON."""
@@ -48,7 +48,7 @@ class EnrolRequest(_message.Message):
         self,
         *,
         token: _builtins.str = ...,
-        certificate_request: _builtins.str = ...,
+        csr: _builtins.str = ...,
         facts: _builtins.bytes = ...,
         version: _builtins.str = ...,
         time: _builtins.float = ...,
@@ -57,7 +57,7 @@ class EnrolRequest(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bare", b"bare", "certificate_request", b"certificate_request", "facts", b"facts", "ignored_checks", b"ignored_checks", "time", b"time", "token", b"token", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bare", b"bare", "csr", b"csr", "facts", b"facts", "ignored_checks", b"ignored_checks", "time", b"time", "token", b"token", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -68,12 +68,12 @@ class EnrolResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     CERTIFICATE_FIELD_NUMBER: _builtins.int
-    AUTHORITY_FIELD_NUMBER: _builtins.int
+    CA_FIELD_NUMBER: _builtins.int
     FLEET_ADDRESS_FIELD_NUMBER: _builtins.int
     OPERATION_ID_FIELD_NUMBER: _builtins.int
     MEMBER_FIELD_NUMBER: _builtins.int
     certificate: _builtins.str
-    authority: _builtins.str
+    ca: _builtins.str
     fleet_address: _builtins.str
     """host:port of FleetService."""
     operation_id: _builtins.str
@@ -84,14 +84,14 @@ class EnrolResponse(_message.Message):
         self,
         *,
         certificate: _builtins.str = ...,
-        authority: _builtins.str = ...,
+        ca: _builtins.str = ...,
         fleet_address: _builtins.str = ...,
         operation_id: _builtins.str = ...,
         member: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["authority", b"authority", "certificate", b"certificate", "fleet_address", b"fleet_address", "member", b"member", "operation_id", b"operation_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ca", b"ca", "certificate", b"certificate", "fleet_address", b"fleet_address", "member", b"member", "operation_id", b"operation_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -478,18 +478,18 @@ class SignCertificateRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     NAME_FIELD_NUMBER: _builtins.int
-    CERTIFICATE_REQUEST_FIELD_NUMBER: _builtins.int
+    CSR_FIELD_NUMBER: _builtins.int
     name: _builtins.str
-    certificate_request: _builtins.str
+    csr: _builtins.str
     def __init__(
         self,
         *,
         name: _builtins.str = ...,
-        certificate_request: _builtins.str = ...,
+        csr: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificate_request", b"certificate_request", "name", b"name"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["csr", b"csr", "name", b"name"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -597,16 +597,16 @@ Global___FetchArtifactResponse: _TypeAlias = FetchArtifactResponse  # noqa: Y015
 class RenewIdentityRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
-    CERTIFICATE_REQUEST_FIELD_NUMBER: _builtins.int
-    certificate_request: _builtins.str
+    CSR_FIELD_NUMBER: _builtins.int
+    csr: _builtins.str
     def __init__(
         self,
         *,
-        certificate_request: _builtins.str = ...,
+        csr: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificate_request", b"certificate_request"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["csr", b"csr"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -9,7 +9,8 @@ from collections.abc import Iterator
 
 import pytest
 from kubefort.kubeadm.certificates import Certificate
-from kubefort.pki import ca, identity
+from kubefort.pki import identity
+from kubefort.pki.ca import csr_for
 
 from tests.lab import Host, Lab, bundle
 from tests.lab.artifacts import CURRENT, PREVIOUS_MINOR
@@ -23,11 +24,11 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
 OLD, NEW = PREVIOUS_MINOR, CURRENT
 
 
-def start_etcd(host: Host, authority: Outside) -> str:
+def start_etcd(host: Host, ca: Outside) -> str:
     """Its URL."""
     key, url = identity.new_key(), f"https://{host.address}:2379"
     wanted = Certificate("etcd", "etcd", "etcd", (), ("server", "client"), (), (host.address,))
-    pems = {"key": key, "cert": authority.sign(ca.request_for(key, wanted)), "trusted-ca": authority.chain}
+    pems = {"key": key, "cert": ca.sign(csr_for(key, wanted)), "trusted-ca": ca.chain}
     for name, pem in pems.items():
         host.write(f"/root/{name}", pem)
     host.put(bundle.ensure(OLD) / "bin/etcd", "/usr/local/bin/etcd", 0o755)
@@ -36,13 +37,13 @@ def start_etcd(host: Host, authority: Outside) -> str:
     return url
 
 
-def clerk(host: Host, authorities: dict[str, Outside], stop: threading.Event) -> None:
+def clerk(host: Host, cas: dict[str, Outside], stop: threading.Event) -> None:
     """Carries requests out and certificates in."""
     while not stop.wait(4):
         with contextlib.suppress(LabError):  # there is no coordinator yet
             asked = json.loads(host.run("kfctl", "certs", "csr", "--output=json"))
             for each in asked:
-                host.write(f"/root/{each['name']}.crt", authorities[each["authority"]].sign(each["request"]))
+                host.write(f"/root/{each['name']}.crt", cas[each["ca"]].sign(each["csr"]))
             if asked:
                 print(
                     host.run_coded(
@@ -53,16 +54,16 @@ def clerk(host: Host, authorities: dict[str, Outside], stop: threading.Event) ->
 
 @pytest.fixture(scope="module")
 def operator(lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Operator]:
-    folder = tmp_path_factory.mktemp("outside")
-    authorities = {name: Outside(folder, name) for name in ("etcd", "front-proxy")}
-    authorities["kubernetes"] = Outside(folder, "kubernetes", Outside(folder, "root"))
+    directory = tmp_path_factory.mktemp("outside")
+    cas = {name: Outside(directory, name) for name in ("etcd", "front-proxy")}
+    cas["kubernetes"] = Outside(directory, "kubernetes", Outside(directory, "root"))
     operator = Operator.with_hosts(lab, "trixie", OLD, 1, 1)
-    for name, each in authorities.items():
+    for name, each in cas.items():
         operator.first.write(f"/root/{name}.pem", each.chain)
-    operator.settings["authorities"] = {name: {"certFile": f"/root/{name}.pem"} for name in authorities}
-    operator.settings["externalEtcd"] = [start_etcd(lab.create("db", "trixie"), authorities["etcd"])]
+    operator.settings["certificateAuthorities"] = {name: {"certFile": f"/root/{name}.pem"} for name in cas}
+    operator.settings["externalEtcd"] = [start_etcd(lab.create("db", "trixie"), cas["etcd"])]
     stop = threading.Event()
-    thread = threading.Thread(target=clerk, args=(operator.first, authorities, stop))
+    thread = threading.Thread(target=clerk, args=(operator.first, cas, stop))
     thread.start()
     try:
         operator.build_from_file()

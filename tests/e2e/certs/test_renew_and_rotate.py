@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 import yaml
-from kubefort.pki.ca import made_before
+from kubefort.pki.ca import issued_before
 
 from tests.lab import Lab, bundle
 from tests.lab.artifacts import CURRENT
@@ -56,13 +56,13 @@ def under_load(operator: Operator, name: str, *command: str) -> None:
 def test_renewed_certificates_are_served_at_the_end(operator: Operator) -> None:
     before = certificates(operator)
     assert {host for host, _ in before} == {host.name for host in operator.hosts}
-    youngest = max(each["begins"] for each in before.values())
-    operator.retry("certificates older than clocks may differ", lambda: made_before(youngest, time.time()), 120)
+    youngest = max(each["notBefore"] for each in before.values())
+    operator.retry("certificates older than clocks may differ", lambda: issued_before(youngest, time.time()), 120)
     under_load(operator, "renew", "kfctl", "certs", "renew")
     after = certificates(operator)
     ours = [key for key in before if key[1] not in ("kubelet", "ca", "etcd/ca", "front-proxy-ca")]
     assert ours
-    assert [key for key in ours if after[key]["begins"] <= before[key]["begins"]] == []
+    assert [key for key in ours if after[key]["notBefore"] <= before[key]["notBefore"]] == []
     assert {each["served"] for each in after.values()} == {"", "this"}
 
 
@@ -73,22 +73,22 @@ def test_nobody_notices_another_authority(operator: Operator, step: str) -> None
     after = certificates(operator)
     for host in operator.hosts:
         assert ((host.name, "ca (2)") in after) == (step != "drop")
-        changed = after[host.name, "kubelet"]["signer"] != before[host.name, "kubelet"]["signer"]
+        changed = after[host.name, "kubelet"]["issuerKeyId"] != before[host.name, "kubelet"]["issuerKeyId"]
         assert changed == (step == "use"), host.name
     checks.whole(operator)
 
 
 def test_the_old_authority_counts_nowhere_any_more(operator: Operator) -> None:
     config = yaml.safe_load(operator.first.read(ADMIN))
-    authority = base64.b64decode(config["clusters"][0]["cluster"]["certificate-authority-data"]).decode()
-    assert authority.count("BEGIN CERTIFICATE") == 1
+    ca = base64.b64decode(config["clusters"][0]["cluster"]["certificate-authority-data"]).decode()
+    assert ca.count("BEGIN CERTIFICATE") == 1
     maps = {
         "kube-root-ca.crt": operator.get("configmap", "kube-root-ca.crt")["data"]["ca.crt"],
         "extension-apiserver-authentication": operator.get(
             "configmap", "extension-apiserver-authentication", "--namespace=kube-system"
         )["data"]["client-ca-file"],
     }
-    assert {name: text.strip() for name, text in maps.items()} == dict.fromkeys(maps, authority.strip())
+    assert {name: text.strip() for name, text in maps.items()} == dict.fromkeys(maps, ca.strip())
     checks.nothing_to_change(operator)
 
 

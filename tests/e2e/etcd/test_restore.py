@@ -42,7 +42,7 @@ def test_a_snapshot_is_checked_and_kept_on_every_control_plane_host(operator: Op
     note(operator, "saved")
     operator.first.run("kfctl", "etcd", "snapshot", "save", SNAPSHOT, timeout=300)
     (saved,) = json.loads(operator.first.run("kfctl", "etcd", "snapshot", "list", "-o", "json"))
-    assert (saved["name"], saved["checked"] > 0, saved["keys"] > 100) == (SNAPSHOT, True, True)
+    assert (saved["name"], saved["verified"] > 0, saved["keys"] > 100) == (SNAPSHOT, True, True)
     for host in operator.control_planes:
         assert host.run("stat", "--format=%a", COPY).strip() == "600"
     operator.first.run("kfctl", "etcd", "snapshot", "verify", SNAPSHOT, timeout=300)

@@ -125,7 +125,7 @@ def test_a_host_with_an_older_disk_is_told_and_its_member_catches_up(operator: O
     image.replace(host.disk.file)
     with operator.steps.step("from the start with an older disk to a whole etcd"):
         lab.restore_power(host, wait=True)
-        operator.retry("it is told", lambda: "HostOlder" in said(operator, "events"), 60)
+        operator.retry("it is told", lambda: "HostGenerationRegressed" in said(operator, "events"), 60)
         checks.etcd_whole(operator, 400)
     checks.whole(operator)
     own = json.loads(host.run("kubectl", f"--kubeconfig={ADMIN}", "get", "configmap", "newer", "-o", "json"))

@@ -37,7 +37,7 @@ SEED = os.environ.get("KUBEFORT_SEED") or time.strftime("%Y-%m-%d")
 ROUND = int(os.environ.get("KUBEFORT_ROUND") or "0")
 SPARED = os.environ.get("KUBEFORT_SPARE")
 UPGRADE, ROLLBACK = ("kfctl", "upgrade", "apply", NEW), ("kfctl", "upgrade", "rollback")
-PATIENCE = 300.0
+TIMEOUT = 300.0
 
 
 @pytest.fixture(scope="module")
@@ -92,10 +92,10 @@ def healed(operator: Operator, cut: float) -> None:
 
     cut   when the power last failed, in seconds since 1970
     """
-    checks.etcd_whole(operator, PATIENCE)
-    checks.api_servers_ready(operator, PATIENCE)
+    checks.etcd_whole(operator, TIMEOUT)
+    checks.api_servers_ready(operator, TIMEOUT)
     heartbeats(operator, cut)
-    checks.nodes_ready(operator, PATIENCE)
+    checks.nodes_ready(operator, TIMEOUT)
 
 
 def carry_out(operator: Operator, command: tuple[str, ...], due: dict[int, tuple[str, Strike]]) -> int:

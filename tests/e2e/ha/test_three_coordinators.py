@@ -15,7 +15,7 @@ from tests.support.cluster.operator import Operator
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
 
-FOLDER = "/var/lib/kubefort/coordinator"
+DIRECTORY = "/var/lib/kubefort/coordinator"
 FAIL_OVER_S = 15.0
 
 
@@ -43,7 +43,7 @@ def all_heard(operator: Operator, at: Host) -> None:
 def test_one_leads_and_kfctl_works_on_every_host(operator: Operator) -> None:
     for host in operator.hosts:
         all_heard(operator, host)
-        assert host.exists(f"{FOLDER}/bundles/{operator.version}/manifest.json")
+        assert host.exists(f"{DIRECTORY}/bundles/{operator.version}/manifest.json")
     assert len(serving(operator)) == 1
     operator.kfctl("etcd", "snapshot", "save", "first")
 
@@ -79,7 +79,7 @@ def test_the_next_leader_goes_on_with_an_operation(operator: Operator, lab: Lab,
 def test_back_to_one_and_to_three_again(operator: Operator) -> None:
     operator.kfctl("coordinator", "store", "sqlite", timeout=120)
     left = serving(operator)
-    operator.retry("keys on one host", lambda: [h for h in operator.hosts if h.exists(f"{FOLDER}/pki")] == left, 60)
+    operator.retry("keys on one host", lambda: [h for h in operator.hosts if h.exists(f"{DIRECTORY}/pki")] == left, 60)
     operator.kfctl("coordinator", "store", "etcd", timeout=300)
     checks.nothing_to_change(operator)
 

@@ -62,7 +62,7 @@ def frozen(operator: Operator, *commands: str) -> Iterator[None]:
 
 
 def unhealthy(found: list[dict[str, Any]]) -> set[str]:
-    return {each["what"].split()[0] for each in found if each["reason"] == "ComponentUnhealthy"}
+    return {each["summary"].split()[0] for each in found if each["reason"] == "ComponentUnhealthy"}
 
 
 def test_init_fails_while_coredns_crashes(operator: Operator) -> None:
@@ -81,7 +81,7 @@ def test_the_crash_and_the_failed_lookup_are_reported(operator: Operator, comman
         """A crash-looping container is briefly running at each restart."""
         found = {each["reason"]: each for each in findings(operator, command)}
         assert {"DNSLookupFailed", "DNSTimeout"} & set(found)
-        return DIRECTIVE in found.get("AddonCrashLoop", {}).get("why", "")
+        return DIRECTIVE in found.get("AddonCrashLoop", {}).get("detail", "")
 
     operator.retry(f"{command} shows the last log line of CoreDNS", reported, 30)
 

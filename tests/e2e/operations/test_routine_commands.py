@@ -72,7 +72,7 @@ def lives(operator: Operator, component: str) -> set[str]:
 )
 def test_a_restart_on_all_hosts_is_noticed_by_nobody(operator: Operator, component: str) -> None:
     before = lives(operator, component)
-    with Load(operator, timeout=5.0, patience=10.0, name=f"restart-{component}") as load:
+    with Load(operator, timeout=5.0, retry_s=10.0, name=f"restart-{component}") as load:
         with operator.steps.step(f"restart {component} under load"):
             operator.first.run("kfctl", "restart", component, timeout=1500)
         load.settle()
@@ -110,7 +110,7 @@ def _plan(operator: Operator) -> str:
 def apply(operator: Operator, **settings: object) -> None:
     """`kfctl apply` under load, with a file that names these settings only; then nothing is left to be done."""
     operator.first.write("/root/changed.yaml", json.dumps({**HEAD, **settings}))
-    with Load(operator, timeout=5.0, patience=10.0, name=f"apply-{next(_numbers)}") as load:
+    with Load(operator, timeout=5.0, retry_s=10.0, name=f"apply-{next(_numbers)}") as load:
         operator.first.run("kfctl", "apply", "-f", "/root/changed.yaml", timeout=1500)
         load.settle()
     print(load.summary(), load.reasons(), sep="\n")

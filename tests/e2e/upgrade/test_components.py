@@ -21,7 +21,7 @@ cd /srv/repository
 (dpkg-deb --field new.deb; stat --printf 'Filename: ./%n\\nSize: %s\\nSHA256: ' new.deb; sha256sum new.deb | cut -c-64) >Packages
 rm -rf /etc/apt/sources.list.d/*
 echo 'deb [trusted=yes] file:/srv/repository ./' >/etc/apt/sources.list
-"""  # noqa: E501
+"""
 
 
 @pytest.fixture(scope="module")

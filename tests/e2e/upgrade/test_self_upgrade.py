@@ -59,4 +59,4 @@ def test_all_get_a_good_one_also_through_a_power_cut(operator: Operator, lab: La
     assert first.run(*programs) == before
     checks.nothing_to_change(operator)
     for host in operator.hosts:
-        assert "trial" not in host.run("ls", "/var/lib/kubefort", "/etc/systemd/system")
+        assert "self-upgrade" not in host.run("ls", "/var/lib/kubefort", "/etc/systemd/system")

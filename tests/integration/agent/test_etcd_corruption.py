@@ -10,11 +10,11 @@ from pathlib import Path
 
 import pytest
 from kubefort.errors import KubefortError, Unavailable
-from kubefort.model.crash_signatures import explain, last_words
+from kubefort.model.crash_signatures import explain, termination_log
 from kubefort_coordinator.clients.etcd.client import EtcdClient
 
 from tests.lab import debian
-from tests.support.servers.ca import Authority
+from tests.support.servers.ca import CertificateAuthority
 from tests.support.servers.processes import Process, etcd_argv, eventually, free_ports
 
 pytestmark = pytest.mark.timeout(600)
@@ -71,33 +71,33 @@ DAMAGE: dict[str, tuple[Callable[[Path], object], int, str]] = {
 class Three:
     """Members m0, m1 and m2 of a cluster. m2 never leads: a leader remembers what others acknowledged."""
 
-    def __init__(self, version: str, folder: Path) -> None:
-        self.folder, self.program = folder, debian.etcd_binaries(SUITES[version])["etcd"]
+    def __init__(self, version: str, directory: Path) -> None:
+        self.directory, self.program = directory, debian.etcd_binaries(SUITES[version])["etcd"]
         self.flag = "--experimental-initial-corrupt-check=true"
-        authority = Authority()
-        (folder / "ca.crt").write_bytes(authority.certificate)
-        authority.issue("member").write(folder, "etcd")
+        ca = CertificateAuthority()
+        (directory / "ca.crt").write_bytes(ca.certificate)
+        ca.issue("member").write(directory, "etcd")
         self.ports = free_ports(6)
-        user = authority.issue("client")
+        user = ca.issue("client")
         endpoints = [f"https://127.0.0.1:{port}" for port in self.ports[:3]]
-        self.client = EtcdClient(endpoints, authority.certificate, user.certificate, user.key, 10.0)
+        self.client = EtcdClient(endpoints, ca.certificate, user.certificate, user.key, 10.0)
         self.processes = {index: self.start(index, "new") for index in range(3)}
 
     def start(self, index: int, state: str = "existing") -> Process:
         cluster = ",".join(f"m{i}=https://127.0.0.1:{port}" for i, port in enumerate(self.ports[3:]))
         ports = self.ports[index], self.ports[index + 3]
-        argv = etcd_argv(self.program, f"m{index}", self.folder, *ports, cluster, state)
+        argv = etcd_argv(self.program, f"m{index}", self.directory, *ports, cluster, state)
         return Process(
-            self.folder / f"m{index}.log", *argv, "--snapshot-count=50", "--election-timeout=5000", self.flag
+            self.directory / f"m{index}.log", *argv, "--snapshot-count=50", "--election-timeout=5000", self.flag
         )
 
     @property
     def data(self) -> Path:
-        return self.folder / "m2"
+        return self.directory / "m2"
 
     @property
     def log(self) -> Path:
-        return self.folder / "m2.log"
+        return self.directory / "m2.log"
 
     async def write(self, count: int) -> None:
         for number in range(count):
@@ -129,8 +129,8 @@ class Three:
 
 
 @contextlib.asynccontextmanager
-async def three(version: str, folder: Path) -> AsyncIterator[Three]:
-    members = Three(version, folder)
+async def three(version: str, directory: Path) -> AsyncIterator[Three]:
+    members = Three(version, directory)
     try:
         yield members
     finally:
@@ -158,9 +158,9 @@ async def test_every_damage_is_known_by_its_last_words(version: str, tmp_path: P
             members.log.write_text("")
             process = members.processes[2] = members.start(2)
             code = await members.ends(process)
-            cause = explain("etcd", last_words("etcd", members.log.read_text(errors="replace").splitlines()))
+            cause = explain("etcd", termination_log("etcd", members.log.read_text(errors="replace").splitlines()))
             assert cause is not None, members.log.read_text(errors="replace")[-3000:]
-            return code, cause.what, cause.unusable
+            return code, cause.summary, cause.unusable
 
         for name, (damage, code, what) in DAMAGE.items():
             seen = await found(damage)

@@ -15,7 +15,7 @@ from kubefort.system import files
 from kubefort.system.etcdutl import BUMP, can_bump
 from kubefort.system.paths import ETCD_DATA
 from kubefort_agent.host import Host
-from kubefort_agent.host.host import Supplies
+from kubefort_agent.host.host import CoordinatorSource
 from kubefort_agent.resources import EtcdOrigin
 from kubefort_coordinator.clients.etcd.client import EtcdClient
 from kubefort_coordinator.clients.etcd.snapshots import save
@@ -27,7 +27,7 @@ from tests.support.servers.processes import eventually
 TOOL = Path("/etcdutl")
 
 
-class Given(Supplies):
+class Given(CoordinatorSource):
     def __init__(self, file: Path) -> None:
         self.file = file
 
@@ -37,12 +37,12 @@ class Given(Supplies):
 
 def host(members: Members, index: int) -> Host:
     """A host whose etcd is the member of that number."""
-    root = members.folder / f"host{index}"
+    root = members.directory / f"host{index}"
     data = root / str(ETCD_DATA).lstrip("/")
     data.parent.mkdir(parents=True)
     (root / "proc").mkdir()
-    (members.folder / f"m{index}").mkdir(exist_ok=True)
-    data.symlink_to(members.folder / f"m{index}")
+    (members.directory / f"m{index}").mkdir(exist_ok=True)
+    data.symlink_to(members.directory / f"m{index}")
     (root / TOOL.name).symlink_to(binaries.etcd_restore_tool())
     return Host(root)
 
@@ -82,7 +82,7 @@ async def test_a_member_gets_its_data_back_and_revisions_go_on(members: Members,
         last = await client.put("/registry/late", b"late")
         members.processes[0].stop()
         snapshot = Artifact("snapshot", "s", hashlib.sha256(file.read_bytes()).hexdigest(), file.stat().st_size)
-        here.supplies = Given(file)
+        here.source = Given(file)
         wanted = origin(members, 0, EtcdRestore(snapshot if source == "snapshot" else None))
         assert await wanted.diff(here) != ()
         await wanted.apply(here)
@@ -159,7 +159,7 @@ def cut_after(patch: pytest.MonkeyPatch, steps: int) -> None:
         return do
 
     patch.setattr(os, "replace", step(os.replace))
-    patch.setattr(files, "sync_folder", step(files.sync_folder))
+    patch.setattr(files, "sync_directory", step(files.sync_directory))
 
 
 async def test_cut_off_anywhere_it_is_done_again_from_the_old_data(

@@ -44,8 +44,8 @@ class Member:
 
 async def test_etcd_begins_anew_where_it_promised_nothing_and_only_there(tmp_path: Path) -> None:
     host = Host(root=tmp_path / "root")
-    for folder in ("proc", "var/lib/etcd"):
-        host.path(folder).mkdir(parents=True)
+    for directory in ("proc", "var/lib/etcd"):
+        host.path(directory).mkdir(parents=True)
     for name in ("self", "uptime"):
         host.path(f"/proc/{name}").symlink_to(f"/proc/{name}")
     member, data = Member(host, tmp_path / "log"), EtcdData()
@@ -54,11 +54,11 @@ async def test_etcd_begins_anew_where_it_promised_nothing_and_only_there(tmp_pat
         await eventually(member.healthy, process, but=OSError)
         assert await data.diff(host) == ()
         process.kill()
-        host.verdicts.clear()
+        host.check_cache.clear()
         assert await data.diff(host) == ()
 
         cut_off(member.data / "member/wal" / FIRST)
-        host.verdicts.clear()  # as after a boot
+        host.check_cache.clear()  # as after a boot
         await asyncio.sleep(2.5)  # the log is older than the next etcd, also in whole seconds
         process = member.start()
         assert await data.diff(host) == ("/var/lib/etcd/member: its log was cut off before its first entry",)

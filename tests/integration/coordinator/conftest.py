@@ -19,22 +19,22 @@ from tests.support.coordinator.world import LONG, World
 
 
 @pytest.fixture
-def folder(tmp_path: Path) -> Path:
+def directory(tmp_path: Path) -> Path:
     return tmp_path
 
 
 @pytest.fixture
-async def world(folder: Path) -> AsyncIterator[World]:
+async def world(directory: Path) -> AsyncIterator[World]:
     """A coordinator without a cluster."""
-    result = World(folder)
+    result = World(directory)
     await result.start()
     yield result
     await result.close()
 
 
 @pytest.fixture
-async def running(folder: Path) -> AsyncIterator[Running]:
-    async with serving(folder) as served:
+async def running(directory: Path) -> AsyncIterator[Running]:
+    async with serving(directory) as served:
         yield served
 
 

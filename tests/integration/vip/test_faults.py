@@ -145,7 +145,7 @@ def test_foreign_router_without_the_key_is_ignored(lab: Lab) -> None:
     wait_for(lambda: one.status()["rejected"].get("auth-forged", 0) > 3, "forged advertisements are counted")
     assert one.status()["state"] == "active"
     assert two.status()["state"] == "backup"
-    assert any(router["address"] == "10.99.0.3" for router in one.status()["strangers"])
+    assert any(router["address"] == "10.99.0.3" for router in one.status()["foreign_routers"])
 
 
 def test_invalid_configuration_is_ignored_on_reload(lab: Lab) -> None:
@@ -184,7 +184,7 @@ http.server.ThreadingHTTPServer(("127.0.0.1", 6443), Handler).serve_forever()
 
 def serve_readyz(host: Host) -> Any:
     """Start a fake API server, and return the path of a file that makes it unhealthy while it exists."""
-    process, unhealthy = host.process, host.folder / f"sick{host.number}"
+    process, unhealthy = host.process, host.directory / f"sick{host.number}"
     host.server = host.spawn(sys.executable, "-c", READYZ, str(unhealthy))
     host.process = process
     return unhealthy
@@ -304,12 +304,12 @@ def test_clock_jump_of_a_year_does_not_move_the_vip(lab: Lab, shifted: int) -> N
     hosts = [lab.host(), lab.host()]
 
     def set_clock(number: int, ahead: int) -> None:
-        (lab.folder / "new").write_text(str(ahead))
-        (lab.folder / "new").rename(lab.folder / f"clock{number}")
+        (lab.directory / "new").write_text(str(ahead))
+        (lab.directory / "new").rename(lab.directory / f"clock{number}")
 
     for number, host in enumerate(hosts):
         set_clock(number, 0)
-        host.program = (sys.executable, "-c", SHIFTED, str(lab.folder / f"clock{number}"))
+        host.program = (sys.executable, "-c", SHIFTED, str(lab.directory / f"clock{number}"))
         host.vip(auth=ENFORCE)
         lab.wait_holder(1)
     two = hosts[1]
@@ -334,8 +334,8 @@ def test_foreign_router_with_the_same_vrid_and_another_address_is_ignored(lab: L
         wait_for(lambda: foreign.holds("10.99.0.200"), "the foreign router holds its own address")
         time.sleep(3)
     assert no_failover([one, two])
-    assert two.status()["strangers"][0]["cause"] == "addresses"
-    assert "10.99.0.200" in two.status()["strangers"][0]["message"]
+    assert two.status()["foreign_routers"][0]["cause"] == "addresses"
+    assert "10.99.0.200" in two.status()["foreign_routers"][0]["message"]
 
 
 def test_metrics_are_printed_for_the_running_process(lab: Lab) -> None:

@@ -53,7 +53,7 @@ class VipCluster:
             self.hosts[name] = host
             facts = Facts(hostname=name, machine_id=name, address=host.address)
             records.put_host(HostRecord(name, "control-plane", host.address, facts, index, stage="node"))
-            self.coordinator.observer.connected(name)
+            self.coordinator.sessions.connected(name)
             self.reports[name] = report = Report(name)
             self.watches[name] = VipWatch(report, partial(self.coordinator.publisher.spec, name))
         self.coordinator.publisher.publish()
@@ -77,10 +77,10 @@ class VipCluster:
                     self.apply_spec(name, spec)
                 with pytest.MonkeyPatch.context() as patch:
                     patch.setattr(client, "status", partial(client.status, self.hosts[name].run_dir / "vip.sock"))
-                    await self.watches[name].look(spec)
-                facts = self.coordinator.records.need_host(name).facts
+                    await self.watches[name].check(spec)
+                facts = self.coordinator.records.require_host(name).facts
                 found = self.reports[name].status().vip
-                self.coordinator.observer.status(name, NodeStatus(spec.generation, True, facts, vip=found))
+                self.coordinator.sessions.status(name, NodeStatus(spec.generation, True, facts, vip=found))
             await asyncio.sleep(0.1)
 
     async def perform(self, kind: str, arguments: VipMoveArguments | VipRotateKeyArguments) -> OperationState:
@@ -97,7 +97,7 @@ class VipCluster:
         await asyncio.to_thread(self.lab.wait_holder, 1)
         self.runner = Runner(self.coordinator, KINDS, interruption)
         self.tasks = [asyncio.create_task(self.agents()), asyncio.create_task(self.runner.run())]
-        while any(self.coordinator.observer.sight(name).status is None for name in self.hosts):
+        while any(self.coordinator.sessions.session(name).status is None for name in self.hosts):
             await asyncio.sleep(0.05)
 
     def reported(self, name: str) -> list[str]:
@@ -128,8 +128,8 @@ async def test_move_drops_no_request_or_connection(cluster: VipCluster) -> None:
     assert state.status == "succeeded", state
     assert cluster.lab.holders() == [2]
     await asyncio.sleep(1)
-    assert cluster.reported("cp1") == ["VipTaken", "VipReleased"]
-    assert cluster.reported("cp2") == ["VipTaken"]
+    assert cluster.reported("cp1") == ["VipAcquired", "VipReleased"]
+    assert cluster.reported("cp2") == ["VipAcquired"]
     assert "priority 254 (local priority 253)" in cluster.reports["cp1"].events[-1].message
     output, _ = running.communicate("\n", timeout=30)
     reported = json.loads(output)
@@ -162,7 +162,7 @@ async def test_key_rotation_loses_no_advertisement(cluster: VipCluster) -> None:
     before = {name: host.status() for name, host in cluster.hosts.items()}
     state = await cluster.perform("vip-rotate-key", VipRotateKeyArguments())
     assert state.status == "succeeded", state
-    key = cluster.coordinator.records.need_cluster().vip_keys[-1].id
+    key = cluster.coordinator.records.require_cluster().vip_keys[-1].id
     for name, host in cluster.hosts.items():
         status = host.status()
         assert (status["auth_mode"], status["auth_send_key_id"], status["auth_key_ids"]) == ("enforce", key, [key])

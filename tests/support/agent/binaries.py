@@ -11,15 +11,15 @@ from pathlib import Path
 class Programs:
     """Fakes on PATH. `add` gives one a body: Python that sees `argv` and `state` (a folder)."""
 
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder / "bin"
-        self.state = folder / "state"
-        self.log = folder / "calls.jsonl"
-        for path in (self.folder, self.state):
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory / "bin"
+        self.state = directory / "state"
+        self.log = directory / "calls.jsonl"
+        for path in (self.directory, self.state):
             path.mkdir()
 
     def add(self, name: str, body: str = "") -> None:
-        script = self.folder / name
+        script = self.directory / name
         script.write_text(
             f"#!{sys.executable} -S\n"
             "import json, pathlib, sys\n"

@@ -10,12 +10,12 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 from kubefort.kubeadm.certificates import Certificate
-from kubefort_agent.host import Supplies
+from kubefort_agent.host import CoordinatorSource
 
 NOW = datetime.datetime.now(datetime.timezone.utc)
 
 
-class Signer(Supplies):
+class Signer(CoordinatorSource):
     """A certificate authority that signs what the table says, for `days`."""
 
     def __init__(self, *certificates: Certificate) -> None:
@@ -51,4 +51,4 @@ KUBELET = Certificate(
     kubeconfig=Path("/etc/kubernetes/kubelet.conf"),
 )
 ADMIN = Certificate("admin.conf", "kubernetes", "admin", ("admins",), kubeconfig=Path("/etc/kubernetes/admin.conf"))
-AUTHORITY = Path("/etc/kubernetes/pki/ca.crt")
+CA = Path("/etc/kubernetes/pki/ca.crt")

@@ -9,8 +9,8 @@ from kubefort_agent.host import Host
 
 
 def process(host: Host, pid: str, network: str, *words: str) -> Path:
-    folder = host.path(f"/proc/{pid}")
-    (folder / "ns").mkdir(parents=True)
-    os.symlink(f"net:[{network}]", folder / "ns/net")
-    (folder / "cmdline").write_bytes(b"".join(word.encode() + b"\0" for word in words))
-    return folder
+    directory = host.path(f"/proc/{pid}")
+    (directory / "ns").mkdir(parents=True)
+    os.symlink(f"net:[{network}]", directory / "ns/net")
+    (directory / "cmdline").write_bytes(b"".join(word.encode() + b"\0" for word in words))
+    return directory

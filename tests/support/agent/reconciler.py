@@ -25,7 +25,7 @@ SPEC = NodeSpec(1, Cluster("v1.36.2"), Node("n1", "192.0.2.1", "worker"), "prepa
 
 @dataclass(frozen=True)
 class Broken(Resource):
-    every = 0.0
+    check_interval_s = 0.0
     key: str = "broken"
 
     async def diff(self, host: Host) -> tuple[str, ...]:
@@ -77,7 +77,7 @@ class Life:
 
 
 class Eager(File):
-    every = 0.0
+    check_interval_s = 0.0
 
 
 def file(name: str, text: str = "ours") -> File:

@@ -11,7 +11,7 @@ from tests.support.cluster import crash_wrapper
 from tests.support.cluster.crash_injection import DYING, deaths_file
 
 UNIT = "kubefort-coordinator"
-FOLDER = f"/etc/systemd/system/{UNIT}.service.d"
+DIRECTORY = f"/etc/systemd/system/{UNIT}.service.d"
 DROP_IN = f"""[Service]
 ExecStart=
 ExecStart=/usr/bin/python3 -IBS {DYING} halting {UNIT} run
@@ -29,13 +29,13 @@ class Halting:
     def __enter__(self) -> Halting:
         self._host.put(Path(crash_wrapper.__file__), DYING)
         self._host.run("rm", "-f", deaths_file(UNIT))
-        self._host.write(f"{FOLDER}/halting.conf", DROP_IN)
+        self._host.write(f"{DIRECTORY}/halting.conf", DROP_IN)
         self._host.run("sync")
         self._restart()
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._host.run("rm", "-rf", FOLDER)
+        self._host.run("rm", "-rf", DIRECTORY)
         self._host.run("sync")
         self._restart()
 

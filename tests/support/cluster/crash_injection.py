@@ -18,17 +18,17 @@ DYING = "/root/crash_wrapper.py"
 @contextmanager
 def mortal(host: Host, program: str) -> Iterator[None]:
     """Let a daemon die at each of its steps, from its next start on; at the end it lives as ever."""
-    folder = f"/run/systemd/system/{program}.service.d"
+    directory = f"/run/systemd/system/{program}.service.d"
     start = f"ExecStart=\nExecStart=/usr/bin/python3 -IBS {DYING} {program} run"
     host.put(Path(crash_wrapper.__file__), DYING)
     host.run("rm", "-f", deaths_file(program))
-    host.write(f"{folder}/crash-wrapper.conf", f"[Service]\n{start}\nRestartSec=100ms\n")
+    host.write(f"{directory}/crash-wrapper.conf", f"[Service]\n{start}\nRestartSec=100ms\n")
     host.run("systemctl", "daemon-reload")
     host.run("systemctl", "try-restart", program)
     try:
         yield
     finally:
-        host.run("rm", "-r", folder)
+        host.run("rm", "-r", directory)
         host.run("systemctl", "daemon-reload")
         host.run("systemctl", "try-restart", program)
 

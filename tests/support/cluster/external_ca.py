@@ -13,8 +13,8 @@ SIGNS = ("-addext", "basicConstraints=critical,CA:TRUE", "-addext", "keyUsage=cr
 class Outside:
     """A root, or an intermediate of `parent`; `chain` is its certificate and those above."""
 
-    def __init__(self, folder: Path, name: str, parent: Outside | None = None) -> None:
-        self.certificate, self.key = folder / f"{name}.crt", folder / f"{name}.key"
+    def __init__(self, directory: Path, name: str, parent: Outside | None = None) -> None:
+        self.certificate, self.key = directory / f"{name}.crt", directory / f"{name}.key"
         made = ("-subj", f"/CN={name} of Example Inc", "-keyout", self.key, "-out", self.certificate)
         run("openssl", "req", "-x509", "-config", "/dev/null", *KEY, *SIGNS, *made, *(parent._own if parent else ()))
         self.chain: str = self.certificate.read_text() + (parent.chain if parent else "")

@@ -33,7 +33,7 @@ class Load:
 
     name       of the namespace that it writes into, a new one
     timeout    of each try
-    patience   how long a request that nobody answers is tried again before it counts as failed
+    retry_s    how long a request that nobody answers is tried again before it counts as failed
     """
 
     operator: Operator
@@ -43,7 +43,7 @@ class Load:
     port: int = 6443
     name: str = "load"
     timeout: float = 15.0
-    patience: float = 0.0
+    retry_s: float = 0.0
     failed: list[tuple[float, str, str]] = field(default_factory=list)
     done: int = 0
     again: int = 0
@@ -77,7 +77,7 @@ class Load:
                 with contextlib.suppress(OSError):
                     connection.sock.shutdown(socket.SHUT_RDWR)
         for thread in self._threads:
-            thread.join(self.timeout * 3 + self.patience)
+            thread.join(self.timeout * 3 + self.retry_s)
 
     def settle(self, timeout: float = 30.0) -> None:
         """Stop asking, and wait until every watch has seen everything (or `timeout` seconds have passed)."""
@@ -163,7 +163,7 @@ class Load:
                 code, answer = self.request(method, path, body)
             except (OSError, http.client.HTTPException, ValueError) as error:
                 code, answer = 0, {"message": f"{type(error).__name__}: {error}"}
-            if code != 429 and (code not in (0, 503) or time.monotonic() > begin + self.patience):
+            if code != 429 and (code not in (0, 503) or time.monotonic() > begin + self.retry_s):
                 break
             self.again += 1
             time.sleep(1.0 if code == 429 else 0.1)
@@ -224,8 +224,8 @@ def _administrator(kubeconfig: str) -> ssl.SSLContext:
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT
     # As client-go, whatever this machine's OpenSSL prefers: with P-384, handshakes are most of a v1.20 server's work.
     context.set_ecdh_curve("X25519")
-    with tempfile.TemporaryDirectory() as folder:
-        pair = Path(folder, "admin.pem")
+    with tempfile.TemporaryDirectory() as directory:
+        pair = Path(directory, "admin.pem")
         pair.write_bytes(b"".join(base64.b64decode(user[f"client-{kind}-data"]) for kind in ("certificate", "key")))
         context.load_cert_chain(pair)
     return context

@@ -137,11 +137,11 @@ class Operator:
             each(join, self.hosts[1:])
             init.succeed()
 
-    def build_from_file(self, folder: Path | None = None) -> None:
+    def build_from_file(self, directory: Path | None = None) -> None:
         """Everything from bare hosts to the whole cluster, in one bootstrap; `folder`: another bundle."""
         self.install()
         with self.steps.step("copy the bundle to cp1"):
-            self.first.put(folder or bundle.ensure(self.version), BUNDLE)
+            self.first.put(directory or bundle.ensure(self.version), BUNDLE)
         self.bootstrap(f"--bundle={BUNDLE}")
 
     def kfctl(self, *arguments: str, timeout: float = 600.0) -> str:
@@ -150,8 +150,8 @@ class Operator:
         print(said)
         return said
 
-    def add_bundle(self, folder: Path) -> None:
-        self.first.put(folder, f"{BUNDLE}-new")
+    def add_bundle(self, directory: Path) -> None:
+        self.first.put(directory, f"{BUNDLE}-new")
         self.kfctl("bundle", "add", f"{BUNDLE}-new")
         self.first.run("rm", "-r", f"{BUNDLE}-new")
 

@@ -18,10 +18,10 @@ BEFORE_ANY_RELEASE = "5f14ea3"
 """The commit that stands in until there is a tag."""
 
 
-def release(folder: Path, version: str, broken: str = "") -> list[Path]:
+def release(directory: Path, version: str, broken: str = "") -> list[Path]:
     """The same packages under another version, and their SHA256SUMS; the program `broken` ends at once."""
     made = []
-    folder.mkdir(exist_ok=True)
+    directory.mkdir(exist_ok=True)
     for package in packages():
         with tempfile.TemporaryDirectory() as temporary:
             root = Path(temporary, "root")
@@ -32,19 +32,19 @@ def release(folder: Path, version: str, broken: str = "") -> list[Path]:
                     file.write_text(file.read_text().replace(__version__, version))
             if (program := root / "usr/sbin" / broken).is_file():
                 program.write_text("#!/bin/sh\nexit 1\n")
-            made.append(folder / package.name.replace(__version__, version))
+            made.append(directory / package.name.replace(__version__, version))
             run("dpkg-deb", "--build", "-Zgzip", "-z1", root, made[-1], timeout=120)
-    (folder / "SHA256SUMS").write_text("".join(f"{files.sha256(each)}  {each.name}\n" for each in made))
+    (directory / "SHA256SUMS").write_text("".join(f"{files.sha256(each)}  {each.name}\n" for each in made))
     return made
 
 
-def previous(folder: Path) -> list[Path]:
+def previous(directory: Path) -> list[Path]:
     """The packages of the release before this commit, built from its sources."""
     git = ("git", "-C", REPOSITORY)
     tags = run(*git, "tag", "--list", "v*", "--merged=HEAD", "--no-contains=HEAD", "--sort=version:refname").split()
-    run(*git, "archive", f"--output={folder}/sources.tar", tags[-1] if tags else BEFORE_ANY_RELEASE)
-    run("tar", "-xf", folder / "sources.tar", "-C", folder)
-    sources = f"PYTHONPATH={folder}/proto:{folder}/agent:{folder}/coordinator"
+    run(*git, "archive", f"--output={directory}/sources.tar", tags[-1] if tags else BEFORE_ANY_RELEASE)
+    run("tar", "-xf", directory / "sources.tar", "-C", directory)
+    sources = f"PYTHONPATH={directory}/proto:{directory}/agent:{directory}/coordinator"
     path = f"PATH={Path(sys.executable).parent}:{os.environ['PATH']}"
     run(
         "env",
@@ -52,7 +52,7 @@ def previous(folder: Path) -> list[Path]:
         "SOURCE_DATE_EPOCH=1700000000",
         sources,
         sys.executable,
-        folder / "packaging/build.py",
+        directory / "packaging/build.py",
         timeout=900,
     )
-    return [next((folder / "dist").glob(f"{name}_*.deb")) for name in PACKAGES]
+    return [next((directory / "dist").glob(f"{name}_*.deb")) for name in PACKAGES]

@@ -18,7 +18,7 @@ VERSIONS = every_minor()
 NODE, ADDRESS, ENDPOINT = "cp1", "10.30.0.11", "10.30.0.100:6443"
 
 _PHASES = ("certs all", "kubeconfig all", "control-plane all", "etcd local", "kubelet-start")
-_DEBIANS_AUTHORITIES = (
+_DEBIANS_CAS = (
     "etc/ssl/certs",
     "etc/ca-certificates",
     "usr/share/ca-certificates",
@@ -75,13 +75,13 @@ def configuration(version: str) -> str:
     return yaml.safe_dump_all(documents)
 
 
-def stock(version: str, folder: Path) -> Stock:
+def stock(version: str, directory: Path) -> Stock:
     """Run the kubeadm of that version, which changes its root to a folder (root needed)."""
     program = programs(version) / "kubeadm"
-    root = _root(folder / "files", version)
+    root = _root(directory / "files", version)
     for phase in _PHASES:
         run(program, "init", "phase", *phase.split(), "--config", "/config.yaml", "--rootfs", root, timeout=120)
-    dry = _root(folder / "dry", version)
+    dry = _root(directory / "dry", version)
     arguments = ("--dry-run", "--ignore-preflight-errors=all", "--config", "/config.yaml", "--rootfs", dry)
     log = run(program, "init", *arguments, timeout=120)
     objects = tuple(
@@ -93,7 +93,7 @@ def stock(version: str, folder: Path) -> Stock:
 
 
 def _root(root: Path, version: str) -> Path:
-    for name in (*_DEBIANS_AUTHORITIES, "tmp", "proc"):
+    for name in (*_DEBIANS_CAS, "tmp", "proc"):
         (root / name).mkdir(parents=True)
     (root / "config.yaml").write_text(configuration(version))
     return root

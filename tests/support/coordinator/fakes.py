@@ -30,20 +30,20 @@ esac
 """Restores whatever has the word etcd in it."""
 
 
-def bundle(folder: Path, version: str = "v1.36.2", etcdutl: bytes = ETCDUTL, etcd: str = "3.6.13") -> Path:
+def bundle(directory: Path, version: str = "v1.36.2", etcdutl: bytes = ETCDUTL, etcd: str = "3.6.13") -> Path:
     """A bundle of tiny files."""
     lines = []
     for kind, names in ARTIFACTS.items():
         for name in names:
             content = etcdutl if name == "etcdutl" else f"{name} {version}".encode() * 50
-            files.write(folder / kind / name, content)
+            files.write(directory / kind / name, content)
             digest = hashlib.sha256(content).hexdigest()
             ref = f"registry.k8s.io/{name}:{version}" if kind == "image" else ""
             line = {"kind": kind, "name": name, "file": f"{kind}/{name}", "sha256": digest, "size": len(content)}
             lines.append({**line, "ref": ref} if ref else line)
     manifest = {"kubernetesVersion": version, "etcdVersion": etcd, "artifacts": lines}
-    files.write(folder / "manifest.json", json.dumps(manifest))
-    return folder
+    files.write(directory / "manifest.json", json.dumps(manifest))
+    return directory
 
 
 class FakeEtcd:
@@ -184,7 +184,7 @@ class FakeKubernetes:
         return True
 
     async def ready(self) -> tuple[bool, str]:
-        workers = [name for name in self.hosts if self.coordinators[-1].records.need_host(name).role == "worker"]
+        workers = [name for name in self.hosts if self.coordinators[-1].records.require_host(name).role == "worker"]
         return not workers, f"no API server on {', '.join(workers)}" if workers else ""
 
     async def apply(self, wanted: dict[str, Any]) -> dict[str, Any]:
@@ -206,7 +206,7 @@ class FakeKubernetes:
         programs = (coordinator.bundles.find(each.sha256) for each in spec.artifacts if each.name == "kubelet")
         version = (
             next(programs).parents[1].name
-            if coordinator.records.need_host(name).borrowed
+            if coordinator.records.require_host(name).overrides
             else spec.cluster.kubernetes_version
         )
         node["status"] = {

@@ -27,8 +27,8 @@ Step = Callable[[], Outcome]
 class Bench:
     """A runner whose phases do what a test puts into `steps`."""
 
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
         self.log: list[str] = []
         self.steps: dict[str, Step] = {}
         self.deadline = 900.0
@@ -37,7 +37,7 @@ class Bench:
         self.open()
 
     def open(self) -> None:
-        self.coordinator = Coordinator(self.folder, monotonic=lambda: self.now)
+        self.coordinator = Coordinator(self.directory, monotonic=lambda: self.now)
         bench = self
 
         @dataclass(frozen=True)

@@ -74,14 +74,16 @@ async def events(running: Running) -> list[Event]:
 
 
 @contextlib.asynccontextmanager
-async def serving(folder: Path) -> AsyncIterator[Running]:
+async def serving(directory: Path) -> AsyncIterator[Running]:
     """A coordinator that has a bundle, and no host yet."""
-    world, fakes = World(folder), Fakes()
+    world, fakes = World(directory), Fakes()
     world.patch = fakes.install
     await world.start()
     try:
         async with world.control() as stub:
-            await stub.AddBundle(control_pb2.AddBundleRequest(folder=str(bundle(folder / "bundle"))), timeout=LONG)
+            await stub.AddBundle(
+                control_pb2.AddBundleRequest(directory=str(bundle(directory / "bundle"))), timeout=LONG
+            )
         yield Running(world, fakes)
     finally:
         await world.close()

@@ -27,10 +27,10 @@ HOSTS = ("cp1", "cp2", "cp3")
 class Fleet:
     """Three control-plane hosts. `deaf` do not take up new specs, `gone` are not connected, `sick` are not healthy."""
 
-    def __init__(self, folder: Path, *, keys: bool = True, vip: bool = True) -> None:
+    def __init__(self, directory: Path, *, keys: bool = True, vip: bool = True) -> None:
         self.now = 1_800_000_000.0
         self.passed = 0.0
-        self.coordinator = Coordinator(folder, clock=lambda: self.now, monotonic=lambda: self.passed)
+        self.coordinator = Coordinator(directory, clock=lambda: self.now, monotonic=lambda: self.passed)
         records = self.coordinator.records
         records.put_settings(Settings("192.0.2.1"))
         self.coordinator.pki.ensure_vip_key(1)
@@ -47,7 +47,7 @@ class Fleet:
             facts = Facts(hostname=name, machine_id=name, address=f"192.0.2.{index + 1}")
             role = "worker" if name == "w1" else "control-plane"
             records.put_host(HostRecord(name, role, facts.address, facts, index, stage="node"))  # type: ignore[arg-type]
-            self.coordinator.observer.connected(name)
+            self.coordinator.sessions.connected(name)
         self.coordinator.publisher.publish()
         self.holder = "cp1"
         self.deaf: set[str] = set()
@@ -85,8 +85,8 @@ class Fleet:
         vip = msgspec.to_builtins(msgspec.structs.replace(self.vip(name, spec), **changes))
         if name != "w1" and (not self.history or self.history[-1][1:] != self.state(spec)):
             self.history.append((name, *self.state(spec)))
-        status = NodeStatus(spec.generation, True, self.coordinator.records.need_host(name).facts, vip=vip)
-        self.coordinator.observer.status(name, status if name != "w1" else msgspec.structs.replace(status, vip={}))
+        status = NodeStatus(spec.generation, True, self.coordinator.records.require_host(name).facts, vip=vip)
+        self.coordinator.sessions.status(name, status if name != "w1" else msgspec.structs.replace(status, vip={}))
 
     def state(self, spec: NodeSpec) -> tuple[tuple[int, ...], int | None, str]:
         sent = (
@@ -106,7 +106,7 @@ class Fleet:
         )
 
     async def until_reported(self) -> None:
-        while any(self.coordinator.observer.sight(name).status is None for name in HOSTS):
+        while any(self.coordinator.sessions.session(name).status is None for name in HOSTS):
             await self.coordinator.changed.wait(self.coordinator.changed.count)
 
     async def end(self, id: str) -> OperationState:
@@ -127,7 +127,7 @@ class Fleet:
 
     @property
     def record(self) -> ClusterRecord:
-        return self.coordinator.records.need_cluster()
+        return self.coordinator.records.require_cluster()
 
 
 class Etcd:

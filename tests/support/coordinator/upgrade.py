@@ -27,7 +27,7 @@ async def cluster(running: Running, hosts: tuple[HostEntry, ...] = ENTRIES, **se
     running.fakes.etcd.log.clear()
 
 
-def wish(hosts: tuple[str, ...] = EVERYBODY, **changes: Any) -> UpgradeArguments:
+def options(hosts: tuple[str, ...] = EVERYBODY, **changes: Any) -> UpgradeArguments:
     return UpgradeArguments(**{"version": NEW, "hosts": hosts, "gate": GateSettings(0.0), **changes})
 
 

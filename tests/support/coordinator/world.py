@@ -14,7 +14,7 @@ from typing import Any
 
 import grpc.aio
 from kubefort.errors import KubefortError
-from kubefort.kubeadm.certificates import AUTHORITY_COMMON_NAMES, AUTHORITY_FILES
+from kubefort.kubeadm.certificates import CA_COMMON_NAMES, CA_FILES
 from kubefort.model import document
 from kubefort.model.health import HostHealth
 from kubefort.model.spec import NodeSpec
@@ -85,13 +85,13 @@ class Host:
 
     async def _enrol(self, token: str, pin: str, offset: float, bare: bool) -> fleet_pb2.EnrolResponse:
         address = self.world.enrolment_address
-        authority = await asyncio.to_thread(identity.fetch_authority, address, pin or self.world.pin, LONG)
+        ca = await asyncio.to_thread(identity.fetch_ca, address, pin or self.world.pin, LONG)
         key = identity.new_key()
-        async with identity.enrolment_channel(address, authority) as channel:
+        async with identity.enrolment_channel(address, ca) as channel:
             answer = await EnrolmentServiceStub(channel).Enrol(
                 fleet_pb2.EnrolRequest(
                     token=token,
-                    certificate_request=identity.certificate_request(key, "whatever"),
+                    csr=identity.new_csr(key, "whatever"),
                     facts=document.encode(self.facts),
                     version="test",
                     time=time.time() + offset,
@@ -99,7 +99,7 @@ class Host:
                 ),
                 timeout=LONG,
             )
-        self.identity = Identity(key, answer.certificate, answer.authority)
+        self.identity = Identity(key, answer.certificate, answer.ca)
         return answer
 
     @contextlib.asynccontextmanager
@@ -111,12 +111,12 @@ class Host:
     def certificates(self) -> tuple[CertificateState, ...]:
         """New ones of each authority, as the coordinator signs them for this host now."""
         coordinator = self.world.coordinator
-        made = (coordinator.folder / "pki/cluster").exists()
+        made = (coordinator.directory / "pki/cluster").exists()
         if not made or coordinator.records.cluster() is None or coordinator.records.host(self.name) is None:
             return ()
-        signers = {name: coordinator.credentials.ca(name, self.name).certificate for name in AUTHORITY_FILES}
+        signers = {name: coordinator.credentials.ca(name, self.name).certificate for name in CA_FILES}
         return tuple(
-            CertificateState(name, AUTHORITY_COMMON_NAMES[name], key_id(signer), time.time(), time.time() + 1e7)
+            CertificateState(name, CA_COMMON_NAMES[name], key_id(signer), time.time(), time.time() + 1e7)
             for name, signer in signers.items()
         )
 
@@ -129,7 +129,7 @@ class Host:
         assert self.task is not None
         self.task.cancel()
         await asyncio.wait({self.task})
-        await self.world.until(lambda: not self.world.coordinator.observer.sight(self.name).connections)
+        await self.world.until(lambda: not self.world.coordinator.sessions.session(self.name).connections)
 
     async def _run(self) -> None:
         while True:
@@ -188,23 +188,23 @@ def hold_port() -> socket.socket:
 class World:
     """A coordinator's folder, its process (as far as a test sees it), an operator and hosts."""
 
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
         self.patch: Callable[[Coordinator], None] = lambda coordinator: None
         key = identity.new_key()
-        files.write(folder / "request", identity.certificate_request(key, "admin"))
-        self.pin = setup(folder / "state", "127.0.0.1", folder / "request", folder / "operator")
-        certificates = (folder / "operator").read_text()
+        files.write(directory / "request", identity.new_csr(key, "admin"))
+        self.pin = setup(directory / "state", "127.0.0.1", directory / "request", directory / "operator")
+        certificates = (directory / "operator").read_text()
         end = "-----END CERTIFICATE-----\n"
-        leaf, authority, _ = (part + end for part in certificates.split(end))
-        self.operator = Identity(key, leaf, authority)
+        leaf, ca, _ = (part + end for part in certificates.split(end))
+        self.operator = Identity(key, leaf, ca)
         self.hosts: list[Host] = []
         self.ports = hold_port(), hold_port()
         self.enrolment_port, self.fleet_port = (int(held.getsockname()[1]) for held in self.ports)
 
     async def start(self) -> None:
         self.coordinator = Coordinator(
-            self.folder / "state", enrolment_port=self.enrolment_port, fleet_port=self.fleet_port
+            self.directory / "state", enrolment_port=self.enrolment_port, fleet_port=self.fleet_port
         )
         self.patch(self.coordinator)
         self.server = Server(self.coordinator)

@@ -57,10 +57,10 @@ class MadeUpHost:
 
     def __init__(self, fleet: MadeUpFleet, name: str, identity: Identity, version: str) -> None:
         self.fleet, self.name, self.version = fleet, name, version
-        host = Host(fleet.folder / name)
+        host = Host(fleet.directory / name)
         identity.save(host.path(paths.IDENTITY))
         specs, report = SpecFile(host.path(paths.SPEC)), Report(name, host.root)
-        self.reconciler = Reconciler(host, specs, Ledger(host.path(paths.OWNED)), self, _nothing_to_check, report)
+        self.reconciler = Reconciler(host, specs, Ledger(host.path(paths.LEDGER)), self, _nothing_to_check, report)
         self.link = Link(
             lambda: (fleet.coordinator,),
             host.path(paths.IDENTITY),
@@ -89,8 +89,8 @@ async def _nothing_to_check(*_: object) -> tuple[Check, ...]:
 class MadeUpFleet:
     """All hosts. `coordinator`: host:port; `order`: whose kubelet changed, as it began; `most`: at the same time."""
 
-    def __init__(self, folder: Path, coordinator: str, identities: Mapping[str, Identity], version: str) -> None:
-        self.folder, self.coordinator = folder, coordinator
+    def __init__(self, directory: Path, coordinator: str, identities: Mapping[str, Identity], version: str) -> None:
+        self.directory, self.coordinator = directory, coordinator
         self.order: list[str] = []
         self.most = 0
         self._now: set[str] = set()
@@ -112,7 +112,7 @@ class MadeUpFleet:
 
         with (
             mock.patch("kubefort_agent.host.facts.gather", gather),
-            mock.patch("kubefort_agent.host.memory.give_back"),
+            mock.patch("kubefort_agent.host.memory.release_free_memory"),
             mock.patch("os.fsync"),
         ):
             await asyncio.gather(*(work for host in self.hosts for work in (host.reconciler.run(), host.link.run())))

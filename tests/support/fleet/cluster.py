@@ -25,9 +25,9 @@ class QuickKubernetes(FakeKubernetes):
 
     async def _node(self, name: str) -> dict[str, Any]:
         node = self.nodes.setdefault(name, {"metadata": {"name": name}, "spec": {}})
-        host = self.coordinators[-1].records.need_host(name)
-        moved = host.moving is not None and host.moving.step == "node"
-        version = host.moving.version if moved and host.moving else host.version or OLD
+        host = self.coordinators[-1].records.require_host(name)
+        moved = host.node_upgrade is not None and host.node_upgrade.step == "node"
+        version = host.node_upgrade.version if moved and host.node_upgrade else host.version or OLD
         node["status"] = {
             "nodeInfo": {"kubeletVersion": version},
             "conditions": [{"type": "Ready", "status": "True"}],
@@ -49,22 +49,22 @@ def fakes() -> Fakes:
     return made
 
 
-def populate(coordinator: Coordinator, folder: Path, hosts: int) -> dict[str, Identity]:
+def populate(coordinator: Coordinator, directory: Path, hosts: int) -> dict[str, Identity]:
     """Record the cluster and its hosts; their agents' identities."""
     for version in (OLD, NEW):
-        coordinator.bundles.add(bundle(folder / version, version))
+        coordinator.bundles.add(bundle(directory / version, version))
     identities, records = {}, coordinator.records
     # Host routes between thousands of hosts are nobody's pod network.
     cluster = Cluster(OLD, endpoint="192.0.2.1:6443", pod_network="manifest")
     first = (("cp-1", "https://10.0.0.1:2380"),)
-    coordinator.pki.make_cluster(cluster.key_algorithm)
+    coordinator.pki.ensure_cluster_keys(cluster.key_algorithm)
     with coordinator.publisher.transaction():
         records.put_cluster(ClusterRecord(cluster, "cp-1", bootstrapped=True))
         for index, name in enumerate(names(hosts)):
             key, address = identity.new_key(), f"10.0.{(index + 1) >> 8}.{(index + 1) & 255}"
-            request = identity.certificate_request(key, name)
-            certificate = coordinator.pki.fleet.sign(request, name, (identity.AGENTS,))
-            identities[name] = Identity(key, certificate, coordinator.pki.fleet.certificate)
+            request = identity.new_csr(key, name)
+            certificate = coordinator.pki.fleet_ca.sign(request, name, (identity.AGENTS,))
+            identities[name] = Identity(key, certificate, coordinator.pki.fleet_ca.certificate)
             plane = index < PLANES
             records.put_host(
                 HostRecord(
@@ -74,7 +74,7 @@ def populate(coordinator: Coordinator, folder: Path, hosts: int) -> dict[str, Id
                     Facts(name, f"machine-{name}", address),
                     index,
                     "node",
-                    (identity.pin(certificate),),
+                    (identity.certificate_hash(certificate),),
                     etcd=EtcdMembership(first, "new" if index == 0 else "existing") if plane else None,
                     joined=True,
                 )

@@ -15,10 +15,10 @@ from pages import walk
 Kfctl = Callable[..., Result]
 
 
-def program(folder: Path, name: str, script: str) -> None:
+def program(directory: Path, name: str, script: str) -> None:
     """A program of that folder; how it was called is noted in the file CALLS."""
-    (folder / name).write_text(f'#!/bin/sh\necho "{name} $*" >> "$CALLS"\n{script}\n')
-    (folder / name).chmod(0o755)
+    (directory / name).write_text(f'#!/bin/sh\necho "{name} $*" >> "$CALLS"\n{script}\n')
+    (directory / name).chmod(0o755)
 
 
 def json_lines(text: str) -> list[dict[str, object]]:

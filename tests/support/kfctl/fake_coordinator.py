@@ -37,7 +37,7 @@ from kubefort.v1.fleet_pb2_grpc import (
 )
 
 
-class Authority:
+class CertificateAuthority:
     """A small certificate authority."""
 
     def __init__(self) -> None:
@@ -72,7 +72,7 @@ class Authority:
     def identity(self, name: str, server: bool = False) -> Identity:
         """A fresh identity."""
         key = identity.new_key()
-        return Identity(key, self.sign(identity.certificate_request(key, name), server), self.pem)
+        return Identity(key, self.sign(identity.new_csr(key, name), server), self.pem)
 
     def ended(self, name: str) -> Identity:
         """An identity that was good for a year, until yesterday."""
@@ -112,7 +112,7 @@ class FakeCoordinator(ControlServiceServicer, EnrolmentServiceServicer, FleetSer
     logs: dict[str, list[tuple[LogLine, ...]]] = field(default_factory=dict)
     failures: dict[str, KubefortError] = field(default_factory=dict)
     asked: list[tuple[str, Any]] = field(default_factory=list)
-    authority: Authority = field(default_factory=Authority)
+    ca: CertificateAuthority = field(default_factory=CertificateAuthority)
     operation_id: str = "op-1"
     node: bool = False
     fleet_address: str = ""
@@ -219,8 +219,8 @@ class FakeCoordinator(ControlServiceServicer, EnrolmentServiceServicer, FleetSer
     async def IssueKubeconfig(self, request: Any, context: Any) -> control_pb2.IssueKubeconfigResponse:
         await self._note("IssueKubeconfig", request, context)
         return control_pb2.IssueKubeconfigResponse(
-            certificate=self.authority.sign(request.certificate_request),
-            authority=self.authority.pem,
+            certificate=self.ca.sign(request.csr),
+            ca=self.ca.pem,
             server="https://10.0.0.100:6443",
             cluster_name="kubernetes",
         )
@@ -236,7 +236,7 @@ class FakeCoordinator(ControlServiceServicer, EnrolmentServiceServicer, FleetSer
 
     async def RenewIdentity(self, request: Any, context: Any) -> fleet_pb2.RenewIdentityResponse:
         await self._note("RenewIdentity", request, context)
-        return fleet_pb2.RenewIdentityResponse(certificate=self.authority.sign(request.certificate_request))
+        return fleet_pb2.RenewIdentityResponse(certificate=self.ca.sign(request.csr))
 
     def Holding(self, request: Any, context: Any) -> Any:
         raise NotImplementedError
@@ -257,8 +257,8 @@ class FakeCoordinator(ControlServiceServicer, EnrolmentServiceServicer, FleetSer
         await self._note("Enrol", request, context)
         document.decode(request.facts, Facts, "facts")
         return fleet_pb2.EnrolResponse(
-            certificate=self.authority.sign(request.certificate_request),
-            authority=self.authority.pem,
+            certificate=self.ca.sign(request.csr),
+            ca=self.ca.pem,
             fleet_address=self.fleet_address,
             operation_id=self.operation_id,
             member=self.node,
@@ -283,7 +283,7 @@ class Running:
 
     def operator(self, name: str = "admin@test") -> Operator:
         """An operator whom it admits."""
-        return Operator(f"127.0.0.1:{self.port}", self.fake.authority.identity(name))
+        return Operator(f"127.0.0.1:{self.port}", self.fake.ca.identity(name))
 
     def __exit__(self, *_: object) -> None:
         asyncio.run_coroutine_threadsafe(self._stop(), self._loop).result(30)
@@ -296,9 +296,9 @@ class Running:
             await self._servers.pop().stop(0)
 
     async def _start(self) -> None:
-        who = self.fake.authority.identity(SERVER_NAME, server=True)
-        pair = [(who.key.encode(), (who.certificate + who.authority).encode())]
-        mutual = grpc.ssl_server_credentials(pair, who.authority.encode(), require_client_auth=True)
+        who = self.fake.ca.identity(SERVER_NAME, server=True)
+        pair = [(who.key.encode(), (who.certificate + who.ca).encode())]
+        mutual = grpc.ssl_server_credentials(pair, who.ca.encode(), require_client_auth=True)
         self.port = await self._serve(mutual, add_ControlServiceServicer_to_server, add_FleetServiceServicer_to_server)
         self.enrolment_port = await self._serve(
             grpc.ssl_server_credentials(pair), add_EnrolmentServiceServicer_to_server

@@ -5,10 +5,10 @@ from __future__ import annotations
 from typing import Any
 
 import yaml
-from kfctl.actions.adopt_config import Found
+from kfctl.actions.adopt_config import KubeadmState
 
 
-def found(runtime: str = "containerd://1.7.24", port: int = 6443, **changes: Any) -> Found:
+def found(runtime: str = "containerd://1.7.24", port: int = 6443, **changes: Any) -> KubeadmState:
     said = {
         "kubernetesVersion": "v1.35.6",
         "clusterName": "shop",
@@ -28,4 +28,4 @@ def found(runtime: str = "containerd://1.7.24", port: int = 6443, **changes: Any
     ]
     annotations = {"kubeadm.kubernetes.io/kube-apiserver.advertise-address.endpoint": f"10.0.0.1:{port}"}
     server = {"metadata": {"annotations": annotations}, "spec": {"nodeName": "cp1"}}
-    return Found(maps, nodes, [server], {"/etc/kubernetes/pki/ca.key", "/etc/kubernetes/pki/front-proxy-ca.key"})
+    return KubeadmState(maps, nodes, [server], {"/etc/kubernetes/pki/ca.key", "/etc/kubernetes/pki/front-proxy-ca.key"})

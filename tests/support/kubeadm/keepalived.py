@@ -13,7 +13,7 @@ from pathlib import Path
 from tests.lab import Host, machine
 from tests.lab.shell import run, until
 
-FOLDER = "/opt/keepalived"
+DIRECTORY = "/opt/keepalived"
 CONFIG = """global_defs {{
     script_user root
     enable_script_security
@@ -48,7 +48,7 @@ exec curl -sfk --max-time 2 https://localhost:6443/healthz -o /dev/null
 UNIT = f"""[Unit]
 After=network.target
 [Service]
-ExecStart={FOLDER}/lib/loader --library-path {FOLDER}/lib {FOLDER}/keepalived --dont-fork --log-console --vrrp
+ExecStart={DIRECTORY}/lib/loader --library-path {DIRECTORY}/lib {DIRECTORY}/keepalived --dont-fork --log-console --vrrp
 Restart=always
 [Install]
 WantedBy=multi-user.target
@@ -57,9 +57,9 @@ WantedBy=multi-user.target
 
 def start(host: Host, vip: str, *, first: bool) -> None:
     """The first host is the one that has the address while it is well."""
-    with tempfile.TemporaryDirectory() as folder:
-        collect(Path(folder))
-        host.put(Path(folder), FOLDER)
+    with tempfile.TemporaryDirectory() as directory:
+        collect(Path(directory))
+        host.put(Path(directory), DIRECTORY)
     state, priority = ("MASTER", 101) if first else ("BACKUP", 100)
     host.write("/etc/keepalived/keepalived.conf", CONFIG.format(state=state, priority=priority, vip=vip))
     host.write("/etc/keepalived/check_apiserver.sh", CHECK, 0o755)
@@ -70,13 +70,13 @@ def start(host: Host, vip: str, *, first: bool) -> None:
         until(f"{host.name} holds {vip}", lambda: f" {vip}/" in host.run("ip", "address", "show", "eth0"), 30)
 
 
-def collect(folder: Path) -> None:
+def collect(directory: Path) -> None:
     """The program, its libraries, and the loader that finds these."""
     machine.install({"keepalived": "keepalived"})
     program = shutil.which("keepalived") or "/usr/sbin/keepalived"
-    libraries = folder / "lib"
+    libraries = directory / "lib"
     libraries.mkdir()
-    shutil.copy(program, folder / "keepalived")
+    shutil.copy(program, directory / "keepalived")
     for path in re.findall(r"(/\S+) \(0x", run("ldd", program)):
         name = "loader" if Path(path).name.startswith("ld-") else Path(path).name
         shutil.copy(path, libraries / name)

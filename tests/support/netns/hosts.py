@@ -43,16 +43,16 @@ def wait_for(condition: Callable[[], Any], what: str, seconds: float = 20.0) -> 
 class Host:
     """A network namespace with eth0 on the bridge, 10.99.0.N/24 and fd99::N/64."""
 
-    def __init__(self, number: int, prefix: str, folder: Path) -> None:
-        self.number, self.folder = number, folder
+    def __init__(self, number: int, prefix: str, directory: Path) -> None:
+        self.number, self.directory = number, directory
         self.namespace = f"{prefix}h{number}"
         self.port = f"{prefix}p{number}"
         self.address, self.address6 = f"10.99.0.{number}", f"fd99::{number}"
         self.process: subprocess.Popen[bytes] | None = None
         self.server: subprocess.Popen[bytes] | None = None
-        self.log = folder / f"log{number}"
-        self.config = folder / f"vip{number}.json"
-        self.run_dir = folder / f"run{number}"
+        self.log = directory / f"log{number}"
+        self.config = directory / f"vip{number}.json"
+        self.run_dir = directory / f"run{number}"
         self.program: tuple[str, ...] = (sys.executable, "-m", "kubefort_agent.vip.main")
 
     def inside(self, *argv: str, check: bool = True) -> str:
@@ -79,7 +79,7 @@ class Host:
     def start(self) -> Host:
         """Start kubefort-vip with the configuration from the last `write`."""
         (self.run_dir / "vip.sock").unlink(missing_ok=True)
-        dirs = ("--run-dir", str(self.run_dir), "--state-dir", str(self.folder / f"state{self.number}"))
+        dirs = ("--run-dir", str(self.run_dir), "--state-dir", str(self.directory / f"state{self.number}"))
         self.spawn(*self.program, "run", "--config", str(self.config), *dirs)
         wait_for(lambda: (self.run_dir / "vip.sock").exists(), f"status socket of {self.namespace}: {self.logs()}")
         return self
@@ -89,13 +89,13 @@ class Host:
         lines = "\n".join(f"  {name} {value}" for name, value in words.items())
         address = "fe80::5e:1/64\n    fd99::100/128" if "IPV6" in extra else f"{VIP}/32"
         extra = extra.replace("IPV6", "")
-        path = self.folder / f"keepalived{self.number}.conf"
+        path = self.directory / f"keepalived{self.number}.conf"
         path.write_text(
             f"global_defs {{\n  vrrp_version {version}\n  vrrp_garp_master_delay 1\n}}\n"
             f"vrrp_instance VI {{\n  state BACKUP\n  interface eth0\n  virtual_router_id 51\n{lines}\n{extra}\n"
             f"  virtual_ipaddress {{\n    {address}\n  }}\n}}\n"
         )
-        pids = (f"--pid={self.folder}/k{self.number}.pid", f"--vrrp_pid={self.folder}/kv{self.number}.pid")
+        pids = (f"--pid={self.directory}/k{self.number}.pid", f"--vrrp_pid={self.directory}/kv{self.number}.pid")
         self.spawn(program, "-n", "-l", "-P", "-f", str(path), *pids)
         return self
 
@@ -155,8 +155,8 @@ class Host:
 
 
 class Lab:
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
         self.prefix = f"kv{os.getpid() % 100000}x{next(_LABS)}"
         self.switch = f"{self.prefix}sw"
         self.hosts: list[Host] = []
@@ -165,7 +165,7 @@ class Lab:
         sh("ip", "-n", self.switch, "link", "set", "br0", "up")
 
     def host(self) -> Host:
-        host = Host(len(self.hosts) + 1, self.prefix, self.folder)
+        host = Host(len(self.hosts) + 1, self.prefix, self.directory)
         self.hosts.append(host)
         space = host.namespace
         sh("ip", "netns", "add", space)

@@ -20,15 +20,15 @@ class Pair:
     certificate: bytes
     key: bytes
 
-    def write(self, folder: Path, name: str) -> tuple[Path, Path]:
+    def write(self, directory: Path, name: str) -> tuple[Path, Path]:
         """NAME.crt and NAME.key below `folder`."""
-        paths = folder / f"{name}.crt", folder / f"{name}.key"
+        paths = directory / f"{name}.crt", directory / f"{name}.key"
         for path, content in zip(paths, (self.certificate, self.key), strict=True):
             path.write_bytes(content)
         return paths
 
 
-class Authority:
+class CertificateAuthority:
     """Issues certificates for 127.0.0.1, ::1 and localhost that serve as server's and client's alike."""
 
     def __init__(self, name: str = "test-ca") -> None:

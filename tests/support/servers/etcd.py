@@ -7,7 +7,7 @@ from pathlib import Path
 from kubefort_coordinator.clients.etcd.client import EtcdClient
 
 from tests.support.servers import binaries
-from tests.support.servers.ca import Authority
+from tests.support.servers.ca import CertificateAuthority
 from tests.support.servers.processes import Process, etcd_argv, free_ports
 
 SECONDS_PER_CALL = 10.0
@@ -16,13 +16,13 @@ SECONDS_PER_CALL = 10.0
 class Members:
     """Up to three members; the first is started at once."""
 
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
         self.program = binaries.etcd()
-        self.authority = Authority()
-        (folder / "ca.crt").write_bytes(self.authority.certificate)
-        self.authority.issue("member").write(folder, "etcd")
-        self.user = self.authority.issue("client")
+        self.ca = CertificateAuthority()
+        (directory / "ca.crt").write_bytes(self.ca.certificate)
+        self.ca.issue("member").write(directory, "etcd")
+        self.user = self.ca.issue("client")
         ports = free_ports(6)
         self.client_ports, self.peer_ports = ports[:3], ports[3:]
         self.processes: dict[int, Process] = {}
@@ -40,15 +40,15 @@ class Members:
         argv = etcd_argv(
             self.program,
             f"m{last}",
-            self.folder,
+            self.directory,
             self.client_ports[last],
             self.peer_ports[last],
             cluster,
             "new" if len(indexes) == 1 else "existing",
         )
-        self.processes[last] = Process(self.folder / f"m{last}.log", *argv)
+        self.processes[last] = Process(self.directory / f"m{last}.log", *argv)
         return self.processes[last]
 
     def client(self, *indexes: int) -> EtcdClient:
         endpoints = [self.endpoint(i) for i in indexes]
-        return EtcdClient(endpoints, self.authority.certificate, self.user.certificate, self.user.key, SECONDS_PER_CALL)
+        return EtcdClient(endpoints, self.ca.certificate, self.user.certificate, self.user.key, SECONDS_PER_CALL)

@@ -12,17 +12,17 @@ from pathlib import Path
 
 from kubefort.kubeadm.addresses import API_PORT
 from kubefort.pki import identity
-from kubefort.pki.ca import Authority
+from kubefort.pki.ca import CertificateAuthority
 
 
-def authority(folder: Path) -> Authority:
+def ca(directory: Path) -> CertificateAuthority:
     """The cluster's, its certificate readable for everybody as on a host."""
-    certificate, key = folder / "ca.crt", folder / "ca.key"
+    certificate, key = directory / "ca.crt", directory / "ca.key"
     if not certificate.exists():
-        made = Authority.of(identity.new_key(), "kubernetes")
+        made = CertificateAuthority.from_key(identity.new_key(), "kubernetes")
         certificate.write_text(made.certificate)
         key.write_text(made.key)
-    return Authority(certificate.read_text(), key.read_text())
+    return CertificateAuthority(certificate.read_text(), key.read_text())
 
 
 class Server(http.server.ThreadingHTTPServer):
@@ -31,17 +31,17 @@ class Server(http.server.ThreadingHTTPServer):
     daemon_threads = True
     request_queue_size = 128
 
-    def __init__(self, address: str, folder: Path) -> None:
+    def __init__(self, address: str, directory: Path) -> None:
         super().__init__((address, API_PORT), Handler)
         self.ready = True
         self.address = address
-        signer = authority(folder)
+        signer = ca(directory)
         key = identity.new_key()
-        request = identity.certificate_request(key, "kube-apiserver")
+        request = identity.new_csr(key, "kube-apiserver")
         signed = signer.sign(
             request, "kube-apiserver", usages=("server",), dns_names=["kubernetes"], ip_addresses=[address]
         )
-        pair = folder / f"{address}.pem"
+        pair = directory / f"{address}.pem"
         pair.write_text(str(key) + signed)
         self._context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         self._context.load_cert_chain(pair)
@@ -76,9 +76,9 @@ class Handler(http.server.BaseHTTPRequestHandler):
         pass
 
 
-def connect(port: int, folder: Path) -> http.client.HTTPSConnection:
+def connect(port: int, directory: Path) -> http.client.HTTPSConnection:
     """A client that knows the cluster's authority, at 127.0.0.1."""
-    context = ssl.create_default_context(cafile=str(folder / "ca.crt"))
+    context = ssl.create_default_context(cafile=str(directory / "ca.crt"))
     context.check_hostname = False
     return http.client.HTTPSConnection("127.0.0.1", port, timeout=10, context=context)
 
@@ -94,7 +94,7 @@ class Crowd:
     """Clients that come one after the other, each with a connection of its own, until it is left."""
 
     port: int
-    folder: Path
+    directory: Path
     answers: list[str] = field(default_factory=list)
     failed: list[str] = field(default_factory=list)
 
@@ -120,7 +120,7 @@ class Crowd:
 
     def _come(self) -> None:
         while not self._stop.wait(0.01):
-            connection = connect(self.port, self.folder)
+            connection = connect(self.port, self.directory)
             try:
                 self.answers.append(who(connection))
             except (OSError, http.client.HTTPException) as error:

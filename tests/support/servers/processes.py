@@ -91,14 +91,14 @@ async def eventually(
         await asyncio.sleep(0.05)
 
 
-def etcd_argv(program: Path, name: str, folder: Path, client: int, peer: int, cluster: str, state: str) -> list[str]:
+def etcd_argv(program: Path, name: str, directory: Path, client: int, peer: int, cluster: str, state: str) -> list[str]:
     """Arguments of an etcd member; `folder` holds ca.crt, etcd.crt and etcd.key."""
-    argv = [str(program), "--name", name, "--data-dir", str(folder / name)]
+    argv = [str(program), "--name", name, "--data-dir", str(directory / name)]
     argv += [f"--listen-client-urls=https://127.0.0.1:{client}", f"--advertise-client-urls=https://127.0.0.1:{client}"]
     argv += [f"--listen-peer-urls=https://127.0.0.1:{peer}"]
     argv += [f"--initial-advertise-peer-urls=https://127.0.0.1:{peer}"]
     argv += [f"--initial-cluster={cluster}", f"--initial-cluster-state={state}"]
     for prefix in ("", "peer-"):
-        argv += [f"--{prefix}trusted-ca-file={folder}/ca.crt", f"--{prefix}client-cert-auth"]
-        argv += [f"--{prefix}cert-file={folder}/etcd.crt", f"--{prefix}key-file={folder}/etcd.key"]
+        argv += [f"--{prefix}trusted-ca-file={directory}/ca.crt", f"--{prefix}client-cert-auth"]
+        argv += [f"--{prefix}cert-file={directory}/etcd.crt", f"--{prefix}key-file={directory}/etcd.key"]
     return argv

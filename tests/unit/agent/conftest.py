@@ -18,15 +18,15 @@ def programs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Programs:
     fakes.add("ctr", CTR)
     for name in ("sync", "modprobe", "swapoff", "swapon", "umount"):
         fakes.add(name)
-    monkeypatch.setenv("PATH", str(fakes.folder))
+    monkeypatch.setenv("PATH", str(fakes.directory))
     return fakes
 
 
 @pytest.fixture
 def host(tmp_path: Path, programs: Programs) -> Host:
     root = tmp_path / "root"
-    for folder in ("etc", "var/lib/kubefort", "proc/sys/net/ipv4", "proc/net"):
-        (root / folder).mkdir(parents=True)
+    for directory in ("etc", "var/lib/kubefort", "proc/sys/net/ipv4", "proc/net"):
+        (root / directory).mkdir(parents=True)
     return Host(root=root)
 
 

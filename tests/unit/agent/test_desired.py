@@ -75,7 +75,7 @@ def test_a_control_plane_stands_still_while_etcd_is_restored_and_the_rest_stays(
     cluster = make_cluster(vip=VIP)
     running, still = make_spec(cluster), make_spec(cluster, etcd=None)
     gone = set(keys(running)) - set(keys(still))
-    assert {key for key in gone if key.startswith(("static-pod", "standstill"))} == gone - {
+    assert {key for key in gone if key.startswith(("static-pod", "stop-barrier"))} == gone - {
         "kubeconfig super-admin.conf"
     }
     assert [probe.component for probe in probes(still)] == ["kubelet"]
@@ -189,7 +189,7 @@ def test_probes_of_each_stage(node: Node, stage: Stage, components: list[str]) -
 
 def test_only_loopback_is_trusted_without_an_authority() -> None:
     for probe in probes(make_spec()):
-        assert probe.authority is not None or probe.url.split("://")[1].startswith("127.0.0.1:")
+        assert probe.ca is not None or probe.url.split("://")[1].startswith("127.0.0.1:")
 
 
 def test_pods_of_both_families_are_reached_by_an_address_of_each() -> None:

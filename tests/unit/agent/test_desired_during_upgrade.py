@@ -12,7 +12,7 @@ from kubefort.model.cluster import ComponentSettings, RunMode
 from kubefort.model.spec import Artifact, NodeSpec, Upgrade, UpgradeStep
 from kubefort_agent.desired import resources
 from kubefort_agent.host.facts import HostFacts
-from kubefort_agent.resources import Binary, DockerImage, File, Image, Link, Resource, Standstill, StaticPod, Unit
+from kubefort_agent.resources import Binary, DockerImage, File, Image, Link, Resource, StaticPod, StopBarrier, Unit
 from kubefort_agent.runmodes import RUN_MODES
 
 from tests.support.agent.specs import W1, make_cluster, make_spec
@@ -21,7 +21,7 @@ OLD, NEW = "v1.35.6", "v1.36.2"
 FACTS = HostFacts(containerd_version="1.7.24")
 
 
-def moving(step: UpgradeStep | None, **changes: Any) -> NodeSpec:
+def node_upgrade(step: UpgradeStep | None, **changes: Any) -> NodeSpec:
     """cp1 on its way."""
     spec = make_spec(make_cluster(OLD), **changes)
     old = tuple(msgspec.structs.replace(a, ref=a.ref.replace("tag", "old"), sha256="a" * 64) for a in spec.artifacts)
@@ -45,28 +45,28 @@ def container(pod: StaticPod) -> dict[str, Any]:
     ("step", "tag", "version"), [(None, "old", OLD), ("artifacts", "old", OLD), ("node", "new", NEW)]
 )
 def test_all_of_a_host_changes_in_one_step(step: UpgradeStep | None, tag: str, version: str) -> None:
-    found = resources(moving(step), FACTS)
+    found = resources(node_upgrade(step), FACTS)
     assert [*images(found).values()] == [tag] * 4
     (link,) = (each for each in found if isinstance(each, Link) and each.path.name == "kubelet")
     assert link.target == f"/opt/kubefort/bin/{version}/kubelet"
 
 
 def test_both_versions_lie_ready_while_one_is_on_its_way() -> None:
-    found = resources(moving("artifacts"), FACTS)
+    found = resources(node_upgrade("artifacts"), FACTS)
     assert {each.version for each in found if isinstance(each, Binary)} == {OLD, NEW}
     assert {each.artifact.ref.rpartition(":")[2] for each in found if isinstance(each, Image)} == {"old", "new"}
     assert len({each.key for each in found}) == len(found)
 
 
 def test_artifacts_alone_change_nothing_that_runs() -> None:
-    before, after = resources(moving(None), FACTS), resources(moving("artifacts"), FACTS)
+    before, after = resources(node_upgrade(None), FACTS), resources(node_upgrade("artifacts"), FACTS)
     assert [each for each in after if not isinstance(each, (Binary, Image))] == [
         each for each in before if not isinstance(each, (Binary, Image))
     ]
 
 
 def test_the_last_step_is_the_new_version_but_for_the_old_artifacts() -> None:
-    spec = moving("node")
+    spec = node_upgrade("node")
     assert spec.upgrade is not None
     cluster = msgspec.structs.replace(spec.cluster, kubernetes_version=NEW)
     done = msgspec.structs.replace(spec, cluster=cluster, artifacts=spec.upgrade.artifacts, upgrade=None)
@@ -77,7 +77,7 @@ def test_the_last_step_is_the_new_version_but_for_the_old_artifacts() -> None:
 
 def test_a_workers_kubelet_changes_at_the_last_step_only() -> None:
     def kubelet(step: UpgradeStep) -> list[Resource]:
-        found = resources(moving(step, node=W1, etcd=None), FACTS)
+        found = resources(node_upgrade(step, node=W1, etcd=None), FACTS)
         return [each for each in found if isinstance(each, (Unit, File, Link))]
 
     changed = [each for each in kubelet("node") if each not in kubelet("artifacts")]
@@ -90,7 +90,7 @@ def happens(before: NodeSpec, after: NodeSpec) -> list[str]:
     found: list[str] = []
     for each in resources(after, FACTS):
         was = old.get(each.key)
-        if isinstance(each, Standstill) and isinstance(was, Standstill) and was.value != each.value:
+        if isinstance(each, StopBarrier) and isinstance(was, StopBarrier) and was.value != each.value:
             found += [f"stop {stopped.key}" for stopped in each.stopped]
         elif isinstance(each, (Unit, StaticPod)) and (each != was or f"stop {each.key}" in found):
             found.append(f"start {each.key}")
@@ -101,12 +101,12 @@ def test_the_control_plane_stands_still_while_kubelet_changes() -> None:
     others = ("kube-apiserver", "kube-controller-manager", "kube-scheduler")
     stops, starts = ([f"{verb} {name}" for name in others] for verb in ("stop", "start"))
     order = [*stops, "stop etcd", "start unit kubelet.service", "start etcd", *starts]
-    assert happens(moving("artifacts"), moving("node")) == order
-    assert happens(moving("node"), moving("artifacts")) == order
+    assert happens(node_upgrade("artifacts"), node_upgrade("node")) == order
+    assert happens(node_upgrade("node"), node_upgrade("artifacts")) == order
 
 
 def test_within_a_minor_etcd_runs_on_and_kubelet_comes_last() -> None:
-    before = moving(None)
+    before = node_upgrade(None)
     new = tuple(
         a if a.name in ("etcd", "pause") else msgspec.structs.replace(a, ref=f"{a.ref}2", sha256="b" * 64)
         for a in before.artifacts
@@ -132,12 +132,14 @@ def test_within_a_minor_only_the_order_is_another(mode: RunMode) -> None:
 
 
 def test_an_api_server_never_runs_beside_an_etcd_that_restarts() -> None:
-    asked = moving(None, restarts={"etcd": "now"})
-    assert happens(moving(None), asked) == ["stop kube-apiserver", "start etcd", "start kube-apiserver"]
-    assert happens(moving(None), moving(None, restarts={"kubelet": "now"})) == ["start unit kubelet.service"]
+    asked = node_upgrade(None, restarts={"etcd": "now"})
+    assert happens(node_upgrade(None), asked) == ["stop kube-apiserver", "start etcd", "start kube-apiserver"]
+    assert happens(node_upgrade(None), node_upgrade(None, restarts={"kubelet": "now"})) == [
+        "start unit kubelet.service"
+    ]
 
 
 def test_docker_has_the_next_image_before_the_turn() -> None:
     cluster = make_cluster(OLD, components={"etcd": ComponentSettings("docker")})
-    found = resources(msgspec.structs.replace(moving("artifacts"), cluster=cluster), FACTS)
+    found = resources(msgspec.structs.replace(node_upgrade("artifacts"), cluster=cluster), FACTS)
     assert [each.artifact.ref.rpartition(":")[2] for each in found if isinstance(each, DockerImage)] == ["old", "new"]

@@ -12,7 +12,7 @@ import click
 import pytest
 from kfctl.main import cli
 from kubefort.config import loader
-from kubefort.config.validation import TAKEN_PORTS
+from kubefort.config.validation import RESERVED_PORTS
 from kubefort.model.cluster import Cluster
 from kubefort_agent.preflight.ports import EVERYWHERE
 from links import broken_links
@@ -93,7 +93,7 @@ def test_repository_paths_exist(page: Path) -> None:
 
 def test_the_ports_page_lists_the_ports_that_the_code_reserves() -> None:
     listed = re.findall(r"^\| (\d+) \|", (REPOSITORY / "docs/reference/ports.md").read_text(), re.MULTILINE)
-    assert set(map(int, listed)) == {*TAKEN_PORTS, *EVERYWHERE, Cluster("v1.34.3").load_balancer_port}
+    assert set(map(int, listed)) == {*RESERVED_PORTS, *EVERYWHERE, Cluster("v1.34.3").load_balancer_port}
 
 
 def test_the_readme_has_at_most_900_words() -> None:

@@ -16,8 +16,8 @@ from tests.lab.lab import each
 from tests.lab.shell import CommandError, LabError, run, until
 
 
-def small_image(folder: Path) -> archive.Image:
-    program = folder / "program"
+def small_image(directory: Path) -> archive.Image:
+    program = directory / "program"
     program.write_text("#!/bin/sh\n")
     return archive.Image("example.org/p:1", ["/bin/p"], {"bin/p": program}, {"bin/sh": "p"})
 

@@ -81,8 +81,8 @@ def test_a_link_to_the_program_finds_the_same_modules(root: Path, tmp_path: Path
 
 
 def test_an_unsupported_python_is_reported_with_the_supported_versions(root: Path) -> None:
-    for folder in (root / "usr/lib/kubefort").glob("cp3*"):
-        shutil.rmtree(folder)
+    for directory in (root / "usr/lib/kubefort").glob("cp3*"):
+        shutil.rmtree(directory)
     (root / "usr/lib/kubefort/cp330").mkdir()
     ended = start(sys.executable, root)
     assert ended.returncode == 1

@@ -3,7 +3,7 @@ from __future__ import annotations
 import re
 
 import msgspec
-from kubefort.model.vip import HealthStatus, PeerHeard
+from kubefort.model.vip import HealthStatus, PeerStatus
 from kubefort_agent.vip import metrics
 
 from tests.support.vip.status import BACKUP
@@ -14,7 +14,9 @@ STATUS = msgspec.structs.replace(
     sent=1234567890123,
     lost=2,
     rejected={"ttl": 4, "auth-forged": 5},
-    peers=(PeerHeard(address="10.0.0.1", priority=254, interval_ms=100, ago_s=0.05, adverts=22, clock_offset_s=-0.25),),
+    peers=(
+        PeerStatus(address="10.0.0.1", priority=254, interval_ms=100, ago_s=0.05, adverts=22, clock_offset_s=-0.25),
+    ),
     health=HealthStatus(healthy=False, cause="hung", reason="", checks=9, failures=7),
 )
 

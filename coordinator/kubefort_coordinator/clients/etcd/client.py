@@ -9,12 +9,12 @@ from typing import Any, TypeVar
 import grpc
 from kubefort.errors import KubefortError, Unavailable
 from kubefort.etcd import rpc_pb2, rpc_pb2_grpc
-from kubefort.pki.identity import CALLS_ONCE
+from kubefort.pki.identity import NO_RETRY_OPTIONS
 
 T = TypeVar("T")
 
 OPTIONS = (
-    CALLS_ONCE,
+    NO_RETRY_OPTIONS,
     ("grpc.enable_http_proxy", 0),
     ("grpc.use_local_subchannel_pool", 1),
     ("grpc.initial_reconnect_backoff_ms", 200),
@@ -80,11 +80,11 @@ class EtcdClient:
     """
 
     def __init__(
-        self, endpoints: Sequence[str], authority: bytes, certificate: bytes, key: bytes, timeout: float = 5.0
+        self, endpoints: Sequence[str], ca: bytes, certificate: bytes, key: bytes, timeout: float = 5.0
     ) -> None:
         self.endpoints = tuple(endpoints)
         self.timeout = timeout
-        self._credentials = grpc.ssl_channel_credentials(authority, key, certificate)
+        self._credentials = grpc.ssl_channel_credentials(ca, key, certificate)
         self._channels: dict[str, grpc.aio.Channel] = {}
 
     async def __aenter__(self) -> EtcdClient:

@@ -30,7 +30,7 @@ class Leadership:
         self._thread.start()
 
     @property
-    def lasts(self) -> bool:
+    def is_held(self) -> bool:
         return not self._over.is_set() and time.monotonic() < self._until
 
     def resign(self) -> None:
@@ -39,7 +39,7 @@ class Leadership:
         self._thread.join()
 
     def _keep(self) -> None:
-        while not self._over.wait(RENEW_S) and self.lasts:
+        while not self._over.wait(RENEW_S) and self.is_held:
             asked = time.monotonic()
             with contextlib.suppress(Unavailable):
                 self._until = asked + self._keys.renew(self._lease)

@@ -92,12 +92,10 @@ class Keyspace:
         failures: list[KubefortError] = []
         while True:
             if self._channel is None:
-                self._endpoints, authority, certificate, key = self.access()
+                self._endpoints, ca, certificate, key = self.access()
                 self._turn %= len(self._endpoints)
                 target = self._endpoints[self._turn].removeprefix("https://")
-                self._channel = grpc.secure_channel(
-                    target, grpc.ssl_channel_credentials(authority, key, certificate), OPTIONS
-                )
+                self._channel = grpc.secure_channel(target, grpc.ssl_channel_credentials(ca, key, certificate), OPTIONS)
             try:
                 return call(self._channel)
             except grpc.RpcError as error:

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 
 
 @dataclass(frozen=True)
-class View:
+class MemberHealth:
     """What is known of one member: whether it ever started, answers healthily now, and whether it is a learner."""
 
     id: int
@@ -25,7 +25,7 @@ def quorum(voters: int) -> int:
     return voters // 2 + 1
 
 
-def may_add(members: Sequence[View]) -> str:
+def add_blocker(members: Sequence[MemberHealth]) -> str:
     """Why no learner may be added now; "" when one may. Adding a learner does not change the quorum."""
     voters = [m for m in members if not m.learner]
     waiting = [m for m in members if m.learner]
@@ -34,7 +34,7 @@ def may_add(members: Sequence[View]) -> str:
     return without_quorum(voters) or _sick(voters)
 
 
-def may_remove(members: Sequence[View], member_id: int, forced: bool = False) -> str:
+def remove_blocker(members: Sequence[MemberHealth], member_id: int, forced: bool = False) -> str:
     """Why this member may not be removed; "" when it may.
 
     Without `forced`, what remains must survive the loss of one more member (so neither 3 → 2 nor 2 → 1), or the one
@@ -61,17 +61,17 @@ def may_remove(members: Sequence[View], member_id: int, forced: bool = False) ->
         return ""
     if not gone.started or not gone.healthy or len(able) > quorum(len(rest)):
         return ""
-    return weakened(_names([gone]), len(rest), len(able))
+    return fault_tolerance_warning(_names([gone]), len(rest), len(able))
 
 
-def weakened(name: str, members: int, healthy: int) -> str:
+def fault_tolerance_warning(name: str, members: int, healthy: int) -> str:
     """What is said where so many members, without the one on host `name`, could lose none any more."""
     if healthy < members:
         return f"without {name} only {healthy} of {members} etcd members would be healthy, and none could be lost"
     return f"without {name} etcd would have {members} member{'s' * (members > 1)}, and none could be lost any more"
 
 
-def may_stop(members: Sequence[View], member_id: int) -> str:
+def stop_blocker(members: Sequence[MemberHealth], member_id: int) -> str:
     """Why this member may not be stopped for a moment; "" when it may.
 
     Of three and more the others must have the quorum alone. Of one or two none can be spared: all must be healthy, so
@@ -89,7 +89,7 @@ def may_stop(members: Sequence[View], member_id: int) -> str:
     return f"of the other etcd members {len(able)} are healthy, and {quorum(len(voters))} are needed"
 
 
-def without_quorum(members: Sequence[View]) -> str:
+def without_quorum(members: Sequence[MemberHealth]) -> str:
     """Why nothing can be written now; "" where the voting members have a quorum."""
     voters = [m for m in members if not m.learner]
     able = [m for m in voters if m.started and m.healthy]
@@ -98,12 +98,12 @@ def without_quorum(members: Sequence[View]) -> str:
     return f"etcd has no quorum: {len(able)} of {len(voters)} members are healthy, {quorum(len(voters))} are needed"
 
 
-def _sick(voters: Sequence[View]) -> str:
+def _sick(voters: Sequence[MemberHealth]) -> str:
     sick = [m for m in voters if not (m.started and m.healthy)]
     if not sick:
         return ""
     return f"the etcd member{'s' if len(sick) > 1 else ''} {_names(sick)} must be healthy (or removed) before"
 
 
-def _names(members: Sequence[View]) -> str:
+def _names(members: Sequence[MemberHealth]) -> str:
     return ", ".join(m.name or f"{m.id:x}" for m in members)

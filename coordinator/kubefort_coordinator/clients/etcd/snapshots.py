@@ -22,7 +22,7 @@ async def save(chunks: AsyncIterator[bytes], target: Path) -> int:
 
     The stream ends with the SHA-256 of all before it. Raises KubefortError where it does not fit, or cannot be written.
     """
-    files.make_folder(target.parent, 0o700)
+    files.make_directory(target.parent, 0o700)
     for left in target.parent.glob(".*.new"):  # by a coordinator that was killed: as large as all of etcd, each
         left.unlink()
     temporary = target.with_name(f".{target.name}.new")
@@ -41,7 +41,7 @@ async def save(chunks: AsyncIterator[bytes], target: Path) -> int:
         if size % _PAGE != _DIGEST or digest.digest() != tail:
             raise KubefortError("the copy of etcd's data is damaged: its checksum is wrong", "try again")
         os.replace(temporary, target)
-        files.sync_folder(target.parent)
+        files.sync_directory(target.parent)
     except OSError as error:
         raise KubefortError(f"etcd's data cannot be copied to {target}: {error.strerror}", "free space") from error
     finally:
@@ -54,13 +54,13 @@ async def check(tool: Path, snapshot: Path) -> Content:
 
     Raises KubefortError where it is worth nothing.
     """
-    folder = snapshot.with_name(f"{snapshot.name}.restored")
-    await asyncio.to_thread(shutil.rmtree, folder, ignore_errors=True)
+    directory = snapshot.with_name(f"{snapshot.name}.restored")
+    await asyncio.to_thread(shutil.rmtree, directory, ignore_errors=True)
     try:
-        await restore(tool, snapshot, folder, "check", "http://localhost:2380", "check", bump=False)
-        found = await content(tool, folder / "member/snap/db")
+        await restore(tool, snapshot, directory, "check", "http://localhost:2380", "check", bump=False)
+        found = await content(tool, directory / "member/snap/db")
     finally:
-        await asyncio.to_thread(shutil.rmtree, folder, ignore_errors=True)
+        await asyncio.to_thread(shutil.rmtree, directory, ignore_errors=True)
     if not found.keys:
         raise KubefortError("the copy of etcd's data can be restored, but holds no keys", "try again")
     return found

@@ -81,7 +81,7 @@ def removed_between(current: int, target: int) -> list[RemovedApi]:
     return [api for api in REMOVED if current < api.minor <= target]
 
 
-def written_in(thing: Object, api_version: str) -> bool:
+def uses_version(thing: Object, api_version: str) -> bool:
     """Whether somebody keeps the object by an API version: applied it so, or manages fields of it so."""
     metadata = thing["metadata"]
     managers = metadata.get("managedFields") or []
@@ -98,13 +98,13 @@ def written_in(thing: Object, api_version: str) -> bool:
     return isinstance(applied, dict) and applied.get("apiVersion") == api_version
 
 
-async def kept_in(kubernetes: KubernetesClient, api: RemovedApi) -> list[str]:
+async def objects_using(kubernetes: KubernetesClient, api: RemovedApi) -> list[str]:
     """Objects (namespace/name) that somebody keeps by that API; all of a kind that is gone."""
     try:
         found = await kubernetes.list(api.kind, api_version=api.api_version)
     except Unavailable:  # it is not served here
         return []
-    return [_name(thing) for thing in found if not api.successor or written_in(thing, api.api_version)]
+    return [_name(thing) for thing in found if not api.successor or uses_version(thing, api.api_version)]
 
 
 def _name(thing: Object) -> str:

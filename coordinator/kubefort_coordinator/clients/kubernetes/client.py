@@ -44,14 +44,14 @@ class KubernetesClient:
     def __init__(
         self,
         servers: Sequence[str],
-        authority_pem: bytes,
+        ca_pem: bytes,
         certificate_pem: bytes,
         key_pem: bytes,
         timeout: float = 10.0,
     ) -> None:
         self.servers = tuple(server.rstrip("/") for server in servers)
         self.timeout = timeout
-        self._context = http.client_context(authority_pem, certificate_pem, key_pem)
+        self._context = http.client_context(ca_pem, certificate_pem, key_pem)
         self._last = 0
         self._kinds = dict(KNOWN)
 

@@ -33,7 +33,7 @@ def _owner(pod: Object) -> str:
     return next((str(owner["kind"]) for owner in owners if owner.get("controller")), "")
 
 
-def lingers(pod: Object) -> bool:
+def is_stuck_terminating(pod: Object) -> bool:
     """It was told to go, and by its kubelet's word none of its containers runs."""
     status = pod.get("status") or {}
     containers = [*status.get("initContainerStatuses", ()), *status.get("containerStatuses", ())]
@@ -45,14 +45,14 @@ def _finished(pod: Object) -> bool:
     """One that lingers is, unless its successor may need its name, or its volume."""
     if (pod.get("status") or {}).get("phase") in _FINISHED:
         return True
-    return lingers(pod) and _owner(pod) == "ReplicaSet" and not _has(pod, "persistentVolumeClaim")
+    return is_stuck_terminating(pod) and _owner(pod) == "ReplicaSet" and not _has(pod, "persistentVolumeClaim")
 
 
 def _has(pod: Object, kind: str) -> bool:
     return any(kind in volume for volume in pod.get("spec", {}).get("volumes") or [])
 
 
-def leaving(pods: Iterable[Object]) -> list[Object]:
+def evictable(pods: Iterable[Object]) -> list[Object]:
     """The pods that a drain moves, those that are going already among them."""
     return [
         pod
@@ -63,22 +63,22 @@ def leaving(pods: Iterable[Object]) -> list[Object]:
     ]
 
 
-def refusal(pod: Object, settings: DrainSettings) -> str:
+def eviction_blocker(pod: Object, settings: DrainSettings) -> str:
     """Why a pod may not be evicted under these settings; "" where it may."""
     if "deletionTimestamp" in pod["metadata"]:
         return ""
-    if not _owner(pod) and not settings.unmanaged:
+    if not _owner(pod) and not settings.delete_unmanaged_pods:
         return (
             f"pod {full_name(pod)} belongs to nobody who would start it again (allow it with --delete-unmanaged-pods)"
         )
-    if _has(pod, "emptyDir") and not settings.local_data:
+    if _has(pod, "emptyDir") and not settings.delete_emptydir_data:
         return f"pod {full_name(pod)} would lose the data in its emptyDir volume (allow it with --delete-emptydir-data)"
     return ""
 
 
 async def pods_of(kubernetes: KubernetesClient, node: str) -> list[Object]:
     """The pods of a node that a drain moves."""
-    return leaving(await kubernetes.list("Pod", fields=f"spec.nodeName={node}"))
+    return evictable(await kubernetes.list("Pod", fields=f"spec.nodeName={node}"))
 
 
 async def evict(kubernetes: KubernetesClient, pods: Iterable[Object], oldest: Version) -> list[str]:

@@ -14,7 +14,7 @@ Object = dict[str, Any]
 CRI_SOCKET = {"kubeadm.alpha.kubernetes.io/cri-socket": "unix:///run/containerd/containerd.sock"}
 
 
-def change_marks(current: Object, change: NodeChange) -> Object:
+def label_change_patch(current: Object, change: NodeChange) -> Object:
     """A merge patch as from `mark_node`, for what an operator changes about the node `current`."""
     present = current["metadata"].get("labels") or {}
     labels = {key: value for key, value in change.labels.items() if present.get(key) != value}
@@ -24,7 +24,7 @@ def change_marks(current: Object, change: NodeChange) -> Object:
     return _patch(current, {"labels": labels} if labels else {}, {"taints": merged} if merged != taints else {})
 
 
-def remember_marks(
+def apply_label_change(
     labels: dict[str, str], taints: tuple[Taint, ...], change: NodeChange
 ) -> tuple[dict[str, str], tuple[Taint, ...]]:
     """Labels and taints that a node shall have after the change."""
@@ -41,7 +41,7 @@ def _object(taint: Taint) -> Object:
     return {"key": taint.key, "effect": taint.effect} | ({"value": taint.value} if taint.value else {})
 
 
-def mark_node(current: Object, node: Node, cluster: Cluster) -> Object:
+def node_patch(current: Object, node: Node, cluster: Cluster) -> Object:
     """A merge patch for KubernetesClient.patch_node; {} when the node (`current`, from get) is as it should be.
 
     What others put on the node stays. The patch names the version it was made for: when the node changed meanwhile,

@@ -32,7 +32,7 @@ def counts(workload: Object) -> tuple[int, int]:
     return status.get("readyReplicas", 0), (workload.get("spec") or {}).get("replicas", 1)
 
 
-async def short(kubernetes: KubernetesClient) -> dict[str, tuple[int, int]]:
+async def underreplicated(kubernetes: KubernetesClient) -> dict[str, tuple[int, int]]:
     """Like {"Deployment shop/web": (2, 3)}: what has fewer ready pods than it shall have."""
     found = {}
     lists = await asyncio.gather(*(kubernetes.list(kind, api_version="apps/v1") for kind in KINDS))
@@ -67,7 +67,7 @@ def restart(workload: Object, mark: str) -> Object:
     return {"spec": {"template": {"metadata": {"annotations": {KEYS: mark}}}}}
 
 
-def unfinished(workload: Object, absent: int = 0) -> str:
+def rollout_status(workload: Object, absent: int = 0) -> str:
     """How many of its pods are new; "" where all are, and available. Of a DaemonSet's, none on so many nodes that are
     `absent`."""
     spec, status = workload.get("spec") or {}, workload.get("status") or {}

@@ -12,7 +12,7 @@ from kubefort.config import manifests
 from kubefort.errors import KubefortError
 from kubefort.kubeadm.names import PROXY
 from kubefort.model import health
-from kubefort.model.crash_signatures import last_words
+from kubefort.model.crash_signatures import termination_log
 from kubefort.model.health import Problem
 from kubefort.system.retry import within
 
@@ -21,7 +21,7 @@ from kubefort_coordinator.clients.kubernetes.client import KubernetesClient, rea
 from kubefort_coordinator.cluster.health.hosts import one_line
 from kubefort_coordinator.cluster.host_health import pod_ready
 from kubefort_coordinator.context import Coordinator
-from kubefort_coordinator.util.text import listed
+from kubefort_coordinator.util.text import format_names
 
 Object = dict[str, Any]
 
@@ -73,7 +73,7 @@ class PodFault:
 async def installed(coordinator: Coordinator) -> tuple[Addon, ...]:
     """List the pod network's workloads, kube-proxy and CoreDNS: each depends on those before it."""
     # Another pod network may replace kube-proxy. The routed one cannot.
-    routed = coordinator.records.need_cluster().cluster.pod_network == "routed"
+    routed = coordinator.records.require_cluster().cluster.pod_network == "routed"
     proxy = Addon("DaemonSet", SYSTEM, PROXY, "error" if routed else None)
     origins = [each for each in coordinator.records.operations() if each.state.kind in ("bootstrap", "adopt")]
     given = origins[-1].arguments.get("manifests") if origins else None
@@ -174,7 +174,7 @@ async def _last_log_line(api: KubernetesClient, namespace: str, fault: PodFault)
         log = await within(LOG_TIMEOUT_S, api.pod_log(namespace, fault.pod, fault.container))
     except (KubefortError, TimeoutError):
         return ""
-    return one_line("".join(last_words(fault.container, log.splitlines())[-1:]))
+    return one_line("".join(termination_log(fault.container, log.splitlines())[-1:]))
 
 
 async def check_nodes(api: KubernetesClient, members: Sequence[str], known: Collection[str]) -> list[Problem]:
@@ -187,9 +187,11 @@ async def check_nodes(api: KubernetesClient, members: Sequence[str], known: Coll
     if hosts := tuple(name for name in members if name not in states or not states[name][0]):
         detail = one_line(states[hosts[0]][1]) if hosts[0] in states else f"the Node {hosts[0]} does not exist"
         command = f"kubectl describe node {hosts[0]}\nkfctl logs kubelet --host {hosts[0]} --tail 50"
-        found.append(Problem(health.NODE_NOT_READY, f"nodes are not Ready: {listed(hosts)}", detail, command, hosts))
+        found.append(
+            Problem(health.NODE_NOT_READY, f"nodes are not Ready: {format_names(hosts)}", detail, command, hosts)
+        )
     if hosts := tuple(name for name, (ready, _) in states.items() if not ready and name not in known):
-        message = f"nodes that Kubefort does not manage are not Ready: {listed(hosts)}"
+        message = f"nodes that Kubefort does not manage are not Ready: {format_names(hosts)}"
         detail, command = one_line(states[hosts[0]][1]), f"kubectl describe node {hosts[0]}"
         found.append(Problem(health.NODE_NOT_READY, message, detail, command, hosts, "warning"))
     return found

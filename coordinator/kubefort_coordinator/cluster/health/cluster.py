@@ -16,7 +16,7 @@ from kubefort_coordinator.clients.kubernetes.client import KubernetesClient
 from kubefort_coordinator.cluster.health import addons, hosts
 from kubefort_coordinator.cluster.health.addons import COREDNS, SYSTEM, AddonState
 from kubefort_coordinator.context import Coordinator
-from kubefort_coordinator.util.text import listed
+from kubefort_coordinator.util.text import format_names
 
 REQUEST_TIMEOUT_S = 4.0
 """For one request to one API server; the client then tries the next server."""
@@ -33,7 +33,7 @@ async def check(coordinator: Coordinator) -> tuple[dict[str, HostHealth], Cluste
     )
     # A host that is still joining may not have kube-proxy yet.
     joined = {name: answers.answered[name] for name in members if name in answers.answered}
-    problems += await weigh(coordinator, states, hosts.failed_checks(joined))
+    problems += await downgrade_dns_failures(coordinator, states, hosts.failed_checks(joined))
     return answers.answered, ClusterHealth((*hosts.unchecked(answers), *problems))
 
 
@@ -61,7 +61,7 @@ def _reconnected(overview: Overview, answered: Collection[str], found: ClusterHe
     names = tuple(name for name in nodes if name not in asked)
     if not names:
         return []
-    message, detail = f"could not check {listed(names)}", "kubefort-agent was disconnected when the check began"
+    message, detail = f"could not check {format_names(names)}", "kubefort-agent was disconnected when the check began"
     return [Problem(health.AGENT_TIMEOUT, message, detail, "kfctl doctor    # check again", names)]
 
 
@@ -88,7 +88,9 @@ async def _check_api(
     return states, [*nodes, *(state.problem for state in states if state.problem)]
 
 
-async def weigh(coordinator: Coordinator, states: Sequence[AddonState], problems: Sequence[Problem]) -> list[Problem]:
+async def downgrade_dns_failures(
+    coordinator: Coordinator, states: Sequence[AddonState], problems: Sequence[Problem]
+) -> list[Problem]:
     """Turn DNS failures into warnings where a failed query from a host does not show that anything is broken."""
     coredns = next((state for state in states if state.addon == COREDNS), None)
     found = []
@@ -104,7 +106,7 @@ async def _dns_exception(coordinator: Coordinator, coredns: AddonState, reason: 
         return ""
     if coredns.ready is None and any(host.adopted for host in coordinator.hosts.members()):
         return "this adopted cluster has no CoreDNS Deployment"
-    network = coordinator.records.need_cluster().cluster.pod_network
+    network = coordinator.records.require_cluster().cluster.pod_network
     if reason != health.DNS_TIMEOUT or not coredns.ready or network == "routed":
         return ""
     if network == "external" or await _has_network_policies(coordinator):

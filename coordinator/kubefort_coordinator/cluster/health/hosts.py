@@ -12,7 +12,7 @@ from kubefort.model.health import HostHealth, Problem
 from kubefort.model.status import Check
 
 from kubefort_coordinator.context import Coordinator
-from kubefort_coordinator.util.text import listed
+from kubefort_coordinator.util.text import format_names
 
 ANSWER_TIMEOUT_S = 8.0
 REQUEST_INTERVAL_S, MAX_SPREAD_S = 0.002, 10.0
@@ -56,7 +56,7 @@ async def ask(coordinator: Coordinator, names: Sequence[str]) -> Answers:
 
     async def one(position: int, name: str) -> None:
         await asyncio.sleep(position * interval)
-        session = coordinator.observer.sight(name)
+        session = coordinator.sessions.session(name)
         if session.connections and not session.checks_health:
             answers.unsupported.append(name)
         elif session.connections:
@@ -91,12 +91,12 @@ def unchecked(answers: Answers) -> list[Problem]:
     """Report the hosts whose current health is unknown."""
     found = []
     if hosts := tuple(sorted(answers.timed_out)):
-        message = f"kubefort-agent does not respond on {listed(hosts)}"
+        message = f"kubefort-agent does not respond on {format_names(hosts)}"
         detail = f"no answer to a health check within {ANSWER_TIMEOUT_S:g} s, so the reported state may be out of date"
         command = f"on {hosts[0]}: systemctl status kubefort-agent; journalctl -u kubefort-agent -n 50"
         found.append(Problem(health.AGENT_TIMEOUT, message, detail, command, hosts))
     if hosts := tuple(sorted(answers.unsupported)):
-        message = f"cluster DNS, Services and the container runtime were not checked on {listed(hosts)}"
+        message = f"cluster DNS, Services and the container runtime were not checked on {format_names(hosts)}"
         detail = "the agent is too old to run a health check on request"
         found.append(Problem(health.NOT_SUPPORTED, message, detail, "kfctl self-upgrade VERSION", hosts, "warning"))
     return found
@@ -113,5 +113,7 @@ def failed_checks(answered: Mapping[str, HostHealth]) -> list[Problem]:
         hosts = tuple(sorted(checks, key=lambda name: checks[name].severity != "error"))
         message, command = _TEXTS.get(reason, (f"the check {reason} fails", "kfctl logs kubefort-agent --host {host}"))
         first, command = checks[hosts[0]], command.format(host=hosts[0])
-        found.append(Problem(reason, f"{message} on {listed(hosts)}", first.message, command, hosts, first.severity))
+        found.append(
+            Problem(reason, f"{message} on {format_names(hosts)}", first.message, command, hosts, first.severity)
+        )
     return found

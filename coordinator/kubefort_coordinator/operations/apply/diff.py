@@ -107,12 +107,12 @@ def _run_modes(
         planes = [host for host in members if host.name in now]
         said = file.component(name).run_mode if "runMode" in _settings(named, name) else None
         modes = {host.name: _mode(entries.get(host.name), name) or said or now[host.name] for host in planes}
-        moving = [host.name for host in planes if found.note(_path(host, name), now[host.name], modes[host.name])]
-        if said is not None and {*modes.values()} == {said} and moving:
+        converting = [host.name for host in planes if found.note(_path(host, name), now[host.name], modes[host.name])]
+        if said is not None and {*modes.values()} == {said} and converting:
             wanted.setdefault((said, tuple(modes), True), []).append(name)
             continue
-        for mode in dict.fromkeys(modes[host] for host in moving):
-            hosts = tuple(host for host in moving if modes[host] == mode)
+        for mode in dict.fromkeys(modes[host] for host in converting):
+            hosts = tuple(host for host in converting if modes[host] == mode)
             wanted.setdefault((mode, hosts, False), []).append(name)
         if said is not None and found.note(
             f"components.{name}.runMode, for hosts to come", cluster.component(name).run_mode, said

@@ -25,9 +25,9 @@ def plan(arguments: ApplyArguments, coordinator: Coordinator) -> Steps:
 
     from kubefort_coordinator.operations.apply.diff import changes
 
-    cluster = coordinator.records.need_whole_cluster().cluster
+    cluster = coordinator.records.require_bootstrapped_cluster().cluster
     file, warnings = loader.parse(arguments.content, arguments.name, cluster)
-    named = loader.named(arguments.content, arguments.name)
+    named = loader.explicit_settings(arguments.content, arguments.name)
     found = changes(cluster, coordinator.store_kind, coordinator.hosts.members(), file, named)
     _check(found.operations, coordinator)
     return Steps(tuple(found.operations), tuple(found.differences), tuple(warnings))
@@ -38,7 +38,7 @@ def _check(operations: list[tuple[str, Document]], coordinator: Coordinator) -> 
     converted: dict[str, RunMode] = {}
     for name, step in operations:
         arguments = _KINDS[name].resolve(step, coordinator)
-        if isinstance(arguments, ConvertArguments) and arguments.whole:
+        if isinstance(arguments, ConvertArguments) and arguments.cluster_wide:
             converted |= dict.fromkeys(arguments.components, arguments.to)
         elif isinstance(arguments, ConfigureArguments):
             arguments = msgspec.structs.replace(arguments, run_modes=converted | arguments.run_modes)

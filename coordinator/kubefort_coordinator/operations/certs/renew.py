@@ -19,7 +19,7 @@ def resolve(arguments: RenewArguments, coordinator: Coordinator) -> RenewArgumen
 
 def check(arguments: RenewArguments, coordinator: Coordinator) -> None:
     """Raises Refused where a host has no certificates that we renew."""
-    coordinator.records.need_whole_cluster()
+    coordinator.records.require_bootstrapped_cluster()
     running = [host.name for host in coordinator.hosts.control_planes() if host.joined]
     others = [name for name in arguments.hosts if name not in running]
     if others or not arguments.hosts:

@@ -21,9 +21,9 @@ class RenewCertificates(Phase):
         return f"Renew the certificates of {self.host}"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        time = coordinator.records.need_cluster().renew_before
-        if coordinator.records.need_host(self.host).renew_before < time:
+        time = coordinator.records.require_cluster().renew_before
+        if coordinator.records.require_host(self.host).renew_before < time:
             if wait := await host_health.may_stop(coordinator, self.host, "kube-apiserver"):
                 return Wait(wait, 1.0)
             coordinator.publisher.update_host(self.host, renew_before=time)
-        return wait_for_all([await host_health.with_keys(coordinator, self.host)], 1.0)
+        return wait_for_all([await host_health.keys_applied(coordinator, self.host)], 1.0)

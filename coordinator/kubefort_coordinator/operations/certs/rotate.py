@@ -19,22 +19,22 @@ from kubefort_coordinator.desired.render import reaches
 from kubefort_coordinator.engine.operation import Kind
 from kubefort_coordinator.engine.phase import Phase
 from kubefort_coordinator.operations.certs.rotate_hosts import (
+    ApplyKeyStep,
+    ApplyKeyStepOnWorkers,
     CompleteRotation,
     FinishKeyStep,
     RecordKeyStep,
-    TakeKeys,
-    TakeKeysOnWorkers,
 )
 from kubefort_coordinator.operations.certs.rotate_workloads import (
     AwaitTokens,
-    ForgetAuthorities,
-    PublishAuthorities,
+    DropOldCAs,
+    PublishCABundle,
+    ReencryptSecrets,
     RenewTokens,
     RestartPods,
-    SealSecrets,
 )
 from kubefort_coordinator.phases.objects import ApplyObjects
-from kubefort_coordinator.phases.shift_traffic import make_way, who_notices
+from kubefort_coordinator.phases.shift_traffic import downtime_warning, shift_traffic_phases
 from kubefort_coordinator.state.records import Rotation
 
 PROJECTED_TOKENS = 21
@@ -42,7 +42,7 @@ PROJECTED_TOKENS = 21
 
 
 def phases(arguments: RotateArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
-    rotation = coordinator.records.need_cluster().rotation or _new(arguments, coordinator)
+    rotation = coordinator.records.require_cluster().rotation or _new(arguments, coordinator)
     steps = STEPS[STEPS.index(rotation.begun) + 1 : STEPS.index(arguments.until) + 1]
     return tuple(phase for step in steps for phase in _step(step, arguments, rotation, coordinator))
 
@@ -52,11 +52,15 @@ def _step(step: KeyStep, arguments: RotateArguments, rotation: Rotation, coordin
     workers = tuple(host.name for host in coordinator.hosts.members() if host.role != CONTROL_PLANE)
     api = "kubernetes" in rotation.keys
     return (
-        *((AwaitTokens(seconds=arguments.tokens_s),) if step == "drop" and "service-account" in rotation.keys else ()),
-        *(phase for host in hosts for phase in (*make_way(coordinator, host), TakeKeys(host, step))),
-        *((TakeKeysOnWorkers(step=step, hosts=workers),) if api and workers else ()),
+        *(
+            (AwaitTokens(seconds=arguments.token_refresh_s),)
+            if step == "drop" and "service-account" in rotation.keys
+            else ()
+        ),
+        *(phase for host in hosts for phase in (*shift_traffic_phases(coordinator, host), ApplyKeyStep(host, step))),
+        *((ApplyKeyStepOnWorkers(step=step, hosts=workers),) if api and workers else ()),
         RecordKeyStep(step=step),
-        *((ApplyObjects(), PublishAuthorities()) if api else ()),
+        *((ApplyObjects(), PublishCABundle()) if api else ()),
         *(_after(step, arguments, rotation)),
         CompleteRotation() if step == "drop" else FinishKeyStep(step=step),
     )
@@ -68,11 +72,11 @@ def _after(step: KeyStep, arguments: RotateArguments, rotation: Rotation) -> tup
         return (RestartPods(),) if "kubernetes" in rotation.keys and arguments.pods == "restart" else ()
     if step == "use":
         return (
-            *((SealSecrets(),) if "encryption" in rotation.keys else ()),
+            *((ReencryptSecrets(),) if "encryption" in rotation.keys else ()),
             *((RenewTokens(),) if "service-account" in rotation.keys else ()),
         )
     shown = {"kubernetes", "front-proxy"} & {*rotation.keys}
-    return (ForgetAuthorities(),) if shown else ()
+    return (DropOldCAs(),) if shown else ()
 
 
 def _new(arguments: RotateArguments, coordinator: Coordinator) -> Rotation:
@@ -82,10 +86,10 @@ def _new(arguments: RotateArguments, coordinator: Coordinator) -> Rotation:
 
 def check(arguments: RotateArguments, coordinator: Coordinator) -> None:
     """Raises where these keys cannot be replaced now."""
-    record = coordinator.records.need_whole_cluster()
+    record = coordinator.records.require_bootstrapped_cluster()
     if not arguments.keys or len({*arguments.keys}) != len(arguments.keys):
         raise InvalidInput("no key is named, or one twice", f"there are {', '.join(SECRETS)}")
-    theirs = {*record.cluster.external_authorities, *(("etcd",) if record.cluster.external_etcd else ())}
+    theirs = {*record.cluster.external_cas, *(("etcd",) if record.cluster.external_etcd else ())}
     if named := sorted(theirs.intersection(arguments.keys)):
         raise Refused(f"{', '.join(named)}: an external authority is not replaced from here", "name others: --ca")
     if "encryption" in arguments.keys and not record.cluster.encryption_at_rest:
@@ -113,26 +117,26 @@ def _check_step(arguments: RotateArguments, rotation: Rotation | None) -> None:
 
 
 def begin(arguments: RotateArguments, coordinator: Coordinator) -> None:
-    record = coordinator.records.need_cluster()
+    record = coordinator.records.require_cluster()
     if record.rotation is not None:
         coordinator.publisher.update_cluster(
             rotation=msgspec.structs.replace(record.rotation, begun=record.rotation.finished)
         )
         return
     for key in arguments.keys:
-        coordinator.pki.make_key(key, record.key_versions.get(key, 1) + 1, record.cluster.key_algorithm)
+        coordinator.pki.ensure_key(key, record.key_versions.get(key, 1) + 1, record.cluster.key_algorithm)
     coordinator.publisher.update_cluster(rotation=_new(arguments, coordinator))
 
 
 def warnings(arguments: RotateArguments, coordinator: Coordinator) -> tuple[str, ...]:
     """What the operator should know before."""
-    found = who_notices(coordinator)
+    found = downtime_warning(coordinator)
     if "kubernetes" in arguments.keys:
         found.append(
             "distributed kubeconfig files stop working; to avoid a gap, issue new ones with `kfctl kubeconfig` "
             "after --until accept, and again after --until use"
         )
-    if "service-account" in arguments.keys and arguments.tokens_s < RotateArguments(()).tokens_s:
+    if "service-account" in arguments.keys and arguments.token_refresh_s < RotateArguments(()).token_refresh_s:
         found.append("pods that still have a token of the old key at `drop` lose the API until they get a new one")
     return tuple(found)
 
@@ -145,6 +149,6 @@ KIND = Kind(
     phases=phases,
     check=check,
     begin=begin,
-    ended=vip.let_go,
+    ended=vip.clear_preferences,
     warnings=warnings,
 )

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import Any, ClassVar, Literal
 
 from kubefort_coordinator.clients.kubernetes.client import ApiError, KubernetesClient
-from kubefort_coordinator.clients.kubernetes.workloads import KEYS, KINDS, restart, unfinished, uses_api
+from kubefort_coordinator.clients.kubernetes.workloads import KEYS, KINDS, restart, rollout_status, uses_api
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.engine.phase import DONE, Outcome, Phase, Wait, wait_for_all
 
@@ -23,10 +23,10 @@ CLIENT = "client-ca-file"
 
 
 @dataclass(frozen=True)
-class PublishAuthorities(Phase):
+class PublishCABundle(Phase):
     """Pods find in their volumes whom to trust: the controller manager has written it into every namespace."""
 
-    name: ClassVar[str] = "publish-authorities"
+    name: ClassVar[str] = "publish-ca-bundle"
 
     @property
     def title(self) -> str:
@@ -73,7 +73,7 @@ class RestartPods(Phase):
                 patch = restart(workload, mark)
                 if patch and len(waits) < AT_ONCE:
                     await kubernetes.patch(kind, metadata["name"], patch, metadata["namespace"], "apps/v1")
-                if why := "not begun" if patch else unfinished(workload):
+                if why := "not begun" if patch else rollout_status(workload):
                     waits.append(f"{kind} {metadata['namespace']}/{metadata['name']} to replace its pods ({why})")
             if waits:
                 break
@@ -91,7 +91,7 @@ class RenewTokens(Phase):
         return "Sign the tokens in Secrets with the new key"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        rotation, kubernetes = coordinator.records.need_cluster().rotation, coordinator.kubernetes()
+        rotation, kubernetes = coordinator.records.require_cluster().rotation, coordinator.kubernetes()
         if rotation is None:
             return DONE
         mark, waits = f"{rotation.done_at:.0f}", []
@@ -119,7 +119,7 @@ class AwaitTokens(Phase):
         return "Wait until no pod has a token of the old key any more"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        rotation = coordinator.records.need_cluster().rotation
+        rotation = coordinator.records.require_cluster().rotation
         if rotation is None or rotation.done != "use":
             return DONE
         left = rotation.done_at + self.seconds - coordinator.clock()
@@ -127,10 +127,10 @@ class AwaitTokens(Phase):
 
 
 @dataclass(frozen=True)
-class SealSecrets(Phase):
+class ReencryptSecrets(Phase):
     """Every Secret is written again, which seals it with the key in use."""
 
-    name: ClassVar[str] = "seal-secrets"
+    name: ClassVar[str] = "reencrypt-secrets"
     deadline: ClassVar[float] = 14400.0
 
     @property
@@ -154,10 +154,10 @@ async def _patch_secret(kubernetes: KubernetesClient, metadata: Object, patch: O
 
 
 @dataclass(frozen=True)
-class ForgetAuthorities(Phase):
+class DropOldCAs(Phase):
     """Aggregated API servers trust the new authorities only: API servers add to this ConfigMap, and never take away."""
 
-    name: ClassVar[str] = "forget-authorities"
+    name: ClassVar[str] = "drop-old-cas"
 
     @property
     def title(self) -> str:

@@ -11,7 +11,7 @@ from kubefort_coordinator.operations.etcd.defragment_phases import ClearAlarm, C
 
 def check(_: DefragmentEtcdArguments, coordinator: Coordinator) -> None:
     """Raises Refused before there is a cluster."""
-    coordinator.records.need_own_etcd()
+    coordinator.records.require_stacked_etcd()
 
 
 KIND = Kind(

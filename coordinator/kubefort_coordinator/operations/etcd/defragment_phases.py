@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import ClassVar
 
 from kubefort_coordinator.clients.etcd.client import EtcdClient, Member, MemberStatus
-from kubefort_coordinator.clients.etcd.quorum import View, may_stop
+from kubefort_coordinator.clients.etcd.quorum import MemberHealth, stop_blocker
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.engine.phase import DONE, Outcome, Phase, Wait
 
@@ -45,7 +45,7 @@ class DefragmentEtcd(Phase):
 
     name: ClassVar[str] = "defragment-etcd"
     deadline: ClassVar[float] = 3600.0
-    alone: ClassVar[bool] = True
+    exclusive: ClassVar[bool] = True
 
     @property
     def title(self) -> str:
@@ -60,23 +60,25 @@ class DefragmentEtcd(Phase):
             if not due:
                 return DONE
             member, status = min(due, key=lambda each: each[1].leader == each[0].id)
-            obstacle = may_stop(_views(members, found), member.id)
-            if obstacle:
-                return Wait(f"etcd to spare a member ({obstacle})", 1.0)
+            blocker = stop_blocker(_views(members, found), member.id)
+            if blocker:
+                return Wait(f"etcd to spare a member ({blocker})", 1.0)
             await etcd.defragment(status.endpoint, LONG_S)
             if len(due) > 1:
                 return Wait(f"{len(due) - 1} more of etcd's members to be defragmented", 0.1)
         return DONE
 
 
-def _views(members: Sequence[Member], found: Sequence[tuple[Member, MemberStatus]]) -> tuple[View, ...]:
+def _views(members: Sequence[Member], found: Sequence[tuple[Member, MemberStatus]]) -> tuple[MemberHealth, ...]:
     """As kubefort_coordinator.cluster.etcd_members sees them, but a full database makes nobody sick."""
     well = {
         member.id
         for member, status in found
         if status.leader and not [error for error in status.errors if "NOSPACE" not in error]
     }
-    return tuple(View(m.id, m.name, started=m.started, healthy=m.id in well, learner=m.is_learner) for m in members)
+    return tuple(
+        MemberHealth(m.id, m.name, started=m.started, healthy=m.id in well, learner=m.is_learner) for m in members
+    )
 
 
 @dataclass(frozen=True)

@@ -10,20 +10,20 @@ from kubefort_coordinator.cluster import etcd_repair
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.engine.operation import Kind
 from kubefort_coordinator.engine.phase import Phase
-from kubefort_coordinator.operations.etcd.rebuild_phases import RetireEtcd
+from kubefort_coordinator.operations.etcd.rebuild_phases import RetireEtcdMember
 from kubefort_coordinator.phases.control_plane import JoinEtcd
 from kubefort_coordinator.phases.nodes import RegisterNodes
 
 
 def phases(arguments: RebuildEtcdArguments, _: Coordinator) -> tuple[Phase, ...]:
     host = arguments.host
-    return (RetireEtcd(host, arguments.force), JoinEtcd(host), RegisterNodes(hosts=(host,)))
+    return (RetireEtcdMember(host, arguments.force), JoinEtcd(host), RegisterNodes(hosts=(host,)))
 
 
 def check(arguments: RebuildEtcdArguments, coordinator: Coordinator) -> None:
     """Raises Refused where the host has no member, the only one, or a healthy one."""
-    coordinator.records.need_own_etcd()
-    host = coordinator.records.need_host(arguments.host)
+    coordinator.records.require_stacked_etcd()
+    host = coordinator.records.require_host(arguments.host)
     if host.role != CONTROL_PLANE or not host.joined:
         raise Refused(
             f"{host.name} has no etcd member: it is no control-plane host of this cluster", "see `kfctl nodes`"

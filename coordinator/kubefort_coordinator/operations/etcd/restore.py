@@ -15,8 +15,8 @@ from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired.key_versions import versions
 from kubefort_coordinator.engine.operation import Kind
 from kubefort_coordinator.engine.phase import Phase
-from kubefort_coordinator.operations.etcd.restore_phases import NeedLostQuorum, RestoreEtcd, StopControlPlanes
-from kubefort_coordinator.operations.ha.store import need_alone
+from kubefort_coordinator.operations.etcd.restore_phases import RequireLostQuorum, RestoreEtcd, StopControlPlanes
+from kubefort_coordinator.operations.ha.store import require_sqlite_store
 from kubefort_coordinator.phases.control_plane import JoinEtcd, StartControlPlane, WaitForApiServer
 from kubefort_coordinator.phases.nodes import RegisterNodes, StartNodes
 from kubefort_coordinator.phases.objects import ApplyAddons, ApplyObjects
@@ -32,10 +32,12 @@ async def check_liveness(coordinator: Coordinator) -> None:
     A dead host looks connected for some seconds, and a restore that included it would wait for it with etcd stopped.
     Raises Unavailable if an agent stays connected without reporting.
     """
-    session = coordinator.observer.sight
-    last_seen = {host.name: session(host.name).seen for host in coordinator.records.hosts()}
+    session = coordinator.sessions.session
+    last_seen = {host.name: session(host.name).last_seen for host in coordinator.records.hosts()}
     deadline = coordinator.monotonic() + LIVENESS_TIMEOUT_S
-    while silent := [name for name, at in last_seen.items() if session(name).connections and session(name).seen == at]:
+    while silent := [
+        name for name, at in last_seen.items() if session(name).connections and session(name).last_seen == at
+    ]:
         if coordinator.monotonic() > deadline:
             raise Unavailable(
                 f"{', '.join(silent)}: the agent is connected but has not reported for {LIVENESS_TIMEOUT_S:.0f} s",
@@ -46,7 +48,9 @@ async def check_liveness(coordinator: Coordinator) -> None:
 
 def resolve(arguments: RestoreArguments, coordinator: Coordinator) -> RestoreArguments:
     """Default to all connected hosts, and to the first control-plane host among them for the first etcd member."""
-    connected = [host.name for host in coordinator.records.hosts() if coordinator.observer.sight(host.name).connections]
+    connected = [
+        host.name for host in coordinator.records.hosts() if coordinator.sessions.session(host.name).connections
+    ]
     arguments = msgspec.structs.replace(arguments, hosts=arguments.hosts or tuple(connected))
     planes = _planes(arguments, coordinator)
     if not planes:
@@ -58,7 +62,7 @@ def phases(arguments: RestoreArguments, coordinator: Coordinator) -> tuple[Phase
     first = arguments.host
     others = tuple(name for name in _planes(arguments, coordinator) if name != first)
     return (
-        *(() if arguments.discard else (NeedLostQuorum(hosts=arguments.hosts),)),
+        *(() if arguments.discard else (RequireLostQuorum(hosts=arguments.hosts),)),
         StopControlPlanes(hosts=(first, *others)),
         RestoreEtcd(first, snapshot=arguments.snapshot),
         WaitForApiServer(first),
@@ -78,18 +82,18 @@ def _planes(arguments: RestoreArguments, coordinator: Coordinator) -> list[str]:
 
 def check(arguments: RestoreArguments, coordinator: Coordinator) -> None:
     """Raises where there is nothing to restore from, or nobody to restore it on."""
-    coordinator.records.need_own_etcd()
-    need_alone(coordinator, "the restore would stop it")
+    coordinator.records.require_stacked_etcd()
+    require_sqlite_store(coordinator, "the restore would stop it")
     restore_tool(coordinator)
     if arguments.host not in _planes(arguments, coordinator):
         raise InvalidInput(f"{arguments.host} is no control-plane host among those that take part", "see `kfctl nodes`")
-    away = [name for name in arguments.hosts if coordinator.observer.sight(name).connections <= 0]
+    away = [name for name in arguments.hosts if coordinator.sessions.session(name).connections <= 0]
     if away:
         raise Refused(f"the agent of {', '.join(away)} is not connected", "see `kfctl doctor`, or leave them out")
     if not arguments.snapshot:
-        if coordinator.records.need_host(arguments.host).etcd is None:
+        if coordinator.records.require_host(arguments.host).etcd is None:
             raise Refused(f"{arguments.host} has no member of etcd", "name a snapshot: `kfctl etcd snapshot list`")
-    elif not coordinator.records.need_snapshot(arguments.snapshot).checked:
+    elif not coordinator.records.require_snapshot(arguments.snapshot).verified:
         raise Refused(
             f"{arguments.snapshot} could not be restored in a test",
             f"run `kfctl etcd snapshot verify {arguments.snapshot}`, or choose another: `kfctl etcd snapshot list`",
@@ -104,9 +108,12 @@ def warnings(arguments: RestoreArguments, coordinator: Coordinator) -> tuple[str
         names = ", ".join(host.name for host in away)
         found.append(f"{names}: keep them off until this is done, or they could go on as a cluster of their own")
     if arguments.snapshot:
-        record, cluster = coordinator.records.need_snapshot(arguments.snapshot), coordinator.records.need_cluster()
+        record, cluster = (
+            coordinator.records.require_snapshot(arguments.snapshot),
+            coordinator.records.require_cluster(),
+        )
         version = cluster.cluster.kubernetes_version
-        taken = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(record.taken))
+        taken = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(record.created))
         found.append(f"what was written after {taken} is lost")
         if record.kubernetes_version != version:
             found.append(f"the snapshot is of Kubernetes {record.kubernetes_version}, the hosts have {version}")

@@ -15,7 +15,7 @@ from kubefort_coordinator.cluster.host_health import not_converged
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired.render import node_of
 from kubefort_coordinator.engine.phase import DONE, Outcome, Phase, Wait, wait_for_all
-from kubefort_coordinator.phases.control_plane import POLL_S
+from kubefort_coordinator.phases.control_plane import POLL_INTERVAL_S
 from kubefort_coordinator.phases.restart import now
 
 SILENT_S = 20.0
@@ -23,11 +23,11 @@ SILENT_S = 20.0
 
 
 @dataclass(frozen=True)
-class NeedLostQuorum(Phase):
+class RequireLostQuorum(Phase):
     """The quorum guard turned round: an etcd that works is not replaced. `hosts`: who takes part."""
 
     hosts: tuple[str, ...] = ()
-    name: ClassVar[str] = "need-lost-quorum"
+    name: ClassVar[str] = "require-lost-quorum"
     deadline: ClassVar[float] = 300.0
 
     @property
@@ -37,14 +37,14 @@ class NeedLostQuorum(Phase):
     async def run(self, coordinator: Coordinator) -> Outcome:
         if not coordinator.hosts.control_planes("etcd"):
             return DONE
-        token = coordinator.records.need_cluster().etcd_token
+        token = coordinator.records.require_cluster().etcd_token
         try:
             async with coordinator.etcd() as etcd:
                 members = await etcd.members()
         except Unavailable as error:
             well = [host.name for host in coordinator.hosts.control_planes() if _serves(coordinator, host.name)]
             if coordinator.timers.elapsed("etcd-unreachable", token, active=not well) >= SILENT_S:
-                self._need_hosts(coordinator)
+                self._require_hosts(coordinator)
                 return DONE
             why = f"{', '.join(well)} says that the API server is well" if well else error.message
             return Wait(f"etcd to answer, or not to for {SILENT_S:.0f} s ({why})", 1.0)
@@ -53,9 +53,9 @@ class NeedLostQuorum(Phase):
             "mend what is wrong with `kfctl doctor`; to go back nevertheless, say --discard-current-data",
         )
 
-    def _need_hosts(self, coordinator: Coordinator) -> None:
+    def _require_hosts(self, coordinator: Coordinator) -> None:
         """A rack may die host by host: a restore would wait for those that followed."""
-        gone = [name for name in self.hosts if coordinator.observer.sight(name).connections <= 0]
+        gone = [name for name in self.hosts if coordinator.sessions.session(name).connections <= 0]
         if gone:
             raise Refused(
                 f"{', '.join(gone)} went away since the restore began; nothing was stopped",
@@ -65,8 +65,8 @@ class NeedLostQuorum(Phase):
 
 def _serves(coordinator: Coordinator, name: str) -> bool:
     """Whether a host's API server is ready, which it is not without a quorum of etcd."""
-    sight = coordinator.observer.sight(name)
-    condition = sight.status.condition("kube-apiserver") if sight.status and sight.connections > 0 else None
+    session = coordinator.sessions.session(name)
+    condition = session.status.condition("kube-apiserver") if session.status and session.connections > 0 else None
     return condition is not None and condition.ok
 
 
@@ -85,14 +85,14 @@ class StopControlPlanes(Phase):
         return f"Stop etcd and the API servers on {', '.join(self.hosts)}"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        record = coordinator.records.need_cluster()
+        record = coordinator.records.require_cluster()
         former = coordinator.hosts.control_planes("etcd") if record.restored != record.etcd_token else ()
         with coordinator.publisher.transaction():
             for host in former:
                 if host.etcd is not None and host.etcd.token != record.etcd_token:
                     coordinator.publisher.update_host(host.name, etcd=None)
-        stopped = [name for name in self.hosts if coordinator.records.need_host(name).etcd is None]
-        return wait_for_all([not_converged(coordinator, name) for name in stopped], POLL_S)
+        stopped = [name for name in self.hosts if coordinator.records.require_host(name).etcd is None]
+        return wait_for_all([not_converged(coordinator, name) for name in stopped], POLL_INTERVAL_S)
 
 
 @dataclass(frozen=True)
@@ -101,28 +101,30 @@ class RestoreEtcd(Phase):
 
     snapshot: str = ""
     name: ClassVar[str] = "restore-etcd"
-    alone: ClassVar[bool] = True
+    exclusive: ClassVar[bool] = True
 
     @property
     def title(self) -> str:
         return f"Restore etcd on {self.host} from {self.snapshot or 'the data that it has'}"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        record, host = coordinator.records.need_cluster(), coordinator.records.need_host(self.host)
+        record, host = coordinator.records.require_cluster(), coordinator.records.require_host(self.host)
         if host.etcd is None:
-            source = coordinator.records.need_snapshot(self.snapshot).data if self.snapshot else None
+            source = coordinator.records.require_snapshot(self.snapshot).data if self.snapshot else None
             members = ((host.name, peer_url(host)),)
             membership = EtcdMembership(members, "new", record.etcd_token, EtcdRestore(source))
             with coordinator.publisher.transaction():
                 self._lead_clients_here(coordinator)
                 coordinator.publisher.update_host(host.name, etcd=membership)
                 coordinator.publisher.advance_stage(host.name, "control-plane")
-            return Wait(f"{host.name} to take that up", POLL_S)
+            return Wait(f"{host.name} to take that up", POLL_INTERVAL_S)
         async with coordinator.etcd(host) as etcd:
             try:
                 await etcd.members()
             except Unavailable as error:
-                return Wait(not_converged(coordinator, host.name) or f"etcd of {host.name} ({error.message})", POLL_S)
+                return Wait(
+                    not_converged(coordinator, host.name) or f"etcd of {host.name} ({error.message})", POLL_INTERVAL_S
+                )
         if record.restored != record.etcd_token:
             with coordinator.publisher.transaction():
                 coordinator.publisher.update_host(host.name, etcd=msgspec.structs.replace(host.etcd, restore=None))
@@ -135,9 +137,11 @@ class RestoreEtcd(Phase):
 
     def _lead_clients_here(self, coordinator: Coordinator) -> None:
         """Where clients reach the API at the address of a control plane that is gone, they shall at this one's."""
-        record, host = coordinator.records.need_cluster(), coordinator.records.need_host(self.host)
+        record, host = coordinator.records.require_cluster(), coordinator.records.require_host(self.host)
         known = split_endpoint(record.cluster.endpoint)[0] if record.cluster.endpoint else ""
-        gone = [each for each in coordinator.hosts.control_planes() if coordinator.observer.silence(each.name) > 0]
+        gone = [
+            each for each in coordinator.hosts.control_planes() if coordinator.sessions.disconnected_for(each.name) > 0
+        ]
         if any(known == each.address for each in gone):
             cluster = msgspec.structs.replace(record.cluster, endpoint="")
             here = endpoint(cluster, node_of(cluster, host))

@@ -13,12 +13,18 @@ from kubefort.model.operation import (
 from kubefort_coordinator.cluster import snapshots, snapshots_s3
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.engine.operation import Kind
-from kubefort_coordinator.phases.snapshots import DeleteSnapshot, FetchSnapshot, SaveSnapshot, VerifySnapshot, spread
+from kubefort_coordinator.phases.snapshots import (
+    DeleteSnapshot,
+    FetchSnapshot,
+    SaveSnapshot,
+    VerifySnapshot,
+    replication_phases,
+)
 
 
 def check(arguments: SnapshotArguments, coordinator: Coordinator) -> None:
     """Raises where there is nothing to copy, nothing to check a copy with, or the name is no good."""
-    coordinator.records.need_whole_cluster()
+    coordinator.records.require_bootstrapped_cluster()
     snapshots.restore_tool(coordinator)
     if arguments.name:
         snapshots.check_name(arguments.name, coordinator)
@@ -31,7 +37,7 @@ SAVE = Kind(
     hosts=lambda arguments: (),
     phases=lambda arguments, coordinator: (
         SaveSnapshot(snapshot=arguments.name, file=arguments.file),
-        *spread(coordinator),
+        *replication_phases(coordinator),
     ),
     check=check,
 )
@@ -59,12 +65,12 @@ FETCH = Kind(
     hosts=lambda arguments: (),
     phases=lambda arguments, _: (FetchSnapshot(snapshot=arguments.name),),
     check=lambda arguments, coordinator: check(SnapshotArguments(), coordinator),
-    survey=_stored,
+    live_warnings=_stored,
 )
 
 
 def _check_delete(arguments: DeleteSnapshotArguments, coordinator: Coordinator) -> None:
-    coordinator.records.need_cluster()
+    coordinator.records.require_cluster()
     snapshots.check_syntax(arguments.name)
     if arguments.name in snapshots.being_restored(coordinator):
         raise Refused(
@@ -83,4 +89,4 @@ DELETE = Kind(
 
 
 def _exists(name: str, coordinator: Coordinator) -> None:
-    coordinator.records.need_snapshot(name)
+    coordinator.records.require_snapshot(name)

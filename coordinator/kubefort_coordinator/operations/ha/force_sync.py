@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import ClassVar
 
 from kubefort.errors import Refused
-from kubefort.model.operation import OverruleArguments
+from kubefort.model.operation import ForceSyncArguments
 
 from kubefort_coordinator.cluster.host_health import not_converged
 from kubefort_coordinator.context import Coordinator
@@ -15,7 +15,7 @@ from kubefort_coordinator.engine.phase import DONE, Outcome, Phase, Wait
 
 
 @dataclass(frozen=True)
-class Overrule(Phase):
+class ForceSync(Phase):
     """What the record says of the host is what counts."""
 
     name: ClassVar[str] = "force-sync"
@@ -30,18 +30,18 @@ class Overrule(Phase):
         return Wait(wait) if wait else DONE
 
 
-def check(arguments: OverruleArguments, coordinator: Coordinator) -> None:
+def check(arguments: ForceSyncArguments, coordinator: Coordinator) -> None:
     """Raises Refused where the host follows the record already, or is not there."""
-    coordinator.records.need_host(arguments.host)
+    coordinator.records.require_host(arguments.host)
     if not coordinator.fencing.diverged_fields(arguments.host):
         raise Refused(f"{arguments.host} is not connected, or follows the record already", "see `kfctl doctor`")
 
 
 KIND = Kind(
     name="force-sync",
-    arguments=OverruleArguments,
+    arguments=ForceSyncArguments,
     title=lambda arguments: f"Overrule {arguments.host}",
     hosts=lambda arguments: (arguments.host,),
-    phases=lambda arguments, _: (Overrule(arguments.host),),
+    phases=lambda arguments, _: (ForceSync(arguments.host),),
     check=check,
 )

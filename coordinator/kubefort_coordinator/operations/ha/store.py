@@ -9,14 +9,14 @@ from kubefort.model.operation import StoreArguments
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.engine.operation import Kind
 from kubefort_coordinator.engine.phase import Phase
-from kubefort_coordinator.operations.ha.store_phases import MoveRecord, StartCoordinators
+from kubefort_coordinator.operations.ha.store_phases import MigrateStore, StartCoordinators
 
 
 def phases(to: StoreKind) -> tuple[Phase, ...]:
-    return (*((StartCoordinators(),) if to == "etcd" else ()), MoveRecord(to=to))
+    return (*((StartCoordinators(),) if to == "etcd" else ()), MigrateStore(to=to))
 
 
-def need_three(control_planes: int) -> None:
+def require_three_control_planes(control_planes: int) -> None:
     if control_planes < 3:
         raise Refused(
             f"store etcd needs three control-plane hosts, not {control_planes}: of fewer, none may fail",
@@ -24,7 +24,7 @@ def need_three(control_planes: int) -> None:
         )
 
 
-def need_alone(coordinator: Coordinator, why: str) -> None:
+def require_sqlite_store(coordinator: Coordinator, why: str) -> None:
     """Raises Refused where the record lies in etcd."""
     if coordinator.store_kind == "etcd":
         raise Refused(
@@ -34,10 +34,10 @@ def need_alone(coordinator: Coordinator, why: str) -> None:
 
 
 def check(arguments: StoreArguments, coordinator: Coordinator) -> None:
-    coordinator.records.need_whole_cluster()
+    coordinator.records.require_bootstrapped_cluster()
     if arguments.to == "etcd":
         planes, own = coordinator.hosts.control_planes("node"), coordinator.records.settings().address
-        need_three(len(planes))
+        require_three_control_planes(len(planes))
         if own not in [host.address for host in planes]:
             raise Refused(f"the coordinator, at {own}, is on no control-plane host", "see `kfctl coordinator restore`")
 

@@ -14,7 +14,7 @@ from kubefort_coordinator.cluster.health import cluster, hosts
 from kubefort_coordinator.cluster.health.addons import COREDNS
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.engine.phase import Done, Outcome, Phase, Wait
-from kubefort_coordinator.util.text import listed
+from kubefort_coordinator.util.text import format_names
 
 POLL_INTERVAL_S = 0.5
 
@@ -58,7 +58,7 @@ class WaitForAddons(Phase):
 
     @property
     def title(self) -> str:
-        return f"Wait for add-ons, cluster DNS and Services on {listed(self.hosts)}"
+        return f"Wait for add-ons, cluster DNS and Services on {format_names(self.hosts)}"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         ignored = {each.lower() for name in self.hosts[:1] for each in coordinator.publisher.spec(name).ignored_checks}
@@ -69,13 +69,13 @@ class WaitForAddons(Phase):
         if wait := self._wait(coordinator, problems):
             return wait
         remaining = [name for name in self.hosts if name not in self._passed]
-        if away := [name for name in remaining if not coordinator.observer.sight(name).connections]:
-            return Wait(f"the agent on {listed(away)} to connect", POLL_INTERVAL_S)
+        if away := [name for name in remaining if not coordinator.sessions.session(name).connections]:
+            return Wait(f"the agent on {format_names(away)} to connect", POLL_INTERVAL_S)
         answers = await hosts.ask(coordinator, remaining)
         if len(answers.answered) + len(answers.timed_out) + len(answers.unsupported) < len(remaining):
             return Wait("an agent to reconnect", POLL_INTERVAL_S)
         self._passed.update(name for name, answer in answers.answered.items() if not answer.checks)
-        failed = await cluster.weigh(coordinator, states, hosts.failed_checks(answers.answered))
+        failed = await cluster.downgrade_dns_failures(coordinator, states, hosts.failed_checks(answers.answered))
         if any(state.addon == COREDNS and state.ready == 0 and state.problem for state in states):
             # CoreDNS is unschedulable, which is reported already.
             failed = [each for each in failed if each.reason not in (health.DNS_TIMEOUT, health.DNS_FAILED)]

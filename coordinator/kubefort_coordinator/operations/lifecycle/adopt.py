@@ -11,7 +11,7 @@ from kubefort_coordinator.desired.render import reaches
 from kubefort_coordinator.engine.operation import Kind
 from kubefort_coordinator.engine.phase import Phase
 from kubefort_coordinator.operations.lifecycle import bootstrap
-from kubefort_coordinator.operations.lifecycle.adopt_phases import CompareHosts, NoteOrigin, TakeOver
+from kubefort_coordinator.operations.lifecycle.adopt_phases import CompareHosts, MarkAdopted, TakeOver
 from kubefort_coordinator.phases.hosts import Preflight, WaitForHosts
 from kubefort_coordinator.phases.nodes import CompleteBootstrap
 from kubefort_coordinator.phases.snapshots import SaveSnapshot
@@ -21,7 +21,7 @@ def phases(arguments: AdoptArguments, _: Coordinator) -> tuple[Phase, ...]:
     hosts = tuple(each.name for each in bootstrap.entries(arguments))
     return (
         WaitForHosts(hosts=hosts),
-        NoteOrigin(hosts=hosts, cgroup_driver=arguments.cgroup_driver),
+        MarkAdopted(hosts=hosts, cgroup_driver=arguments.cgroup_driver),
         Preflight(hosts=hosts),
         CompareHosts(hosts=hosts),
         *((SaveSnapshot(), *map(TakeOver, hosts), CompleteBootstrap()) if arguments.proceed else ()),
@@ -45,7 +45,7 @@ def check(arguments: AdoptArguments, coordinator: Coordinator) -> None:
 
 def begin(arguments: AdoptArguments, coordinator: Coordinator) -> None:
     try:
-        coordinator.pki.take("pki/sa.key", (PKI / "sa.key").read_text())
+        coordinator.pki.import_secret("pki/sa.key", (PKI / "sa.key").read_text())
     except OSError as error:
         raise InvalidInput(f"{error.filename}: {error.strerror}", "type it on a control-plane host") from error
     bootstrap.begin(arguments, coordinator)

@@ -12,24 +12,24 @@ from kubefort.model.spec import EtcdMembership
 
 from kubefort_coordinator.cluster import health_gates
 from kubefort_coordinator.cluster.etcd_members import peer_url
-from kubefort_coordinator.cluster.host_health import steady
+from kubefort_coordinator.cluster.host_health import stable
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.engine.phase import DONE, Done, Outcome, Phase, Wait
-from kubefort_coordinator.state.records import Before
+from kubefort_coordinator.state.records import HealthBaseline
 
-POLL_S = 0.5
+POLL_INTERVAL_S = 0.5
 
 UNDECIDED_S = 3650 * 86400.0
 """Hosts stay paused until somebody has read the plan, however long that takes."""
 
 
 @dataclass(frozen=True)
-class NoteOrigin(Phase):
+class MarkAdopted(Phase):
     """Hosts are told that they are nodes already. Pods do not survive another cgroup driver, so that must be ours."""
 
     hosts: tuple[str, ...] = ()
     cgroup_driver: str = ""
-    name: ClassVar[str] = "note-origin"
+    name: ClassVar[str] = "mark-adopted"
 
     @property
     def title(self) -> str:
@@ -38,7 +38,7 @@ class NoteOrigin(Phase):
     async def run(self, coordinator: Coordinator) -> Outcome:
         with coordinator.publisher.transaction():
             for name in self.hosts:
-                version = coordinator.records.need_host(name).facts.cgroup_version
+                version = coordinator.records.require_host(name).facts.cgroup_version
                 ours = "cgroupfs" if version == 1 else "systemd"
                 if ours != self.cgroup_driver:
                     raise Refused(
@@ -61,8 +61,8 @@ class CompareHosts(Phase):
         return "Let the hosts find out what would change"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        hosts = [coordinator.records.need_host(name) for name in self.hosts]
-        external = coordinator.records.need_cluster().cluster.external_etcd
+        hosts = [coordinator.records.require_host(name) for name in self.hosts]
+        external = coordinator.records.require_cluster().cluster.external_etcd
         members = [host for host in hosts if host.role == CONTROL_PLANE and not external]
         membership = EtcdMembership(tuple((host.name, peer_url(host)) for host in members), "existing")
         with coordinator.publisher.transaction():
@@ -72,7 +72,7 @@ class CompareHosts(Phase):
                     coordinator.publisher.update_host(host.name, stage="node", etcd=etcd, paused_until=until)
         restarted = []
         for name in self.hosts:
-            status = coordinator.observer.sight(name).status
+            status = coordinator.sessions.session(name).status
             old = status is None or status.observed_generation < coordinator.publisher.spec(name).generation
             if status is None or old or status.pending_with(reasons.COMPARING):
                 return Wait(f"{name} to compare")
@@ -93,10 +93,12 @@ class TakeOver(Phase):
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         if coordinator.hosts.is_paused(self.host):
-            if wait := await health_gates.etcd(coordinator, Before()):
+            if wait := await health_gates.etcd(coordinator, HealthBaseline()):
                 return Wait(wait, 2.0)
             coordinator.publisher.update_host(self.host, paused_until=0.0)
-        if wait := await steady(coordinator, self.host, coordinator.records.need_cluster().cluster.kubernetes_version):
-            return Wait(wait, POLL_S)
+        if wait := await stable(
+            coordinator, self.host, coordinator.records.require_cluster().cluster.kubernetes_version
+        ):
+            return Wait(wait, POLL_INTERVAL_S)
         coordinator.publisher.update_host(self.host, joined=True)
         return DONE

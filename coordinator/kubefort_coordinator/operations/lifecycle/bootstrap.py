@@ -14,7 +14,7 @@ from kubefort.model.removed_flags import unknown
 from kubefort.model.spec import VipKey
 
 from kubefort_coordinator.context import Coordinator
-from kubefort_coordinator.desired.load_balancers import need_image
+from kubefort_coordinator.desired.load_balancers import require_image
 from kubefort_coordinator.desired.render import reaches
 from kubefort_coordinator.engine.operation import Kind
 from kubefort_coordinator.engine.phase import Phase
@@ -87,8 +87,8 @@ def check_settings(arguments: BootstrapArguments, coordinator: Coordinator) -> N
     if len(arguments.manifests) != len(arguments.cluster.pod_network_manifests):
         raise InvalidInput("the manifests of the pod network did not come along", "type `kfctl init` again")
     if arguments.cluster.store == "etcd":
-        store.need_three(sum(each.role == CONTROL_PLANE for each in entries(arguments)))
-    for given in arguments.cluster.authorities.values():
+        store.require_three_control_planes(sum(each.role == CONTROL_PLANE for each in entries(arguments)))
+    for given in arguments.cluster.certificate_authorities.values():
         external_ca.read(given)
     version = arguments.cluster.kubernetes_version
     if gone := unknown(arguments.cluster, version):
@@ -98,16 +98,16 @@ def check_settings(arguments: BootstrapArguments, coordinator: Coordinator) -> N
     missing = [name for name in NEEDED if name not in found]
     if missing:
         raise Refused(f"the bundle of {version} lacks {', '.join(missing)}", "make it again with `kfctl bundle create`")
-    need_image(arguments.cluster, artifacts)
+    require_image(arguments.cluster, artifacts)
     modes = {name: {arguments.cluster.component(name).run_mode} for name in components_of(CONTROL_PLANE)}
     for name, mode in (each for entry in arguments.hosts for each in entry.run_modes.items()):
         modes[name].add(mode)
-    coordinator.bundles.need_programs(version, [name for name, some in modes.items() if "systemd" in some])
+    coordinator.bundles.require_binaries(version, [name for name, some in modes.items() if "systemd" in some])
 
 
 def begin(arguments: BootstrapArguments, coordinator: Coordinator) -> None:
-    given = {name: external_ca.read(each) for name, each in arguments.cluster.authorities.items()}
-    coordinator.pki.make_cluster(arguments.cluster.key_algorithm, given)
+    given = {name: external_ca.read(each) for name, each in arguments.cluster.certificate_authorities.items()}
+    coordinator.pki.ensure_cluster_keys(arguments.cluster.key_algorithm, given)
     keys = (VipKey(1, coordinator.pki.ensure_vip_key(1)),) if arguments.cluster.vip else ()
     coordinator.records.put_cluster(
         ClusterRecord(
@@ -119,7 +119,7 @@ def begin(arguments: BootstrapArguments, coordinator: Coordinator) -> None:
             vip_rotated=coordinator.clock(),
         )
     )
-    if arguments.cluster.external_authorities:
+    if arguments.cluster.external_cas:
         for client in (coordinator.kubernetes, coordinator.etcd):
             with contextlib.suppress(Unavailable):  # its own requests are among the first
                 client()

@@ -17,8 +17,8 @@ from kubefort_coordinator.phases.objects import ApplyObjects
 
 def phases(arguments: JoinArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
     host = arguments.host
-    if coordinator.records.need_host(host).role == CONTROL_PLANE:
-        member = () if coordinator.records.need_cluster().cluster.external_etcd else (JoinEtcd(host),)
+    if coordinator.records.require_host(host).role == CONTROL_PLANE:
+        member = () if coordinator.records.require_cluster().cluster.external_etcd else (JoinEtcd(host),)
         start: tuple[Phase, ...] = (RegisterNode(host), *member, StartControlPlane(host))
         finish: tuple[Phase, ...] = (ApplyObjects(),)
     else:
@@ -36,10 +36,10 @@ def phases(arguments: JoinArguments, coordinator: Coordinator) -> tuple[Phase, .
 
 def check(arguments: JoinArguments, coordinator: Coordinator) -> None:
     """Raises Refused where there is nobody to join."""
-    coordinator.records.need_host(arguments.host)
+    coordinator.records.require_host(arguments.host)
     running = [each.state.kind for each in coordinator.records.operations() if each.state.status == "running"]
     if "bootstrap" not in running:
-        coordinator.records.need_whole_cluster()
+        coordinator.records.require_bootstrapped_cluster()
 
 
 KIND = Kind(

@@ -8,20 +8,20 @@ from kubefort.kubeadm.addresses import split_endpoint
 from kubefort.model.cluster import CONTROL_PLANE
 from kubefort.model.operation import ResetArguments
 
-from kubefort_coordinator.clients.etcd.quorum import quorum, weakened
+from kubefort_coordinator.clients.etcd.quorum import fault_tolerance_warning, quorum
 from kubefort_coordinator.cluster import vip
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired.load_balancers import balanced
 from kubefort_coordinator.engine.operation import Kind
 from kubefort_coordinator.engine.phase import Phase
-from kubefort_coordinator.operations.ha.store import need_alone
+from kubefort_coordinator.operations.ha.store import require_sqlite_store
 from kubefort_coordinator.operations.lifecycle.reset_phases import (
     FORCE,
-    ClearHost,
+    DeleteHost,
     DeleteNode,
-    EmptyHost,
-    ForgetHost,
-    LeaveEtcd,
+    DrainHost,
+    RemoveEtcdMember,
+    ResetHost,
 )
 from kubefort_coordinator.phases.objects import ApplyObjects
 from kubefort_coordinator.phases.shift_traffic import DrainApiServer
@@ -32,13 +32,13 @@ def phases(arguments: ResetArguments, coordinator: Coordinator) -> tuple[Phase, 
     host, force = arguments.host, arguments.force
     gone = force or bool(arguments.successor)
     return (
-        *((EmptyHost(host, arguments.drain, force),) if arguments.drain is not None else ()),
+        *((DrainHost(host, arguments.drain, force),) if arguments.drain is not None else ()),
         *((DrainApiServer(host),) if balanced(coordinator.records.cluster()) and not gone else ()),
-        LeaveEtcd(host, force),
-        ClearHost(host, gone),
+        RemoveEtcdMember(host, force),
+        ResetHost(host, gone),
         DeleteNode(host),
         *((ApplyObjects(),) if _leaves_a_cluster(host, coordinator) else ()),
-        ForgetHost(host, arguments.successor),
+        DeleteHost(host, arguments.successor),
     )
 
 
@@ -52,14 +52,14 @@ def _leaves_a_cluster(name: str, coordinator: Coordinator) -> bool:
 def check(arguments: ResetArguments, coordinator: Coordinator) -> None:
     """Raises Refused where there is no such host, where the others reach the API by its address, where etcd would
     survive no other loss, or where the host is the last of its kind."""
-    host = coordinator.records.need_host(arguments.host)
+    host = coordinator.records.require_host(arguments.host)
     if host.adopted and not host.joined and not arguments.force:
         raise Refused(
             f"{host.name} is still kubeadm's, and a reset would take it out of that cluster",
             "to give up adopting, on each host: `systemctl disable --now kubefort-agent kubefort-coordinator`",
         )
     if coordinator.hosts.control_planes() == [host]:
-        need_alone(coordinator, f"{host.name} has the last coordinator")
+        require_sqlite_store(coordinator, f"{host.name} has the last coordinator")
     if arguments.successor:
         _check_successor(host, arguments.successor, coordinator)
     if arguments.drain is not None:
@@ -80,17 +80,17 @@ def check(arguments: ResetArguments, coordinator: Coordinator) -> None:
 def _check_etcd(host: HostRecord, coordinator: Coordinator) -> None:
     """A first look by the record, so that what is refused is not even begun; LeaveEtcd asks etcd itself."""
     rest = [each for each in coordinator.hosts.control_planes("etcd") if each.name != host.name]
-    sight = coordinator.observer.sight(host.name)
-    condition = sight.status.condition("etcd") if sight.status and sight.connections else None
+    session = coordinator.sessions.session(host.name)
+    condition = session.status.condition("etcd") if session.status and session.connections else None
     sick = condition is None or not condition.ok
     if host.etcd is None or not rest or sick or len(rest) > quorum(len(rest)):
         return
-    raise Refused(weakened(host.name, len(rest), len(rest)), FORCE.format(host.name))
+    raise Refused(fault_tolerance_warning(host.name, len(rest), len(rest)), FORCE.format(host.name))
 
 
 def _check_successor(host: HostRecord, successor: str, coordinator: Coordinator) -> None:
     check_host_name(successor)
-    if coordinator.observer.sight(host.name).connections:
+    if coordinator.sessions.session(host.name).connections:
         raise Refused(
             f"{host.name} is alive: its agent is connected",
             f"let {successor} join, then `kfctl node remove {host.name}`, which moves its pods before",
@@ -130,5 +130,5 @@ KIND = Kind(
     hosts=lambda arguments: (arguments.host,),
     phases=phases,
     check=check,
-    ended=vip.let_go,
+    ended=vip.clear_preferences,
 )

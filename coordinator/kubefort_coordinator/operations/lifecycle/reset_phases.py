@@ -10,27 +10,27 @@ from kubefort.errors import Refused
 from kubefort.model.cluster import CONTROL_PLANE
 from kubefort.model.operation import DrainSettings
 
-from kubefort_coordinator.clients.etcd.quorum import may_remove, without_quorum
+from kubefort_coordinator.clients.etcd.quorum import remove_blocker, without_quorum
 from kubefort_coordinator.cluster import cordon, snapshots
-from kubefort_coordinator.cluster.etcd_members import member_of, stop_leading, views
-from kubefort_coordinator.cluster.host_health import GONE_S, not_converged
+from kubefort_coordinator.cluster.etcd_members import member_health, member_of, transfer_leadership
+from kubefort_coordinator.cluster.host_health import OFFLINE_AFTER_S, not_converged
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired.render import reaches
 from kubefort_coordinator.engine.phase import DONE, Outcome, Phase, Wait
-from kubefort_coordinator.phases.drain import POLL_S
-from kubefort_coordinator.phases.shift_traffic import LeaveVirtualIP
-from kubefort_coordinator.state.records import HostRecord, Marks
+from kubefort_coordinator.phases.drain import POLL_INTERVAL_S
+from kubefort_coordinator.phases.shift_traffic import HandOverVirtualIP
+from kubefort_coordinator.state.records import HostRecord, LabelsAndTaints
 
 FORCE = "let another control plane join first, or accept that: `kfctl reset {} --force`"
 
 
 @dataclass(frozen=True)
-class EmptyHost(Phase):
+class DrainHost(Phase):
     """Move the host's pods. Where it is gone, Kubernetes does so when the node is deleted."""
 
     settings: DrainSettings = field(default_factory=DrainSettings)
     force: bool = False
-    name: ClassVar[str] = "empty-host"
+    name: ClassVar[str] = "drain-host"
     deadline: ClassVar[float] = 86400.0
 
     @property
@@ -39,20 +39,24 @@ class EmptyHost(Phase):
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         host = coordinator.records.host(self.host)
-        if host is None or not host.joined or (self.force and coordinator.observer.silence(self.host) > GONE_S):
+        if (
+            host is None
+            or not host.joined
+            or (self.force and coordinator.sessions.disconnected_for(self.host) > OFFLINE_AFTER_S)
+        ):
             return DONE
         await cordon.hold(coordinator, self.host)
-        wait = await cordon.empty(coordinator, self.host, self.settings)
-        return Wait(wait, POLL_S) if wait else DONE
+        wait = await cordon.evict_pods(coordinator, self.host, self.settings)
+        return Wait(wait, POLL_INTERVAL_S) if wait else DONE
 
 
 @dataclass(frozen=True)
-class LeaveEtcd(Phase):
+class RemoveEtcdMember(Phase):
     """Take the host's etcd member out, where the rest then still holds the cluster; done when the rest does."""
 
     force: bool = False
-    name: ClassVar[str] = "leave-etcd"
-    alone: ClassVar[bool] = True
+    name: ClassVar[str] = "remove-etcd-member"
+    exclusive: ClassVar[bool] = True
 
     @property
     def title(self) -> str:
@@ -73,19 +77,19 @@ class LeaveEtcd(Phase):
             return DONE
         async with coordinator.etcd(*others) as etcd:
             members = await etcd.members()
-            own, seen = member_of(members, host), await views(etcd, members)
+            own, seen = member_of(members, host), await member_health(etcd, members)
             if own is not None:
-                obstacle = may_remove(seen, own.id, self.force)
-                if obstacle:
-                    hopeless = may_remove(seen, own.id, forced=True)
-                    raise Refused(obstacle, "mend the others: `kfctl doctor`" if hopeless else FORCE.format(self.host))
+                blocker = remove_blocker(seen, own.id, self.force)
+                if blocker:
+                    hopeless = remove_blocker(seen, own.id, forced=True)
+                    raise Refused(blocker, "mend the others: `kfctl doctor`" if hopeless else FORCE.format(self.host))
                 # Its API server answers nobody without its member.
-                outcome = await LeaveVirtualIP(self.host).run(coordinator)
+                outcome = await HandOverVirtualIP(self.host).run(coordinator)
                 if isinstance(outcome, Wait) and not self.force:
                     return outcome
-                await stop_leading(coordinator, etcd, own, seen)
+                await transfer_leadership(coordinator, etcd, own, seen)
                 await etcd.remove(own.id)
-                seen = await views(etcd, [member for member in await etcd.members() if member.id != own.id])
+                seen = await member_health(etcd, [member for member in await etcd.members() if member.id != own.id])
         lost = without_quorum(seen)
         return Wait(f"etcd to go on without {self.host} ({lost})", 1.0) if lost else DONE
 
@@ -93,15 +97,15 @@ class LeaveEtcd(Phase):
 def _may_have_member(coordinator: Coordinator, host: HostRecord) -> bool:
     """Whether etcd may list a member of a host that has none by its record: one of its earlier life, or a learner that
     a join added right before it ended."""
-    return host.role == CONTROL_PLANE and coordinator.records.need_cluster().bootstrapped
+    return host.role == CONTROL_PLANE and coordinator.records.require_cluster().bootstrapped
 
 
 @dataclass(frozen=True)
-class ClearHost(Phase):
+class ResetHost(Phase):
     """Remove everything of ours from the host; with `force`, one that is gone for good is forgotten as it is."""
 
     force: bool = False
-    name: ClassVar[str] = "clear-host"
+    name: ClassVar[str] = "reset-host"
 
     @property
     def title(self) -> str:
@@ -111,14 +115,16 @@ class ClearHost(Phase):
         host = coordinator.records.host(self.host)
         if host is None:
             return DONE
-        if not self.force or coordinator.observer.silence(self.host) <= GONE_S:  # a dead host deletes nothing
+        if (
+            not self.force or coordinator.sessions.disconnected_for(self.host) <= OFFLINE_AFTER_S
+        ):  # a dead host deletes nothing
             await snapshots.collect(coordinator, host)
         coordinator.publisher.update_host(self.host, stage="absent", paused_until=0.0)
         wait = not_converged(coordinator, self.host)
-        sight = coordinator.observer.sight(self.host)
-        if wait and self.force and coordinator.observer.silence(self.host) > GONE_S:
+        session = coordinator.sessions.session(self.host)
+        if wait and self.force and coordinator.sessions.disconnected_for(self.host) > OFFLINE_AFTER_S:
             return DONE
-        if wait and not sight.connections:
+        if wait and not session.connections:
             wait += "; where it is gone for good: `kfctl reset --force`"
         return Wait(wait) if wait else DONE
 
@@ -140,14 +146,14 @@ class DeleteNode(Phase):
 
 
 @dataclass(frozen=True)
-class ForgetHost(Phase):
+class DeleteHost(Phase):
     """Forget the host and what it may show; with the last one, the cluster.
 
     Its labels and taints are for itself, should it come back, or for its `successor`.
     """
 
     successor: str = ""
-    name: ClassVar[str] = "forget-host"
+    name: ClassVar[str] = "delete-host"
 
     @property
     def title(self) -> str:
@@ -164,13 +170,15 @@ class ForgetHost(Phase):
                 coordinator.records.delete_cluster()
         if coordinator.records.cluster() is None:
             coordinator.pki.retire_cluster()
-        coordinator.observer.forget(self.host)
+        coordinator.sessions.forget(self.host)
         return DONE
 
     def _keep_marks(self, coordinator: Coordinator, host: HostRecord) -> None:
         record, heir = coordinator.records.cluster(), self.successor or self.host
         if record is None:
             return
-        left = {name: marks for name, marks in record.marks.items() if name != heir}
-        record, marks = msgspec.structs.replace(record, marks=left), Marks(host.labels, host.taints)
-        coordinator.publisher.update_cluster(marks=left if record.marks_of(heir) == marks else {**left, heir: marks})
+        left = {name: marks for name, marks in record.node_metadata.items() if name != heir}
+        record, marks = msgspec.structs.replace(record, node_metadata=left), LabelsAndTaints(host.labels, host.taints)
+        coordinator.publisher.update_cluster(
+            node_metadata=left if record.labels_and_taints_of(heir) == marks else {**left, heir: marks}
+        )

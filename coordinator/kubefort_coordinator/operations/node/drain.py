@@ -13,9 +13,9 @@ from kubefort_coordinator.engine.phase import Phase
 from kubefort_coordinator.phases.drain import CordonNode, DrainNode, UncordonNode
 
 
-def need_node(name: str, coordinator: Coordinator) -> None:
+def require_node(name: str, coordinator: Coordinator) -> None:
     """Raises Refused where the host is no node."""
-    if not coordinator.records.need_host(name).joined:
+    if not coordinator.records.require_host(name).joined:
         raise Refused(f"{name} is no node of the cluster yet", "see `kfctl nodes`")
 
 
@@ -26,7 +26,7 @@ def _kind(name: str, phase: Callable[[NodeArguments], Phase]) -> Kind:
         title=lambda arguments: f"{name.capitalize()} {arguments.host}",
         hosts=lambda arguments: (arguments.host,),
         phases=lambda arguments, _: (phase(arguments),),
-        check=lambda arguments, coordinator: need_node(arguments.host, coordinator),
+        check=lambda arguments, coordinator: require_node(arguments.host, coordinator),
     )
 
 

@@ -19,7 +19,7 @@ from kubefort_coordinator.engine.phase import Phase
 from kubefort_coordinator.operations.reconfigure.convert_phases import Convert, RecordRunModes
 from kubefort_coordinator.operations.reconfigure.kube_proxy_phases import ConvertProxy
 from kubefort_coordinator.phases.objects import ApplyAddons
-from kubefort_coordinator.phases.shift_traffic import make_way
+from kubefort_coordinator.phases.shift_traffic import shift_traffic_phases
 
 SERVING = frozenset({"etcd", "kube-apiserver"})
 """A host on which one of these stops answers no request of the API's."""
@@ -32,12 +32,12 @@ of theirs meets an API server whose etcd is away."""
 
 def resolve(arguments: ConvertArguments, coordinator: Coordinator) -> ConvertArguments:
     """Expand the component "all", and choose the hosts and their order."""
-    cluster = coordinator.records.need_whole_cluster().cluster
+    cluster = coordinator.records.require_bootstrapped_cluster().cluster
     named = (*(control_plane_of(cluster) if "all" in arguments.components else ()), *arguments.components)
     components = tuple(dict.fromkeys(name for name in named if name != "all"))
-    whole = arguments.whole or not arguments.hosts
+    whole = arguments.cluster_wide or not arguments.hosts
     hosts = rollout_order(coordinator, _hosts_running(components, coordinator) if whole else arguments.hosts)
-    return msgspec.structs.replace(arguments, components=components, hosts=hosts, whole=whole)
+    return msgspec.structs.replace(arguments, components=components, hosts=hosts, cluster_wide=whole)
 
 
 def _hosts_running(components: tuple[str, ...], coordinator: Coordinator) -> list[str]:
@@ -46,10 +46,10 @@ def _hosts_running(components: tuple[str, ...], coordinator: Coordinator) -> lis
 
 def satisfied(arguments: ConvertArguments, coordinator: Coordinator) -> bool:
     """Return whether the components already have the run mode, and for `whole`, whether new hosts would get it."""
-    cluster = coordinator.records.need_cluster().cluster
-    hosts = [run_modes(cluster, coordinator.records.need_host(name)) for name in arguments.hosts]
+    cluster = coordinator.records.require_cluster().cluster
+    hosts = [run_modes(cluster, coordinator.records.require_host(name)) for name in arguments.hosts]
     modes = {each[name] for each in hosts for name in arguments.components if name in each}
-    defaults = {cluster.component(name).run_mode for name in arguments.components if arguments.whole}
+    defaults = {cluster.component(name).run_mode for name in arguments.components if arguments.cluster_wide}
     return modes | defaults == {arguments.to}
 
 
@@ -57,18 +57,18 @@ def phases(arguments: ConvertArguments, coordinator: Coordinator) -> tuple[Phase
     return (
         *((ApplyAddons(),) if PROXY in arguments.components else ()),  # a DaemonSet of before knows no node to keep off
         *(phase for host in arguments.hosts for phase in _one(arguments, coordinator, host)),
-        *((RecordRunModes(components=_ordered(arguments), to=arguments.to),) if arguments.whole else ()),
+        *((RecordRunModes(components=_ordered(arguments), to=arguments.to),) if arguments.cluster_wide else ()),
     )
 
 
 def _one(arguments: ConvertArguments, coordinator: Coordinator, host: str) -> tuple[Phase, ...]:
     """The phases of one host."""
-    there = components_of(coordinator.records.need_host(host).role)
+    there = components_of(coordinator.records.require_host(host).role)
     chosen = [name for name in _ordered(arguments) if name in there]
     serving = tuple(name for name in chosen if name in SERVING)
     controllers = tuple(name for name in chosen if name not in (*SERVING, PROXY))
     return (
-        *(make_way(coordinator, host) if serving else ()),
+        *(shift_traffic_phases(coordinator, host) if serving else ()),
         *(Convert(host, together, arguments.to) for together in (serving, controllers) if together),
         *((ConvertProxy(host, arguments.to),) if PROXY in chosen else ()),
     )
@@ -89,9 +89,9 @@ def check(arguments: ConvertArguments, coordinator: Coordinator) -> None:
         )
     if not arguments.components or not arguments.hosts:
         raise InvalidInput("nothing is named that could be converted", "name a component and a host")
-    record = coordinator.records.need_whole_cluster()
+    record = coordinator.records.require_bootstrapped_cluster()
     if "etcd" in arguments.components:
-        coordinator.records.need_own_etcd()
+        coordinator.records.require_stacked_etcd()
     running = _hosts_running(arguments.components, coordinator)
     strangers = [name for name in arguments.hosts if name not in running]
     if strangers:
@@ -104,11 +104,11 @@ def check(arguments: ConvertArguments, coordinator: Coordinator) -> None:
         raise InvalidInput("; ".join(problems), "mend that first, or take another run mode")
     coordinator.hosts.require_unpaused(*arguments.hosts)
     if arguments.to == "systemd":
-        coordinator.bundles.need_programs(record.cluster.kubernetes_version, arguments.components)
+        coordinator.bundles.require_binaries(record.cluster.kubernetes_version, arguments.components)
 
 
 def title(arguments: ConvertArguments) -> str:
-    where = "" if arguments.whole else f" on {', '.join(arguments.hosts)}"
+    where = "" if arguments.cluster_wide else f" on {', '.join(arguments.hosts)}"
     return f"Convert {', '.join(arguments.components)} to {arguments.to}{where}"
 
 
@@ -121,5 +121,5 @@ KIND = Kind(
     resolve=resolve,
     satisfied=satisfied,
     check=check,
-    ended=vip.let_go,
+    ended=vip.clear_preferences,
 )

@@ -13,7 +13,7 @@ from kubefort_coordinator.cluster import host_health
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired.render import run_modes, with_run_modes
 from kubefort_coordinator.engine.phase import DONE, Outcome, Phase, Wait, wait_for_all
-from kubefort_coordinator.phases.control_plane import POLL_S
+from kubefort_coordinator.phases.control_plane import POLL_INTERVAL_S
 
 
 @dataclass(frozen=True)
@@ -24,22 +24,22 @@ class Convert(Phase):
     to: RunMode = "static-pod"
     name: ClassVar[str] = "convert"
     deadline: ClassVar[float] = 600.0
-    alone: ClassVar[bool] = True
+    exclusive: ClassVar[bool] = True
 
     @property
     def title(self) -> str:
         return f"Run {' and '.join(self.components)} of {self.host} as {self.to}"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        host = coordinator.records.need_host(self.host)
-        now = run_modes(coordinator.records.need_cluster().cluster, host)
+        host = coordinator.records.require_host(self.host)
+        now = run_modes(coordinator.records.require_cluster().cluster, host)
         changing = {name: self.to for name in self.components if now[name] != self.to}
         for name in changing:
-            if obstacle := await host_health.may_stop(coordinator, self.host, name):
-                return Wait(obstacle, POLL_S * 3)
+            if blocker := await host_health.may_stop(coordinator, self.host, name):
+                return Wait(blocker, POLL_INTERVAL_S * 3)
         coordinator.publisher.update_host(self.host, run_modes={**host.run_modes, **changing})
         return wait_for_all(
-            [await host_health.started(coordinator, self.host, name) for name in self.components], POLL_S * 3
+            [await host_health.started(coordinator, self.host, name) for name in self.components], POLL_INTERVAL_S * 3
         )
 
 
@@ -65,7 +65,7 @@ class RecordRunModes(Phase):
 
 def record_run_modes(coordinator: Coordinator, modes: Mapping[str, RunMode]) -> None:
     """Make run modes the cluster's settings; every host goes on running its components as it does."""
-    record = coordinator.records.need_cluster()
+    record = coordinator.records.require_cluster()
     with coordinator.publisher.transaction():
         for host in coordinator.records.hosts():
             now = run_modes(record.cluster, host)

@@ -9,12 +9,12 @@ from kubefort.kubeadm.names import OWN_PROXY, PROXY
 from kubefort.model.cluster import RunMode
 from kubefort.model.operation import NodeChange
 
-from kubefort_coordinator.clients.kubernetes.node_labels import change_marks
+from kubefort_coordinator.clients.kubernetes.node_labels import label_change_patch
 from kubefort_coordinator.cluster import host_health
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired.render import run_modes
 from kubefort_coordinator.engine.phase import Outcome, Phase, Wait, wait_for_all
-from kubefort_coordinator.phases.control_plane import POLL_S
+from kubefort_coordinator.phases.control_plane import POLL_INTERVAL_S
 
 
 @dataclass(frozen=True)
@@ -31,16 +31,16 @@ class ConvertProxy(Phase):
         return f"Run {PROXY} of {self.host} as {how}"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        host = coordinator.records.need_host(self.host)
+        host = coordinator.records.require_host(self.host)
         if self.to == "static-pod" and (wait := await self._pod(coordinator, wanted=True)):
-            return Wait(wait, POLL_S)
-        if run_modes(coordinator.records.need_cluster().cluster, host)[PROXY] != self.to:
+            return Wait(wait, POLL_INTERVAL_S)
+        if run_modes(coordinator.records.require_cluster().cluster, host)[PROXY] != self.to:
             coordinator.hosts.require_unpaused(self.host)
             coordinator.publisher.update_host(self.host, run_modes={**host.run_modes, PROXY: self.to})
         wait = host_health.settled(coordinator, self.host)
         if not wait and self.to != "static-pod":
             wait = await self._pod(coordinator, wanted=False)
-        return wait_for_all([wait], POLL_S)
+        return wait_for_all([wait], POLL_INTERVAL_S)
 
     async def _pod(self, coordinator: Coordinator, *, wanted: bool) -> str:
         """Let the DaemonSet have a pod on the node or not; what is waited for."""
@@ -48,7 +48,7 @@ class ConvertProxy(Phase):
         node = await kubernetes.get("Node", self.host)
         if node is None:
             return f"the node {self.host}"
-        patch = change_marks(node, NodeChange(labels={OWN_PROXY: None if wanted else ""}))
+        patch = label_change_patch(node, NodeChange(labels={OWN_PROXY: None if wanted else ""}))
         if patch:
             await kubernetes.patch_node(self.host, patch)
         chosen = {"labels": f"k8s-app={PROXY}", "fields": f"spec.nodeName={self.host}"}

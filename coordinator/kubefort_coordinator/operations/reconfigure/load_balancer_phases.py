@@ -14,33 +14,33 @@ from kubefort.kubeadm.addresses import API_PORT, LOOPBACK, endpoint, host_port, 
 from kubefort.kubeadm.names import BALANCERS
 from kubefort.model.cluster import CONTROL_PLANE, Cluster
 from kubefort.model.operation import LoadBalancerArguments
-from kubefort.model.spec import BalancerProgram
+from kubefort.model.spec import BalancerKind
 from kubefort.system.retry import within
 
-from kubefort_coordinator.clients.kubernetes.workloads import unfinished
+from kubefort_coordinator.clients.kubernetes.workloads import rollout_status
 from kubefort_coordinator.cluster import host_health
 from kubefort_coordinator.context import Coordinator
-from kubefort_coordinator.desired.load_balancers import program_of
+from kubefort_coordinator.desired.load_balancers import kind_of
 from kubefort_coordinator.desired.render import node_of, with_run_modes
 from kubefort_coordinator.engine.phase import Outcome, Phase, wait_for_all
 
-POLL_S = 1.0
+POLL_INTERVAL_S = 1.0
 UNCHANGED = LoadBalancerArguments("none", "none")
 
 
-def wished(coordinator: Coordinator, arguments: LoadBalancerArguments) -> Cluster:
+def requested(coordinator: Coordinator, arguments: LoadBalancerArguments) -> Cluster:
     """The cluster's settings with another load balancer; the same again once they are so.
 
     Clients keep the address they know, with the port that now belongs to it; what others balanced was theirs.
     """
-    cluster = coordinator.records.need_cluster().cluster
-    program = program_of(arguments.to)
+    cluster = coordinator.records.require_cluster().cluster
+    program = kind_of(arguments.to)
     changed = with_run_modes(cluster, {program: arguments.run_mode} if program else {})
     changed = msgspec.structs.replace(changed, load_balancer=arguments.to)
     host, port = split_endpoint(cluster.endpoint)
     if arguments.endpoint:
         address = host_port(*split_endpoint(arguments.endpoint))
-    elif arguments.was == "external":
+    elif arguments.previous == "external":
         first, *others = (node_of(cluster, each) for each in coordinator.hosts.control_planes())
         address = endpoint(msgspec.structs.replace(changed, endpoint=""), first, tuple(others))
     else:
@@ -49,11 +49,11 @@ def wished(coordinator: Coordinator, arguments: LoadBalancerArguments) -> Cluste
 
 
 @dataclass(frozen=True)
-class AcceptNames(Phase):
+class AddEndpointSANs(Phase):
     """Certificates of all API servers are good for the old and the new way to them, and these are the ones served."""
 
     arguments: LoadBalancerArguments = UNCHANGED
-    name: ClassVar[str] = "accept-names"
+    name: ClassVar[str] = "add-endpoint-sans"
     deadline: ClassVar[float] = 300.0
 
     @property
@@ -61,26 +61,30 @@ class AcceptNames(Phase):
         return "Let the API servers' certificates name every address that clients use"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        record = coordinator.records.need_cluster()
-        old, new = (split_endpoint(each.endpoint)[0] for each in (record.cluster, wished(coordinator, self.arguments)))
+        record = coordinator.records.require_cluster()
+        old, new = (
+            split_endpoint(each.endpoint)[0] for each in (record.cluster, requested(coordinator, self.arguments))
+        )
         needed = {old, new} if old != new else set()
         needed |= {LOOPBACK} if self.arguments.to == "local" else set()
-        return await accept_names(coordinator, needed)
+        return await wait_for_sans(coordinator, needed)
 
 
-async def accept_names(coordinator: Coordinator, names: Iterable[str]) -> Outcome:
+async def wait_for_sans(coordinator: Coordinator, names: Iterable[str]) -> Outcome:
     """Done when the certificates that all API servers show are good for these names and addresses as well."""
-    needed, cluster = sorted({*names}), coordinator.records.need_cluster().cluster
+    needed, cluster = sorted({*names}), coordinator.records.require_cluster().cluster
     sans = (*cluster.cert_sans, *(name for name in needed if name not in cluster.cert_sans))
     coordinator.publisher.update_cluster(cluster=msgspec.structs.replace(cluster, cert_sans=sans))
     hosts = coordinator.hosts.control_planes()
     waits = [host_health.not_converged(coordinator, host.name) for host in hosts]
     if any(waits):
-        return wait_for_all(waits, POLL_S)
+        return wait_for_all(waits, POLL_INTERVAL_S)
     context = ssl.create_default_context(cadata=coordinator.credentials.ca("kubernetes").certificate)
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # as in kubernetes.http
     examples = [name.replace("*", "any") for name in needed]
-    return wait_for_all([await _unnamed(context, host.address, name) for host in hosts for name in examples], POLL_S)
+    return wait_for_all(
+        [await _unnamed(context, host.address, name) for host in hosts for name in examples], POLL_INTERVAL_S
+    )
 
 
 async def _unnamed(context: ssl.SSLContext, address: str, name: str) -> str:
@@ -99,21 +103,21 @@ async def _unnamed(context: ssl.SSLContext, address: str, name: str) -> str:
 class StartBalancers(Phase):
     """The program runs on the hosts, in the place of another one if there was one."""
 
-    program: BalancerProgram = "haproxy"
+    kind: BalancerKind = "haproxy"
     arguments: LoadBalancerArguments = UNCHANGED
     hosts: tuple[str, ...] = ()
     name: ClassVar[str] = "start-balancers"
 
     @property
     def title(self) -> str:
-        return f"Run {self.program} as {self.arguments.run_mode} on {', '.join(self.hosts)}"
+        return f"Run {self.kind} as {self.arguments.run_mode} on {', '.join(self.hosts)}"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         with coordinator.publisher.transaction():
             for name in self.hosts:
-                modes = coordinator.records.need_host(name).run_modes
-                modes = {**modes, self.program: self.arguments.run_mode}
-                coordinator.publisher.update_host(name, balancer=self.program, run_modes=modes)
+                modes = coordinator.records.require_host(name).run_modes
+                modes = {**modes, self.kind: self.arguments.run_mode}
+                coordinator.publisher.update_host(name, balancer=self.kind, run_modes=modes)
         return _settled(coordinator, self.hosts)
 
 
@@ -129,15 +133,15 @@ class UseLoadBalancer(Phase):
         return "Lead every host's kubelet to the API by the new way"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        coordinator.publisher.update_cluster(cluster=wished(coordinator, self.arguments))
+        coordinator.publisher.update_cluster(cluster=requested(coordinator, self.arguments))
         return _settled(coordinator, [host.name for host in coordinator.hosts.members()])
 
 
 @dataclass(frozen=True)
-class FollowProxies(Phase):
+class WaitForKubeProxy(Phase):
     """kube-proxy's pods are new ones, on every node."""
 
-    name: ClassVar[str] = "follow-proxies"
+    name: ClassVar[str] = "wait-for-kube-proxy"
 
     @property
     def title(self) -> str:
@@ -145,7 +149,7 @@ class FollowProxies(Phase):
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         proxy = await coordinator.kubernetes().get("DaemonSet", "kube-proxy", "kube-system", "apps/v1")
-        return wait_for_all([unfinished(proxy)] if proxy else [], POLL_S)
+        return wait_for_all([rollout_status(proxy)] if proxy else [], POLL_INTERVAL_S)
 
 
 @dataclass(frozen=True)
@@ -171,9 +175,9 @@ def _settled(coordinator: Coordinator, names: Iterable[str]) -> Outcome:
     """Done when hosts are as they shall be, and well. A worker that is away follows when it comes back."""
 
     def waited_for(name: str) -> str:
-        away = coordinator.observer.sight(name).connections <= 0
-        if away and coordinator.records.need_host(name).role != CONTROL_PLANE:
+        away = coordinator.sessions.session(name).connections <= 0
+        if away and coordinator.records.require_host(name).role != CONTROL_PLANE:
             return ""
         return host_health.settled(coordinator, name)
 
-    return wait_for_all([waited_for(name) for name in names], POLL_S)
+    return wait_for_all([waited_for(name) for name in names], POLL_INTERVAL_S)

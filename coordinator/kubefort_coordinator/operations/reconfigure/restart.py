@@ -6,7 +6,7 @@ from collections.abc import Iterable
 
 from kubefort.errors import InvalidInput, Refused
 from kubefort.kubeadm.names import BALANCERS
-from kubefort.kubeadm.run_modes import VIP, need_run_mode, run_modes
+from kubefort.kubeadm.run_modes import VIP, require_run_mode, run_modes
 from kubefort.model.cluster import CONTROL_PLANE
 from kubefort.model.operation import RestartArguments
 
@@ -17,7 +17,7 @@ from kubefort_coordinator.engine.operation import Kind
 from kubefort_coordinator.engine.phase import Phase
 from kubefort_coordinator.operations.reconfigure.convert import SERVING
 from kubefort_coordinator.phases.restart import Restart, now
-from kubefort_coordinator.phases.shift_traffic import make_way
+from kubefort_coordinator.phases.shift_traffic import shift_traffic_phases
 
 USED = SERVING | {*BALANCERS, VIP}
 """Clients of the virtual IP notice when one of these stops on its holder."""
@@ -25,7 +25,7 @@ USED = SERVING | {*BALANCERS, VIP}
 
 def resolve(arguments: RestartArguments, coordinator: Coordinator) -> RestartArguments:
     """Choose the hosts and their order. Raises InvalidInput if no host runs the component."""
-    coordinator.records.need_whole_cluster()
+    coordinator.records.require_bootstrapped_cluster()
     component, hosts = arguments.component, arguments.hosts
     if not hosts:
         running = {host.name: run_modes(coordinator.publisher.spec(host.name)) for host in coordinator.hosts.members()}
@@ -38,32 +38,32 @@ def resolve(arguments: RestartArguments, coordinator: Coordinator) -> RestartArg
 
 def phases(arguments: RestartArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
     component = arguments.component
-    asked = coordinator.records.need_cluster().restarts.get(component, "")
+    asked = coordinator.records.require_cluster().restarts.get(component, "")
     return tuple(
         phase
         for host in arguments.hosts
-        for phase in (*leave(coordinator, host, [component]), Restart(host, component, asked))
+        for phase in (*traffic_shift_phases(coordinator, host, [component]), Restart(host, component, asked))
     )
 
 
-def leave(coordinator: Coordinator, host: str, components: Iterable[str]) -> tuple[Phase, ...]:
+def traffic_shift_phases(coordinator: Coordinator, host: str, components: Iterable[str]) -> tuple[Phase, ...]:
     """What is to be done before components of a host are started anew."""
-    used = USED & {*components} and coordinator.records.need_host(host).role == CONTROL_PLANE
-    return make_way(coordinator, host) if used else ()
+    used = USED & {*components} and coordinator.records.require_host(host).role == CONTROL_PLANE
+    return shift_traffic_phases(coordinator, host) if used else ()
 
 
-def ask(coordinator: Coordinator, *components: str) -> None:
+def request_restart(coordinator: Coordinator, *components: str) -> None:
     """Note that components are to be started anew from now on; hosts are told in their phase."""
-    restarts = {**coordinator.records.need_cluster().restarts, **dict.fromkeys(components, now(coordinator))}
+    restarts = {**coordinator.records.require_cluster().restarts, **dict.fromkeys(components, now(coordinator))}
     coordinator.publisher.update_cluster(restarts=restarts)
 
 
 def check(arguments: RestartArguments, coordinator: Coordinator) -> None:
     """Raises where a host does not run the component, or its agent would have to restart itself."""
-    coordinator.records.need_whole_cluster()
+    coordinator.records.require_bootstrapped_cluster()
     for name in arguments.hosts:
-        need_run_mode(coordinator.publisher.spec(name), arguments.component)
-        if not coordinator.records.need_host(name).joined:
+        require_run_mode(coordinator.publisher.spec(name), arguments.component)
+        if not coordinator.records.require_host(name).joined:
             raise Refused(f"{name} is no node of the cluster yet", "see `kfctl nodes`")
     coordinator.hosts.require_unpaused(*arguments.hosts)
     if arguments.component == "kubefort-agent":
@@ -81,6 +81,6 @@ KIND = Kind(
     phases=phases,
     resolve=resolve,
     check=check,
-    begin=lambda arguments, coordinator: ask(coordinator, arguments.component),
-    ended=vip.let_go,
+    begin=lambda arguments, coordinator: request_restart(coordinator, arguments.component),
+    ended=vip.clear_preferences,
 )

@@ -8,7 +8,7 @@ from kubefort.errors import InvalidInput
 from kubefort.kubeadm.names import BALANCERS
 from kubefort.kubeadm.run_modes import run_modes
 from kubefort.model.cluster import Cluster
-from kubefort.model.operation import ConfigureArguments, MarkArguments
+from kubefort.model.operation import ConfigureArguments, LabelArguments
 from kubefort.model.removed_flags import unknown
 
 from kubefort_coordinator.cluster import vip
@@ -18,10 +18,10 @@ from kubefort_coordinator.desired.render import with_run_modes, with_settings
 from kubefort_coordinator.engine.operation import Kind
 from kubefort_coordinator.engine.phase import Phase
 from kubefort_coordinator.operations.node import labels
-from kubefort_coordinator.operations.node.label_phases import MarkNode
+from kubefort_coordinator.operations.node.label_phases import LabelNode
 from kubefort_coordinator.operations.reconfigure import convert, restart
-from kubefort_coordinator.operations.reconfigure.load_balancer_phases import FollowProxies
-from kubefort_coordinator.operations.reconfigure.settings_phases import NameApiServers, RecordSettings
+from kubefort_coordinator.operations.reconfigure.load_balancer_phases import WaitForKubeProxy
+from kubefort_coordinator.operations.reconfigure.settings_phases import AddCertSANs, RecordSettings
 from kubefort_coordinator.phases.objects import ApplyAddons, ApplyObjects
 from kubefort_coordinator.phases.restart import Restart
 
@@ -41,20 +41,20 @@ def resolve(arguments: ConfigureArguments, coordinator: Coordinator) -> Configur
 def phases(arguments: ConfigureArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
     recorded = arguments.components or arguments.run_modes
     return (
-        *(MarkNode(name, change) for name, change in arguments.nodes.items()),
-        *((NameApiServers(names=arguments.cert_sans),) if arguments.cert_sans else ()),
+        *(LabelNode(name, change) for name, change in arguments.nodes.items()),
+        *((AddCertSANs(names=arguments.cert_sans),) if arguments.cert_sans else ()),
         *(phase for host in arguments.hosts for phase in _restarts(arguments, coordinator, host)),
         *((RecordSettings(components=arguments.components, run_modes=arguments.run_modes),) if recorded else ()),
         ApplyObjects(),
-        *((ApplyAddons(), FollowProxies()) if ADDONS & {*arguments.components} else ()),
+        *((ApplyAddons(), WaitForKubeProxy()) if ADDONS & {*arguments.components} else ()),
     )
 
 
 def _restarts(arguments: ConfigureArguments, coordinator: Coordinator, host: str) -> tuple[Phase, ...]:
-    there, asked = run_modes(coordinator.publisher.spec(host)), coordinator.records.need_cluster().restarts
+    there, asked = run_modes(coordinator.publisher.spec(host)), coordinator.records.require_cluster().restarts
     chosen = [name for name in ORDER if name in arguments.components and name in there]
     return (
-        *restart.leave(coordinator, host, chosen),
+        *restart.traffic_shift_phases(coordinator, host, chosen),
         *(Restart(host, name, asked.get(name, ""), arguments.components[name]) for name in chosen),
     )
 
@@ -67,9 +67,9 @@ def _changed(arguments: ConfigureArguments, cluster: Cluster) -> Cluster:
 
 def check(arguments: ConfigureArguments, coordinator: Coordinator) -> None:
     """Raise InvalidInput if the settings are invalid, and Refused if a host is paused."""
-    record = coordinator.records.need_whole_cluster()
+    record = coordinator.records.require_bootstrapped_cluster()
     for name, change in arguments.nodes.items():
-        labels.check(MarkArguments(name, change), coordinator)
+        labels.check(LabelArguments(name, change), coordinator)
     coordinator.hosts.require_unpaused(*arguments.hosts)
     changed = _changed(arguments, record.cluster)
     problems = [str(each) for each in validate(changed) if each.severity == "error"]
@@ -80,9 +80,9 @@ def check(arguments: ConfigureArguments, coordinator: Coordinator) -> None:
 
 
 def begin(arguments: ConfigureArguments, coordinator: Coordinator) -> None:
-    restart.ask(coordinator, *arguments.components)
+    restart.request_restart(coordinator, *arguments.components)
     if arguments.snapshots is not None:
-        cluster = coordinator.records.need_cluster().cluster
+        cluster = coordinator.records.require_cluster().cluster
         coordinator.publisher.update_cluster(
             cluster=msgspec.structs.replace(cluster, etcd_snapshots=arguments.snapshots)
         )
@@ -103,5 +103,5 @@ KIND = Kind(
     resolve=resolve,
     check=check,
     begin=begin,
-    ended=vip.let_go,
+    ended=vip.clear_preferences,
 )

@@ -12,15 +12,15 @@ from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired.render import with_settings
 from kubefort_coordinator.engine.phase import DONE, Outcome, Phase
 from kubefort_coordinator.operations.reconfigure.convert_phases import record_run_modes
-from kubefort_coordinator.operations.reconfigure.load_balancer_phases import accept_names
+from kubefort_coordinator.operations.reconfigure.load_balancer_phases import wait_for_sans
 
 
 @dataclass(frozen=True)
-class NameApiServers(Phase):
+class AddCertSANs(Phase):
     """The API servers' certificates name more; those that are there stay, for somebody may use them."""
 
     names: tuple[str, ...] = ()
-    name: ClassVar[str] = "name-api-servers"
+    name: ClassVar[str] = "add-cert-sans"
     deadline: ClassVar[float] = 300.0
 
     @property
@@ -28,7 +28,7 @@ class NameApiServers(Phase):
         return f"Let the API servers' certificates name {', '.join(self.names)}"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        return await accept_names(coordinator, self.names)
+        return await wait_for_sans(coordinator, self.names)
 
 
 @dataclass(frozen=True)
@@ -45,7 +45,7 @@ class RecordSettings(Phase):
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         with coordinator.publisher.transaction():
-            cluster = with_settings(coordinator.records.need_cluster().cluster, self.components)
+            cluster = with_settings(coordinator.records.require_cluster().cluster, self.components)
             for host in coordinator.records.hosts():
                 left = {name: own for name, own in host.settings.items() if name not in self.components}
                 coordinator.publisher.update_host(host.name, settings=left)

@@ -15,7 +15,7 @@ from kubefort_coordinator.cluster import vip
 from kubefort_coordinator.cluster.snapshots import restore_tool
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired import version_overrides
-from kubefort_coordinator.desired.load_balancers import need_image
+from kubefort_coordinator.desired.load_balancers import require_image
 from kubefort_coordinator.desired.render import run_modes, version_of
 from kubefort_coordinator.engine.operation import Kind
 from kubefort_coordinator.engine.phase import Phase
@@ -23,69 +23,69 @@ from kubefort_coordinator.operations.lifecycle.bootstrap import NEEDED
 from kubefort_coordinator.operations.upgrade import plan as turns
 from kubefort_coordinator.operations.upgrade import rollback
 from kubefort_coordinator.operations.upgrade.cluster_phases import (
-    AdoptVersion,
-    AllowNewVersion,
-    BringArtifacts,
+    ApplyUpgradeRBAC,
     CheckCluster,
+    CommitVersion,
     CompleteUpgrade,
-    SaveEtcd,
+    DistributeArtifacts,
+    SnapshotEtcd,
 )
-from kubefort_coordinator.operations.upgrade.compatibility import checks, survey
+from kubefort_coordinator.operations.upgrade.compatibility import check_compatibility, checks
 from kubefort_coordinator.operations.upgrade.etcd_phases import before_etcd
-from kubefort_coordinator.operations.upgrade.health_gate import Gate
+from kubefort_coordinator.operations.upgrade.health_gate import HealthGate
 from kubefort_coordinator.operations.upgrade.node_phases import UpgradeNodes
 from kubefort_coordinator.phases.hosts import PreflightMembers
 from kubefort_coordinator.phases.objects import ApplyAddons, ApplyObjects
-from kubefort_coordinator.phases.shift_traffic import make_way, who_notices
-from kubefort_coordinator.phases.snapshots import spread
+from kubefort_coordinator.phases.shift_traffic import downtime_warning, shift_traffic_phases
+from kubefort_coordinator.phases.snapshots import replication_phases
 
 
 def phases(arguments: UpgradeArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
-    turns.need_everybody(arguments, coordinator)
-    if arguments.back:
+    turns.require_same_hosts(arguments, coordinator)
+    if arguments.rollback:
         return rollback.phases(arguments, coordinator)
     plan, version = turns.plan_for(arguments, coordinator), arguments.version
     drain, (*gates, last) = arguments.drain, turns.gates(arguments, plan)
     return (
         CheckCluster(version=version),
         PreflightMembers(version=version, ignored=arguments.ignored_checks),
-        BringArtifacts(version=version),
-        SaveEtcd(),
-        *spread(coordinator),
+        DistributeArtifacts(version=version),
+        SnapshotEtcd(),
+        *replication_phases(coordinator),
         *before_etcd(*_etcd(arguments, coordinator, plan.old)),
-        AllowNewVersion(version=version),
+        ApplyUpgradeRBAC(version=version),
         *(
             phase
             for host in plan.control_planes
             for phase in (
-                Gate(host, (host,), version, arguments.gate),
-                *make_way(coordinator, host, version),
+                HealthGate(host, (host,), version, arguments.gate),
+                *shift_traffic_phases(coordinator, host, version),
                 UpgradeNodes(host, version, (host,), drain),
             )
         ),
-        AdoptVersion(version=version),
+        CommitVersion(version=version),
         ApplyObjects(),
         ApplyAddons(),
         *(
             phase
             for batch, gate in zip(plan.workers, gates, strict=True)
             for phase in (
-                Gate(turns.only(batch), batch, version, gate),
-                UpgradeNodes(turns.only(batch), version, batch, drain),
+                HealthGate(turns.single_host(batch), batch, version, gate),
+                UpgradeNodes(turns.single_host(batch), version, batch, drain),
             )
         ),
-        Gate(settings=last),
+        HealthGate(settings=last),
         CompleteUpgrade(),
     )
 
 
 def check(arguments: UpgradeArguments, coordinator: Coordinator) -> None:
     """Raises Refused where the cluster may not go there, InvalidInput where the arguments make no sense."""
-    record, target = coordinator.records.need_whole_cluster(), parse(arguments.version)
+    record, target = coordinator.records.require_bootstrapped_cluster(), parse(arguments.version)
     members = coordinator.hosts.members()
     turns.check(arguments, coordinator)
     coordinator.hosts.require_unpaused(*(name for name in arguments.hosts if name not in arguments.skipped))
-    if arguments.back:
+    if arguments.rollback:
         rollback.check(arguments, coordinator)
         return
     unfinished = record.upgrade is not None and not record.upgrade.done
@@ -96,20 +96,20 @@ def check(arguments: UpgradeArguments, coordinator: Coordinator) -> None:
     if not unfinished and all(version_of(record, host) == arguments.version for host in members):
         raise Refused(f"the cluster has {arguments.version} already", "see `kfctl upgrade plan`")
     kubelets = [(host.name, parse(version_of(record, host))) for host in members]
-    obstacle = upgrades.obstacle(parse(record.cluster.kubernetes_version), target, kubelets)
-    if obstacle:
+    blocker = upgrades.blocker(parse(record.cluster.kubernetes_version), target, kubelets)
+    if blocker:
         back = record.upgrade is not None and record.upgrade.old == arguments.version
         hint = "`kfctl upgrade rollback` goes back there" if back else "see `kfctl upgrade plan`"
-        raise Refused(f"the cluster cannot go to {arguments.version}: {obstacle}", hint)
+        raise Refused(f"the cluster cannot go to {arguments.version}: {blocker}", hint)
     restore_tool(coordinator)
     check_bundle(arguments, coordinator)
 
 
 def check_bundle(arguments: UpgradeArguments, coordinator: Coordinator, old: str = "") -> None:
     """Raise Refused if the new bundle is incomplete, or its etcd cannot follow that of `old` (default: now)."""
-    record, members = coordinator.records.need_cluster(), coordinator.hosts.members()
-    if obstacle := version_overrides.etcd_obstacle(*_etcd(arguments, coordinator, old)):
-        raise Refused(f"the cluster cannot go to {arguments.version}: {obstacle}", "see `kfctl upgrade component -h`")
+    record, members = coordinator.records.require_cluster(), coordinator.hosts.members()
+    if blocker := version_overrides.etcd_blocker(*_etcd(arguments, coordinator, old)):
+        raise Refused(f"the cluster cannot go to {arguments.version}: {blocker}", "see `kfctl upgrade component -h`")
     artifacts = coordinator.bundles.artifacts(arguments.version)
     found = {artifact.name for artifact in artifacts}
     missing = [name for name in NEEDED if name not in found]
@@ -117,55 +117,55 @@ def check_bundle(arguments: UpgradeArguments, coordinator: Coordinator, old: str
         raise Refused(f"the bundle of {arguments.version} lacks {', '.join(missing)}", "make it again, then add it")
     modes = [run_modes(record.cluster, host) for host in members]
     units = {name: None for each in modes for name, mode in each.items() if mode == "systemd"}
-    coordinator.bundles.need_programs(arguments.version, units)
-    need_image(in_version(record.cluster, arguments.version), artifacts)
+    coordinator.bundles.require_binaries(arguments.version, units)
+    require_image(in_version(record.cluster, arguments.version), artifacts)
 
 
 def _etcd(arguments: UpgradeArguments, coordinator: Coordinator, old: str = "") -> tuple[str, ...]:
     """etcd's version before (at `old`, or now) and after; an external one stays."""
-    record = coordinator.records.need_cluster()
+    record = coordinator.records.require_cluster()
     now = old or record.cluster.kubernetes_version
     both = (now, now if record.cluster.external_etcd else arguments.version)
-    return tuple(version_overrides.etcd_version(coordinator.bundles, each, record.borrowed) for each in both)
+    return tuple(version_overrides.etcd_version(coordinator.bundles, each, record.overrides) for each in both)
 
 
 def warnings(arguments: UpgradeArguments, coordinator: Coordinator) -> tuple[str, ...]:
     """What the operator should know before."""
-    if arguments.back:
+    if arguments.rollback:
         return rollback.warnings(arguments, coordinator)
-    record = coordinator.records.need_cluster()
-    found = [upgrades.beyond_table(parse(arguments.version)), *_absent(arguments, coordinator)]
+    record = coordinator.records.require_cluster()
+    found = [upgrades.untested_version_warning(parse(arguments.version)), *_absent(arguments, coordinator)]
     found.append(version_overrides.etcd_warning(*_etcd(arguments, coordinator)))
     if gone := unknown(record.cluster, arguments.version):
         found.append(f"{arguments.version} does not know {', '.join(gone)}: that is left out from then on")
-    return tuple(filter(None, [*found, *who_notices(coordinator)]))
+    return tuple(filter(None, [*found, *downtime_warning(coordinator)]))
 
 
 def _absent(arguments: UpgradeArguments, coordinator: Coordinator) -> Iterator[str]:
     """What becomes of hosts whose agent does not answer."""
-    record = coordinator.records.need_cluster()
+    record = coordinator.records.require_cluster()
     for host in coordinator.hosts.members():
         if host.name in arguments.skipped:
             later = f"`kfctl upgrade apply {arguments.version}` takes it along when it is back"
             yield f"{host.name} stays at {version_of(record, host)}; {later}"
-        elif not coordinator.observer.sight(host.name).connections:
+        elif not coordinator.sessions.session(host.name).connections:
             without = "; --on-unreachable=skip goes without it" if host.role != CONTROL_PLANE else ""
             yield f"{host.name} does not answer, and is waited for before anything is changed{without}"
 
 
-async def look(arguments: UpgradeArguments, coordinator: Coordinator) -> tuple[str, ...]:
+async def live_warnings(arguments: UpgradeArguments, coordinator: Coordinator) -> tuple[str, ...]:
     """More of that, from the hosts and the cluster. No check keeps anybody from going back."""
-    of_hosts = () if arguments.back else await checks(coordinator, arguments.version, arguments.ignored_checks)
-    return (*of_hosts, *await survey(coordinator, arguments.version))
+    of_hosts = () if arguments.rollback else await checks(coordinator, arguments.version, arguments.ignored_checks)
+    return (*of_hosts, *await check_compatibility(coordinator, arguments.version))
 
 
 def begin(arguments: UpgradeArguments, coordinator: Coordinator) -> None:
-    if arguments.back:
+    if arguments.rollback:
         rollback.begin(arguments, coordinator)
         return
-    record = coordinator.records.need_cluster()
-    before = record.before if record.upgrade and not record.upgrade.done else None
-    coordinator.publisher.update_cluster(upgrade=turns.make_plan(arguments, coordinator), before=before)
+    record = coordinator.records.require_cluster()
+    before = record.health_baseline if record.upgrade and not record.upgrade.done else None
+    coordinator.publisher.update_cluster(upgrade=turns.make_plan(arguments, coordinator), health_baseline=before)
     for host in coordinator.hosts.members():
         # The cluster's version becomes the new one while workers still have the old.
         coordinator.publisher.update_host(host.name, version=version_of(record, host))
@@ -174,13 +174,13 @@ def begin(arguments: UpgradeArguments, coordinator: Coordinator) -> None:
 KIND = Kind(
     name="upgrade",
     arguments=UpgradeArguments,
-    title=lambda arguments: f"{'Return' if arguments.back else 'Upgrade'} to {arguments.version}",
+    title=lambda arguments: f"{'Return' if arguments.rollback else 'Upgrade'} to {arguments.version}",
     hosts=lambda arguments: arguments.hosts,
     phases=phases,
     resolve=turns.resolve,
     check=check,
     begin=begin,
-    ended=vip.let_go,
+    ended=vip.clear_preferences,
     warnings=warnings,
-    survey=look,
+    live_warnings=live_warnings,
 )

@@ -11,19 +11,19 @@ from kubefort.model.versions import parse, rules
 
 from kubefort_coordinator.clients.kubernetes.install import install
 from kubefort_coordinator.clients.kubernetes.objects.rbac import rbac
-from kubefort_coordinator.clients.kubernetes.workloads import unfinished
+from kubefort_coordinator.clients.kubernetes.workloads import rollout_status
 from kubefort_coordinator.cluster import health_gates, host_health, snapshots
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired.render import version_of
 from kubefort_coordinator.engine.phase import DONE, Done, Outcome, Phase, wait_for_all
-from kubefort_coordinator.operations.upgrade.compatibility import survey
-from kubefort_coordinator.state.records import Before, HostRecord, Moving, UpgradeRecord
+from kubefort_coordinator.operations.upgrade.compatibility import check_compatibility
+from kubefort_coordinator.state.records import HealthBaseline, HostRecord, NodeUpgradeState, UpgradeRecord
 from kubefort_coordinator.state.records.changes import HostChanges
 
 
 def plan_of(coordinator: Coordinator) -> UpgradeRecord:
     """The upgrade that is going on."""
-    plan = coordinator.records.need_cluster().upgrade
+    plan = coordinator.records.require_cluster().upgrade
     if plan is None:
         raise AssertionError("an upgrade's phases run after its beginning was recorded")
     return plan
@@ -42,24 +42,24 @@ class CheckCluster(Phase):
         return "Check that hosts, nodes and etcd are well"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        waits = [host_health.well(coordinator, host.name) for host in health_gates.participants(coordinator)]
-        waits += [await check(coordinator, Before()) for check in (health_gates.nodes, health_gates.etcd)]
+        waits = [host_health.healthy(coordinator, host.name) for host in health_gates.participants(coordinator)]
+        waits += [await check(coordinator, HealthBaseline()) for check in (health_gates.nodes, health_gates.etcd)]
         if any(waits):
             return wait_for_all(waits, 2.0)
-        if coordinator.records.need_cluster().before is None:
-            coordinator.publisher.update_cluster(before=await health_gates.as_it_is(coordinator))
-        return Done("\n".join(await survey(coordinator, self.version))) if self.version else DONE
+        if coordinator.records.require_cluster().health_baseline is None:
+            coordinator.publisher.update_cluster(health_baseline=await health_gates.as_it_is(coordinator))
+        return Done("\n".join(await check_compatibility(coordinator, self.version))) if self.version else DONE
 
 
 @dataclass(frozen=True)
-class BringArtifacts(Phase):
+class DistributeArtifacts(Phase):
     """Binaries and images of the new version lie ready on every host before the first one changes.
 
     Control planes one after another: a host that writes much delays its etcd, and a majority must never be slow.
     """
 
     version: str = ""
-    name: ClassVar[str] = "bring-artifacts"
+    name: ClassVar[str] = "distribute-artifacts"
     deadline: ClassVar[float] = 7200.0
 
     @property
@@ -68,7 +68,7 @@ class BringArtifacts(Phase):
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         hosts = self.hosts(coordinator)
-        news = {host.name: self.news(coordinator, host) for host in hosts}
+        news = {host.name: self.record_changes(coordinator, host) for host in hosts}
         workers = [host.name for host in hosts if host.role != CONTROL_PLANE and news[host.name]]
         if workers:
             with coordinator.publisher.transaction(*workers):  # they may be hundreds
@@ -91,19 +91,19 @@ class BringArtifacts(Phase):
         """Those that need them."""
         return health_gates.participants(coordinator)
 
-    def news(self, coordinator: Coordinator, host: HostRecord) -> HostChanges:
+    def record_changes(self, coordinator: Coordinator, host: HostRecord) -> HostChanges:
         """What changes in a host's record; {} where it was told already."""
-        if host.moving is not None or version_of(coordinator.records.need_cluster(), host) == self.version:
+        if host.node_upgrade is not None or version_of(coordinator.records.require_cluster(), host) == self.version:
             return {}
-        return {"moving": Moving(self.version)}
+        return {"node_upgrade": NodeUpgradeState(self.version)}
 
 
 @dataclass(frozen=True)
-class SaveEtcd(Phase):
+class SnapshotEtcd(Phase):
     """The last resort: etcd's data as they were before."""
 
-    name: ClassVar[str] = "save-etcd"
-    alone: ClassVar[bool] = True
+    name: ClassVar[str] = "snapshot-etcd"
+    exclusive: ClassVar[bool] = True
 
     @property
     def title(self) -> str:
@@ -112,17 +112,17 @@ class SaveEtcd(Phase):
     async def run(self, coordinator: Coordinator) -> Outcome:
         plan = plan_of(coordinator)
         if all(record.name != plan.snapshot for record in coordinator.records.snapshots()):
-            record = await snapshots.take(coordinator, f"before-{plan.new}-{coordinator.clock():.0f}")
+            record = await snapshots.create(coordinator, f"before-{plan.new}-{coordinator.clock():.0f}")
             coordinator.publisher.update_cluster(upgrade=msgspec.structs.replace(plan, snapshot=record.name))
         return DONE
 
 
 @dataclass(frozen=True)
-class AllowNewVersion(Phase):
+class ApplyUpgradeRBAC(Phase):
     """Roles and bindings that the new version's certificates need; they do no harm to the old one."""
 
     version: str = ""
-    name: ClassVar[str] = "allow-new-version"
+    name: ClassVar[str] = "apply-upgrade-rbac"
 
     @property
     def title(self) -> str:
@@ -134,18 +134,18 @@ class AllowNewVersion(Phase):
 
 
 @dataclass(frozen=True)
-class AdoptVersion(Phase):
+class CommitVersion(Phase):
     """From here on the cluster's objects are of this version; hosts may still be behind, or ahead."""
 
     version: str = ""
-    name: ClassVar[str] = "adopt-version"
+    name: ClassVar[str] = "commit-version"
 
     @property
     def title(self) -> str:
         return f"Record {self.version} as the cluster's version"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        cluster = coordinator.records.need_cluster().cluster
+        cluster = coordinator.records.require_cluster().cluster
         coordinator.publisher.update_cluster(
             cluster=msgspec.structs.replace(cluster, kubernetes_version=self.version),
             upgrade=msgspec.structs.replace(plan_of(coordinator), adopted=True),
@@ -171,7 +171,7 @@ class CompleteUpgrade(Phase):
         proxy = await kubernetes.get("DaemonSet", "kube-proxy", "kube-system", "apps/v1")
         dns = await kubernetes.get("Deployment", "coredns", "kube-system", "apps/v1")
         absent = len(plan_of(coordinator).skipped)
-        waits = [unfinished(each, absent) for each in (proxy, dns) if each is not None]
+        waits = [rollout_status(each, absent) for each in (proxy, dns) if each is not None]
         if any(waits):
             return wait_for_all(waits, 1.0)
         plan, hosts = plan_of(coordinator), health_gates.participants(coordinator)
@@ -179,7 +179,7 @@ class CompleteUpgrade(Phase):
             with coordinator.publisher.transaction():
                 coordinator.publisher.update_cluster(upgrade=msgspec.structs.replace(plan, done=True))
                 for host in hosts:
-                    coordinator.publisher.update_host(host.name, version="", moving=None)
-            version = coordinator.records.need_cluster().cluster.kubernetes_version
+                    coordinator.publisher.update_host(host.name, version="", node_upgrade=None)
+            version = coordinator.records.require_cluster().cluster.kubernetes_version
             coordinator.events.record("", "Upgraded", f"the cluster is at {version}")
         return DONE

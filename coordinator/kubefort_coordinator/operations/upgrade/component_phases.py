@@ -10,13 +10,13 @@ from kubefort.model.operation import DrainSettings
 from kubefort.model.reasons import PACKAGE_INSTALL_FAILED
 
 from kubefort_coordinator.cluster import cordon, health_gates, host_health
-from kubefort_coordinator.cluster.host_health import steady
+from kubefort_coordinator.cluster.host_health import stable
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired import version_overrides
 from kubefort_coordinator.desired.render import running_version
-from kubefort_coordinator.engine.phase import DONE, Outcome, Phase, together
-from kubefort_coordinator.state.records import Before, HostRecord
-from kubefort_coordinator.util.text import listed
+from kubefort_coordinator.engine.phase import DONE, Outcome, Phase, wait_concurrently
+from kubefort_coordinator.state.records import HealthBaseline, HostRecord
+from kubefort_coordinator.util.text import format_names
 
 
 @dataclass(frozen=True)
@@ -26,7 +26,7 @@ class UpgradeComponent(Phase):
     hosts: tuple[str, ...] = ()
     component: str = ""
     version: str = ""
-    asked: str = ""
+    requested_at: str = ""
     settings: DrainSettings = field(default_factory=DrainSettings)
     name: ClassVar[str] = "upgrade-component"
     deadline: ClassVar[float] = 86400.0
@@ -34,24 +34,26 @@ class UpgradeComponent(Phase):
     @property
     def title(self) -> str:
         if self.component == "etcd":
-            return f"Upgrade etcd on {listed(self.hosts)}"
-        return f"Drain {listed(self.hosts)} and upgrade {self.component} to {self.version}"
+            return f"Upgrade etcd on {format_names(self.hosts)}"
+        return f"Drain {format_names(self.hosts)} and upgrade {self.component} to {self.version}"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        return await together(self._one(coordinator, name) for name in self.hosts)
+        return await wait_concurrently(self._one(coordinator, name) for name in self.hosts)
 
     async def _one(self, coordinator: Coordinator, name: str) -> str:
-        host = coordinator.records.need_host(name)
-        told = host.restarts.get(self.component) == self.asked or host.borrowed.get(self.component) == self.version
+        host = coordinator.records.require_host(name)
+        told = (
+            host.restarts.get(self.component) == self.requested_at or host.overrides.get(self.component) == self.version
+        )
         if not told:
             if wait := await self._prepare(coordinator, host):
                 return wait
-            borrowed = {self.component: self.version} if self.component in version_overrides.PARTS else {}
-            restarts = {**host.restarts, self.component: self.asked}
+            overrides = {self.component: self.version} if self.component in version_overrides.PARTS else {}
+            restarts = {**host.restarts, self.component: self.requested_at}
             coordinator.publisher.update_host(
-                name, borrowed={**host.borrowed, **borrowed}, restarts=restarts, containerd=""
+                name, overrides={**host.overrides, **overrides}, restarts=restarts, containerd=""
             )
-        if wait := await steady(coordinator, name, running_version(coordinator.records.need_cluster(), host)):
+        if wait := await stable(coordinator, name, running_version(coordinator.records.require_cluster(), host)):
             return wait
         await cordon.release(coordinator, name)
         return ""
@@ -63,15 +65,15 @@ class UpgradeComponent(Phase):
             return await host_health.may_stop(coordinator, host.name, "etcd")
         if not host.containerd:
             await cordon.hold(coordinator, host.name)
-            wait = await cordon.empty(coordinator, host.name, self.settings)
+            wait = await cordon.evict_pods(coordinator, host.name, self.settings)
             # etcd runs on meanwhile, and hands no leadership over: that may cost a write.
             if not wait and host.etcd is not None:
-                wait = await health_gates.etcd(coordinator, Before())
+                wait = await health_gates.etcd(coordinator, HealthBaseline())
             if wait or self.component != "containerd":
                 return wait
         coordinator.publisher.update_host(host.name, containerd=self.version)
         wait = host_health.not_converged(coordinator, host.name)
-        status = coordinator.observer.sight(host.name).status
+        status = coordinator.sessions.session(host.name).status
         failures = status.pending_with(PACKAGE_INSTALL_FAILED) if status else ()
         if failures and status and status.observed_generation == coordinator.publisher.spec(host.name).generation:
             hint = (
@@ -94,10 +96,10 @@ class RecordComponent(Phase):
         return f"Record that {self.component} is that of {self.version}"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        borrowed = {**coordinator.records.need_cluster().borrowed, self.component: self.version}
+        overrides = {**coordinator.records.require_cluster().overrides, self.component: self.version}
         with coordinator.publisher.transaction():
-            coordinator.publisher.update_cluster(borrowed=borrowed)
+            coordinator.publisher.update_cluster(overrides=overrides)
             for host in coordinator.records.hosts():
                 if not host.joined:  # its join waits for this operation
-                    coordinator.publisher.update_host(host.name, borrowed=borrowed)
+                    coordinator.publisher.update_host(host.name, overrides=overrides)
         return DONE

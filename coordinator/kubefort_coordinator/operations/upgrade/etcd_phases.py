@@ -14,21 +14,21 @@ AT_ONCE = 32
 
 
 @dataclass(frozen=True)
-class OutgrowEtcdLog(Phase):
+class AdvanceEtcdSnapshot(Phase):
     """A member that starts replays its log since its last snapshot. Each health check of 3.4 left a request of API v2
     there, at which 3.6 panics ("detected disallowed v2 WAL").
 
     No call asks for such a snapshot, so the log gets as many entries as bring one about; they change no data.
     """
 
-    name: ClassVar[str] = "outgrow-etcd-log"
+    name: ClassVar[str] = "advance-etcd-snapshot"
 
     @property
     def title(self) -> str:
         return "Let etcd leave behind what 3.6 cannot replay of its log"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        flags = coordinator.records.need_cluster().cluster.component("etcd").extra_args
+        flags = coordinator.records.require_cluster().cluster.component("etcd").extra_args
         count = int(flags.get("snapshot-count", SNAPSHOT_COUNT))
         async with coordinator.etcd() as etcd:
             states = [await etcd.status(url) for member in await etcd.members() for url in member.client_urls[:1]]
@@ -40,4 +40,4 @@ class OutgrowEtcdLog(Phase):
 
 def before_etcd(old: str, new: str) -> tuple[Phase, ...]:
     """What is to be done before the first member goes from the one version to the other."""
-    return (OutgrowEtcdLog(),) if old.startswith("3.5.") and new.startswith("3.6.") else ()
+    return (AdvanceEtcdSnapshot(),) if old.startswith("3.5.") and new.startswith("3.6.") else ()

@@ -15,16 +15,16 @@ from kubefort_coordinator.cluster import health_gates
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.engine.phase import DONE, Outcome, Pause, Phase, Wait
 from kubefort_coordinator.operations.upgrade import windows
-from kubefort_coordinator.state.records import Before
-from kubefort_coordinator.util.text import listed
+from kubefort_coordinator.state.records import HealthBaseline
+from kubefort_coordinator.util.text import format_names
 
-LOOK_S = 2.0
+POLL_INTERVAL_S = 2.0
 SOON_S = 0.5
 """Between looks at what is not well, at first: mostly it is a pod that is just starting."""
 
 
 @dataclass
-class Watch:
+class GateState:
     """What a gate has seen since it was reached, by the monotonic clock; a coordinator that restarts begins anew.
 
     next       when to look again; `waits`: what was seen last
@@ -35,24 +35,24 @@ class Watch:
     begun: float | None = None
     next: float = 0.0
     waits: str = ""
-    well: float | None = None
+    healthy_since: float | None = None
     requests: dict[str, Requests] = field(default_factory=dict)
 
 
 @dataclass(frozen=True)
-class Gate(Phase):
+class HealthGate(Phase):
     """Before the turn of `hosts`, unless they have `version`; without hosts, before an end."""
 
     hosts: tuple[str, ...] = ()
     version: str = ""
     settings: GateSettings = field(default_factory=GateSettings)
-    watch: Watch = field(default_factory=Watch, compare=False, repr=False)
+    watch: GateState = field(default_factory=GateState, compare=False, repr=False)
     name: ClassVar[str] = "gate"
     deadline: ClassVar[float] = 30 * 86400.0
 
     @property
     def title(self) -> str:
-        return "Wait until the cluster is well" + (f", before {listed(self.hosts)}" if self.hosts else "")
+        return "Wait until the cluster is well" + (f", before {format_names(self.hosts)}" if self.hosts else "")
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         if self.hosts and all(coordinator.hosts.has_version(name, self.version) for name in self.hosts):
@@ -66,9 +66,11 @@ class Gate(Phase):
             watch.waits = await self._look(coordinator)
             after = coordinator.monotonic()
             due = (
-                after + SOON_S + (now - watch.begun) / 10 if watch.well is None else watch.well + self.settings.settle_s
+                after + SOON_S + (now - watch.begun) / 10
+                if watch.healthy_since is None
+                else watch.healthy_since + self.settings.settle_s
             )
-            watch.next = min(due, after + LOOK_S)
+            watch.next = min(due, after + POLL_INTERVAL_S)
         if not watch.waits:
             return DONE
         if now - watch.begun < self.settings.timeout_s + self.settings.settle_s:
@@ -89,28 +91,28 @@ class Gate(Phase):
         try:
             return await self._waits(coordinator)
         except Unavailable as error:
-            self.watch.well = None
+            self.watch.healthy_since = None
             return error.message
 
     async def _waits(self, coordinator: Coordinator) -> str:
-        record, watch, ignored = coordinator.records.need_cluster(), self.watch, self.settings.ignored
-        before = record.before or Before()
+        record, watch, ignored = coordinator.records.require_cluster(), self.watch, self.settings.ignored
+        before = record.health_baseline or HealthBaseline()
         looks = (
             condition(coordinator, before) for name, condition in health_gates.CONDITIONS.items() if name not in ignored
         )
         if wait := next(filter(None, await asyncio.gather(*looks)), ""):
-            watch.well = None
+            watch.healthy_since = None
             return wait
         if self.settings.command and (wait := await health_gates.command(self.settings.command, self.hosts)):
-            watch.well = None
+            watch.healthy_since = None
             return wait
         counted, looked = "errors" not in ignored, coordinator.monotonic()
-        if watch.well is None:
-            watch.well = looked  # from one question for the metrics to the next, however long the answers take
+        if watch.healthy_since is None:
+            watch.healthy_since = looked  # from one question for the metrics to the next, however long the answers take
             if counted:
                 watch.requests = await health_gates.requests(coordinator)
-        if looked - watch.well < self.settings.settle_s:
+        if looked - watch.healthy_since < self.settings.settle_s:
             return "the cluster to stay well"
         wait = health_gates.errors(await health_gates.requests(coordinator), watch.requests, before) if counted else ""
-        watch.well = None if wait else watch.well
+        watch.healthy_since = None if wait else watch.healthy_since
         return wait

@@ -7,7 +7,7 @@ from itertools import pairwise
 
 import msgspec
 from kubefort.errors import Refused
-from kubefort.kubeadm.upgrades import order
+from kubefort.kubeadm.upgrades import sort_key
 from kubefort.model.operation import UpgradeArguments
 from kubefort.model.versions import parse
 
@@ -24,18 +24,18 @@ def upgrade_path(current: str, target: str, bundles: Collection[str], unfinished
     hint = "add it with `kfctl bundle add DIRECTORY`"
     if target not in bundles:
         raise Refused(f"there is no bundle of {target}", hint)
-    path = [unfinished] if unfinished and order(parse(unfinished)) < order(parse(target)) else []
+    path = [unfinished] if unfinished and sort_key(parse(unfinished)) < sort_key(parse(target)) else []
     for minor in range(parse(unfinished or current).minor + 1, parse(target).minor):
         releases = [version for version in map(parse, bundles) if version.minor == minor and not version.suffix]
         if not releases:
             raise Refused(f"there is no bundle of any v1.{minor} release, and a minor version cannot be skipped", hint)
-        path.append(str(max(releases, key=order)))
+        path.append(str(max(releases, key=sort_key)))
     return [*path, target]
 
 
 def plan(arguments: UpgradeArguments, coordinator: Coordinator) -> Steps:
     """Return one upgrade for each version of the path. Raises Refused if a bundle is missing or incomplete."""
-    record = coordinator.records.need_whole_cluster()
+    record = coordinator.records.require_bootstrapped_cluster()
     unfinished = record.upgrade.new if record.upgrade and not record.upgrade.done else ""
     bundles = [each.kubernetes_version for each in coordinator.bundles.all()]
     path = upgrade_path(record.cluster.kubernetes_version, arguments.version, bundles, unfinished)

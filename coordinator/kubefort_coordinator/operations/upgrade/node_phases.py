@@ -12,45 +12,45 @@ from typing import ClassVar
 from kubefort.model.operation import DrainSettings
 from kubefort.model.removed_flags import in_version
 
-from kubefort_coordinator.clients.kubernetes.node_labels import mark_node
+from kubefort_coordinator.clients.kubernetes.node_labels import node_patch
 from kubefort_coordinator.cluster import cordon, etcd_members, host_health
 from kubefort_coordinator.context import Coordinator
-from kubefort_coordinator.desired.render import marked_node_of
-from kubefort_coordinator.engine.phase import Outcome, Phase, together
-from kubefort_coordinator.state.records import Moving
-from kubefort_coordinator.util.text import listed
+from kubefort_coordinator.desired.render import labelled_node_of
+from kubefort_coordinator.engine.phase import Outcome, Phase, wait_concurrently
+from kubefort_coordinator.state.records import NodeUpgradeState
+from kubefort_coordinator.util.text import format_names
 
-POLL_S = 0.5
+POLL_INTERVAL_S = 0.5
 
 
-def change_over(coordinator: Coordinator, name: str, moving: Moving) -> None:
+def switch_version(coordinator: Coordinator, name: str, node_upgrade: NodeUpgradeState) -> None:
     """Tell a host which version shall run. Raises Refused where it is paused."""
     coordinator.hosts.require_unpaused(name)
-    coordinator.publisher.update_host(name, moving=moving)
+    coordinator.publisher.update_host(name, node_upgrade=node_upgrade)
 
 
-def changed_over(coordinator: Coordinator, name: str) -> bool:
+def has_switched(coordinator: Coordinator, name: str) -> bool:
     """Whether a host was told to run the version that it moves to."""
-    moving = coordinator.records.need_host(name).moving
-    return moving is not None and moving.step == "node"
+    node_upgrade = coordinator.records.require_host(name).node_upgrade
+    return node_upgrade is not None and node_upgrade.step == "node"
 
 
-async def vacate(coordinator: Coordinator, name: str, settings: DrainSettings) -> str:
+async def drain_host(coordinator: Coordinator, name: str, settings: DrainSettings) -> str:
     """Cordon and drain a node, and let etcd spare its member: what is waited for before the host may change."""
     await cordon.hold(coordinator, name)
-    wait = await cordon.empty(coordinator, name, settings)
-    host = coordinator.records.need_host(name)
+    wait = await cordon.evict_pods(coordinator, name, settings)
+    host = coordinator.records.require_host(name)
     if not wait and host.etcd is not None:  # only now: a drain may take hours
-        wait = await etcd_members.spare(coordinator, host)
+        wait = await etcd_members.prepare_stop(coordinator, host)
     return wait
 
 
-async def mark(coordinator: Coordinator, name: str, version: str) -> None:
+async def label_node(coordinator: Coordinator, name: str, version: str) -> None:
     """Give a node the labels and taints that it has in a version."""
-    cluster = in_version(coordinator.records.need_cluster().cluster, version)
+    cluster = in_version(coordinator.records.require_cluster().cluster, version)
     current = await coordinator.kubernetes().get("Node", name)
     if current is not None:
-        patch = mark_node(current, marked_node_of(cluster, coordinator.records.need_host(name)), cluster)
+        patch = node_patch(current, labelled_node_of(cluster, coordinator.records.require_host(name)), cluster)
         if patch:
             await coordinator.kubernetes().patch_node(name, patch)
 
@@ -70,20 +70,20 @@ class UpgradeNodes(Phase):
 
     @property
     def title(self) -> str:
-        return f"Drain and upgrade {listed(self.hosts)} to {self.version}"
+        return f"Drain and upgrade {format_names(self.hosts)} to {self.version}"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        return await together((self._one(coordinator, name) for name in self.hosts), POLL_S)
+        return await wait_concurrently((self._one(coordinator, name) for name in self.hosts), POLL_INTERVAL_S)
 
     async def _one(self, coordinator: Coordinator, name: str) -> str:
         if not coordinator.hosts.has_version(name, self.version):
-            if not changed_over(coordinator, name):
-                if wait := await vacate(coordinator, name, self.settings):
+            if not has_switched(coordinator, name):
+                if wait := await drain_host(coordinator, name, self.settings):
                     return wait
-                change_over(coordinator, name, Moving(self.version, "node"))
+                switch_version(coordinator, name, NodeUpgradeState(self.version, "node"))
             if wait := await host_health.node(coordinator, name, self.version):
                 return wait
-            await mark(coordinator, name, self.version)
-            coordinator.publisher.update_host(name, moving=Moving(self.version, "node", done=True))
+            await label_node(coordinator, name, self.version)
+            coordinator.publisher.update_host(name, node_upgrade=NodeUpgradeState(self.version, "node", done=True))
         await cordon.release(coordinator, name)
         return ""

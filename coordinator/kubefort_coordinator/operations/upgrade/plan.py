@@ -29,7 +29,7 @@ def resolve(arguments: A, coordinator: Coordinator) -> A:
     """
     members = coordinator.hosts.members()
     workers = [host.name for host in members if host.role != CONTROL_PLANE]
-    unreachable = [name for name in workers if not coordinator.observer.sight(name).connections]
+    unreachable = [name for name in workers if not coordinator.sessions.session(name).connections]
     return msgspec.structs.replace(
         arguments,
         hosts=rollout_order(coordinator, arguments.hosts or [host.name for host in members]),
@@ -52,19 +52,19 @@ def _expand(groups: tuple[tuple[str, ...], ...], workers: list[str]) -> tuple[tu
     return tuple(group for group in found if group)
 
 
-def need_everybody(arguments: UpgradeArguments, coordinator: Coordinator) -> None:
+def require_same_hosts(arguments: UpgradeArguments, coordinator: Coordinator) -> None:
     """Raises Refused where a host joined since the upgrade began: it would get the new version all at once."""
     joined = [host.name for host in coordinator.hosts.members() if host.name not in arguments.hosts]
     if joined:
         raise Refused(
             f"{', '.join(joined)} joined since this upgrade began, and has no turn in it",
-            f"`kfctl upgrade {'rollback' if arguments.back else f'apply {arguments.version}'}` goes on with all hosts",
+            f"`kfctl upgrade {'rollback' if arguments.rollback else f'apply {arguments.version}'}` goes on with all hosts",
         )
 
 
 def plan_for(arguments: UpgradeArguments, coordinator: Coordinator) -> UpgradeRecord:
     """Who has his turn when: as recorded when the upgrade began, or as it would be now."""
-    recorded, plan = coordinator.records.need_cluster().upgrade, make_plan(arguments, coordinator)
+    recorded, plan = coordinator.records.require_cluster().upgrade, make_plan(arguments, coordinator)
     if recorded is None or recorded.done or _turns(recorded) != _turns(plan):
         return plan
     return recorded
@@ -72,11 +72,11 @@ def plan_for(arguments: UpgradeArguments, coordinator: Coordinator) -> UpgradeRe
 
 def make_plan(arguments: UpgradeArguments, coordinator: Coordinator) -> UpgradeRecord:
     """Return the control-plane hosts in rollout order and the workers in batches."""
-    record = coordinator.records.need_cluster()
-    hosts = [coordinator.records.need_host(name) for name in arguments.hosts if name not in arguments.skipped]
+    record = coordinator.records.require_cluster()
+    hosts = [coordinator.records.require_host(name) for name in arguments.hosts if name not in arguments.skipped]
     planes = [host.name for host in hosts if host.role == CONTROL_PLANE]
     workers = [host.name for host in hosts if host.role != CONTROL_PLANE]
-    size = upgrades.at_once(arguments.max_unavailable, len(workers))
+    size = upgrades.max_unavailable_count(arguments.max_unavailable, len(workers))
     plan = UpgradeRecord(
         old=record.cluster.kubernetes_version,
         new=arguments.version,
@@ -93,7 +93,7 @@ def make_plan(arguments: UpgradeArguments, coordinator: Coordinator) -> UpgradeR
     return msgspec.structs.replace(plan, snapshot=former.snapshot)
 
 
-def only(batch: tuple[str, ...]) -> str:
+def single_host(batch: tuple[str, ...]) -> str:
     """The host that a phase of one is about; "": several."""
     return batch[0] if len(batch) == 1 else ""
 
@@ -123,7 +123,7 @@ def check(arguments: UpgradeArguments, coordinator: Coordinator) -> None:
     members = coordinator.hosts.members()
     if {host.name for host in members} != {*arguments.hosts} or len(members) != len(arguments.hosts):
         raise InvalidInput(f"an upgrade is of all hosts: {', '.join(host.name for host in members)}", "name each once")
-    upgrades.at_once(arguments.max_unavailable, len(members))
+    upgrades.max_unavailable_count(arguments.max_unavailable, len(members))
     workers = {host.name for host in members if host.role != CONTROL_PLANE}
     named = [*arguments.skipped, *(name for group in arguments.groups for name in group)]
     wrong = [name for name in named if name not in workers or named.count(name) > 1]

@@ -18,37 +18,40 @@ from kubefort_coordinator.desired.render import version_of
 from kubefort_coordinator.desired.version_overrides import etcd_version
 from kubefort_coordinator.engine.phase import Phase
 from kubefort_coordinator.operations.upgrade import plan as turns
-from kubefort_coordinator.operations.upgrade.cluster_phases import AdoptVersion, CompleteUpgrade
-from kubefort_coordinator.operations.upgrade.health_gate import Gate
-from kubefort_coordinator.operations.upgrade.rollback_phases import BringFormerArtifacts, ReturnNodes
+from kubefort_coordinator.operations.upgrade.cluster_phases import CommitVersion, CompleteUpgrade
+from kubefort_coordinator.operations.upgrade.health_gate import HealthGate
+from kubefort_coordinator.operations.upgrade.rollback_phases import DistributePreviousArtifacts, RollBackNodes
 from kubefort_coordinator.phases.objects import ApplyAddons, ApplyObjects
-from kubefort_coordinator.phases.shift_traffic import make_way
+from kubefort_coordinator.phases.shift_traffic import shift_traffic_phases
 from kubefort_coordinator.state.records import HostRecord, UpgradeRecord
 
 
 def phases(arguments: UpgradeArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
-    recorded = coordinator.records.need_cluster().upgrade
-    plan = recorded if recorded and recorded.back else make_plan(arguments, coordinator)
+    recorded = coordinator.records.require_cluster().upgrade
+    plan = recorded if recorded and recorded.rollback else make_plan(arguments, coordinator)
     version, drain = plan.old, arguments.drain
     steps: list[tuple[Phase, ...]] = [
-        *((ReturnNodes(turns.only(batch), version, batch, drain),) for batch in plan.workers),
-        *((*make_way(coordinator, host), ReturnNodes(host, version, (host,), drain)) for host in plan.control_planes),
+        *((RollBackNodes(turns.single_host(batch), version, batch, drain),) for batch in plan.workers),
+        *(
+            (*shift_traffic_phases(coordinator, host), RollBackNodes(host, version, (host,), drain))
+            for host in plan.control_planes
+        ),
     ]
     return (
-        BringFormerArtifacts(version=version),
-        *((AdoptVersion(version=version), ApplyObjects(), ApplyAddons()) if plan.adopted else ()),
+        DistributePreviousArtifacts(version=version),
+        *((CommitVersion(version=version), ApplyObjects(), ApplyAddons()) if plan.adopted else ()),
         # A gate behind each turn, not before it: the first host may be the one that is not well.
-        *(phase for turn in steps for phase in (*turn, Gate(settings=arguments.gate))),
+        *(phase for turn in steps for phase in (*turn, HealthGate(settings=arguments.gate))),
         CompleteUpgrade(),
     )
 
 
 def make_plan(arguments: UpgradeArguments, coordinator: Coordinator) -> UpgradeRecord:
     """The hosts that left the former version, the last one first."""
-    former = need_upgrade(coordinator)
+    former = require_upgrade(coordinator)
     order = [*former.control_planes, *(name for batch in former.workers for name in batch)]
     hosts = [host for host in coordinator.hosts.members() if host.name not in arguments.skipped]
-    left = [host for host in hosts if has_left(coordinator, host, former)]
+    left = [host for host in hosts if has_upgraded(coordinator, host, former)]
     left.sort(key=lambda host: order.index(host.name) if host.name in order else len(order), reverse=True)
     workers = [host.name for host in left if host.role != CONTROL_PLANE]
     return msgspec.structs.replace(
@@ -57,38 +60,40 @@ def make_plan(arguments: UpgradeArguments, coordinator: Coordinator) -> UpgradeR
         workers=upgrades.batches(workers, arguments.max_unavailable),
         skipped=arguments.skipped,
         done=False,
-        back=True,
+        rollback=True,
     )
 
 
-def need_upgrade(coordinator: Coordinator) -> UpgradeRecord:
+def require_upgrade(coordinator: Coordinator) -> UpgradeRecord:
     """The last upgrade; raises Refused where there was none."""
-    upgrade = coordinator.records.need_cluster().upgrade
+    upgrade = coordinator.records.require_cluster().upgrade
     if upgrade is None:
         raise Refused("the cluster was never upgraded: there is no version to go back to", "see `kfctl upgrade plan`")
     return upgrade
 
 
-def has_left(coordinator: Coordinator, host: HostRecord, upgrade: UpgradeRecord) -> bool:
+def has_upgraded(coordinator: Coordinator, host: HostRecord, upgrade: UpgradeRecord) -> bool:
     """Whether anything runs on a host in the version that the upgrade went to."""
     return coordinator.publisher.spec(host.name).running.cluster.kubernetes_version == upgrade.new
 
 
 def check(arguments: UpgradeArguments, coordinator: Coordinator) -> None:
     """Raises Refused where there is nothing to go back from, or no way."""
-    upgrade, record = need_upgrade(coordinator), coordinator.records.need_cluster()
+    upgrade, record = require_upgrade(coordinator), coordinator.records.require_cluster()
     if arguments.version != upgrade.old:
         raise Refused(f"the last upgrade came from {upgrade.old}: only there the cluster can go back")
     if upgrade.done and record.cluster.kubernetes_version == upgrade.old:
         raise Refused(f"the cluster has {upgrade.old} already", "see `kfctl upgrade status`")
-    ahead = [name for name in arguments.skipped if has_left(coordinator, coordinator.records.need_host(name), upgrade)]
+    ahead = [
+        name for name in arguments.skipped if has_upgraded(coordinator, coordinator.records.require_host(name), upgrade)
+    ]
     if ahead:
         raise Refused(
             f"{', '.join(ahead)} cannot stay at {upgrade.new}: no kubelet may be newer than its API server",
             "switch it on again, or let it go with `kfctl reset HOST --force`",
         )
     coordinator.bundles.artifacts(upgrade.old)
-    old, new = (etcd_version(coordinator.bundles, each, record.borrowed) for each in (upgrade.old, upgrade.new))
+    old, new = (etcd_version(coordinator.bundles, each, record.overrides) for each in (upgrade.old, upgrade.new))
     versions = {
         coordinator.publisher.spec(host.name).running.cluster.kubernetes_version
         for host in coordinator.hosts.control_planes()
@@ -103,14 +108,14 @@ def check(arguments: UpgradeArguments, coordinator: Coordinator) -> None:
 
 def warnings(arguments: UpgradeArguments, coordinator: Coordinator) -> tuple[str, ...]:
     """What the operator should know before."""
-    upgrade = need_upgrade(coordinator)
+    upgrade = require_upgrade(coordinator)
     if minor_of(upgrade.old) == minor_of(upgrade.new):
         return ()
     return (f"what only {minor_of(upgrade.new)} knows of an object, {minor_of(upgrade.old)} ignores or drops",)
 
 
 def begin(arguments: UpgradeArguments, coordinator: Coordinator) -> None:
-    plan, record = make_plan(arguments, coordinator), coordinator.records.need_cluster()
+    plan, record = make_plan(arguments, coordinator), coordinator.records.require_cluster()
     coordinator.publisher.update_cluster(upgrade=plan)
     for host in coordinator.hosts.members():
         coordinator.publisher.update_host(host.name, version=version_of(record, host))

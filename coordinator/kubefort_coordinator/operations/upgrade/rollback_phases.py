@@ -13,19 +13,19 @@ from kubefort.model.operation import DrainSettings
 
 from kubefort_coordinator.cluster import cordon, etcd_members, host_health
 from kubefort_coordinator.context import Coordinator
-from kubefort_coordinator.engine.phase import Outcome, Phase, together
-from kubefort_coordinator.operations.upgrade.cluster_phases import BringArtifacts, plan_of
-from kubefort_coordinator.operations.upgrade.node_phases import change_over, changed_over, mark, vacate
-from kubefort_coordinator.state.records import HostRecord, Moving
+from kubefort_coordinator.engine.phase import Outcome, Phase, wait_concurrently
+from kubefort_coordinator.operations.upgrade.cluster_phases import DistributeArtifacts, plan_of
+from kubefort_coordinator.operations.upgrade.node_phases import drain_host, has_switched, label_node, switch_version
+from kubefort_coordinator.state.records import HostRecord, NodeUpgradeState
 from kubefort_coordinator.state.records.changes import HostChanges
-from kubefort_coordinator.util.text import listed
+from kubefort_coordinator.util.text import format_names
 
 
 @dataclass(frozen=True)
-class BringFormerArtifacts(BringArtifacts):
+class DistributePreviousArtifacts(DistributeArtifacts):
     """Hosts that had removed them get the former version's again; from then on they count as on their way."""
 
-    name: ClassVar[str] = "bring-former-artifacts"
+    name: ClassVar[str] = "distribute-previous-artifacts"
 
     @property
     def title(self) -> str:
@@ -34,46 +34,46 @@ class BringFormerArtifacts(BringArtifacts):
     def hosts(self, coordinator: Coordinator) -> list[HostRecord]:
         plan = plan_of(coordinator)
         names: Iterable[str] = (*plan.control_planes, *(name for batch in plan.workers for name in batch))
-        hosts = [coordinator.records.need_host(name) for name in names]
-        return [host for host in hosts if host.moving is None or host.moving.done]
+        hosts = [coordinator.records.require_host(name) for name in names]
+        return [host for host in hosts if host.node_upgrade is None or host.node_upgrade.done]
 
-    def news(self, coordinator: Coordinator, host: HostRecord) -> HostChanges:
-        if host.moving is not None:
+    def record_changes(self, coordinator: Coordinator, host: HostRecord) -> HostChanges:
+        if host.node_upgrade is not None:
             return {}
-        return {"version": self.version, "moving": Moving(plan_of(coordinator).new, "node", done=True)}
+        return {"version": self.version, "node_upgrade": NodeUpgradeState(plan_of(coordinator).new, "node", done=True)}
 
 
 @dataclass(frozen=True)
-class ReturnNodes(Phase):
+class RollBackNodes(Phase):
     """Cordon, drain, the former version, and back to how the node was: on all of `hosts` at once."""
 
     version: str = ""
     hosts: tuple[str, ...] = ()
     settings: DrainSettings = field(default_factory=DrainSettings)
-    name: ClassVar[str] = "return-nodes"
+    name: ClassVar[str] = "roll-back-nodes"
     deadline: ClassVar[float] = 86400.0
 
     @property
     def title(self) -> str:
-        return f"Drain and return {listed(self.hosts)} to {self.version}"
+        return f"Drain and return {format_names(self.hosts)} to {self.version}"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        return await together(self._one(coordinator, name) for name in self.hosts)
+        return await wait_concurrently(self._one(coordinator, name) for name in self.hosts)
 
     async def _one(self, coordinator: Coordinator, name: str) -> str:
-        if changed_over(coordinator, name):
+        if has_switched(coordinator, name):
             if wait := await self._vacate(coordinator, name):
                 return wait
-            change_over(coordinator, name, Moving(plan_of(coordinator).new))
+            switch_version(coordinator, name, NodeUpgradeState(plan_of(coordinator).new))
         if wait := await host_health.node(coordinator, name, self.version):
             return wait
-        await mark(coordinator, name, self.version)
+        await label_node(coordinator, name, self.version)
         await cordon.release(coordinator, name)
         return ""
 
     async def _vacate(self, coordinator: Coordinator, name: str) -> str:
         """The kubelet of a control plane whose API server does not work hears of no eviction: it is not drained."""
         if not coordinator.publisher.spec(name).is_control_plane or (await coordinator.kubernetes(name).ready())[0]:
-            return await vacate(coordinator, name, self.settings)
+            return await drain_host(coordinator, name, self.settings)
         alone = len(coordinator.hosts.control_planes()) == 1
-        return "" if alone else await etcd_members.spare(coordinator, coordinator.records.need_host(name))
+        return "" if alone else await etcd_members.prepare_stop(coordinator, coordinator.records.require_host(name))

@@ -18,10 +18,10 @@ from kubefort_coordinator.cluster.self_upgrade import version_of
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.engine.operation import Kind
 from kubefort_coordinator.engine.phase import Phase
-from kubefort_coordinator.operations.ha.store import need_alone
-from kubefort_coordinator.operations.upgrade.plan import only
+from kubefort_coordinator.operations.ha.store import require_sqlite_store
+from kubefort_coordinator.operations.upgrade.plan import single_host
 from kubefort_coordinator.operations.upgrade.self_upgrade_phases import AddPackages, InstallPackages
-from kubefort_coordinator.phases.shift_traffic import make_way
+from kubefort_coordinator.phases.shift_traffic import shift_traffic_phases
 
 
 def resolve(arguments: SelfUpgradeArguments, coordinator: Coordinator) -> SelfUpgradeArguments:
@@ -31,40 +31,42 @@ def resolve(arguments: SelfUpgradeArguments, coordinator: Coordinator) -> SelfUp
 
 
 def phases(arguments: SelfUpgradeArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
-    planes = [name for name in arguments.hosts if coordinator.records.need_host(name).role == CONTROL_PLANE]
+    planes = [name for name in arguments.hosts if coordinator.records.require_host(name).role == CONTROL_PLANE]
     singly = dict.fromkeys((*_own(arguments, coordinator), *planes))
     workers = [name for name in arguments.hosts if name not in singly]
 
     def install(*hosts: str) -> Phase:
-        return InstallPackages(only(hosts), hosts, arguments.version, arguments.patience_s)
+        return InstallPackages(single_host(hosts), hosts, arguments.version, arguments.rollback_timeout_s)
 
     return (
-        AddPackages(version=arguments.version, folders=arguments.folders),
-        *(phase for host in singly for phase in (*make_way(coordinator, host), install(host))),
+        AddPackages(version=arguments.version, directories=arguments.directories),
+        *(phase for host in singly for phase in (*shift_traffic_phases(coordinator, host), install(host))),
         *(install(*batch) for batch in upgrades.batches(workers, arguments.max_unavailable)),
     )
 
 
 def _own(arguments: SelfUpgradeArguments, coordinator: Coordinator) -> list[str]:
     """The coordinator's host, where it has a turn."""
-    address, hosts = coordinator.records.settings().address, map(coordinator.records.need_host, arguments.hosts)
+    address, hosts = coordinator.records.settings().address, map(coordinator.records.require_host, arguments.hosts)
     return [host.name for host in hosts if address in (host.address, *host.facts.addresses)]
 
 
 def check(arguments: SelfUpgradeArguments, coordinator: Coordinator) -> None:
     """Raises where packages are missing, new ones or those to go back to, or the coordinator would stay behind."""
-    coordinator.records.need_whole_cluster()
-    need_alone(coordinator, "an older coordinator may not understand what a newer one has written")
+    coordinator.records.require_bootstrapped_cluster()
+    require_sqlite_store(coordinator, "an older coordinator may not understand what a newer one has written")
     coordinator.hosts.require_unpaused(*arguments.hosts)
-    upgrades.at_once(arguments.max_unavailable, len(arguments.hosts))
-    if not 10 <= arguments.patience_s <= 900:
-        raise InvalidInput(f"--rollback-timeout is {arguments.patience_s} s", "give a new agent between 10s and 15m")
+    upgrades.max_unavailable_count(arguments.max_unavailable, len(arguments.hosts))
+    if not 10 <= arguments.rollback_timeout_s <= 900:
+        raise InvalidInput(
+            f"--rollback-timeout is {arguments.rollback_timeout_s} s", "give a new agent between 10s and 15m"
+        )
     if not _own(arguments, coordinator) and arguments.version != kubefort.__version__:
         raise Refused(
             f"the coordinator has {kubefort.__version__} and goes first, but its host has no turn",
             f"name that host too; where it is no member, install the packages of {arguments.version} there by hand",
         )
-    there = coordinator.packages.versions() | {packages.read(Path(folder))[0] for folder in arguments.folders}
+    there = coordinator.packages.versions() | {packages.read(Path(directory))[0] for directory in arguments.directories}
     for version in (arguments.version, *(version_of(coordinator, name) for name in arguments.hosts)):
         if version and version not in there:
             raise packages.missing(version)
@@ -72,9 +74,9 @@ def check(arguments: SelfUpgradeArguments, coordinator: Coordinator) -> None:
 
 def ended(coordinator: Coordinator) -> None:
     """What failed has been told: the next operation tries again."""
-    vip.let_go(coordinator)
+    vip.clear_preferences(coordinator)
     for host in coordinator.hosts.members():
-        coordinator.publisher.update_host(host.name, trial_failed="")
+        coordinator.publisher.update_host(host.name, self_upgrade_error="")
 
 
 KIND = Kind(

@@ -8,14 +8,14 @@ from pathlib import Path
 from typing import ClassVar
 
 from kubefort.errors import KubefortError
-from kubefort.model.spec import Trial
+from kubefort.model.spec import SelfUpgradeSpec
 
-from kubefort_coordinator.clients.etcd.quorum import may_stop
+from kubefort_coordinator.clients.etcd.quorum import stop_blocker
 from kubefort_coordinator.cluster import etcd_repair, host_health
 from kubefort_coordinator.cluster.self_upgrade import version_of
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.engine.phase import DONE, Outcome, Phase, wait_for_all
-from kubefort_coordinator.util.text import listed
+from kubefort_coordinator.util.text import format_names
 
 
 @dataclass(frozen=True)
@@ -23,7 +23,7 @@ class AddPackages(Phase):
     """The coordinator has them, checked; those that no host has, or shall have, go."""
 
     version: str = ""
-    folders: tuple[str, ...] = ()
+    directories: tuple[str, ...] = ()
     name: ClassVar[str] = "add-packages"
 
     @property
@@ -33,9 +33,9 @@ class AddPackages(Phase):
     async def run(self, coordinator: Coordinator) -> Outcome:
         used = {version_of(coordinator, host.name) for host in coordinator.hosts.members()}
         if all(used):
-            coordinator.packages.keep({self.version, *used})
-        for folder in self.folders:
-            await asyncio.to_thread(coordinator.packages.add, Path(folder))
+            coordinator.packages.prune({self.version, *used})
+        for directory in self.directories:
+            await asyncio.to_thread(coordinator.packages.add, Path(directory))
         return DONE
 
 
@@ -45,33 +45,35 @@ class InstallPackages(Phase):
 
     hosts: tuple[str, ...] = ()
     version: str = ""
-    patience_s: int = 0
+    rollback_timeout_s: int = 0
     name: ClassVar[str] = "install-packages"
     deadline: ClassVar[float] = 1800.0
 
     @property
     def title(self) -> str:
-        return f"Install Kubefort {self.version} on {listed(self.hosts)}"
+        return f"Install Kubefort {self.version} on {format_names(self.hosts)}"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         return wait_for_all([self._one(coordinator, name) for name in self.hosts])
 
     def _one(self, coordinator: Coordinator, name: str) -> str:
-        host, wait = coordinator.records.need_host(name), host_health.well(coordinator, name)
-        if host.trial_failed:
+        host, wait = coordinator.records.require_host(name), host_health.healthy(coordinator, name)
+        if host.self_upgrade_error:
             raise KubefortError(
-                f"{name} {host.trial_failed}",
-                f"on {name}, `journalctl -u kubefort-trial -u kubefort-agent` says why; then type the command again",
+                f"{name} {host.self_upgrade_error}",
+                f"on {name}, `journalctl -u kubefort-self-upgrade -u kubefort-agent` says why; then type the command again",
             )
-        if host.trial is None:
+        if host.self_upgrade is None:
             now, machine = version_of(coordinator, name), host.facts.architecture
             if wait or now == self.version:
                 return wait
             coordinator.hosts.require_unpaused(name)
             members = etcd_repair.reported(coordinator)  # another agent may want etcd to run otherwise, and restart it
-            if name in members and (obstacle := may_stop((*members.values(),), members[name].id)):
-                return f"etcd to spare a member ({obstacle})"
+            if name in members and (blocker := stop_blocker((*members.values(),), members[name].id)):
+                return f"etcd to spare a member ({blocker})"
             new, former = (coordinator.packages.of(version, machine) for version in (self.version, now))
-            trial = Trial(coordinator.publisher.spec(name).generation, self.version, new, former, self.patience_s)
-            coordinator.publisher.update_host(name, trial=trial)
+            self_upgrade = SelfUpgradeSpec(
+                coordinator.publisher.spec(name).generation, self.version, new, former, self.rollback_timeout_s
+            )
+            coordinator.publisher.update_host(name, self_upgrade=self_upgrade)
         return wait or f"{name} to be well with {self.version}"

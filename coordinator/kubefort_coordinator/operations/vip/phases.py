@@ -17,10 +17,10 @@ from kubefort_coordinator.engine.phase import DONE, Outcome, Phase, Wait, wait_f
 
 
 @dataclass(frozen=True)
-class TakeVirtualIP(Phase):
+class MoveVirtualIP(Phase):
     """The host preempts: it takes the address first, and the former holder lets go when it hears that."""
 
-    name: ClassVar[str] = "take-vip"
+    name: ClassVar[str] = "move-vip"
     deadline: ClassVar[float] = 120.0
 
     @property
@@ -28,7 +28,7 @@ class TakeVirtualIP(Phase):
         return f"Let {self.host or 'the next fit host'} take the virtual IP"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        target = self.host or coordinator.records.need_cluster().vip_holder or vip.successor(coordinator)
+        target = self.host or coordinator.records.require_cluster().vip_holder or vip.successor(coordinator)
         if not target:
             raise Refused("no other host is fit to take the virtual IP", "see `kfctl vip status`")
         held = vip.holders(coordinator)
@@ -37,7 +37,7 @@ class TakeVirtualIP(Phase):
         coordinator.publisher.update_cluster(vip_holder=target)
         if target in held:
             return Wait(f"{' and '.join(each for each in held if each != target)} to let go of the virtual IP", 1.0)
-        return Wait(vip.obstacle(coordinator, target) or f"{target} to take the virtual IP", 1.0)
+        return Wait(vip.blocker(coordinator, target) or f"{target} to take the virtual IP", 1.0)
 
 
 @dataclass(frozen=True)
@@ -52,7 +52,7 @@ class AcceptNewKey(Phase):
         return "Let every control-plane host accept adverts with a new key"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        record = coordinator.records.need_cluster()
+        record = coordinator.records.require_cluster()
         keys, sent = record.vip_keys, vip.send_key(record.vip_keys, record.vip_send_key)
         if not keys:
             key = VipKey(1, coordinator.pki.ensure_vip_key(1))
@@ -61,7 +61,7 @@ class AcceptNewKey(Phase):
             id = vip.free_key_id(keys)
             key = VipKey(id, coordinator.pki.ensure_vip_key(id))
             coordinator.publisher.update_cluster(vip_keys=(*keys, key), vip_send_key=sent)
-        newest = coordinator.records.need_cluster().vip_keys[-1].id
+        newest = coordinator.records.require_cluster().vip_keys[-1].id
         return _everybody(coordinator, lambda status: newest in status.auth_key_ids, f"accept key {newest}")
 
 
@@ -77,7 +77,7 @@ class SendNewKey(Phase):
         return "Sign adverts with the new key"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        record = coordinator.records.need_cluster()
+        record = coordinator.records.require_cluster()
         newest = record.vip_keys[-1].id
         auth = "permissive" if record.vip_auth == "receive-only" else record.vip_auth
         coordinator.publisher.update_cluster(vip_send_key=newest, vip_auth=auth)
@@ -96,7 +96,7 @@ class DropOldKeys(Phase):
         return "Accept only adverts with the new key"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        record = coordinator.records.need_cluster()
+        record = coordinator.records.require_cluster()
         newest = record.vip_keys[-1]
         coordinator.publisher.update_cluster(vip_keys=(newest,), vip_send_key=newest.id, vip_auth="enforce")
         outcome = _everybody(
@@ -105,7 +105,7 @@ class DropOldKeys(Phase):
             f"accept only key {newest.id}",
         )
         if outcome is DONE:
-            coordinator.pki.keep_vip_key(newest.id)
+            coordinator.pki.prune_vip_keys(newest.id)
             coordinator.publisher.update_cluster(vip_rotated=coordinator.clock())
             coordinator.events.record(
                 "", "VipKeyRotated", f"the virtual IP's adverts are signed with key {newest.id} only"

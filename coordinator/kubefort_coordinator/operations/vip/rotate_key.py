@@ -7,7 +7,7 @@ from kubefort.model.operation import VipRotateKeyArguments
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.engine.operation import Kind
 from kubefort_coordinator.engine.phase import Phase
-from kubefort_coordinator.operations.vip.move import need_virtual_ip
+from kubefort_coordinator.operations.vip.move import require_virtual_ip
 from kubefort_coordinator.operations.vip.phases import AcceptNewKey, DropOldKeys, SendNewKey
 
 
@@ -21,5 +21,5 @@ KIND = Kind(
     title=lambda arguments: "Change the key of the virtual IP's adverts",
     hosts=lambda arguments: (),
     phases=phases,
-    check=lambda arguments, coordinator: need_virtual_ip(coordinator),
+    check=lambda arguments, coordinator: require_virtual_ip(coordinator),
 )

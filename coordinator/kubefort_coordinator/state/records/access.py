@@ -13,10 +13,10 @@ from kubefort.model.status import Event
 
 from kubefort_coordinator.state.records.documents import (
     ClusterRecord,
+    CSRRecord,
     HostRecord,
     OperationRecord,
     OperatorRecord,
-    RequestRecord,
     Settings,
     SnapshotRecord,
     TokenRecord,
@@ -69,16 +69,16 @@ class Records:
     def cluster(self) -> ClusterRecord | None:
         return self._get("cluster", "cluster", ClusterRecord)
 
-    def need_cluster(self) -> ClusterRecord:
+    def require_cluster(self) -> ClusterRecord:
         """Raises Refused before `kfctl init`."""
         record = self.cluster()
         if record is None:
             raise Refused("there is no cluster yet", "run `kfctl init` on the coordinator's host")
         return record
 
-    def need_whole_cluster(self) -> ClusterRecord:
+    def require_bootstrapped_cluster(self) -> ClusterRecord:
         """Raises Refused before the cluster's bootstrap has ended well."""
-        record = self.need_cluster()
+        record = self.require_cluster()
         if not record.bootstrapped:
             raise Refused(
                 "the cluster's bootstrap has not ended well",
@@ -86,9 +86,9 @@ class Records:
             )
         return record
 
-    def need_own_etcd(self) -> ClusterRecord:
+    def require_stacked_etcd(self) -> ClusterRecord:
         """As need_whole_cluster, and raises Refused where others run etcd."""
-        record = self.need_whole_cluster()
+        record = self.require_bootstrapped_cluster()
         if record.cluster.external_etcd:
             raise Refused("this cluster's etcd is an external one, which Kubefort never changes", "do it with etcdctl")
         return record
@@ -101,7 +101,7 @@ class Records:
         with self.transaction():
             for snapshot in self.snapshots():
                 self.delete_snapshot(snapshot.name)
-            self.delete_requests("")
+            self.delete_csrs("")
             self._delete("cluster", "cluster")
 
     def hosts(self) -> list[HostRecord]:
@@ -119,7 +119,7 @@ class Records:
             kept = self._hosts[name] = body, decode(body, HostRecord, f"record host/{name}")
         return kept[1]
 
-    def need_host(self, name: str) -> HostRecord:
+    def require_host(self, name: str) -> HostRecord:
         """Raises Refused where there is no such host."""
         record = self.host(name)
         if record is None:
@@ -133,7 +133,7 @@ class Records:
         with self.transaction():
             self._delete("host", name)
             self._delete("spec", name)
-            self.delete_requests(name)
+            self.delete_csrs(name)
             self._hosts.pop(name, None)
 
     def spec(self, host: str) -> NodeSpec | None:
@@ -174,7 +174,7 @@ class Records:
     def operation(self, id: str) -> OperationRecord | None:
         return self._get("operation", id, OperationRecord)
 
-    def need_operation(self, id: str) -> OperationRecord:
+    def require_operation(self, id: str) -> OperationRecord:
         """Raises Refused where there is no such operation."""
         record = self.operation(id)
         if record is None:
@@ -189,9 +189,9 @@ class Records:
 
     def snapshots(self) -> list[SnapshotRecord]:
         """All copies of etcd's data, the oldest first."""
-        return sorted(self._all("snapshot", SnapshotRecord), key=lambda record: record.taken)
+        return sorted(self._all("snapshot", SnapshotRecord), key=lambda record: record.created)
 
-    def need_snapshot(self, name: str) -> SnapshotRecord:
+    def require_snapshot(self, name: str) -> SnapshotRecord:
         """Raises Refused where there is none of that name."""
         record = self._get("snapshot", name, SnapshotRecord)
         if record is None:
@@ -204,19 +204,19 @@ class Records:
     def delete_snapshot(self, name: str) -> bool:
         return self._delete("snapshot", name)
 
-    def requests(self) -> list[RequestRecord]:
-        return self._all("request", RequestRecord)
+    def csrs(self) -> list[CSRRecord]:
+        return self._all("request", CSRRecord)
 
-    def request(self, name: str) -> RequestRecord | None:
-        return self._get("request", name, RequestRecord)
+    def csr(self, name: str) -> CSRRecord | None:
+        return self._get("request", name, CSRRecord)
 
-    def put_request(self, record: RequestRecord) -> None:
-        self._put("request", record.asked.name, record)
+    def put_csr(self, record: CSRRecord) -> None:
+        self._put("request", record.request.name, record)
 
-    def delete_requests(self, host: str) -> None:
-        for record in self.requests():
+    def delete_csrs(self, host: str) -> None:
+        for record in self.csrs():
             if record.host == host:
-                self._delete("request", record.asked.name)
+                self._delete("request", record.request.name)
 
     def operation_of(self, host: str) -> OperationRecord | None:
         """The newest operation that changes a host."""

@@ -6,16 +6,16 @@ from typing import Literal, TypedDict, get_args, get_type_hints
 
 from kubefort.model.cluster import Cluster, ComponentSettings, HostEntry, Role, RunMode, Taint
 from kubefort.model.keys import Key, KeyStep
-from kubefort.model.spec import Artifact, EtcdMembership, Stage, Trial, VipAuthMode, VipKey
+from kubefort.model.spec import Artifact, EtcdMembership, SelfUpgradeSpec, Stage, VipAuthMode, VipKey
 from kubefort.model.status import Facts
 
 from kubefort_coordinator.state.records.documents import (
     HOST_LOCAL,
-    Before,
     Cordon,
+    HealthBaseline,
     HostRecord,
-    Marks,
-    Moving,
+    LabelsAndTaints,
+    NodeUpgradeState,
     Rotation,
     UpgradeRecord,
 )
@@ -39,21 +39,21 @@ class ClusterChanges(TypedDict, total=False):
     vip_auth: VipAuthMode
     vip_holder: str
     vip_rotated: float
-    drained: str
+    drained_api_server: str
     etcd_token: str
     restored: str
     term: int
     upgrade: UpgradeRecord | None
     restarts: dict[str, str]
-    marks: dict[str, Marks]
+    node_metadata: dict[str, LabelsAndTaints]
     key_versions: dict[Key, int]
     rotation: Rotation | None
     renew_before: float
     revision: int
-    noted: float
+    revision_time: float
     store_epoch: int
-    before: Before | None
-    borrowed: dict[str, str]
+    health_baseline: HealthBaseline | None
+    overrides: dict[str, str]
 
 
 class HostChanges(TypedDict, total=False):
@@ -64,7 +64,7 @@ class HostChanges(TypedDict, total=False):
     facts: Facts
     pod_index: int
     stage: Stage
-    identities: tuple[str, ...]
+    key_hashes: tuple[str, ...]
     labels: dict[str, str]
     taints: tuple[Taint, ...]
     etcd: EtcdMembership | None
@@ -75,18 +75,18 @@ class HostChanges(TypedDict, total=False):
     settings: dict[str, ComponentSettings]
     balancer: Literal["", "none", "haproxy", "nginx"]
     version: str
-    moving: Moving | None
+    node_upgrade: NodeUpgradeState | None
     cordon: Cordon | None
-    identity_ends: float
+    certificate_not_after: float
     restarts: dict[str, str]
     paused_until: float
     key_step: KeyStep
     renew_before: float
-    reached: int
+    observed_generation: int
     snapshots: tuple[Artifact, ...]
-    trial: Trial | None
-    trial_failed: str
-    borrowed: dict[str, str]
+    self_upgrade: SelfUpgradeSpec | None
+    self_upgrade_error: str
+    overrides: dict[str, str]
     containerd: str
     adopted: bool
-    inherited: int
+    restored_generation: int

@@ -9,7 +9,7 @@ from kubefort.model.document import Document
 from kubefort.model.keys import Key, KeyStep
 from kubefort.model.operation import OperationState
 from kubefort.model.overview import IdentityState, SigningRequest, SnapshotOverview
-from kubefort.model.spec import Artifact, EtcdMembership, Stage, Trial, UpgradeStep, VipAuthMode, VipKey
+from kubefort.model.spec import Artifact, EtcdMembership, SelfUpgradeSpec, Stage, UpgradeStep, VipAuthMode, VipKey
 from kubefort.model.status import Facts
 
 SNAPSHOT_SUFFIX = ".db.gz.age"
@@ -26,15 +26,15 @@ class Settings(Document, frozen=True):
     address: str
 
 
-class Before(Document, frozen=True):
+class HealthBaseline(Document, frozen=True):
     """What was wrong with the cluster before an upgrade.
 
     short     workload → how many of its pods were ready, of those that had too few
     failing   part of the API's requests that ended with a server error
     """
 
-    short: dict[str, int] = {}
-    failing: float = 0.0
+    ready_pods: dict[str, int] = {}
+    error_ratio: float = 0.0
 
 
 class UpgradeRecord(Document, frozen=True, forbid_unknown_fields=False):
@@ -54,10 +54,10 @@ class UpgradeRecord(Document, frozen=True, forbid_unknown_fields=False):
     done: bool = False
     skipped: tuple[str, ...] = ()
     adopted: bool = False
-    back: bool = False
+    rollback: bool = False
 
 
-class Moving(Document, frozen=True, forbid_unknown_fields=False):
+class NodeUpgradeState(Document, frozen=True, forbid_unknown_fields=False):
     """A host on its way to another version.
 
     done   all of it is there; the old version's artifacts stay until every host is so far, for pods move around
@@ -71,11 +71,11 @@ class Moving(Document, frozen=True, forbid_unknown_fields=False):
 class Cordon(Document, frozen=True, forbid_unknown_fields=False):
     """A node that we keep pods from. `before`: it was cordoned already; `keep`: it shall stay so."""
 
-    before: bool = False
+    was_cordoned: bool = False
     keep: bool = False
 
 
-class Marks(Document, frozen=True):
+class LabelsAndTaints(Document, frozen=True):
     """What an operator puts on a node."""
 
     labels: dict[str, str] = {}
@@ -125,26 +125,28 @@ class ClusterRecord(Document, frozen=True):
     vip_auth: VipAuthMode = "enforce"
     vip_holder: str = ""
     vip_rotated: float = 0.0
-    drained: str = ""
+    drained_api_server: str = ""
     etcd_token: str = ""
     restored: str = ""
     term: int = 0
     upgrade: UpgradeRecord | None = None
     restarts: dict[str, str] = {}
-    marks: dict[str, Marks] = {}
+    node_metadata: dict[str, LabelsAndTaints] = {}
     key_versions: dict[Key, int] = {}
     rotation: Rotation | None = None
     renew_before: float = 0.0
     revision: int = 0
-    noted: float = 0.0
+    revision_time: float = 0.0
     store_epoch: int = 0
-    before: Before | None = None
-    borrowed: dict[str, str] = {}
+    health_baseline: HealthBaseline | None = None
+    overrides: dict[str, str] = {}
 
-    def marks_of(self, name: str) -> Marks:
+    def labels_and_taints_of(self, name: str) -> LabelsAndTaints:
         """What the node of a host gets when it joins."""
         entry = self.entry(name)
-        return self.marks.get(name) or (Marks(entry.labels, entry.taints) if entry else Marks())
+        return self.node_metadata.get(name) or (
+            LabelsAndTaints(entry.labels, entry.taints) if entry else LabelsAndTaints()
+        )
 
     def entry(self, name: str) -> HostEntry | None:
         """What the operator said of a host."""
@@ -174,7 +176,7 @@ class HostRecord(Document, frozen=True):
     facts: Facts
     pod_index: int
     stage: Stage = "enrolled"
-    identities: HostLocal[tuple[str, ...]] = ()
+    key_hashes: HostLocal[tuple[str, ...]] = ()
     labels: dict[str, str] = {}
     taints: tuple[Taint, ...] = ()
     etcd: EtcdMembership | None = None
@@ -185,34 +187,34 @@ class HostRecord(Document, frozen=True):
     settings: dict[str, ComponentSettings] = {}
     balancer: Literal["", "none", "haproxy", "nginx"] = ""
     version: HostLocal[str] = ""
-    moving: HostLocal[Moving | None] = None
+    node_upgrade: HostLocal[NodeUpgradeState | None] = None
     cordon: HostLocal[Cordon | None] = None
-    identity_ends: HostLocal[float] = 0.0
+    certificate_not_after: HostLocal[float] = 0.0
     restarts: HostLocal[dict[str, str]] = {}
     paused_until: float = 0.0
     key_step: HostLocal[KeyStep] = ""
     renew_before: HostLocal[float] = 0.0
-    reached: HostLocal[int] = 0
+    observed_generation: HostLocal[int] = 0
     snapshots: HostLocal[tuple[Artifact, ...]] = ()
-    trial: HostLocal[Trial | None] = None
-    trial_failed: HostLocal[str] = ""
-    borrowed: HostLocal[dict[str, str]] = {}
+    self_upgrade: HostLocal[SelfUpgradeSpec | None] = None
+    self_upgrade_error: HostLocal[str] = ""
+    overrides: HostLocal[dict[str, str]] = {}
     containerd: HostLocal[str] = ""
     adopted: bool = False
-    inherited: int = 0
+    restored_generation: int = 0
 
     def identity(self, now: float) -> IdentityState:
         """Whether the host may still show the identity that it was given."""
-        if not self.identities:
+        if not self.key_hashes:
             return "revoked"
-        return "ended" if 0 < self.identity_ends <= now else "good"
+        return "expired" if 0 < self.certificate_not_after <= now else "valid"
 
 
 class OperatorRecord(Document, frozen=True):
     """An operator and the pins of the public keys he may show."""
 
     name: str
-    identities: tuple[str, ...]
+    key_hashes: tuple[str, ...]
 
 
 class TokenRecord(Document, frozen=True):
@@ -247,11 +249,11 @@ class SnapshotRecord(SnapshotOverview, frozen=True, kw_only=True):
         return Artifact(kind="snapshot", name=f"{self.name}{SNAPSHOT_SUFFIX}", sha256=self.sha256, size=self.size)
 
 
-class RequestRecord(Document, frozen=True):
+class CSRRecord(Document, frozen=True):
     """A request to an external CA, of a host or ("") of the coordinator, and its answer (PEM) once there is one."""
 
     host: str
-    asked: SigningRequest
+    request: SigningRequest
     certificate: str = ""
 
 

@@ -32,7 +32,7 @@ HEAD = "head"
 PART = 512 << 10
 ENTRIES_KEPT = 300
 NONCE = 12
-PATIENCE_S = 10.0
+TIMEOUT_S = 10.0
 
 Change = tuple[str, str, bytes | None]
 """Kind, name, and the document, or None where it goes. Without a kind it is an event."""
@@ -47,7 +47,7 @@ class Head(Document, frozen=True):
     first: int = 0
     last: int = 0
     mark: str = ""
-    heir: str = ""
+    successor: str = ""
 
 
 class EtcdStore(SqliteStore):
@@ -66,7 +66,7 @@ class EtcdStore(SqliteStore):
         self._changes: list[Change] | None = None
 
     @property
-    def played(self) -> Head:
+    def applied_index(self) -> Head:
         """How far the file is."""
         return _head(self.get(HEAD, self._keys.prefix))
 
@@ -75,8 +75,8 @@ class EtcdStore(SqliteStore):
 
         Raises Refused, and leaves the file as it is, if a newer coordinator has migrated the store.
         """
-        head, played = _head(self._keys.get(HEAD)), self.played
-        if head == played or head.heir:
+        head, played = _head(self._keys.get(HEAD)), self.applied_index
+        if head == played or head.successor:
             return head
         if head.last < played.last:
             raise KubefortError(
@@ -94,9 +94,9 @@ class EtcdStore(SqliteStore):
             super().put(HEAD, self._keys.prefix, encode(head))
         return head
 
-    def bequeath(self, heir: str) -> None:
+    def hand_over(self, heir: str) -> None:
         """End the log; what it held is in this file."""
-        self._write(HEAD, encode(Head(heir=heir)), ("log/", "log0"))
+        self._write(HEAD, encode(Head(successor=heir)), ("log/", "log0"))
 
     @contextlib.contextmanager
     def transaction(self) -> Iterator[None]:
@@ -148,7 +148,7 @@ class EtcdStore(SqliteStore):
 
     def _append(self, changes: list[Change]) -> Head:
         """An entry counts from when the head names it, so that one of many parts is there whole or not at all."""
-        played = self.played
+        played = self.applied_index
         head, drop = Head(played.first, played.last + 1, os.urandom(8).hex()), None
         if not played.last or head.last - head.first >= ENTRIES_KEPT:
             documents = self._execute("SELECT kind, name, body FROM documents WHERE kind!=? ORDER BY number", (HEAD,))
@@ -166,8 +166,8 @@ class EtcdStore(SqliteStore):
         the next leader reads what counts."""
         leadership, why = self.leadership, "its lease has ended"
         expected = {HEAD: self.get(HEAD, self._keys.prefix) or b""}
-        end = time.monotonic() + PATIENCE_S
-        while leadership is not None and leadership.lasts and time.monotonic() < end:
+        end = time.monotonic() + TIMEOUT_S
+        while leadership is not None and leadership.is_held and time.monotonic() < end:
             try:
                 if self._keys.write(leadership.fence | expected, {name: value}, drop) or self._keys.get(name) == value:
                     return

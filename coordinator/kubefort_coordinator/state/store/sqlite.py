@@ -33,7 +33,7 @@ class SqliteStore:
     """
 
     def __init__(self, path: Path) -> None:
-        files.make_folder(path.parent, 0o700)
+        files.make_directory(path.parent, 0o700)
         try:
             self._database = sqlite3.connect(path, isolation_level=None, timeout=10.0)
             if self._database.execute("SELECT 1 FROM sqlite_master WHERE name='documents'").fetchone():
@@ -48,7 +48,7 @@ class SqliteStore:
         except sqlite3.Error as error:
             raise KubefortError(f"{path}: {error}", "is another coordinator running, is the disk full?") from error
         path.chmod(0o600)
-        files.sync_folder(path.parent)
+        files.sync_directory(path.parent)
         self._depth = 0
 
     def _execute(self, statement: str, values: tuple[object, ...] = ()) -> sqlite3.Cursor:
@@ -109,7 +109,7 @@ class SqliteStore:
         rows = self._execute("SELECT number, body FROM events WHERE number > ? ORDER BY number", (after,))
         return [(int(number), bytes(body)) for number, body in rows]
 
-    def settle(self) -> None:
+    def checkpoint_and_close(self) -> None:
         """Close, with everything in the one file. Raises Unavailable where somebody else has it open."""
         with contextlib.closing(self):
             self._execute("PRAGMA journal_mode=DELETE")

@@ -11,9 +11,9 @@ from kubefort.pki import identity
 from kubefort.system import files
 from kubefort.system.retry import within
 from kubefort_agent.service.agent import Agent
-from kubefort_agent.service.identity import RENEW_BELOW, life_left
+from kubefort_agent.service.identity import RENEW_BELOW, lifetime_remaining
 from kubefort_coordinator.cluster.host_health import not_converged
-from kubefort_coordinator.operations.lifecycle.reset_phases import ForgetHost
+from kubefort_coordinator.operations.lifecycle.reset_phases import DeleteHost
 
 from tests.support.coordinator.agent import NOTHING, no_checks
 from tests.support.coordinator.records import CLUSTER
@@ -35,8 +35,8 @@ def replace_certificate(world: World, place: Path, lifetime: datetime.timedelta)
     """Another certificate for the same key of w-1, good since five minutes ago and until `lifetime` from now."""
     who = world.hosts[0].identity
     assert who is not None
-    request = identity.certificate_request(who.key, "")
-    files.write(place, world.coordinator.pki.fleet.sign(request, "w-1", (identity.AGENTS,), lifetime=lifetime))
+    request = identity.new_csr(who.key, "")
+    files.write(place, world.coordinator.pki.fleet_ca.sign(request, "w-1", (identity.AGENTS,), lifetime=lifetime))
 
 
 async def test_a_host_that_was_reset_forgets_its_membership_and_ends(world: World, tmp_path: Path) -> None:
@@ -49,7 +49,7 @@ async def test_a_host_that_was_reset_forgets_its_membership_and_ends(world: Worl
     coordinator.publisher.update_host("w-1", stage="absent")
     await world.until(lambda: not_converged(coordinator, "w-1") == "")
     assert not running.done()
-    await ForgetHost("w-1").run(coordinator)
+    await DeleteHost("w-1").run(coordinator)
     await asyncio.wait_for(running, LONG)
     left = sorted(str(path.relative_to(root)) for path in root.rglob("*") if path.is_file())
     assert left == ["etc/kubefort/agent.yaml", "usr/share/kubefort/agent.yaml"]
@@ -60,11 +60,11 @@ async def test_an_agent_renews_its_identity_before_that_ends(world: World, tmp_p
     agent, coordinator = await joined(world, tmp_path), world.coordinator
     certificate = tmp_path / "var/lib/kubefort/identity/tls.crt"
     replace_certificate(world, certificate, datetime.timedelta(minutes=2))  # of seven, five of which are over
-    assert 0 < life_left(certificate) < RENEW_BELOW
+    assert 0 < lifetime_remaining(certificate) < RENEW_BELOW
     running = asyncio.create_task(agent.run())
-    await world.until(lambda: life_left(certificate) > 0.99)
-    await world.until(lambda: not_converged(coordinator, "w-1") == "" and coordinator.observer.present == 1)
-    assert coordinator.records.need_host("w-1").identity_ends > coordinator.clock() + 300 * 86400
+    await world.until(lambda: lifetime_remaining(certificate) > 0.99)
+    await world.until(lambda: not_converged(coordinator, "w-1") == "" and coordinator.sessions.connected_count == 1)
+    assert coordinator.records.require_host("w-1").certificate_not_after > coordinator.clock() + 300 * 86400
     agent._over.set()
     await asyncio.wait_for(running, LONG)
 

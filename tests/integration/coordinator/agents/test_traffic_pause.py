@@ -27,14 +27,14 @@ async def test_an_agent_holds_from_before_the_hand_over_until_after_it(
         done.put_nowait("let go")
 
     monkeypatch.setattr(hold, "held", held)
-    monkeypatch.setattr(traffic_pause, "ANSWER_S", LONG)
-    assert world.coordinator.observer.sight("cp-1").holds
-    async with world.coordinator.holds.on(["cp-1"]):
+    monkeypatch.setattr(traffic_pause, "RESPONSE_TIMEOUT_S", LONG)
+    assert world.coordinator.sessions.session("cp-1").holds
+    async with world.coordinator.holds.pause(["cp-1"]):
         done.put_nowait("hand over")
     assert [await within(LONG, done.get()) for _ in range(3)] == ["hold 2379", "hand over", "let go"]
 
 
 async def test_a_host_that_does_not_answer_is_done_without(world: World) -> None:
-    async with world.coordinator.holds.on(["cp-1"]):
-        assert len(world.coordinator.holds.wanted("cp-1")) == 1
-    assert world.coordinator.holds.wanted("cp-1") == []
+    async with world.coordinator.holds.pause(["cp-1"]):
+        assert len(world.coordinator.holds.pending("cp-1")) == 1
+    assert world.coordinator.holds.pending("cp-1") == []

@@ -13,7 +13,7 @@ from kubefort.model import document
 from kubefort.model.cluster import HostEntry
 from kubefort.model.status import Event
 from kubefort.pki import identity
-from kubefort.pki.ca import Authority
+from kubefort.pki.ca import CertificateAuthority
 from kubefort.pki.identity import Identity
 from kubefort.v1 import control_pb2, fleet_pb2
 from kubefort.v1.control_pb2_grpc import ControlServiceStub
@@ -39,14 +39,14 @@ OUT = (grpc.StatusCode.PERMISSION_DENIED, grpc.StatusCode.UNAVAILABLE, grpc.Stat
 
 def table(joining: str, artifact: str) -> list[tuple[str, Any, set[str]]]:
     """Method, a request that makes sense to whoever may make it, and who that is. `joining`: id of an operation."""
-    request = identity.certificate_request(identity.new_key(), "")
+    request = identity.new_csr(identity.new_key(), "")
     secret, sign = fleet_pb2.FetchSecretRequest, fleet_pb2.SignCertificateRequest
-    enrol = fleet_pb2.EnrolRequest(token="?", facts=FACTS, certificate_request=request)
+    enrol = fleet_pb2.EnrolRequest(token="?", facts=FACTS, csr=request)
     return [
         ("EnrolmentService/Enrol", enrol, EVERYBODY),
         ("FleetService/Connect", fleet_pb2.ConnectRequest(hello=fleet_pb2.Hello(protocol=1, time=time.time())), AGENTS),
-        ("FleetService/SignCertificate", sign(name="kubelet", certificate_request=request), AGENTS),
-        ("FleetService/SignCertificate", sign(name="apiserver", certificate_request=request), {"control plane"}),
+        ("FleetService/SignCertificate", sign(name="kubelet", csr=request), AGENTS),
+        ("FleetService/SignCertificate", sign(name="apiserver", csr=request), {"control plane"}),
         ("FleetService/FetchSecret", secret(name="pki/ca.crt"), AGENTS),
         ("FleetService/FetchSecret", secret(name="pki/ca.key"), {"control plane"}),
         ("FleetService/FetchSecret", secret(name="pki/sa.key"), {"control plane"}),
@@ -55,7 +55,7 @@ def table(joining: str, artifact: str) -> list[tuple[str, Any, set[str]]]:
         ("FleetService/ReportChecks", fleet_pb2.ReportChecksRequest(id="?", checks=b"[]"), AGENTS),
         ("FleetService/ReportHealth", fleet_pb2.ReportHealthRequest(id="?", health=b"{}"), AGENTS),
         ("FleetService/SendLog", fleet_pb2.SendLogRequest(id="?"), AGENTS),
-        ("FleetService/RenewIdentity", fleet_pb2.RenewIdentityRequest(certificate_request=request), AGENTS | OPERATOR),
+        ("FleetService/RenewIdentity", fleet_pb2.RenewIdentityRequest(csr=request), AGENTS | OPERATOR),
         ("FleetService/WatchOwnOperation", fleet_pb2.WatchOwnOperationRequest(), AGENTS),
         ("ControlService/StartOperation", control_pb2.StartOperationRequest(kind="?"), OPERATOR),
         ("ControlService/StartPlan", control_pb2.StartPlanRequest(kind="?"), OPERATOR),
@@ -72,8 +72,8 @@ def table(joining: str, artifact: str) -> list[tuple[str, Any, set[str]]]:
         ("ControlService/RevokeOperator", control_pb2.RevokeOperatorRequest(name="other"), OPERATOR),
         ("ControlService/RevokeHost", control_pb2.RevokeHostRequest(name="spare"), OPERATOR),
         ("ControlService/PauseHost", control_pb2.PauseHostRequest(name="cp-1"), OPERATOR),
-        ("ControlService/IssueKubeconfig", control_pb2.IssueKubeconfigRequest(certificate_request=request), OPERATOR),
-        ("ControlService/AddBundle", control_pb2.AddBundleRequest(folder="relative"), OPERATOR),
+        ("ControlService/IssueKubeconfig", control_pb2.IssueKubeconfigRequest(csr=request), OPERATOR),
+        ("ControlService/AddBundle", control_pb2.AddBundleRequest(directory="relative"), OPERATOR),
         ("ControlService/ListBundles", control_pb2.ListBundlesRequest(), OPERATOR),
     ]
 
@@ -89,12 +89,12 @@ def methods() -> set[str]:
 
 def callers(world: World) -> dict[str, Identity | None]:
     """An identity of each kind; those of the fleet's authority that are no good any more were good once."""
-    fleet, foreign = world.coordinator.pki.fleet, Authority.of(identity.new_key(), "foreign")
+    fleet, foreign = world.coordinator.pki.fleet_ca, CertificateAuthority.from_key(identity.new_key(), "foreign")
     ended = datetime.timedelta(minutes=-1)
 
-    def signed(authority: Any, name: str, organization: str, **more: Any) -> Identity:
+    def signed(ca: Any, name: str, organization: str, **more: Any) -> Identity:
         key = identity.new_key()
-        certificate = authority.sign(identity.certificate_request(key, ""), name, (organization,), **more)
+        certificate = ca.sign(identity.new_csr(key, ""), name, (organization,), **more)
         return Identity(key, certificate, fleet.certificate)
 
     return {
@@ -133,10 +133,10 @@ async def let_in(stubs: dict[str, Any], method: str, request: Any) -> bool:
 
 async def calls(world: World, who: Identity | None, rows: Iterable[tuple[str, Any, set[str]]]) -> list[bool]:
     """For each row whether the caller is let in."""
-    authority = world.operator.authority
+    ca = world.operator.ca
     fleet = identity.channel(world.fleet_address, who) if who else None
-    async with identity.enrolment_channel(world.enrolment_address, authority) as open_to_all:
-        other = fleet or identity.enrolment_channel(world.fleet_address, authority)
+    async with identity.enrolment_channel(world.enrolment_address, ca) as open_to_all:
+        other = fleet or identity.enrolment_channel(world.fleet_address, ca)
         stubs = {
             "EnrolmentService": EnrolmentServiceStub(open_to_all),
             "FleetService": FleetServiceStub(other),
@@ -164,13 +164,11 @@ async def test_every_call_lets_in_whom_the_table_names_and_nobody_else(running: 
 
 async def test_an_agent_speaks_and_is_answered_for_its_own_host_only(running: Running) -> None:
     await running.bootstrap((HostEntry("cp-1", "control-plane"), HostEntry("w-1", "worker")))
-    request = identity.certificate_request(identity.new_key(), "system:node:cp-1")
+    request = identity.new_csr(identity.new_key(), "system:node:cp-1")
     async with running.world.hosts[1].stub() as stub:
-        answer = await stub.SignCertificate(
-            fleet_pb2.SignCertificateRequest(name="kubelet", certificate_request=request)
-        )
+        answer = await stub.SignCertificate(fleet_pb2.SignCertificateRequest(name="kubelet", csr=request))
         assert Identity("", answer.certificate, "").common_name == "system:node:w-1"
-        renewed = await stub.RenewIdentity(fleet_pb2.RenewIdentityRequest(certificate_request=request))
+        renewed = await stub.RenewIdentity(fleet_pb2.RenewIdentityRequest(csr=request))
         assert Identity("", renewed.certificate, "").common_name == "w-1"
         stream = stub.Connect()
         await stream.write(fleet_pb2.ConnectRequest(hello=fleet_pb2.Hello(protocol=1, time=time.time())))

@@ -13,7 +13,7 @@ from kubefort.errors import InvalidInput, KubefortError, Refused
 from kubefort.model import document
 from kubefort.model.cluster import Cluster, HostEntry, VirtualIP
 from kubefort.pki import identity
-from kubefort.pki.ca import Authority
+from kubefort.pki.ca import CertificateAuthority
 from kubefort.pki.identity import Identity
 from kubefort.v1 import control_pb2, fleet_pb2
 from kubefort.v1.fleet_pb2_grpc import FleetServiceStub
@@ -106,7 +106,7 @@ async def test_a_token_is_spent_by_the_first_host_only(world: World) -> None:
     world.coordinator.records.put_cluster(CLUSTER)
     token = await world.token("worker")
     assert (await world.host("w-1").enrol(token)).operation_id == "join-1"
-    assert world.coordinator.records.need_operation("join-1").state.requested_by == "host/w-1"
+    assert world.coordinator.records.require_operation("join-1").state.requested_by == "host/w-1"
     with pytest.raises(grpc.aio.AioRpcError, match="used up"):
         await world.host("w-2").enrol(token)
     assert [host.name for host in world.coordinator.records.hosts()] == ["w-1"]
@@ -144,9 +144,7 @@ async def test_enrolling_again_replaces_the_identity(world: World) -> None:
     await host.enrol(await world.token("worker"))
     async with host.stub() as stub:
         await stub.RenewIdentity(
-            fleet_pb2.RenewIdentityRequest(
-                certificate_request=identity.certificate_request(identity.new_key(), "root@anything")
-            )
+            fleet_pb2.RenewIdentityRequest(csr=identity.new_csr(identity.new_key(), "root@anything"))
         )
     host.identity = old
     async with host.stub() as stub:
@@ -169,11 +167,9 @@ async def test_a_host_may_not_call_what_operators_call_and_the_other_way_round(w
 
 
 async def test_an_operator_renews_himself_and_is_revoked_with_all_his_keys(world: World) -> None:
-    request = identity.certificate_request(identity.new_key(), "root@anything")
+    request = identity.new_csr(identity.new_key(), "root@anything")
     async with identity.channel(world.fleet_address, world.operator) as channel:
-        answer = await FleetServiceStub(channel).RenewIdentity(
-            fleet_pb2.RenewIdentityRequest(certificate_request=request)
-        )
+        answer = await FleetServiceStub(channel).RenewIdentity(fleet_pb2.RenewIdentityRequest(csr=request))
     assert Identity("", answer.certificate, "").common_name == "admin"
     async with world.control() as stub:
         listed = (await stub.ListOperators(control_pb2.ListOperatorsRequest())).operators
@@ -192,9 +188,9 @@ async def test_an_operator_renews_himself_and_is_revoked_with_all_his_keys(world
 
 async def test_a_certificate_of_a_foreign_authority_gets_no_connection(world: World) -> None:
     key = identity.new_key()
-    foreign = Authority.of(identity.new_key(), "kubernetes")
-    certificate = foreign.sign(identity.certificate_request(key, "admin"), "admin", (identity.OPERATORS,))
-    async with world.control(Identity(key, certificate, world.operator.authority)) as stub:
+    foreign = CertificateAuthority.from_key(identity.new_key(), "kubernetes")
+    certificate = foreign.sign(identity.new_csr(key, "admin"), "admin", (identity.OPERATORS,))
+    async with world.control(Identity(key, certificate, world.operator.ca)) as stub:
         with pytest.raises(grpc.aio.AioRpcError) as caught:
             await stub.GetOverview(control_pb2.GetOverviewRequest(), timeout=3)
     assert caught.value.code() in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED)
@@ -202,23 +198,21 @@ async def test_a_certificate_of_a_foreign_authority_gets_no_connection(world: Wo
 
 async def test_a_worker_gets_its_certificate_only_and_no_keys(world: World) -> None:
     world.coordinator.records.put_cluster(CLUSTER)
-    world.coordinator.pki.make_cluster("ECDSA-P256")
+    world.coordinator.pki.ensure_cluster_keys("ECDSA-P256")
     host = world.host("w-1")
     await host.enrol(await world.token("worker"))
-    request = identity.certificate_request(identity.new_key(), "system:admin")
+    request = identity.new_csr(identity.new_key(), "system:admin")
     async with host.stub() as stub:
         with pytest.raises(grpc.aio.AioRpcError, match="before it joins"):
-            await stub.SignCertificate(fleet_pb2.SignCertificateRequest(name="kubelet", certificate_request=request))
+            await stub.SignCertificate(fleet_pb2.SignCertificateRequest(name="kubelet", csr=request))
         world.coordinator.publisher.advance_stage("w-1", "node")
-        signed = await stub.SignCertificate(
-            fleet_pb2.SignCertificateRequest(name="kubelet", certificate_request=request)
-        )
+        signed = await stub.SignCertificate(fleet_pb2.SignCertificateRequest(name="kubelet", csr=request))
         assert Identity("", signed.certificate, "").common_name == "system:node:w-1"
         for name in ("pki/ca.key", "pki/sa.key", "vip-key-1"):
             with pytest.raises(grpc.aio.AioRpcError, match="may not have"):
                 await stub.FetchSecret(fleet_pb2.FetchSecretRequest(name=name))
         with pytest.raises(grpc.aio.AioRpcError, match="no certificate named"):
-            await stub.SignCertificate(fleet_pb2.SignCertificateRequest(name="admin.conf", certificate_request=request))
+            await stub.SignCertificate(fleet_pb2.SignCertificateRequest(name="admin.conf", csr=request))
 
 
 async def test_an_agent_gets_its_spec_and_every_later_one(world: World) -> None:
@@ -240,14 +234,14 @@ async def test_a_lost_answer_does_not_cost_the_token(world: World) -> None:
     host = world.host("w-1")
     await host.enrol(token)
     assert host.identity is not None
-    authority = host.identity.authority
-    async with identity.enrolment_channel(world.enrolment_address, authority) as channel:
+    ca = host.identity.ca
+    async with identity.enrolment_channel(world.enrolment_address, ca) as channel:
         from kubefort.v1.fleet_pb2_grpc import EnrolmentServiceStub
 
         answer = await EnrolmentServiceStub(channel).Enrol(
             fleet_pb2.EnrolRequest(
                 token=token,
-                certificate_request=identity.certificate_request(host.identity.key, ""),
+                csr=identity.new_csr(host.identity.key, ""),
                 facts=document.encode(msgspec.structs.replace(host.facts)),
                 time=world.coordinator.clock(),
             )

@@ -17,15 +17,15 @@ def told(world: World, reason: str) -> list[Event]:
 async def test_a_copy_of_a_host_is_refused_while_the_host_stays_connected(world: World) -> None:
     host = await node(world)
     host.start()
-    sight = world.coordinator.observer.sight
-    await world.until(lambda: sight("w-1").connections == 1)
+    session = world.coordinator.sessions.session
+    await world.until(lambda: session("w-1").connections == 1)
     copy = Host(world, "w-1", machine_id="another", identity=host.identity)
     world.hosts.append(copy)
     copy.start()
     await world.until(lambda: bool(told(world, "HostRefused")))
     (overview,) = (await seen(world)).hosts
     assert overview.connected
-    why, (first, second) = overview.refused, overview.refused_hint.splitlines()
+    why, (first, second) = overview.refusal, overview.refused_hint.splitlines()
     assert why.startswith(
         "a machine with the machine-id another shows the identity of w-1, whose machine-id is machine-w-1"
     )
@@ -39,20 +39,20 @@ async def test_a_copy_of_a_host_is_refused_while_the_host_stays_connected(world:
     await asyncio.wait({copy.task})
     copy.machine_id = ""
     copy.start()
-    await world.until(lambda: not sight("w-1").refused)
+    await world.until(lambda: not session("w-1").refused)
 
 
 async def test_an_older_disk_is_told_once(world: World) -> None:
     host = await node(world)
     host.start()
-    await world.until(lambda: world.coordinator.records.need_host("w-1").reached > 1)
+    await world.until(lambda: world.coordinator.records.require_host("w-1").observed_generation > 1)
     await host.stop()
-    reached = world.coordinator.records.need_host("w-1").reached
+    reached = world.coordinator.records.require_host("w-1").observed_generation
     host.reports = False  # one that catches up and falls back again is told of again
     for host.generation in (reached, reached - 1, reached - 1):
         host.specs.clear()
         host.start()
         await world.until(lambda: bool(host.specs))
         await host.stop()
-    (event,) = told(world, "HostOlder")
+    (event,) = told(world, "HostGenerationRegressed")
     assert f"it has generation {reached - 1}, and had {reached}" in event.message

@@ -23,11 +23,11 @@ SECRET = fleet_pb2.FetchSecretRequest(name="pki/ca.crt")
 def a_year_later(world: World, host: Host) -> None:
     """The host's certificate is over, and the coordinator knows."""
     assert host.identity is not None
-    request = identity.certificate_request(host.identity.key, "")
+    request = identity.new_csr(host.identity.key, "")
     minute = datetime.timedelta(minutes=-1)
-    ended = world.coordinator.pki.fleet.sign(request, host.name, (identity.AGENTS,), lifetime=minute)
-    host.identity = Identity(host.identity.key, ended, host.identity.authority)
-    world.coordinator.publisher.update_host(host.name, identity_ends=identity.ends(ended))
+    ended = world.coordinator.pki.fleet_ca.sign(request, host.name, (identity.AGENTS,), lifetime=minute)
+    host.identity = Identity(host.identity.key, ended, host.identity.ca)
+    world.coordinator.publisher.update_host(host.name, certificate_not_after=identity.not_after(ended))
 
 
 async def refusal(host: Host) -> Refused:
@@ -41,7 +41,7 @@ async def refusal(host: Host) -> Refused:
 
 def lasting(record: HostRecord) -> HostRecord:
     facts = msgspec.structs.replace(record.facts, time=0.0)
-    return msgspec.structs.replace(record, facts=facts, identities=(), identity_ends=0.0)
+    return msgspec.structs.replace(record, facts=facts, key_hashes=(), certificate_not_after=0.0)
 
 
 async def test_after_a_year_switched_off_a_token_admits_the_same_host_with_another_key(world: World) -> None:
@@ -51,14 +51,14 @@ async def test_after_a_year_switched_off_a_token_admits_the_same_host_with_anoth
         with pytest.raises(grpc.aio.AioRpcError) as caught:
             await stub.FetchSecret(SECRET, timeout=5)
     assert caught.value.code() in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED)
-    assert (await seen(world)).hosts[0].identity == "ended"
-    before = world.coordinator.records.need_host("w-1")
+    assert (await seen(world)).hosts[0].identity == "expired"
+    before = world.coordinator.records.require_host("w-1")
     answer = await host.enrol(await world.token("worker"))
     assert (answer.member, answer.operation_id) == (True, "")
-    after = world.coordinator.records.need_host("w-1")
+    after = world.coordinator.records.require_host("w-1")
     assert lasting(after) == lasting(before)
-    assert not set(after.identities) & set(before.identities)
-    assert (await seen(world)).hosts[0].identity == "good"
+    assert not set(after.key_hashes) & set(before.key_hashes)
+    assert (await seen(world)).hosts[0].identity == "valid"
     async with host.stub() as stub:
         assert (await stub.FetchSecret(SECRET)).content
     event = world.coordinator.records.events()[-1][1]
@@ -102,15 +102,15 @@ async def test_a_host_that_stops_its_agent_just_now_is_waited_for(world: World) 
 async def test_a_revoked_host_loses_its_stream_at_once_and_comes_back_with_a_token(world: World) -> None:
     host = await node(world)
     host.start()
-    await world.until(lambda: world.coordinator.observer.sight("w-1").connections == 1)
+    await world.until(lambda: world.coordinator.sessions.session("w-1").connections == 1)
     async with world.control() as stub:
         with pytest.raises(grpc.aio.AioRpcError, match="there is no host nobody"):
             await stub.RevokeHost(control_pb2.RevokeHostRequest(name="nobody"))
         await stub.RevokeHost(control_pb2.RevokeHostRequest(name="w-1"))
-    await world.until(lambda: world.coordinator.observer.sight("w-1").connections == 0)
+    await world.until(lambda: world.coordinator.sessions.session("w-1").connections == 0)
     error = await refusal(host)
     assert "replaced or revoked" in error.message
     assert "`kfctl node readmit " in error.hint
     assert (await seen(world)).hosts[0].identity == "revoked"
     assert (await host.enrol(await world.token("worker"))).member
-    await world.until(lambda: world.coordinator.observer.sight("w-1").connections == 1)
+    await world.until(lambda: world.coordinator.sessions.session("w-1").connections == 1)

@@ -10,7 +10,7 @@ import pytest
 from kubefort.errors import Unavailable
 from kubefort_coordinator.clients.etcd.client import EtcdClient, NotInSync
 
-from tests.support.servers.ca import Authority
+from tests.support.servers.ca import CertificateAuthority
 from tests.support.servers.etcd import Members
 from tests.support.servers.processes import eventually
 
@@ -97,7 +97,7 @@ async def test_without_quorum_writes_say_unavailable(members: Members) -> None:
 
 
 async def test_a_server_of_another_authority_is_not_trusted(members: Members) -> None:
-    other = Authority("other")
+    other = CertificateAuthority("other")
     user = other.issue("client")
     client = EtcdClient([members.endpoint(0)], other.certificate, user.certificate, user.key, timeout=3.0)
     async with client:

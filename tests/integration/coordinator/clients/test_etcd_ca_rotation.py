@@ -27,10 +27,10 @@ NAMES = ("m0", "m1", "m2")
 class Members:
     """Three members, each with the files that its host would have at its step."""
 
-    def __init__(self, folder: Path) -> None:
-        self.folder, self.pki = folder, Pki(folder / "coordinator")
+    def __init__(self, directory: Path) -> None:
+        self.directory, self.pki = directory, Pki(directory / "coordinator")
         for version in (1, 2):
-            self.pki.make_key("etcd", version, "ECDSA-P256")
+            self.pki.ensure_key("etcd", version, "ECDSA-P256")
         ports = free_ports(6)
         self.client_ports, self.peer_ports = dict(zip(NAMES, ports[:3], strict=True)), ports[3:]
         self.processes: dict[str, Process] = {}
@@ -45,26 +45,26 @@ class Members:
         if name in self.processes:
             self.processes[name].kill()
         host = HostRecord(name, "control-plane", "127.0.0.1", Facts(name, name, "127.0.0.1"), 0, key_step=step)
-        authority, own = self.pki.cluster("etcd", versions(self.record, "etcd", host)), self.folder / f"{name}-files"
+        ca, own = self.pki.cluster_ca("etcd", versions(self.record, "etcd", host)), self.directory / f"{name}-files"
         key = identity.new_key()
-        request = identity.certificate_request(key, name)
-        leaf = authority.sign(request, name, usages=("server", "client"), ip_addresses=["127.0.0.1"])
-        for file, content in (("ca.crt", authority.certificate), ("etcd.crt", leaf), ("etcd.key", key)):
+        request = identity.new_csr(key, name)
+        leaf = ca.sign(request, name, usages=("server", "client"), ip_addresses=["127.0.0.1"])
+        for file, content in (("ca.crt", ca.certificate), ("etcd.crt", leaf), ("etcd.key", key)):
             files.write(own / file, content)
         cluster = ",".join(f"{n}=https://127.0.0.1:{port}" for n, port in zip(NAMES, self.peer_ports, strict=True))
         port = self.peer_ports[NAMES.index(name)]
         argv = etcd_argv(binaries.etcd(), name, own, self.client_ports[name], port, cluster, "new")
-        self.processes[name] = Process(self.folder / f"{name}.log", *argv)
+        self.processes[name] = Process(self.directory / f"{name}.log", *argv)
 
     def client(self, trusted: tuple[int, ...] = (), signer: int = 0) -> EtcdClient:
         """As the coordinator is one; or with other versions of the authority."""
         counting = versions(self.record, "etcd")
-        authority = self.pki.cluster("etcd", trusted or counting)
+        ca = self.pki.cluster_ca("etcd", trusted or counting)
         key = identity.new_key()
-        signing = self.pki.cluster("etcd", (signer or counting[0],))
-        certificate = signing.sign(identity.certificate_request(key, "client"), "client")
+        signing = self.pki.cluster_ca("etcd", (signer or counting[0],))
+        certificate = signing.sign(identity.new_csr(key, "client"), "client")
         endpoints = [f"https://127.0.0.1:{port}" for port in self.client_ports.values()]
-        pems = (authority.certificate.encode(), certificate.encode(), key.encode())
+        pems = (ca.certificate.encode(), certificate.encode(), key.encode())
         return EtcdClient(endpoints, *pems, SECONDS_PER_CALL)
 
     async def agree(self) -> None:

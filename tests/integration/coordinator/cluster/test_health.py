@@ -93,8 +93,8 @@ async def test_the_state_of_an_addon_pod_decides_reason_and_severity(running: Ru
         break_addon(running, "coredns", status, ready)
         (found,) = diagnosis.findings(await checked(running))
         assert (found.reason, found.severity) == expected
-        assert found.why.endswith(LOG_LINE) == (found.reason == "AddonCrashLoop")
-        assert found.why.isprintable()
+        assert found.detail.endswith(LOG_LINE) == (found.reason == "AddonCrashLoop")
+        assert found.detail.isprintable()
         assert "pod-1" in found.command
 
 
@@ -134,7 +134,7 @@ async def test_a_dns_timeout_is_a_warning_only_if_a_network_policy_may_explain_i
 ) -> None:
     await bootstrap(running)
     coordinator = running.world.coordinator
-    cluster = msgspec.structs.replace(coordinator.records.need_cluster().cluster, pod_network=network)
+    cluster = msgspec.structs.replace(coordinator.records.require_cluster().cluster, pod_network=network)
     coordinator.publisher.update_cluster(cluster=cluster)
     await running.world.until(lambda: not any(not_converged(coordinator, each.name) for each in HOSTS))
     running.fakes.kubernetes.listed += [{"kind": "NetworkPolicy"}] * policy
@@ -158,7 +158,7 @@ async def test_a_fresh_answer_replaces_the_last_report_but_does_not_reach_the_ga
     await bootstrap(running)
     running.world.host_named("cp-1").health = HostHealth((Condition("containerd", False, "no response"),))
     assert await reasons(running) == [("ComponentUnhealthy", "error", "cp-1")]
-    status = running.world.coordinator.observer.sight("cp-1").status
+    status = running.world.coordinator.sessions.session("cp-1").status
     assert status is not None
     assert status.healthy
 
@@ -173,7 +173,7 @@ async def test_everything_that_could_not_be_checked_is_reported(
     monkeypatch.setattr(hosts, "ANSWER_TIMEOUT_S", 0.05)
     monkeypatch.setattr(running.fakes.kubernetes, "get", unavailable)
     running.world.host_named("cp-1").health = None
-    running.world.coordinator.observer.sight("w-1").checks_health = False
+    running.world.coordinator.sessions.session("w-1").checks_health = False
     assert await reasons(running) == [
         ("AgentNotResponding", "error", "cp-1"),
         ("HealthCheckUnsupported", "warning", "w-1"),
@@ -184,7 +184,7 @@ async def test_everything_that_could_not_be_checked_is_reported(
 
 @pytest.mark.usefixtures("agent")
 async def test_a_real_agent_answers(world: World) -> None:
-    assert world.coordinator.observer.sight("cp-1").checks_health
+    assert world.coordinator.sessions.session("cp-1").checks_health
     assert await world.coordinator.health_checks.ask("cp-1", None, LONG) == HostHealth()
 
 
@@ -196,7 +196,7 @@ async def test_init_fails_while_coredns_does_not_run_and_can_be_resumed(
     break_addon(running, "coredns", status)
     state = await bootstrap(running)
     assert (state.status, f"[{reason}]" in state.error) == ("failed", True)
-    assert not running.world.coordinator.records.need_cluster().bootstrapped
+    assert not running.world.coordinator.records.require_cluster().bootstrapped
     running.fakes.kubernetes.addons.clear()
     running.world.server.runner.resume(state.id)
     assert (await running.end(state.id)).status == "succeeded"
@@ -251,7 +251,7 @@ async def test_a_host_that_reconnects_during_the_check_does_not_count_as_checked
     async def ask_and_reconnect(coordinator: Coordinator, names: Sequence[str]) -> hosts.Answers:
         answers = await ask(coordinator, names)
         world.host_named("w-1").start()
-        await world.until(lambda: bool(coordinator.observer.sight("w-1").connections))
+        await world.until(lambda: bool(coordinator.sessions.session("w-1").connections))
         return answers
 
     await world.host_named("w-1").stop()
@@ -261,9 +261,9 @@ async def test_a_host_that_reconnects_during_the_check_does_not_count_as_checked
 
 async def test_an_answer_that_omits_a_component_does_not_hide_its_reported_failure(running: Running) -> None:
     await bootstrap(running)
-    sight = running.world.coordinator.observer.sight("w-1")
-    assert sight.status is not None
-    sight.status = msgspec.structs.replace(sight.status, conditions=(Condition("kubelet", False, "no response"),))
+    session = running.world.coordinator.sessions.session("w-1")
+    assert session.status is not None
+    session.status = msgspec.structs.replace(session.status, conditions=(Condition("kubelet", False, "no response"),))
     assert await reasons(running) == [("ComponentUnhealthy", "error", "w-1")]
     running.world.host_named("w-1").health = HostHealth((Condition("kubelet", True),))
     assert await reasons(running) == []
@@ -284,8 +284,8 @@ async def test_the_text_of_an_answer_is_bounded_and_cannot_control_the_terminal(
     found = diagnosis.findings(await checked(running))
     assert [each.severity for each in found] == ["error", "error"]
     for each in found:
-        assert (each.what + each.why + each.reason + each.command).isprintable()
-        assert max(len(each.what), len(each.why)) < 1000
+        assert (each.summary + each.detail + each.reason + each.command).isprintable()
+        assert max(len(each.summary), len(each.detail)) < 1000
 
 
 async def test_an_oversized_answer_counts_as_no_answer(running: Running, monkeypatch: pytest.MonkeyPatch) -> None:

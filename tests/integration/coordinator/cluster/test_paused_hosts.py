@@ -34,7 +34,7 @@ async def test_it_answers_when_the_agent_has_heard_and_ends_by_itself(running: R
     spec = running.world.hosts[0].specs[-1]
     assert spec.paused_until == pytest.approx(coordinator.clock() + 600, abs=60)
     assert coordinator.hosts.is_paused("cp-1")
-    assert vip.obstacle(coordinator, "cp-1") == "cp-1 is paused"
+    assert vip.blocker(coordinator, "cp-1") == "cp-1 is paused"
     await pause(running, "cp-1", 0.0)
     assert running.world.hosts[0].specs[-1].paused_until == 0.0
     assert not coordinator.hosts.is_paused("cp-1")
@@ -50,11 +50,11 @@ async def test_an_agent_that_is_away_is_paused_later_and_nobody_is_told_otherwis
     running: Running, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await running.bootstrap()
-    monkeypatch.setattr(control, "HEARD_S", 0.2)
+    monkeypatch.setattr(control, "LIVENESS_TIMEOUT_S", 0.2)
     host = running.world.hosts[1]
     assert host.task is not None
     host.task.cancel()
-    await running.world.until(lambda: running.world.coordinator.observer.sight("cp-2").connections == 0)
+    await running.world.until(lambda: running.world.coordinator.sessions.session("cp-2").connections == 0)
     with pytest.raises(grpc.aio.AioRpcError, match="the agent of cp-2 has not heard it yet"):
         await pause(running, "cp-2", 600.0)
     host.start()
@@ -67,7 +67,7 @@ PAUSED = r"cp-2: paused until .* UTC, and changed by nobody\nwhen whoever paused
 @pytest.mark.parametrize(
     ("kind", "arguments"),
     [
-        ("convert", ConvertArguments(("etcd",), "docker", CONTROL_PLANES, whole=True)),
+        ("convert", ConvertArguments(("etcd",), "docker", CONTROL_PLANES, cluster_wide=True)),
         ("restart", RestartArguments("etcd", CONTROL_PLANES)),
         ("load-balancer", LoadBalancerArguments("local", "none")),
     ],

@@ -18,7 +18,7 @@ from kubefort_coordinator.cluster import snapshots
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.engine.runner import Runner
 from kubefort_coordinator.main import restore_backup, write_backup
-from kubefort_coordinator.operations.lifecycle.reset_phases import ClearHost
+from kubefort_coordinator.operations.lifecycle.reset_phases import ResetHost
 from kubefort_coordinator.operations.registry import KINDS, interruption
 from kubefort_coordinator.state.records import OperationRecord, SnapshotRecord
 from kubefort_coordinator.util import encryption
@@ -33,7 +33,7 @@ async def coordinator(running: Running) -> Coordinator:
     """A bootstrapped cluster that keeps two automatic snapshots."""
     await running.bootstrap()
     result = running.world.coordinator
-    cluster = result.records.need_cluster().cluster
+    cluster = result.records.require_cluster().cluster
     result.publisher.update_cluster(cluster=msgspec.structs.replace(cluster, etcd_snapshots=EtcdSnapshots(retention=2)))
     return result
 
@@ -59,7 +59,7 @@ async def test_a_failing_verifier_does_not_mark_an_intact_snapshot_bad(
         patch.setattr(etcdutl, "TIMEOUT_S", 0.3)
         with pytest.raises(KubefortError):
             await snapshots.verify(coordinator, record)
-    assert coordinator.records.need_snapshot(record.name) == record
+    assert coordinator.records.require_snapshot(record.name) == record
 
 
 async def test_named_and_added_snapshots_do_not_expire(running: Running, coordinator: Coordinator) -> None:
@@ -68,17 +68,17 @@ async def test_named_and_added_snapshots_do_not_expire(running: Running, coordin
     automatic = [await save(running) for _ in range(3)]
     kept = {each.artifact for each in (named, added, *automatic[1:])}
     assert {each.artifact for each in coordinator.records.snapshots()} == kept
-    assert {file.name for file in snapshots.folder(coordinator).glob("*.age")} == {each.name for each in kept}
+    assert {file.name for file in snapshots.directory(coordinator).glob("*.age")} == {each.name for each in kept}
     assert {*coordinator.publisher.spec("cp-2").snapshots} == kept
     with pytest.raises(InvalidInput):
         snapshots.check_name("etcd-20200101T000000Z", coordinator)
 
 
 async def test_a_clock_that_was_set_back_does_not_expire_the_newest_snapshots(coordinator: Coordinator) -> None:
-    first = await snapshots.take(coordinator)
-    await snapshots.take(coordinator)
-    coordinator.clock = lambda: first.taken - 86400
-    newest = [await snapshots.take(coordinator) for _ in range(2)]
+    first = await snapshots.create(coordinator)
+    await snapshots.create(coordinator)
+    coordinator.clock = lambda: first.created - 86400
+    newest = [await snapshots.create(coordinator) for _ in range(2)]
     assert {*coordinator.records.snapshots()} == {*newest}
 
 
@@ -93,22 +93,22 @@ async def test_hosts_keep_their_copy_if_the_coordinator_s_is_lost(
     await save(running)
     assert record.artifact in coordinator.publisher.spec("cp-2").snapshots
     shutil.move(tmp_path / "on-a-host", file)
-    await snapshots.verify(coordinator, coordinator.records.need_snapshot("a"))
-    assert coordinator.records.need_snapshot("a").checked
+    await snapshots.verify(coordinator, coordinator.records.require_snapshot("a"))
+    assert coordinator.records.require_snapshot("a").verified
 
 
 async def test_snapshots_that_a_restored_coordinator_does_not_know_are_kept(
     running: Running, coordinator: Coordinator
 ) -> None:
-    named, automatic = await save(running, "a"), await snapshots.take(coordinator)
+    named, automatic = await save(running, "a"), await snapshots.create(coordinator)
     await save(running, "b")
     for record in coordinator.records.snapshots():
         coordinator.records.delete_snapshot(record.name)
-    coordinator.clock = lambda: automatic.taken + 60
+    coordinator.clock = lambda: automatic.created + 60
     await save(running)
     assert {named.artifact, automatic.artifact} <= {*coordinator.publisher.spec("cp-2").snapshots}
     with pytest.raises(Refused):
-        await snapshots.take(coordinator, "a")
+        await snapshots.create(coordinator, "a")
     assert (await snapshots.add(coordinator, snapshots.path(coordinator, named), "a")).artifact == named.artifact
     await save(running)
     assert automatic.artifact not in coordinator.publisher.spec("cp-2").snapshots
@@ -125,7 +125,7 @@ async def test_a_reset_keeps_a_snapshot_that_only_the_hosts_have(
     shutil.move(own, tmp_path / own.name)
     if not recorded:
         coordinator.records.delete_snapshot("a")
-    await ClearHost("cp-1").run(coordinator)
+    await ResetHost("cp-1").run(coordinator)
     assert coordinator.publisher.spec("cp-1").stage == "absent"
     assert files.sha256(own) == record.sha256
 
@@ -134,10 +134,10 @@ async def test_the_snapshots_of_an_ended_cluster_are_kept_with_their_key(
     running: Running, coordinator: Coordinator, tmp_path: Path
 ) -> None:
     """pki/snapshots.key is replaced, and later deleted, if this host becomes one of another cluster's coordinators."""
-    record, retired = await save(running, "a"), coordinator.folder / "retired-1"
+    record, retired = await save(running, "a"), coordinator.directory / "retired-1"
     coordinator.pki.retire_cluster()
     key = (retired / "snapshots.key").read_text()
-    encryption.unseal(retired / "snapshots" / record.artifact.name, tmp_path / "plain", key)
+    encryption.decrypt_file(retired / "snapshots" / record.artifact.name, tmp_path / "plain", key)
     assert files.sha256(tmp_path / "plain") == record.data_sha256
 
 
@@ -146,7 +146,7 @@ async def test_the_snapshot_of_an_unfinished_restore_is_kept(running: Running, c
     failed = OperationState("restore-1", "etcd-restore", "Restore", "failed", ())
     coordinator.records.put_operation(OperationRecord(failed, {"snapshot": record.name}))
     for _ in range(3):
-        await snapshots.take(coordinator)
+        await snapshots.create(coordinator)
     assert snapshots.path(coordinator, record).exists()
     delete = KINDS["etcd-snapshot-delete"]
     with pytest.raises(Refused):
@@ -161,7 +161,7 @@ async def test_a_missing_snapshot_key_is_created_at_start_unless_snapshots_need_
 ) -> None:
     if has_snapshots:
         await save(running)
-    key = coordinator.folder / "pki/snapshots.key"
+    key = coordinator.directory / "pki/snapshots.key"
     key.unlink(missing_ok=True)
     await running.world.stop()
     await running.world.start()
@@ -174,11 +174,11 @@ def asks_for_backup(coordinator: Coordinator) -> bool:
 
 
 CHANGES: dict[str, Callable[[Coordinator], object]] = {
-    "CA": lambda each: each.pki.make_key("kubernetes", 2, "ECDSA-P256"),
-    "service account key": lambda each: each.pki.make_key("service-account", 2, "ECDSA-P256"),
-    "encryption key": lambda each: each.pki.make_key("encryption", 2, "ECDSA-P256"),
-    "snapshot key": lambda each: (each.folder / "pki/snapshots.key").write_text(encryption.new_key()),
-    "S3 credentials": lambda each: (each.folder / "s3-credentials").write_text("[default]"),
+    "CA": lambda each: each.pki.ensure_key("kubernetes", 2, "ECDSA-P256"),
+    "service account key": lambda each: each.pki.ensure_key("service-account", 2, "ECDSA-P256"),
+    "encryption key": lambda each: each.pki.ensure_key("encryption", 2, "ECDSA-P256"),
+    "snapshot key": lambda each: (each.directory / "pki/snapshots.key").write_text(encryption.new_key()),
+    "S3 credentials": lambda each: (each.directory / "s3-credentials").write_text("[default]"),
     "hosts": lambda each: each.records.delete_host("w-1"),
 }
 
@@ -190,13 +190,13 @@ async def test_doctor_reports_a_backup_that_no_longer_covers_a_restore(
     await save(running)
     assert asks_for_backup(coordinator), "snapshots exist, and no backup has their key"
     for name, change in CHANGES.items():
-        write_backup(coordinator.folder, tmp_path / "backup", encryption.public(KEY))
+        write_backup(coordinator.directory, tmp_path / "backup", encryption.public_key(KEY))
         coordinator.pki.ensure_vip_key(2)
         assert not asks_for_backup(coordinator), name
         change(coordinator)
         assert asks_for_backup(coordinator), name
     with pytest.raises(InvalidInput):
-        write_backup(coordinator.folder, tmp_path / "backup", "age1invalid")
+        write_backup(coordinator.directory, tmp_path / "backup", "age1invalid")
     assert asks_for_backup(coordinator), "a failed backup does not count"
     restore_backup(tmp_path / "next", tmp_path / "backup", KEY, "192.0.2.2")
     assert not asks_for_backup(Coordinator(tmp_path / "next")), "it is covered by the backup that it came from"

@@ -33,7 +33,7 @@ async def do(running: Running, kind: str, arguments: object) -> OperationState:
 
 
 async def use(running: Running, store: S3, keys: str = KEYS) -> None:
-    (running.world.coordinator.folder / "s3-credentials").write_text(keys)
+    (running.world.coordinator.directory / "s3-credentials").write_text(keys)
     change = ConfigureArguments(snapshots=EtcdSnapshots(retention=2, s3=store))
     assert (await do(running, "configure", change)).status == "succeeded"
 
@@ -97,7 +97,7 @@ async def test_an_object_in_the_store_is_not_overwritten(running: Running, store
     await snapshots_s3.bucket(coordinator).put(earlier)
     warning = await save(running, "a")
     assert (await snapshots_s3.stored(coordinator))["a"].size == earlier.stat().st_size
-    assert (bool(warning), coordinator.records.need_snapshot("a").uploaded) == (True, False)
+    assert (bool(warning), coordinator.records.require_snapshot("a").uploaded) == (True, False)
 
 
 async def test_an_upload_that_was_not_recorded_is_recognised(running: Running, store: S3) -> None:
@@ -105,9 +105,9 @@ async def test_an_upload_that_was_not_recorded_is_recognised(running: Running, s
     await use(running, store)
     await save(running, "a")
     records = running.world.coordinator.records
-    records.put_snapshot(msgspec.structs.replace(records.need_snapshot("a"), uploaded=False))
+    records.put_snapshot(msgspec.structs.replace(records.require_snapshot("a"), uploaded=False))
     await snapshots_s3.upload(running.world.coordinator)
-    assert records.need_snapshot("a").uploaded
+    assert records.require_snapshot("a").uploaded
 
 
 async def test_delete_removes_one_snapshot_everywhere(running: Running, store: S3) -> None:
@@ -119,7 +119,7 @@ async def test_delete_removes_one_snapshot_everywhere(running: Running, store: S
     assert (await do(running, "etcd-snapshot-delete", {"name": "a"})).status == "succeeded"
     (left,) = coordinator.records.snapshots()
     assert [*await snapshots_s3.stored(coordinator)] == ["b"]
-    assert [*snapshots.folder(coordinator).glob("*.age")] == [snapshots.path(coordinator, left)]
+    assert [*snapshots.directory(coordinator).glob("*.age")] == [snapshots.path(coordinator, left)]
     assert {coordinator.publisher.spec(host.name).snapshots for host in coordinator.hosts.control_planes()} == {
         (left.artifact,)
     }

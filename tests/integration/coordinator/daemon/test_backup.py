@@ -8,7 +8,7 @@ import time
 import grpc
 import pytest
 from kubefort.model import document
-from kubefort.model.operation import OverruleArguments, SnapshotArguments
+from kubefort.model.operation import ForceSyncArguments, SnapshotArguments
 from kubefort.model.spec import NodeSpec
 from kubefort.v1 import fleet_pb2
 from kubefort_coordinator.cluster.host_health import not_converged
@@ -24,8 +24,8 @@ async def test_hosts_follow_the_restored_one_and_keep_what_is_newer(running: Run
     await running.bootstrap()
     for host in world.hosts:
         host.remembers = True
-    file, state = world.folder / "file", world.folder / "state"
-    await asyncio.to_thread(write_backup, state, file, encryption.public(key))
+    file, state = world.directory / "file", world.directory / "state"
+    await asyncio.to_thread(write_backup, state, file, encryption.public_key(key))
     assert (await running.end((await running.start("etcd-snapshot", SnapshotArguments("later"))).id)).error == ""
     world.coordinator.publisher.update_host("w-1", ignored_checks=("Mem",))
     await world.until(lambda: world.hosts[3].specs[-1].ignored_checks == ("Mem",))
@@ -34,7 +34,7 @@ async def test_hosts_follow_the_restored_one_and_keep_what_is_newer(running: Run
     await world.until(lambda: world.hosts[0].specs[-1].restarts == restarts)
     copies = world.hosts[0].specs[-1].snapshots
     await world.stop()
-    state.rename(world.folder / "lost")
+    state.rename(world.directory / "lost")
 
     await asyncio.to_thread(restore_backup, state, file, key, "127.0.0.1")
     await world.start()
@@ -47,7 +47,7 @@ async def test_hosts_follow_the_restored_one_and_keep_what_is_newer(running: Run
     await world.until(lambda: world.coordinator.fencing.diverged_fields("w-1") == ["ignored_checks"])
     assert world.hosts[3].specs[-1].ignored_checks == ("Mem",)
     assert any("kfctl coordinator force-sync w-1" in event.message for event in await events(running))
-    assert (await running.end((await running.start("force-sync", OverruleArguments("w-1"))).id)).error == ""
+    assert (await running.end((await running.start("force-sync", ForceSyncArguments("w-1"))).id)).error == ""
     assert len(world.hosts[3].specs[-1].ignored_checks) == 0
 
 
@@ -58,7 +58,7 @@ async def test_a_host_that_was_away_takes_what_the_restored_one_has_changed_mean
     away.remembers = True
     await away.stop()
     await world.stop()
-    await asyncio.to_thread(take_over, world.folder / "state", "127.0.0.1")
+    await asyncio.to_thread(take_over, world.directory / "state", "127.0.0.1")
     await world.start()
     world.coordinator.publisher.update_host("w-1", ignored_checks=("Mem",))
     away.start()
@@ -89,12 +89,12 @@ async def test_restored_coordinator_withholds_its_spec_if_it_cannot_decode_a_new
     host = world.host_named("w-1")
     await host.stop()
     await world.stop()
-    await asyncio.to_thread(take_over, world.folder / "state", "127.0.0.1")
+    await asyncio.to_thread(take_over, world.directory / "state", "127.0.0.1")
     await world.start()
     async with host.stub() as stub:
         call = stub.Connect()
         await call.write(hello_with_undecodable_spec(term=0, generation=500))
         await world.until(lambda: world.coordinator.fencing.diverged_fields("w-1") == ["spec"])
-        await running.start("force-sync", OverruleArguments("w-1"))
+        await running.start("force-sync", ForceSyncArguments("w-1"))
         first = document.decode((await call.read()).spec, NodeSpec, "spec")
     assert first.generation == 501

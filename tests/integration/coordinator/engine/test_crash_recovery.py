@@ -48,13 +48,13 @@ async def test_killed_at_every_journal_entry_it_ends_with_the_same_cluster(runni
 
 @pytest.mark.parametrize("module", [cordon, scheduler])
 async def test_whatever_loop_dies_the_coordinator_ends_and_is_started_again(
-    folder: Path, monkeypatch: pytest.MonkeyPatch, module: ModuleType
+    directory: Path, monkeypatch: pytest.MonkeyPatch, module: ModuleType
 ) -> None:
     async def die(*_: object) -> None:
         raise KubefortError("the record cannot be read")
 
     monkeypatch.setattr(module, "keep", die)
-    world = World(folder)
+    world = World(directory)
     await world.start()
     with pytest.raises(KubefortError, match="cannot be read"):
         await within(LONG, world.server.wait())

@@ -52,9 +52,9 @@ class Cluster:
     processes: list[asyncio.subprocess.Process] = field(default_factory=list)
 
     async def add_bundle(self, version: str, **options: Any) -> None:
-        directory = bundle(self.running.world.folder / version, version, **options)
+        directory = bundle(self.running.world.directory / version, version, **options)
         async with self.running.world.control() as stub:
-            await stub.AddBundle(control_pb2.AddBundleRequest(folder=str(directory)), timeout=LONG)
+            await stub.AddBundle(control_pb2.AddBundleRequest(directory=str(directory)), timeout=LONG)
 
     async def start_plan(self, kind: str, request: document.Document, *, dry_run: bool = False) -> Plan:
         message = control_pb2.StartPlanRequest(kind=kind, arguments=document.encode(request), dry_run=dry_run)
@@ -63,11 +63,11 @@ class Cluster:
 
     async def kfctl(self, *words: str) -> asyncio.subprocess.Process:
         world = self.running.world
-        credentials.save(world.folder / "kfctl.json", credentials.admitted(world.fleet_address, world.operator))
+        credentials.save(world.directory / "kfctl.json", credentials.admitted(world.fleet_address, world.operator))
         command = (str(Path(sys.executable).with_name("kfctl")), "--kfctl-config", "kfctl.json", *words)
         pipe, merged = asyncio.subprocess.PIPE, asyncio.subprocess.STDOUT
         self.processes.append(
-            await asyncio.create_subprocess_exec(*command, cwd=world.folder, stdout=pipe, stderr=merged)
+            await asyncio.create_subprocess_exec(*command, cwd=world.directory, stdout=pipe, stderr=merged)
         )
         return self.processes[-1]
 
@@ -92,7 +92,7 @@ class Cluster:
             host.start()
 
     def assert_applied(self) -> None:
-        cluster = self.running.world.coordinator.records.need_cluster().cluster
+        cluster = self.running.world.coordinator.records.require_cluster().cluster
         specs = [host.specs[-1].cluster for host in self.running.world.hosts if host.name == "cp-1"]
         for each in (cluster, *specs):
             etcd, scheduler = each.component("etcd"), each.component("kube-scheduler")
@@ -106,7 +106,7 @@ class Cluster:
 @pytest.fixture
 async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Cluster]:
     monkeypatch.setattr(host_health, "SETTLED_S", 0.0)
-    monkeypatch.setattr(node_phases, "POLL_S", 0.02)
+    monkeypatch.setattr(node_phases, "POLL_INTERVAL_S", 0.02)
     (tmp_path / "cluster.yaml").write_bytes(APPLY.content)
     async with serving(tmp_path) as running:
         result = Cluster(running)
@@ -227,4 +227,4 @@ async def test_a_later_operation_that_cannot_run_is_refused_before_anything_chan
     with pytest.raises(grpc.aio.AioRpcError, match=r"bad\.yaml:1:\d+: "):
         await cluster.start_plan("apply", ApplyArguments("bad.yaml", cluster_file(unknown=1)))
     assert cluster.operations() == []
-    assert cluster.running.world.coordinator.records.need_cluster().upgrade is None
+    assert cluster.running.world.coordinator.records.require_cluster().upgrade is None

@@ -36,10 +36,10 @@ def members(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Members]:
 class Hosts:
     """Each has a file of its own. The first of etcd's endpoints is dead."""
 
-    def __init__(self, members: Members, folder: Path) -> None:
-        pems = members.authority.certificate, members.user.certificate, members.user.key
-        self.keys = Keyspace(lambda: ((members.endpoint(1), members.endpoint(0)), *pems), f"{folder}/")
-        self.folder, self.stores = folder, list[EtcdStore]()
+    def __init__(self, members: Members, directory: Path) -> None:
+        pems = members.ca.certificate, members.user.certificate, members.user.key
+        self.keys = Keyspace(lambda: ((members.endpoint(1), members.endpoint(0)), *pems), f"{directory}/")
+        self.directory, self.stores = directory, list[EtcdStore]()
         until("etcd answers", self._answers, 120)
 
     def _answers(self) -> bool:
@@ -48,7 +48,7 @@ class Hosts:
         return False
 
     def follower(self, key: bytes = b"k" * 32) -> EtcdStore:
-        self.stores.append(store := EtcdStore(self.folder / f"{len(self.stores)}.db", self.keys, key))
+        self.stores.append(store := EtcdStore(self.directory / f"{len(self.stores)}.db", self.keys, key))
         store.catch_up()
         return store
 

@@ -88,7 +88,7 @@ def test_a_signed_url_is_requested_unchanged_and_kept_out_of_errors() -> None:
     with (
         serving(lambda _: Reply(403)) as target,
         serving(lambda _: redirect(target.url + signed)) as front,
-        pytest.raises(download.Answer) as raised,
+        pytest.raises(download.HttpError) as raised,
     ):
         get(front.url)
     assert [request.path for request in target.requests] == [signed]
@@ -111,7 +111,7 @@ def test_the_body_of_a_redirect_is_not_read() -> None:
 
 @pytest.mark.parametrize("location", ["/loop", "longer/"])
 def test_endless_redirects_fail(location: str) -> None:
-    with serving(lambda _: redirect(location)) as server, pytest.raises(download.Answer) as raised:
+    with serving(lambda _: redirect(location)) as server, pytest.raises(download.HttpError) as raised:
         get(server.url)
     assert raised.value.code == 307
     assert len(server.requests) <= 11

@@ -15,7 +15,7 @@ from urllib.parse import parse_qs, urlsplit
 
 import pytest
 from click.testing import CliRunner
-from kfctl.bundle.download import Answer
+from kfctl.bundle.download import HttpError
 from kfctl.bundle.registry import Reference, Registry
 from kfctl.bundle.verify import verify
 from kfctl.main import cli
@@ -216,7 +216,7 @@ def test_a_rejected_token_is_requested_only_once(issuer: Server, tmp_path: Path)
     with (
         serving(lambda _: challenge(issuer, "backend", "oci")) as backend,
         serving(lambda request: redirect(backend.url + request.path)) as front,
-        pytest.raises(Answer) as raised,
+        pytest.raises(HttpError) as raised,
     ):
         pull_and_check(front.url, "oci", tmp_path)
     assert raised.value.code == 401

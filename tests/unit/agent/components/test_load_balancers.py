@@ -8,25 +8,25 @@ import msgspec
 import pytest
 from kubefort.errors import InvalidInput
 from kubefort.model.cluster import ComponentSettings, LoadBalancer, RunMode
-from kubefort.model.spec import Artifact, Balancer, BalancerProgram, Node, NodeSpec
+from kubefort.model.spec import Artifact, Balancer, BalancerKind, Node, NodeSpec
 from kubefort_agent.components import Context, component
 from kubefort_agent.components.kubelet import api_server
 from kubefort_agent.components.vip import vip_health
 from kubefort_agent.desired import probes, resources
 from kubefort_agent.host.facts import HostFacts
-from kubefort_agent.resources import Container, LiveFile, Program, Resource, StaticPod, Unit
+from kubefort_agent.resources import Container, LiveFile, RequiredBinary, Resource, StaticPod, Unit
 from kubefort_agent.runmodes import run
 
 from tests.support.agent.specs import CP1, W1, make_cluster, make_spec
 
 FACTS = HostFacts(containerd_version="1.7.24")
 SERVERS = ("10.30.0.11", "10.30.0.12")
-PROGRAMS: tuple[BalancerProgram, ...] = ("haproxy", "nginx")
+PROGRAMS: tuple[BalancerKind, ...] = ("haproxy", "nginx")
 MODES: tuple[RunMode, ...] = ("static-pod", "systemd", "docker")
 
 
 def spec(
-    program: BalancerProgram = "haproxy", mode: RunMode = "static-pod", node: Node = CP1, kind: str = "", **changes: Any
+    program: BalancerKind = "haproxy", mode: RunMode = "static-pod", node: Node = CP1, kind: str = "", **changes: Any
 ) -> NodeSpec:
     settings = {program: ComponentSettings(run_mode=mode)}
     made = make_spec(make_cluster(load_balancer=kind or program, components=settings), node, **changes)
@@ -37,14 +37,14 @@ def spec(
 
 def balancing(made: NodeSpec) -> tuple[Resource, ...]:
     assert made.balancer is not None
-    context, name = Context(made, FACTS), made.balancer.program
+    context, name = Context(made, FACTS), made.balancer.kind
     return run(component(name, context), made.cluster.component(name).run_mode, context)
 
 
 @pytest.mark.parametrize("node", [CP1, W1], ids=lambda node: node.name)
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.parametrize("program", PROGRAMS)
-def test_one_comes_in_the_place_of_every_other(program: BalancerProgram, mode: RunMode, node: Node) -> None:
+def test_one_comes_in_the_place_of_every_other(program: BalancerKind, mode: RunMode, node: Node) -> None:
     found = resources(spec(program, mode, node), FACTS)
     keys = [resource.key for resource in found]
     assert len(set(keys)) == len(keys)
@@ -62,7 +62,7 @@ def test_one_comes_in_the_place_of_every_other(program: BalancerProgram, mode: R
 
 
 @pytest.mark.parametrize("program", PROGRAMS)
-def test_it_runs_without_privileges(program: BalancerProgram) -> None:
+def test_it_runs_without_privileges(program: BalancerKind) -> None:
     pod = balancing(spec(program))[-1]
     container = balancing(spec(program, "docker"))[-1]
     assert isinstance(pod, StaticPod)
@@ -70,7 +70,7 @@ def test_it_runs_without_privileges(program: BalancerProgram) -> None:
     assert isinstance(container, Container)
     assert container.user == "65534"
     _, package, unit = balancing(spec(program, "systemd"))
-    assert package == Program(f"/usr/sbin/{program}", program)
+    assert package == RequiredBinary(f"/usr/sbin/{program}", program)
     assert isinstance(unit, Unit)
     assert "DynamicUser=yes\n" in unit.content
     assert f"ExecStart=/usr/sbin/{program} " in unit.content

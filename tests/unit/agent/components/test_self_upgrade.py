@@ -37,18 +37,18 @@ async def test_from_wherever_it_was_it_goes_back_when_nobody_stops_it(
     programs.add("dpkg", result)
     programs.add("rpm", f"'--query' in argv and sys.exit(argv[-1] not in {HAS})\n{result}")
     ending = "_1_all.deb" if kind == "deb" else "-1-1.noarch.rpm"
-    for folder in ("new", "former"):
-        (host.root / folder).mkdir()
+    for directory in ("new", "former"):
+        (host.root / directory).mkdir()
         for name in (*HAS, "kfctl"):
-            (host.root / folder / f"{name}{ending}").touch()
+            (host.root / directory / f"{name}{ending}").touch()
     if fault == "missing":
         (host.root / f"former/kubefort-agent{ending}").unlink()
     (host.root / "state").write_text(state)
-    path = {"PATH": f"{programs.folder}:/usr/bin:/bin"}
+    path = {"PATH": f"{programs.directory}:/usr/bin:/bin"}
     subprocess.run(["/bin/sh", "-c", INSTALLER, "install", kind, "0"], cwd=host.root, env=path, check=True)
     calls = [call for call in (*programs.calls("dpkg"), *programs.calls("rpm")) if "--query" not in call]
     found = [[word for word in call if not word.startswith("-")] for call in calls]
-    assert found == [[f"{folder}/{name}{ending}" for name in HAS] for folder in installs]
+    assert found == [[f"{directory}/{name}{ending}" for name in HAS] for directory in installs]
     (told,) = await Installed(Path("/state")).diff(host)
     assert why in told
     assert Installed(Path("/state")).diff_reason(host) == reasons.SELF_UPGRADE_ROLLED_BACK

@@ -98,7 +98,7 @@ async def test_before_the_first_import_goes_all_that_may_share_a_layer(programs:
     (programs.state / "images.json").write_text(json.dumps(images))
     containerd = Containerd()
     for name in ("etcd:1", "pause:1"):
-        containerd.distrust(name)
+        containerd.mark_interrupted(name)
     (tmp_path / "archive").write_text("docker.io/library/etcd:1")
     await containerd.load(tmp_path / "archive", "etcd:1")
     changes = [call[2:] for call in programs.calls("ctr") if call[3] in ("rm", "import")]

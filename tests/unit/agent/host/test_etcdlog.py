@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from kubefort_agent.host.etcdlog import FIRST, promised_nothing
+from kubefort_agent.host.etcdlog import FIRST, is_uncommitted
 
 SIZE = 5 << 20
 
@@ -50,11 +50,11 @@ TERM, VOTE, COMMIT = (
 def test_a_promise_is_an_entry_with_a_state_or_a_vote_or_a_snapshot(tmp_path: Path, log: bytes, nothing: bool) -> None:
     (tmp_path / "wal").mkdir()
     (tmp_path / "wal" / FIRST).write_bytes(log + bytes(SIZE - len(log)))
-    assert promised_nothing(tmp_path) is nothing
+    assert is_uncommitted(tmp_path) is nothing
 
 
 def test_where_there_is_no_log_or_a_later_one_nothing_is_claimed(tmp_path: Path) -> None:
-    assert not promised_nothing(tmp_path)
+    assert not is_uncommitted(tmp_path)
     (tmp_path / "wal").mkdir()
     (tmp_path / "wal" / "0000000000000001-0000000000000100.wal").write_bytes(HEAD)
-    assert not promised_nothing(tmp_path)
+    assert not is_uncommitted(tmp_path)

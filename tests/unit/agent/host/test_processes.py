@@ -9,7 +9,7 @@ from kubefort.errors import KubefortError
 from kubefort.system.process import run
 from kubefort.system.retry import within
 from kubefort_agent.host import Host
-from kubefort_agent.host.processes import gone, listening, named
+from kubefort_agent.host.processes import listening, named, wait_until_gone
 from kubefort_agent.resources import StaticPod
 
 from tests.support.agent.processes import process
@@ -50,7 +50,7 @@ async def test_what_does_not_stop_is_named(host: Host, data: str, said: str) -> 
     process(host, "8", "1", "etcd", "--data-dir=/srv/patroni/etcd")
     listen(host, 2379)
     with pytest.raises(KubefortError) as caught:
-        await gone("etcd", (2379,), data, host.root, timeout=0)
+        await wait_until_gone("etcd", (2379,), data, host.root, timeout=0)
     assert re.search(said, caught.value.message)
 
 

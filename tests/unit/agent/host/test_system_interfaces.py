@@ -19,7 +19,7 @@ from kubefort_agent.host import Host, child, cleanup, facts, firewall, kernel
 from kubefort_agent.host.child import Child
 from kubefort_agent.reconcile.probes import Prober
 from kubefort_agent.service import config
-from kubefort_agent.service.identity import common_name, life_left
+from kubefort_agent.service.identity import common_name, lifetime_remaining
 
 from tests.support.agent.binaries import Programs
 from tests.support.waiting import until
@@ -154,10 +154,10 @@ def server() -> Iterator[tuple[ThreadingHTTPServer, list[int]]]:
 async def test_a_probe_keeps_its_connection_and_names_what_failed(server: tuple[Any, list[int]]) -> None:
     httpd, answers = server
     probe, prober = Probe("thing", f"http://127.0.0.1:{httpd.server_port}/readyz"), Prober()
-    assert [condition.ok for _ in range(3) for condition in await prober.look([probe])] == [True] * 3
+    assert [condition.ok for _ in range(3) for condition in await prober.check([probe])] == [True] * 3
     assert len(httpd.connections) == 1
     answers[0] = 500
-    (condition,) = await prober.look([probe])
+    (condition,) = await prober.check([probe])
     assert (condition.ok, condition.message.endswith("HTTP 500: [-]etcd failed: reason withheld")) == (False, True)
     prober.close()
 
@@ -166,7 +166,7 @@ async def test_a_probe_of_nobody_says_so() -> None:
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
         prober = Prober()
-        (condition,) = await prober.look([Probe("thing", f"http://127.0.0.1:{taken.getsockname()[1]}/healthz")])
+        (condition,) = await prober.check([Probe("thing", f"http://127.0.0.1:{taken.getsockname()[1]}/healthz")])
         prober.close()
     assert not condition.ok
     assert condition.message.startswith("it does not run (nobody listens at http://127.0.0.1:")
@@ -184,7 +184,7 @@ async def test_a_full_disk_is_told_apart_from_other_reasons(
         (63, "no space left for /var/lib/etcd (`df -h /var/lib/etcd`): http"),
     ):
         monkeypatch.setattr(os, "statvfs", lambda _, free=free: SimpleNamespace(f_bfree=free, f_frsize=2**20))
-        (condition,) = await prober.look([probe])
+        (condition,) = await prober.check([probe])
         assert condition.message.startswith(told)
     prober.close()
 
@@ -202,10 +202,10 @@ def test_the_identitys_name_and_life(tmp_path: Path, monkeypatch: pytest.MonkeyP
 
     (tmp_path / "tls.crt").write_bytes(Signer().certificate)
     assert common_name(tmp_path / "tls.crt") == "kubernetes"
-    assert 0.99 < life_left(tmp_path / "tls.crt") <= 1.0
+    assert 0.99 < lifetime_remaining(tmp_path / "tls.crt") <= 1.0
     with monkeypatch.context() as patch:
         patch.setattr("time.time", lambda: 1e11)
-        assert life_left(tmp_path / "tls.crt") < 0
+        assert lifetime_remaining(tmp_path / "tls.crt") < 0
     (tmp_path / "tls.crt").write_text("nonsense")
     with pytest.raises(InvalidInput, match="is not a certificate"):
         common_name(tmp_path / "tls.crt")
@@ -262,9 +262,9 @@ async def test_a_mount_point_that_is_no_utf_8_stops_no_reset(host: Host, program
 
 
 async def test_a_pod_networks_configuration_does_not_wait_for_the_next_cluster(host: Host, place: Place) -> None:
-    folders = cleanup.unused_folders(host)
+    directories = cleanup.unused_directories(host)
     left = place("/etc/cni/net.d/10-calico.conflist", "{}")
-    await cleanup.wipe(host, folders)
+    await cleanup.wipe(host, directories)
     assert (left.exists(), left.parent.exists()) == (False, True)
 
 
@@ -304,10 +304,10 @@ async def test_a_child_answers_each_and_imports_nothing_of_the_folder_that_one_i
 async def test_a_child_stays_for_the_next_question_and_not_for_ever(
     echo: Child, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(child, "LINGERS_S", 0.01)
+    monkeypatch.setattr(child, "IDLE_TIMEOUT_S", 0.01)
     first = await echo.ask("pid")
     await until(lambda: not Path(f"/proc/{first}").exists())
-    monkeypatch.setattr(child, "LINGERS_S", 60.0)
+    monkeypatch.setattr(child, "IDLE_TIMEOUT_S", 60.0)
     second, third = await echo.ask("pid"), await echo.ask("pid")
     assert first != second == third
     os.kill(second, signal.SIGKILL)

@@ -77,15 +77,15 @@ async def test_ports_in_use_are_errors_that_name_the_program(host: Host, place: 
 async def test_another_clusters_folders(host: Host, place: Place) -> None:
     place("/var/lib/etcd/member/snap/db", "data")
     place("/etc/kubernetes/manifests/etcd.yaml", "kind: Pod")
-    found = named(await disks.empty_folders(host, MASTER))
+    found = named(await disks.empty_directories(host, MASTER))
     assert set(found) == {"DirAvailable--var-lib-etcd", "DirAvailable--etc-kubernetes-manifests"}
-    assert set(named(await disks.empty_folders(host, WORKER))) == {"DirAvailable--etc-kubernetes-manifests"}
+    assert set(named(await disks.empty_directories(host, WORKER))) == {"DirAvailable--etc-kubernetes-manifests"}
 
 
 async def test_a_file_whose_name_is_no_utf_8_does_not_silence_the_host(host: Host, place: Place) -> None:
     place("/etc/kubernetes/manifests/caf\udce9.yaml", "")
     report = Report("n1", host.root)
-    report.tell(WORKER, Outcome(), tuple(await disks.empty_folders(host, WORKER)))
+    report.record_outcome(WORKER, Outcome(), tuple(await disks.empty_directories(host, WORKER)))
     status = decode(encode(report.status()), NodeStatus, "the status")
     assert status.preflight is not None
     assert "holds caf?.yaml" in status.preflight[0].message
@@ -99,7 +99,7 @@ async def test_a_node_of_another_cluster(host: Host, place: Place) -> None:
 
 
 async def test_a_slow_disk_is_told(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(disks, "_fsync_latency", lambda folder: 0.042)
+    monkeypatch.setattr(disks, "_fsync_latency", lambda directory: 0.042)
     (check,) = await disks.etcd_latency(host, MASTER)
     assert "42 ms" in check.message
     assert await disks.etcd_latency(host, WORKER) == []

@@ -7,7 +7,7 @@ import msgspec
 import pytest
 from kubefort.model.cluster import Cluster, VirtualIP
 from kubefort.model.spec import Node, NodeSpec
-from kubefort.model.vip import Speaker, VipProbe
+from kubefort.model.vip import ObservedRouter, VipProbe
 from kubefort_agent.host import Host
 from kubefort_agent.preflight import firewall, network, virtualip
 
@@ -108,8 +108,8 @@ async def test_firewalls_that_close_ports(host: Host, place: Place) -> None:
     assert "6443" not in (await firewall.services(host, WORKER))[0].message
 
 
-def speaker(address: str, vrid: int) -> Speaker:
-    return Speaker(
+def speaker(address: str, vrid: int) -> ObservedRouter:
+    return ObservedRouter(
         address=address,
         vrid=vrid,
         version=3,
@@ -122,11 +122,11 @@ def speaker(address: str, vrid: int) -> Speaker:
 
 def test_strangers_with_our_vrid_are_named_with_a_free_one() -> None:
     heard = VipProbe(speakers=(speaker("192.0.2.8", 51), speaker("192.0.2.9", 52), speaker("192.0.2.2", 51)), in_use="")
-    first, second = virtualip.strangers(MASTER, VIP, heard)
+    first, second = virtualip.foreign_routers(MASTER, VIP, heard)
     assert "192.0.2.8 speaks VRRP here with the VRID 51, for 192.0.2.200" in first.message
     assert "`vrid: 53`" in first.hint
     assert "192.0.2.2 speaks" in second.message
-    (stranger,) = virtualip.strangers(msgspec.structs.replace(MASTER, peers=(MEMBER,)), VIP, heard)
+    (stranger,) = virtualip.foreign_routers(msgspec.structs.replace(MASTER, peers=(MEMBER,)), VIP, heard)
     assert "192.0.2.8" in stranger.message
 
 

@@ -10,37 +10,37 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from kubefort.kubeadm.certificates import AUTHORITY_FILES, certificates
+from kubefort.kubeadm.certificates import CA_FILES, certificates
 from kubefort.model.cluster import Cluster
 from kubefort.model.spec import Node, NodeSpec
 from kubefort.model.status import CertificateState
 from kubefort.pki import identity
-from kubefort.pki.ca import Authority
+from kubefort.pki.ca import CertificateAuthority
 from kubefort_agent.host import Host
 from kubefort_agent.reconcile import certwatch
 from kubefort_agent.reconcile.certwatch import CertificateWatch
 from kubefort_agent.reconcile.report import Report
 
-OLD, NEW = (Authority.of(identity.new_key(), "kubernetes") for _ in range(2))
+OLD, NEW = (CertificateAuthority.from_key(identity.new_key(), "kubernetes") for _ in range(2))
 SPEC = NodeSpec(1, Cluster("v1.36.2"), Node("n1", "127.0.0.1", "control-plane"), "node")
 KEY = identity.new_key()
 
 
-def leaf(authority: Authority) -> str:
-    return authority.sign(identity.certificate_request(KEY, "x"), "kube-apiserver", usages=("server",))
+def leaf(ca: CertificateAuthority) -> str:
+    return ca.sign(identity.new_csr(KEY, "x"), "kube-apiserver", usages=("server",))
 
 
 class Server:
     """Serves one certificate after the other."""
 
-    def __init__(self, folder: Path) -> None:
-        self._folder = folder
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
         self._listening = socket.create_server(("127.0.0.1", 0))
         self.port = int(self._listening.getsockname()[1])
         threading.Thread(target=self._serve, daemon=True).start()
 
     def show(self, certificate: str) -> None:
-        (self._folder / "shown.pem").write_text(certificate + KEY)
+        (self._directory / "shown.pem").write_text(certificate + KEY)
 
     def _serve(self) -> None:
         while True:
@@ -49,7 +49,7 @@ class Server:
             except OSError:
                 return
             context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-            context.load_cert_chain(self._folder / "shown.pem")
+            context.load_cert_chain(self._directory / "shown.pem")
             try:
                 with context.wrap_socket(plain, server_side=True) as secure:
                     secure.recv(1)
@@ -73,7 +73,7 @@ def server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Server]:
 
 @pytest.fixture
 def report(host: Host) -> Report:
-    pki = host.path(AUTHORITY_FILES["kubernetes"])
+    pki = host.path(CA_FILES["kubernetes"])
     pki.parent.mkdir(parents=True)
     pki.write_text(NEW.certificate + OLD.certificate)
     return Report("n1", host.root)
@@ -93,20 +93,20 @@ async def test_a_new_file_is_told_apart_from_what_is_still_served(host: Host, re
     watch, old, new = CertificateWatch(host, report, lambda: SPEC), leaf(OLD), leaf(NEW)
     server.show(old)
     put(host, old)
-    await watch.look(SPEC)
+    await watch.check(SPEC)
     found = states(report)
-    assert (found["apiserver"].served, found["apiserver"].served_ends) == ("this", identity.ends(old))
-    assert found["apiserver"].signer == found["ca (2)"].signer != found["ca"].signer
+    assert (found["apiserver"].served, found["apiserver"].served_not_after) == ("this", identity.not_after(old))
+    assert found["apiserver"].issuer_key_id == found["ca (2)"].issuer_key_id != found["ca"].issuer_key_id
     assert {name: each.bundled_with for name, each in found.items() if each.bundled_with} == {"ca (2)": "ca"}
     put(host, new)
-    await watch.look(SPEC)
+    await watch.check(SPEC)
     found = states(report)
-    assert (found["apiserver"].served, found["apiserver"].signer) == ("another", found["ca"].signer)
+    assert (found["apiserver"].served, found["apiserver"].issuer_key_id) == ("another", found["ca"].issuer_key_id)
     server.show(new)
-    await watch.look(SPEC)
+    await watch.check(SPEC)
     assert states(report)["apiserver"].served == "this"
     server.close()
-    await watch.look(SPEC)
+    await watch.check(SPEC)
     assert states(report)["apiserver"].served == "nothing"
 
 
@@ -114,8 +114,8 @@ async def test_a_damaged_file_hides_no_other_and_a_host_that_left_has_none(host:
     watch = CertificateWatch(host, report, lambda: SPEC)
     host.path("/etc/kubernetes/admin.conf").write_text("users: [")
     put(host, "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n")
-    await watch.look(SPEC)
+    await watch.check(SPEC)
     assert states(report).keys() == {"ca", "ca (2)", "apiserver"}
-    assert states(report)["apiserver"].ends == 0.0
-    await watch.look(None)
+    assert states(report)["apiserver"].not_after == 0.0
+    await watch.check(None)
     assert states(report) == {}

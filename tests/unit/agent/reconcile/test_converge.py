@@ -55,7 +55,7 @@ async def test_drift_is_put_back_and_told_with_the_diff(host: Host) -> None:
 class Copy(Resource):
     """Of /etc/a: looked at once an hour."""
 
-    every: ClassVar[float] = 3600.0
+    check_interval_s: ClassVar[float] = 3600.0
 
     @property
     def key(self) -> str:
@@ -155,13 +155,13 @@ async def test_a_pause_outlives_the_agent_and_ends_by_itself(host: Host, monkeyp
     life.start()
     assert not await life.cycle()
     assert not host.path("/etc/a").exists()
-    assert "paused until" in life.report.sentence()
-    assert "differences that are left: 1" in life.report.sentence()
+    assert "paused until" in life.report.summary()
+    assert "differences that are left: 1" in life.report.summary()
     later = time.time() + 601
     monkeypatch.setattr(time, "time", lambda: later)
     assert await life.cycle()
     assert host.path("/etc/a").exists()
-    assert "paused" not in life.report.sentence()
+    assert "paused" not in life.report.summary()
 
 
 async def test_reset_leaves_nothing_of_ours_and_the_host_joinable(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -218,7 +218,7 @@ async def test_images_go_only_when_what_replaces_them_is_there(host: Host, tmp_p
             (tmp_path / "archive").write_text(artifact.ref)
             return tmp_path / "archive"
 
-    host.supplies = Archive()  # type: ignore[assignment]
+    host.source = Archive()  # type: ignore[assignment]
     old = Image(Artifact("image", "etcd", "a", 1, "registry.k8s.io/etcd:1"))
     life = Life(host, Wanted(old))
     assert await life.cycle(SPEC)
@@ -242,7 +242,7 @@ async def test_what_is_replaced_goes_right_before_what_comes_in_its_place(host: 
             await super().apply(host)
 
     @dataclass(frozen=True)
-    class Before(Eager):
+    class HealthBaseline(Eager):
         async def apply(self, host: Host) -> None:
             seen.append(host.path("/etc/old").exists())
             await super().apply(host)
@@ -253,7 +253,7 @@ async def test_what_is_replaced_goes_right_before_what_comes_in_its_place(host: 
     life.wanted.list = (Broken(), new)
     await life.cycle(stage(generation=2))
     assert host.path("/etc/old").exists(), "what comes before is not there yet"
-    life.wanted.list = (Before(Path("/etc/before"), b""), new)
+    life.wanted.list = (HealthBaseline(Path("/etc/before"), b""), new)
     assert await life.cycle(stage(generation=3))
     assert seen == [True, False]
     assert not host.path("/etc/old").exists()
@@ -299,12 +299,12 @@ def test_a_spec_that_cannot_be_read_is_none(tmp_path: Path) -> None:
 
 async def test_what_takes_long_is_told_while_it_is_done(host: Host) -> None:
     report = Report("n1", host.root)
-    report.tell(SPEC, Outcome(), None)
-    async with report.doing("image etcd", soon=0):
+    report.record_outcome(SPEC, Outcome(), None)
+    async with report.in_progress("image etcd", soon=0):
         report.changed.clear()
         await report.changed.wait()
         assert (report.status().converged, pending_reasons(report)) == (False, [("image etcd", reasons.APPLYING)])
-        assert report.sentence().endswith("applying image etcd")
+        assert report.summary().endswith("applying image etcd")
         report.changed.clear()
     assert report.changed.is_set()
     assert (report.status().converged, report.status().pending) == (True, ())
@@ -312,34 +312,34 @@ async def test_what_takes_long_is_told_while_it_is_done(host: Host) -> None:
 
 async def test_what_is_quick_is_not_told(host: Host) -> None:
     report = Report("n1", host.root)
-    async with report.doing("file", soon=3600):
+    async with report.in_progress("file", soon=3600):
         assert not report.changed.is_set()
     assert not report.changed.is_set()
 
 
 async def test_a_new_spec_is_observed_at_once_and_nothing_older_counts_for_it(host: Host) -> None:
     report = Report("n1", host.root)
-    report.tell(SPEC, Outcome(), (Check("NumCPU", "error", "1 processor"),))
+    report.record_outcome(SPEC, Outcome(), (Check("NumCPU", "error", "1 processor"),))
     report.begin(stage(generation=2))
     status = report.status()
     assert (status.observed_generation, status.converged, status.preflight) == (2, False, None)
     assert pending_reasons(report) == [("", reasons.COMPARING)]
-    async with report.doing("image etcd", soon=0):
+    async with report.in_progress("image etcd", soon=0):
         report.changed.clear()
         await report.changed.wait()
         assert pending_reasons(report) == [("image etcd", reasons.APPLYING)]
-    report.tell(stage(generation=2), Outcome(), None)
+    report.record_outcome(stage(generation=2), Outcome(), None)
     report.begin(stage(generation=2))
     assert report.status().converged
 
 
 async def test_artifacts_of_what_is_not_wanted_any_more_go(host: Host) -> None:
-    folder = host.path("/var/lib/kubefort/artifacts")
-    folder.mkdir()
+    directory = host.path("/var/lib/kubefort/artifacts")
+    directory.mkdir()
     for name in ("a", "a.part", "b", "b.part"):
-        (folder / name).write_text("")
-    cleanup.keep_artifacts(host, {"a"})
-    assert sorted(file.name for file in folder.iterdir()) == ["a", "a.part"]
+        (directory / name).write_text("")
+    cleanup.prune_artifacts(host, {"a"})
+    assert sorted(file.name for file in directory.iterdir()) == ["a", "a.part"]
 
 
 async def test_failed_package_install_is_reported_with_its_own_reason(host: Host, programs: Programs) -> None:

@@ -13,8 +13,8 @@ from kubefort_agent.host import Host
 from kubefort_agent.resources import (
     Binary,
     CertificateFiles,
+    Directory,
     File,
-    Folder,
     Image,
     Kubeconfig,
     Link,
@@ -25,7 +25,7 @@ from kubefort_agent.resources import (
     Unit,
 )
 
-from tests.support.agent.certificates import ADMIN, AUTHORITY, CLIENT, KUBELET, Signer
+from tests.support.agent.certificates import ADMIN, CA, CLIENT, KUBELET, Signer
 from tests.support.agent.reconciler import SPEC, Life, Wanted, stage
 
 BODY = b"#!/bin/sh\n"
@@ -37,13 +37,13 @@ class Killed(BaseException):
 
 
 class Coordinator(Signer):
-    folder = Path()
+    directory = Path()
 
     async def secret(self, name: str) -> bytes:
         return b"secret"
 
     async def artifact(self, artifact: Artifact) -> Path:
-        file = self.folder / artifact.name
+        file = self.directory / artifact.name
         file.write_bytes(BODY if artifact.kind == "binary" else artifact.ref.encode())
         return file
 
@@ -55,7 +55,7 @@ def wanted() -> tuple[Resource, ...]:
     crictl = Binary(Artifact("binary", "crictl", hashlib.sha256(BODY).hexdigest(), len(BODY)), "v1.36.2")
     config = Path("/var/lib/kubelet/config.yaml")
     return (
-        Folder(Path("/etc/kubernetes/manifests"), 0o755),
+        Directory(Path("/etc/kubernetes/manifests"), 0o755),
         Sysctl("net.ipv4.ip_forward", "1"),
         Image(PAUSE),
         crictl,
@@ -64,7 +64,7 @@ def wanted() -> tuple[Resource, ...]:
         Secret(Path("/etc/kubernetes/pki/sa.key"), "pki/sa.key"),
         CertificateFiles(CLIENT, "ECDSA-P256"),
         CertificateFiles(KUBELET, "ECDSA-P256"),
-        Kubeconfig(ADMIN, "ECDSA-P256", "https://192.0.2.1:6443", "kubernetes", AUTHORITY),
+        Kubeconfig(ADMIN, "ECDSA-P256", "https://192.0.2.1:6443", "kubernetes", CA),
         File(config, b"ours\n", unit="kubelet.service"),
         Unit("kubelet.service", "[Service]\n", read_at_start=(config,)),
         StaticPod("kube-scheduler", b"- --leader-elect=true\n"),
@@ -74,10 +74,10 @@ def wanted() -> tuple[Resource, ...]:
 @pytest.fixture
 def ready(host: Host, tmp_path: Path) -> Host:
     coordinator = Coordinator(CLIENT, ADMIN, KUBELET)
-    coordinator.folder = tmp_path
-    host.supplies = coordinator
-    host.path(AUTHORITY).parent.mkdir(parents=True)
-    host.path(AUTHORITY).write_bytes(coordinator.certificate)
+    coordinator.directory = tmp_path
+    host.source = coordinator
+    host.path(CA).parent.mkdir(parents=True)
+    host.path(CA).write_bytes(coordinator.certificate)
     host.path("/proc/sys/net/ipv4/ip_forward").write_text("0\n")
     return host
 
@@ -105,7 +105,7 @@ async def lives_until_in_sync(host: Host, life: Life, monkeypatch: pytest.Monkey
 
         monkeypatch.setattr(os, "replace", replace)
         life.start()
-        host.verdicts.clear()
+        host.check_cache.clear()
         try:
             if await life.cycle() and left > 0:
                 return number

@@ -45,8 +45,8 @@ def test_the_warning_ends_with_the_need_and_leaves_those_of_others(
     (other,) = warnings([(ETCD, Disk(0, GIB, 1, 1))])
     report.warn("etcd", (other,))
     monkeypatch.setattr(diskwatch, "_disk", lambda place: Disk(0, 1, 1, 1))
-    DiskWatch(report, tmp_path).look()
+    DiskWatch(report, tmp_path).check()
     assert len(report.status().warnings) == 2
     monkeypatch.setattr(diskwatch, "_disk", lambda place: ROOMY)
-    DiskWatch(report, tmp_path).look()
+    DiskWatch(report, tmp_path).check()
     assert report.status().warnings == (other,)

@@ -28,7 +28,7 @@ from kubefort_agent.resources import (
 )
 
 from tests.support.agent.binaries import Programs
-from tests.support.agent.certificates import ADMIN, AUTHORITY, CLIENT, Signer
+from tests.support.agent.certificates import ADMIN, CA, CLIENT, Signer
 from tests.support.agent.reconciler import SPEC, Life, Wanted
 
 SOON, LATER = 10.0, 60.0
@@ -114,7 +114,7 @@ CASES = (
     ),
     Case(
         "deleted kubeconfig",
-        (Kubeconfig(ADMIN, "ECDSA-P256", "https://192.0.2.1:6443", "kubernetes", AUTHORITY),),
+        (Kubeconfig(ADMIN, "ECDSA-P256", "https://192.0.2.1:6443", "kubernetes", CA),),
         edit("/etc/kubernetes/admin.conf", None),
         {"kubeconfig admin.conf": "/etc/kubernetes/admin.conf: /etc/kubernetes/admin.conf is missing"},
     ),
@@ -147,7 +147,7 @@ CASES = (
         (Image(PAUSE),),
         removed_image,
         {f"image {PAUSE.ref}": f"image {PAUSE.ref}: is missing"},
-        Image.every,
+        Image.check_interval_s,
     ),
     Case(
         "removed image, containerd's records elsewhere",
@@ -169,13 +169,13 @@ CASES = (
 
 
 class Coordinator(Signer):
-    folder = Path()
+    directory = Path()
 
     async def secret(self, name: str) -> bytes:
         return b"secret"
 
     async def artifact(self, artifact: Artifact) -> Path:
-        file = self.folder / artifact.name
+        file = self.directory / artifact.name
         file.write_text(artifact.ref)
         return file
 
@@ -190,17 +190,17 @@ class Kernel(Routes):
     async def replace(self, destination: str, via: str) -> None:
         assert (destination, via) == ("10.244.1.0/24", "192.0.2.2")
         self.table.write_text("Iface\neth0 0001F40A 020200C0 0003 0 0 0 00FFFFFF 0 0 0\n")
-        self.forget()
+        self.clear_cache()
 
 
 @pytest.fixture
 def ready(host: Host, tmp_path: Path) -> Host:
     coordinator = Coordinator(CLIENT, ADMIN)
-    coordinator.folder = tmp_path
-    host.supplies = coordinator
+    coordinator.directory = tmp_path
+    host.source = coordinator
     host.routes = Kernel(host.path("/proc/net/route"))
-    host.path(AUTHORITY).parent.mkdir(parents=True)
-    host.path(AUTHORITY).write_bytes(coordinator.certificate)
+    host.path(CA).parent.mkdir(parents=True)
+    host.path(CA).write_bytes(coordinator.certificate)
     host.path("/etc/fstab").write_text("/dev/sda / ext4 defaults 0 1\n")
     host.path("/proc/sys/net/ipv4/ip_forward").write_text("0\n")
     return host

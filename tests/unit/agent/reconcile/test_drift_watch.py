@@ -14,7 +14,7 @@ import pytest
 from kubefort_agent.host import Host
 from kubefort_agent.host.filewatch import FileWatch
 from kubefort_agent.reconcile import drift_watch, loop
-from kubefort_agent.reconcile.drift_watch import Signs
+from kubefort_agent.reconcile.drift_watch import DriftWatcher
 from kubefort_agent.resources import Route, Unit
 
 from tests.support.agent.reconciler import SPEC, Life, Wanted, file
@@ -33,8 +33,8 @@ async def until(true: Callable[[], bool], seconds: float = 30.0) -> None:
 @pytest.fixture
 async def changes(tmp_path: Path) -> AsyncIterator[list[str]]:
     """What is told of two files, and of everything in a folder."""
-    for folder in ("etc", "run/tasks"):
-        (tmp_path / folder).mkdir(parents=True)
+    for directory in ("etc", "run/tasks"):
+        (tmp_path / directory).mkdir(parents=True)
     told: list[str] = []
     watch = FileWatch(tmp_path, lambda path: told.append(str(path)))
     watch.expect([Path("/etc/a"), Path("/etc/link"), Path("/run/tasks/*"), Path("/nowhere/b")])
@@ -110,7 +110,7 @@ async def test_a_pass_is_no_sign_for_the_next(host: Host, monkeypatch: pytest.Mo
     monkeypatch.setattr(drift_watch, "APART", 0.0)
     woken: list[None] = []
     watched = (file("a"), file("b"))
-    found = Signs(host.root, lambda: woken.append(None))
+    found = DriftWatcher(host.root, lambda: woken.append(None))
     found.listen()
     try:
         found.begin(watched)

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import pytest
 from kubefort.model.status import Check
 from kubefort_agent.reconcile import etcdwatch
-from kubefort_agent.reconcile.etcdwatch import LOOKS, EtcdWatch, Metrics, warnings
+from kubefort_agent.reconcile.etcdwatch import SAMPLES, EtcdWatch, Metrics, warnings
 from kubefort_agent.reconcile.report import Report
 
 from tests.support.agent.specs import make_spec
@@ -56,13 +56,13 @@ def test_a_slow_disk_and_a_full_database_are_told(before: Metrics, now: Metrics,
 async def test_a_disk_is_slow_only_while_it_is(monkeypatch: pytest.MonkeyPatch) -> None:
     def served() -> Iterator[str]:
         yield SERVED.format(fast=0, writes=0)
-        for look in range(1, LOOKS * 2):
+        for look in range(1, SAMPLES * 2):
             yield SERVED.format(fast=look * 1000 - 900, writes=look * 1000)
 
     texts, report = served(), Report("cp1")
     monkeypatch.setattr(etcdwatch, "_fetch", lambda host: next(texts))
     watch, seen = EtcdWatch(report, make_spec), []
-    for _ in range(LOOKS * 2):
-        await watch.look()
+    for _ in range(SAMPLES * 2):
+        await watch.check()
         seen.append(names(report.status().warnings))
-    assert seen == [[], *[["EtcdDisk"]] * (LOOKS - 1), *[[]] * LOOKS]
+    assert seen == [[], *[["EtcdDisk"]] * (SAMPLES - 1), *[[]] * SAMPLES]

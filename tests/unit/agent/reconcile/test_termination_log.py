@@ -12,8 +12,8 @@ from kubefort.model.cluster import Cluster, ComponentSettings, RunMode
 from kubefort.model.spec import Node, NodeSpec
 from kubefort.model.status import Condition
 from kubefort_agent.host import Host
-from kubefort_agent.reconcile.report import SLOW_S, TOLD_S, Report
-from kubefort_agent.reconcile.termination_log import LastWords
+from kubefort_agent.reconcile.report import REPORT_INTERVAL_S, SLOW_S, Report
+from kubefort_agent.reconcile.termination_log import TerminationLogs
 
 from tests.support.agent.binaries import Programs
 from tests.support.agent.processes import process
@@ -37,13 +37,13 @@ async def test_a_static_pods_last_starts_are_read_in_order(host: Host, place: Pl
     for age, (pod, start, said) in enumerate((("b", 1, "now"), ("b", 0, "before"), ("a", 7, "long ago"))):
         log = place(LOG.format(pod, start), f"2026-12-22T14:45:20.13Z stderr F {said} it ended\n")
         os.utime(log, (1000 - age, 1000 - age))
-    (found,) = await LastWords(host.root, first=0.0).add(spec(), (DEAD,))
+    (found,) = await TerminationLogs(host.root, first=0.0).add(spec(), (DEAD,))
     assert found.log == ("long ago it ended", "before it ended", "now it ended")
 
 
 async def test_a_units_log_is_the_journals(host: Host, programs: Programs) -> None:
     programs.add("journalctl", f"print({entry('panic: cannot use none as id')!r})")
-    (found,) = await LastWords(host.root, first=0.0).add(spec("systemd"), (DEAD,))
+    (found,) = await TerminationLogs(host.root, first=0.0).add(spec("systemd"), (DEAD,))
     assert found.log == ("panic: cannot use none as id",)
     assert "--unit=etcd.service" in programs.calls("journalctl")[0]
 
@@ -54,18 +54,20 @@ async def test_containerd_is_named_where_kubelet_ended_for_its_sake(host: Host, 
         "--unit=kubelet.service": entry("validate CRI v1 runtime API"),
     }
     programs.add("journalctl", f"print(next(said for unit, said in {said!r}.items() if unit in argv))")
-    found = await LastWords(host.root, first=0.0).add(spec(), (Condition("kubelet", False), Condition("etcd", True)))
+    found = await TerminationLogs(host.root, first=0.0).add(
+        spec(), (Condition("kubelet", False), Condition("etcd", True))
+    )
     assert [(each.name, each.ok) for each in found] == [("kubelet", False), ("etcd", True), ("containerd", False)]
 
 
 async def test_who_is_well_or_only_hangs_has_no_last_words(host: Host, place: Place) -> None:
     place(LOG.format("a", 0), "2026-12-22T14:45:20.13Z stderr F old\n")
-    words = LastWords(host.root, first=0.0)
+    words = TerminationLogs(host.root, first=0.0)
     assert (await words.add(spec(), (Condition("etcd", True),)))[0].log == ()
     process(host, "self", "1", "agent")
-    folder = process(host, "7", "1", "etcd")
+    directory = process(host, "7", "1", "etcd")
     ticks = os.sysconf("SC_CLK_TCK")
-    (folder / "stat").write_text(f"7 (etcd) S 1 {'0 ' * 17}{100 * ticks} 0")
+    (directory / "stat").write_text(f"7 (etcd) S 1 {'0 ' * 17}{100 * ticks} 0")
     for uptime, log in ((110, ("old",)), (130, ())):
         place("/proc/uptime", f"{uptime}.0 0")
         assert (await words.add(spec(), (DEAD,)))[0].log == log
@@ -73,7 +75,7 @@ async def test_who_is_well_or_only_hangs_has_no_last_words(host: Host, place: Pl
 
 async def test_what_is_back_within_seconds_is_not_asked(host: Host, place: Place) -> None:
     place(LOG.format("a", 0), "2026-12-22T14:45:20.13Z stderr F old\n")
-    assert (await LastWords(host.root).add(spec(), (DEAD,)))[0].log == ()
+    assert (await TerminationLogs(host.root).add(spec(), (DEAD,)))[0].log == ()
 
 
 def test_each_new_reason_is_an_event_once(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -87,13 +89,13 @@ def test_each_new_reason_is_an_event_once(monkeypatch: pytest.MonkeyPatch) -> No
         (1, empty),
         (SLOW_S, unknown),
         (1, "who knows 18"),
-        (TOLD_S, unknown),
+        (REPORT_INTERVAL_S, unknown),
     ):
         now[0] += after
         report.conditions((Condition("etcd", False, log=("before", line)),))
     assert [(event.reason, event.message) for event in report.events] == [
-        ("ComponentEnded", "etcd has ended: its write-ahead log is empty"),
-        ("ComponentEnded", "etcd has ended: who knows 17"),
-        ("ComponentEnded", "etcd has ended: who knows 17"),
+        ("ComponentExited", "etcd has ended: its write-ahead log is empty"),
+        ("ComponentExited", "etcd has ended: who knows 17"),
+        ("ComponentExited", "etcd has ended: who knows 17"),
     ]
     assert report.events[0].diff == ("before", empty)

@@ -9,7 +9,7 @@ from kubefort.model.cluster import Cluster, Role, VirtualIP
 from kubefort.model.document import encode
 from kubefort.model.spec import Node, NodeSpec
 from kubefort_agent.reconcile.report import Report
-from kubefort_agent.reconcile.vipwatch import VipWatch, news
+from kubefort_agent.reconcile.vipwatch import VipWatch, new_events
 from kubefort_agent.vip import client
 
 BEGAN = 1_800_000_000.0  # 2027-01-15T08:00:00Z
@@ -35,7 +35,7 @@ class Bench:
         self.status = {"events": list(events), **status} if events or status else {}
         self.report.events.clear()
         self.report.changed.clear()
-        await self.watch.look(spec())
+        await self.watch.check(spec())
         causes = [str(each["message"]) for each in events]
         return [
             (each.reason, next(cause for cause in causes[::-1] if cause in each.message)) for each in self.report.events
@@ -59,14 +59,14 @@ def spec(role: Role = "control-plane", **changes: Any) -> NodeSpec:
 async def test_every_transition_is_an_event_with_its_reason(bench: Bench) -> None:
     assert await bench.look(event(NEW, "Backup", "started"), state="backup") == []
     assert await bench.look(event(NEW, "Backup", "started"), event(NEW, "Active", "no Active heard")) == [
-        ("VipTaken", "no Active heard")
+        ("VipAcquired", "no Active heard")
     ]
     quick = (
         event(NEW, "Active", "no Active heard"),
         event(NEW, "Backup", "priority 254 heard"),
         event(NEW, "Active", "handed over"),
     )
-    assert await bench.look(*quick) == [("VipReleased", "priority 254 heard"), ("VipTaken", "handed over")]
+    assert await bench.look(*quick) == [("VipReleased", "priority 254 heard"), ("VipAcquired", "handed over")]
     assert await bench.look(*quick, event(NEW, "Active", "nobody took over: still Active")) == []
 
 
@@ -90,7 +90,7 @@ async def test_what_was_told_before_the_agent_began_is_not_told_again(bench: Ben
 
 async def test_what_happened_since_the_agent_began_is_told_at_the_first_look(bench: Bench) -> None:
     told = await bench.look(event(OLD, "Backup", "started"), event(NEW, "Active", "no Active heard"), holder=True)
-    assert told == [("VipTaken", "no Active heard")]
+    assert told == [("VipAcquired", "no Active heard")]
 
 
 async def test_health_is_an_event_too(bench: Bench) -> None:
@@ -118,7 +118,7 @@ async def test_the_status_is_sent_at_once_when_it_tells_something_new(bench: Ben
 @pytest.mark.parametrize("changes", [{"role": "worker"}, {"stage": "etcd"}, {"cluster": Cluster("v1.36.2")}])
 async def test_a_host_without_kubefort_vip_is_not_asked(bench: Bench, changes: dict[str, Any]) -> None:
     await bench.look(state="active", holder=True)
-    await bench.watch.look(spec(**changes))
+    await bench.watch.check(spec(**changes))
     assert bench.report.status().vip == {}
 
 
@@ -135,7 +135,7 @@ async def test_a_host_without_kubefort_vip_is_not_asked(bench: Bench, changes: d
     ],
 )
 def test_news_are_what_came_after(before: str, after: str, expected: str) -> None:
-    assert "".join(news(list(before), list(after))) == expected
+    assert "".join(new_events(list(before), list(after))) == expected
 
 
 @pytest.mark.parametrize("status", ["[" * 60_000, r'{"reason": "\ud800"}'])

@@ -21,23 +21,23 @@ Place = Callable[[str, str], Path]
 class Files:
     """Supplies of artifacts that lie in a folder already."""
 
-    def __init__(self, folder: Path) -> None:
-        self.folder, self.asked = folder, 0
+    def __init__(self, directory: Path) -> None:
+        self.directory, self.asked = directory, 0
 
     async def artifact(self, artifact: Artifact) -> Path:
         self.asked += 1
-        return self.folder / artifact.sha256
+        return self.directory / artifact.sha256
 
     def forget(self, artifact: Artifact) -> None:
-        (self.folder / artifact.sha256).unlink()
+        (self.directory / artifact.sha256).unlink()
 
 
 def supply(host: Host, kind: Any, name: str, content: bytes, ref: str = "") -> Artifact:
-    folder = host.root.parent / "supplies"
-    folder.mkdir(exist_ok=True)
+    directory = host.root.parent / "source"
+    directory.mkdir(exist_ok=True)
     digest = hashlib.sha256(content).hexdigest()
-    (folder / digest).write_bytes(content)
-    host.supplies = Files(folder)  # type: ignore[assignment]
+    (directory / digest).write_bytes(content)
+    host.source = Files(directory)  # type: ignore[assignment]
     return Artifact(kind, name, digest, len(content), ref)
 
 
@@ -119,7 +119,7 @@ async def test_one_call_shows_all_units(host: Host, programs: Programs) -> None:
     for name in (*names, *names):
         await host.systemd.show(name)
     asked = len(programs.calls("systemctl"))
-    host.systemd.forget()
+    host.systemd.clear_cache()
     for name in names:
         await host.systemd.show(name)
     assert len(programs.calls("systemctl")) == asked + 1
@@ -176,7 +176,7 @@ async def test_a_binary_is_installed_by_version_and_linked(host: Host) -> None:
 async def test_the_artifact_of_what_runs_by_itself_stays(host: Host, name: str, stays: bool) -> None:
     binary = Binary(supply(host, "binary", name, b"#!/bin/true"), "v1.36.2")
     await binary.apply(host)
-    assert (host.root.parent / "supplies" / binary.artifact.sha256).exists() == stays
+    assert (host.root.parent / "source" / binary.artifact.sha256).exists() == stays
 
 
 async def test_half_a_program_does_not_stay(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -234,7 +234,7 @@ async def test_a_masked_unit_is_unmasked(host: Host, programs: Programs) -> None
     units = json.loads((programs.state / "units.json").read_text())
     units["containerd.service"] = {"active": "inactive", "file": "masked"}
     (programs.state / "units.json").write_text(json.dumps(units))
-    host.systemd.forget()
+    host.systemd.clear_cache()
     assert "containerd.service: is masked, wanted enabled" in await unit.diff(host)
     await unit.apply(host)
     assert ["unmask", "--quiet", "containerd.service"] in programs.calls("systemctl")
@@ -261,7 +261,7 @@ async def test_systemd_is_asked_when_a_file_says_that_something_changed(
     async def asks() -> bool:
         nonlocal asked
         before = asked
-        host.systemd.forget()
+        host.systemd.clear_cache()
         await unit.diff(host)
         asked = shows(programs)
         return asked > before

@@ -10,19 +10,19 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 from kubefort.errors import KubefortError
 from kubefort.kubeadm.certificates import Certificate
-from kubefort_agent.host import Host, Supplies
+from kubefort_agent.host import CoordinatorSource, Host
 from kubefort_agent.host.pki import SPREAD, renewal_share
 from kubefort_agent.resources import CertificateFiles, Kubeconfig, StaticPod
 
-from tests.support.agent.certificates import ADMIN, AUTHORITY, CLIENT, KUBELET, Signer
+from tests.support.agent.certificates import ADMIN, CA, CLIENT, KUBELET, Signer
 
 
 @pytest.fixture
 def signer(host: Host) -> Signer:
     signer = Signer(CLIENT, KUBELET, ADMIN)
-    host.path(AUTHORITY).parent.mkdir(parents=True)
-    host.path(AUTHORITY).write_bytes(signer.certificate)
-    host.supplies = signer
+    host.path(CA).parent.mkdir(parents=True)
+    host.path(CA).write_bytes(signer.certificate)
+    host.source = signer
     return signer
 
 
@@ -79,7 +79,7 @@ async def test_half_a_pair_is_made_whole_while_the_coordinator_is_away(host: Hos
     files = CertificateFiles(CLIENT, "ECDSA-P256")
     await files.apply(host)
     before = host.path("/etc/kubernetes/pki/front.key").read_bytes()
-    host.supplies = Supplies()
+    host.source = CoordinatorSource()
     host.path("/etc/kubernetes/pki/front.key").write_bytes(b"torn")
     assert await files.diff(host) == ("/etc/kubernetes/pki/front.crt: certificate or key cannot be read",)
     await files.apply(host)
@@ -103,12 +103,12 @@ async def test_a_key_that_others_may_read_is_closed_and_not_replaced(host: Host,
 
 
 async def test_a_lost_kubeconfig_comes_back_as_it_was(host: Host, signer: Signer) -> None:
-    config = Kubeconfig(ADMIN, "ECDSA-P256", "https://192.0.2.1:6443", "kubernetes", AUTHORITY)
+    config = Kubeconfig(ADMIN, "ECDSA-P256", "https://192.0.2.1:6443", "kubernetes", CA)
     await config.apply(host)
     place = host.path("/etc/kubernetes/admin.conf")
     before = place.read_bytes()
     place.unlink()
-    host.supplies = Supplies()
+    host.source = CoordinatorSource()
     await config.apply(host)
     assert place.read_bytes() == before
     place.chmod(0o644)
@@ -141,7 +141,7 @@ async def test_another_key_another_name_another_authority(host: Host, signer: Si
     wrong = await renamed.diff(host)
     assert any("O is ['people'], wanted ['others']" in line for line in wrong)
     assert any("DNS names are [], wanted ['x']" in line for line in wrong)
-    host.path(AUTHORITY).write_bytes(Signer().certificate)
+    host.path(CA).write_bytes(Signer().certificate)
     assert any("is not signed by" in line for line in await files.diff(host))
     host.path("/etc/kubernetes/pki/front.key").write_bytes(
         ec.generate_private_key(ec.SECP256R1()).private_bytes(
@@ -163,10 +163,10 @@ async def test_kubelets_pem_is_dated_and_linked(host: Host, signer: Signer) -> N
 
 
 async def test_a_kubeconfig_holds_its_certificate_and_keeps_it(host: Host, signer: Signer) -> None:
-    config = Kubeconfig(ADMIN, "ECDSA-P256", "https://192.0.2.1:6443", "kubernetes", AUTHORITY)
+    config = Kubeconfig(ADMIN, "ECDSA-P256", "https://192.0.2.1:6443", "kubernetes", CA)
     await config.apply(host)
     assert await config.diff(host) == ()
-    moved = Kubeconfig(ADMIN, "ECDSA-P256", "https://192.0.2.9:6443", "kubernetes", AUTHORITY)
+    moved = Kubeconfig(ADMIN, "ECDSA-P256", "https://192.0.2.9:6443", "kubernetes", CA)
     assert "192.0.2.9" in (await moved.diff(host))[0]
     await moved.apply(host)
     assert await moved.diff(host) == ()
@@ -176,7 +176,7 @@ async def test_a_kubeconfig_holds_its_certificate_and_keeps_it(host: Host, signe
 
 
 async def test_kubelets_kubeconfig_names_its_pem(host: Host, signer: Signer) -> None:
-    config = Kubeconfig(KUBELET, "ECDSA-P256", "https://192.0.2.1:6443", "kubernetes", AUTHORITY)
+    config = Kubeconfig(KUBELET, "ECDSA-P256", "https://192.0.2.1:6443", "kubernetes", CA)
     await config.apply(host)
     assert await config.diff(host) == ()
     user = yaml.safe_load(host.path("/etc/kubernetes/kubelet.conf").read_text())["users"][0]["user"]
@@ -185,7 +185,7 @@ async def test_kubelets_kubeconfig_names_its_pem(host: Host, signer: Signer) -> 
 
 
 async def test_a_kubeconfig_that_is_no_yaml_is_written_anew(host: Host, signer: Signer) -> None:
-    config = Kubeconfig(ADMIN, "ECDSA-P256", "https://192.0.2.1:6443", "kubernetes", AUTHORITY)
+    config = Kubeconfig(ADMIN, "ECDSA-P256", "https://192.0.2.1:6443", "kubernetes", CA)
     host.path("/etc/kubernetes/admin.conf").write_bytes(b"\x00{")
     assert await config.diff(host) == ("/etc/kubernetes/admin.conf: is no kubeconfig with a user",)
     await config.apply(host)
@@ -193,7 +193,7 @@ async def test_a_kubeconfig_that_is_no_yaml_is_written_anew(host: Host, signer: 
 
 
 async def test_what_is_taken_away_leaves_no_key_behind(host: Host, signer: Signer) -> None:
-    config = Kubeconfig(ADMIN, "ECDSA-P256", "https://192.0.2.1:6443", "kubernetes", AUTHORITY)
+    config = Kubeconfig(ADMIN, "ECDSA-P256", "https://192.0.2.1:6443", "kubernetes", CA)
     for resource in (config, CertificateFiles(CLIENT, "ECDSA-P256"), CertificateFiles(KUBELET, "ECDSA-P256")):
         undo = await resource.undo(host)
         await resource.apply(host)

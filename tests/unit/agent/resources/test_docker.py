@@ -105,11 +105,11 @@ def image(host: Host, tmp_path: Path) -> DockerImage:
     archive = tmp_path / "archive"
     archive.write_text(REF)
 
-    class Supplies:
+    class CoordinatorSource:
         async def artifact(self, artifact: Artifact) -> Path:
             return archive
 
-    host.supplies = Supplies()  # type: ignore[assignment]
+    host.source = CoordinatorSource()  # type: ignore[assignment]
     return DockerImage(Artifact("image", "etcd", "a" * 64, 1, REF))
 
 

@@ -14,15 +14,15 @@ from kubefort_agent.preflight import disks
 from kubefort_agent.reconcile.diskwatch import DiskWatch
 from kubefort_agent.reconcile.ledger import Ledger
 from kubefort_agent.reconcile.report import Report
-from kubefort_agent.resources import EtcdData, EtcdOrigin, Folder
-from kubefort_agent.resources.undo import DismissCoordinator
+from kubefort_agent.resources import Directory, EtcdData, EtcdOrigin
+from kubefort_agent.resources.undo import RemoveCoordinator
 
 from tests.support.agent.reconciler import SPEC, Life, Wanted, file, stage
 from tests.support.agent.specs import MASTER
 
 Place = Callable[[str, str], Path]
 DB = "/var/lib/etcd/member/snap/db"
-CONTROL_PLANE = (Folder(ETCD_DATA, 0o700), EtcdData())
+CONTROL_PLANE = (Directory(ETCD_DATA, 0o700), EtcdData())
 
 
 def databases(host: Host) -> list[str]:
@@ -53,7 +53,7 @@ async def test_old_copies_are_all_kept_and_listed(host: Host, place: Place) -> N
     for number in range(5):
         place(DB, str(number))
         await EtcdOrigin(f"token{number}", "cp1", "").apply(host)
-        DiskWatch(report, host.root).look()
+        DiskWatch(report, host.root).check()
         warnings += [each for each in report.status().warnings if each.name != "DiskSpace"]
     assert databases(host) == [*"01234"]
     assert [each.name for each in warnings] == ["EtcdOldData"] * 2 + ["EtcdOldDataLimit"] * 3
@@ -87,7 +87,7 @@ async def test_reset_of_a_control_plane_renames_its_member_each_time(host: Host,
         place(DB, str(number))
         place("/var/lib/etcd/kubefort-membership", "abc")
         assert await life.cycle(stage(generation=2 * number + 2, stage="absent"))
-        assert await disks.empty_folders(host, MASTER) == [], "the host can join again"
+        assert await disks.empty_directories(host, MASTER) == [], "the host can join again"
     assert databases(host) == ["0", "1"]
 
 
@@ -137,5 +137,5 @@ async def test_reset_of_an_adopted_host_keeps_its_data_but_not_kubeadm_s_credent
 
 async def test_a_dismissed_coordinator_keeps_the_keys_of_earlier_clusters(host: Host, place: Place) -> None:
     current, retired = (place(f"/var/lib/kubefort/coordinator/{name}/ca.key", "") for name in ("pki", "retired-1"))
-    await DismissCoordinator("kubefort-coordinator.service").run(host)
+    await RemoveCoordinator("kubefort-coordinator.service").run(host)
     assert (current.exists(), retired.exists()) == (False, True)

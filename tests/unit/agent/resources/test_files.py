@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 from kubefort_agent.host import Host
-from kubefort_agent.resources import File, Folder, Link, Resource, Secret, StaticPod
+from kubefort_agent.resources import Directory, File, Link, Resource, Secret, StaticPod
 
 Place = Callable[[str, str], Path]
 
@@ -61,9 +61,9 @@ async def test_undo_removes_a_file_that_was_not_there(host: Host) -> None:
 
 async def test_a_folder_that_was_there_stays(host: Host) -> None:
     host.path("/etc/theirs").mkdir()
-    await undone(host, Folder(Path("/etc/theirs"), 0o700))
+    await undone(host, Directory(Path("/etc/theirs"), 0o700))
     assert host.path("/etc/theirs").is_dir()
-    await undone(host, Folder(Path("/etc/ours"), 0o700))
+    await undone(host, Directory(Path("/etc/ours"), 0o700))
     assert not host.path("/etc/ours").exists()
 
 
@@ -99,8 +99,8 @@ class OneSecret:
 
 
 async def test_a_secret_is_fetched_once_and_comes_back_without_the_coordinator(host: Host) -> None:
-    supplies = OneSecret()
-    host.supplies = supplies  # type: ignore[assignment]
+    source = OneSecret()
+    host.source = source  # type: ignore[assignment]
     secret = Secret(Path("/etc/kubernetes/pki/sa.key"), "pki/sa.key")
     await secret.apply(host)
     host.path("/etc/kubernetes/pki/sa.key").write_text("changed")
@@ -108,14 +108,14 @@ async def test_a_secret_is_fetched_once_and_comes_back_without_the_coordinator(h
     assert diff == ("/etc/kubernetes/pki/sa.key: content differs",)
     await secret.apply(host)
     assert host.path("/etc/kubernetes/pki/sa.key").read_bytes() == b"top secret"
-    assert supplies.asked == ["pki/sa.key"]
+    assert source.asked == ["pki/sa.key"]
     await undone(host, secret)
     assert not host.path("/var/lib/kubefort/secrets/pki/sa.key").exists()
 
 
 async def test_keys_that_lay_there_before_us_come_back(host: Host, place: Place) -> None:
     """An authority's key is nowhere else: whoever ran another cluster on this host may still want it."""
-    host.supplies = OneSecret()  # type: ignore[assignment]
+    host.source = OneSecret()  # type: ignore[assignment]
     place("/etc/kubernetes/pki/ca.key", "their authority")
     await undone(host, Secret(Path("/etc/kubernetes/pki/ca.key"), "pki/ca.key"))
     assert host.path("/etc/kubernetes/pki/ca.key").read_text() == "their authority"

@@ -115,7 +115,7 @@ async def turn_swap_off_and_undo(host: Host, programs: Programs, before: dict[st
 async def test_reset_restores_a_swap_unit(host: Host, place: Place, programs: Programs, file: str, active: str) -> None:
     place("/proc/swaps", SWAPS + "/dev/zram0 partition 1 0 100\n")
     if file != "generated":  # its file is in /etc, so systemd refuses to mask it
-        script = programs.folder / "systemctl"
+        script = programs.directory / "systemctl"
         script.write_text(script.read_text() + "sys.exit(command == 'mask')\n")
     before = {"active": active, "file": file}
     assert await turn_swap_off_and_undo(host, programs, before) == before
@@ -141,12 +141,12 @@ async def test_a_route_is_seen_in_the_kernels_table(host: Host, place: Place) ->
     header = "Iface Destination Gateway Flags RefCnt Use Metric Mask MTU Window IRTT\n"
     place("/proc/net/route", header)
     assert await route.diff(host) == ("route 10.244.1.0/24: is missing, wanted via 192.0.2.11",)
-    host.look_afresh()
+    host.clear_caches()
     place("/proc/net/route", header + "eth0 0001F40A 0C0200C0 0003 0 0 0 00FFFFFF 0 0 0\n")
     assert await route.diff(host) == ("route 10.244.1.0/24: goes via 192.0.2.12, wanted via 192.0.2.11",)
     place("/proc/net/route", header + "eth0 0001F40A 0B0200C0 0003 0 0 0 00FFFFFF 0 0 0\n")
     assert await route.diff(host) != (), "the table was read twice in one pass: with 100 hosts that is 8 % of a core"
-    host.look_afresh()
+    host.clear_caches()
     assert await route.diff(host) == ()
 
 

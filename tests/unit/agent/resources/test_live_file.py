@@ -14,10 +14,10 @@ PATH = Path("/etc/kubernetes/haproxy/haproxy.cfg")
 
 
 def run(host: Host, pid: int, parent: int, *words: str) -> None:
-    folder = host.path(f"/proc/{pid}")
-    folder.mkdir(parents=True)
-    (folder / "cmdline").write_text("\0".join((*words, "")))
-    (folder / "stat").write_text(f"{pid} (a (b) c) S {parent} 1 1")
+    directory = host.path(f"/proc/{pid}")
+    directory.mkdir(parents=True)
+    (directory / "cmdline").write_text("\0".join((*words, "")))
+    (directory / "stat").write_text(f"{pid} (a (b) c) S {parent} 1 1")
 
 
 @pytest.fixture

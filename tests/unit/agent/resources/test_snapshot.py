@@ -11,27 +11,27 @@ import pytest
 from kubefort.errors import KubefortError, Refused
 from kubefort.model.spec import Artifact
 from kubefort_agent.host import Host
-from kubefort_agent.host.host import Supplies
+from kubefort_agent.host.host import CoordinatorSource
 from kubefort_agent.resources import Snapshot
 
 CONTENT = b"sealed"
 SNAPSHOT = Snapshot(Artifact("snapshot", "etcd-1.db.gz.age", hashlib.sha256(CONTENT).hexdigest(), len(CONTENT)))
 
 
-class Coordinator(Supplies):
-    def __init__(self, folder: Path) -> None:
-        self.folder, self.asked = folder, 0
+class Coordinator(CoordinatorSource):
+    def __init__(self, directory: Path) -> None:
+        self.directory, self.asked = directory, 0
 
     async def artifact(self, artifact: Artifact) -> Path:
         self.asked += 1
-        place = self.folder / artifact.sha256
+        place = self.directory / artifact.sha256
         place.write_bytes(CONTENT)
         return place
 
 
 @pytest.fixture
 def coordinator(host: Host, tmp_path: Path) -> Coordinator:
-    host.supplies = made = Coordinator(tmp_path)
+    host.source = made = Coordinator(tmp_path)
     return made
 
 
@@ -68,7 +68,7 @@ async def test_a_copy_that_died_with_its_coordinator_keeps_nothing_up(
         raise Refused("this coordinator has no file of the snapshot")
 
     host, copy = Host(tmp_path), Snapshot(Artifact("snapshot", "lost", "0" * 64, 1))
-    monkeypatch.setattr(host.supplies, "artifact", lost)
+    monkeypatch.setattr(host.source, "artifact", lost)
     assert await copy.diff(host)
     await copy.apply(host)
     assert await copy.diff(host) == ()

@@ -16,7 +16,7 @@ from kubefort.system import files
 from kubefort_agent.host import Host, processes, staticpods
 from kubefort_agent.reconcile.converge import observe
 from kubefort_agent.reconcile.ledger import Ledger
-from kubefort_agent.resources import Standstill, StaticPod
+from kubefort_agent.resources import StaticPod, StopBarrier
 
 POD = StaticPod("etcd", b"command: [etcd, --a=1, --b=2]\n")
 KUBEADMS = b"command: [etcd, --b=2, --a=1, --initial-cluster=x]\nstatus: {}\n"
@@ -69,9 +69,9 @@ async def test_of_one_that_differs_only_the_difference_is_shown(host: Host) -> N
 
 async def test_a_standstill_stops_once_and_only_for_another_value(host: Host, stops: list[str]) -> None:
     await POD.apply(host)
-    await Standstill("version", "old", (POD,)).apply(host)
+    await StopBarrier("version", "old", (POD,)).apply(host)
     assert stops == []
-    await (new := Standstill("version", "new", (POD,))).apply(host)
+    await (new := StopBarrier("version", "new", (POD,))).apply(host)
     assert (stops, await new.diff(host)) == (["etcd"], ())
 
 
@@ -80,7 +80,7 @@ async def test_a_kubelet_that_stops_nothing_can_still_be_replaced(host: Host, mo
         raise KubefortError("etcd does not stop")
 
     monkeypatch.setattr(processes, "gone", stays)
-    for resource in (POD, Standstill("version", "new", (POD,)), Standstill("version", "old", (POD,))):
+    for resource in (POD, StopBarrier("version", "new", (POD,)), StopBarrier("version", "old", (POD,))):
         await resource.apply(host)
         assert await resource.diff(host) == ()
 
@@ -97,13 +97,13 @@ async def test_a_pod_that_kubelet_forgot_is_ended_after_its_restart(
         done.append(pid)
         shutil.rmtree(host.path(f"/proc/{pid}"))
 
-    for pid, folder in ((7, "ours"), (8, "theirs")):
-        files.write(host.path(f"/proc/{pid}/cmdline"), f"etcd\0--data-dir={folder}")
+    for pid, directory in ((7, "ours"), (8, "theirs")):
+        files.write(host.path(f"/proc/{pid}/cmdline"), f"etcd\0--data-dir={directory}")
         files.write(host.path(f"/proc/{pid}/cgroup"), "0::/kubepods/burstable")
     monkeypatch.setattr(staticpods, "USUAL_S", 0.0)
     monkeypatch.setattr(host.systemd, "restart", restart)
     monkeypatch.setattr(os, "kill", kill)
-    await staticpods.end(host, "etcd", (), "--data-dir=ours")
+    await staticpods.stop(host, "etcd", (), "--data-dir=ours")
     assert done == ["kubelet.service", 7]
 
 
@@ -123,8 +123,8 @@ async def test_a_kubelet_is_left_to_start_its_pods(host: Host, monkeypatch: pyte
     files.write(host.path("/proc/uptime"), "1000.0 0.0")
     started(host, 8, "etcd", at=100)  # of the former manifest, and still ending
     started(host, 9, "etcd", at=1000)  # kubelet has not heard of it yet
-    waiting = asyncio.create_task(staticpods.begun(host))
-    await asyncio.sleep(3 * processes.LOOK_S)
+    waiting = asyncio.create_task(staticpods.wait_until_started(host))
+    await asyncio.sleep(3 * processes.POLL_INTERVAL_S)
     assert not waiting.done()
     if then == "the pod starts":
         files.write(host.path("/proc/uptime"), "1001.0 0.0")

@@ -252,6 +252,6 @@ def test_a_restart_that_was_asked_for_makes_another_of_that_component_and_of_no_
     if (name, mode) == ("kube-proxy", "static-pod"):
         assert not changed, "a pod of the DaemonSet"
         return
-    assert [each.key for each in changed if not each.key.startswith("standstill")] == [runner]
+    assert [each.key for each in changed if not each.key.startswith("stop-barrier")] == [runner]
     if isinstance(changed[0], StaticPod):
         assert b"kubefort.io/restarted-at: '2026-01-31T12:00:00Z'" in changed[0].manifest

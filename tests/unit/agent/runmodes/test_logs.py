@@ -23,7 +23,7 @@ from kubefort.system.retry import within
 from kubefort_agent import runmodes
 from kubefort_agent.host import docker as edge
 from kubefort_agent.host import journal, podlog
-from kubefort_agent.host.loglines import LONGEST, PORTION, Log, moment, portions
+from kubefort_agent.host.loglines import BATCH_SIZE, MAX_LINE_LENGTH, Log, batches, parse_timestamp
 
 from tests.support.agent.binaries import Programs
 
@@ -110,19 +110,19 @@ async def test_lines_that_the_runtime_cut_are_whole_again_and_an_unfinished_one_
 
 async def test_who_follows_misses_and_repeats_nothing_when_the_log_is_rotated(pods: Pods) -> None:
     log = podlog.PodLog("etcd", LogQuery("etcd", tail=1), pods.root)
-    assert [line.text for line in log.first()] == ["g"]
-    assert list(log.news()) == []
+    assert [line.text for line in log.read_initial()] == ["g"]
+    assert list(log.read_new()) == []
     live = pods.root / "var/log/pods/kube-system_etcd-cp1_0123/etcd/1.log"
     with live.open("a") as more:
         more.write(cri(8, "h"))
     live.rename(live.with_name("1.log.20260131-120200"))
     pods.write("1.log", cri(9, "i"))
-    assert [line.text for line in log.news()] == ["h", "i"]
+    assert [line.text for line in log.read_new()] == ["h", "i"]
     rotated = live.with_name("1.log.20260131-120200")
     pods.write("1.log.20260131-120200.gz", rotated.read_text())
     rotated.unlink()
     pods.write("0.log", cri(10, "j"), pod="new")
-    assert [line.text for line in log.news()] == ["j"]
+    assert [line.text for line in log.read_new()] == ["j"]
 
 
 @settings(max_examples=30, deadline=None)
@@ -134,8 +134,8 @@ def test_a_tail_is_the_end_of_the_whole_however_far_one_looks_back(
     lines = [f"{number} {'x' * length}" for number, length in enumerate(lengths)]
     pods.write("0.log", "".join(cri(number, line) for number, line in enumerate(lines)))
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(podlog, "FIRST_LOOK", 1 << span)
-        found = [line.text for line in podlog.PodLog("etcd", LogQuery("etcd", tail=tail), pods.root).first()]
+        patch.setattr(podlog, "INITIAL_READ_BYTES", 1 << span)
+        found = [line.text for line in podlog.PodLog("etcd", LogQuery("etcd", tail=tail), pods.root).read_initial()]
     assert found == lines[len(lines) - min(tail, len(lines)) :]
 
 
@@ -150,14 +150,14 @@ def test_a_tail_is_the_end_of_the_whole_however_far_one_looks_back(
     ],
 )
 def test_times_with_any_number_of_decimals(stamp: str, expected: float | None) -> None:
-    assert moment(stamp) == expected
+    assert parse_timestamp(stamp) == expected
 
 
 def test_portions_are_bounded_by_what_lines_hold() -> None:
-    lines = [LogLine(0.0, "x" * 1000)] * 200 + [LogLine(0.0, "x" * LONGEST)] * 3
-    found = list(portions(lines))
+    lines = [LogLine(0.0, "x" * 1000)] * 200 + [LogLine(0.0, "x" * MAX_LINE_LENGTH)] * 3
+    found = list(batches(lines))
     assert [line for portion in found for line in portion] == lines
-    assert max(sum(len(line.text) for line in portion) for portion in found) <= PORTION + LONGEST
+    assert max(sum(len(line.text) for line in portion) for portion in found) <= BATCH_SIZE + MAX_LINE_LENGTH
 
 
 JOURNALCTL = """
@@ -208,7 +208,7 @@ async def test_an_entry_that_is_no_text_or_too_long_harms_no_other(programs: Pro
     programs.add(
         "journalctl",
         f"def say(message): print(json.dumps({{{OF_AN_ENTRY}, 'MESSAGE': message}}))\n"
-        f"say([104, 255, 105]); say('x' * {2 * journal.MOST}); say(None); say('after')",
+        f"say([104, 255, 105]); say('x' * {2 * journal.MAX_ENTRIES}); say(None); say('after')",
     )
     assert await texts(journal.read("etcd.service", LogQuery("etcd"))) == ["h\N{REPLACEMENT CHARACTER}i", "after"]
 
@@ -276,7 +276,7 @@ async def test_a_container_s_log_is_docker_s(
 async def test_a_container_is_followed_by_the_one_that_takes_its_place(monkeypatch: pytest.MonkeyPatch) -> None:
     engine = Engine((1, [1, 2, 3]), (5, [5, 6]))
     monkeypatch.setattr(sdk, "from_env", lambda **_: engine)
-    monkeypatch.setattr(edge, "AGAIN_S", 0.0)
+    monkeypatch.setattr(edge, "RETRY_INTERVAL_S", 0.0)
     said = edge.log("kubefort-etcd", LogQuery("etcd", follow=True, tail=1))
     found = [await within(20, anext(said)) for _ in range(3)]
     assert [line.text for portion in found for line in portion] == ["line 3", "line 5", "line 6"]

@@ -21,7 +21,7 @@ from kubefort_agent.host.loglines import Log
 from kubefort_agent.reconcile.report import Report
 from kubefort_agent.service import link as link_module
 from kubefort_agent.service.agent import control_planes
-from kubefort_agent.service.coordinator_client import RemoteSupplies
+from kubefort_agent.service.coordinator_client import CoordinatorClient
 from kubefort_agent.service.link import Link
 
 from tests.support.agent.specs import W1, make_spec
@@ -101,7 +101,7 @@ async def coordinator(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[tuple[Co
     port = server.add_insecure_port("127.0.0.1:0")
     await server.start()
     monkeypatch.setattr("kubefort.pki.identity.channel", lambda address, identity: grpc.aio.insecure_channel(address))
-    monkeypatch.setattr("kubefort.pki.identity.Identity.load", lambda folder: None)
+    monkeypatch.setattr("kubefort.pki.identity.Identity.load", lambda directory: None)
     yield service, f"127.0.0.1:{port}"
     await server.stop(None)
 
@@ -110,9 +110,11 @@ def no_log(query: LogQuery) -> Log:
     raise NotImplementedError
 
 
-async def running(addresses: tuple[str, ...], report: Report, folder: Path, accept: Callable[[NodeSpec], None]) -> Link:
-    (folder / "tls.crt").write_text("x")
-    return Link(lambda: addresses, folder, report, accept, lambda: HELD, no_log)
+async def running(
+    addresses: tuple[str, ...], report: Report, directory: Path, accept: Callable[[NodeSpec], None]
+) -> Link:
+    (directory / "tls.crt").write_text("x")
+    return Link(lambda: addresses, directory, report, accept, lambda: HELD, no_log)
 
 
 async def test_hello_spec_status_and_events(coordinator: tuple[Coordinator, str], tmp_path: Path) -> None:
@@ -165,8 +167,8 @@ async def test_what_is_asked_for_while_the_stream_ends_is_unavailable_and_cancel
     task = asyncio.ensure_future(link.run())
     try:
         await within(20, specs.get())
-        supplies = RemoteSupplies(link.stub, tmp_path / "artifacts")
-        work = supplies.secret("x") if what == "secret" else supplies.artifact(artifact_of(service.content))
+        source = CoordinatorClient(link.stub, tmp_path / "artifacts")
+        work = source.secret("x") if what == "secret" else source.artifact(artifact_of(service.content))
         asking = asyncio.ensure_future(work)
         await within(20, service.asked.wait())
         (tmp_path / "tls.crt").write_text("another")
@@ -179,10 +181,10 @@ async def test_what_is_asked_for_while_the_stream_ends_is_unavailable_and_cancel
 
 
 @pytest.fixture
-async def supplies(coordinator: tuple[Coordinator, str], tmp_path: Path) -> AsyncIterator[RemoteSupplies]:
+async def source(coordinator: tuple[Coordinator, str], tmp_path: Path) -> AsyncIterator[CoordinatorClient]:
     async with grpc.aio.insecure_channel(coordinator[1]) as channel:
         stub: Any = fleet_pb2_grpc.FleetServiceStub(channel)
-        yield RemoteSupplies(lambda: stub, tmp_path / "artifacts")
+        yield CoordinatorClient(lambda: stub, tmp_path / "artifacts")
 
 
 def artifact_of(content: bytes) -> Artifact:
@@ -190,66 +192,66 @@ def artifact_of(content: bytes) -> Artifact:
 
 
 async def test_an_artifact_is_fetched_once_and_goes_on_after_a_cut(
-    coordinator: tuple[Coordinator, str], supplies: RemoteSupplies
+    coordinator: tuple[Coordinator, str], source: CoordinatorClient
 ) -> None:
     service, _ = coordinator
     wanted = artifact_of(service.content)
     service.cut_after = 1234
     with pytest.raises(Unavailable, match="going down"):
-        await supplies.artifact(wanted)
-    path = await supplies.artifact(wanted)
+        await source.artifact(wanted)
+    path = await source.artifact(wanted)
     assert path.read_bytes() == service.content
-    assert await supplies.artifact(wanted) == path
+    assert await source.artifact(wanted) == path
     assert service.offsets == [0, 1234]
 
 
 async def test_a_wrong_artifact_is_named_and_thrown_away(
-    coordinator: tuple[Coordinator, str], supplies: RemoteSupplies, tmp_path: Path
+    coordinator: tuple[Coordinator, str], source: CoordinatorClient, tmp_path: Path
 ) -> None:
     service, _ = coordinator
     wanted = artifact_of(service.content)
     service.content = service.content.replace(b"0", b"1")
     found = hashlib.sha256(service.content).hexdigest()
     with pytest.raises(KubefortError, match=found):
-        await supplies.artifact(wanted)
+        await source.artifact(wanted)
     assert list((tmp_path / "artifacts").iterdir()) == []
 
 
-async def test_a_refusal_keeps_its_words_and_hint(supplies: RemoteSupplies) -> None:
+async def test_a_refusal_keeps_its_words_and_hint(source: CoordinatorClient) -> None:
     with pytest.raises(KubefortError) as caught:
-        await supplies.secret("pki/ca.key")
+        await source.secret("pki/ca.key")
     assert (caught.value.message, caught.value.hint) == ("pki/ca.key is not for you", "ask somebody")
 
 
 async def test_without_a_stream_supplies_say_what_is_missing(tmp_path: Path) -> None:
     with pytest.raises(Unavailable, match="the secret x is needed"):
-        await RemoteSupplies(lambda: None, tmp_path).secret("x")
+        await CoordinatorClient(lambda: None, tmp_path).secret("x")
 
 
 async def test_an_artifact_that_was_damaged_on_disk_is_fetched_again(
-    coordinator: tuple[Coordinator, str], supplies: RemoteSupplies
+    coordinator: tuple[Coordinator, str], source: CoordinatorClient
 ) -> None:
     service, _ = coordinator
-    path = await supplies.artifact(artifact_of(service.content))
+    path = await source.artifact(artifact_of(service.content))
     path.write_bytes(b"damaged")
-    assert (await supplies.artifact(artifact_of(service.content))).read_bytes() == service.content
+    assert (await source.artifact(artifact_of(service.content))).read_bytes() == service.content
     assert service.offsets == [0, 0]
 
 
 async def test_a_coordinator_that_falls_silent_is_not_waited_for_forever(
-    coordinator: tuple[Coordinator, str], supplies: RemoteSupplies, monkeypatch: pytest.MonkeyPatch
+    coordinator: tuple[Coordinator, str], source: CoordinatorClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     service, _ = coordinator
     monkeypatch.setattr("kubefort_agent.service.coordinator_client.CHUNK_TIMEOUT", 0.05)
     service.silent = True
     with pytest.raises(Unavailable, match="nothing of the artifact kubelet came for"):
-        await supplies.artifact(artifact_of(service.content))
+        await source.artifact(artifact_of(service.content))
 
 
 async def test_a_coordinator_that_was_restored_is_found_on_a_control_plane(
     coordinator: tuple[Coordinator, str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(link_module, "PATIENCE", 0.0)
+    monkeypatch.setattr(link_module, "TIMEOUT", 0.0)
     service, address = coordinator
     (tmp_path / "tls.crt").write_text("x")
     known, report = ("127.0.0.1:1",), Report("n1")

@@ -9,7 +9,7 @@ import pytest
 from kubefort.errors import InvalidInput, KubefortError, Refused, Unavailable
 from kubefort.model.status import Facts
 from kubefort.pki import identity
-from kubefort.pki.ca import Authority
+from kubefort.pki.ca import CertificateAuthority
 from kubefort.v1 import control_pb2, fleet_pb2
 from kubefort_coordinator.api.authorization import ACCESS, address_of, authorise, status_of
 from kubefort_coordinator.pki.keystore import Pki, may_fetch
@@ -31,12 +31,12 @@ def records(tmp_path: Path) -> Records:
 
 
 @pytest.fixture
-def authority(tmp_path: Path) -> Authority:
-    return Pki(tmp_path).make_fleet()
+def ca(tmp_path: Path) -> CertificateAuthority:
+    return Pki(tmp_path).ensure_fleet_ca()
 
 
-def certificate(authority: Authority, name: str, organization: str) -> str:
-    return authority.sign(identity.certificate_request(identity.new_key(), name), name, (organization,))
+def certificate(ca: CertificateAuthority, name: str, organization: str) -> str:
+    return ca.sign(identity.new_csr(identity.new_key(), name), name, (organization,))
 
 
 def test_every_method_has_a_row_and_only_enrolment_needs_no_certificate() -> None:
@@ -45,11 +45,11 @@ def test_every_method_has_a_row_and_only_enrolment_needs_no_certificate() -> Non
 
 
 @pytest.mark.parametrize("method", sorted(ACCESS))
-def test_each_method_lets_in_whom_the_table_names(records: Records, authority: Authority, method: str) -> None:
-    agent, operator = (certificate(authority, "x", each) for each in (identity.AGENTS, identity.OPERATORS))
+def test_each_method_lets_in_whom_the_table_names(records: Records, ca: CertificateAuthority, method: str) -> None:
+    agent, operator = (certificate(ca, "x", each) for each in (identity.AGENTS, identity.OPERATORS))
     facts = Facts("x", "m", "192.0.2.1")
-    records.put_host(HostRecord("x", "worker", "192.0.2.1", facts, 0, identities=(identity.pin(agent),)))
-    records.put_operator(OperatorRecord("x", (identity.pin(operator),)))
+    records.put_host(HostRecord("x", "worker", "192.0.2.1", facts, 0, key_hashes=(identity.certificate_hash(agent),)))
+    records.put_operator(OperatorRecord("x", (identity.certificate_hash(operator),)))
     for pem, organization in ((agent, identity.AGENTS), (operator, identity.OPERATORS)):
         if organization in ACCESS[method]:
             assert authorise(method, pem, "a", records).name == "x"
@@ -58,14 +58,14 @@ def test_each_method_lets_in_whom_the_table_names(records: Records, authority: A
                 authorise(method, pem, "a", records)
 
 
-def test_unknown_methods_callers_and_keys_are_refused(records: Records, authority: Authority) -> None:
-    pem = certificate(authority, "x", identity.AGENTS)
+def test_unknown_methods_callers_and_keys_are_refused(records: Records, ca: CertificateAuthority) -> None:
+    pem = certificate(ca, "x", identity.AGENTS)
     with pytest.raises(Refused, match="nobody may call"):
         authorise("/kubefort.v1.Other/Call", pem, "a", records)
     with pytest.raises(Refused, match="not known"):
         authorise("/kubefort.v1.FleetService/Connect", pem, "a", records)
     facts = Facts("x", "m", "192.0.2.1")
-    records.put_host(HostRecord("x", "worker", "192.0.2.1", facts, 0, identities=("sha256:another",)))
+    records.put_host(HostRecord("x", "worker", "192.0.2.1", facts, 0, key_hashes=("sha256:another",)))
     with pytest.raises(Refused, match="replaced or revoked"):
         authorise("/kubefort.v1.FleetService/Connect", pem, "a", records)
     with pytest.raises(Refused, match="certificate is needed"):
@@ -104,38 +104,38 @@ def test_a_worker_needs_one_secret_only() -> None:
 
 
 def test_authorities_survive_and_a_key_without_certificate_is_kept(tmp_path: Path) -> None:
-    pki, folder = Pki(tmp_path), tmp_path / "pki/cluster/etcd"
-    pki.make_cluster("ECDSA-P256")
-    first = pki.cluster("etcd")
-    pki.make_cluster("ECDSA-P256")
-    assert pki.cluster("etcd") == first
-    (folder / "ca.crt").unlink()
-    pki.make_cluster("ECDSA-P256")
-    again = pki.cluster("etcd")
+    pki, directory = Pki(tmp_path), tmp_path / "pki/cluster/etcd"
+    pki.ensure_cluster_keys("ECDSA-P256")
+    first = pki.cluster_ca("etcd")
+    pki.ensure_cluster_keys("ECDSA-P256")
+    assert pki.cluster_ca("etcd") == first
+    (directory / "ca.crt").unlink()
+    pki.ensure_cluster_keys("ECDSA-P256")
+    again = pki.cluster_ca("etcd")
     assert again.key == first.key
-    assert identity.pin(again.certificate) == identity.pin(first.certificate)
-    assert (folder / "ca.key").stat().st_mode & 0o777 == 0o600
+    assert identity.certificate_hash(again.certificate) == identity.certificate_hash(first.certificate)
+    assert (directory / "ca.key").stat().st_mode & 0o777 == 0o600
 
 
-def test_nothing_of_a_request_is_taken_but_its_key(authority: Authority) -> None:
+def test_nothing_of_a_request_is_taken_but_its_key(ca: CertificateAuthority) -> None:
     from cryptography import x509
 
     key = identity.new_key("RSA-2048")
-    request = identity.certificate_request(key, "system:admin")
-    signed = authority.sign(request, "node-1", ("o",), ("server",), ("node-1",), ("192.0.2.1", "2001:db8::1"))
+    request = identity.new_csr(key, "system:admin")
+    signed = ca.sign(request, "node-1", ("o",), ("server",), ("node-1",), ("192.0.2.1", "2001:db8::1"))
     loaded = x509.load_pem_x509_certificate(signed.encode())
     assert loaded.subject.rfc4514_string() == "CN=node-1,O=o"
     names = loaded.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     assert names.get_values_for_type(x509.DNSName) == ["node-1"]
     assert [str(each) for each in names.get_values_for_type(x509.IPAddress)] == ["192.0.2.1", "2001:db8::1"]
-    loaded.verify_directly_issued_by(x509.load_pem_x509_certificate(authority.certificate.encode()))
+    loaded.verify_directly_issued_by(x509.load_pem_x509_certificate(ca.certificate.encode()))
 
 
-def test_a_node_name_may_be_longer_than_x509_likes(authority: Authority) -> None:
+def test_a_node_name_may_be_longer_than_x509_likes(ca: CertificateAuthority) -> None:
     name = f"system:node:{'a' * 63}"
-    assert authority.sign(identity.certificate_request(identity.new_key(), name), name)
+    assert ca.sign(identity.new_csr(identity.new_key(), name), name)
 
 
-def test_a_damaged_request_is_refused(authority: Authority) -> None:
+def test_a_damaged_request_is_refused(ca: CertificateAuthority) -> None:
     with pytest.raises(InvalidInput, match="not a certificate request"):
-        authority.sign("nonsense", "x")
+        ca.sign("nonsense", "x")

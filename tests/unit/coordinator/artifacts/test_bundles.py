@@ -21,15 +21,15 @@ from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.state.records import ClusterRecord, HostRecord
 
 
-def bundle(folder: Path, content: bytes = b"kubelet", file: str = "bin/kubelet", version: str = "v1.36.2") -> Path:
-    path = folder / "bin/kubelet"
+def bundle(directory: Path, content: bytes = b"kubelet", file: str = "bin/kubelet", version: str = "v1.36.2") -> Path:
+    path = directory / "bin/kubelet"
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_bytes(content)
     digest = hashlib.sha256(content).hexdigest()
     line = {"kind": "binary", "name": "kubelet", "file": file, "sha256": digest, "size": len(content)}
     manifest = {"kubernetesVersion": version, "etcdVersion": "3.6.13", "artifacts": [line]}
-    (folder / "manifest.json").write_text(json.dumps(manifest))
-    return folder
+    (directory / "manifest.json").write_text(json.dumps(manifest))
+    return directory
 
 
 @pytest.fixture

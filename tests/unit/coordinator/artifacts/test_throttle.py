@@ -7,14 +7,14 @@ from pathlib import Path
 import msgspec
 import pytest
 from kubefort.model.operation import OperationState, OperationStatus, UpgradeArguments
-from kubefort_coordinator.artifacts.throttle import Pace, limit
+from kubefort_coordinator.artifacts.throttle import RateLimiter, limit
 from kubefort_coordinator.state.records import OperationRecord, Records
 from kubefort_coordinator.state.store.sqlite import SqliteStore
 
 
 def test_streams_of_a_host_share_its_rate_and_save_nothing_up() -> None:
-    pace = Pace()
-    assert [pace.pause(500, 1000, now) for now in (10.0, 10.0, 10.5, 100.0, 100.0)] == [0.0, 0.5, 0.5, 0.0, 0.5]
+    pace = RateLimiter()
+    assert [pace.delay(500, 1000, now) for now in (10.0, 10.0, 10.5, 100.0, 100.0)] == [0.0, 0.5, 0.5, 0.0, 0.5]
 
 
 @pytest.mark.parametrize(("status", "found"), [("running", 5000), ("succeeded", 0), ("aborted", 0)])

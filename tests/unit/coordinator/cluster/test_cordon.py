@@ -10,7 +10,7 @@ from kubefort.errors import KubefortError
 from kubefort.model.document import decode
 from kubefort.model.operation import DrainSettings
 from kubefort_coordinator.cluster import cordon
-from kubefort_coordinator.state.records import Cordon, Moving
+from kubefort_coordinator.state.records import Cordon, NodeUpgradeState
 
 from tests.support.coordinator.fakes import FakeKubernetes
 from tests.support.coordinator.simulated_hosts import Fleet
@@ -32,18 +32,20 @@ async def test_a_drain_is_late_by_the_time_that_passed_and_not_by_a_clock_that_w
     settings = DrainSettings(600.0, "delete")
     for change in (0, 3600, -7200):
         fleet.now += change
-        assert await cordon.empty(coordinator, "w1", settings) == "pod shop/web to be evicted (no)"
+        assert await cordon.evict_pods(coordinator, "w1", settings) == "pod shop/web to be evicted (no)"
     fleet.passed += 601
     with pytest.raises(KubefortError, match="not empty after 600 s"):
-        await cordon.empty(coordinator, "w1", DrainSettings(600.0))
-    await cordon.empty(coordinator, "w1", settings)
+        await cordon.evict_pods(coordinator, "w1", DrainSettings(600.0))
+    await cordon.evict_pods(coordinator, "w1", settings)
     assert "delete web" not in kubernetes.log, "who goes on after that has as long again"
     fleet.passed += 601
-    await cordon.empty(coordinator, "w1", settings)
+    await cordon.evict_pods(coordinator, "w1", settings)
     assert kubernetes.log[-1] == "delete web"
     await fleet.close()
 
 
 def test_a_record_from_before_is_read() -> None:
     assert decode(b'{"since": 1.5, "keep": true}', Cordon, "cordon") == Cordon(keep=True)
-    assert decode(b'{"version": "v1.36.2", "wellSince": 1.5}', Moving, "moving") == Moving("v1.36.2")
+    assert decode(b'{"version": "v1.36.2", "wellSince": 1.5}', NodeUpgradeState, "moving") == NodeUpgradeState(
+        "v1.36.2"
+    )

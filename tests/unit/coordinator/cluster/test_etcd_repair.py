@@ -27,27 +27,27 @@ LOST = "panic: tocommit(271) is out of range [lastIndex(0)]. Was the raft log co
 class Cluster(Fleet):
     """Three members. `ended`: host → its etcd's last words; `refused`: hosts whose etcd hangs."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, directory: Path) -> None:
         self.ended: dict[str, str] = {}
         self.hanging: set[str] = set()
         self.warnings: tuple[Check, ...] = ()
-        super().__init__(folder)
+        super().__init__(directory)
         for name in HOSTS:
-            url = f"https://{self.coordinator.records.need_host(name).address}:2380"
+            url = f"https://{self.coordinator.records.require_host(name).address}:2380"
             self.coordinator.publisher.update_host(name, joined=True, etcd=EtcdMembership(((name, url),), "existing"))
 
     def report(self, name: str, spec: NodeSpec | None = None, **changes: Any) -> None:
         super().report(name, spec, **changes)
-        status = self.coordinator.observer.sight(name).status
+        status = self.coordinator.sessions.session(name).status
         assert status is not None
         log = (self.ended[name],) if name in self.ended else ()
         etcd = Condition("etcd", not log and name not in self.hanging, log=log)
         conditions = (etcd,) if self.coordinator.publisher.spec(name).etcd is not None else ()
-        self.coordinator.observer.status(
+        self.coordinator.sessions.status(
             name, msgspec.structs.replace(status, conditions=conditions, warnings=self.warnings)
         )
 
-    def due(self, after: float = etcd_repair.SURE_S) -> str:
+    def due(self, after: float = etcd_repair.CONFIRM_S) -> str:
         """The host whose member is rebuilt once everything has stayed so for some seconds."""
         for name in HOSTS:
             self.report(name)
@@ -68,7 +68,7 @@ async def cluster(tmp_path: Path) -> AsyncIterator[Cluster]:
 async def test_a_member_is_rebuilt_when_its_data_are_lost_for_sure(cluster: Cluster) -> None:
     assert cluster.due() == ""
     cluster.ended["cp2"] = LOST
-    assert cluster.due(after=etcd_repair.SURE_S - 1) == ""
+    assert cluster.due(after=etcd_repair.CONFIRM_S - 1) == ""
     assert cluster.due() == "cp2"
 
 
@@ -93,9 +93,9 @@ async def test_nothing_is_touched_without_a_quorum_or_where_another_may_be_missi
     cluster.hanging.add("cp3")
     assert cluster.due(3600) == ""
     cluster.hanging.clear()
-    cluster.coordinator.observer.disconnected("cp3")
+    cluster.coordinator.sessions.disconnected("cp3")
     assert cluster.due(3600) == ""
-    cluster.coordinator.observer.connected("cp3")
+    cluster.coordinator.sessions.connected("cp3")
     assert cluster.due() == "cp2"
 
 
@@ -191,12 +191,12 @@ async def test_data_are_put_aside_then_the_member_is_replaced_and_promoted(clust
 
     cluster.ended["cp2"] = LOST
     assert cluster.due() == "", "data that are damaged again at once lie on a bad disk"
-    cluster.now += etcd_repair.AGAIN_S["succeeded"] + 1
+    cluster.now += etcd_repair.RETRY_INTERVAL_S["succeeded"] + 1
     assert cluster.due() == "cp2"
 
-    cluster.now -= etcd_repair.AGAIN_S["succeeded"]
+    cluster.now -= etcd_repair.RETRY_INTERVAL_S["succeeded"]
     assert cluster.due() == ""
-    rebuilt = coordinator.records.need_operation(id)
+    rebuilt = coordinator.records.require_operation(id)
     restored = msgspec.structs.replace(rebuilt.state, id="etcd-restore-99", kind="etcd-restore", created=cluster.now)
     coordinator.records.put_operation(msgspec.structs.replace(rebuilt, state=restored))
     assert cluster.due() == "cp2", "a restore takes every member away, however new"
@@ -219,11 +219,11 @@ async def test_data_that_are_older_than_before_are_told_once(cluster: Cluster) -
     etcd, coordinator = Living(), cluster.coordinator
     coordinator.etcd = lambda *_: etcd  # type: ignore[method-assign,assignment]
     for etcd.newest in (1000, 1000, 400, 500):
-        cluster.now += etcd_repair.NOTE_S
+        cluster.now += etcd_repair.REVISION_INTERVAL_S
         await etcd_repair.compare_revision(coordinator)
     etcd.newest = 1
     await etcd_repair.compare_revision(coordinator)
-    told = [event.message for _, event in coordinator.records.events() if event.reason == "EtcdOlder"]
+    told = [event.message for _, event in coordinator.records.events() if event.reason == "EtcdRevisionRegressed"]
     assert [message.partition(".")[0] for message in told] == [
         "etcd's data are older than they were: revision 400, and it was 1000"
     ]

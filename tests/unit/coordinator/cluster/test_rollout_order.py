@@ -86,7 +86,7 @@ async def test_a_host_with_unfinished_settings_is_configured_first(fleet: Fleet)
 
 async def test_convert_expands_all_to_the_control_plane_components(fleet: Fleet) -> None:
     resolved = KINDS["convert"].resolve(ConvertArguments(("all",), "docker"), fleet.coordinator)
-    assert resolved == ConvertArguments(CONTROL_PLANE_COMPONENTS, "docker", HOLDER_LAST, whole=True)
+    assert resolved == ConvertArguments(CONTROL_PLANE_COMPONENTS, "docker", HOLDER_LAST, cluster_wide=True)
 
 
 async def test_convert_to_the_current_run_mode_journals_nothing(fleet: Fleet) -> None:
@@ -99,9 +99,9 @@ async def test_convert_to_the_current_run_mode_journals_nothing(fleet: Fleet) ->
 async def test_an_upgrade_expands_patterns_and_skips_unreachable_workers(fleet: Fleet) -> None:
     coordinator, resolve = fleet.coordinator, KINDS["upgrade"].resolve
     for name in ("a-1", "a-2", "b-1", "b-2", "away"):
-        coordinator.records.put_host(msgspec.structs.replace(coordinator.records.need_host("w1"), name=name))
+        coordinator.records.put_host(msgspec.structs.replace(coordinator.records.require_host("w1"), name=name))
         if name != "away":
-            coordinator.observer.connected(name)
+            coordinator.sessions.connected(name)
     groups = (("b-2",), ("b-*", "a-2"))
     resolved = resolve(UpgradeArguments("v1.37.0", groups=groups, skip_unreachable=True), coordinator)
     assert resolved.hosts == (*HOLDER_LAST, "w1", "a-1", "a-2", "b-1", "b-2", "away")

@@ -20,12 +20,12 @@ from kubefort_coordinator.state.records import ClusterRecord, HostRecord, Operat
 from kubefort_coordinator.util import encryption
 
 KEY = encryption.new_key()
-PUBLIC = encryption.public(KEY)
+PUBLIC = encryption.public_key(KEY)
 
 
 def fill(coordinator: Coordinator) -> None:
     """A cluster of one host, and an operation that runs."""
-    coordinator.pki.make_cluster("ECDSA-P256")
+    coordinator.pki.ensure_cluster_keys("ECDSA-P256")
     coordinator.records.put_cluster(ClusterRecord(Cluster("v1.36.2"), first="cp1", bootstrapped=True))
     etcd = EtcdMembership((("cp1", "https://192.0.2.1:2380"),), "new")
     host = HostRecord("cp1", "control-plane", "192.0.2.1", Facts("cp1", "m", "192.0.2.1"), 0, "node", etcd=etcd)
@@ -46,21 +46,23 @@ def former(tmp_path: Path) -> Coordinator:
 @pytest.fixture
 def next_(former: Coordinator, tmp_path: Path) -> Coordinator:
     """Made from a backup, on another host."""
-    write_backup(former.folder, tmp_path / "file", PUBLIC)
-    assert restore_backup(tmp_path / "next", tmp_path / "file", KEY, "192.0.2.2") == former.pki.pin
+    write_backup(former.directory, tmp_path / "file", PUBLIC)
+    assert restore_backup(tmp_path / "next", tmp_path / "file", KEY, "192.0.2.2") == former.pki.ca_cert_hash
     return Coordinator(tmp_path / "next")
 
 
 def test_it_has_authorities_keys_and_record_and_the_new_address(former: Coordinator, next_: Coordinator) -> None:
     assert next_.pki.secret("pki/ca.key") == former.pki.secret("pki/ca.key")
     assert next_.fleet_address == "192.0.2.2:7444"
-    assert next_.records.hosts() == [msgspec.structs.replace(each, inherited=1) for each in former.records.hosts()]
-    keys = [path for path in next_.folder.rglob("*") if path.is_file()]
-    assert all(path.stat().st_mode & 0o77 == 0 for path in (next_.folder, *keys))
+    assert next_.records.hosts() == [
+        msgspec.structs.replace(each, restored_generation=1) for each in former.records.hosts()
+    ]
+    keys = [path for path in next_.directory.rglob("*") if path.is_file()]
+    assert all(path.stat().st_mode & 0o77 == 0 for path in (next_.directory, *keys))
 
 
 def test_what_ran_then_does_not_go_on_by_itself(next_: Coordinator) -> None:
-    state = next_.records.need_operation("reset-1").state
+    state = next_.records.require_operation("reset-1").state
     assert (state.status, state.hint) == ("aborted", "where it is still wanted: `kfctl operation resume reset-1`")
 
 
@@ -68,7 +70,7 @@ def test_it_is_of_one_moment_while_others_write(former: Coordinator) -> None:
     over, found = threading.Event(), list[int]()
 
     def write() -> None:
-        own = Coordinator(former.folder)
+        own = Coordinator(former.directory)
         number = 0
         while not over.is_set():
             number += 1
@@ -81,9 +83,9 @@ def test_it_is_of_one_moment_while_others_write(former: Coordinator) -> None:
     thread.start()
     try:
         for round_ in range(5):
-            folder = former.folder.with_name(f"copy{round_}")
-            backup.unpack(backup.pack(former.folder), folder)
-            copy = Coordinator(folder)
+            directory = former.directory.with_name(f"copy{round_}")
+            backup.unpack(backup.pack(former.directory), directory)
+            copy = Coordinator(directory)
             found.append(len({token.uses_left for token in copy.records.tokens()}))
             copy.close()
     finally:
@@ -100,7 +102,7 @@ def test_nobody_else_reads_it_and_it_replaces_no_coordinator(
         restore_backup(tmp_path / "third", tmp_path / "file", encryption.new_key(), "192.0.2.2")
     assert not (tmp_path / "third").exists()
     with pytest.raises(Refused, match="has a coordinator's record already"):
-        restore_backup(next_.folder, tmp_path / "file", KEY, "192.0.2.2")
+        restore_backup(next_.directory, tmp_path / "file", KEY, "192.0.2.2")
 
 
 def test_a_backup_taken_before_the_first_snapshot_has_the_snapshot_key(former: Coordinator, next_: Coordinator) -> None:
@@ -108,23 +110,23 @@ def test_a_backup_taken_before_the_first_snapshot_has_the_snapshot_key(former: C
 
 
 def test_a_backup_of_an_older_release_s_coordinator_has_the_snapshot_key(former: Coordinator, tmp_path: Path) -> None:
-    (former.folder / "pki/snapshots.key").unlink(missing_ok=True)
-    write_backup(former.folder, tmp_path / "file", PUBLIC)
+    (former.directory / "pki/snapshots.key").unlink(missing_ok=True)
+    write_backup(former.directory, tmp_path / "file", PUBLIC)
     restore_backup(tmp_path / "next", tmp_path / "file", KEY, "192.0.2.2")
     assert Coordinator(tmp_path / "next").pki.snapshot_key == former.pki.snapshot_key
 
 
 def test_a_backup_replaces_only_another_backup(former: Coordinator, tmp_path: Path) -> None:
     for _ in range(2):
-        write_backup(former.folder, tmp_path / "file", PUBLIC)
+        write_backup(former.directory, tmp_path / "file", PUBLIC)
     (tmp_path / "identity").write_text(KEY)
     with pytest.raises(Refused):
-        write_backup(former.folder, tmp_path / "identity", PUBLIC)
+        write_backup(former.directory, tmp_path / "identity", PUBLIC)
     assert (tmp_path / "identity").read_text() == KEY
 
 
 def test_a_restore_keeps_a_different_key_that_it_finds(former: Coordinator, tmp_path: Path) -> None:
-    write_backup(former.folder, tmp_path / "file", PUBLIC)
+    write_backup(former.directory, tmp_path / "file", PUBLIC)
     files.write(tmp_path / "next/pki/cluster/ca.key", "newer")
     restore_backup(tmp_path / "next", tmp_path / "file", KEY, "192.0.2.2")
     assert (tmp_path / "next/pki/cluster/ca.key.replaced").read_text() == "newer"
@@ -132,7 +134,7 @@ def test_a_restore_keeps_a_different_key_that_it_finds(former: Coordinator, tmp_
 
 def test_an_imported_key_does_not_destroy_the_one_in_its_place(former: Coordinator) -> None:
     old = former.pki.secret("pki/sa.key")
-    former.pki.take("pki/sa.key", "imported")
+    former.pki.import_secret("pki/sa.key", "imported")
     assert (former.pki.secret("pki/sa.key"), former.pki.secret("pki/sa.key.replaced")) == (b"imported", old)
 
 

@@ -12,7 +12,7 @@ from cryptography.hazmat.primitives import serialization
 from kubefort.model.cluster import Cluster
 from kubefort.model.keys import READERS, SECRETS, SIGNING, STEPS, KeyStep, restarted_for
 from kubefort.model.status import Facts
-from kubefort_coordinator.desired.key_versions import replaced, two_keys, versions
+from kubefort_coordinator.desired.key_versions import rotated_secrets, rotating_keys, versions
 from kubefort_coordinator.pki.keystore import Pki
 from kubefort_coordinator.state.records import ClusterRecord, HostRecord, Rotation
 
@@ -41,36 +41,36 @@ def test_the_new_version_is_the_only_one_afterwards() -> None:
     assert versions(record("drop", 4), "kubernetes", host("drop")) == (5,)
     ended = ClusterRecord(Cluster("v1.36.2"), "cp1", key_versions={"kubernetes": 5})
     assert versions(ended, "kubernetes") == (5,)
-    assert replaced(ended, host("")) == {"pki/ca.crt": (5,), "pki/ca.key": (5,)}
+    assert rotated_secrets(ended, host("")) == {"pki/ca.crt": (5,), "pki/ca.key": (5,)}
 
 
 def test_a_cluster_whose_keys_were_never_replaced_has_specs_without_a_word_of_it() -> None:
     never = ClusterRecord(Cluster("v1.36.2"), "cp1")
-    assert (replaced(never, host("")), two_keys(never, host(""))) == ({}, ())
+    assert (rotated_secrets(never, host("")), rotating_keys(never, host(""))) == ({}, ())
 
 
 def test_the_controller_manager_has_one_authority_to_sign_with() -> None:
-    assert replaced(record("accept"), host("accept"))[SIGNING] == (1, 2)
-    assert two_keys(record("accept"), host("accept")) == ("kubernetes", "etcd")
+    assert rotated_secrets(record("accept"), host("accept"))[SIGNING] == (1, 2)
+    assert rotating_keys(record("accept"), host("accept")) == ("kubernetes", "etcd")
 
 
 @pytest.fixture
 def pki(tmp_path: Path) -> Pki:
     pki = Pki(tmp_path)
-    pki.make_cluster("ECDSA-P256")
+    pki.ensure_cluster_keys("ECDSA-P256")
     for key in SECRETS:
-        pki.make_key(key, 2, "ECDSA-P256")
+        pki.ensure_key(key, 2, "ECDSA-P256")
     return pki
 
 
 def test_the_first_authority_of_a_bundle_signs(pki: Pki) -> None:
-    old, new = pki.cluster("etcd"), pki.cluster("etcd", (2,))
-    both = pki.cluster("etcd", (2, 1))
+    old, new = pki.cluster_ca("etcd"), pki.cluster_ca("etcd", (2,))
+    both = pki.cluster_ca("etcd", (2, 1))
     assert (both.certificate, both.key) == (new.certificate + old.certificate, new.key)
-    assert pki.secret(SIGNING, (2, 1)).decode() == pki.cluster("kubernetes", (2,)).certificate
-    for authority in (old, new, both):
-        own = x509.load_pem_x509_certificate(authority.certificate.encode()).public_key()
-        assert own == serialization.load_pem_private_key(authority.key.encode(), None).public_key()
+    assert pki.secret(SIGNING, (2, 1)).decode() == pki.cluster_ca("kubernetes", (2,)).certificate
+    for ca in (old, new, both):
+        own = x509.load_pem_x509_certificate(ca.certificate.encode()).public_key()
+        assert own == serialization.load_pem_private_key(ca.key.encode(), None).public_key()
 
 
 def test_tokens_and_secrets_of_both_keys_are_read(pki: Pki) -> None:
@@ -85,7 +85,7 @@ def test_tokens_and_secrets_of_both_keys_are_read(pki: Pki) -> None:
 def test_making_a_version_again_changes_nothing(pki: Pki) -> None:
     before = [pki.secret(name, (2, 1)) for names in SECRETS.values() for name in names]
     for key in SECRETS:
-        pki.make_key(key, 2, "ECDSA-P256")
+        pki.ensure_key(key, 2, "ECDSA-P256")
     assert before == [pki.secret(name, (2, 1)) for names in SECRETS.values() for name in names]
 
 
@@ -99,6 +99,6 @@ def test_only_who_reads_a_secret_at_its_start_starts_again_for_it() -> None:
 def test_the_operators_handbook_has_the_table_of_readers() -> None:
     text = (REPOSITORY / "docs/reference/key-consumers.md").read_text()
     rows = re.findall(r"^\| (.+?) \| `(.+?)` \| (.+?) \| (.+?) \|$", text, re.MULTILINE)
-    assert [(each.name, each.secret, each.use, each.learns) for each in READERS] == [
+    assert [(each.name, each.secret, each.use, each.reload_method) for each in READERS] == [
         row for row in rows if row[1] in {each.secret for each in READERS}
     ]

@@ -9,10 +9,10 @@ import msgspec
 import pytest
 from kubefort.errors import InvalidInput
 from kubefort.model.cluster import Cluster, ComponentSettings, Role
-from kubefort.model.spec import Artifact, EtcdMembership, Stage, Trial, Upgrade, VipKey
+from kubefort.model.spec import Artifact, EtcdMembership, SelfUpgradeSpec, Stage, Upgrade, VipKey
 from kubefort.model.status import Facts
 from kubefort_coordinator.desired.render import free_pod_index, next_spec, pod_cidrs, render, run_modes
-from kubefort_coordinator.state.records import ClusterRecord, Cordon, HostRecord, Moving
+from kubefort_coordinator.state.records import ClusterRecord, Cordon, HostRecord, NodeUpgradeState
 from kubefort_coordinator.state.records.changes import HOST_LOCAL_FIELDS
 
 from tests.support.coordinator.simulated_hosts import HOSTS, Fleet
@@ -136,7 +136,7 @@ def test_a_host_runs_what_the_cluster_says_or_what_was_said_of_it() -> None:
 
 
 def test_a_host_keeps_its_version_and_is_told_of_the_next() -> None:
-    plane = msgspec.structs.replace(host("cp-1"), version="v1.35.6", moving=Moving("v1.36.2", "node"))
+    plane = msgspec.structs.replace(host("cp-1"), version="v1.35.6", node_upgrade=NodeUpgradeState("v1.36.2", "node"))
     spec = render(RECORD, [plane], plane, ARTIFACTS, ARTIFACTS[:3])
     assert spec.cluster.kubernetes_version == "v1.35.6"
     assert spec.upgrade == Upgrade("v1.36.2", ARTIFACTS[:3], "node")
@@ -144,17 +144,17 @@ def test_a_host_keeps_its_version_and_is_told_of_the_next() -> None:
 
 
 HOST_LOCAL_VALUES: dict[str, Any] = {
-    "trial": Trial(1, "2.0", (), (), 60),
-    "borrowed": {"etcd": "v1.37.0"},
+    "self_upgrade": SelfUpgradeSpec(1, "2.0", (), (), 60),
+    "overrides": {"etcd": "v1.37.0"},
     "containerd": "2.1.4-1",
-    "trial_failed": "why",
+    "self_upgrade_error": "why",
     "cordon": Cordon(),
-    "identities": ("sha256:1",),
-    "identity_ends": 1.0,
+    "key_hashes": ("sha256:1",),
+    "certificate_not_after": 1.0,
     "ignored_checks": ("Mem",),
     "key_step": "accept",
-    "moving": Moving("v1.37.0", "node"),
-    "reached": 7,
+    "node_upgrade": NodeUpgradeState("v1.37.0", "node"),
+    "observed_generation": 7,
     "renew_before": 1.0,
     "restarts": {"etcd": "2026-01-31T12:00:00Z"},
     "snapshots": (Artifact("snapshot", "a.db.gz.age", "0" * 64, 1),),

@@ -40,7 +40,7 @@ async def test_a_new_operation_beside_a_running_one(bench: Bench, running: str, 
         bench.steps.clear()
         bench.coordinator.changed.notify()
     assert (await bench.end(second)).status == "succeeded"
-    expected = {"queue": "succeeded", "beside": "running", "interrupt": "aborted"}[word]
+    expected = {"queue": "succeeded", "concurrent": "running", "interrupt": "aborted"}[word]
     assert bench.runner.state(first).status == expected
     done = [each for each in bench.log if each != "a"]  # what waits is run again at every change
     assert done == [*(["common"] if word == "queue" else []), *arguments.hosts]

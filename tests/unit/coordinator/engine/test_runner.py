@@ -147,7 +147,7 @@ async def test_what_begins_anew_ends_the_same_one_from_before(bench: Bench) -> N
     first = bench.runner.begin("join", Arguments()).id
     await bench.until(lambda: bench.log == ["a"])
     bench.steps.clear()
-    second = bench.runner.begin("join", Arguments(), anew=True).id
+    second = bench.runner.begin("join", Arguments(), replace_failed=True).id
     assert (second, bench.runner.state(first).status) == ("join-2", "aborted")
     assert (await bench.end(second)).status == "succeeded"
 

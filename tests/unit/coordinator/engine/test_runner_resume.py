@@ -102,7 +102,7 @@ async def test_who_takes_it_up_again_may_ignore_checks_and_agents_look_anew(benc
         await bench.end(id)
         generations.append(coordinator.publisher.spec("a").generation)
         bench.runner.resume(id, ignored)
-        assert coordinator.records.need_host("a").ignored_checks == ("NumCPU",)
+        assert coordinator.records.require_host("a").ignored_checks == ("NumCPU",)
     assert coordinator.publisher.spec("a").generation > generations[1] > generations[0]
 
 
@@ -178,8 +178,8 @@ async def test_an_operation_that_another_version_began_fails_and_the_rest_goes_o
     bench.steps["a"] = lambda: Wait("the moon", 3600)
     id = bench.runner.begin("join", Arguments()).id
     await bench.close()
-    record = Coordinator(bench.folder).records
-    operation = record.need_operation(id)
+    record = Coordinator(bench.directory).records
+    operation = record.require_operation(id)
     record.put_operation(msgspec.structs.replace(operation, state=msgspec.structs.replace(operation.state, kind="new")))
     record.store.close()
     bench.open()

@@ -32,7 +32,7 @@ def coordinator(tmp_path: Path) -> Iterator[Coordinator]:
 def report(coordinator: Coordinator, reason: str, *, behind: int = 0) -> None:
     pending = (Pending("a", reasons.OUT_OF_SYNC, "a diff"), Pending("b", reason, "any text"))
     status = NodeStatus(coordinator.publisher.spec("w1").generation - behind, False, FACTS, pending=pending)
-    coordinator.observer.status("w1", status)
+    coordinator.sessions.status("w1", status)
 
 
 async def test_adoption_waits_for_the_comparison_and_lists_only_pods_that_restart(coordinator: Coordinator) -> None:
@@ -44,7 +44,7 @@ async def test_adoption_waits_for_the_comparison_and_lists_only_pods_that_restar
 
 
 async def test_containerd_upgrade_fails_only_if_the_current_install_failed(coordinator: Coordinator) -> None:
-    phase = UpgradeComponent(hosts=("w1",), component="containerd", version="2.1", asked="2026-01-31T12:00:00Z")
+    phase = UpgradeComponent(hosts=("w1",), component="containerd", version="2.1", requested_at="2026-01-31T12:00:00Z")
     report(coordinator, reasons.RECONCILE_FAILED)
     assert isinstance(await phase.run(coordinator), Wait)
     report(coordinator, reasons.PACKAGE_INSTALL_FAILED, behind=1)

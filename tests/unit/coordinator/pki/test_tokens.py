@@ -66,8 +66,8 @@ def test_an_expired_token_says_when_it_expired(tokens: Tokens, clock: Clock) -> 
 
 def test_a_token_is_used_up(tokens: Tokens) -> None:
     token = tokens.create("worker", uses=2)
-    tokens.spend(tokens.check(token, "a"))
-    tokens.spend(tokens.check(token, "a"))
+    tokens.consume(tokens.check(token, "a"))
+    tokens.consume(tokens.check(token, "a"))
     with pytest.raises(Refused, match="used up"):
         tokens.check(token, "a")
     assert tokens.check(token, "a", spent_before=True).uses_left == 0

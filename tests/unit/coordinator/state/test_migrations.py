@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 from kubefort.errors import Refused
-from kubefort.system.paths import RECORD
+from kubefort.system.paths import DATABASE
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.daemon import backup
 from kubefort_coordinator.state.store import Store
@@ -16,10 +16,10 @@ from kubefort_coordinator.state.store.sqlite import SqliteStore
 
 
 def newer_store(directory: Path) -> Path:
-    store = SqliteStore(directory / RECORD.name)
+    store = SqliteStore(directory / DATABASE.name)
     store.put(*VERSION_KEY, b"999")
-    store.settle()
-    return directory / RECORD.name
+    store.checkpoint_and_close()
+    return directory / DATABASE.name
 
 
 def append(letter: bytes) -> Migration:
@@ -40,7 +40,7 @@ def test_coordinator_refuses_a_newer_store_without_changing_it(tmp_path: Path) -
 
 
 def test_backup_with_a_newer_store_is_refused_before_any_file_is_restored(tmp_path: Path) -> None:
-    archive = backup._archive({RECORD.name: newer_store(tmp_path).read_bytes(), "pki/ca.key": b"key"})
+    archive = backup._archive({DATABASE.name: newer_store(tmp_path).read_bytes(), "pki/ca.key": b"key"})
     with pytest.raises(Refused, match="999"):
         backup.unpack(archive, tmp_path / "restored")
     assert list((tmp_path / "restored").iterdir()) == []

@@ -47,7 +47,7 @@ def test_the_endpoint_stays(said: str, endpoint: str, balancer: str) -> None:
 
 def test_an_external_etcd_has_an_external_authority() -> None:
     file = read(etcd={"external": {"endpoints": ["https://10.0.0.21:2379"], "caFile": "/etc/etcd/ca.pem"}})
-    assert (file.external_etcd, file.external_authorities) == (("https://10.0.0.21:2379",), ("etcd",))
+    assert (file.external_etcd, file.external_cas) == (("https://10.0.0.21:2379",), ("etcd",))
 
 
 @pytest.mark.parametrize(

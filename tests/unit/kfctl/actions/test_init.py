@@ -9,7 +9,7 @@ from typing import Any
 import msgspec
 import pytest
 from kfctl.actions.init import dry_init, init
-from kfctl.actions.init_config import Wish, wished_cluster
+from kfctl.actions.init_config import InitOptions, requested_cluster
 from kfctl.api import credentials
 from kfctl.api.credentials import Operator
 from kfctl.local import coordinator_setup, enrolment, this_host
@@ -23,7 +23,7 @@ from kubefort.pki.identity import Identity
 from kubefort.system import paths
 
 from tests.support.kfctl.cli import json_lines
-from tests.support.kfctl.fake_coordinator import Authority, FakeCoordinator, Running, operation
+from tests.support.kfctl.fake_coordinator import CertificateAuthority, FakeCoordinator, Running, operation
 
 CLUSTER = Cluster("v1.36.2", endpoint="10.0.0.1:6443")
 HOST = HostOverview("cp1", "control-plane", "127.0.0.1", "node", 3, True)
@@ -38,12 +38,12 @@ def overview(status: str, cluster: Cluster = CLUSTER, hosts: tuple[HostOverview,
 
 
 @pytest.fixture
-def wish(tmp_path: Path) -> Wish:
-    folder = tmp_path / "bundle"
-    folder.mkdir()
+def options(tmp_path: Path) -> InitOptions:
+    directory = tmp_path / "bundle"
+    directory.mkdir()
     manifest = {"kubernetesVersion": "v1.36.2", "etcdVersion": "3.6.13", "artifacts": []}
-    (folder / "manifest.json").write_text(json.dumps(manifest))
-    return Wish(tmp_path / "kfctl.json", None, "", "", "", (folder,), (), (), ())
+    (directory / "manifest.json").write_text(json.dumps(manifest))
+    return InitOptions(tmp_path / "kfctl.json", None, "", "", "", (directory,), (), (), ())
 
 
 @pytest.fixture
@@ -87,9 +87,9 @@ def began(fake: FakeCoordinator) -> BootstrapArguments:
 
 
 async def test_init_sets_up_adds_begins_joins_and_follows(
-    host: list[str], fake: FakeCoordinator, wish: Wish, capsys: pytest.CaptureFixture[str]
+    host: list[str], fake: FakeCoordinator, options: InitOptions, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    await init(wish, 30, "text")
+    await init(options, 30, "text")
     assert host == ["setup 127.0.0.1", f"restart {enrolment.AGENT}"]
     order = [name for name, _ in fake.asked]
     assert order == [
@@ -114,94 +114,98 @@ async def test_init_sets_up_adds_begins_joins_and_follows(
 
 
 async def test_manifests_of_the_pod_network_lie_beside_cluster_yaml(
-    host: list[str], fake: FakeCoordinator, wish: Wish, tmp_path: Path
+    host: list[str], fake: FakeCoordinator, options: InitOptions, tmp_path: Path
 ) -> None:
-    folder = tmp_path / "cluster"
-    (folder / "net").mkdir(parents=True)
+    directory = tmp_path / "cluster"
+    (directory / "net").mkdir(parents=True)
     text = "apiVersion: v1\nkind: Namespace\nmetadata: {name: net}\n"
-    (folder / "net/a.yaml").write_text(text)
-    (folder / "cluster.yaml").write_text(
+    (directory / "net/a.yaml").write_text(text)
+    (directory / "cluster.yaml").write_text(
         "apiVersion: kubefort.dev/v1\nkind: Cluster\npodNetwork: manifest\npodNetworkManifests: [net/a.yaml]\n"
     )
-    await init(dataclasses.replace(wish, cluster_file=folder / "cluster.yaml"), 30, "text")
+    await init(dataclasses.replace(options, cluster_file=directory / "cluster.yaml"), 30, "text")
     assert began(fake).manifests == (text,)
 
 
 async def test_init_on_a_finished_cluster_changes_nothing(
-    host: list[str], fake: FakeCoordinator, wish: Wish, capsys: pytest.CaptureFixture[str]
+    host: list[str], fake: FakeCoordinator, options: InitOptions, capsys: pytest.CaptureFixture[str]
 ) -> None:
     fake.overview = overview("succeeded")
     with pytest.raises(Refused, match="cp1 is no member of it") as caught:
-        await init(wish, 30, "json")
+        await init(options, 30, "json")
     assert "kfctl token create --role control-plane" in caught.value.hint
-    fake.authority.identity("cp1").save(paths.IDENTITY)
+    fake.ca.identity("cp1").save(paths.IDENTITY)
     paths.AGENT_CONFIG.write_text("coordinator: [10.0.0.1:7444]\n")
     fake.asked.clear()
-    await init(wish, 30, "json")
+    await init(options, 30, "json")
     assert [name for name, _ in fake.asked] == ["GetOverview"]
     assert json_lines(capsys.readouterr().out)[-1] == {"type": "result", "status": "unchanged"}
 
 
 async def test_init_after_a_year_switched_off_admits_the_first_host_again(
-    host: list[str], fake: FakeCoordinator, wish: Wish, capsys: pytest.CaptureFixture[str]
+    host: list[str], fake: FakeCoordinator, options: InitOptions, capsys: pytest.CaptureFixture[str]
 ) -> None:
     fake.overview = overview("succeeded")
-    fake.authority.ended("cp1").save(paths.IDENTITY)
+    fake.ca.ended("cp1").save(paths.IDENTITY)
     paths.AGENT_CONFIG.write_text("coordinator: [10.0.0.1:7444]\n")
-    await init(wish, 30, "json")
-    assert Identity.load(paths.IDENTITY).life_left > 0
+    await init(options, 30, "json")
+    assert Identity.load(paths.IDENTITY).lifetime_remaining > 0
     assert (fake.requests("CreateToken")[0].role, len(fake.requests("Enrol"))) == ("control-plane", 1)
     assert json_lines(capsys.readouterr().out)[-1] == {"type": "result", "host": "cp1", "status": "readmitted"}
 
 
-async def test_init_after_the_last_host_left_begins_again(host: list[str], fake: FakeCoordinator, wish: Wish) -> None:
+async def test_init_after_the_last_host_left_begins_again(
+    host: list[str], fake: FakeCoordinator, options: InitOptions
+) -> None:
     fake.overview = msgspec.structs.replace(overview("succeeded"), cluster=None, hosts=())
-    await init(wish, 30, "text")
+    await init(options, 30, "text")
     assert began(fake).first == "cp1"
 
 
-async def test_a_second_init_follows_the_running_bootstrap(host: list[str], fake: FakeCoordinator, wish: Wish) -> None:
+async def test_a_second_init_follows_the_running_bootstrap(
+    host: list[str], fake: FakeCoordinator, options: InitOptions
+) -> None:
     fake.overview = overview("running")
-    await init(wish, 30, "text")
+    await init(options, 30, "text")
     assert fake.requests("StartOperation") == fake.requests("ResumeOperation") == []
     assert len(fake.requests("WatchOperation")) == 1
 
 
 @pytest.mark.parametrize("status", ["failed", "aborted"])
 async def test_a_second_init_takes_up_what_stopped(
-    host: list[str], fake: FakeCoordinator, wish: Wish, status: str
+    host: list[str], fake: FakeCoordinator, options: InitOptions, status: str
 ) -> None:
     fake.overview = overview(status)
-    await init(wish, 30, "text")
+    await init(options, 30, "text")
     assert [request.id for request in fake.requests("ResumeOperation")] == ["bootstrap-1"]
     assert fake.requests("StartOperation") == []
 
 
 @pytest.mark.parametrize("changes", [{}, {"kubernetes_version": "v1.36.2"}])
 async def test_a_second_init_with_the_same_wish_resumes_with_what_is_ignored_now(
-    host: list[str], fake: FakeCoordinator, wish: Wish, changes: dict[str, Any]
+    host: list[str], fake: FakeCoordinator, options: InitOptions, changes: dict[str, Any]
 ) -> None:
     fake.overview = overview("failed")
-    await init(Wish(**{**vars(wish), "ignored": ("NumCPU",), **changes}), 30, "text")
+    await init(InitOptions(**{**vars(options), "ignored": ("NumCPU",), **changes}), 30, "text")
     (request,) = fake.requests("ResumeOperation")
     assert (request.id, list(request.ignored_checks)) == ("bootstrap-1", ["NumCPU"])
 
 
 async def test_a_second_init_with_another_wish_begins_with_that(
-    host: list[str], fake: FakeCoordinator, wish: Wish, capsys: pytest.CaptureFixture[str]
+    host: list[str], fake: FakeCoordinator, options: InitOptions, capsys: pytest.CaptureFixture[str]
 ) -> None:
     fake.overview = overview("failed", Cluster("v1.36.2", vip=VirtualIP("10.0.0.100")))
-    await init(Wish(**{**vars(wish), "vip": "10.0.0.101"}), 30, "text")
+    await init(InitOptions(**{**vars(options), "vip": "10.0.0.101"}), 30, "text")
     assert began(fake).cluster.vip == VirtualIP("10.0.0.101")
     assert "begun anew with another vip" in capsys.readouterr().out
 
 
 async def test_a_failed_bootstrap_tells_where_why_and_what_to_type(
-    host: list[str], fake: FakeCoordinator, wish: Wish
+    host: list[str], fake: FakeCoordinator, options: InitOptions
 ) -> None:
     fake.states = [bootstrap("failed", error="[Swap] swap is on", hint="type swapoff -a")]
     with pytest.raises(KubefortError) as caught:
-        await init(wish, 30, "text")
+        await init(options, 30, "text")
     assert caught.value.message == "Bootstrap kubernetes: [Swap] swap is on"
     assert caught.value.hint.splitlines() == [
         "type swapoff -a",
@@ -209,14 +213,16 @@ async def test_a_failed_bootstrap_tells_where_why_and_what_to_type(
     ]
 
 
-async def test_flags_stand_above_the_file(host: list[str], fake: FakeCoordinator, wish: Wish, tmp_path: Path) -> None:
+async def test_flags_stand_above_the_file(
+    host: list[str], fake: FakeCoordinator, options: InitOptions, tmp_path: Path
+) -> None:
     config = tmp_path / "cluster.yaml"
     config.write_text(
         "apiVersion: kubefort.dev/v1\nkind: Cluster\nname: prod\nvip: {address: 10.0.0.7, vrid: 9}\n"
         "hosts:\n- {name: cp1, role: control-plane}\n- {name: w1, role: worker}\n"
     )
     changes = {"cluster_file": config, "vip": "10.0.0.8", "pod_subnets": ("10.1.0.0/16",)}
-    await init(Wish(**{**vars(wish), **changes}), 30, "text")
+    await init(InitOptions(**{**vars(options), **changes}), 30, "text")
     arguments = began(fake)
     assert arguments.cluster.name == "prod"
     assert arguments.cluster.vip == VirtualIP("10.0.0.8", vrid=9)
@@ -234,61 +240,63 @@ WRONG = [
 
 @pytest.mark.parametrize(("changes", "said"), WRONG)
 async def test_a_wrong_wish_begins_nothing(
-    host: list[str], fake: FakeCoordinator, wish: Wish, changes: dict[str, Any], said: str
+    host: list[str], fake: FakeCoordinator, options: InitOptions, changes: dict[str, Any], said: str
 ) -> None:
     with pytest.raises(InvalidInput, match=said):
-        await init(Wish(**{**vars(wish), **changes}), 30, "text")
+        await init(InitOptions(**{**vars(options), **changes}), 30, "text")
     assert fake.requests("StartOperation") == fake.requests("Enrol") == []
 
 
 async def test_a_host_that_the_file_does_not_name_is_refused(
-    host: list[str], fake: FakeCoordinator, wish: Wish, tmp_path: Path
+    host: list[str], fake: FakeCoordinator, options: InitOptions, tmp_path: Path
 ) -> None:
     config = tmp_path / "cluster.yaml"
     config.write_text("apiVersion: kubefort.dev/v1\nkind: Cluster\nhosts:\n- {name: a, role: control-plane}\n")
     with pytest.raises(InvalidInput, match="this host, cp1, is not one of its control-plane hosts"):
-        await init(Wish(**{**vars(wish), "cluster_file": config}), 30, "text")
+        await init(InitOptions(**{**vars(options), "cluster_file": config}), 30, "text")
     assert host == []
 
 
-async def test_two_inits_at_once_are_refused(host: list[str], wish: Wish) -> None:
+async def test_two_inits_at_once_are_refused(host: list[str], options: InitOptions) -> None:
     paths.RUN.mkdir()
     with (paths.RUN / "init.lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         with pytest.raises(Refused, match="another `kfctl init` runs"):
-            await init(wish, 30, "text")
+            await init(options, 30, "text")
     assert host == []
 
 
 async def test_dry_run_without_a_coordinator_says_what_would_be_done(
-    host: list[str], fake: FakeCoordinator, wish: Wish, capsys: pytest.CaptureFixture[str]
+    host: list[str], fake: FakeCoordinator, options: InitOptions, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    await dry_init(wish, "json")
+    await dry_init(options, "json")
     (result,) = json_lines(capsys.readouterr().out)
     assert result["status"] == "dry-run"
     assert "make cluster kubernetes with Kubernetes v1.36.2" in str(result["steps"])
     assert (host, fake.asked) == ([], [])
 
 
-async def test_the_newest_of_several_bundles_is_taken(fake: FakeCoordinator, wish: Wish) -> None:
+async def test_the_newest_of_several_bundles_is_taken(fake: FakeCoordinator, options: InitOptions) -> None:
     file = ClusterFile(api_version="kubefort.dev/v1", kind="Cluster")
     versions = ["v1.36.2", "v1.36.10", "v1.36.10-rc.1"]
-    cluster, _ = wished_cluster(wish, file, versions)
+    cluster, _ = requested_cluster(options, file, versions)
     assert cluster.kubernetes_version == "v1.36.10"
 
 
-async def test_a_member_of_another_cluster_begins_nothing(host: list[str], fake: FakeCoordinator, wish: Wish) -> None:
-    Authority().identity("cp1").save(paths.IDENTITY)
+async def test_a_member_of_another_cluster_begins_nothing(
+    host: list[str], fake: FakeCoordinator, options: InitOptions
+) -> None:
+    CertificateAuthority().identity("cp1").save(paths.IDENTITY)
     paths.AGENT_CONFIG.write_text("coordinator: [10.9.9.9:7444]\n")
     with pytest.raises(Refused, match="member of another cluster"):
-        await init(wish, 30, "text")
+        await init(options, 30, "text")
     assert fake.asked == []
 
 
 async def test_a_member_whom_the_coordinator_forgot_enrols_again(
-    host: list[str], fake: FakeCoordinator, wish: Wish
+    host: list[str], fake: FakeCoordinator, options: InitOptions
 ) -> None:
-    await init(wish, 30, "text")
+    await init(options, 30, "text")
     fake.failures["WatchOwnOperation"] = Refused("cp1 is not known (any more)")
-    await init(wish, 30, "text")
+    await init(options, 30, "text")
     assert len(fake.requests("Enrol")) == 2

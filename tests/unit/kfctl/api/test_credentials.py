@@ -18,11 +18,11 @@ from tests.support.kfctl.fake_coordinator import FakeCoordinator, Running
 @pytest.fixture
 def config(coordinator: Running, kfctl: Kfctl, tmp_path: Path) -> Path:
     """kfctl.json with a certificate that has 100 days of 400 left; the next ones are fresh."""
-    path, authority = tmp_path / "kfctl.json", coordinator.fake.authority
+    path, ca = tmp_path / "kfctl.json", coordinator.fake.ca
     coordinator.fake.overview = Overview("9.9.9", 1000.0, Cluster("v1.36.2"))
-    authority.days_used, authority.days_left = 300, 100
-    credentials.save(path, credentials.admitted(f"127.0.0.1:{coordinator.port}", authority.identity("admin@test")))
-    authority.days_used, authority.days_left = 0, 365
+    ca.days_used, ca.days_left = 300, 100
+    credentials.save(path, credentials.admitted(f"127.0.0.1:{coordinator.port}", ca.identity("admin@test")))
+    ca.days_used, ca.days_left = 0, 365
     return path
 
 
@@ -30,10 +30,10 @@ def test_a_certificate_near_its_end_is_renewed_once_and_keeps_its_key(
     config: Path, kfctl: Kfctl, fake: FakeCoordinator
 ) -> None:
     before = credentials.load(config)
-    assert before.identity.life_left < 1 / 3
+    assert before.identity.lifetime_remaining < 1 / 3
     assert kfctl("nodes").exit_code == 0
     after = credentials.load(config)
-    assert after.identity.life_left > 0.9
+    assert after.identity.lifetime_remaining > 0.9
     assert (after.identity.key, after.identity.common_name) == (before.identity.key, "admin@test")
     assert config.stat().st_mode & 0o777 == 0o600
     assert kfctl("nodes").exit_code == 0
@@ -64,7 +64,7 @@ def test_a_configuration_that_cannot_be_written_is_a_warning(
 def test_a_certificate_that_ended_says_where_a_new_one_is_made(
     coordinator: Running, kfctl: Kfctl, fake: FakeCoordinator, tmp_path: Path
 ) -> None:
-    who = credentials.admitted(f"127.0.0.1:{coordinator.port}", fake.authority.ended("admin@test"))
+    who = credentials.admitted(f"127.0.0.1:{coordinator.port}", fake.ca.ended("admin@test"))
     credentials.save(tmp_path / "kfctl.json", who)
     for command in ("nodes", "doctor"):
         result = kfctl(command)

@@ -194,8 +194,10 @@ def release(site: Site) -> Site:
     tools = "/kubernetes-sigs/cri-tools/releases/download/v1.36.0/crictl-v1.36.0-linux-amd64.tar.gz"
     site.publish(tools, tarball("crictl", b"a crictl"))
     etcd, name = "/etcd-io/etcd/releases/download/v3.6.13", "etcd-v3.6.13-linux-amd64.tar.gz"
-    folder = "etcd-v3.6.13-linux-amd64"
-    archive = tarball(f"{folder}/etcd", b"an etcd", f"{folder}/etcdctl", b"an etcdctl", f"{folder}/etcdutl", b"x")
+    directory = "etcd-v3.6.13-linux-amd64"
+    archive = tarball(
+        f"{directory}/etcd", b"an etcd", f"{directory}/etcdctl", b"an etcdctl", f"{directory}/etcdutl", b"x"
+    )
     site.files[f"{etcd}/{name}"] = archive
     site.files[f"{etcd}/SHA256SUMS"] = f"{sha(b'')}  other.zip\n{sha(archive)}  {name}\n".encode()
     site.image("etcd", "3.6.13-0", b"etcd")
@@ -203,16 +205,16 @@ def release(site: Site) -> Site:
     return site
 
 
-def create(site: Site, folder: Path) -> Any:
+def create(site: Site, directory: Path) -> Any:
     sources = [f"--{name}={site.base}" for name in ("registry", "binaries-url", "github-url")]
-    return CliRunner().invoke(cli, ["bundle", "create", "v1.36.2", "--output-dir", str(folder), *sources])
+    return CliRunner().invoke(cli, ["bundle", "create", "v1.36.2", "--output-dir", str(directory), *sources])
 
 
 def test_a_bundle_is_made_verified_and_not_fetched_twice(release: Site, tmp_path: Path) -> None:
-    folder = tmp_path / "bundle"
-    first = create(release, folder)
+    directory = tmp_path / "bundle"
+    first = create(release, directory)
     assert first.exit_code == 0, first.output
-    manifest = verify(folder)
+    manifest = verify(directory)
     assert (manifest.kubernetes_version, manifest.etcd_version) == ("v1.36.2", "3.6.13")
     names = {(each.kind, each.name): each.ref for each in manifest.artifacts}
     programs = ("kube-apiserver", "kube-controller-manager", "kube-scheduler", "kube-proxy", "etcd", "etcdutl")
@@ -221,22 +223,22 @@ def test_a_bundle_is_made_verified_and_not_fetched_twice(release: Site, tmp_path
         ("image", "etcd"): "registry.k8s.io/etcd:3.6.13-0",
         ("image", "coredns"): "registry.k8s.io/coredns/coredns:v1.13.1",
     }
-    assert (folder / "bin" / "etcdctl").read_bytes() == b"an etcdctl"
-    assert (folder / "bin" / "kubelet").stat().st_mode & 0o777 == 0o755
-    before = (folder / "manifest.json").read_bytes()
+    assert (directory / "bin" / "etcdctl").read_bytes() == b"an etcdctl"
+    assert (directory / "bin" / "kubelet").stat().st_mode & 0o777 == 0o755
+    before = (directory / "manifest.json").read_bytes()
     release.seen.clear()
-    assert create(release, folder).exit_code == 0
-    assert (folder / "manifest.json").read_bytes() == before
+    assert create(release, directory).exit_code == 0
+    assert (directory / "manifest.json").read_bytes() == before
     assert "/release/v1.36.2/bin/linux/amd64/kubelet" not in release.seen
 
 
 def test_a_damaged_bundle_names_each_file(release: Site, tmp_path: Path) -> None:
-    folder = tmp_path / "bundle"
-    assert create(release, folder).exit_code == 0
-    (folder / "bin" / "kubelet").write_bytes(b"A kubelet")
-    (folder / "images" / "etcd.tar").unlink()
-    (folder / "bin" / "crictl").write_bytes(b"short")
-    result = CliRunner().invoke(cli, ["bundle", "verify", str(folder)])
+    directory = tmp_path / "bundle"
+    assert create(release, directory).exit_code == 0
+    (directory / "bin" / "kubelet").write_bytes(b"A kubelet")
+    (directory / "images" / "etcd.tar").unlink()
+    (directory / "bin" / "crictl").write_bytes(b"short")
+    result = CliRunner().invoke(cli, ["bundle", "verify", str(directory)])
     assert result.exit_code == 1
     lines = result.stderr.splitlines()
     assert lines[0].endswith("3 of 13 files are damaged:")

@@ -27,7 +27,7 @@ from kubefort.pki.identity import Identity
 from kubefort.system import paths
 
 from tests.support.kfctl.cli import Kfctl, json_lines, program
-from tests.support.kfctl.fake_coordinator import Authority, FakeCoordinator, Running, operation
+from tests.support.kfctl.fake_coordinator import CertificateAuthority, FakeCoordinator, Running, operation
 from tests.support.kfctl.overviews import FINE, HOST, STATUS
 
 
@@ -86,7 +86,7 @@ def test_a_coordinator_that_is_gone_is_unreachable(tmp_path: Path) -> None:
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))  # bound, but nobody listens
         address = f"127.0.0.1:{taken.getsockname()[1]}"
-        who = Authority().identity("admin@test")
+        who = CertificateAuthority().identity("admin@test")
         credentials.save(tmp_path / "kfctl.json", Operator(address, who))
         result = CliRunner().invoke(cli, ["--kfctl-config", str(tmp_path / "kfctl.json"), "nodes"])
     assert result.exit_code == 4
@@ -343,7 +343,7 @@ def test_operation_list_and_abort(kfctl: Kfctl, fake: FakeCoordinator) -> None:
 
 def test_bundle_add_sends_an_absolute_path(kfctl: Kfctl, fake: FakeCoordinator) -> None:
     assert "v1.36.2" in kfctl("bundle", "add", "here").stdout
-    assert fake.requests("AddBundle")[0].folder == str(Path("here").absolute())
+    assert fake.requests("AddBundle")[0].directory == str(Path("here").absolute())
     assert "v1.36.2     3.6.13  12     3 MiB" in kfctl("bundle", "list").stdout
 
 

@@ -82,7 +82,7 @@ def test_apply_adds_the_bundle_and_follows(kfctl: Kfctl, fake: FakeCoordinator, 
         "delete",
     )
     assert said.exit_code == 0, said.output
-    assert fake.requests("AddBundle")[0].folder == str(tmp_path)
+    assert fake.requests("AddBundle")[0].directory == str(tmp_path)
     assert asked(fake).drain == DrainSettings(90.0, "delete")
     assert "mind: mind the gap" in said.output
     assert "The cluster has v1.36.2 (90 s)." in said.output
@@ -163,11 +163,11 @@ def test_errors_of_preflight_are_ignored_by_name(kfctl: Kfctl, fake: FakeCoordin
 def test_rollback_asks_for_the_former_version(kfctl: Kfctl, fake: FakeCoordinator) -> None:
     assert "never upgraded" in kfctl("upgrade", "rollback").output
     hosts = (host("cp1", version="v1.36.2"),)
-    fake.overview = Overview("9.9.9", 9.0, Cluster("v1.36.2"), hosts, former_version="v1.35.6")
+    fake.overview = Overview("9.9.9", 9.0, Cluster("v1.36.2"), hosts, previous_version="v1.35.6")
     assert "To do it: kfctl upgrade rollback" in kfctl("upgrade", "rollback", "--dry-run").output
     fake.asked.clear()
     assert "The cluster has v1.35.6" in kfctl("upgrade", "rollback").output
-    assert (asked(fake).version, asked(fake).back) == ("v1.35.6", True)
+    assert (asked(fake).version, asked(fake).rollback) == ("v1.35.6", True)
 
 
 @pytest.mark.parametrize(("verb", "call"), [("pause", "AbortOperation"), ("abort", "AbortOperation")])

@@ -12,7 +12,7 @@ from kubefort.system import paths
 
 
 @pytest.fixture(autouse=True)
-def run_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def run_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(paths, "RUN", tmp_path)
 
 
@@ -20,7 +20,7 @@ async def test_the_second_waits_for_its_turn() -> None:
     order: list[str] = []
 
     async def one(name: str) -> None:
-        async with this_host.in_turn("join", ""):
+        async with this_host.wait_for_lock("join", ""):
             order.append(f"{name} in")
             await asyncio.sleep(0.05)
             order.append(f"{name} out")
@@ -30,8 +30,8 @@ async def test_the_second_waits_for_its_turn() -> None:
 
 
 async def test_who_waits_for_too_long_is_told_what_to_do(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(this_host, "TURN_S", 0.0)
-    with this_host.alone("join", ""), pytest.raises(Refused, match="another `kfctl join` runs") as raised:
-        async with this_host.in_turn("join", "wait for it"):
+    monkeypatch.setattr(this_host, "LOCK_TIMEOUT_S", 0.0)
+    with this_host.exclusive_lock("join", ""), pytest.raises(Refused, match="another `kfctl join` runs") as raised:
+        async with this_host.wait_for_lock("join", "wait for it"):
             raise AssertionError
     assert raised.value.hint == "wait for it"

@@ -17,7 +17,7 @@ from kubefort.pki.identity import Identity
 from kubefort.system import paths
 
 from tests.support.kfctl.cli import program
-from tests.support.kfctl.fake_coordinator import Authority, FakeCoordinator, Running
+from tests.support.kfctl.fake_coordinator import CertificateAuthority, FakeCoordinator, Running
 
 COUNTS = coordinator_setup._counts
 
@@ -40,21 +40,23 @@ def answering(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(this_host, "hostname", lambda: "cp1")
 
 
-def fake_setup(folder: Path, authority: str) -> None:
+def fake_setup(directory: Path, ca: str) -> None:
     """A kubefort-coordinator that prints the authority's pin and admits every operator."""
-    signed = folder.parent / "signed.pem"
-    signed.write_text(authority + authority)
-    program(folder, "kubefort-coordinator", f'test -z "$7" || cp {signed} "$7"\necho {identity.pin(authority)}')
+    signed = directory.parent / "signed.pem"
+    signed.write_text(ca + ca)
+    program(
+        directory, "kubefort-coordinator", f'test -z "$7" || cp {signed} "$7"\necho {identity.certificate_hash(ca)}'
+    )
 
 
 async def test_setup_keeps_the_operator_that_it_made(programs: Path, tmp_path: Path, answering: None) -> None:
-    authority = Authority().pem
-    fake_setup(programs, authority)
+    ca = CertificateAuthority().pem
+    fake_setup(programs, ca)
     program(programs, "systemctl", "exit 0")
     config = tmp_path / "kfctl.json"
     who = await coordinator_setup.coordinator("10.0.0.1", config)
     assert who.address == "10.0.0.1:7444"
-    assert who.identity.authority == authority
+    assert who.identity.ca == ca
     assert config.stat().st_mode & 0o777 == 0o600
     assert "systemctl start kubefort-coordinator.service" in calls(tmp_path)
     assert await coordinator_setup.coordinator("10.0.0.1", config) == credentials.load(config) == who
@@ -66,16 +68,16 @@ async def test_an_operator_of_an_earlier_coordinator_is_replaced(
 ) -> None:
     program(programs, "systemctl", "exit 0")
     config = tmp_path / "kfctl.json"
-    fake_setup(programs, Authority().pem)
+    fake_setup(programs, CertificateAuthority().pem)
     old = await coordinator_setup.coordinator("10.0.0.1", config)
-    newer = Authority().pem
+    newer = CertificateAuthority().pem
     fake_setup(programs, newer)
     who = await coordinator_setup.coordinator("10.0.0.1", config)
     assert who.identity.key != old.identity.key
-    assert who.identity.authority == newer
+    assert who.identity.ca == newer
 
 
-@pytest.mark.parametrize("how", ["ended", "revoked", "good"])
+@pytest.mark.parametrize("how", ["expired", "revoked", "good"])
 async def test_an_operator_who_does_not_count_any_more_is_replaced(
     programs: Path, tmp_path: Path, answering: None, monkeypatch: pytest.MonkeyPatch, how: str
 ) -> None:
@@ -83,9 +85,9 @@ async def test_an_operator_who_does_not_count_any_more_is_replaced(
     fake = FakeCoordinator()
     with Running(fake) as running:
         program(programs, "systemctl", "exit 0")
-        fake_setup(programs, fake.authority.pem)
+        fake_setup(programs, fake.ca.pem)
         config = tmp_path / "kfctl.json"
-        fake.authority.days_used, fake.authority.days_left = (10, -1) if how == "ended" else (0, 365)
+        fake.ca.days_used, fake.ca.days_left = (10, -1) if how == "expired" else (0, 365)
         old = running.operator("root@cp1")
         credentials.save(config, old)
         if how == "revoked":
@@ -135,12 +137,12 @@ def state(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, programs: Path) -> Pa
         ("IDENTITY", "identity"),
         ("ARTIFACTS", "artifacts"),
         ("SPEC", "spec.json"),
-        ("OWNED", "owned.json"),
+        ("LEDGER", "owned.json"),
         ("AGENT_CONFIG", "agent.yaml"),
     ):
         monkeypatch.setattr(paths, name, tmp_path / value)
     monkeypatch.setattr(this_host, "require_root", lambda _: None)
-    Authority().identity("w1").save(paths.IDENTITY)
+    CertificateAuthority().identity("w1").save(paths.IDENTITY)
     spec = NodeSpec(7, Cluster("v1.36.2"), Node("w1", "10.0.0.2", "worker"), "node", paused_until=9e9)
     paths.SPEC.write_bytes(document.encode(spec))
     paths.AGENT_CONFIG.write_text("coordinator: [10.0.0.1:7444]\n")

@@ -54,7 +54,9 @@ def test_what_ends_first_stands_first_and_what_is_served_is_said() -> None:
 )
 def test_doctor_speaks_of_certificates_that_need_somebody(certificate: CertificateState, what: str) -> None:
     said = [
-        finding.what for finding in findings(overview(certificate)) if "cert" in finding.what or "auth" in finding.what
+        finding.summary
+        for finding in findings(overview(certificate))
+        if "cert" in finding.summary or "auth" in finding.summary
     ]
     assert [each[: len(what)] for each in said] == ([what] if what else [])
 

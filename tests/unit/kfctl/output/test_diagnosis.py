@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import msgspec
 import pytest
-from kfctl.output.diagnosis import findings, unwell
+from kfctl.output.diagnosis import findings, unhealthy
 from kfctl.output.status import page
 from kubefort.model.cluster import Cluster, EtcdSnapshots
 from kubefort.model.overview import BackupOverview, Overview, SnapshotOverview
@@ -13,7 +13,7 @@ from tests.support.kfctl.overviews import host, overview
 
 
 def whats(seen: Overview) -> list[str]:
-    return [f"{f.severity} {f.host}: {f.what}" for f in findings(seen)]
+    return [f"{f.severity} {f.host}: {f.summary}" for f in findings(seen)]
 
 
 def test_one_holder_of_the_virtual_ip_is_as_it_should_be() -> None:
@@ -26,7 +26,7 @@ def test_no_holder_and_two_holders_are_errors() -> None:
     assert whats(overview(host("cp1"))) == ["error : nobody holds the virtual IP 10.0.0.100"]
     both = overview(host("cp1", True), host("cp2", True), host("cp3"))
     assert whats(both) == ["error : more than one host holds the virtual IP 10.0.0.100"]
-    assert "cp1, cp2 do" in findings(both)[0].why
+    assert "cp1, cp2 do" in findings(both)[0].detail
 
 
 def test_without_a_virtual_ip_or_during_an_operation_nobody_needs_to_hold_it() -> None:
@@ -42,14 +42,14 @@ def test_an_even_number_of_control_planes_is_a_warning() -> None:
 def test_failed_checks_carry_the_command_that_mends_them() -> None:
     check = Check("Swap", "error", "swap is on", "swapoff -a")
     (found,) = findings(overview(host("w1", role="worker", preflight=(check,)), vip=False))
-    assert (found.host, found.what, found.command) == ("w1", "preflight Swap: swap is on", "swapoff -a")
+    assert (found.host, found.summary, found.command) == ("w1", "preflight Swap: swap is on", "swapoff -a")
 
 
 def test_a_long_report_is_doctors_and_its_first_line_the_statuss() -> None:
     failed = operation("failed", phases=(), error="preflight found 1 error:\n  w1: [Swap] swap is on")
     seen = overview(host("cp1"), vip=False, operations=(failed,))
     assert "Join w1 failed (preflight found 1 error)\n" in page(seen) + "\n"
-    assert "w1: [Swap]" in findings(seen)[0].why
+    assert "w1: [Swap]" in findings(seen)[0].detail
 
 
 def test_an_agent_of_another_version_is_a_warning() -> None:
@@ -68,15 +68,15 @@ def test_a_component_that_is_not_well_says_where_its_log_is(connected: bool, com
 
 @pytest.mark.parametrize(("seen", "why"), [(40.0, "last seen 60 s ago"), (0.0, "it was never seen")])
 def test_a_host_that_is_gone_says_since_when(seen: float, why: str) -> None:
-    gone = msgspec.structs.replace(host("w1", role="worker"), connected=False, seen=seen)
+    gone = msgspec.structs.replace(host("w1", role="worker"), connected=False, last_seen=seen)
     (found,) = findings(overview(gone, vip=False))
-    assert (found.what, found.why) == ("its agent is not connected", why)
+    assert (found.summary, found.detail) == ("its agent is not connected", why)
 
 
 def test_a_host_without_power_is_told_from_one_without_agent() -> None:
-    gone = msgspec.structs.replace(host("w1", role="worker"), connected=False, seen=40.0, silent=True)
+    gone = msgspec.structs.replace(host("w1", role="worker"), connected=False, last_seen=40.0, unreachable=True)
     (found,) = findings(overview(gone, vip=False))
-    assert found.what == "the host does not answer"
+    assert found.summary == "the host does not answer"
     assert "power" in found.command
 
 
@@ -94,14 +94,14 @@ def test_a_paused_host_is_a_warning_with_the_time_left(until: float, what: list[
     seen = overview(msgspec.structs.replace(differs, paused_until=until), vip=False)
     assert whats(seen) == [f"warning w1: it is {each}" for each in what]
     assert ("w1    worker  10.0.0.1  node   paused" in page(seen)) == bool(what)
-    assert [(found.why, found.command) for found in findings(seen)] == [(why, "kfctl node unpause w1") for _ in what]
+    assert [(found.detail, found.command) for found in findings(seen)] == [(why, "kfctl node unpause w1") for _ in what]
 
 
-@pytest.mark.parametrize(("state", "what"), [("ended", "has ended"), ("revoked", "was revoked")])
+@pytest.mark.parametrize(("state", "what"), [("expired", "has ended"), ("revoked", "was revoked")])
 def test_a_host_that_must_be_admitted_again_says_how(state: str, what: str) -> None:
     gone = msgspec.structs.replace(host("w1", role="worker"), connected=False, identity=state)
     (found,) = findings(overview(gone, vip=False))
-    assert (found.host, found.what) == ("w1", f"its identity {what}")
+    assert (found.host, found.summary) == ("w1", f"its identity {what}")
     assert found.command.startswith("kfctl node readmit w1\non w1, as root: ")
 
 
@@ -121,8 +121,8 @@ def test_a_failure_that_was_mended_by_a_later_operation_is_no_finding() -> None:
     ],
 )
 def test_what_is_not_well_says_more_where_its_run_mode_has_it(component: str, mode: str, command: str) -> None:
-    found = unwell("w1", Condition(component, False, "refused", since=40.0), mode, 100.0, connected=False)
-    assert (found.what, found.command) == (f"{component} is not well for 60 s", f"on w1: {command}")
+    found = unhealthy("w1", Condition(component, False, "refused", since=40.0), mode, 100.0, connected=False)
+    assert (found.summary, found.command) == (f"{component} is not well for 60 s", f"on w1: {command}")
 
 
 LOST = "panic: tocommit(271) is out of range [lastIndex(0)]. Was the raft log corrupted, truncated, or lost?"
@@ -136,10 +136,10 @@ def etcds(*logs: str) -> Overview:
 
 def test_a_component_that_ended_says_why_and_what_to_type() -> None:
     (found,) = findings(etcds("", LOST, ""))
-    assert found.why.startswith("its data lack entries that it had acknowledged")
+    assert found.detail.startswith("its data lack entries that it had acknowledged")
     assert found.command.splitlines()[0] == "kfctl etcd rebuild cp2"
     (unknown,) = findings(etcds("", "who knows", ""))
-    assert unknown.why == "it does not run; it ended with: who knows"
+    assert unknown.detail == "it does not run; it ended with: who knows"
 
 
 @pytest.mark.parametrize(
@@ -153,31 +153,31 @@ def test_a_component_that_ended_says_why_and_what_to_type() -> None:
     ],
 )
 def test_without_a_quorum_it_is_said_what_to_mend_first(logs: tuple[str, ...], what: str, command: str) -> None:
-    found = [each for each in findings(etcds(*logs)) if "quorum" in each.what]
+    found = [each for each in findings(etcds(*logs)) if "quorum" in each.summary]
     assert bool(found) is bool(what)
-    assert all(what in each.what and each.command.startswith(command) for each in found)
+    assert all(what in each.summary and each.command.startswith(command) for each in found)
 
 
 @pytest.mark.parametrize(("time", "said"), [(99.0 + 25, ""), (99.0 + 600, "10 min ahead of"), (0.5, "98 s behind")])
 def test_a_clock_that_is_off_is_named(time: float, said: str) -> None:
     found = findings(overview(host("cp1", facts=Facts("cp1", "m", "10.0.0.1", time=time)), vip=False))
-    assert [f.what for f in found] == ([f"its clock is {said} the coordinator's"] if said else [])
+    assert [f.summary for f in found] == ([f"its clock is {said} the coordinator's"] if said else [])
 
 
 def test_what_will_soon_be_wrong_is_a_warning_with_what_to_type() -> None:
     warning = Check("EtcdDisk", "warning", "the disk of etcd is slow", "iostat -x 5")
     (found,) = findings(overview(host("cp1", warnings=(warning,)), vip=False))
-    assert (found.severity, found.what, found.command) == ("warning", "the disk of etcd is slow", "iostat -x 5")
+    assert (found.severity, found.summary, found.command) == ("warning", "the disk of etcd is slow", "iostat -x 5")
 
 
 def test_a_lost_address_and_a_refused_copy_say_the_way_out() -> None:
     facts = Facts("cp1", "m", "10.0.0.1", ("10.0.0.7",))
     seen = msgspec.structs.replace(
-        host("cp1", facts=facts), refused="another machine", refused_hint="put it back\nor reset it"
+        host("cp1", facts=facts), refusal="another machine", refused_hint="put it back\nor reset it"
     )
     refused, lost = findings(overview(seen, vip=False))
-    assert (refused.why, refused.command) == ("another machine", "put it back\nor reset it")
-    assert lost.what == "it has lost its address 10.0.0.1"
+    assert (refused.detail, refused.command) == ("another machine", "put it back\nor reset it")
+    assert lost.summary == "it has lost its address 10.0.0.1"
     assert "give it 10.0.0.1" in lost.command
 
 
@@ -203,9 +203,9 @@ def test_an_old_snapshot_is_a_warning_where_newer_ones_are_due() -> None:
 
 
 def test_a_host_that_a_restored_record_does_not_know_any_more_is_named_with_the_way_out() -> None:
-    (found,) = findings(overview(msgspec.structs.replace(host("cp1"), strayed=("etcd", "peers")), vip=False))
-    assert (found.what, found.command) == (
+    (found,) = findings(overview(msgspec.structs.replace(host("cp1"), diverged=("etcd", "peers")), vip=False))
+    assert (found.summary, found.command) == (
         "it was changed after this record was made",
         "kfctl coordinator force-sync cp1",
     )
-    assert "etcd, peers" in found.why
+    assert "etcd, peers" in found.detail

@@ -10,7 +10,7 @@ import click
 import msgspec
 import pytest
 from kfctl.actions import adopt
-from kfctl.actions.adopt_config import Found
+from kfctl.actions.adopt_config import KubeadmState
 from kfctl.cli import exit_codes
 from kfctl.local import this_host
 from kubefort.model.cluster import Cluster, EtcdSnapshots, HostEntry, VirtualIP
@@ -147,7 +147,7 @@ def world(fake: FakeCoordinator, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     async def here(_: str = "") -> str:
         return "127.0.0.1"
 
-    async def look() -> Found:
+    async def look() -> KubeadmState:
         return kubeadms()
 
     monkeypatch.chdir(tmp_path)
@@ -199,7 +199,9 @@ def test_every_command_s_json_has_the_shape_that_programs_know(
     assert set(COMMANDS) == set(ALL) - OWN_FORM
     found, seen = [], dict[str, str]()
     for command, more in COMMANDS.items():
-        typed = more.replace("PORT", str(coordinator.enrolment_port)).replace("PIN", identity.pin(fake.authority.pem))
+        typed = more.replace("PORT", str(coordinator.enrolment_port)).replace(
+            "PIN", identity.certificate_hash(fake.ca.pem)
+        )
         result = kfctl(*command.split(), "-o", "json", *typed.split())
         assert result.exception is None or isinstance(result.exception, SystemExit), (command, result.exception)
         assert result.stdout, (command, result.stderr)

@@ -4,7 +4,7 @@ from collections.abc import AsyncIterator, Callable
 
 import msgspec
 import pytest
-from kfctl.output.progress import Json, Lines, demand, follow
+from kfctl.output.progress import Json, Lines, follow, raise_unless_succeeded
 from kubefort.errors import KubefortError, Refused, Unavailable
 from kubefort.model.operation import OperationState, PhaseState
 
@@ -153,6 +153,6 @@ def test_on_a_low_terminal_what_runs_is_seen() -> None:
 
 
 def test_success_demands_nothing_and_an_abort_is_an_error() -> None:
-    demand(operation("succeeded"))
+    raise_unless_succeeded(operation("succeeded"))
     with pytest.raises(KubefortError, match="the operation was aborted"):
-        demand(operation("aborted"))
+        raise_unless_succeeded(operation("aborted"))

@@ -51,7 +51,7 @@ def test_what_needs_a_look_is_said() -> None:
         effective_priority=153,
         health=HealthStatus(healthy=False, cause="hung", reason="accepted, but no answer within 1000 ms"),
         rejected={"auth-forged": 7, "ttl": 1},
-        strangers=(
+        foreign_routers=(
             ForeignRouter(address="10.0.0.66", cause="addresses", message="our VRID 51 with other addresses: 10.0.0.9"),
         ),
         warnings=("no nft: connections end when the address moves",),
@@ -162,17 +162,17 @@ def test_a_dry_run_lists_the_phases(kfctl: Kfctl, fake: FakeCoordinator, command
 def test_a_silent_kubefort_vip_and_strangers_are_findings() -> None:
     stranger = changed(
         BACKUP,
-        strangers=(
+        foreign_routers=(
             ForeignRouter(address="10.0.0.66", cause="addresses", message="our VRID 51 with other addresses: 10.0.0.9"),
         ),
     )
     seen = overview(host("cp1", ACTIVE), host("cp2", None), host("cp3", stranger))
-    assert [(f.severity, f.host, f.what) for f in findings(seen)] == [
+    assert [(f.severity, f.host, f.summary) for f in findings(seen)] == [
         ("error", "cp2", "its kubefort-vip does not answer"),
         ("warning", "cp3", "others disturb the virtual IP"),
     ]
 
 
 def test_another_group_on_the_network_is_no_finding() -> None:
-    neighbour = changed(BACKUP, strangers=(ForeignRouter(address="10.0.0.66", cause="vrid", message="any text"),))
+    neighbour = changed(BACKUP, foreign_routers=(ForeignRouter(address="10.0.0.66", cause="vrid", message="any text"),))
     assert findings(overview(host("cp1", ACTIVE), host("cp2", neighbour), host("cp3", BACKUP))) == ()

@@ -1,7 +1,7 @@
 from __future__ import annotations
 
 import pytest
-from kubefort.kubeadm.certificates import AUTHORITY_FILES, Certificate, certificate, certificates
+from kubefort.kubeadm.certificates import CA_FILES, Certificate, certificate, certificates
 from kubefort.model.spec import Node
 
 from tests.support.agent.specs import CP1, CP2, VIP, W1, make_cluster
@@ -66,7 +66,7 @@ def test_a_name_stands_once_and_ipv6_in_its_short_form() -> None:
 @pytest.mark.parametrize("name", ["etcd/server", "etcd/peer"])
 def test_etcds_certificates_serve_and_call(name: str) -> None:
     found = named(name, node=CP2)
-    assert (found.common_name, found.authority, found.organizations) == ("cp2", "etcd", ())
+    assert (found.common_name, found.ca, found.organizations) == ("cp2", "etcd", ())
     assert found.usages == ("server", "client")
     assert found.dns_names == ("cp2", "localhost")
     assert found.ip_addresses == ("10.30.0.12", "127.0.0.1", "::1")
@@ -100,4 +100,4 @@ def test_each_certificate_has_a_place_of_its_own() -> None:
 
 def test_front_proxys_client_has_an_authority_of_its_own() -> None:
     found = named("front-proxy-client")
-    assert str(AUTHORITY_FILES[found.authority]) == "/etc/kubernetes/pki/front-proxy-ca.crt"
+    assert str(CA_FILES[found.ca]) == "/etc/kubernetes/pki/front-proxy-ca.crt"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 from kubefort.errors import InvalidInput
-from kubefort.kubeadm.upgrades import at_once, batches, beyond_table, obstacle, order
+from kubefort.kubeadm.upgrades import batches, blocker, max_unavailable_count, sort_key, untested_version_warning
 from kubefort.model.cluster import Cluster, ComponentSettings
 from kubefort.model.removed_flags import in_version, unknown
 from kubefort.model.spec import Node, NodeSpec, Upgrade
@@ -32,7 +32,7 @@ from kubefort.model.versions import parse
     ],
 )
 def test_one_minor_at_a_time_and_never_back(current: str, target: str, kubelets: tuple[str, ...], words: str) -> None:
-    found = obstacle(parse(current), parse(target), [(f"w{n}", parse(v)) for n, v in enumerate(kubelets)])
+    found = blocker(parse(current), parse(target), [(f"w{n}", parse(v)) for n, v in enumerate(kubelets)])
     assert (words in found) if words else found == ""
 
 
@@ -47,7 +47,7 @@ def test_versions_sort_as_released() -> None:
         "v1.36.1",
         "v1.36.10",
     ]
-    assert [str(v) for v in sorted(map(parse, reversed(released)), key=order)] == released
+    assert [str(v) for v in sorted(map(parse, reversed(released)), key=sort_key)] == released
 
 
 @pytest.mark.parametrize(
@@ -65,13 +65,13 @@ def test_versions_sort_as_released() -> None:
     ],
 )
 def test_per_cents_are_rounded_up_and_never_nothing(text: str, hosts: int, number: int) -> None:
-    assert at_once(text, hosts) == number
+    assert max_unavailable_count(text, hosts) == number
 
 
 @pytest.mark.parametrize("text", ["0", "0%", "-1", "101%", "half", "", "1.5"])
 def test_what_is_no_number_of_hosts_is_refused(text: str) -> None:
     with pytest.raises(InvalidInput, match="no number of hosts"):
-        at_once(text, 3)
+        max_unavailable_count(text, 3)
 
 
 def test_batches_keep_the_order_and_lose_nobody() -> None:
@@ -109,5 +109,5 @@ def test_feature_gates_and_admission_plugins_that_are_gone_are_left_out_of_their
 
 
 def test_a_minor_that_nobody_knows_is_a_warning() -> None:
-    assert beyond_table(parse("v1.37.2")) == ""
-    assert "newer than all" in beyond_table(parse("v1.38.0"))
+    assert untested_version_warning(parse("v1.37.2")) == ""
+    assert "newer than all" in untested_version_warning(parse("v1.38.0"))

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 
 import pytest
-from kubefort.model.crash_signatures import CAUSES, LONGEST, explain, last_words
+from kubefort.model.crash_signatures import MAX_LINE_LENGTH, SIGNATURES, explain, termination_log
 
 from tests.support.paths import REPOSITORY
 
@@ -55,12 +55,12 @@ SAID = {
 @pytest.mark.parametrize(("what", "line"), [(what, line) for what, lines in SAID.items() for line in lines])
 def test_the_cause_is_found_among_all_that_a_crash_prints(what: str, line: str) -> None:
     log = ["an ordinary line"] * 20 + [line, *TRACE.splitlines()]
-    words = last_words("etcd", log)
+    words = termination_log("etcd", log)
     assert words[-1] == line
     assert len(words) == 5
     cause = explain("etcd", words)
     assert cause is not None
-    assert cause.what.startswith(what)
+    assert cause.summary.startswith(what)
     assert explain("kube-scheduler", words) is None
 
 
@@ -143,10 +143,10 @@ def test_the_cause_is_found_among_all_that_a_crash_prints(what: str, line: str) 
     ],
 )
 def test_other_components_words_are_known_too(component: str, line: str, what: str) -> None:
-    words = last_words(component, ["before", line, "      --version   prints version information and quits"])
+    words = termination_log(component, ["before", line, "      --version   prints version information and quits"])
     cause = explain(component, words)
     assert cause is not None
-    assert cause.what.startswith(what)
+    assert cause.summary.startswith(what)
     assert not cause.unusable
 
 
@@ -170,10 +170,10 @@ def test_the_newest_known_line_counts_and_unknown_last_words_are_the_last_lines(
     first, second = SAID["its write-ahead log is empty"][0], SAID["its database is shorter"][0]
     cause = explain("etcd", [first, second, "bye"])
     assert cause is not None
-    assert cause.what.startswith("its database is shorter")
-    assert last_words("etcd", ["a", "b", "", *TRACE.splitlines()]) == ("a", "b")
-    assert last_words("etcd", ["x" * 1000 + ',"stacktrace":"y"']) == ("x" * LONGEST,)
-    assert last_words("etcd", []) == ()
+    assert cause.summary.startswith("its database is shorter")
+    assert termination_log("etcd", ["a", "b", "", *TRACE.splitlines()]) == ("a", "b")
+    assert termination_log("etcd", ["x" * 1000 + ',"stacktrace":"y"']) == ("x" * MAX_LINE_LENGTH,)
+    assert termination_log("etcd", []) == ()
 
 
 def test_the_documents_list_the_same_table(request: pytest.FixtureRequest) -> None:
@@ -181,10 +181,10 @@ def test_the_documents_list_the_same_table(request: pytest.FixtureRequest) -> No
         return text.replace("|", "\\|")
 
     rows = [
-        f"| {', '.join(cause.components)} | `{cell(cause.says)}` | {cell(cause.what)} | "
+        f"| {', '.join(cause.components)} | `{cell(cause.pattern)}` | {cell(cause.summary)} | "
         + "<br>".join(f"`{cell(line)}`" for line in cause.command.format(host="HOST").splitlines())
         + " |\n"
-        for cause in CAUSES
+        for cause in SIGNATURES
     ]
     text = PUBLISHED.read_text()
     expected = text.partition(HEADING)[0] + HEADING + "".join(rows)
@@ -195,6 +195,6 @@ def test_the_documents_list_the_same_table(request: pytest.FixtureRequest) -> No
 
 
 def test_every_cause_has_a_valid_expression_and_something_to_type() -> None:
-    for cause in CAUSES:
-        re.compile(cause.says)
+    for cause in SIGNATURES:
+        re.compile(cause.pattern)
         assert all((cause.command, cause.source)), cause

@@ -19,8 +19,8 @@ from kubefort_coordinator.pki.keystore import Pki
 @pytest.mark.parametrize("algorithm", ["ECDSA-P256", "RSA-2048"])
 def test_an_identity_comes_back_from_disk_as_it_was(tmp_path: Path, algorithm: str) -> None:
     key = identity.new_key(algorithm)
-    fleet = Pki(tmp_path / "pki").make_fleet()
-    certificate = fleet.sign(identity.certificate_request(key, "anything"), "node-1", (identity.AGENTS,))
+    fleet = Pki(tmp_path / "pki").ensure_fleet_ca()
+    certificate = fleet.sign(identity.new_csr(key, "anything"), "node-1", (identity.AGENTS,))
     saved = Identity(key, certificate, fleet.certificate)
     saved.save(tmp_path / "identity")
     assert Identity.load(tmp_path / "identity") == saved
@@ -38,18 +38,18 @@ def test_without_an_identity_one_is_told_what_to_type(tmp_path: Path) -> None:
 
 def test_the_pin_is_kubeadms(tmp_path: Path) -> None:
     """The pin of a certificate is that of its public key: the same for a renewed certificate of the same key."""
-    fleet = Pki(tmp_path).make_fleet()
+    fleet = Pki(tmp_path).ensure_fleet_ca()
     (tmp_path / "pki/fleet-ca.crt").unlink()
-    again = Pki(tmp_path).make_fleet()
+    again = Pki(tmp_path).ensure_fleet_ca()
     assert again.certificate != fleet.certificate
-    assert identity.pin(again.certificate) == identity.pin(fleet.certificate)
-    assert len(identity.pin(fleet.certificate)) == len("sha256:") + 64
+    assert identity.certificate_hash(again.certificate) == identity.certificate_hash(fleet.certificate)
+    assert len(identity.certificate_hash(fleet.certificate)) == len("sha256:") + 64
 
 
 @pytest.mark.parametrize("name", ["pki/ca.key", "pki/ca.crt", "pki/sa.key", "encryption-config"])
 def test_what_hosts_and_data_depend_on_is_never_replaced_when_it_is_lost(tmp_path: Path, name: str) -> None:
     pki = Pki(tmp_path)
-    pki.make_cluster("ECDSA-P256")
+    pki.ensure_cluster_keys("ECDSA-P256")
     lost = next(path for path in tmp_path.rglob(Path(name).name) if "etcd" not in path.parts)
     lost.unlink()
     with pytest.raises(KubefortError, match=f"{lost} is missing") as caught:
@@ -59,17 +59,17 @@ def test_what_hosts_and_data_depend_on_is_never_replaced_when_it_is_lost(tmp_pat
 
 
 def test_a_second_setup_makes_no_key_in_the_place_of_a_lost_one(tmp_path: Path) -> None:
-    Pki(tmp_path).make_fleet()
+    Pki(tmp_path).ensure_fleet_ca()
     (tmp_path / "pki/fleet-ca.key").unlink()
     with pytest.raises(KubefortError, match=r"fleet-ca\.key is missing"):
-        Pki(tmp_path).make_fleet()
+        Pki(tmp_path).ensure_fleet_ca()
 
 
 def test_unknown_algorithms_and_damaged_certificates_are_invalid() -> None:
     with pytest.raises(InvalidInput, match="not one of"):
         identity.new_key("DSA")
     with pytest.raises(InvalidInput, match="not a certificate"):
-        identity.pin("nonsense")
+        identity.certificate_hash("nonsense")
 
 
 def test_a_silent_address_is_unavailable() -> None:
@@ -77,17 +77,17 @@ def test_a_silent_address_is_unavailable() -> None:
         taken.bind(("127.0.0.1", 0))
         address = f"127.0.0.1:{taken.getsockname()[1]}"
         with pytest.raises(Unavailable, match="does not answer"):
-            identity.fetch_authority(address, "sha256:0", 2.0)
+            identity.fetch_ca(address, "sha256:0", 2.0)
 
 
 @pytest.mark.parametrize("years", [-1, 11])
 def test_a_clock_that_is_years_off_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, years: int) -> None:
-    authority = identity.load_certificate(Pki(tmp_path).make_fleet().certificate)
+    ca = identity.load_certificate(Pki(tmp_path).ensure_fleet_ca().certificate)
     moment = datetime.datetime.now(datetime.timezone.utc) + datetime.timedelta(days=366 * years)
     clock = SimpleNamespace(datetime=SimpleNamespace(now=lambda _: moment), timezone=datetime.timezone)
     monkeypatch.setattr(identity, "datetime", clock)
     with pytest.raises(Refused, match=f"clock of this host says {moment:%Y-%m-%d}"):
-        identity._check_time([authority])
+        identity._check_time([ca])
 
 
 @pytest.mark.parametrize(

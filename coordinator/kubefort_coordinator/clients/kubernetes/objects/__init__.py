@@ -22,7 +22,7 @@ def cluster_objects(
     cluster: Cluster,
     artifacts: Sequence[Artifact],
     control_planes: Sequence[Node],
-    authority_pem: bytes,
+    ca_pem: bytes,
     cgroup_driver: str = "systemd",
     cgroup_version: int = 2,
 ) -> list[Object]:
@@ -32,23 +32,23 @@ def cluster_objects(
     `cgroup_driver` ("systemd", "cgroupfs") and `cgroup_version` are what a host joined by stock kubeadm is told.
     Raises InvalidInput where the cluster has no endpoint, or the bundle lacks an image.
     """
-    _need_endpoint(cluster)
+    _require_endpoint(cluster)
     table = rules(parse(cluster.kubernetes_version))
     return [
         *rbac(table),
         *kubeadm_config(cluster, table, artifacts, control_planes),
         *kubelet_config(cluster, table, cgroup_driver, cgroup_version),
-        *cluster_info(cluster, authority_pem),
+        *cluster_info(cluster, ca_pem),
     ]
 
 
 def addon_objects(cluster: Cluster, artifacts: Sequence[Artifact]) -> list[Object]:
     """kube-proxy and CoreDNS, in the order to apply them (`install` does). Raises InvalidInput as above."""
-    _need_endpoint(cluster)
+    _require_endpoint(cluster)
     table = rules(parse(cluster.kubernetes_version))
     return [*kube_proxy(cluster, table, artifacts), *coredns(cluster, table, artifacts)]
 
 
-def _need_endpoint(cluster: Cluster) -> None:
+def _require_endpoint(cluster: Cluster) -> None:
     if not cluster.endpoint:
         raise InvalidInput("the cluster has no endpoint yet", "set endpoint in cluster.yaml, as host:port")

@@ -21,7 +21,7 @@ from kubefort_coordinator.clients.kubernetes.objects.shapes import (
 _ROLE = "kubeadm:bootstrap-signer-clusterinfo"
 
 
-def cluster_info(cluster: Cluster, authority_pem: bytes) -> list[Object]:
+def cluster_info(cluster: Cluster, ca_pem: bytes) -> list[Object]:
     """cluster-info, and that everybody may read it."""
     kubeconfig: Object = {
         "apiVersion": "v1",
@@ -30,7 +30,7 @@ def cluster_info(cluster: Cluster, authority_pem: bytes) -> list[Object]:
             {
                 "name": "",
                 "cluster": {
-                    "certificate-authority-data": base64.b64encode(authority_pem).decode(),
+                    "certificate-authority-data": base64.b64encode(ca_pem).decode(),
                     "server": f"https://{cluster.endpoint}",
                 },
             }

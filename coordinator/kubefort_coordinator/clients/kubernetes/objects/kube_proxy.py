@@ -26,14 +26,14 @@ from kubefort_coordinator.clients.kubernetes.objects.shapes import (
 )
 
 _NAME = PROXY
-_FOLDER = "/var/lib/kube-proxy"
+_DIRECTORY = "/var/lib/kube-proxy"
 _ACCOUNT = "/var/run/secrets/kubernetes.io/serviceaccount"
 
 
 def kube_proxy(cluster: Cluster, rules: Rules, artifacts: Sequence[Artifact]) -> list[Object]:
     """Account, rights, configuration, DaemonSet."""
     data = {
-        "config.conf": to_yaml(proxy_configuration(cluster, f"{_FOLDER}/kubeconfig.conf")),
+        "config.conf": to_yaml(proxy_configuration(cluster, f"{_DIRECTORY}/kubeconfig.conf")),
         "kubeconfig.conf": to_yaml(_kubeconfig(cluster)),
     }
     configuration = config_map(_NAME, SYSTEM, data)
@@ -78,13 +78,13 @@ def _daemon_set(cluster: Cluster, rules: Rules, reference: str) -> Object:
         "imagePullPolicy": "IfNotPresent",
         "command": [
             "/usr/local/bin/kube-proxy",
-            f"--config={_FOLDER}/config.conf",
+            f"--config={_DIRECTORY}/config.conf",
             "--hostname-override=$(NODE_NAME)",
         ],
         "env": [{"name": "NODE_NAME", "valueFrom": {"fieldRef": {"fieldPath": "spec.nodeName"}}}],
         "securityContext": {"privileged": True},
         "volumeMounts": [
-            {"name": _NAME, "mountPath": _FOLDER},
+            {"name": _NAME, "mountPath": _DIRECTORY},
             {"name": "xtables-lock", "mountPath": "/run/xtables.lock"},
             {"name": "lib-modules", "mountPath": "/lib/modules", "readOnly": True},
         ],

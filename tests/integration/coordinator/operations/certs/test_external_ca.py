@@ -9,9 +9,10 @@ import grpc.aio
 import pytest
 from kubefort.errors import InvalidInput
 from kubefort.kubeadm.certificates import Certificate
-from kubefort.model.cluster import GivenAuthority, HostEntry
+from kubefort.model.cluster import HostEntry, ProvidedCA
 from kubefort.model.operation import ImportArguments, RotateArguments
-from kubefort.pki import ca, identity
+from kubefort.pki import identity
+from kubefort.pki.ca import csr_for
 from kubefort.v1 import fleet_pb2
 from kubefort_coordinator.pki import external_ca
 
@@ -25,8 +26,10 @@ KUBELET = Certificate("kubelet", "kubernetes", "system:node:cp-1", ("system:node
 @pytest.fixture
 async def outside(running: Running, tmp_path: Path) -> Outside:
     outside = Outside(tmp_path, "kubernetes")
-    given = {"kubernetes": GivenAuthority(str(outside.certificate))}
-    state = await running.start("bootstrap", arguments((HostEntry("cp-1", "control-plane"),), authorities=given))
+    given = {"kubernetes": ProvidedCA(str(outside.certificate))}
+    state = await running.start(
+        "bootstrap", arguments((HostEntry("cp-1", "control-plane"),), certificate_authorities=given)
+    )
     await running.join("cp-1", "control-plane")
     assert (await running.end(state.id)).status == "succeeded"
     return outside
@@ -36,35 +39,35 @@ async def ask(running: Running, request: str) -> str:
     """The certificate, or why there is none."""
     async with running.world.hosts[0].stub() as stub:
         try:
-            message = fleet_pb2.SignCertificateRequest(name="kubelet", certificate_request=request)
+            message = fleet_pb2.SignCertificateRequest(name="kubelet", csr=request)
             return str((await stub.SignCertificate(message, timeout=LONG)).certificate)
         except grpc.aio.AioRpcError as error:
             return str(error.details())
 
 
 async def test_a_host_gets_what_was_signed_for_it_and_nothing_else(running: Running, outside: Outside) -> None:
-    records, request = running.world.coordinator.records, ca.request_for(identity.new_key(), KUBELET)
+    records, request = running.world.coordinator.records, csr_for(identity.new_key(), KUBELET)
     assert "external CA is needed for cp-1.kubelet" in await ask(running, request)
     good = outside.sign(request)
     wrong = {
-        "is not signed by": Outside(running.world.folder, "stranger").sign(request),
+        "is not signed by": Outside(running.world.directory, "stranger").sign(request),
         "is for CN=admin": outside.sign(request, "-subj", "/CN=admin"),
         "extendedKeyUsage": outside.sign(request, "-copy_extensions", "none"),
-        "nobody asks for": outside.sign(ca.request_for(identity.new_key(), KUBELET)),
+        "nobody asks for": outside.sign(csr_for(identity.new_key(), KUBELET)),
     }
     for words, bad in wrong.items():
         with pytest.raises(grpc.aio.AioRpcError, match=words):
             await running.start("import-certificates", ImportArguments({"good": good, "bad": bad}))
-    assert [each.request for each in external_ca.waiting(records)] == [request]
+    assert [each.csr for each in external_ca.pending_csrs(records)] == [request]
     await running.end((await running.start("import-certificates", ImportArguments({"good": good}))).id)
-    assert (await ask(running, request), external_ca.waiting(records)) == (good, ())
-    assert "is needed" in await ask(running, ca.request_for(identity.new_key(), KUBELET))
+    assert (await ask(running, request), external_ca.pending_csrs(records)) == (good, ())
+    assert "is needed" in await ask(running, csr_for(identity.new_key(), KUBELET))
 
 
 async def test_a_request_for_more_than_the_host_may_have_never_goes_out(running: Running, outside: Outside) -> None:
     for more in (replace(KUBELET, organizations=("system:masters",)), replace(KUBELET, dns_names=("bank.example",))):
-        assert "other names or purposes" in await ask(running, ca.request_for(identity.new_key(), more))
-    assert external_ca.waiting(running.world.coordinator.records) == ()
+        assert "other names or purposes" in await ask(running, csr_for(identity.new_key(), more))
+    assert external_ca.pending_csrs(running.world.coordinator.records) == ()
     with pytest.raises(grpc.aio.AioRpcError, match="an external authority"):
         await running.start("rotate", RotateArguments(("kubernetes",)))
 
@@ -72,7 +75,7 @@ async def test_a_request_for_more_than_the_host_may_have_never_goes_out(running:
 def test_files_that_are_no_authority_are_named(tmp_path: Path) -> None:
     root = Outside(tmp_path, "root")
     (tmp_path / "chain").write_text(Outside(tmp_path, "below", root).chain)
-    (tmp_path / "leaf").write_text(root.sign(ca.request_for(identity.new_key(), KUBELET)))
+    (tmp_path / "leaf").write_text(root.sign(csr_for(identity.new_key(), KUBELET)))
     cases = {
         ("missing",): "No such file",
         ("root.key",): "is no PEM",
@@ -83,5 +86,5 @@ def test_files_that_are_no_authority_are_named(tmp_path: Path) -> None:
     }
     for names, words in cases.items():
         with pytest.raises(InvalidInput, match=words):
-            external_ca.read(GivenAuthority(*(str(tmp_path / name) for name in names)))
-    assert external_ca.read(GivenAuthority(str(tmp_path / "chain"))).key == ""
+            external_ca.read(ProvidedCA(*(str(tmp_path / name) for name in names)))
+    assert external_ca.read(ProvidedCA(str(tmp_path / "chain"))).key == ""

@@ -30,7 +30,7 @@ async def whole(running: Running, hosts: tuple[HostEntry, ...] = ENTRIES) -> Non
 
 
 async def rotate(running: Running, *keys: Key, **more: Any) -> OperationState:
-    return await running.end((await running.start("rotate", RotateArguments(keys, tokens_s=0.0, **more))).id)
+    return await running.end((await running.start("rotate", RotateArguments(keys, token_refresh_s=0.0, **more))).id)
 
 
 def certificates(running: Running) -> dict[str, str]:
@@ -55,11 +55,11 @@ async def test_each_step_is_taken_by_every_host_before_the_next(running: Running
     assert taken == [(name, step) for step in STEPS[1:] for name in (*CONTROL_PLANES, "w-1")]
     after = certificates(running)
     assert all(after[name] != before[name] and before[name] not in after[name] for name in before)
-    record = coordinator.records.need_cluster()
+    record = coordinator.records.require_cluster()
     assert (record.rotation, record.key_versions) == (None, dict.fromkeys(ALL, 2))
     assert {host.key_step for host in coordinator.records.hosts()} == {""}
     spec = coordinator.publisher.spec("cp-1")
-    assert spec.two_keys == ()
+    assert spec.rotating_keys == ()
     assert spec.secrets.keys() == {name for names in SECRETS.values() for name in names} - {"pki/ca-signing.crt"}
     assert coordinator.publisher.spec("w-1").secrets.keys() == {"pki/ca.crt"}
 
@@ -76,7 +76,7 @@ async def test_the_operator_may_stop_between_two_steps_and_hosts_may_join_there(
         await rotate(running, "encryption")
     _, id = await running.join("w-9", "worker")
     assert (await running.end(id)).status == "succeeded"
-    assert running.world.coordinator.records.need_host("w-9").key_step == "accept"
+    assert running.world.coordinator.records.require_host("w-9").key_step == "accept"
     ended = await rotate(running, *CA)
     assert ended.status == "succeeded"
     assert not [phase for phase in ended.phases if "beside the old ones" in phase.title]
@@ -121,11 +121,11 @@ async def test_killed_at_every_journal_entry_it_ends_with_the_new_keys(running: 
     await world.stop()
     world.patch = killer.patch(running.fakes)
     await world.start()
-    id = (await running.start("rotate", RotateArguments(("kubernetes", "service-account"), tokens_s=0.0))).id
+    id = (await running.start("rotate", RotateArguments(("kubernetes", "service-account"), token_refresh_s=0.0))).id
     ended = await live_through(world, id)
     assert (ended.status, ended.error) == ("succeeded", "")
     assert len(killer.seen) >= 4 * len(ended.phases)
-    record = world.coordinator.records.need_cluster()
+    record = world.coordinator.records.require_cluster()
     assert (record.rotation, record.key_versions) == (None, {"kubernetes": 2, "service-account": 2})
     after = certificates(running)
     assert {name for name in before if after[name] != before[name]} == {"kubernetes"}
@@ -170,6 +170,6 @@ async def test_no_key_is_dropped_before_every_secret_has_the_next_one(running: R
         assert "a webhook says no" in (await rotate(running, "encryption", until="use")).error
         assert "a webhook says no" in (await rotate(running, "encryption")).error
     await RecordKeyStep(step="accept").run(running.world.coordinator)  # as when an operation begins from its start
-    assert running.world.coordinator.records.need_host("cp-1").key_step == "use"
+    assert running.world.coordinator.records.require_host("cp-1").key_step == "use"
     assert (await rotate(running, "encryption")).status == "succeeded"
     assert ("Secret", "s", {}) in kubernetes.patches

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 from kubefort.errors import KubefortError, Unavailable
 from kubefort.model.cluster import Cluster
-from kubefort.model.crash_signatures import last_words
+from kubefort.model.crash_signatures import termination_log
 from kubefort.model.spec import EtcdMembership, NodeSpec
 from kubefort.model.status import Condition, Facts, NodeStatus
 from kubefort.pki import identity
@@ -39,12 +39,12 @@ QUOTA = 16 << 20
 class Agent:
     """A host's agent, as far as etcd is concerned: it starts the member again whenever that has ended."""
 
-    def __init__(self, coordinator: Coordinator, name: str, folder: Path) -> None:
-        self.coordinator, self.name, self.folder = coordinator, name, folder
-        self.host = Host(root=folder / name)
+    def __init__(self, coordinator: Coordinator, name: str, directory: Path) -> None:
+        self.coordinator, self.name, self.directory = coordinator, name, directory
+        self.host = Host(root=directory / name)
         for path in ("proc", "var/lib/etcd"):
             self.host.path(path).mkdir(parents=True)
-        self.data, self.log = self.host.path(ETCD_DATA), folder / f"{name}.log"
+        self.data, self.log = self.host.path(ETCD_DATA), directory / f"{name}.log"
         self.process: Process | None = None
 
     async def obey(self) -> None:
@@ -58,8 +58,8 @@ class Agent:
                     await origin.apply(self.host)
                 self.process = self.start(spec, spec.etcd)
             conditions = (await self.condition(),) if spec.etcd is not None else ()
-            facts = self.coordinator.records.need_host(self.name).facts
-            self.coordinator.observer.status(self.name, NodeStatus(spec.generation, True, facts, conditions))
+            facts = self.coordinator.records.require_host(self.name).facts
+            self.coordinator.sessions.status(self.name, NodeStatus(spec.generation, True, facts, conditions))
             await self.coordinator.changed.wait(self.coordinator.changed.count, 0.3)
 
     def start(self, spec: NodeSpec, membership: EtcdMembership) -> Process:
@@ -71,17 +71,17 @@ class Agent:
         argv += [f"--listen-client-urls={client}", f"--advertise-client-urls={client}"]
         argv += [f"--listen-peer-urls={peer}", f"--initial-advertise-peer-urls={peer}"]
         for prefix in ("", "peer-"):
-            argv += [f"--{prefix}trusted-ca-file={self.folder}/ca.crt", f"--{prefix}client-cert-auth"]
-            argv += [f"--{prefix}cert-file={self.folder}/tls.crt", f"--{prefix}key-file={self.folder}/tls.key"]
+            argv += [f"--{prefix}trusted-ca-file={self.directory}/ca.crt", f"--{prefix}client-cert-auth"]
+            argv += [f"--{prefix}cert-file={self.directory}/tls.crt", f"--{prefix}key-file={self.directory}/tls.key"]
         return Process(self.log, *argv)
 
     async def condition(self) -> Condition:
-        host = self.coordinator.records.need_host(self.name)
+        host = self.coordinator.records.require_host(self.name)
         async with self.coordinator.etcd(host) as client:
             with contextlib.suppress(KubefortError):
                 status = await client.status(client.endpoints[0])
                 return Condition("etcd", status.leader != 0 and not status.errors)
-        return Condition("etcd", False, log=last_words("etcd", self.log.read_text(errors="replace").splitlines()))
+        return Condition("etcd", False, log=termination_log("etcd", self.log.read_text(errors="replace").splitlines()))
 
     def kill(self) -> None:
         if self.process is not None:
@@ -91,12 +91,12 @@ class Agent:
 class Hosts:
     """Three control-plane hosts on loopback, and their coordinator."""
 
-    def __init__(self, folder: Path) -> None:
-        self.coordinator = Coordinator(folder / "coordinator")
+    def __init__(self, directory: Path) -> None:
+        self.coordinator = Coordinator(directory / "coordinator")
         records, pki = self.coordinator.records, self.coordinator.pki
         records.put_settings(Settings("127.0.0.1"))
-        pki.make_fleet()
-        pki.make_cluster("ECDSA-P256")
+        pki.ensure_fleet_ca()
+        pki.ensure_cluster_keys("ECDSA-P256")
         records.put_cluster(ClusterRecord(Cluster("v1.36.2"), "cp1", bootstrapped=True))
         network = f"127.{1 + os.getpid() % 250}.{os.getpid() // 250 % 250}"
         addresses = tuple(f"{network}.{number}" for number in (1, 2, 3))
@@ -108,24 +108,24 @@ class Hosts:
         for host in hosts:
             records.put_host(host)
             self.coordinator.publisher.update_host(host.name, etcd=everybody)
-            self.coordinator.observer.connected(host.name)
+            self.coordinator.sessions.connected(host.name)
         key = identity.new_key()
-        signed = pki.cluster("etcd").sign(
-            identity.certificate_request(key, "member"),
+        signed = pki.cluster_ca("etcd").sign(
+            identity.new_csr(key, "member"),
             "member",
             (),
             ("server", "client"),
             (),
             (*addresses, "127.0.0.1"),
         )
-        for name, content in {"ca.crt": pki.cluster("etcd").certificate, "tls.crt": signed, "tls.key": key}.items():
-            (folder / name).write_text(content)
+        for name, content in {"ca.crt": pki.cluster_ca("etcd").certificate, "tls.crt": signed, "tls.key": key}.items():
+            (directory / name).write_text(content)
         api = FakeKubernetes()
         api.coordinators.append(self.coordinator)
         self.coordinator.kubernetes = api.of  # type: ignore[method-assign,assignment]
-        self.agents = {name: Agent(self.coordinator, name, folder) for name in NAMES}
+        self.agents = {name: Agent(self.coordinator, name, directory) for name in NAMES}
         self.runner = Runner(self.coordinator, KINDS, interruption)
-        work = (self.runner.run(), scheduler.keep(self.coordinator, self.runner, 0.3))
+        work = (self.runner.run(), scheduler.run(self.coordinator, self.runner, 0.3))
         self.tasks = [asyncio.create_task(each) for each in (*work, *(a.obey() for a in self.agents.values()))]
 
     async def close(self) -> None:
@@ -153,7 +153,7 @@ class Hosts:
 
 @pytest.fixture
 async def hosts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Hosts]:
-    monkeypatch.setattr(etcd_repair, "SURE_S", 1.0)
+    monkeypatch.setattr(etcd_repair, "CONFIRM_S", 1.0)
     made = Hosts(tmp_path)
     try:
         await eventually(made.healthy)
@@ -175,7 +175,7 @@ async def test_a_lost_member_is_rebuilt_and_two_lost_ones_are_not_touched(hosts:
 
     await eventually(rebuilt, seconds=120)
     await eventually(hosts.healthy)
-    async with coordinator.etcd(coordinator.records.need_host("cp2")) as client:
+    async with coordinator.etcd(coordinator.records.require_host("cp2")) as client:
         after = await client.members()
         assert await client.get("kept") == VALUE
     assert [(member.name, member.is_learner) for member in after] == [(name, False) for name in NAMES]
@@ -188,7 +188,9 @@ async def test_a_lost_member_is_rebuilt_and_two_lost_ones_are_not_touched(hosts:
     async def both_lost() -> None:
         assert etcd_repair.damage(coordinator, "cp1")
         assert etcd_repair.damage(coordinator, "cp3")
-        assert min(coordinator.timers.elapsed("etcd-data-lost", name) for name in ("cp1", "cp3")) > etcd_repair.SURE_S
+        assert (
+            min(coordinator.timers.elapsed("etcd-data-lost", name) for name in ("cp1", "cp3")) > etcd_repair.CONFIRM_S
+        )
 
     await eventually(both_lost)
     assert etcd_repair.member_to_rebuild(coordinator) is None

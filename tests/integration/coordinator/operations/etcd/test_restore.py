@@ -34,7 +34,7 @@ class Lost(FakeEtcd):
 
     def of(self, *hosts: HostRecord) -> Lost:
         records = self.running.world.coordinator.records
-        token = records.need_cluster().etcd_token
+        token = records.require_cluster().etcd_token
         new = [each for each in records.hosts() if token and each.etcd and each.etcd.token == token]
         if new and not self.members_:
             self.found(((new[0].name, f"https://{new[0].address}:2380"),))
@@ -54,11 +54,11 @@ async def silent(running: Running) -> AsyncIterator[set[str]]:
     async def report() -> None:
         while True:
             await asyncio.sleep(0.05)
-            observer = running.world.coordinator.observer
+            sessions = running.world.coordinator.sessions
             for host in running.world.hosts:
-                session = observer.sight(host.name)
+                session = sessions.session(host.name)
                 if session.connections and session.status is not None and host.name not in names:
-                    observer.status(host.name, session.status)
+                    sessions.status(host.name, session.status)
 
     task = asyncio.create_task(report())
     yield names
@@ -73,8 +73,8 @@ async def lose_majority(running: Running) -> Lost:
         if host.name not in LEFT and host.task is not None:
             host.task.cancel()
             await asyncio.wait({host.task})
-    observer = running.world.coordinator.observer
-    await running.world.until(lambda: observer.present == len(LEFT))
+    sessions = running.world.coordinator.sessions
+    await running.world.until(lambda: sessions.connected_count == len(LEFT))
     etcd = Lost(running)
     running.world.coordinator.etcd = etcd.of  # type: ignore[method-assign,assignment]
     return etcd
@@ -97,16 +97,16 @@ async def test_the_hosts_that_are_left_get_the_data_back(
     survivor = next(host for host in running.world.hosts if host.name == "cp-2")
     told = [spec.etcd for spec in survivor.specs if spec.stage == "node"]
     began = told.index(None)
-    wanted = EtcdRestore(records.need_snapshot("good").data if snapshot else None)
+    wanted = EtcdRestore(records.require_snapshot("good").data if snapshot else None)
     assert next(each.restore for each in told[began + 1 :] if each) == wanted
     last = told[-1]
     assert last is not None
     assert (last.initial_cluster, last.restore) == ((("cp-2", "https://192.0.2.2:2380"),), None)
-    assert records.need_cluster().cluster.endpoint == "192.0.2.2:6443"
+    assert records.require_cluster().cluster.endpoint == "192.0.2.2:6443"
     assert all("kubelet" in host.specs[-1].restarts for host in running.world.hosts if host.name in LEFT)
     # The others stand still as soon as they are back, and then become members of the new one.
-    assert records.need_host("cp-1").etcd is None
-    monkeypatch.setattr(etcd_repair, "SURE_S", 0.0)
+    assert records.require_host("cp-1").etcd is None
+    monkeypatch.setattr(etcd_repair, "CONFIRM_S", 0.0)
     assert etcd_repair.member_to_rebuild(running.world.coordinator) is None
     running.world.hosts[0].start()
     lost = RebuildEtcdArguments("cp-1")
@@ -120,7 +120,7 @@ async def test_a_host_that_only_looked_connected_stops_the_restore_before_it_cha
     await lose_majority(running)
     begun = await running.start("etcd-restore", RestoreArguments("cp-2", LEFT, ""))
     next(host.task for host in running.world.hosts if host.name == "w-1" and host.task).cancel()
-    await running.world.until(lambda: running.world.coordinator.observer.present == 1)
+    await running.world.until(lambda: running.world.coordinator.sessions.connected_count == 1)
     monkeypatch.setattr(restore_phases, "SILENT_S", 0.0)
     assert "w-1 went away" in (await running.end(begun.id)).error
     assert (await perform(running, snapshot="")).status == "succeeded"
@@ -132,7 +132,7 @@ async def test_a_dead_host_that_still_looks_connected_is_left_out(running: Runni
     request = asyncio.create_task(running.start("etcd-restore", RestoreArguments(snapshot="good")))
     assert not (await asyncio.wait({request}, timeout=1.0))[0], "the coordinator waits for w-1"
     await running.world.host_named("w-1").stop()
-    record = running.world.coordinator.records.need_operation((await request).id)
+    record = running.world.coordinator.records.require_operation((await request).id)
     assert (record.hosts, record.arguments["host"]) == (("cp-2",), "cp-2")
 
 
@@ -161,7 +161,7 @@ async def test_an_etcd_with_a_quorum_is_not_replaced_unless_that_is_said(running
     state = await perform(running)
     assert (state.status, "etcd has a quorum" in state.error) == ("failed", True)
     assert "--discard-current-data" in state.hint
-    assert running.world.coordinator.records.need_host("cp-2").etcd is not None
+    assert running.world.coordinator.records.require_host("cp-2").etcd is not None
     assert (await perform(running, discard=True)).status == "succeeded"
 
 
@@ -169,7 +169,7 @@ async def test_the_data_are_only_for_the_host_that_restores_them(running: Runnin
     await running.bootstrap()
     await running.end((await running.start("etcd-snapshot", SnapshotArguments("good"))).id)
     coordinator = running.world.coordinator
-    record = coordinator.records.need_snapshot("good")
+    record = coordinator.records.require_snapshot("good")
 
     async def fetch(name: str, sha256: str) -> bytes:
         host = next(host for host in running.world.hosts if host.name == name)
@@ -180,7 +180,7 @@ async def test_the_data_are_only_for_the_host_that_restores_them(running: Runnin
     assert await fetch("cp-1", record.sha256) == snapshots.path(coordinator, record).read_bytes()
     with pytest.raises(Exception, match="no bundle has the artifact"):
         await fetch("cp-1", record.data_sha256)
-    membership = coordinator.records.need_host("cp-1").etcd
+    membership = coordinator.records.require_host("cp-1").etcd
     assert membership is not None
     coordinator.publisher.update_host("cp-1", etcd=type(membership)((), "new", "t", EtcdRestore(record.data)))
     assert (await fetch("cp-1", record.data_sha256)).startswith(b"etcdetcd")
@@ -199,8 +199,8 @@ async def test_the_only_control_plane_comes_back_with_an_empty_disk(
     coordinator.etcd = Lost(running).of  # type: ignore[method-assign,assignment]
     answer = await host.enrol(await running.world.token("control-plane"), bare=True)
     host.start()
-    await running.world.until(lambda: coordinator.records.need_host("cp-1").stage == "etcd")
+    await running.world.until(lambda: coordinator.records.require_host("cp-1").stage == "etcd")
     state = await perform(running, host="cp-1", hosts=("cp-1",))
     assert (state.status, state.error) == ("succeeded", "")
-    assert coordinator.records.need_operation(answer.operation_id).state.status == "aborted"
-    assert coordinator.records.need_host("cp-1").joined
+    assert coordinator.records.require_operation(answer.operation_id).state.status == "aborted"
+    assert coordinator.records.require_host("cp-1").joined

@@ -45,13 +45,13 @@ async def real(tmp_path: Path) -> AsyncIterator[Coordinator]:
 
 def files(coordinator: Coordinator) -> list[str]:
     """All there is: nothing unencrypted is left."""
-    return sorted(path.name for path in snapshots.folder(coordinator).rglob("*") if path.is_file())
+    return sorted(path.name for path in snapshots.directory(coordinator).rglob("*") if path.is_file())
 
 
 async def test_a_copy_of_a_real_member_is_restored_before_it_counts(real: Coordinator) -> None:
-    record = await snapshots.take(real)
+    record = await snapshots.create(real)
     assert record.keys >= 5  # etcdutl before 3.6 also counts its own metadata
-    assert (record.revision, record.checked > 0) == (6, True)
+    assert (record.revision, record.verified > 0) == (6, True)
     assert record.size < record.data_size
     assert b"/registry" not in snapshots.path(real, record).read_bytes()
     await snapshots.verify(real, record)
@@ -59,7 +59,7 @@ async def test_a_copy_of_a_real_member_is_restored_before_it_counts(real: Coordi
 
 
 async def test_a_damaged_snapshot_is_marked_bad_and_kept_until_it_expires(real: Coordinator) -> None:
-    _, second, third = [await snapshots.take(real) for _ in range(3)]
+    _, second, third = [await snapshots.create(real) for _ in range(3)]
     assert real.records.snapshots() == [second, third]
     file = snapshots.path(real, third)
     content = bytearray(file.read_bytes())
@@ -67,10 +67,10 @@ async def test_a_damaged_snapshot_is_marked_bad_and_kept_until_it_expires(real: 
     file.write_bytes(content)
     with pytest.raises(KubefortError):
         await snapshots.verify(real, third)
-    assert real.records.need_snapshot(third.name).checked == 0
-    fourth = await snapshots.take(real)
+    assert real.records.require_snapshot(third.name).verified == 0
+    fourth = await snapshots.create(real)
     assert files(real) == [each.artifact.name for each in (second, third, fourth)]
-    fifth = await snapshots.take(real)
+    fifth = await snapshots.create(real)
     assert files(real) == [fourth.artifact.name, fifth.artifact.name]
 
 

@@ -68,7 +68,7 @@ async def test_all_failed_checks_are_one_report_and_can_be_mended(running: Runni
         "1 warning:",
         "  cp-1, cp-2: [NumCPU] few",
     ]
-    assert {running.world.coordinator.records.need_host(host.name).stage for host in (first, second)} == {"enrolled"}
+    assert {running.world.coordinator.records.require_host(host.name).stage for host in (first, second)} == {"enrolled"}
     first.preflight = second.preflight = ()
     again = await running.start("bootstrap", arguments(hosts))
     assert again.id == state.id

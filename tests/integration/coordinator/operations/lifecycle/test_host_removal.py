@@ -55,15 +55,15 @@ async def test_with_the_last_host_the_cluster_goes_and_another_can_be_made(runni
     hosts = (HostEntry("cp-1", "control-plane"),)
     await running.bootstrap(hosts)
     coordinator = running.world.coordinator
-    old = coordinator.pki.cluster("kubernetes").certificate
+    old = coordinator.pki.cluster_ca("kubernetes").certificate
     assert (await running.end((await running.start("reset", ResetArguments("cp-1"))).id)).status == "succeeded"
     assert coordinator.records.cluster() is None
-    assert (running.world.folder / "state/retired-1/cluster/ca.crt").read_text() == old
+    assert (running.world.directory / "state/retired-1/cluster/ca.crt").read_text() == old
     running.fakes.etcd.members_.clear()
     state = await running.start("bootstrap", arguments(hosts))
     await running.world.hosts[0].enrol(await running.world.token("control-plane"))
     assert (await running.end(state.id)).status == "succeeded"
-    assert coordinator.pki.cluster("kubernetes").certificate != old
+    assert coordinator.pki.cluster_ca("kubernetes").certificate != old
 
 
 async def test_a_cluster_that_cannot_work_is_refused(running: Running) -> None:
@@ -146,9 +146,9 @@ async def test_a_cluster_whose_only_etcd_data_are_gone_is_not_joined(running: Ru
 async def test_a_member_that_cannot_be_spared_is_not_even_begun_with(running: Running) -> None:
     await running.bootstrap()
     host, coordinator = running.world.hosts[2], running.world.coordinator
-    status = coordinator.observer.sight("cp-3").status
+    status = coordinator.sessions.session("cp-3").status
     assert status is not None
-    coordinator.observer.status("cp-3", msgspec.structs.replace(status, conditions=(Condition("etcd", True),)))
+    coordinator.sessions.status("cp-3", msgspec.structs.replace(status, conditions=(Condition("etcd", True),)))
     with pytest.raises(grpc.aio.AioRpcError, match="kfctl reset cp-3 --force"):
         await running.start("reset", ResetArguments("cp-3"), dry_run=True)
     assert [each.state.kind for each in coordinator.records.operations()] == ["bootstrap"]
@@ -158,7 +158,7 @@ async def test_a_member_that_cannot_be_spared_is_not_even_begun_with(running: Ru
 async def test_a_host_that_is_gone_is_waited_for_until_forced(
     running: Running, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("kubefort_coordinator.operations.lifecycle.reset_phases.GONE_S", 0.0)
+    monkeypatch.setattr("kubefort_coordinator.operations.lifecycle.reset_phases.OFFLINE_AFTER_S", 0.0)
     await running.bootstrap()
     task = running.world.hosts[3].task
     assert task is not None
@@ -176,9 +176,9 @@ async def test_a_stream_that_is_cancelled_while_it_ends_leaves_nobody_connected(
     await running.bootstrap(ENTRIES[:1])
     world, (host,) = running.world, running.world.hosts
     assert host.identity is not None
-    CALLER.set(Caller(identity.AGENTS, "cp-1", "", identity.pin(host.identity.certificate)))
-    sight = world.coordinator.observer.sight("cp-1")
-    before = sight.connections
+    CALLER.set(Caller(identity.AGENTS, "cp-1", "", identity.certificate_hash(host.identity.certificate)))
+    session = world.coordinator.sessions.session("cp-1")
+    before = session.connections
 
     async def messages() -> AsyncIterator[fleet_pb2.ConnectRequest]:
         yield fleet_pb2.ConnectRequest(hello=fleet_pb2.Hello(protocol=1, time=time.time()))
@@ -192,9 +192,9 @@ async def test_a_stream_that_is_cancelled_while_it_ends_leaves_nobody_connected(
             pass
 
     stream = asyncio.create_task(talk())
-    await world.until(lambda: sight.connections == before + 1)
+    await world.until(lambda: session.connections == before + 1)
     for _ in range(2):
         await asyncio.sleep(0.02)
         stream.cancel()
     await asyncio.wait({stream})
-    assert sight.connections == before
+    assert session.connections == before

@@ -8,7 +8,7 @@ from typing import Any
 import grpc.aio
 import pytest
 from kubefort.model.cluster import HostEntry, Taint
-from kubefort.model.operation import DrainSettings, MarkArguments, NodeChange, ResetArguments
+from kubefort.model.operation import DrainSettings, LabelArguments, NodeChange, ResetArguments
 
 from tests.support.coordinator.running import ENTRIES, Running
 
@@ -61,7 +61,7 @@ async def test_the_last_of_a_kind_stays(running: Running) -> None:
 async def test_marks_are_on_the_node_and_come_back_with_it(running: Running) -> None:
     await running.bootstrap(WORKERS)
     gpu = Taint("gpu", "NoSchedule")
-    change = MarkArguments("w-1", NodeChange({"disk": "ssd", "a": None}, (gpu,)))
+    change = LabelArguments("w-1", NodeChange({"disk": "ssd", "a": None}, (gpu,)))
     state = await running.end((await running.start("mark", change)).id)
     assert (state.status, state.title) == ("succeeded", "Mark w-1: a- disk=ssd gpu:NoSchedule")
     node = running.fakes.kubernetes.nodes["w-1"]
@@ -77,26 +77,26 @@ async def test_marks_are_on_the_node_and_come_back_with_it(running: Running) -> 
 @pytest.mark.parametrize(
     ("change", "words"),
     [
-        (MarkArguments("w-1", NodeChange()), "no label and no taint"),
-        (MarkArguments("w-1", NodeChange({"a b": "c"})), "not a valid label"),
+        (LabelArguments("w-1", NodeChange()), "no label and no taint"),
+        (LabelArguments("w-1", NodeChange({"a b": "c"})), "not a valid label"),
         (
-            MarkArguments("cp-1", NodeChange(untaint=("node-role.kubernetes.io/control-plane:NoSchedule",))),
+            LabelArguments("cp-1", NodeChange(untaint=("node-role.kubernetes.io/control-plane:NoSchedule",))),
             "every control-plane",
         ),
-        (MarkArguments("cp-9", NodeChange({"a": "b"})), "there is no host cp-9"),
+        (LabelArguments("cp-9", NodeChange({"a": "b"})), "there is no host cp-9"),
     ],
 )
-async def test_what_cannot_be_marked_is_refused(running: Running, change: MarkArguments, words: str) -> None:
+async def test_what_cannot_be_marked_is_refused(running: Running, change: LabelArguments, words: str) -> None:
     await running.bootstrap((ENTRIES[0], ENTRIES[3]))
     with pytest.raises(grpc.aio.AioRpcError, match=words):
         await running.start("mark", change)
 
 
 async def test_a_dead_control_plane_is_replaced(running: Running, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kubefort_coordinator.operations.lifecycle.reset_phases.GONE_S", 0.0)
+    monkeypatch.setattr("kubefort_coordinator.operations.lifecycle.reset_phases.OFFLINE_AFTER_S", 0.0)
     await running.bootstrap()
     world, etcd = running.world, running.fakes.etcd
-    await running.end((await running.start("mark", MarkArguments("cp-3", NodeChange({"rack": "7"})))).id)
+    await running.end((await running.start("mark", LabelArguments("cp-3", NodeChange({"rack": "7"})))).id)
     replace = ResetArguments("cp-3", successor="cp-4")
     with pytest.raises(grpc.aio.AioRpcError, match="cp-3 is alive"):
         await running.start("reset", replace)
@@ -104,7 +104,7 @@ async def test_a_dead_control_plane_is_replaced(running: Running, monkeypatch: p
     assert task is not None
     task.cancel()
     await asyncio.wait({task})
-    await world.until(lambda: not world.coordinator.observer.sight("cp-3").connections)
+    await world.until(lambda: not world.coordinator.sessions.session("cp-3").connections)
     etcd.sick.add("https://192.0.2.3:2379")
     with pytest.raises(grpc.aio.AioRpcError, match="w-1 has joined already"):
         await running.start("reset", ResetArguments("cp-3", successor="w-1"))
@@ -115,7 +115,7 @@ async def test_a_dead_control_plane_is_replaced(running: Running, monkeypatch: p
     _, id = await running.join("cp-4", "control-plane")
     assert (await running.end(id)).status == "succeeded"
     assert world.coordinator.publisher.spec("cp-4").node.labels == {"rack": "7"}
-    assert world.coordinator.records.need_cluster().marks.keys() == {"cp-4"}
+    assert world.coordinator.records.require_cluster().node_metadata.keys() == {"cp-4"}
 
 
 async def test_a_healthy_member_of_a_host_without_agent_is_not_given_up(running: Running) -> None:
@@ -126,7 +126,7 @@ async def test_a_healthy_member_of_a_host_without_agent_is_not_given_up(running:
     assert task is not None
     task.cancel()
     await asyncio.wait({task})
-    await world.until(lambda: not world.coordinator.observer.sight("cp-3").connections)
+    await world.until(lambda: not world.coordinator.sessions.session("cp-3").connections)
     ended = await running.end((await running.start("reset", ResetArguments("cp-3", successor="cp-4"))).id)
     assert ended.status == "failed"
     assert "none could be lost any more" in ended.error

@@ -22,8 +22,8 @@ def convert(*components: str, to: RunMode = "systemd", hosts: tuple[str, ...] = 
 
 def modes(running: Running, component: str) -> list[RunMode]:
     coordinator = running.world.coordinator
-    cluster = coordinator.records.need_cluster().cluster
-    return [run_modes(cluster, coordinator.records.need_host(name))[component] for name in CONTROL_PLANES]
+    cluster = coordinator.records.require_cluster().cluster
+    return [run_modes(cluster, coordinator.records.require_host(name))[component] for name in CONTROL_PLANES]
 
 
 async def test_hosts_are_converted_one_after_another_and_the_leader_hands_over(running: Running) -> None:
@@ -44,7 +44,7 @@ async def test_hosts_are_converted_one_after_another_and_the_leader_hands_over(r
     assert (ended.status, ended.error) == ("succeeded", "")
     assert [*dict.fromkeys(order)] == [(name, each) for name in CONTROL_PLANES for each in ("kube-apiserver", "etcd")]
     assert running.fakes.etcd.log[0] == "https://192.0.2.2:2380 leads"
-    cluster = coordinator.records.need_cluster().cluster
+    cluster = coordinator.records.require_cluster().cluster
     assert (cluster.component("etcd").run_mode, cluster.component("kube-scheduler").run_mode) == (
         "systemd",
         "static-pod",
@@ -81,7 +81,7 @@ async def test_every_node_can_run_its_own_kube_proxy_and_the_daemon_set_keeps_aw
         assert {coordinator.publisher.spec(name).cluster.component("kube-proxy").run_mode for name in everybody} == {
             mode
         }
-        assert coordinator.records.need_cluster().cluster.component("kube-proxy").run_mode == mode
+        assert coordinator.records.require_cluster().cluster.component("kube-proxy").run_mode == mode
 
 
 async def test_no_member_is_stopped_that_etcd_cannot_spare_and_an_abort_leaves_a_way_back(running: Running) -> None:

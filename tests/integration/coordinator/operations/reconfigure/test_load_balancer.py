@@ -25,7 +25,7 @@ async def test_clients_go_a_way_only_while_it_is_there(running: Running) -> None
                 port = spec.cluster.endpoint.rpartition(":")[2]
                 assert port == "6443" or spec.balancer is not None, spec
         balancer = coordinator.publisher.spec("cp-2").balancer
-        assert (balancer.program if balancer else "none") == to
+        assert (balancer.kind if balancer else "none") == to
         assert all(host.balancer == "" and host.run_modes == {} for host in coordinator.records.hosts())
     infos = [each for each in running.fakes.kubernetes.objects if each["metadata"]["name"] == "cluster-info"]
     ports = [each["data"]["kubeconfig"].partition("server: https://192.0.2.1:")[2][:4] for each in infos]

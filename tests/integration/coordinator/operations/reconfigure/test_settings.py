@@ -39,7 +39,7 @@ async def test_each_host_gets_its_new_settings_in_its_turn_and_then_they_are_the
     ended = await running.end((await running.start("configure", wanted)).id)
     assert (ended.status, ended.error) == ("succeeded", "")
     assert seen == [["4", "", ""], ["4", "4", ""], ["4", "4", "4"]]
-    assert coordinator.records.need_cluster().cluster.component("kube-apiserver") == VERBOSE
+    assert coordinator.records.require_cluster().cluster.component("kube-apiserver") == VERBOSE
     assert all(host.settings == {} for host in coordinator.records.hosts())
     generations = [coordinator.publisher.spec(name).generation for name in ALL]
     coordinator.publisher.publish()
@@ -97,7 +97,7 @@ async def test_more_names_of_the_api_are_served_before_it_is_over(
     await running.bootstrap()
     wanted = ConfigureArguments(cert_sans=("*.example",))
     assert (await running.end((await running.start("configure", wanted)).id)).status == "succeeded"
-    assert running.world.coordinator.records.need_cluster().cluster.cert_sans == ("*.example",)
+    assert running.world.coordinator.records.require_cluster().cluster.cert_sans == ("*.example",)
     assert {*asked} == {(f"192.0.2.{number}", "any.example") for number in (1, 2, 3)}
 
 

@@ -16,16 +16,16 @@ from tests.support.coordinator.world import LONG, World
 
 
 @pytest.fixture
-async def running(folder: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Running]:
+async def running(directory: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Running]:
     """A cluster of the old version, and the new one's bundle."""
     monkeypatch.setattr("kubefort_coordinator.cluster.host_health.SETTLED_S", 0.0)
-    monkeypatch.setattr(node_phases, "POLL_S", 0.02)
-    world, fakes = World(folder), Fakes()
+    monkeypatch.setattr(node_phases, "POLL_INTERVAL_S", 0.02)
+    world, fakes = World(directory), Fakes()
     world.patch = fakes.install
     await world.start()
     async with world.control() as stub:
         for version in (OLD, NEW):
-            request = control_pb2.AddBundleRequest(folder=str(bundle(folder / version, version)))
+            request = control_pb2.AddBundleRequest(directory=str(bundle(directory / version, version)))
             await stub.AddBundle(request, timeout=LONG)
     yield Running(world, fakes)
     await world.close()

@@ -20,10 +20,10 @@ from tests.support.coordinator.upgrade import (
     OLD,
     PLANES,
     cluster,
+    options,
     pod,
     steps,
     upgrade,
-    wish,
 )
 from tests.support.coordinator.world import LONG
 
@@ -43,23 +43,23 @@ def workload(name: str, ready: int) -> dict[str, Any]:
 
 async def test_every_host_goes_step_by_step_and_ends_in_the_new_version(running: Running) -> None:
     await cluster(running)
-    state = await upgrade(running, wish())
+    state = await upgrade(running, options())
     assert (state.status, state.error) == ("succeeded", "")
     for name in PLANES:
         way = [f"{OLD} artifacts", f"{OLD} node"]
         assert steps(running, name) == [OLD, *way, NEW]
     assert steps(running, "w-1") == [OLD, f"{OLD} artifacts", f"{OLD} node", NEW]
     coordinator = running.world.coordinator
-    assert coordinator.records.need_cluster().cluster.kubernetes_version == NEW
+    assert coordinator.records.require_cluster().cluster.kubernetes_version == NEW
     spec = coordinator.publisher.spec("w-1")
     assert spec.upgrade is None
     assert {a.ref for a in spec.artifacts if a.name == "kube-proxy"} == {f"registry.k8s.io/kube-proxy:{NEW}"}
-    assert not any(host.moving or host.cordon or host.version for host in coordinator.records.hosts())
+    assert not any(host.node_upgrade or host.cordon or host.version for host in coordinator.records.hosts())
 
 
 async def test_a_control_plane_moves_only_when_the_one_before_has_ended(running: Running) -> None:
     await cluster(running)
-    await upgrade(running, wish())
+    await upgrade(running, options())
     phases = running.world.coordinator.records.operations()[-1].state.phases
     hosts = [(phase.name, phase.host) for phase in phases if phase.host]
     order = ["gate", "upgrade-nodes"]
@@ -71,21 +71,21 @@ async def test_a_control_plane_moves_only_when_the_one_before_has_ended(running:
 
 async def test_the_leader_is_moved_before_its_member_restarts(running: Running) -> None:
     await cluster(running)
-    await upgrade(running, wish())
+    await upgrade(running, options())
     assert running.fakes.etcd.log[0] == "https://192.0.2.2:2380 leads"
 
 
 async def test_a_copy_of_etcd_is_kept_and_nobody_else_may_read_it(running: Running) -> None:
     await cluster(running)
-    await upgrade(running, wish())
+    await upgrade(running, options())
     coordinator = running.world.coordinator
     (record,) = coordinator.records.snapshots()
-    assert (record.name.startswith(f"before-{NEW}-"), record.checked > 0) == (True, True)
+    assert (record.name.startswith(f"before-{NEW}-"), record.verified > 0) == (True, True)
     copy = snapshots.path(coordinator, record)
     assert b"etcd" not in copy.read_bytes()
     assert copy.stat().st_mode & 0o777 == 0o600
     assert [path for path in copy.parent.rglob("*") if path.is_file()] == [copy]
-    async with snapshots.opened(coordinator, record) as plain:
+    async with snapshots.decrypted(coordinator, record) as plain:
         assert plain.read_bytes()[:1024] == b"etcd" * 256
     assert all(host.specs[-1].snapshots == (record.artifact,) for host in running.world.hosts if host.name in PLANES)
 
@@ -93,7 +93,7 @@ async def test_a_copy_of_etcd_is_kept_and_nobody_else_may_read_it(running: Runni
 async def test_objects_are_of_the_new_version(running: Running) -> None:
     await cluster(running, components=GONE)
     running.fakes.kubernetes.objects.clear()
-    await upgrade(running, wish())
+    await upgrade(running, options())
     objects = {(o["kind"], o["metadata"]["name"]): o for o in running.fakes.kubernetes.objects}
     configuration = objects[("ConfigMap", "kubeadm-config")]["data"]["ClusterConfiguration"]
     assert NEW in configuration
@@ -109,7 +109,7 @@ async def test_pods_leave_before_kubelet_changes_and_the_node_is_as_before(runni
     kubernetes.nodes["w-2"]["spec"]["unschedulable"] = True
     kubernetes.pods += [pod("web", "w-1"), pod("agent", "w-1", "DaemonSet"), pod("job", "w-1")]
     kubernetes.pods[2]["status"]["phase"] = "Succeeded"
-    assert (await upgrade(running, wish())).status == "succeeded"
+    assert (await upgrade(running, options())).status == "succeeded"
     assert [line for line in kubernetes.log if "w-1" in line or "evict" in line or "delete" in line] == [
         "cordon w-1",
         "evict web",
@@ -124,7 +124,7 @@ async def test_a_budget_is_waited_for_by_name_and_abort_puts_the_node_back(runni
     kubernetes, runner = running.fakes.kubernetes, running.world.server.runner
     kubernetes.pods.append(pod("web", "w-1"))
     kubernetes.budgets["web"] = "The disruption budget web needs 1 healthy pods and has 1 currently"
-    id = (await running.start("upgrade", wish())).id
+    id = (await running.start("upgrade", options())).id
     sentence = "pod default/web to be evicted (The disruption budget web needs"
     await running.world.until(lambda: any(sentence in phase.waiting_for for phase in runner.state(id).phases))
     assert steps(running, "w-1")[-1] == f"{OLD} artifacts"
@@ -135,7 +135,7 @@ async def test_a_budget_is_waited_for_by_name_and_abort_puts_the_node_back(runni
     assert coordinator.publisher.spec("cp-1").running.cluster.kubernetes_version == NEW
     assert coordinator.publisher.spec("w-1").running.cluster.kubernetes_version == OLD
     kubernetes.budgets.clear()
-    again = await running.start("upgrade", wish())
+    again = await running.start("upgrade", options())
     assert again.id == id
     assert (await running.end(id)).status == "succeeded"
     assert coordinator.publisher.spec("w-1").cluster.kubernetes_version == NEW
@@ -156,7 +156,7 @@ async def test_what_happens_when_a_drain_is_late(
     kubernetes = running.fakes.kubernetes
     kubernetes.pods.append(pod("web", "w-1"))
     kubernetes.budgets["web"] = "no"
-    state = await upgrade(running, wish(EVERYBODY[:4], drain=settings))
+    state = await upgrade(running, options(EVERYBODY[:4], drain=settings))
     assert state.status == status
     assert words in f"{state.error} {kubernetes.log}"
     await running.world.until(lambda: kubernetes.log[-1] == "uncordon w-1")
@@ -166,23 +166,23 @@ async def test_pods_that_would_be_lost_stop_the_drain(running: Running) -> None:
     await cluster(running, ENTRIES[:4])
     kubernetes = running.fakes.kubernetes
     kubernetes.pods += [pod("bare", "w-1", ""), pod("cache", "w-1", volumes=[{"name": "a", "emptyDir": {}}])]
-    state = await upgrade(running, wish(EVERYBODY[:4]))
+    state = await upgrade(running, options(EVERYBODY[:4]))
     assert state.status == "failed"
     assert "default/bare belongs to nobody" in state.error
     assert "default/cache" in state.error
     assert "--delete-emptydir-data" in state.error
-    allowed = DrainSettings(local_data=True, unmanaged=True)
-    assert (await upgrade(running, wish(EVERYBODY[:4], drain=allowed))).status == "succeeded"
+    allowed = DrainSettings(delete_emptydir_data=True, unmanaged=True)
+    assert (await upgrade(running, options(EVERYBODY[:4], drain=allowed))).status == "succeeded"
     assert "evict bare" in kubernetes.log
 
 
 async def test_workers_go_in_batches(running: Running) -> None:
     await cluster(running)
-    state = await running.start("upgrade", wish(max_unavailable="100%"), dry_run=True)
+    state = await running.start("upgrade", options(max_unavailable="100%"), dry_run=True)
     assert [phase.title for phase in state.phases if phase.name == "upgrade-nodes"][-1:] == [
         f"Drain and upgrade w-1, w-2 to {NEW}"
     ]
-    assert running.world.coordinator.records.need_cluster().upgrade is None
+    assert running.world.coordinator.records.require_cluster().upgrade is None
 
 
 @pytest.mark.parametrize(
@@ -198,7 +198,7 @@ async def test_workers_go_in_batches(running: Running) -> None:
 async def test_what_cannot_be_is_refused_before_it_begins(running: Running, wanted: dict[str, Any], words: str) -> None:
     await cluster(running, ENTRIES[:1])
     with pytest.raises(grpc.aio.AioRpcError, match=words):
-        await running.start("upgrade", wish(**{"hosts": ("cp-1",), **wanted}))
+        await running.start("upgrade", options(**{"hosts": ("cp-1",), **wanted}))
 
 
 async def test_settings_that_a_version_does_not_know_are_named(running: Running) -> None:
@@ -206,7 +206,7 @@ async def test_settings_that_a_version_does_not_know_are_named(running: Running)
     with pytest.raises(grpc.aio.AioRpcError, match=f"{NEW} does not know --feature-gates=TopologyAwareHints=true"):
         await running.start("bootstrap", arguments(ENTRIES[:1], kubernetes_version=NEW, components=GONE))
     await cluster(running, ENTRIES[:1], components=GONE)
-    state = await running.start("upgrade", wish(("cp-1",)), dry_run=True)
+    state = await running.start("upgrade", options(("cp-1",)), dry_run=True)
     assert any("TopologyAwareHints=true of kube-apiserver: that is left out" in each for each in state.warnings)
 
 
@@ -214,14 +214,14 @@ async def test_a_bundle_without_the_programs_of_units_is_refused(running: Runnin
     await cluster(running, ENTRIES[:1])
     running.world.coordinator.publisher.update_host("cp-1", run_modes={"kube-controller-manager": "systemd"})
     with pytest.raises(grpc.aio.AioRpcError, match="has no programs of kube-controller-manager, only images"):
-        await running.start("upgrade", wish(("cp-1",)))
+        await running.start("upgrade", options(("cp-1",)))
 
 
 async def test_a_sick_member_stops_the_next_host_and_says_so(running: Running) -> None:
     await cluster(running, ENTRIES[:3])
     runner = running.world.server.runner
     running.fakes.etcd.sick.add("https://192.0.2.3:2379")
-    id = (await running.start("upgrade", wish(PLANES))).id
+    id = (await running.start("upgrade", options(PLANES))).id
     await running.world.until(lambda: "etcd on " in runner.state(id).phases[0].waiting_for)
     assert steps(running, "cp-1") == [OLD]
     running.fakes.etcd.sick.clear()
@@ -233,7 +233,7 @@ async def test_a_gate_that_stays_shut_pauses_with_the_reason_and_resume_goes_on(
     kubernetes = running.fakes.kubernetes
     old, web = workload("old", ready=0), workload("web", ready=3)
     kubernetes.listed += [old, web]
-    wanted = wish(EVERYBODY[:4], gate=GateSettings(0.0, timeout_s=0.0))
+    wanted = options(EVERYBODY[:4], gate=GateSettings(0.0, timeout_s=0.0))
     kubernetes.on_evict = lambda: web["status"].update(readyReplicas=2)
     kubernetes.pods.append(pod("web-1", "cp-2"))
     state = await upgrade(running, wanted)
@@ -250,7 +250,7 @@ async def test_pause_ends_after_the_phase_and_resume_goes_on(running: Running) -
     kubernetes, runner = running.fakes.kubernetes, running.world.server.runner
     kubernetes.pods.append(pod("web", "cp-2"))
     kubernetes.budgets["web"] = "no"
-    id = (await running.start("upgrade", wish(EVERYBODY[:4]))).id
+    id = (await running.start("upgrade", options(EVERYBODY[:4]))).id
     await running.world.until(lambda: any("default/web" in phase.waiting_for for phase in runner.state(id).phases))
     async with running.world.control() as stub:
         await stub.AbortOperation(control_pb2.AbortOperationRequest(id=id, pause=True), timeout=LONG)
@@ -268,10 +268,10 @@ async def test_a_host_that_is_joining_is_waited_for(running: Running) -> None:
     host = running.world.host("w-2")
     join = (await host.enrol(await running.world.token("worker"))).operation_id  # its agent is not started yet
     with pytest.raises(grpc.aio.AioRpcError, match=f"Join w-2 is running \\({join}\\)"):
-        await running.start("upgrade", wish(EVERYBODY[:4]))
+        await running.start("upgrade", options(EVERYBODY[:4]))
     host.start()
     assert (await running.end(join)).status == "succeeded"
-    assert (await upgrade(running, wish())).status == "succeeded"
+    assert (await upgrade(running, options())).status == "succeeded"
 
 
 async def test_a_host_that_joined_in_a_pause_gets_its_own_turn(running: Running) -> None:
@@ -279,7 +279,7 @@ async def test_a_host_that_joined_in_a_pause_gets_its_own_turn(running: Running)
     kubernetes, runner = running.fakes.kubernetes, running.world.server.runner
     kubernetes.pods.append(pod("web", "cp-1"))
     kubernetes.budgets["web"] = "no"
-    id = (await running.start("upgrade", wish(EVERYBODY[:4]))).id
+    id = (await running.start("upgrade", options(EVERYBODY[:4]))).id
     await running.world.until(lambda: any("default/web" in phase.waiting_for for phase in runner.state(id).phases))
     runner.abort(id)
     kubernetes.budgets.clear()
@@ -289,7 +289,7 @@ async def test_a_host_that_joined_in_a_pause_gets_its_own_turn(running: Running)
     ended = await running.end(id)
     assert (ended.status, ended.error) == ("failed", "w-2 joined since this upgrade began, and has no turn in it")
     assert steps(running, "w-2") == [OLD]
-    assert (await upgrade(running, wish())).status == "succeeded"
+    assert (await upgrade(running, options())).status == "succeeded"
     assert steps(running, "w-2") == [OLD, f"{OLD} artifacts", f"{OLD} node", NEW]
 
 
@@ -297,7 +297,7 @@ async def test_a_dry_run_names_what_the_new_version_does_not_serve(running: Runn
     await cluster(running, ENTRIES[:1])
     line = 'apiserver_requested_deprecated_apis{group="g",version="v1beta1",resource="things",removed_release="1.36"} 1'
     running.fakes.kubernetes.metrics_ = f"{line}\n{line.replace('1.36', '1.37')}"
-    state = await running.start("upgrade", wish(("cp-1",)), dry_run=True)
+    state = await running.start("upgrade", options(("cp-1",)), dry_run=True)
     (said,) = (each for each in state.warnings if "things" in each)
     assert said == "somebody uses things of g/v1beta1, which 1.36 removes: an audit log says who"
 
@@ -308,13 +308,13 @@ async def test_killed_at_every_journal_entry_it_ends_and_no_node_stays_cordoned(
     await cluster(running, hosts)
     world, fakes, killer, names = running.world, running.fakes, Killer(), tuple(entry.name for entry in hosts)
     if back:
-        await upgrade(running, wish(names))
+        await upgrade(running, options(names))
     fakes.kubernetes.pods.append(pod("web", "w-1"))
     await world.stop()
     world.patch = killer.patch(fakes)
     await world.start()
     version = OLD if back else NEW
-    id = (await running.start("upgrade", wish(names, version=version, back=back))).id
+    id = (await running.start("upgrade", options(names, version=version, rollback=back))).id
     ended = await live_through(world, id)
     assert (ended.status, ended.error) == ("succeeded", "")
     assert len(killer.seen) == 4 * len(ended.phases)

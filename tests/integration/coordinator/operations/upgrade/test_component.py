@@ -6,18 +6,18 @@ import asyncio
 
 import grpc.aio
 import pytest
-from kubefort.model.operation import ComponentUpgradeArguments, GateSettings, Upgradable
+from kubefort.model.operation import ComponentUpgradeArguments, GateSettings, UpgradableComponent
 
 from tests.support.coordinator.fakes import bundle
 from tests.support.coordinator.running import Running
-from tests.support.coordinator.upgrade import EVERYBODY, NEW, OLD, cluster, upgrade, wish
+from tests.support.coordinator.upgrade import EVERYBODY, NEW, OLD, cluster, options, upgrade
 
 
 def add(running: Running, version: str, etcd: str = "3.6.13") -> None:
-    running.world.coordinator.bundles.add(bundle(running.world.folder / version, version, etcd=etcd))
+    running.world.coordinator.bundles.add(bundle(running.world.directory / version, version, etcd=etcd))
 
 
-async def alone(running: Running, component: Upgradable, version: str) -> None:
+async def alone(running: Running, component: UpgradableComponent, version: str) -> None:
     wanted = ComponentUpgradeArguments(version, EVERYBODY, gate=GateSettings(0.0), component=component)
     state = await running.end((await running.start("upgrade-component", wanted)).id)
     assert state.status == "succeeded", state.error
@@ -38,7 +38,7 @@ async def test_kubelet_goes_ahead_on_one_drained_host_after_the_other_and_on_new
     await running.end((await running.join("w-3", "worker"))[1])
     assert {source(running, host, "kubelet") for host in (*EVERYBODY, "w-3")} == {"v1.35.9"}
     assert source(running, "cp-1", "kube-apiserver") == OLD
-    assert (await upgrade(running, wish((*EVERYBODY, "w-3")))).status == "succeeded"
+    assert (await upgrade(running, options((*EVERYBODY, "w-3")))).status == "succeeded"
     assert source(running, "w-3", "kubelet") == NEW
 
 
@@ -47,7 +47,7 @@ async def test_no_upgrade_of_the_cluster_takes_etcd_back(running: Running) -> No
     add(running, "v1.37.0", "3.7.1")
     await alone(running, "etcd", "v1.37.0")
     assert (running.fakes.kubernetes.log, len(running.world.coordinator.records.snapshots())) == ([], 1)
-    assert (await upgrade(running, wish())).status == "succeeded"
+    assert (await upgrade(running, options())).status == "succeeded"
     assert (source(running, "cp-2", "etcd"), source(running, "cp-2", "kube-apiserver")) == ("v1.37.0", NEW)
 
 
@@ -62,7 +62,7 @@ async def test_what_would_break_the_cluster_is_refused(running: Running) -> None
     await cluster(running)
     add(running, "v1.35.1", "3.5.21")
     add(running, "v1.36.9", "3.8.0")
-    cases: tuple[tuple[Upgradable, str, str], ...] = (
+    cases: tuple[tuple[UpgradableComponent, str, str], ...] = (
         ("kubelet", NEW, "only a newer patch release"),
         ("etcd", "v1.35.1", "only a newer one"),
         ("etcd", "v1.36.9", "one at a time"),
@@ -73,13 +73,13 @@ async def test_what_would_break_the_cluster_is_refused(running: Running) -> None
         with pytest.raises(grpc.aio.AioRpcError, match=words):
             await alone(running, component, version)
     with pytest.raises(grpc.aio.AioRpcError, match="one at a time"):
-        await upgrade(running, wish(version="v1.36.9"))
+        await upgrade(running, options(version="v1.36.9"))
 
 
 async def test_a_member_that_does_not_start_in_the_next_minor_goes_back(running: Running) -> None:
     await cluster(running)
     add(running, "v1.37.0", "3.7.1")
-    running.world.coordinator.publisher.update_host("cp-2", borrowed={"etcd": "v1.37.0"})
+    running.world.coordinator.publisher.update_host("cp-2", overrides={"etcd": "v1.37.0"})
     running.fakes.etcd.sick.add("https://192.0.2.2:2379")
     back = asyncio.create_task(alone(running, "etcd", OLD))
     await running.world.until(lambda: source(running, "cp-2", "etcd") == OLD)

@@ -12,10 +12,10 @@ from kubefort.model.status import Check
 from kubefort_coordinator.clients.etcd.client import MemberStatus
 from kubefort_coordinator.cluster import host_health
 from kubefort_coordinator.controllers import kube_proxy_gc
-from kubefort_coordinator.operations.upgrade.cluster import look
+from kubefort_coordinator.operations.upgrade.cluster import live_warnings
 
 from tests.support.coordinator.running import Running
-from tests.support.coordinator.upgrade import ENTRIES, OLD, cluster, pod, steps, wish
+from tests.support.coordinator.upgrade import ENTRIES, OLD, cluster, options, pod, steps
 
 
 async def waits(running: Running, id: str, what: str) -> None:
@@ -27,7 +27,7 @@ async def test_only_artifacts_move_before_the_window_opens(running: Running, mon
     await cluster(running, ENTRIES[:1])
     coordinator = running.world.coordinator
     window = "-".join(time.strftime("%H:%M", time.localtime(time.time() + hours * 3600)) for hours in (2, 6))
-    id = (await running.start("upgrade", wish(("cp-1",), gate=GateSettings(0.0, windows=(window,))))).id
+    id = (await running.start("upgrade", options(("cp-1",), gate=GateSettings(0.0, windows=(window,))))).id
     await waits(running, id, "the maintenance window that opens")
     assert steps(running, "cp-1")[-1] == f"{OLD} artifacts"
     monkeypatch.setattr(coordinator, "clock", lambda: time.time() + 4 * 3600)
@@ -54,7 +54,7 @@ async def test_proxies_are_hurried_only_in_an_upgrade_of_old_kubelets(
     await cluster(running, (ENTRIES[0], ENTRIES[3]))
     running.fakes.kubernetes.pods.append(pod("web", "w-1"))
     running.fakes.kubernetes.budgets["web"] = "its budget"
-    id = (await running.start("upgrade", wish(("cp-1", "w-1")))).id
+    id = (await running.start("upgrade", options(("cp-1", "w-1")))).id
     await waits(running, id, "its budget")
     assert not kube_proxy_gc.is_due(running.world.coordinator)
     monkeypatch.setattr(kube_proxy_gc, "LAST_PHASE", 99)
@@ -65,10 +65,12 @@ async def test_proxies_are_hurried_only_in_an_upgrade_of_old_kubelets(
 
 async def test_the_plan_tells_what_the_hosts_checks_found(running: Running) -> None:
     await cluster(running, ENTRIES[:1])
-    sight = running.world.coordinator.observer.sight("cp-1")
-    assert sight.status is not None
-    late = msgspec.structs.replace(sight.status.facts, time=time.time() - 3600)
-    sight.status = msgspec.structs.replace(sight.status, facts=late, warnings=(Check("DiskSpace", "warning", "tight"),))
-    said = "\n".join(await look(wish(("cp-1",)), running.world.coordinator))
+    session = running.world.coordinator.sessions.session("cp-1")
+    assert session.status is not None
+    late = msgspec.structs.replace(session.status.facts, time=time.time() - 3600)
+    session.status = msgspec.structs.replace(
+        session.status, facts=late, warnings=(Check("DiskSpace", "warning", "tight"),)
+    )
+    said = "\n".join(await live_warnings(options(("cp-1",)), running.world.coordinator))
     assert "cp-1: [DiskSpace] tight" in said
     assert "clock" in said

@@ -19,17 +19,17 @@ HOSTS = 40
 
 
 @pytest.fixture
-async def fleet(folder: Path) -> AsyncIterator[tuple[Running, MadeUpFleet]]:
-    world, made = World(folder), fakes()
+async def fleet(directory: Path) -> AsyncIterator[tuple[Running, MadeUpFleet]]:
+    world, made = World(directory), fakes()
     identities = {}
 
     def patch(coordinator: Coordinator) -> None:
         made.install(coordinator)
-        identities.update(populate(coordinator, folder, HOSTS))
+        identities.update(populate(coordinator, directory, HOSTS))
 
     world.patch = patch
     await world.start()
-    agents = MadeUpFleet(folder / "hosts", world.fleet_address, identities, OLD)
+    agents = MadeUpFleet(directory / "hosts", world.fleet_address, identities, OLD)
     task = asyncio.create_task(agents.run())
     yield Running(world, made), agents
     task.cancel()

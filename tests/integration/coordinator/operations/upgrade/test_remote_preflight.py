@@ -17,7 +17,7 @@ from kubefort_coordinator.phases.hosts import PreflightMembers
 
 from tests.support.coordinator.agent import Checks
 from tests.support.coordinator.running import Running
-from tests.support.coordinator.upgrade import NEW, OLD, cluster, steps, upgrade, wish
+from tests.support.coordinator.upgrade import NEW, OLD, cluster, options, steps, upgrade
 from tests.support.coordinator.world import LONG, World
 
 FULL = Check("DiskSpace", "error", "3 MiB are free", "df -h")
@@ -26,7 +26,7 @@ UNSYNCED = Check("TimeSync", "warning", "the clock is not synchronised")
 
 async def plan(running: Running, **changes: Any) -> tuple[str, ...]:
     request = control_pb2.StartOperationRequest(
-        kind="upgrade", arguments=document.encode(wish(**changes)), dry_run=True
+        kind="upgrade", arguments=document.encode(options(**changes)), dry_run=True
     )
     async with running.world.control() as stub:
         answer = await stub.StartOperation(request, timeout=LONG)
@@ -52,10 +52,10 @@ async def test_the_plan_tells_what_hosts_find_now_and_changes_no_spec(running: R
 
 async def test_an_error_stops_the_upgrade_before_any_host_changes_unless_it_is_ignored(running: Running) -> None:
     await troubled(running)
-    state = await upgrade(running, wish())
+    state = await upgrade(running, options())
     assert (state.status, "w-2: [DiskSpace] 3 MiB are free" in state.error) == ("failed", True)
     assert [steps(running, host.name) for host in running.world.hosts] == [[OLD]] * 5
-    state = await upgrade(running, wish(ignored_checks=("DiskSpace",)))
+    state = await upgrade(running, options(ignored_checks=("DiskSpace",)))
     assert state.status == "succeeded"
     assert any("w-2: [DiskSpace]" in phase.warnings for phase in state.phases)
 
@@ -71,14 +71,14 @@ async def test_an_older_agent_is_not_asked_and_one_that_is_late_is_an_error(
 ) -> None:
     await cluster(running)
     coordinator = running.world.coordinator
-    coordinator.observer.sight("w-1").checks = False
-    monkeypatch.setattr(preflight, "ANSWER_S", 0.0)
-    monkeypatch.setattr(coordinator.checkups, "questions", lambda _: {})
+    coordinator.sessions.session("w-1").checks = False
+    monkeypatch.setattr(preflight, "RESPONSE_TIMEOUT_S", 0.0)
+    monkeypatch.setattr(coordinator.remote_checks, "pending", lambda _: {})
     found = dict(await preflight.of_members(coordinator, NEW))
     assert (found["w-1"].severity, "too old" in found["w-1"].message) == ("warning", True)
     assert (found["w-2"].severity, "did not end the checks" in found["w-2"].message) == ("error", True)
     with pytest.raises(InvalidInput, match="nobody waits"):
-        coordinator.checkups.answer("w-2", "any", ())
+        coordinator.remote_checks.answer("w-2", "any", ())
 
 
 @pytest.fixture
@@ -93,7 +93,7 @@ def agent_checks() -> Checks:
 
 @pytest.mark.usefixtures("agent")
 async def test_a_real_agent_checks_for_the_version_that_is_to_come(world: World) -> None:
-    assert world.coordinator.observer.sight("cp-1").checks
-    found = await world.coordinator.checkups.ask("cp-1", Upgrade("v1.37.0", (), "artifacts"), LONG)
+    assert world.coordinator.sessions.session("cp-1").checks
+    found = await world.coordinator.remote_checks.ask("cp-1", Upgrade("v1.37.0", (), "artifacts"), LONG)
     assert found == (Check("Version", "warning", "v1.37.0"),)
-    assert world.coordinator.checkups.questions("cp-1") == {}
+    assert world.coordinator.remote_checks.pending("cp-1") == {}

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import pytest
-from kubefort_coordinator.clients.etcd.quorum import View, may_add, may_remove, may_stop, quorum
+from kubefort_coordinator.clients.etcd.quorum import MemberHealth, add_blocker, quorum, remove_blocker, stop_blocker
 
 
-def members(pattern: str) -> list[View]:
+def members(pattern: str) -> list[MemberHealth]:
     """Named a, b, c by place: v a healthy voter, s a sick one, l a learner, n a learner that has not started."""
     return [
-        View(index, chr(ord("a") + index - 1), started=letter != "n", healthy=letter in "vl", learner=letter in "ln")
+        MemberHealth(
+            index, chr(ord("a") + index - 1), started=letter != "n", healthy=letter in "vl", learner=letter in "ln"
+        )
         for index, letter in enumerate(pattern, start=1)
     ]
 
@@ -34,7 +36,7 @@ def test_quorum(voters: int, needed: int) -> None:
     ],
 )
 def test_adding(pattern: str, answer: str) -> None:
-    said = may_add(members(pattern))
+    said = add_blocker(members(pattern))
     assert said.startswith(answer) if answer else said == ""
 
 
@@ -63,12 +65,12 @@ def test_adding(pattern: str, answer: str) -> None:
     ],
 )
 def test_removing(pattern: str, who: int, forced: bool, answer: str) -> None:
-    said = may_remove(members(pattern), who, forced)
+    said = remove_blocker(members(pattern), who, forced)
     assert said.startswith(answer) if answer else said == ""
 
 
 def test_nothing_is_forced_unless_that_is_said() -> None:
-    assert may_remove(members("vvv"), 3)
+    assert remove_blocker(members("vvv"), 3)
 
 
 @pytest.mark.parametrize(
@@ -89,5 +91,5 @@ def test_nothing_is_forced_unless_that_is_said() -> None:
     ],
 )
 def test_stopping_for_a_moment(pattern: str, who: int, answer: str) -> None:
-    said = may_stop(members(pattern), who)
+    said = stop_blocker(members(pattern), who)
     assert said.startswith(answer) if answer else said == ""

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from kubefort.errors import KubefortError, Unavailable
 from kubefort_coordinator.clients.etcd.snapshots import save
-from kubefort_coordinator.util.disk_space import need_room
+from kubefort_coordinator.util.disk_space import require_disk_space
 
 DATA = os.urandom(512 * 8)
 WHOLE = DATA + hashlib.sha256(DATA).digest()
@@ -53,6 +53,6 @@ async def test_what_a_killed_one_left_goes(tmp_path: Path) -> None:
 
 def test_one_that_would_fill_the_disk_is_not_begun(tmp_path: Path) -> None:
     free = shutil.disk_usage(tmp_path).free
-    need_room(tmp_path / "snapshots", 1, "it")
+    require_disk_space(tmp_path / "snapshots", 1, "it")
     with pytest.raises(KubefortError, match=r"MiB are free in .*snapshots, a copy of etcd's data needs"):
-        need_room(tmp_path / "snapshots", free, "a copy of etcd's data")
+        require_disk_space(tmp_path / "snapshots", free, "a copy of etcd's data")

@@ -20,20 +20,20 @@ from kubefort.system.retry import within
 from kubefort_coordinator.clients.kubernetes import http
 from kubefort_coordinator.clients.kubernetes.client import ApiError, KubernetesClient, readiness
 
-from tests.support.servers.ca import Authority
+from tests.support.servers.ca import CertificateAuthority
 
 Respond = Callable[[str, bytes], bytes]
 
 
 @contextlib.asynccontextmanager
 async def serving(
-    folder: Path, respond: Respond, timeout: float = 20.0, address: str = "127.0.0.1"
+    directory: Path, respond: Respond, timeout: float = 20.0, address: str = "127.0.0.1"
 ) -> AsyncIterator[KubernetesClient]:
     """A client of a server that answers each request (its head, its body) with these bytes, then closes."""
-    authority = Authority()
-    certificate, key = authority.issue("server").write(folder, "server")
+    ca = CertificateAuthority()
+    certificate, key = ca.issue("server").write(directory, "server")
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    context.load_verify_locations(cadata=authority.certificate.decode())
+    context.load_verify_locations(cadata=ca.certificate.decode())
     context.verify_mode = ssl.CERT_REQUIRED
     context.load_cert_chain(certificate, key)
 
@@ -47,9 +47,9 @@ async def serving(
     server = await asyncio.start_server(answer, address, 0, ssl=context)
     port = server.sockets[0].getsockname()[1]
     host = f"[{address}]" if ":" in address else address
-    user = authority.issue("client")
+    user = ca.issue("client")
     try:
-        yield KubernetesClient([f"https://{host}:{port}"], authority.certificate, user.certificate, user.key, timeout)
+        yield KubernetesClient([f"https://{host}:{port}"], ca.certificate, user.certificate, user.key, timeout)
     finally:
         server.close()
 
@@ -112,10 +112,10 @@ async def test_a_stalled_tls_handshake_is_closed_on_timeout_and_on_cancellation(
 
 
 async def test_the_deadline_covers_a_response_that_keeps_trickling_in(tmp_path: Path) -> None:
-    authority = Authority()
+    ca = CertificateAuthority()
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    context.load_cert_chain(*authority.issue("server").write(tmp_path, "server"))
-    user, closed = authority.issue("client"), asyncio.Event()
+    context.load_cert_chain(*ca.issue("server").write(tmp_path, "server"))
+    user, closed = ca.issue("client"), asyncio.Event()
 
     async def trickle(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         writer.write(b"HTTP/1.1 200 OK\r\n\r\n")
@@ -127,7 +127,7 @@ async def test_the_deadline_covers_a_response_that_keeps_trickling_in(tmp_path: 
     async with await asyncio.start_server(trickle, "127.0.0.1", 0, ssl=context) as listener:
         server = f"https://127.0.0.1:{listener.sockets[0].getsockname()[1]}"
         with pytest.raises(Unavailable) as error:
-            await KubernetesClient([server], authority.certificate, user.certificate, user.key, timeout=2).version()
+            await KubernetesClient([server], ca.certificate, user.certificate, user.key, timeout=2).version()
         assert isinstance(error.value.__cause__, TimeoutError)
         await within(10, closed.wait())
 
@@ -158,7 +158,7 @@ async def test_an_untrusted_certificate_is_rejected_even_if_the_environment_trus
         (ca,) = client._context.get_ca_certs(binary_form=True)
         (tmp_path / "trusted.pem").write_text(ssl.DER_cert_to_PEM_cert(ca))
         monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "trusted.pem"))
-        other = Authority("other")
+        other = CertificateAuthority("other")
         user = other.issue("client")
         with pytest.raises(Unavailable, match="certificate"):
             await KubernetesClient(client.servers, other.certificate, user.certificate, user.key).version()

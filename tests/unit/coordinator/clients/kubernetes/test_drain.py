@@ -43,7 +43,7 @@ def pod(name: str = "web", owner: str = "ReplicaSet", **changes: Any) -> dict[st
     ],
 )
 def test_daemons_static_and_finished_pods_stay(given: dict[str, Any], leaves: bool) -> None:
-    assert (drain.leaving([given]) == [given]) is leaves
+    assert (drain.evictable([given]) == [given]) is leaves
 
 
 EMPTY_DIR: dict[str, Any] = {"spec": {"volumes": [{"name": "cache", "emptyDir": {}}]}}
@@ -54,14 +54,14 @@ EMPTY_DIR: dict[str, Any] = {"spec": {"volumes": [{"name": "cache", "emptyDir": 
     [
         (pod(), DrainSettings(), ""),
         (pod(owner=""), DrainSettings(), "belongs to nobody"),
-        (pod(owner=""), DrainSettings(unmanaged=True), ""),
+        (pod(owner=""), DrainSettings(delete_unmanaged_pods=True), ""),
         (pod(owner="", metadata={"deletionTimestamp": "now"}), DrainSettings(), ""),
         (pod(**EMPTY_DIR), DrainSettings(), "data on the node"),
-        (pod(**EMPTY_DIR), DrainSettings(local_data=True), ""),
+        (pod(**EMPTY_DIR), DrainSettings(delete_emptydir_data=True), ""),
     ],
 )
 def test_what_would_be_lost_needs_leave(given: dict[str, Any], settings: DrainSettings, words: str) -> None:
-    found = drain.refusal(given, settings)
+    found = drain.eviction_blocker(given, settings)
     assert (words in found and "shop/web" in found) if words else found == ""
 
 

@@ -10,10 +10,10 @@ from kubefort.model.operation import NodeChange
 from kubefort.model.spec import Node
 from kubefort_coordinator.clients.kubernetes.node_labels import (
     CRI_SOCKET,
-    change_marks,
-    mark_node,
+    apply_label_change,
+    label_change_patch,
     merge_taints,
-    remember_marks,
+    node_patch,
 )
 
 CONTROL_PLANE = "node-role.kubernetes.io/control-plane"
@@ -36,34 +36,36 @@ def node(role: Role, **more: Any) -> Node:
     ],
 )
 def test_a_control_plane_by_version(version: str, labels: set[str], taints: set[str], annotated: bool) -> None:
-    patch = mark_node({"metadata": {"name": "m1"}}, node("control-plane"), Cluster(version))
+    patch = node_patch({"metadata": {"name": "m1"}}, node("control-plane"), Cluster(version))
     assert set(patch["metadata"]["labels"]) == labels
     assert {t["key"] for t in patch["spec"]["taints"]} == taints
     assert (patch["metadata"].get("annotations", {}) == CRI_SOCKET) == annotated
 
 
 def test_a_plain_worker_needs_nothing() -> None:
-    assert mark_node({"metadata": {"name": "w1", "resourceVersion": "5"}}, node("worker"), Cluster("v1.36.2")) == {}
+    assert node_patch({"metadata": {"name": "w1", "resourceVersion": "5"}}, node("worker"), Cluster("v1.36.2")) == {}
 
 
 def test_the_patch_is_for_the_version_that_was_read() -> None:
     current = {"metadata": {"name": "w1", "resourceVersion": "5"}}
-    patch = mark_node(current, node("worker", labels={"zone": "a"}), Cluster("v1.36.2"))
+    patch = node_patch(current, node("worker", labels={"zone": "a"}), Cluster("v1.36.2"))
     assert patch == {"metadata": {"labels": {"zone": "a"}, "resourceVersion": "5"}}
 
 
 def test_pod_networks_are_set_once() -> None:
     worker = node("worker", pod_cidrs=("10.244.3.0/24", "fd00:3::/64"))
-    fresh = mark_node({"metadata": {"name": "w1"}}, worker, Cluster("v1.36.2"))
+    fresh = node_patch({"metadata": {"name": "w1"}}, worker, Cluster("v1.36.2"))
     assert fresh["spec"] == {"podCIDR": "10.244.3.0/24", "podCIDRs": ["10.244.3.0/24", "fd00:3::/64"]}
-    assert mark_node({"metadata": {"name": "w1"}, "spec": {"podCIDR": "10.9.0.0/24"}}, worker, Cluster("v1.36.2")) == {}
+    assert (
+        node_patch({"metadata": {"name": "w1"}, "spec": {"podCIDR": "10.9.0.0/24"}}, worker, Cluster("v1.36.2")) == {}
+    )
 
 
 def test_what_is_marked_needs_no_patch() -> None:
     wanted = node("control-plane", labels={"zone": "a"}, taints=(Taint("own", "NoExecute", "x"),))
-    patch = mark_node({"metadata": {"name": "m1"}}, wanted, Cluster("v1.36.2"))
+    patch = node_patch({"metadata": {"name": "m1"}}, wanted, Cluster("v1.36.2"))
     assert (
-        mark_node({"metadata": {"name": "m1", **patch["metadata"]}, "spec": patch["spec"]}, wanted, Cluster("v1.36.2"))
+        node_patch({"metadata": {"name": "m1", **patch["metadata"]}, "spec": patch["spec"]}, wanted, Cluster("v1.36.2"))
         == {}
     )
 
@@ -106,7 +108,7 @@ CHANGE = NodeChange(
 def test_an_operator_s_change_leaves_what_it_does_not_name() -> None:
     taints = [{"key": "old", "effect": "NoSchedule"}, *({"key": "b", "effect": e} for e in ("NoSchedule", "NoExecute"))]
     current = {"metadata": {"labels": {"zone": "a", "x": "y"}, "resourceVersion": "5"}, "spec": {"taints": taints}}
-    assert change_marks(current, CHANGE) == {
+    assert label_change_patch(current, CHANGE) == {
         "metadata": {"labels": {"disk": "ssd", "zone": None}, "resourceVersion": "5"},
         "spec": {"taints": [taints[1], {"key": "gpu", "effect": "NoExecute", "value": "a100"}]},
     }
@@ -114,13 +116,13 @@ def test_an_operator_s_change_leaves_what_it_does_not_name() -> None:
 
 def test_a_change_that_is_there_already_needs_no_patch() -> None:
     taints = [{"key": "gpu", "effect": "NoExecute", "value": "a100"}]
-    assert change_marks({"metadata": {"labels": {"disk": "ssd"}}, "spec": {"taints": taints}}, CHANGE) == {}
+    assert label_change_patch({"metadata": {"labels": {"disk": "ssd"}}, "spec": {"taints": taints}}, CHANGE) == {}
 
 
 def test_a_change_is_remembered_by_itself() -> None:
-    labels, taints = remember_marks(
+    labels, taints = apply_label_change(
         {"zone": "a", "x": "y"}, (Taint("old", "NoSchedule"), Taint("gpu", "NoExecute")), CHANGE
     )
     assert labels == {"disk": "ssd", "x": "y"}
     assert taints == (Taint("gpu", "NoExecute", "a100"),)
-    assert remember_marks(labels, taints, CHANGE) == (labels, taints)
+    assert apply_label_change(labels, taints, CHANGE) == (labels, taints)

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 from kubefort.errors import Unavailable
-from kubefort_coordinator.clients.kubernetes.apis import RemovedApi, kept_in, removed_between, written_in
+from kubefort_coordinator.clients.kubernetes.apis import RemovedApi, objects_using, removed_between, uses_version
 
 OLD = "batch/v1beta1"
 
@@ -34,7 +34,7 @@ def test_only_what_goes_on_the_way_counts() -> None:
     ],
 )
 def test_who_keeps_an_object_by_an_old_api(metadata: dict[str, Any], expected: bool) -> None:
-    assert written_in(thing(**metadata), OLD) is expected
+    assert uses_version(thing(**metadata), OLD) is expected
 
 
 class Api:
@@ -51,7 +51,7 @@ class Api:
 
 async def test_all_objects_of_a_kind_without_successor_are_named() -> None:
     api: Any = Api()
-    assert await kept_in(api, RemovedApi(25, "policy/v1beta1", "PodSecurityPolicy", "")) == ["shop/nightly"]
-    assert await kept_in(api, RemovedApi(25, OLD, "CronJob", "batch/v1")) == []
+    assert await objects_using(api, RemovedApi(25, "policy/v1beta1", "PodSecurityPolicy", "")) == ["shop/nightly"]
+    assert await objects_using(api, RemovedApi(25, OLD, "CronJob", "batch/v1")) == []
     unserved: Any = Api(served=False)
-    assert await kept_in(unserved, RemovedApi(25, "policy/v1beta1", "PodSecurityPolicy", "")) == []
+    assert await objects_using(unserved, RemovedApi(25, "policy/v1beta1", "PodSecurityPolicy", "")) == []

@@ -48,7 +48,7 @@ def content(**settings: Any) -> bytes:
 
 def found(cluster: Cluster = CLUSTER, members: tuple[HostRecord, ...] = HOSTS, /, **settings: Any) -> Changes:
     file, _ = loader.parse(content(**settings), "cluster.yaml", cluster)
-    return changes(cluster, "sqlite", members, file, loader.named(content(**settings), "cluster.yaml"))
+    return changes(cluster, "sqlite", members, file, loader.explicit_settings(content(**settings), "cluster.yaml"))
 
 
 def entry(name: str, **more: Any) -> dict[str, Any]:
@@ -90,11 +90,11 @@ def test_what_is_so_already_or_not_named_changes_nothing(settings: dict[str, Any
         ),
         (
             components(etcd={"runMode": "systemd"}, kube_scheduler={"runMode": "systemd"}),
-            [("convert", ConvertArguments(("etcd", "kube-scheduler"), "systemd", PLANES, whole=True))],
+            [("convert", ConvertArguments(("etcd", "kube-scheduler"), "systemd", PLANES, cluster_wide=True))],
         ),
         (
             components(kube_proxy={"runMode": "docker"}),
-            [("convert", ConvertArguments(("kube-proxy",), "docker", (*PLANES, "w1"), whole=True))],
+            [("convert", ConvertArguments(("kube-proxy",), "docker", (*PLANES, "w1"), cluster_wide=True))],
         ),
         (
             components(etcd={"runMode": "systemd"}) | {"hosts": [entry("cp2", runModes={"etcd": "docker"})]},

@@ -11,7 +11,7 @@ from kubefort.model.spec import EtcdMembership
 from kubefort_coordinator.clients.etcd.client import Member
 from kubefort_coordinator.cluster import etcd_members, vip
 from kubefort_coordinator.engine.phase import DONE
-from kubefort_coordinator.operations.lifecycle.reset_phases import LeaveEtcd
+from kubefort_coordinator.operations.lifecycle.reset_phases import RemoveEtcdMember
 
 from tests.support.coordinator.simulated_hosts import Etcd, Fleet
 
@@ -38,7 +38,7 @@ async def test_a_join_that_ended_right_after_it_added_the_learner_leaves_none_be
         coordinator.etcd = lambda *_: etcd
         for name in ("cp1", "cp2"):
             coordinator.publisher.update_host(name, etcd=EtcdMembership(((name, "https://192.0.2.1:2380"),), "new"))
-        assert await LeaveEtcd("cp3").run(coordinator) is DONE
+        assert await RemoveEtcdMember("cp3").run(coordinator) is DONE
         assert etcd.removed == [3]
     finally:
         await fleet.close()
@@ -52,7 +52,7 @@ async def test_the_member_behind_the_virtual_ip_is_the_leader_s_heir(
     try:
         coordinator: Any = fleet.coordinator
         coordinator.etcd = lambda *_: etcd
-        assert await etcd_members.spare(coordinator, coordinator.records.need_host("cp1")) == ""
+        assert await etcd_members.prepare_stop(coordinator, coordinator.records.require_host("cp1")) == ""
         assert etcd.moves == [3]
     finally:
         await fleet.close()

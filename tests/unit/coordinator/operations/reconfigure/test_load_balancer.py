@@ -18,7 +18,7 @@ from kubefort.model.status import Facts
 from kubefort_coordinator.desired.render import render
 from kubefort_coordinator.engine.phase import DONE, Phase
 from kubefort_coordinator.operations.reconfigure.load_balancer import KIND
-from kubefort_coordinator.operations.reconfigure.load_balancer_phases import StartBalancers, StopOldBalancers, wished
+from kubefort_coordinator.operations.reconfigure.load_balancer_phases import StartBalancers, StopOldBalancers, requested
 from kubefort_coordinator.phases.shift_traffic import DrainApiServer
 from kubefort_coordinator.state.records import ClusterRecord, HostRecord
 
@@ -93,7 +93,7 @@ async def fleet(tmp_path: Path) -> AsyncIterator[Fleet]:
 
 
 def change(fleet: Fleet, **changes: Any) -> None:
-    record = fleet.coordinator.records.need_cluster()
+    record = fleet.coordinator.records.require_cluster()
     cluster = msgspec.structs.replace(record.cluster, **changes)
     fleet.coordinator.records.put_cluster(msgspec.structs.replace(record, cluster=cluster))
     fleet.coordinator.publisher.publish()
@@ -115,10 +115,10 @@ async def test_where_clients_find_the_api(
 ) -> None:
     change(fleet, load_balancer=was, endpoint=endpoint)
     arguments = LoadBalancerArguments(to, was, said)
-    new = wished(fleet.coordinator, arguments)
+    new = requested(fleet.coordinator, arguments)
     assert (new.load_balancer, new.endpoint) == (to, found)
     change(fleet, load_balancer=new.load_balancer, endpoint=new.endpoint)
-    assert wished(fleet.coordinator, arguments) == new, "again, after it is so"
+    assert requested(fleet.coordinator, arguments) == new, "again, after it is so"
 
 
 async def test_the_way_reads_aloud(fleet: Fleet) -> None:
@@ -150,10 +150,10 @@ async def test_the_old_one_stays_until_the_new_way_is_used(fleet: Fleet) -> None
     change(fleet, load_balancer="haproxy")
     arguments = LoadBalancerArguments("local", "haproxy", run_mode="docker")
     KIND.begin(arguments, coordinator)
-    await until_done(fleet, StartBalancers(program="haproxy", arguments=arguments, hosts=("w1",)))
+    await until_done(fleet, StartBalancers(kind="haproxy", arguments=arguments, hosts=("w1",)))
     there = [*["static-pod"] * 3, "docker"]
     assert modes() == there
-    new = wished(coordinator, arguments)
+    new = requested(coordinator, arguments)
     change(fleet, load_balancer=new.load_balancer, components=new.components)
     assert modes() == there
     await until_done(fleet, StopOldBalancers())

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from kubefort_coordinator.engine.phase import DONE, Wait
-from kubefort_coordinator.operations.upgrade.cluster_phases import BringArtifacts
+from kubefort_coordinator.operations.upgrade.cluster_phases import DistributeArtifacts
 
 from tests.support.coordinator.simulated_hosts import HOSTS, Fleet
 
@@ -13,7 +13,7 @@ NEW = "v1.37.0"
 
 
 def told(fleet: Fleet) -> list[str]:
-    return [host.name for host in fleet.coordinator.records.hosts() if host.moving is not None]
+    return [host.name for host in fleet.coordinator.records.hosts() if host.node_upgrade is not None]
 
 
 async def test_one_control_plane_at_a_time_and_workers_at_once(tmp_path: Path) -> None:
@@ -24,7 +24,7 @@ async def test_one_control_plane_at_a_time_and_workers_at_once(tmp_path: Path) -
             fleet.coordinator.publisher.update_host(name, joined=True)
         await fleet.until_reported()
         fleet.deaf = {*HOSTS, "w1"}
-        phase = BringArtifacts(version=NEW)
+        phase = DistributeArtifacts(version=NEW)
         order = []
         for name in HOSTS:
             assert isinstance(await phase.run(fleet.coordinator), Wait)

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from kubefort.errors import Unavailable
 from kubefort.model.status import Condition, NodeStatus
-from kubefort_coordinator.operations.upgrade.compatibility import survey
+from kubefort_coordinator.operations.upgrade.compatibility import check_compatibility
 
 from tests.support.coordinator.simulated_hosts import Fleet
 
@@ -47,7 +47,7 @@ async def test_each_fault_is_one_sentence(api: Api, version: str, words: str, tm
         await fleet.until_reported()
         coordinator: Any = fleet.coordinator
         coordinator.kubernetes = lambda *_: api
-        said = await survey(coordinator, version)
+        said = await check_compatibility(coordinator, version)
         assert len(said) == bool(words)
         assert words in " ".join(said)
     finally:
@@ -62,10 +62,10 @@ async def test_a_host_that_is_not_well_is_named(tmp_path: Path) -> None:
         coordinator.kubernetes = lambda *_: Api()
         coordinator.publisher.update_host("cp2", joined=True)
         await fleet.until_reported()
-        facts, generation = coordinator.records.need_host("cp2").facts, coordinator.publisher.spec("cp2").generation
+        facts, generation = coordinator.records.require_host("cp2").facts, coordinator.publisher.spec("cp2").generation
         sick = (Condition("etcd", ok=False, message="no leader"),)
-        coordinator.observer.status("cp2", NodeStatus(generation, True, facts, sick))
-        (said,) = await survey(coordinator, "v1.37.0")
+        coordinator.sessions.status("cp2", NodeStatus(generation, True, facts, sick))
+        (said,) = await check_compatibility(coordinator, "v1.37.0")
         assert said == "nothing is changed before this is so: etcd of cp2 to be healthy (no leader)"
     finally:
         await fleet.close()

@@ -27,7 +27,7 @@ async def test_it_ends_without_the_hosts_and_only_once(tmp_path: Path) -> None:
         coordinator.kubernetes = lambda *_: Api()
         for name in HOSTS:
             coordinator.publisher.update_host(name, joined=True)
-        record = coordinator.records.need_cluster()
+        record = coordinator.records.require_cluster()
         upgrade = UpgradeRecord("v1.35.6", "v1.36.2", HOSTS)
         coordinator.records.put_cluster(msgspec.structs.replace(record, upgrade=upgrade))
         fleet.deaf = {*HOSTS}

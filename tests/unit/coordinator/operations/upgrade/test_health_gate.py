@@ -12,8 +12,8 @@ from kubefort.model.operation import GateSettings
 from kubefort_coordinator.clients.kubernetes.metrics import Requests
 from kubefort_coordinator.cluster import health_gates
 from kubefort_coordinator.engine.phase import DONE, Outcome, Pause, Wait
-from kubefort_coordinator.operations.upgrade.health_gate import Gate
-from kubefort_coordinator.state.records import Before
+from kubefort_coordinator.operations.upgrade.health_gate import HealthGate
+from kubefort_coordinator.state.records import HealthBaseline
 
 from tests.support.coordinator.simulated_hosts import Etcd, Fleet
 
@@ -60,7 +60,7 @@ def waits(outcome: Outcome) -> str:
 
 
 async def test_it_opens_when_all_was_well_for_a_while(fleet: Fleet, api: Api) -> None:
-    gate = Gate("w1", ("w1",), "v9", GateSettings(settle_s=5.0))
+    gate = HealthGate("w1", ("w1",), "v9", GateSettings(settle_s=5.0))
     assert waits(await gate.run(fleet.coordinator)) == "the cluster to stay well"
     fleet.passed += 3
     api.away = True
@@ -76,14 +76,14 @@ async def test_it_opens_when_all_was_well_for_a_while(fleet: Fleet, api: Api) ->
 
 
 async def test_changes_that_come_in_quick_succession_cost_no_lists(fleet: Fleet, api: Api) -> None:
-    gate = Gate("w1", ("w1",), "v9", GateSettings(settle_s=5.0))
+    gate = HealthGate("w1", ("w1",), "v9", GateSettings(settle_s=5.0))
     for _ in range(5):
         await gate.run(fleet.coordinator)
     assert api.listed == 1
 
 
 async def test_it_pauses_with_the_reason_when_its_time_is_over(fleet: Fleet, api: Api) -> None:
-    gate = Gate("w1", ("w1",), "v9", GateSettings(timeout_s=60.0))
+    gate = HealthGate("w1", ("w1",), "v9", GateSettings(timeout_s=60.0))
     api.away = True
     await gate.run(fleet.coordinator)
     fleet.passed += 62
@@ -93,7 +93,7 @@ async def test_it_pauses_with_the_reason_when_its_time_is_over(fleet: Fleet, api
 
 
 async def test_an_api_that_fails_keeps_it_shut(fleet: Fleet, api: Api) -> None:
-    gate = Gate("w1", ("w1",), "v9", GateSettings(settle_s=2.0))
+    gate = HealthGate("w1", ("w1",), "v9", GateSettings(settle_s=2.0))
     await gate.run(fleet.coordinator)
     fleet.passed += 2
     api.answered, api.failed = 1090, 10
@@ -106,7 +106,9 @@ async def test_an_api_that_fails_keeps_it_shut(fleet: Fleet, api: Api) -> None:
 
 async def test_what_is_ignored_is_not_asked_for(fleet: Fleet, api: Api) -> None:
     api.away = True
-    assert await Gate(settings=GateSettings(0.0, ignored=("nodes", "pods", "errors"))).run(fleet.coordinator) is DONE
+    assert (
+        await HealthGate(settings=GateSettings(0.0, ignored=("nodes", "pods", "errors"))).run(fleet.coordinator) is DONE
+    )
 
 
 @pytest.mark.parametrize(
@@ -115,7 +117,7 @@ async def test_what_is_ignored_is_not_asked_for(fleet: Fleet, api: Api) -> None:
 )
 def test_so_many_requests_may_fail(failed: int, failing: float, fine: bool) -> None:
     now, then = {"cp1": Requests(1500, failed)}, {"cp1": Requests(500, 0)}
-    assert (health_gates.errors(now, then, Before(failing=failing)) == "") is fine
+    assert (health_gates.errors(now, then, HealthBaseline(error_ratio=failing)) == "") is fine
 
 
 def test_every_condition_can_be_ignored_by_name() -> None:
@@ -129,7 +131,7 @@ def test_every_condition_can_be_ignored_by_name() -> None:
 async def test_an_operator_s_command_keeps_it_shut_until_it_succeeds(fleet: Fleet, api: Api, tmp_path: Path) -> None:
     script = 'test -e "$0.good" || { echo "not before $KUBEFORT_HOSTS"; exit 7; }'
     (tmp_path / "check").write_text(script)
-    gate = Gate("w1", ("w1",), "v9", GateSettings(settle_s=0.0, command=("sh", str(tmp_path / "check"))))
+    gate = HealthGate("w1", ("w1",), "v9", GateSettings(settle_s=0.0, command=("sh", str(tmp_path / "check"))))
     assert "exit code 7: not before w1" in waits(await gate.run(fleet.coordinator))
     (tmp_path / "check.good").touch()
     fleet.passed += 3

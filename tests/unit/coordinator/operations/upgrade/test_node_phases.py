@@ -11,13 +11,13 @@ from kubefort.model.bundle import Manifest
 from kubefort.model.operation import GateSettings, UpgradeArguments
 from kubefort.model.spec import Artifact, EtcdMembership, UpgradeStep
 from kubefort_coordinator.cluster import etcd_members as membership
-from kubefort_coordinator.cluster.host_health import not_converged, steady
+from kubefort_coordinator.cluster.host_health import not_converged, stable
 from kubefort_coordinator.engine.phase import Wait
 from kubefort_coordinator.operations.upgrade import rollback
 from kubefort_coordinator.operations.upgrade.node_phases import UpgradeNodes
 from kubefort_coordinator.operations.upgrade.plan import gates, make_plan
-from kubefort_coordinator.operations.upgrade.rollback_phases import ReturnNodes
-from kubefort_coordinator.state.records import Moving, UpgradeRecord
+from kubefort_coordinator.operations.upgrade.rollback_phases import RollBackNodes
+from kubefort_coordinator.state.records import NodeUpgradeState, UpgradeRecord
 
 from tests.support.coordinator.simulated_hosts import HOSTS, Etcd, Fleet
 
@@ -41,7 +41,7 @@ class Empty:
 async def test_only_a_leader_hands_its_leadership_over(fleet: Fleet, leader: int, moves: list[int]) -> None:
     etcd, coordinator = Etcd(leader), fleet.coordinator
     coordinator.etcd = lambda *_: etcd  # type: ignore[method-assign,assignment]
-    assert await membership.spare(coordinator, coordinator.records.need_host("cp1")) == ""
+    assert await membership.prepare_stop(coordinator, coordinator.records.require_host("cp1")) == ""
     assert etcd.moves == moves
 
 
@@ -49,11 +49,11 @@ async def test_no_member_restarts_while_another_is_sick(fleet: Fleet) -> None:
     coordinator: Any = fleet.coordinator
     coordinator.etcd, coordinator.kubernetes = lambda *_: Etcd(sick=(3,)), lambda *_: Empty()
     membership = EtcdMembership((("cp1", "https://192.0.2.1:2380"),), "new")
-    coordinator.publisher.update_host("cp1", etcd=membership, moving=Moving(NEW))
+    coordinator.publisher.update_host("cp1", etcd=membership, node_upgrade=NodeUpgradeState(NEW))
     outcome = await UpgradeNodes("cp1", NEW, ("cp1",)).run(coordinator)
     assert isinstance(outcome, Wait)
     assert "of the other etcd members 1 are healthy, and 2 are needed" in outcome.what
-    assert coordinator.records.need_host("cp1").moving.step == "artifacts"
+    assert coordinator.records.require_host("cp1").node_upgrade.step == "artifacts"
 
 
 async def test_a_host_stays_well_for_a_moment_whatever_its_clock_is_set_to(
@@ -65,9 +65,9 @@ async def test_a_host_stays_well_for_a_moment_whatever_its_clock_is_set_to(
     monkeypatch.setattr("kubefort_coordinator.cluster.host_health.node", well)
     for change in (0, 3600, -7200):
         fleet.now += change
-        assert await steady(fleet.coordinator, "w1", NEW) == "w1 to stay well"
+        assert await stable(fleet.coordinator, "w1", NEW) == "w1 to stay well"
     fleet.passed += 3
-    assert await steady(fleet.coordinator, "w1", NEW) == ""
+    assert await stable(fleet.coordinator, "w1", NEW) == ""
 
 
 @pytest.mark.parametrize(
@@ -80,7 +80,7 @@ async def test_a_host_stays_well_for_a_moment_whatever_its_clock_is_set_to(
     ],
 )
 async def test_workers_have_their_turns_group_by_group(fleet: Fleet, changes: dict[str, Any], batches: str) -> None:
-    record = fleet.coordinator.records.need_host("w1")
+    record = fleet.coordinator.records.require_host("w1")
     for name in "abcdefg":
         fleet.coordinator.records.put_host(msgspec.structs.replace(record, name=name))
     arguments = UpgradeArguments(**{"version": NEW, "hosts": (*HOSTS, *"abcdefg"), "max_unavailable": "2", **changes})
@@ -107,15 +107,15 @@ async def test_there_is_no_way_back_once_all_of_etcd_has_the_next_minor(fleet: F
             return Manifest(version, {"v1.36.2": "3.5.9", NEW: "3.6.13"}[version], ())
 
     coordinator.bundles = Bundles()
-    wanted = UpgradeArguments("v1.36.2", (*HOSTS, "w1"), back=True)
+    wanted = UpgradeArguments("v1.36.2", (*HOSTS, "w1"), rollback=True)
     coordinator.publisher.update_cluster(upgrade=UpgradeRecord("v1.36.2", NEW, HOSTS, (("w1",),), "before.db"))
     membership = EtcdMembership((("cp1", "https://192.0.2.1:2380"),), "new")
     steps: tuple[UpgradeStep, ...] = ("node", "node", "artifacts")
     for name, step in zip(HOSTS, steps, strict=True):
-        coordinator.publisher.update_host(name, etcd=membership, joined=True, moving=Moving(NEW, step))
+        coordinator.publisher.update_host(name, etcd=membership, joined=True, node_upgrade=NodeUpgradeState(NEW, step))
     rollback.check(wanted, coordinator)
     assert rollback.make_plan(wanted, coordinator).control_planes == ("cp2", "cp1")
-    coordinator.publisher.update_host("cp3", moving=Moving(NEW, "node"))
+    coordinator.publisher.update_host("cp3", node_upgrade=NodeUpgradeState(NEW, "node"))
     with pytest.raises(Refused, match=r"all etcd members went from 3\.5\.9 to 3\.6\.13") as refused:
         rollback.check(wanted, coordinator)
     assert "kfctl etcd restore before.db" in refused.value.hint
@@ -124,7 +124,7 @@ async def test_there_is_no_way_back_once_all_of_etcd_has_the_next_minor(fleet: F
 async def test_a_host_whose_new_api_server_never_started_goes_back(fleet: Fleet) -> None:
     coordinator: Any = fleet.coordinator
     membership = EtcdMembership((("cp1", "https://192.0.2.1:2380"),), "new")
-    coordinator.publisher.update_host("cp1", etcd=membership, joined=True, moving=Moving(NEW, "node"))
+    coordinator.publisher.update_host("cp1", etcd=membership, joined=True, node_upgrade=NodeUpgradeState(NEW, "node"))
     while not_converged(coordinator, "cp1"):
         await coordinator.changed.wait(coordinator.changed.count)
 
@@ -137,8 +137,8 @@ async def test_a_host_whose_new_api_server_never_started_goes_back(fleet: Fleet)
 
     coordinator.etcd, coordinator.kubernetes = lambda *_: Etcd(), lambda *_: Dead()
     coordinator.publisher.update_cluster(upgrade=UpgradeRecord("v1.36.2", NEW, HOSTS))
-    assert isinstance(await ReturnNodes("cp1", "v1.36.2", ("cp1",)).run(coordinator), Wait)
-    assert coordinator.records.need_host("cp1").moving.step == "artifacts"
+    assert isinstance(await RollBackNodes("cp1", "v1.36.2", ("cp1",)).run(coordinator), Wait)
+    assert coordinator.records.require_host("cp1").node_upgrade.step == "artifacts"
 
 
 async def test_the_holders_turn_is_last_of_the_control_planes(fleet: Fleet) -> None:

@@ -25,19 +25,19 @@ FACTS = Facts("", "", "", architecture="x86_64")
 INSTALL = InstallPackages("w1", ("w1",), "2.0", 60)
 
 
-def release(folder: Path, version: str) -> Path:
+def release(directory: Path, version: str) -> Path:
     names = [f"kubefort-common_{version}_{machine}.deb" for machine in ("amd64", "arm64")]
     for name in names:
-        files.write(folder / name, name)
-    files.write(folder / "SHA256SUMS", "".join(f"{files.sha256(folder / name)}  {name}\n" for name in names))
-    return folder
+        files.write(directory / name, name)
+    files.write(directory / "SHA256SUMS", "".join(f"{files.sha256(directory / name)}  {name}\n" for name in names))
+    return directory
 
 
 def says(coordinator: Coordinator, version: str, *pending: Pending, well: bool = True) -> None:
     generation, conditions = coordinator.publisher.spec("w1").generation, (Condition("kubelet", well),)
     status = NodeStatus(generation, not pending, FACTS, conditions, pending, version=version)
-    coordinator.observer.status("w1", status)
-    trials.judge(coordinator, "w1", status)
+    coordinator.sessions.status("w1", status)
+    trials.evaluate(coordinator, "w1", status)
 
 
 @pytest.fixture
@@ -50,7 +50,7 @@ def coordinator(tmp_path: Path) -> Iterator[Coordinator]:
         coordinator.records.put_host(msgspec.structs.replace(host, joined=True))
     for version in ("1.0", "2.0"):
         coordinator.packages.add(release(tmp_path / version, version))
-    coordinator.observer.connected("w1")
+    coordinator.sessions.connected("w1")
     says(coordinator, "1.0")
     yield coordinator
     coordinator.close()
@@ -64,7 +64,7 @@ def test_the_coordinator_goes_first_and_never_stays_behind(coordinator: Coordina
 
 
 def test_nothing_begins_without_a_way_back(coordinator: Coordinator) -> None:
-    coordinator.packages.keep({"2.0"})
+    coordinator.packages.prune({"2.0"})
     with pytest.raises(Refused, match=r"no packages of Kubefort 1\.0"):
         self_upgrade.check(SelfUpgradeArguments("2.0", HOSTS), coordinator)
 
@@ -81,9 +81,9 @@ async def test_a_trial_lasts_until_the_new_agent_is_well(coordinator: Coordinato
     says(coordinator, "1.0")
     says(coordinator, "2.0", Pending("installation", reasons.OUT_OF_SYNC, "being installed"))
     says(coordinator, "2.0", well=False)
-    trial = coordinator.publisher.spec("w1").trial
-    assert trial is not None
-    assert [each.name for each in trial.former] == ["kubefort-common_1.0_amd64.deb"]
+    self_upgrade = coordinator.publisher.spec("w1").self_upgrade
+    assert self_upgrade is not None
+    assert [each.name for each in self_upgrade.rollback_packages] == ["kubefort-common_1.0_amd64.deb"]
     says(coordinator, "2.0")
     assert await INSTALL.run(coordinator) is not DONE, "the host has not heard of it, and could still go back"
     says(coordinator, "2.0")
@@ -92,14 +92,14 @@ async def test_a_trial_lasts_until_the_new_agent_is_well(coordinator: Coordinato
 
 async def test_a_host_that_went_back_stops_it_and_may_try_again(coordinator: Coordinator) -> None:
     await INSTALL.run(coordinator)
-    first = coordinator.publisher.spec("w1").trial
+    first = coordinator.publisher.spec("w1").self_upgrade
     says(coordinator, "1.0", Pending("installation", reasons.SELF_UPGRADE_ROLLED_BACK, "any text"))
     with pytest.raises(KubefortError, match="w1 any text"):
         await INSTALL.run(coordinator)
     self_upgrade.ended(coordinator)
     says(coordinator, "1.0")
     await INSTALL.run(coordinator)
-    assert coordinator.publisher.spec("w1").trial not in (None, first)
+    assert coordinator.publisher.spec("w1").self_upgrade not in (None, first)
 
 
 def test_what_only_a_newer_agent_knows_is_passed_over() -> None:

@@ -69,7 +69,7 @@ async def test_a_move_waits_for_the_former_holder_to_let_go(fleet: Fleet) -> Non
 async def test_a_move_is_refused_where_it_cannot_end_well(fleet: Fleet) -> None:
     fleet.sick.add("cp2")
     fleet.report("cp2")
-    fleet.coordinator.observer.disconnected("cp3")
+    fleet.coordinator.sessions.disconnected("cp3")
     for host, why in (
         ("cp2", "the API server of cp2 is not well"),
         ("cp3", "the agent of cp3 is not connected"),
@@ -156,9 +156,9 @@ async def test_the_key_is_due_when_it_is_a_month_old_and_all_are_there(fleet: Fl
     assert not scheduler.rotation_due(fleet.coordinator)
     fleet.now += scheduler.ROTATE_AFTER_S + 1
     assert scheduler.rotation_due(fleet.coordinator)
-    fleet.coordinator.observer.disconnected("cp2")
+    fleet.coordinator.sessions.disconnected("cp2")
     assert not scheduler.rotation_due(fleet.coordinator)
-    fleet.coordinator.observer.connected("cp2")
+    fleet.coordinator.sessions.connected("cp2")
     fleet.deaf.add("cp3")
     id = fleet.runner.begin("vip-rotate-key", VipRotateKeyArguments()).id
     assert not scheduler.rotation_due(fleet.coordinator)
@@ -167,7 +167,7 @@ async def test_the_key_is_due_when_it_is_a_month_old_and_all_are_there(fleet: Fl
 
 async def test_the_schedule_begins_what_is_due(fleet: Fleet) -> None:
     fleet.now += scheduler.ROTATE_AFTER_S + 1
-    task = asyncio.create_task(scheduler.keep(fleet.coordinator, fleet.runner, 0.0))
+    task = asyncio.create_task(scheduler.run(fleet.coordinator, fleet.runner, 0.0))
     while fleet.record.vip_send_key != 2 or fleet.runner.states()[-1].status != "succeeded":
         await fleet.coordinator.changed.wait(fleet.coordinator.changed.count, 0.1)
     task.cancel()
