@@ -36,7 +36,7 @@ imports = ["/etc/containerd/conf.d/*.toml"]
   SystemdCgroup = {systemd}
 
 [plugins."{runtime}".cni]
-  {folders}
+  {directories}
   conf_dir = "/etc/cni/net.d"
 
 [plugins."{images}".registry]

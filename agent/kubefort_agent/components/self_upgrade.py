@@ -69,7 +69,7 @@ StartLimitIntervalSec=0
 [Service]
 Type=exec
 WorkingDirectory={directory}
-ExecStart=/bin/sh install {kind} {patience}
+ExecStart=/bin/sh install {kind} {timeout}
 RemainAfterExit=yes
 Restart=on-failure
 RestartSec=10

@@ -241,7 +241,7 @@ def _host(host: HostOverview, overview: Overview) -> Iterator[Finding]:
         yield Finding("a machine that shows its identity is refused", host.refusal, host.refused_hint, name)
     if host.identity != "valid":
         command = f"kfctl node readmit {name}\non {name}, as root: what that prints; it keeps its place"
-        yield Finding(f"its identity {'has ended' if host.identity == 'ended' else 'was revoked'}", "", command, name)
+        yield Finding(f"its identity {'has ended' if host.identity == 'expired' else 'was revoked'}", "", command, name)
     elif not host.connected:
         ago = f"last seen {duration(overview.time - host.last_seen)} ago" if host.last_seen else "it was never seen"
         if host.unreachable:

@@ -23,7 +23,7 @@ TABLE = """\
 | mark | queue | queue, concurrent | queue, concurrent | concurrent | concurrent | concurrent | concurrent | concurrent | queue, concurrent | concurrent | interrupt |
 | snapshot | concurrent | concurrent | concurrent | concurrent | concurrent | concurrent | concurrent | concurrent | concurrent | concurrent | concurrent |
 | restore | refuse | queue | queue | refuse | refuse | queue | queue | queue | queue | concurrent | refuse |
-"""
+"""  # noqa: E501
 """Two words: where both are about the same host, and where they are not."""
 
 

@@ -132,11 +132,11 @@ def test_units_and_routes_have_signs_too(tmp_path: Path) -> None:
     assert Path("/run/systemd/units/invocation:etcd.service") in Unit("etcd.service", "").watched
     code = f"""
 import asyncio, pathlib, subprocess
-from kubefort_agent.reconcile.drift_watch import Signs
+from kubefort_agent.reconcile.drift_watch import DriftWatcher
 from kubefort_agent.resources import Route
 async def main():
     woken = asyncio.Event()
-    signs = Signs(pathlib.Path({str(tmp_path)!r}), woken.set)
+    signs = DriftWatcher(pathlib.Path({str(tmp_path)!r}), woken.set)
     signs.listen()
     signs.begin([Route("10.244.1.0/24", "192.0.2.2")])
     signs.end([], in_sync=True)

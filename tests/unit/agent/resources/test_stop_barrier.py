@@ -35,7 +35,7 @@ def stops(host: Host, monkeypatch: pytest.MonkeyPatch) -> list[str]:
         assert not host.path(POD.path).exists()
         found.append(name)
 
-    monkeypatch.setattr(processes, "gone", gone)
+    monkeypatch.setattr(processes, "wait_until_gone", gone)
     return found
 
 
@@ -79,7 +79,7 @@ async def test_a_kubelet_that_stops_nothing_can_still_be_replaced(host: Host, mo
     async def stays(*_: object) -> None:
         raise KubefortError("etcd does not stop")
 
-    monkeypatch.setattr(processes, "gone", stays)
+    monkeypatch.setattr(processes, "wait_until_gone", stays)
     for resource in (POD, StopBarrier("version", "new", (POD,)), StopBarrier("version", "old", (POD,))):
         await resource.apply(host)
         assert await resource.diff(host) == ()

@@ -250,7 +250,7 @@ async def test_phases_that_must_be_alone_never_overlap(bench: Bench) -> None:
     @dataclass(frozen=True)
     class Alone(Phase):
         name: ClassVar[str] = "alone"
-        alone: ClassVar[bool] = True
+        exclusive: ClassVar[bool] = True
 
         @property
         def title(self) -> str:

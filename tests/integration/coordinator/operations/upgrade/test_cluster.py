@@ -171,7 +171,7 @@ async def test_pods_that_would_be_lost_stop_the_drain(running: Running) -> None:
     assert "default/bare belongs to nobody" in state.error
     assert "default/cache" in state.error
     assert "--delete-emptydir-data" in state.error
-    allowed = DrainSettings(delete_emptydir_data=True, unmanaged=True)
+    allowed = DrainSettings(delete_emptydir_data=True, delete_unmanaged_pods=True)
     assert (await upgrade(running, options(EVERYBODY[:4], drain=allowed))).status == "succeeded"
     assert "evict bare" in kubernetes.log
 

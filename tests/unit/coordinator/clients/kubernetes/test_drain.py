@@ -56,7 +56,7 @@ EMPTY_DIR: dict[str, Any] = {"spec": {"volumes": [{"name": "cache", "emptyDir": 
         (pod(owner=""), DrainSettings(), "belongs to nobody"),
         (pod(owner=""), DrainSettings(delete_unmanaged_pods=True), ""),
         (pod(owner="", metadata={"deletionTimestamp": "now"}), DrainSettings(), ""),
-        (pod(**EMPTY_DIR), DrainSettings(), "data on the node"),
+        (pod(**EMPTY_DIR), DrainSettings(), "emptyDir"),
         (pod(**EMPTY_DIR), DrainSettings(delete_emptydir_data=True), ""),
     ],
 )

@@ -76,8 +76,8 @@ def test_who_gets_connections() -> None:
     assert servers(a, b) == SERVERS
     assert servers(a, new) == SERVERS[:1], "one that joins has to be ready first"
     assert servers(msgspec.structs.replace(a, joined=False), new) == SERVERS[:1], "until then there is the first one"
-    assert servers(a, b, drained="a") == SERVERS[1:]
-    assert servers(a, drained="a") == SERVERS[:1], "the only one is better than none"
+    assert servers(a, b, drained_api_server="a") == SERVERS[1:]
+    assert servers(a, drained_api_server="a") == SERVERS[:1], "the only one is better than none"
     assert servers(a, msgspec.structs.replace(b, stage="absent")) == SERVERS[:1]
 
 
