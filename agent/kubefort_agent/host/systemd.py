@@ -13,7 +13,7 @@ from kubefort_agent.host.digest import fingerprint
 UNITS = Path("/etc/systemd/system")
 RUNNING = Path("/run/systemd/units")
 
-_PROPERTIES = ("Id", "LoadState", "ActiveState", "SubState", "UnitFileState", "RequireDaemonReload")
+_PROPERTIES = ("Id", "LoadState", "ActiveState", "SubState", "UnitFileState", "NeedDaemonReload")
 
 
 @dataclass(frozen=True)
@@ -131,5 +131,5 @@ def _parse(block: str) -> UnitState:
         active=fields.get("ActiveState", ""),
         sub=fields.get("SubState", ""),
         file=fields.get("UnitFileState", ""),
-        needs_reload=fields.get("RequireDaemonReload") == "yes",
+        needs_reload=fields.get("NeedDaemonReload") == "yes",
     )
