@@ -1,7 +1,7 @@
-"""A test that hangs ends, whatever it hangs in, and says where.
+"""End a hung test and show where it hangs.
 
-pytest-timeout fails a test from within Python, and the others go on. Where Python itself is stuck (a library that never
-returns), a thread that needs no Python writes down all stacks a minute later and ends the process.
+pytest-timeout fails a test from within Python, and the run continues. If the interpreter itself is stuck (in a library
+call that never returns), faulthandler's watchdog thread dumps all stacks a minute later and ends the process.
 """
 
 from __future__ import annotations
@@ -21,13 +21,13 @@ EXIT_S = 120.0
 
 _stderr = pytest.StashKey[int]()
 
-# How long an example takes says how busy the machine is.
+# The duration of an example depends on the machine's load, so Hypothesis must not judge it.
 settings.register_profile("busy", deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("busy")
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    # What a test writes is captured; this one is not.
+    # pytest captures stderr during tests, but not this duplicate.
     config.stash[_stderr] = os.dup(sys.__stderr__.fileno() if sys.__stderr__ else 2)
 
 
@@ -44,5 +44,5 @@ def pytest_enter_pdb() -> None:
 
 
 def pytest_unconfigure(config: pytest.Config) -> None:
-    """Threads and children that were left behind must not keep the process either."""
+    """Make sure that leftover threads and child processes cannot keep the process alive."""
     faulthandler.dump_traceback_later(EXIT_S, exit=True, file=config.stash[_stderr])

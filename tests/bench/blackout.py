@@ -36,7 +36,7 @@ def cut(operator: Operator) -> float:
     say(f"/readyz through {operator.vip} {took:.1f} s after the power's return")
     blackout.heartbeats(operator, back)
     checks.nodes_ready(operator, TIMEOUT)
-    checks.etcd_whole(operator, TIMEOUT)
+    checks.etcd_healthy(operator, TIMEOUT)
     checks.api_servers_ready(operator, TIMEOUT)
     return took
 
@@ -62,7 +62,7 @@ def peer(rounds: int) -> list[float]:
         with operator.steps.step("kubeadm init and joins"):
             kubeadm.build()
         checks.nodes_ready(operator)
-        checks.etcd_whole(operator)
+        checks.etcd_healthy(operator)
         return [cut(operator) for _ in range(rounds)]
 
 

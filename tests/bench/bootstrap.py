@@ -22,7 +22,7 @@ from tests.lab.artifacts import CURRENT
 from tests.lab.shell import LabError, say, until
 from tests.support.cluster.checks import condition
 from tests.support.cluster.operator import ADMIN, Operator
-from tests.support.kubeadm.preload import for_kubeadm, give
+from tests.support.kubeadm.preload import for_kubeadm, preload
 
 VERSION = CURRENT
 NODES = 4
@@ -35,8 +35,8 @@ def until_ready(first: Host) -> None:
     """Until every node and every pod of kube-system is Ready."""
 
     def state() -> Any:
-        said = first.run("kubectl", f"--kubeconfig={ADMIN}", "get", "nodes,pods", "-n=kube-system", "-o=json")
-        return json.loads(said)["items"]
+        output = first.run("kubectl", f"--kubeconfig={ADMIN}", "get", "nodes,pods", "-n=kube-system", "-o=json")
+        return json.loads(output)["items"]
 
     def ready() -> bool:
         try:
@@ -53,9 +53,9 @@ def until_ready(first: Host) -> None:
 
 def moments(first: Host, begin: float) -> dict[str, float]:
     """When each node and pod became Ready, in seconds after the beginning (full seconds, as Kubernetes notes them)."""
-    said = first.run("kubectl", f"--kubeconfig={ADMIN}", "get", "nodes,pods", "-n=kube-system", "-o=json")
+    output = first.run("kubectl", f"--kubeconfig={ADMIN}", "get", "nodes,pods", "-n=kube-system", "-o=json")
     found = {}
-    for thing in json.loads(said)["items"]:
+    for thing in json.loads(output)["items"]:
         ready = next(each for each in thing["status"]["conditions"] if each["type"] == "Ready")
         moment = datetime.datetime.fromisoformat(ready["lastTransitionTime"].replace("Z", "+00:00")).timestamp()
         started = [each["state"]["running"]["startedAt"] for each in thing["status"].get("containerStatuses", ())]
@@ -71,7 +71,7 @@ def ours() -> tuple[float, dict[str, float]]:
         operator = Operator.with_hosts(lab, "trixie", VERSION, 3, 1, with_vip=False)
         operator.install()
         with operator.steps.step("binaries and images to every host"):
-            each(lambda host: give(host, f"/opt/kubefort/bin/{VERSION}", VERSION), operator.hosts)
+            each(lambda host: preload(host, f"/opt/kubefort/bin/{VERSION}", VERSION), operator.hosts)
             operator.first.put(bundle.ensure(VERSION), f"/var/lib/kubefort/coordinator/bundles/{VERSION}")
         start, clock = time.monotonic(), time.time()
         operator.bootstrap()

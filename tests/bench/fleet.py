@@ -91,13 +91,13 @@ async def measure(count: int) -> dict[str, Any]:
         identities = msgspec.json.decode((directory / "identities").read_bytes(), type=dict[str, Identity])
         fleet = MadeUpFleet(directory / "hosts", f"127.0.0.1:{port}", identities, OLD)
         agents = asyncio.create_task(fleet.run())
-        said = await child.stdout.readline()
+        output = await child.stdout.readline()
         agents.cancel()
         await asyncio.wait({agents})
         if await child.wait() != 0:
             raise SystemExit(f"the coordinator of {count} hosts ended with {child.returncode}")
         assert sorted(fleet.order) == sorted(names(count))
-        found: dict[str, Any] = json.loads(said)
+        found: dict[str, Any] = json.loads(output)
         return found
 
 

@@ -52,7 +52,7 @@ def start(operator: Operator, host: Host) -> dict[str, float]:
     host.start()
     with Health(host) as health:
         took = {name: answers.wait_answer(begin, TIMEOUT) - begin for name, answers in health.of.items()}
-    checks.etcd_whole(operator, TIMEOUT)
+    checks.etcd_healthy(operator, TIMEOUT)
     checks.api_servers_ready(operator, TIMEOUT)
     return took
 

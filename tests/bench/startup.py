@@ -43,10 +43,10 @@ async def ended(*command: str | Path) -> float:
     """Milliseconds until a command has ended."""
     began = time.perf_counter()
     process = await asyncio.create_subprocess_exec(*command, stdout=asyncio.subprocess.PIPE)
-    said, _ = await process.communicate()
+    output, _ = await process.communicate()
     took = time.perf_counter() - began
     if process.returncode != 0:
-        raise LabError(f"{command} ended with {process.returncode}: {said.decode()}")
+        raise LabError(f"{command} ended with {process.returncode}: {output.decode()}")
     return took * 1000
 
 
@@ -61,13 +61,13 @@ async def ready(agent: Path, root: Path) -> float:
             *(agent, "--log-level", "error", "--root", root, "run"), env=environment
         )
         try:
-            said = await within(60, asyncio.get_running_loop().sock_recv(systemd, 4096))
+            output = await within(60, asyncio.get_running_loop().sock_recv(systemd, 4096))
             took = time.perf_counter() - began
         finally:
             process.terminate()
             await process.wait()
-    if said != b"READY=1":
-        raise LabError(f"the agent's first word is {said!r}, not READY=1")
+    if output != b"READY=1":
+        raise LabError(f"the agent's first word is {output!r}, not READY=1")
     return took * 1000
 
 

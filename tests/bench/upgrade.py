@@ -1,9 +1,12 @@
-"""make bench-upgrade: v1.33.4 → v1.34.3 of 3 control planes and 2 workers under load, by kfctl, then by kubeadm.
+"""make bench-upgrade: upgrade 3 control planes and 2 workers by one minor version, with kfctl and with kubeadm.
 
-The load: 20 writes and 10 reads a second, each a connection of its own, and 50 watches through the virtual IP, and a
-Deployment with a PodDisruptionBudget. kubeadm's upgrade is done as its documents say, with a drain of each node, and
-keepalived as these have it. Both find binaries and images of the new version on every host.
-MODE: how our control plane runs (static-pod). STEP=patch: v1.34.0 → v1.34.3.
+The load is 20 writes and 10 reads per second, each on a new connection, 50 watches through the virtual IP, and a
+Deployment with a PodDisruptionBudget. The kubeadm upgrade follows its documentation, with keepalived and a drain of
+each node. In both cases the new binaries and images are preloaded on every host.
+
+Environment:
+    MODE: Run mode of Kubefort's control plane (default static-pod).
+    STEP: Set to "patch" to measure a patch upgrade instead.
 """
 
 from __future__ import annotations
@@ -18,22 +21,20 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 
 from tests.lab import Host, Lab, bundle, each
-from tests.lab.artifacts import CURRENT, PREVIOUS_MINOR, PREVIOUS_PATCH
 from tests.support.cluster import checks, run_modes, web
 from tests.support.cluster.load import Available, Load
 from tests.support.cluster.operator import Operator
-from tests.support.kubeadm.preload import for_kubeadm, give
+from tests.support.cluster.upgrade_versions import NEW, OLD, SUITE
+from tests.support.kubeadm.preload import for_kubeadm, preload
 
-STEPS = {"minor": PREVIOUS_MINOR, "patch": PREVIOUS_PATCH}
-SUITE, OLD, NEW = "trixie", STEPS[os.environ.get("STEP") or "minor"], CURRENT
 IGNORED = "--ignore-preflight-errors=SystemVerification,CoreDNSUnsupportedPlugins,CoreDNSMigration"
 NEW_BINARIES = "/opt/new"
 TIMEOUT = 600.0
 
 
 @dataclass(frozen=True)
-class Found:
-    """took: seconds; fewest: pods of the Deployment that were available at any moment, of three."""
+class Result:
+    """The result of one upgrade. `took` is in seconds; `fewest` is the minimum of available pods, out of three."""
 
     took: float
     requests: int
@@ -45,7 +46,7 @@ class Found:
 
 @contextlib.contextmanager
 def watched_lab() -> Iterator[Lab]:
-    """Its hosts' logs are kept where something fails."""
+    """Provide a lab, and save its hosts' logs if an exception occurs."""
     with Lab("bench-upgrade") as lab:
         try:
             yield lab
@@ -54,8 +55,8 @@ def watched_lab() -> Iterator[Lab]:
             raise
 
 
-def measure(operator: Operator, upgrade: Callable[[], None]) -> Found:
-    """The upgrade under load, until every node has the new kubelet and kube-proxy."""
+def measure(operator: Operator, upgrade: Callable[[], None]) -> Result:
+    """Time the upgrade under load, until every node runs the new kubelet and kube-proxy."""
     web.deploy(operator)
     checks.system_pods_ready(operator)
     with Load(operator, watches=50) as load:
@@ -67,45 +68,45 @@ def measure(operator: Operator, upgrade: Callable[[], None]) -> Found:
         load.settle()
     print(f"{operator.steps.table()}\n{load.summary()}\n{load.reasons()}", file=sys.stderr)
     requests = load.done + len(load.failed)
-    return Found(round(took, 1), requests, len(load.failed), load.missed(), len(load.lost()), available.fewest)
+    return Result(round(took, 1), requests, len(load.failed), load.missed(), len(load.lost()), available.fewest)
 
 
 def is_new(operator: Operator, name: str) -> bool:
-    """The node is Ready and its kubelet new."""
+    """Return whether the node is Ready and runs the new kubelet."""
     node = operator.get("node", name)
     return checks.condition(node, "Ready") and node["status"]["nodeInfo"]["kubeletVersion"] == NEW
 
 
-def ours(mode: str) -> Found:
+def ours(mode: str) -> Result:
     with watched_lab() as lab:
         operator = Operator.with_hosts(lab, SUITE, OLD, 3, 2)
         run_modes.build(operator, mode)
-        with operator.steps.step("binaries and images to every host"):
-            each(lambda host: give(host, f"/opt/kubefort/bin/{NEW}", NEW), operator.hosts)
+        with operator.steps.step("preload binaries and images"):
+            each(lambda host: preload(host, f"/opt/kubefort/bin/{NEW}", NEW), operator.hosts)
             operator.add_bundle(bundle.ensure(NEW))
         found = measure(operator, lambda: print(operator.first.run("kfctl", "upgrade", "apply", NEW, timeout=3000)))
         assert all(is_new(operator, host.name) for host in operator.hosts)
         return found
 
 
-def peer() -> Found:
+def peer() -> Result:
     with watched_lab() as lab:
         operator = Operator.with_hosts(lab, SUITE, OLD, 3, 2)
         kubeadm = for_kubeadm(operator)
         with operator.steps.step("kubeadm init and joins"):
             kubeadm.build()
-        with operator.steps.step("binaries and images of the new version to every host"):
-            each(lambda host: give(host, NEW_BINARIES, NEW), operator.hosts)
+        with operator.steps.step("preload the new binaries and images"):
+            each(lambda host: preload(host, NEW_BINARIES, NEW), operator.hosts)
         return measure(operator, lambda: by_kubeadm(operator))
 
 
 def by_kubeadm(operator: Operator) -> None:
-    """kubernetes.io, "Upgrading kubeadm clusters". What fails because an API server restarts is typed again."""
+    """Follow "Upgrading kubeadm clusters" on kubernetes.io, retrying commands that an API server restart breaks."""
     for host in operator.hosts:
         with operator.steps.step(f"  {host.name}"):
             replace(host, "kubeadm")
-            words = ("apply", NEW, "--yes") if host == operator.first else ("node",)
-            command = ("kubeadm", "upgrade", *words, IGNORED)
+            arguments = ("apply", NEW, "--yes") if host == operator.first else ("node",)
+            command = ("kubeadm", "upgrade", *arguments, IGNORED)
             operator.retry("kubeadm upgrade", lambda h=host, c=command: h.run(*c, timeout=TIMEOUT), TIMEOUT)
             drain = ("drain", host.name, "--ignore-daemonsets", "--delete-emptydir-data")
             operator.retry("kubectl drain", lambda d=drain: operator.kubectl(*d, timeout=TIMEOUT), TIMEOUT)
@@ -116,9 +117,9 @@ def by_kubeadm(operator: Operator) -> None:
             operator.retry(f"{host.name} Ready with {NEW}", lambda h=host: is_new(operator, h.name), TIMEOUT)
 
 
-def replace(host: Host, *programs: str) -> None:
-    """What a new package does."""
-    files = (f"{NEW_BINARIES}/{name}" for name in programs)
+def replace(host: Host, *binaries: str) -> None:
+    """Replace binaries with the new version, as a package upgrade would."""
+    files = (f"{NEW_BINARIES}/{name}" for name in binaries)
     host.run("cp", "--remove-destination", *files, "/usr/local/bin/")
 
 

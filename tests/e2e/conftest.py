@@ -1,4 +1,4 @@
-"""Labs for the end-to-end tests: one for each module, its hosts' logs kept in build/ when a test failed."""
+"""Provide one lab per end-to-end test module. If a test fails, the hosts' logs are saved in build/logs."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestR
 
 @pytest.fixture(scope="module")
 def lab(request: pytest.FixtureRequest) -> Iterator[Lab]:
-    """A lab of the module's own, empty at first."""
+    """Provide an empty lab for the module."""
     name = re.sub(r"[^a-z0-9]+", "-", f"{request.path.parent.name}-{request.path.stem.removeprefix('test_')}")
     with Lab(name) as lab:
         yield lab

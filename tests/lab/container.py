@@ -107,10 +107,10 @@ class ContainerHost(Host):
 
     def _find_pid(self) -> int | None:
         inspect = ("docker", "inspect", "--type=container", "-f", "{{.State.Pid}}", self.container)
-        code, said = run_coded(*inspect, check=False, timeout=30)
-        if code != 0 and "No such container" not in said:
-            raise CommandError(inspect, code, said)
-        return int(said) if code == 0 and int(said) else None
+        code, output = run_coded(*inspect, check=False, timeout=30)
+        if code != 0 and "No such container" not in output:
+            raise CommandError(inspect, code, output)
+        return int(output) if code == 0 and int(output) else None
 
     def _pid(self) -> int:
         """Init's process id on the machine; asked of Docker once a boot."""
@@ -129,8 +129,8 @@ class ContainerHost(Host):
         state = run(
             "docker", "inspect", "-f", "{{.State.Status}}, code {{.State.ExitCode}}", self.container, check=False
         )
-        said = run("docker", "logs", "--tail=5", self.container, check=False)
-        return f" ({state.strip()}) {said.strip()[-500:]}".rstrip()
+        output = run("docker", "logs", "--tail=5", self.container, check=False)
+        return f" ({state.strip()}) {output.strip()[-500:]}".rstrip()
 
 
 _inits: dict[str, tuple[int, str]] = {}

@@ -220,11 +220,11 @@ class Host(ABC):
         deadline = time.monotonic() + limit
         while True:
             left = max(1.0, (deadline - time.monotonic()) / self.time_factor)
-            said = self.run("systemctl", "is-system-running", "--wait", check=False, timeout=left).strip()
-            if said in ("running", "degraded"):
-                return said
+            output = self.run("systemctl", "is-system-running", "--wait", check=False, timeout=left).strip()
+            if output in ("running", "degraded"):
+                return output
             if time.monotonic() > deadline:
-                raise LabError(f"{self.name}: not booted within {limit:.0f} s, systemd says {said!r}")
+                raise LabError(f"{self.name}: not booted within {limit:.0f} s, systemd says {output!r}")
             time.sleep(0.2)
 
     def crash(self) -> None:

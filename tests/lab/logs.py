@@ -45,10 +45,10 @@ def collect(host: Host, directory: Path) -> None:
         shutil.copy(host.console, directory / "console.txt")
     for name, argv in COMMANDS.items():
         try:
-            said = host.run(*argv, check=False, timeout=30)
+            output = host.run(*argv, check=False, timeout=30)
         except LabError as error:
-            said = str(error)
-        (directory / name).write_text(said)
+            output = str(error)
+        (directory / name).write_text(output)
     excludes = [f"--exclude={pattern}" for pattern in SECRET]
     try:
         present = [path for path in DIRECTORIES if host.exists(path)]

@@ -63,8 +63,8 @@ def run_coded(
     except FileNotFoundError as error:
         raise CommandError(words, 127, str(error)) from error
     except subprocess.TimeoutExpired as error:
-        said = (error.stdout or b"") + (error.stderr or b"")
-        raise CommandError(words, None, said.decode(errors="replace")) from error
+        output = (error.stdout or b"") + (error.stderr or b"")
+        raise CommandError(words, None, output.decode(errors="replace")) from error
     out, err = done.stdout.decode(errors="replace"), done.stderr.decode(errors="replace")
     if check and done.returncode != 0:
         raise CommandError(words, done.returncode, out + err)

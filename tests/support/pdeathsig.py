@@ -1,3 +1,3 @@
-"""Programs that tests start end with the tests, also where those are killed."""
+"""A command prefix that kills a child process when the test process exits, even if that is killed."""
 
 MORTAL = ("setpriv", "--pdeathsig", "KILL", "--")

@@ -1,4 +1,4 @@
-"""`make demo` and `make demo-down`: the main job on this machine, as an operator would do it."""
+"""`make demo` and `make demo-down`: build a highly available cluster on this machine and test its failover."""
 
 from __future__ import annotations
 
@@ -15,28 +15,33 @@ VERSION = CURRENT
 
 
 def up() -> None:
-    """Five hosts, one cluster, a power cut of the address's holder and one of everybody; the cluster stays up."""
+    """Build a five-host cluster, cut the power of the virtual IP's holder and then of all hosts, and leave it up."""
     Lab(LAB).down()
     operator = Operator.with_hosts(Lab(LAB), "trixie", VERSION, 3, 2)
     try:
         operator.build()
         checks.deploy_echo(operator)
         with operator.steps.step("check the cluster"):
-            checks.whole(operator)
+            checks.cluster_works(operator)
             checks.nothing_to_change(operator)
         vip_failover.survive(operator)
         blackout.survive(operator)
     finally:
         print(f"\n{operator.steps.table()}\n")
     print(
-        f"The cluster is up: 3 control-plane hosts, 2 workers, Kubernetes {VERSION}, API at https://{operator.vip}:6443.\n"
-        f"  look at it       make lab-ssh LAB={LAB} HOST=cp1, and there: kfctl status; kubectl get pods -A\n"
-        f"  take it down     make demo-down"
+        f"The cluster is running: Kubernetes {VERSION} on 3 control-plane hosts and 2 workers.\n"
+        f"The API server is at https://{operator.vip}:6443.\n\n"
+        "To explore it, open a shell on the first host:\n"
+        f"  make lab-ssh LAB={LAB} HOST=cp1\n"
+        "  kfctl status\n"
+        "  kubectl get pods -A\n\n"
+        "To delete it:\n"
+        "  make demo-down"
     )
 
 
 def main() -> int:
-    """Exit code 0 when everything was as it should be, 1 otherwise, 2 for wrong usage."""
+    """Return the exit code: 0 on success, 1 on failure, 2 for a usage error."""
     if sys.argv[1:] == ["down"]:
         Lab(LAB).down()
         return 0

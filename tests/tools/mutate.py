@@ -1,7 +1,7 @@
-"""`make mutate`: small faults in the pure cores, one at a time: do the core's own unit tests find them?
+"""`make mutate`: inject small faults into the core logic, one at a time, and check that unit tests detect them.
 
-Code of our own, as mutmut changes nothing outside functions, where our tables are, and cosmic-ray starts a Python for
-each mutant, which takes longer than the tests. Texts, types and logging stay as they are.
+mutmut does not mutate code outside functions, where the lookup tables are. cosmic-ray starts an interpreter for each
+mutant, which takes longer than the tests. Messages, types and logging are not mutated.
 """
 
 from __future__ import annotations
@@ -27,13 +27,13 @@ from hypothesis import HealthCheck, Phase, settings
 GOAL = 85
 HANGS_AFTER = 15.0
 
-SAME = {
-    r"vip/machine.py:\d+: [GL]tE? ->": "no two times, and no two routers' addresses, are equal",
-    r"runner.py:\d+: 100 ->": "how many are kept is a choice",
-    r"memory.trim": "it gives memory back, and changes nothing else",
-    r"return None -> pass": "so does the end of a function",
+EQUIVALENT = {
+    r"vip/machine.py:\d+: [GL]tE? ->": "timestamps and router addresses are never equal",
+    r"runner.py:\d+: 100 ->": "the retention count is arbitrary",
+    r"memory.trim": "it only releases memory",
+    r"return None -> pass": "a function returns None by default",
 }
-"""Survivors that no test can tell from what is right, and why."""
+"""Pattern of an equivalent mutant → why no test can detect it."""
 
 
 class Core(NamedTuple):
@@ -81,8 +81,8 @@ PAIRS: tuple[tuple[type[ast.AST], type[ast.AST]], ...] = (
 SWAPS = dict(PAIRS) | {other: one for one, other in PAIRS}
 
 
-def others(parent: ast.AST, field: str, node: ast.AST) -> Iterator[ast.AST]:
-    """What may stand in the node's place."""
+def replacements(parent: ast.AST, field: str, node: ast.AST) -> Iterator[ast.AST]:
+    """Yield the mutations of a node."""
     if type(node) in SWAPS:
         yield SWAPS[type(node)]()
     match node:
@@ -100,9 +100,12 @@ def others(parent: ast.AST, field: str, node: ast.AST) -> Iterator[ast.AST]:
             yield ast.Pass()
 
 
-def left_alone(parent: ast.AST, field: str, node: ast.AST) -> bool:
-    """Types and how classes are made, which mypy checks, and what is said, be it to people or to the log; defaults of
-    msgspec's structs, which cannot be changed once they are made."""
+def is_exempt(parent: ast.AST, field: str, node: ast.AST) -> bool:
+    """Return whether a node is exempt from mutation.
+
+    Types and class options are checked by mypy. Messages and logging are not logic. The defaults of msgspec structs
+    cannot be changed after the class is created.
+    """
     match parent, node:
         case ast.ClassDef(bases=[ast.Attribute(attr="Struct")]), ast.AnnAssign():
             return True
@@ -114,14 +117,14 @@ def left_alone(parent: ast.AST, field: str, node: ast.AST) -> bool:
 
 
 def faults(parent: ast.AST) -> Iterator[str]:
-    """Line and kind of each fault, which is in the tree until the next one is asked for."""
+    """Apply each mutation in place and yield its line and description. It stays in the tree until the next one."""
     for field, value in ast.iter_fields(parent):
         holder: Any = value if isinstance(value, list) else vars(parent)
         for key in range(len(value)) if isinstance(value, list) else (field,):
             node = holder[key]
-            if not isinstance(node, ast.AST) or left_alone(parent, field, node):
+            if not isinstance(node, ast.AST) or is_exempt(parent, field, node):
                 continue
-            for other in others(parent, field, node):
+            for other in replacements(parent, field, node):
                 holder[key] = ast.fix_missing_locations(ast.copy_location(other, node))
                 before, after = (ast.unparse(each) or type(each).__name__ for each in (node, other))
                 yield f"{getattr(node, 'lineno', 0) or getattr(parent, 'lineno', 0)}: {before} -> {after}"
@@ -130,7 +133,7 @@ def faults(parent: ast.AST) -> Iterator[str]:
 
 
 def mutants(core: Core) -> Iterator[tuple[str, str, CodeType]]:
-    """What the fault is, the file's absolute path, and its code with the fault."""
+    """Yield (description, absolute file path, compiled code) for each mutant."""
     for file in sorted(Path().glob(core.files)):
         tree = ast.parse(file.read_text())
         functions = [node for node in ast.walk(tree) if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)]
@@ -139,22 +142,22 @@ def mutants(core: Core) -> Iterator[tuple[str, str, CodeType]]:
                 yield f"{file}:{fault}", str(file.resolve()), compile(tree, file, "exec")
 
 
-def put_in_place(path: str, code: CodeType) -> None:
-    """Let the module that was imported from there do what this code says."""
+def install_mutant(path: str, code: CodeType) -> None:
+    """Replace the code of the module that was imported from `path`."""
     module = next(each for each in sys.modules.values() if getattr(each, "__file__", None) == path)
     mutant = ModuleType(module.__name__)
     exec(code, vars(mutant))
-    _take_over(module, mutant)
+    _patch(module, mutant)
 
 
-def _take_over(old: Any, new: Any) -> None:
-    """Functions and classes stay the same objects, as others have imported them."""
+def _patch(old: Any, new: Any) -> None:
+    """Patch functions and classes in place, because other modules have already imported them."""
     for name, value in list(vars(new).items()):
-        mine = vars(old).get(name)
+        existing = vars(old).get(name)
         if isinstance(value, type) and value.__module__ == old.__name__:
-            _take_over(mine, value)
+            _patch(existing, value)
             continue
-        function, own = (getattr(each, "fget", None) or getattr(each, "__func__", each) for each in (value, mine))
+        function, own = (getattr(each, "fget", None) or getattr(each, "__func__", each) for each in (value, existing))
         if isinstance(function, FunctionType) and isinstance(own, FunctionType):
             own.__code__, own.__defaults__ = function.__code__, function.__defaults__
             own.__kwdefaults__ = function.__kwdefaults__
@@ -162,9 +165,11 @@ def _take_over(old: Any, new: Any) -> None:
             setattr(old, name, value)
 
 
-def sign_of_life(pid: int) -> object:
-    """Another one while the process has something to do, however slowly; the same while it only sleeps, also where it
-    looks now and then whether what it waits for has come."""
+def activity_marker(pid: int) -> object:
+    """Return a value that changes while the process is busy, however slow it is.
+
+    The value stays the same while the process sleeps, even if it wakes briefly to poll.
+    """
     state = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
     return state if state == "S" else time.monotonic()
 
@@ -173,10 +178,10 @@ def has_children(pid: int) -> bool:
     return subprocess.run(["pgrep", "-P", str(pid)], stdout=subprocess.DEVNULL).returncode == 0
 
 
-class SelfUpgradeSpec:
-    """A plugin of pytest: for each mutant, a process that runs the tests which were collected once.
+class MutationRun:
+    """A pytest plugin that collects the tests once and forks a process to run them for each mutant.
 
-    Those that hang are known by what they do, and not by the time they take: on a busy machine everybody is late.
+    Hangs are detected by process state instead of elapsed time, because everything is slow on a busy machine.
     """
 
     def __init__(self, core: Core) -> None:
@@ -185,13 +190,13 @@ class SelfUpgradeSpec:
         self.names: list[str] = []
 
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
-        """A child ends with the number of the test that found its fault."""
+        """Exit the child with the number of the test that detected the mutant."""
         if report.failed:
             os._exit(1 + self.names.index(report.nodeid) % 255)
 
     @pytest.hookimpl(tryfirst=True)
     def pytest_runtestloop(self, session: pytest.Session) -> bool | None:
-        """True when all is done; None in each child, where pytest goes on and runs the tests."""
+        """Return True in the parent when all mutants are done, and None in each child so that pytest runs the tests."""
         self.names = [item.nodeid for item in session.items]
         pid = os.fork()
         if not pid:
@@ -199,41 +204,41 @@ class SelfUpgradeSpec:
         _, status, used = os.wait4(pid, 0)
         if status:
             return True
-        most = int(5 + 2 * (used.ru_utime + used.ru_stime))
+        cpu_limit = int(5 + 2 * (used.ru_utime + used.ru_stime))
         self.killed = 0
         waiting, running = self.mutants[::-1], dict[int, str]()
-        signs: dict[int, tuple[object, float]] = {}
+        activity: dict[int, tuple[object, float]] = {}
         while waiting or running:
             if waiting and len(running) < len(os.sched_getaffinity(0)):
                 fault, path, code = waiting.pop()
                 pid = os.fork()
                 if not pid:
-                    resource.setrlimit(resource.RLIMIT_CPU, (most, most))
-                    put_in_place(path, code)
+                    resource.setrlimit(resource.RLIMIT_CPU, (cpu_limit, cpu_limit))
+                    install_mutant(path, code)
                     return None
                 running[pid] = fault
                 continue
             pid, status = os.waitpid(-1, os.WNOHANG)
             if pid:
-                self._judge(session, running.pop(pid), os.waitstatus_to_exitcode(status))
+                self._record_result(session, running.pop(pid), os.waitstatus_to_exitcode(status))
                 continue
             time.sleep(0.05)
             for pid in running:
-                sign, now = sign_of_life(pid), time.monotonic()
-                if signs.get(pid, ("", now))[0] != sign:
-                    signs[pid] = (sign, now)
-                elif now - signs[pid][1] > HANGS_AFTER and not has_children(pid):
+                marker, now = activity_marker(pid), time.monotonic()
+                if activity.get(pid, ("", now))[0] != marker:
+                    activity[pid] = (marker, now)
+                elif now - activity[pid][1] > HANGS_AFTER and not has_children(pid):
                     os.kill(pid, signal.SIGKILL)
         return True
 
-    def _judge(self, session: pytest.Session, fault: str, found_by: int) -> None:
+    def _record_result(self, session: pytest.Session, fault: str, found_by: int) -> None:
         assert self.killed is not None
         if found_by == 0:
-            why = next((f"  ({why})" for pattern, why in SAME.items() if re.search(pattern, fault)), "")
+            why = next((f"  ({why})" for pattern, why in EQUIVALENT.items() if re.search(pattern, fault)), "")
             print(f"  {fault}{why}", file=sys.__stdout__, flush=True)
             return
         self.killed += 1
-        # First for the next one, which is near by: most are found at once.
+        # Run this test first next time: the next mutant is nearby, so the same test usually detects it.
         session.items.sort(key=lambda item: item.nodeid != self.names[found_by - 1])
 
 
@@ -248,20 +253,20 @@ def main() -> int:
         if os.environ.get("CORE", "") not in core.name:
             continue
         print(f"{core.name}, survivors:", flush=True)
-        self_upgrade, parent = SelfUpgradeSpec(core), os.getpid()
+        plugin, parent = MutationRun(core), os.getpid()
         tests = [str(path) for pattern in core.tests.split() for path in sorted(Path("tests/unit").glob(pattern))]
         with open(os.devnull, "w") as nowhere, contextlib.redirect_stdout(nowhere):
             status = pytest.main(
                 ["-xqsp", "no:cacheprovider", "--tb=no", "--timeout=0", "--hypothesis-profile=mutate", *tests],
-                [self_upgrade],
+                [plugin],
             )
         if os.getpid() != parent:
             os._exit(status)
-        faulthandler.cancel_dump_traceback_later()  # which tests/conftest.py began, to end this process
-        if self_upgrade.killed is None:
-            print(f"{core.name}: its tests fail without any fault: pytest {' '.join(tests)}", file=sys.stderr)
+        faulthandler.cancel_dump_traceback_later()  # tests/conftest.py set this timer to end the process
+        if plugin.killed is None:
+            print(f"{core.name}: the tests fail without a mutation: pytest {' '.join(tests)}", file=sys.stderr)
             return 2
-        total, killed = len(self_upgrade.mutants), self_upgrade.killed
+        total, killed = len(plugin.mutants), plugin.killed
         table.append(f"{core.name:20}{total:9}{killed:9}{100 * killed / total:9.1f}")
         enough = enough and 100 * killed >= GOAL * total
     print("", *table, sep="\n")
@@ -271,4 +276,4 @@ def main() -> int:
 if __name__ == "__main__":
     result = main()
     sys.stdout.flush()
-    os._exit(result)  # gRPC, where it was forked, would wait for its threads for ever
+    os._exit(result)  # after a fork, gRPC would wait forever for its threads

@@ -1,12 +1,13 @@
-"""`make soak`: power cuts at random moments under a writer, of one host or of all, again and again.
+"""`make soak`: repeatedly cut the power of one host or all hosts at random times, under write load.
 
-CUTS (30)           how many; every third is one of all hosts
-MODE (static-pod)   how the control plane runs; mixed: each component of each host as chance will have it
-SEED                of the random choices; printed
-VERSION (v1.34.3)   of Kubernetes
+Environment:
+    CUTS: Number of power cuts (default 30). A third of them hit all hosts.
+    MODE: Run mode of the control plane (default static-pod). "mixed" picks one at random per component and host.
+    SEED: Seed for the random choices. It is printed at the start.
+    VERSION: Kubernetes version (default: the lab's current version).
 
-Exits non-zero when anything that was acknowledged is lost, or the cluster is not whole again without anybody's help;
-then the hosts' logs are in build/logs/soak.
+Exits non-zero if an acknowledged write is lost or the cluster does not recover by itself. The hosts' logs are then
+saved in build/logs/soak.
 """
 
 from __future__ import annotations
@@ -27,23 +28,23 @@ from tests.support.paths import REPOSITORY
 LOGS = REPOSITORY / "build" / "logs" / "soak"
 
 
-def cut(operator: Operator, victims: list[Host], dice: random.Random, number: int) -> Load:
-    """A writer is at work when it happens."""
+def cut(operator: Operator, victims: list[Host], rng: random.Random, number: int) -> Load:
+    """Cut the power of `victims` under write load, and check that the cluster recovers without data loss."""
     names = "all hosts" if victims == operator.hosts else victims[0].name
     with operator.steps.step(f"{number}. power cut of {names}"):
         with Load(operator, reads=1, watches=0, timeout=2.0, name=f"cut-{number}") as load:
-            time.sleep(dice.uniform(1, 3))
+            time.sleep(rng.uniform(1, 3))
             operator.lab.cut_power(*victims)
-            time.sleep(dice.uniform(0, 3))
-            back = time.time()
+            time.sleep(rng.uniform(0, 3))
+            powered_on = time.time()
             operator.lab.restore_power(*victims)
             operator.retry("the API answers", lambda: operator.kubectl("get", "--raw=/readyz").strip() == "ok", 180)
         if not load.created:
-            raise LabError("the writer was never answered: this cut would prove nothing")
-        blackout.heartbeats(operator, back)
-        checks.whole(operator)
+            raise LabError("no write succeeded, so this power cut proves nothing")
+        blackout.heartbeats(operator, powered_on)
+        checks.cluster_works(operator)
         nothing_lost(load)
-    operator.steps.figure("  writes acknowledged, all there", str(len(load.created)))
+    operator.steps.figure("  acknowledged writes, none lost", str(len(load.created)))
     return load
 
 
@@ -52,11 +53,11 @@ def nothing_lost(load: Load) -> None:
         raise LabError(f"{load.name}: {len(lost)} of {len(load.created)} acknowledged writes are lost, first {lost[0]}")
 
 
-def series(hosts: list[Host], cuts: int, dice: random.Random) -> list[list[Host]]:
-    """Whose power is cut, cut by cut."""
+def series(hosts: list[Host], cuts: int, rng: random.Random) -> list[list[Host]]:
+    """Return the hosts to power off, for each cut."""
     found = [hosts] * (cuts // 3)
-    found += [[dice.choice(hosts)] for _ in range(cuts - len(found))]
-    dice.shuffle(found)
+    found += [[rng.choice(hosts)] for _ in range(cuts - len(found))]
+    rng.shuffle(found)
     return found
 
 
@@ -64,20 +65,20 @@ def main() -> int:
     cuts, seed = int(os.environ.get("CUTS") or "30"), int(os.environ.get("SEED") or random.randrange(10**6))
     mode = os.environ.get("MODE") or run_modes.MODES[0]
     if mode not in (*run_modes.MODES, run_modes.MIXED):
-        print(f"error: MODE={mode}: there are {', '.join((*run_modes.MODES, run_modes.MIXED))}", file=sys.stderr)
+        print(f"error: MODE={mode}: expected one of {', '.join((*run_modes.MODES, run_modes.MIXED))}", file=sys.stderr)
         return 2
     repeat = f"make soak MODE={mode} CUTS={cuts} SEED={seed}"
     print(repeat, flush=True)
-    dice = random.Random(seed)
+    rng = random.Random(seed)
     with Lab("soak") as lab:
         operator = Operator.with_hosts(lab, "trixie", os.environ.get("VERSION") or CURRENT, 3, 1)
         try:
-            run_modes.build(operator, mode, dice)
+            run_modes.build(operator, mode, rng)
             checks.deploy_echo(operator)
-            checks.whole(operator)
-            planned = enumerate(series(operator.hosts, cuts, dice), 1)
-            loads = [cut(operator, victims, dice, number) for number, victims in planned]
-            for load in loads:  # nor by a later cut
+            checks.cluster_works(operator)
+            planned = enumerate(series(operator.hosts, cuts, rng), 1)
+            loads = [cut(operator, victims, rng, number) for number, victims in planned]
+            for load in loads:  # a later cut must not lose earlier writes either
                 nothing_lost(load)
             checks.nothing_to_change(operator)
         except LabError as error:

@@ -1,4 +1,4 @@
-"""The older world: bookworm hosts, Kubernetes v1.20, etcd 3.4: bootstrap, join and a power cut of all. In order."""
+"""The oldest supported stack (bookworm, Kubernetes v1.20, etcd 3.4): init, join and a blackout. Run in order."""
 
 from __future__ import annotations
 
@@ -21,9 +21,9 @@ def operator(lab: Lab) -> Operator:
 
 
 def test_four_hosts_become_a_cluster(operator: Operator) -> None:
-    checks.whole(operator)
+    checks.cluster_works(operator)
     assert {n["status"]["nodeInfo"]["kubeletVersion"] for n in operator.get("nodes")["items"]} == {OLDEST}
 
 
-def test_a_power_cut_of_all_hosts_is_survived(operator: Operator) -> None:
+def test_cluster_survives_power_cut_of_all_hosts(operator: Operator) -> None:
     blackout.survive(operator)

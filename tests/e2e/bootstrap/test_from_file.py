@@ -1,4 +1,4 @@
-"""One bootstrap of all hosts that cluster.yaml names: `kfctl init` waits while the others join."""
+"""A single bootstrap of all hosts in cluster.yaml: `kfctl init` waits while the other hosts join."""
 
 from __future__ import annotations
 
@@ -22,21 +22,21 @@ def operator(lab: Lab) -> Operator:
     return operator
 
 
-def test_the_cluster_is_whole(operator: Operator) -> None:
-    checks.whole(operator)
+def test_cluster_is_healthy(operator: Operator) -> None:
+    checks.cluster_works(operator)
 
 
-def test_it_was_one_operation_and_no_join(operator: Operator) -> None:
+def test_bootstrap_is_the_only_operation(operator: Operator) -> None:
     operations = json.loads(operator.first.run("kfctl", "operation", "list", "-o", "json"))
     assert [(each["kind"], each["status"]) for each in operations] == [("bootstrap", "succeeded")]
 
 
-def test_a_plan_has_nothing_to_change(operator: Operator) -> None:
+def test_plan_shows_no_changes(operator: Operator) -> None:
     checks.nothing_to_change(operator)
 
 
-def test_the_printed_tokens_are_used_up(operator: Operator) -> None:
+def test_bootstrap_tokens_are_used_up(operator: Operator) -> None:
     tokens = json.loads(operator.first.run("kfctl", "token", "list", "-o", "json"))
     assert sorted((each["role"], each["usesLeft"]) for each in tokens) == [("control-plane", 1), ("worker", 1)], (
-        "only those of the join commands that init printed at its end"
+        "only the tokens of the join commands that init printed last should remain"
     )

@@ -1,4 +1,4 @@
-"""The packages on bookworm and trixie: installed, upgraded under a running cluster, removed, purged. In order."""
+"""Install, upgrade (while the cluster runs), remove and purge the packages on bookworm and trixie. Run in order."""
 
 from __future__ import annotations
 
@@ -17,9 +17,9 @@ from tests.support.cluster.releases import release
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
 NEWER = "0.1.0+newer"
 UNITS = ("kubefort-agent.service", "kubefort-vip.service", "kubefort-coordinator.service")
-PLACES = ("/etc", "/usr", "/opt", "/var/lib", "/run/kubefort", "/run/kubefort-vip", "/var/log/pods")
-# What others keep there and change by themselves: the runtime's store, dpkg's records, systemd's clocks and seeds.
-OTHERS = re.compile(
+SEARCH_PATHS = ("/etc", "/usr", "/opt", "/var/lib", "/run/kubefort", "/run/kubefort-vip", "/var/log/pods")
+# Paths that other software changes: the container runtime's store, dpkg's database, systemd's timestamps and seeds.
+IGNORED = re.compile(
     r"/var/lib/(containerd|docker|dpkg|apt|systemd|private|cni/results|polkit-1)(/|$)|/var/lib/systemd|/etc/ld.so.cache"
     r"|__pycache__|/etc/(machine-id|mtab|resolv.conf)$|/var/lib/(cni|kubelet)$"
 )
@@ -38,19 +38,21 @@ def before(operator: Operator) -> set[str]:
 
 @pytest.fixture(scope="module")
 def newer(tmp_path_factory: pytest.TempPathFactory) -> list[Path]:
-    """The same packages under a higher version."""
+    """Build the same packages with a higher version."""
     return release(tmp_path_factory.mktemp("newer"), NEWER)
 
 
 def files(host: Host) -> set[str]:
-    """Every file, folder and link below PLACES that is not of OTHERS."""
-    found = host.run("find", *PLACES, "-xdev", check=False).splitlines()
-    return {path for path in found if path.startswith("/") and not OTHERS.search(path)}
+    """Return every file, directory and link under SEARCH_PATHS that IGNORED does not match."""
+    found = host.run("find", *SEARCH_PATHS, "-xdev", check=False).splitlines()
+    return {path for path in found if path.startswith("/") and not IGNORED.search(path)}
 
 
-def programs(host: Host) -> set[tuple[str, str]]:
-    """Process ids and names of kubelet and of what it runs, but for those that end by themselves when a busy machine
-    makes them lose their election, and for what waits for these.
+def processes(host: Host) -> set[tuple[str, str]]:
+    """Return (PID, name) of kubelet and the processes that it runs.
+
+    Components that exit if a busy machine makes them lose their leader election are left out, and so are the processes
+    that wait for them.
     """
     rows = [line.split() for line in host.run("ps", "-eo", "pid=,comm=").splitlines()]
     return {
@@ -66,7 +68,7 @@ def test_install(operator: Operator, before: set[str]) -> None:
     )
     for unit in UNITS:
         assert host.run("systemctl", "is-enabled", unit).strip() == "enabled"
-        assert host.run("systemctl", "is-active", unit, check=False).strip() == "inactive", "quiet until the host joins"
+        assert host.run("systemctl", "is-active", unit, check=False).strip() == "inactive", "inactive until the host joins"
         assert host.run("systemctl", "is-failed", unit, check=False).strip() != "failed"
     assert re.search(r"\d+\.\d+\.\d+", host.run("kfctl", "version"))
     shipped = host.run("dpkg", "--listfiles", *PACKAGES)
@@ -75,12 +77,12 @@ def test_install(operator: Operator, before: set[str]) -> None:
     assert "usage" in host.run("kubefort-agent", "--help").lower()
 
 
-def test_upgrade_leaves_what_runs_alone(operator: Operator, newer: list[Path]) -> None:
+def test_package_upgrade_restarts_no_component(operator: Operator, newer: list[Path]) -> None:
     host = operator.first
     operator.init()
     checks.nodes_ready(operator)
     checks.system_pods_ready(operator)
-    running = programs(host)
+    running = processes(host)
     for package in newer:
         host.put(package, f"/root/newer/{package.name}")
     with operator.steps.step("upgrade the packages"):
@@ -89,23 +91,23 @@ def test_upgrade_leaves_what_runs_alone(operator: Operator, newer: list[Path]) -
     for unit in ("kubefort-agent.service", "kubefort-coordinator.service"):
         assert host.run("systemctl", "is-active", unit).strip() == "active"
     operator.retry("kfctl status is healthy", lambda: host.run_coded("kfctl", "status")[0] == 0, 90)
-    assert programs(host) >= running
+    assert processes(host) >= running
     checks.nothing_to_change(operator)
     overview = json.loads(host.run("kfctl", "status", "-o", "json"))
     assert NEWER in json.dumps(overview)
     checks.nodes_ready(operator)
 
 
-def test_remove_lets_the_cluster_run_and_keeps_its_record(operator: Operator) -> None:
+def test_remove_keeps_cluster_running_and_keeps_coordinator_state(operator: Operator) -> None:
     host = operator.first
-    running = programs(host)
+    running = processes(host)
     host.run("dpkg", "--remove", *reversed(PACKAGES), timeout=120)
-    assert programs(host) >= running
+    assert processes(host) >= running
     assert host.exists("/var/lib/kubefort/coordinator/kubefort.db")
     assert not host.exists("/usr/lib/kubefort"), host.run("find", "/usr/lib/kubefort", check=False)
     operator.install()
     operator.retry("kfctl status is healthy", lambda: host.run_coded("kfctl", "status")[0] == 0, 90)
-    assert programs(host) >= running
+    assert processes(host) >= running
 
 
 def test_purge_keeps_the_keys_of_a_running_cluster(operator: Operator) -> None:
@@ -123,7 +125,7 @@ def test_reset_and_purge_leave_only_etcd_data_and_its_keys(operator: Operator, b
     host = operator.first
     host.run("kfctl", "reset", host.name, "--yes", timeout=300)
     host.run("dpkg", "--purge", *reversed(PACKAGES), timeout=120)
-    leftovers.delete_kept(host)
+    leftovers.delete_retained_etcd_data(host)
     assert host.exists("/var/lib/kubefort/coordinator/retired-1/snapshots/kept.db.gz.age")
     host.run("rm", "-r", "/var/lib/kubefort/coordinator")
     host.run("rmdir", "/var/lib/kubefort")

@@ -1,4 +1,4 @@
-"""What cluster.yaml can say, seen in a real cluster: each setting where it has its effect."""
+"""Check that each cluster.yaml setting takes effect in a real cluster."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ import pytest
 from tests.lab import Lab, bundle
 from tests.lab.artifacts import CURRENT
 from tests.support.cluster import checks
-from tests.support.cluster.background_command import Typed
+from tests.support.cluster.background_command import BackgroundCommand
 from tests.support.cluster.operator import BUNDLE, CLUSTER_FILE, Operator
 from tests.support.cluster.retry import bootstrap
-from tests.support.cluster.run_modes import ways
+from tests.support.cluster.run_modes import active_modes
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1200)]
 VERSION = CURRENT
@@ -53,7 +53,7 @@ def operator(lab: Lab) -> Operator:
     operator.first.write(CLUSTER_FILE, json.dumps(document))
     bootstrap(operator)
     checks.deploy_echo(operator)
-    checks.whole(operator)
+    checks.cluster_works(operator)
     return operator
 
 
@@ -63,9 +63,9 @@ def pod(operator: Operator, name: str) -> Any:
 
 def test_dual_stack(operator: Operator) -> None:
     for each in operator.get("pods", "--selector=app=echo")["items"]:
-        four, six = (address["ip"] for address in each["status"]["podIPs"])
-        assert four.startswith("10.60."), each["status"]
-        assert six.startswith("fd00:60:"), each["status"]
+        ipv4, ipv6 = (address["ip"] for address in each["status"]["podIPs"])
+        assert ipv4.startswith("10.60."), each["status"]
+        assert ipv6.startswith("fd00:60:"), each["status"]
 
 
 def test_encryption_at_rest(operator: Operator) -> None:
@@ -75,7 +75,7 @@ def test_encryption_at_rest(operator: Operator) -> None:
     assert "plainly" not in stored
 
 
-def test_a_hosts_labels_and_taints(operator: Operator) -> None:
+def test_host_labels_and_taints(operator: Operator) -> None:
     node = operator.get("node", operator.workers[0].name)
     assert node["metadata"]["labels"]["disk"] == "ssd"
     assert node["spec"]["taints"] == [TAINT]
@@ -92,16 +92,16 @@ def test_patches(operator: Operator) -> None:
     assert {node["status"]["capacity"]["pods"] for node in operator.get("nodes")["items"]} == {"42"}
 
 
-def test_keys_and_names_of_certificates(operator: Operator) -> None:
+def test_key_algorithm_and_cert_sans(operator: Operator) -> None:
     for name in ("ca", "apiserver", "etcd/server"):
-        said = operator.first.run("openssl", "x509", "-noout", "-text", "-in", f"/etc/kubernetes/pki/{name}.crt")
-        assert "rsaEncryption" in said
-        assert "(2048 bit)" in said
+        output = operator.first.run("openssl", "x509", "-noout", "-text", "-in", f"/etc/kubernetes/pki/{name}.crt")
+        assert "rsaEncryption" in output
+        assert "(2048 bit)" in output
     names = operator.first.run("openssl", "x509", "-noout", "-text", "-in", "/etc/kubernetes/pki/apiserver.crt")
     assert "DNS:api.example.org" in names
 
 
-def test_a_second_plan_has_nothing_to_change(operator: Operator) -> None:
+def test_plan_shows_no_changes(operator: Operator) -> None:
     checks.nothing_to_change(operator)
 
 
@@ -113,13 +113,13 @@ def test_apply_finishes_after_kfctl_is_killed(operator: Operator) -> None:
     components = {"kube-controller-manager": {"runMode": "systemd"}, "kube-scheduler": {"extraArgs": {"v": "3"}}}
     document = {"apiVersion": "kubefort.dev/v1", "kind": "Cluster", "components": components}
     operator.first.write("/root/changed.yaml", json.dumps(document))
-    with Typed(operator.first, "kfctl", "apply", "-f", "/root/changed.yaml") as applying:
+    with BackgroundCommand(operator.first, "kfctl", "apply", "-f", "/root/changed.yaml") as applying:
         applying.wait_for("Run kube-controller-manager", 120)
         applying.signal("KILL")
         assert "Restart kube-scheduler" not in applying.wait()[1], "kfctl was killed during the first operation"
     succeeded = {"convert": "succeeded", "configure": "succeeded"}
     operator.retry("both operations have succeeded", lambda: statuses() == succeeded, 600)
-    assert ways(operator.first, "kube-controller-manager") == ["systemd"]
+    assert active_modes(operator.first, "kube-controller-manager") == ["systemd"]
     assert "--v=3" in operator.first.run("pgrep", "-ax", "kube-scheduler")
-    operator.first.run("kfctl", "plan", "-f", "/root/changed.yaml")  # exits with 3 if anything is left
+    operator.first.run("kfctl", "plan", "-f", "/root/changed.yaml")  # exits with 3 if changes remain
     checks.nothing_to_change(operator)

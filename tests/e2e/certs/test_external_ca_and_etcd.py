@@ -1,4 +1,4 @@
-"""A cluster whose etcd others run, and whose certificates others sign. In order."""
+"""A cluster with external etcd and external CAs. The tests run in order."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.lab import Host, Lab, bundle
 from tests.lab.artifacts import CURRENT, PREVIOUS_MINOR
 from tests.lab.shell import LabError
 from tests.support.cluster import checks
-from tests.support.cluster.external_ca import Outside
+from tests.support.cluster.external_ca import ExternalCA
 from tests.support.cluster.operator import Operator
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
@@ -24,8 +24,8 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
 OLD, NEW = PREVIOUS_MINOR, CURRENT
 
 
-def start_etcd(host: Host, ca: Outside) -> str:
-    """Its URL."""
+def start_etcd(host: Host, ca: ExternalCA) -> str:
+    """Start a standalone etcd on the host and return its client URL."""
     key, url = identity.new_key(), f"https://{host.address}:2379"
     wanted = Certificate("etcd", "etcd", "etcd", (), ("server", "client"), (), (host.address,))
     pems = {"key": key, "cert": ca.sign(csr_for(key, wanted)), "trusted-ca": ca.chain}
@@ -37,17 +37,17 @@ def start_etcd(host: Host, ca: Outside) -> str:
     return url
 
 
-def clerk(host: Host, cas: dict[str, Outside], stop: threading.Event) -> None:
-    """Carries requests out and certificates in."""
+def sign_csrs(host: Host, cas: dict[str, ExternalCA], stop: threading.Event) -> None:
+    """Sign pending CSRs and import the certificates until `stop` is set."""
     while not stop.wait(4):
         with contextlib.suppress(LabError):  # there is no coordinator yet
-            asked = json.loads(host.run("kfctl", "certs", "csr", "--output=json"))
-            for each in asked:
+            csrs = json.loads(host.run("kfctl", "certs", "csr", "--output=json"))
+            for each in csrs:
                 host.write(f"/root/{each['name']}.crt", cas[each["ca"]].sign(each["csr"]))
-            if asked:
+            if csrs:
                 print(
                     host.run_coded(
-                        "kfctl", "certs", "import", *(f"/root/{each['name']}.crt" for each in asked), check=False
+                        "kfctl", "certs", "import", *(f"/root/{each['name']}.crt" for each in csrs), check=False
                     )
                 )
 
@@ -55,15 +55,15 @@ def clerk(host: Host, cas: dict[str, Outside], stop: threading.Event) -> None:
 @pytest.fixture(scope="module")
 def operator(lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Operator]:
     directory = tmp_path_factory.mktemp("outside")
-    cas = {name: Outside(directory, name) for name in ("etcd", "front-proxy")}
-    cas["kubernetes"] = Outside(directory, "kubernetes", Outside(directory, "root"))
+    cas = {name: ExternalCA(directory, name) for name in ("etcd", "front-proxy")}
+    cas["kubernetes"] = ExternalCA(directory, "kubernetes", ExternalCA(directory, "root"))
     operator = Operator.with_hosts(lab, "trixie", OLD, 1, 1)
     for name, each in cas.items():
         operator.first.write(f"/root/{name}.pem", each.chain)
     operator.settings["certificateAuthorities"] = {name: {"certFile": f"/root/{name}.pem"} for name in cas}
     operator.settings["externalEtcd"] = [start_etcd(lab.create("db", "trixie"), cas["etcd"])]
     stop = threading.Event()
-    thread = threading.Thread(target=clerk, args=(operator.first, cas, stop))
+    thread = threading.Thread(target=sign_csrs, args=(operator.first, cas, stop))
     thread.start()
     try:
         operator.build_from_file()
@@ -73,12 +73,12 @@ def operator(lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Ope
         thread.join()
 
 
-def test_another_control_plane_joins_and_none_has_etcd_or_an_authoritys_key(operator: Operator, lab: Lab) -> None:
+def test_second_control_plane_joins_and_no_host_has_etcd_or_ca_key(operator: Operator, lab: Lab) -> None:
     operator.control_planes.append(second := lab.create("cp2", "trixie"))
     operator.install_on(second)
     operator.join(second)
     checks.deploy_echo(operator)
-    checks.pods_talk(operator)
+    checks.pod_network_works(operator)
     for host in operator.hosts:
         assert (
             host.run(
@@ -98,15 +98,15 @@ def test_another_control_plane_joins_and_none_has_etcd_or_an_authoritys_key(oper
         assert host.run_coded("pgrep", "-x", "etcd", check=False)[0] == 1
 
 
-def test_it_is_upgraded_with_a_copy_of_that_etcd_before(operator: Operator) -> None:
+def test_upgrade_saves_snapshot_of_external_etcd(operator: Operator) -> None:
     operator.add_bundle(bundle.ensure(NEW))
     operator.kfctl("upgrade", "apply", NEW)
     assert checks.kubelets(operator) == {NEW}
-    (copy,) = json.loads(operator.kfctl("etcd", "snapshot", "list", "--output=json"))
-    assert copy["keys"] > 100
+    (snapshot,) = json.loads(operator.kfctl("etcd", "snapshot", "list", "--output=json"))
+    assert snapshot["keys"] > 100
 
 
-def test_a_control_plane_leaves(operator: Operator) -> None:
+def test_control_plane_host_can_be_reset(operator: Operator) -> None:
     operator.kfctl("reset", operator.control_planes.pop().name, "--yes")
     checks.nodes_ready(operator)
     checks.nothing_to_change(operator)

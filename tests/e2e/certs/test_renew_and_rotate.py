@@ -1,6 +1,6 @@
-"""Certificates are renewed, and authorities and keys replaced, in a cluster that is used. In order.
+"""Renew certificates and rotate CAs and keys under load. The tests run in order.
 
-Each step has a load of its own, with the administrator's kubeconfig as it is then: one from before `accept` would end.
+Each step starts its own load with the current admin kubeconfig, because one from before `accept` stops working.
 """
 
 from __future__ import annotations
@@ -32,18 +32,18 @@ def operator(lab: Lab) -> Operator:
     operator.first.write(CLUSTER_FILE, json.dumps(json.loads(operator.cluster_file()) | {"encryptionAtRest": True}))
     bootstrap(operator)
     checks.deploy_echo(operator)
-    checks.whole(operator)
+    checks.cluster_works(operator)
     return operator
 
 
 def certificates(operator: Operator) -> dict[tuple[str, str], dict[str, Any]]:
-    """(host, name) → the certificate, as agents report it."""
+    """Return the certificates that the agents report, by (host, certificate name)."""
     listed = json.loads(operator.first.run("kfctl", "certs", "list", "--output=json"))
     return {(each["host"], each["certificate"]["name"]): each["certificate"] for each in listed}
 
 
 def under_load(operator: Operator, name: str, *command: str) -> None:
-    """Nobody who writes, reads or watches through the virtual IP may notice the command."""
+    """Run a command and assert that no write, read or watch through the virtual IP is disrupted."""
     with Load(operator, name=name) as load:
         with operator.steps.step(f"{' '.join(command)} under load"):
             operator.first.run(*command, timeout=2400)
@@ -53,21 +53,21 @@ def under_load(operator: Operator, name: str, *command: str) -> None:
         assert (load.failed, load.missed()) == ([], 0)
 
 
-def test_renewed_certificates_are_served_at_the_end(operator: Operator) -> None:
+def test_renewed_certificates_are_served(operator: Operator) -> None:
     before = certificates(operator)
     assert {host for host, _ in before} == {host.name for host in operator.hosts}
-    youngest = max(each["notBefore"] for each in before.values())
-    operator.retry("certificates older than clocks may differ", lambda: issued_before(youngest, time.time()), 120)
+    newest = max(each["notBefore"] for each in before.values())
+    operator.retry("the certificates are older than the allowed clock skew", lambda: issued_before(newest, time.time()), 120)
     under_load(operator, "renew", "kfctl", "certs", "renew")
     after = certificates(operator)
-    ours = [key for key in before if key[1] not in ("kubelet", "ca", "etcd/ca", "front-proxy-ca")]
-    assert ours
-    assert [key for key in ours if after[key]["notBefore"] <= before[key]["notBefore"]] == []
+    renewable = [key for key in before if key[1] not in ("kubelet", "ca", "etcd/ca", "front-proxy-ca")]
+    assert renewable
+    assert [key for key in renewable if after[key]["notBefore"] <= before[key]["notBefore"]] == []
     assert {each["served"] for each in after.values()} == {"", "this"}
 
 
 @pytest.mark.parametrize("step", ["accept", "use", "drop"])
-def test_nobody_notices_another_authority(operator: Operator, step: str) -> None:
+def test_ca_rotation_causes_no_downtime(operator: Operator, step: str) -> None:
     before = certificates(operator)
     under_load(operator, f"ca-{step}", "kfctl", "certs", "rotate-ca", f"--until={step}")
     after = certificates(operator)
@@ -75,10 +75,10 @@ def test_nobody_notices_another_authority(operator: Operator, step: str) -> None
         assert ((host.name, "ca (2)") in after) == (step != "drop")
         changed = after[host.name, "kubelet"]["issuerKeyId"] != before[host.name, "kubelet"]["issuerKeyId"]
         assert changed == (step == "use"), host.name
-    checks.whole(operator)
+    checks.cluster_works(operator)
 
 
-def test_the_old_authority_counts_nowhere_any_more(operator: Operator) -> None:
+def test_old_ca_is_no_longer_trusted(operator: Operator) -> None:
     config = yaml.safe_load(operator.first.read(ADMIN))
     ca = base64.b64decode(config["clusters"][0]["cluster"]["certificate-authority-data"]).decode()
     assert ca.count("BEGIN CERTIFICATE") == 1
@@ -92,7 +92,7 @@ def test_the_old_authority_counts_nowhere_any_more(operator: Operator) -> None:
     checks.nothing_to_change(operator)
 
 
-def test_nobody_notices_another_key_for_secrets(operator: Operator) -> None:
+def test_encryption_key_rotation_causes_no_downtime(operator: Operator) -> None:
     operator.kubectl("create", "secret", "generic", "kept", "--from-literal=word=mellon")
     under_load(operator, "encryption", "kfctl", "certs", "rotate-encryption-key")
     kept = operator.get("secret", "kept")["data"]["word"]
@@ -102,8 +102,8 @@ def test_nobody_notices_another_key_for_secrets(operator: Operator) -> None:
 
 
 def accepted(operator: Operator, token: str) -> set[bool]:
-    """Whether each API server knows the bearer."""
-    asked = (
+    """Return the set of answers of the API servers: True if one accepts the token, False if one rejects it."""
+    whoami = (
         "kubectl",
         "--kubeconfig=/dev/null",
         "--certificate-authority=/etc/kubernetes/pki/ca.crt",
@@ -112,14 +112,14 @@ def accepted(operator: Operator, token: str) -> set[bool]:
     )
     found = set()
     for host in operator.control_planes:
-        code, said = host.run_coded(*asked, f"--server=https://{host.address}:6443", f"--token={token}", check=False)
-        assert ("Unauthorized" if code else "system:serviceaccount:default:default") in said
+        code, output = host.run_coded(*whoami, f"--server=https://{host.address}:6443", f"--token={token}", check=False)
+        assert ("Unauthorized" if code else "system:serviceaccount:default:default") in output
         found.add(not code)
     return found
 
 
-def test_old_tokens_count_until_their_key_is_dropped_whatever_the_power_does(operator: Operator) -> None:
-    """Hosts come back with the keys of their step from their own disks."""
+def test_old_tokens_are_valid_until_key_is_dropped_even_after_power_cut(operator: Operator) -> None:
+    """Each host restarts with the keys of the current rotation step, read from its own disk."""
     metadata = {"name": "lasting", "annotations": {"kubernetes.io/service-account.name": "default"}}
     secret = {"apiVersion": "v1", "kind": "Secret", "type": "kubernetes.io/service-account-token", "metadata": metadata}
     operator.kubectl("create", "-f", "-", stdin=json.dumps(secret).encode())
@@ -128,9 +128,9 @@ def test_old_tokens_count_until_their_key_is_dropped_whatever_the_power_does(ope
     new = operator.kubectl("create", "token", "default").strip()
     operator.lab.cut_power()
     operator.lab.restore_power(wait=True)
-    checks.whole(operator)
+    checks.cluster_works(operator)
     assert [accepted(operator, token) for token in (old, new)] == [{True}, {True}]
     under_load(operator, "sa-drop", "kfctl", "certs", "rotate-sa-key", "--grace-period=10s")
     lasting = base64.b64decode(operator.get("secret", "lasting")["data"]["token"]).decode()
     assert [accepted(operator, token) for token in (old, new, lasting)] == [{False}, {True}, {True}]
-    checks.whole(operator)
+    checks.cluster_works(operator)

@@ -1,4 +1,4 @@
-"""One control-plane host that somebody meddles with: all is put back and told; after a reset, nothing is left."""
+"""Drift on a control-plane host is corrected and reported, and a reset leaves nothing behind."""
 
 from __future__ import annotations
 
@@ -9,14 +9,14 @@ import pytest
 from tests.lab import Host, Lab
 from tests.lab.artifacts import CURRENT
 from tests.support.cluster import checks, leftovers
-from tests.support.cluster.drift import LATER, Case, is_put_right
+from tests.support.cluster.drift import LATER, Case, assert_corrected
 from tests.support.cluster.operator import BUNDLE, Operator
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
 
 PKI = "/etc/kubernetes/pki"
 MANIFESTS = "/etc/kubernetes/manifests"
-KEPT = "/var/lib/kubefort/secrets/certificates"
+CERTIFICATE_CACHE = "/var/lib/kubefort/secrets/certificates"
 SCHEDULER = "pgrep -x kube-scheduler"
 
 CASES = (
@@ -59,8 +59,8 @@ CASES = (
         "scheduler.conf",
     ),
     Case(
-        "certificate that is renewed: whoever does not read it again is made anew",
-        f"{SCHEDULER} >/run/old-process && rm /etc/kubernetes/scheduler.conf {KEPT}/scheduler.conf.pem",
+        "renewed certificate: a component that does not reload it is restarted",
+        f"{SCHEDULER} >/run/old-process && rm /etc/kubernetes/scheduler.conf {CERTIFICATE_CACHE}/scheduler.conf.pem",
         f'new=$({SCHEDULER}) && test -n "$new" -a "$new" != "$(cat /run/old-process)"',
         "kube-scheduler.yaml: +    kubefort.io/read-at-start",
     ),
@@ -84,14 +84,14 @@ CASES = (
         "99-kubefort.conf",
     ),
     Case(
-        "swap that returns at boot",
+        "swap enabled in fstab",
         "echo '/dev/sdx none swap sw 0 0' >>/etc/fstab",
         "! grep -q ^/dev/sdx /etc/fstab",
         "/dev/sdx",
     ),
     Case("lost link", "rm /usr/local/bin/etcdctl", "test -x /usr/local/bin/etcdctl", "/usr/local/bin/etcdctl"),
     Case(
-        "damaged program",
+        "corrupt binary",
         f"printf x >>/opt/kubefort/bin/{CURRENT}/etcdctl",
         f'test "$(tail -c 1 /opt/kubefort/bin/{CURRENT}/etcdctl)" != x',
         "sha256",
@@ -123,7 +123,7 @@ def operator(lab: Lab) -> Iterator[Operator]:
 
 @pytest.fixture(scope="module")
 def before(operator: Operator) -> leftovers.Snapshot:
-    """The host with our packages, before it becomes a cluster."""
+    """Capture the host's state after the packages are installed and before `kfctl init`."""
     return leftovers.snapshot(operator.first)
 
 
@@ -136,22 +136,22 @@ def host(operator: Operator, before: leftovers.Snapshot) -> Host:
 
 
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case.name)
-def test_drift_is_put_back_and_told(operator: Operator, host: Host, case: Case) -> None:
-    is_put_right(operator, host, case)
+def test_drift_is_corrected_and_reported(operator: Operator, host: Host, case: Case) -> None:
+    assert_corrected(operator, host, case)
 
 
-def test_after_all_that_the_cluster_is_well(operator: Operator, host: Host) -> None:
+def test_cluster_is_healthy_after_all_drift(operator: Operator, host: Host) -> None:
     checks.nodes_ready(operator, 120)
     checks.api_servers_ready(operator)
     checks.nothing_to_change(operator, 120)
 
 
-def test_a_reset_leaves_nothing_and_init_works_again(
+def test_reset_leaves_nothing_and_init_works_again(
     operator: Operator, host: Host, before: leftovers.Snapshot
 ) -> None:
     host.run("kfctl", "reset", host.name, "--yes", "--force", timeout=300)
-    leftovers.delete_kept(host)
-    host.run("sed", "-i", "/^.dev.sdx/d", "/etc/fstab")  # the drift's own line, active again as it was written
+    leftovers.delete_retained_etcd_data(host)
+    host.run("sed", "-i", "/^.dev.sdx/d", "/etc/fstab")  # added by a drift case; the reset uncommented it
     found = leftovers.differences(before, leftovers.snapshot(host))
     assert not found, "\n".join(found)
     host.run("kfctl", "init", f"--bundle={BUNDLE}", timeout=600)

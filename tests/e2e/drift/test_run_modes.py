@@ -1,4 +1,4 @@
-"""Somebody meddles with components that run as units and in Docker, with both runtimes, and with a route."""
+"""Drift in systemd and Docker components, in both container runtimes and in a route is corrected."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 from tests.lab import Lab
 from tests.lab.artifacts import CURRENT
 from tests.support.cluster import checks
-from tests.support.cluster.drift import Case, is_put_right
+from tests.support.cluster.drift import Case, assert_corrected
 from tests.support.cluster.operator import Operator
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
@@ -91,11 +91,11 @@ def operator(lab: Lab) -> Iterator[Operator]:
 
 
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case.name)
-def test_drift_is_put_back_and_told(operator: Operator, case: Case) -> None:
-    is_put_right(operator, operator.first, case)
+def test_drift_is_corrected_and_reported(operator: Operator, case: Case) -> None:
+    assert_corrected(operator, operator.first, case)
 
 
-def test_after_all_that_the_cluster_is_well(operator: Operator) -> None:
+def test_cluster_is_healthy_after_all_drift(operator: Operator) -> None:
     checks.nodes_ready(operator, 120)
     checks.api_servers_ready(operator)
     checks.nothing_to_change(operator, 120)

@@ -1,4 +1,4 @@
-"""An etcd member that loses its data is rebuilt by itself; with two of three lost nothing is touched."""
+"""An etcd member that loses its data is rebuilt automatically. If two of three do, nothing is changed."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(2400)]
 
 DATA = "/var/lib/etcd/member"
 DAMAGE = {
-    # host → what happens to its member
+    # host → shell command that corrupts its member
     "cp2": f"truncate -s 4096 {DATA}/snap/db",
     "cp3": f"for log in {DATA}/wal/*.wal; do truncate -s 0 $log; done",
     "cp1": f"rm -rf {DATA}",
@@ -27,9 +27,9 @@ FILL = (
     " --cacert=/etc/kubernetes/pki/etcd/ca.crt --cert=/etc/kubernetes/pki/etcd/healthcheck-client.crt"
     " --key=/etc/kubernetes/pki/etcd/healthcheck-client.key put /filler </run/big || exit 0; done"
 )
-"""Ends with the first write that etcd refuses."""
-BOUND_S = 420.0
-"""Generous: kubelet's back-off is up to five minutes, and the lab's machine is busy."""
+"""A shell command that writes to etcd until a write is rejected."""
+TIMEOUT_S = 420.0
+"""Long, because kubelet backs off for up to five minutes and the machine is busy."""
 
 
 @pytest.fixture(scope="module")
@@ -49,19 +49,19 @@ def operator(lab: Lab) -> Iterator[Operator]:
 
 
 def members(operator: Operator) -> dict[str, int]:
-    """By name; one that was added and has not started has none yet."""
-    said = json.loads(checks.etcdctl(operator, "member", "list", "-w", "json"))
-    return {member.get("name", ""): member["ID"] for member in said["members"]}
+    """Return member IDs by name. A member that was added but has not started has an empty name."""
+    output = json.loads(checks.etcdctl(operator, "member", "list", "-w", "json"))
+    return {member.get("name", ""): member["ID"] for member in output["members"]}
 
 
-def follow(operator: Operator, name: str) -> None:
-    """Let another member lead: only a leader remembers what a member had acknowledged."""
+def make_follower(operator: Operator, name: str) -> None:
+    """Move leadership away from a member: only the leader remembers what a member has acknowledged."""
     status = json.loads(checks.etcdctl(operator, "endpoint", "status", "--cluster", "-w", "json"))
     ids = members(operator)
     if status[0]["Status"]["leader"] == ids[name]:
-        heir = next(id for each, id in ids.items() if each != name)
+        successor = next(id for each, id in ids.items() if each != name)
         endpoint = next(each["Endpoint"] for each in status if each["Status"]["header"]["member_id"] == ids[name])
-        checks.etcdctl(operator, f"--endpoints={endpoint}", "move-leader", f"{heir:x}")
+        checks.etcdctl(operator, f"--endpoints={endpoint}", "move-leader", f"{successor:x}")
 
 
 def damage(host: Host, how: str) -> None:
@@ -69,9 +69,9 @@ def damage(host: Host, how: str) -> None:
 
 
 @pytest.mark.parametrize("name", DAMAGE)
-def test_a_member_that_lost_its_data_is_rebuilt_by_itself(operator: Operator, name: str) -> None:
+def test_member_that_lost_its_data_is_rebuilt_automatically(operator: Operator, name: str) -> None:
     operator.kubectl("create", "configmap", f"kept-{name}", "--from-literal=a=b")
-    follow(operator, name)
+    make_follower(operator, name)
     before = members(operator)
     damage(operator.lab.host(name), DAMAGE[name])
 
@@ -80,36 +80,36 @@ def test_a_member_that_lost_its_data_is_rebuilt_by_itself(operator: Operator, na
         return {each for each in now if now[each] != before.get(each)} == {name}
 
     with operator.steps.step(f"{name}: {DAMAGE[name]}: rebuilt"):
-        operator.retry(f"{name} has another member", rebuilt, BOUND_S)
-        checks.etcd_whole(operator, BOUND_S)
-        checks.api_servers_ready(operator, BOUND_S)
+        operator.retry(f"{name} has a new member ID", rebuilt, TIMEOUT_S)
+        checks.etcd_healthy(operator, TIMEOUT_S)
+        checks.api_servers_ready(operator, TIMEOUT_S)
     assert f"the etcd member of {name} begins anew" in operator.first.run("kfctl", "events")
     operator.kubectl("get", "configmap", f"kept-{name}")
     checks.nothing_to_change(operator, 120)
 
 
-def test_a_full_database_is_freed_and_takes_data_again(operator: Operator) -> None:
+def test_full_database_is_compacted_and_accepts_writes_again(operator: Operator) -> None:
     fill = f"head -c 1000000 /dev/urandom | base64 -w0 | head -c 1000000 >/run/big; {FILL}"
     operator.first.run("sh", "-c", fill, timeout=600)
 
     def freed() -> bool:
-        said = operator.first.run("kfctl", "events")
-        return "EtcdNoSpace" in said and "EtcdSpaceFreed" in said
+        output = operator.first.run("kfctl", "events")
+        return "EtcdNoSpace" in output and "EtcdSpaceFreed" in output
 
     with operator.steps.step("a full database: freed"):
-        operator.retry("etcd takes data again", freed, BOUND_S)
-        operator.retry("a write", lambda: operator.kubectl("create", "configmap", "after-that") != "", BOUND_S)
-    checks.etcd_whole(operator, BOUND_S)
+        operator.retry("etcd accepts writes again", freed, TIMEOUT_S)
+        operator.retry("a write", lambda: operator.kubectl("create", "configmap", "after-that") != "", TIMEOUT_S)
+    checks.etcd_healthy(operator, TIMEOUT_S)
 
 
-def test_without_a_quorum_nothing_is_touched_and_doctor_says_so(operator: Operator) -> None:
+def test_without_quorum_nothing_is_changed_and_doctor_reports_it(operator: Operator) -> None:
     for host in operator.control_planes[1:]:
         damage(host, DAMAGE["cp2"])
 
-    def told() -> bool:
-        _, said = operator.first.run_coded("kfctl", "doctor", check=False)
-        return "etcd has no quorum: 1 of 3 members run, 2 are needed" in said
+    def reported() -> bool:
+        _, output = operator.first.run_coded("kfctl", "doctor", check=False)
+        return "etcd has no quorum: 1 of 3 members run, 2 are needed" in output
 
-    operator.retry("doctor names the lost quorum", told, BOUND_S)
+    operator.retry("doctor reports the lost quorum", reported, TIMEOUT_S)
     for host in operator.control_planes[1:]:
         assert host.run("stat", "--format=%s", f"{DATA}/snap/db").strip() == "4096"

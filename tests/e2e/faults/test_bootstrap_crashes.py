@@ -1,6 +1,6 @@
-"""The coordinator dies at every journal entry of a bootstrap and of joins, the agent around every resource.
+"""Crash the coordinator at every journal entry of a bootstrap or join, and the agent at every resource.
 
-Before and after each, by SIGKILL; what was under way goes on each time, and the cluster is the same whole one.
+The process gets SIGKILL before and after each step. The operation must resume each time and yield a healthy cluster.
 """
 
 from __future__ import annotations
@@ -10,9 +10,9 @@ import pytest
 from tests.lab import Lab, bundle
 from tests.lab.artifacts import CURRENT
 from tests.support.cluster import checks
-from tests.support.cluster.crash_injection import around, deaths, dying_around_every_resource, journal_entries, mortal
+from tests.support.cluster.crash_injection import around, crashes, crashing_around_every_resource, journal_entries, crashing
 from tests.support.cluster.operator import BUNDLE, CLUSTER_FILE, Operator
-from tests.support.cluster.retry import bootstrap, rejoin, reset, type_until_done
+from tests.support.cluster.retry import bootstrap, rejoin, reset, run_until_success
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
 VERSION = CURRENT
@@ -27,32 +27,32 @@ def operator(lab: Lab) -> Operator:
     return operator
 
 
-def test_the_coordinator_at_every_journal_entry_of_a_bootstrap(operator: Operator) -> None:
-    with mortal(operator.first, "kubefort-coordinator"):
+def test_bootstrap_survives_coordinator_crash_at_every_journal_entry(operator: Operator) -> None:
+    with crashing(operator.first, "kubefort-coordinator"):
         bootstrap(operator)
-        assert deaths(operator.first, "kubefort-coordinator") == around(journal_entries(operator, "bootstrap"))
+        assert crashes(operator.first, "kubefort-coordinator") == around(journal_entries(operator, "bootstrap"))
     checks.healthy(operator)
 
 
-def test_the_coordinator_at_every_journal_entry_of_two_joins_at_once(operator: Operator) -> None:
+def test_concurrent_joins_survive_coordinator_crash_at_every_journal_entry(operator: Operator) -> None:
     reset(operator, operator.hosts[:0:-1])
-    with mortal(operator.first, "kubefort-coordinator"):
+    with crashing(operator.first, "kubefort-coordinator"):
         rejoin(operator)
-        assert deaths(operator.first, "kubefort-coordinator") == around(journal_entries(operator, "join"))
+        assert crashes(operator.first, "kubefort-coordinator") == around(journal_entries(operator, "join"))
     checks.healthy(operator)
 
 
 @pytest.mark.parametrize("name", ["w1", "cp2"])
-def test_the_agent_around_every_resource_of_a_join(operator: Operator, lab: Lab, name: str) -> None:
+def test_join_survives_agent_crash_at_every_resource(operator: Operator, lab: Lab, name: str) -> None:
     host = lab.host(name)
     reset(operator, [host])
-    with dying_around_every_resource(host):
-        type_until_done(host, operator.token(operator.role(host)))
+    with crashing_around_every_resource(host):
+        run_until_success(host, operator.token(operator.role(host)))
     checks.healthy(operator)
 
 
-def test_the_agent_around_every_resource_of_a_bootstrap(operator: Operator) -> None:
+def test_bootstrap_survives_agent_crash_at_every_resource(operator: Operator) -> None:
     reset(operator, operator.hosts[::-1])
-    with dying_around_every_resource(operator.first):
+    with crashing_around_every_resource(operator.first):
         bootstrap(operator)
     checks.healthy(operator)

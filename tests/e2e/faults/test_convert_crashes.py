@@ -1,6 +1,7 @@
-"""A conversion of the whole control plane is killed at each of its steps, on both sides, and ends as if it were not.
+"""A run mode conversion of the whole control plane succeeds although it crashes at every step.
 
-The coordinator dies before and after every journal entry, or the agents of all hosts around every resource. In order.
+Either the coordinator crashes before and after every journal entry, or all agents crash before and after every
+resource. The tests run in order.
 """
 
 from __future__ import annotations
@@ -13,11 +14,11 @@ import pytest
 from tests.lab import Lab
 from tests.lab.artifacts import CURRENT
 from tests.support.cluster import checks
-from tests.support.cluster.crash_injection import around, deaths, dying_around_every_resource, journal_entries, mortal
+from tests.support.cluster.crash_injection import around, crashes, crashing_around_every_resource, journal_entries, crashing
 from tests.support.cluster.load import Load
 from tests.support.cluster.operator import Operator
-from tests.support.cluster.retry import type_until_done
-from tests.support.cluster.run_modes import COMPONENTS, ways
+from tests.support.cluster.retry import run_until_success
+from tests.support.cluster.run_modes import COMPONENTS, active_modes
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(3000)]
 
@@ -27,29 +28,29 @@ def operator(lab: Lab) -> Operator:
     operator = Operator.with_hosts(lab, "trixie", CURRENT, 3, 0)
     operator.build_from_file()
     checks.deploy_echo(operator)
-    checks.whole(operator)
+    checks.cluster_works(operator)
     return operator
 
 
 def convert(operator: Operator, mode: str) -> None:
-    type_until_done(operator.first, ("kfctl", "convert", "--component=all", f"--to={mode}"))
+    run_until_success(operator.first, ("kfctl", "convert", "--component=all", f"--to={mode}"))
 
 
-def coordinator_dies(operator: Operator, mode: str) -> None:
+def convert_with_coordinator_crashes(operator: Operator, mode: str) -> None:
     since = time.time()
-    with mortal(operator.first, "kubefort-coordinator"):
+    with crashing(operator.first, "kubefort-coordinator"):
         convert(operator, mode)
-        assert deaths(operator.first, "kubefort-coordinator") == around(journal_entries(operator, "convert", since))
+        assert crashes(operator.first, "kubefort-coordinator") == around(journal_entries(operator, "convert", since))
 
 
-def agents_die(operator: Operator, mode: str) -> None:
+def convert_with_agent_crashes(operator: Operator, mode: str) -> None:
     with contextlib.ExitStack() as stack:
         for host in operator.control_planes:
-            stack.enter_context(dying_around_every_resource(host, len(COMPONENTS)))
+            stack.enter_context(crashing_around_every_resource(host, len(COMPONENTS)))
         convert(operator, mode)
 
 
-SIDES = {"coordinator": coordinator_dies, "agents": agents_die}
+SIDES = {"coordinator": convert_with_coordinator_crashes, "agents": convert_with_agent_crashes}
 
 
 @pytest.mark.parametrize(
@@ -63,12 +64,12 @@ SIDES = {"coordinator": coordinator_dies, "agents": agents_die}
         ("agents", "static-pod"),
     ],
 )
-def test_a_conversion_ends_well(operator: Operator, side: str, mode: str) -> None:
+def test_conversion_survives_crashes(operator: Operator, side: str, mode: str) -> None:
     with Load(operator, watches=0, timeout=5.0, name=f"{side}-{mode}") as load:
         SIDES[side](operator, mode)
     print(load.summary())
     assert load.lost() == []
-    found = {(host.name, each): ways(host, each) for host in operator.control_planes for each in COMPONENTS}
+    found = {(host.name, each): active_modes(host, each) for host in operator.control_planes for each in COMPONENTS}
     assert found == {key: [mode] for key in found}
-    checks.whole(operator)
+    checks.cluster_works(operator)
     checks.nothing_to_change(operator)

@@ -1,4 +1,4 @@
-"""A disk that fills up while a bundle or an artifact is written: an error that names it, and later the same command."""
+"""A disk fills up while a bundle or an artifact is written: the error says so, and a retry succeeds."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 from tests.lab import Lab
 from tests.lab.artifacts import CURRENT
 from tests.support.cluster import checks
-from tests.support.cluster.background_command import Typed
+from tests.support.cluster.background_command import BackgroundCommand
 from tests.support.cluster.errors import FAILED, fails
 from tests.support.cluster.operator import BUNDLE, Operator
 
@@ -28,37 +28,37 @@ def operator(lab: Lab) -> Operator:
     return operator
 
 
-def test_in_the_middle_of_a_bundle(operator: Operator) -> None:
-    """The bundle is the cluster's own under the name of another version."""
+def test_disk_fills_up_during_bundle_add(operator: Operator) -> None:
+    """The added bundle is a copy of the cluster's bundle with a different version number."""
     first = operator.first
     first.run("cp", "-r", BUNDLE, "/root/next", timeout=120)
     manifest = json.loads(first.read(f"{BUNDLE}/manifest.json"))
     first.write("/root/next/manifest.json", json.dumps(manifest | {"kubernetesVersion": NEXT}))
     add = ("kfctl", "bundle", "add", "/root/next")
-    # On the host itself, for a copy may take less than a second.
+    # Wait and fill on the host itself, because the copy can take less than a second.
     filling = first.popen("sh", "-c", FILL, "sh", f"{BUNDLES}/.{NEXT}.new")
     try:
-        with Typed(first, *add) as adding:
-            code, said = adding.wait(120)
+        with BackgroundCommand(first, *add) as adding:
+            code, output = adding.wait(120)
     finally:
         filling.kill()
         first.free_disk("/var/lib")
-    assert code == FAILED, said
-    assert f"no space is left in {BUNDLES}" in said, said
-    assert f"df -h {BUNDLES}" in said, said
+    assert code == FAILED, output
+    assert f"no space is left in {BUNDLES}" in output, output
+    assert f"df -h {BUNDLES}" in output, output
     assert first.run("ls", "-A", BUNDLES).split() == [VERSION]
     first.run(*add, timeout=120)
     first.run("kfctl", "bundle", "verify", f"{BUNDLES}/{NEXT}", timeout=120)
-    operator.retry("the node is well", lambda: checks.condition(operator.get("node", first.name), "Ready"), 120)
+    operator.retry("the node is Ready", lambda: checks.condition(operator.get("node", first.name), "Ready"), 120)
 
 
-def test_in_the_middle_of_what_an_agent_fetches(operator: Operator) -> None:
+def test_disk_fills_up_during_artifact_download(operator: Operator) -> None:
     worker = operator.workers[0]
     join = operator.token()
     worker.fill_disk("/var/lib", leave_mib=50)
     try:
         fails(worker, *join, says=(r"\[DiskSpace\]", "df -h /var/lib"))
-        with Typed(worker, *join, "--ignore-preflight-errors=DiskSpace") as joining:
+        with BackgroundCommand(worker, *join, "--ignore-preflight-errors=DiskSpace") as joining:
             joining.wait_for(r"No space left on device[\s\S]*df -h /var/lib", 120)
             worker.free_disk("/var/lib")
             joining.succeed()

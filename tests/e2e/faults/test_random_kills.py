@@ -1,7 +1,10 @@
-"""Processes are killed and power is cut at random instants of bootstraps and joins: the result is always whole.
+"""Bootstraps and joins succeed although processes are killed and power is cut at random times.
 
-Each run is struck several times (see Storm), and there are as many runs as it takes to strike each host
-KUBEFORT_INSTANTS (3) times. KUBEFORT_SEED: the series of instants (the day).
+Each run gets several faults (see RandomFaults). Runs repeat until every fault has hit every host often enough.
+
+Environment:
+    KUBEFORT_INSTANTS: How often each fault hits each host (default 3).
+    KUBEFORT_SEED: Seed for the timing of the faults (default: today's date).
 """
 
 from __future__ import annotations
@@ -16,7 +19,7 @@ from tests.lab import Host, Lab, bundle, each
 from tests.lab.artifacts import CURRENT
 from tests.lab.shell import say
 from tests.support.cluster import checks, faults
-from tests.support.cluster.chaos import Storm, Strike
+from tests.support.cluster.chaos import RandomFaults, Fault
 from tests.support.cluster.faults import kill_agent, kill_coordinator
 from tests.support.cluster.operator import BUNDLE, CLUSTER_FILE, Operator
 from tests.support.cluster.retry import bootstrap, rejoin, reset
@@ -28,12 +31,12 @@ VERSION = CURRENT
 
 
 def cut_power(host: Host) -> None:
-    """Off, and on again: what was typed on it before is lost, and is typed again."""
+    """Power-cycle the host and wait for it to boot. Commands that were running on it have to be run again."""
     faults.cut_power(host)
     host.wait_boot()
 
 
-def strikes(kind: str, operator: Operator) -> list[Strike]:
+def faults_of(kind: str, operator: Operator) -> list[Fault]:
     if kind == "cuts":
         return [(cut_power, host) for host in operator.hosts]
     return [(kill_coordinator, operator.first), *((kill_agent, host) for host in operator.hosts)]
@@ -51,8 +54,8 @@ def operator(lab: Lab) -> Operator:
 
 
 @pytest.fixture(scope="module")
-def usual(operator: Operator) -> tuple[float, float]:
-    """How long a bootstrap and a rejoin take when nobody disturbs them, in seconds; the cluster is there afterwards."""
+def baseline(operator: Operator) -> tuple[float, float]:
+    """Build the cluster and return the seconds that an undisturbed bootstrap and an undisturbed rejoin take."""
     begin = time.monotonic()
     bootstrap(operator)
     bootstrapped = time.monotonic()
@@ -64,24 +67,24 @@ def usual(operator: Operator) -> tuple[float, float]:
 
 
 @pytest.mark.parametrize("kind", ["cuts", "kills"])
-def test_joins(operator: Operator, usual: tuple[float, float], kind: str) -> None:
-    storm = Storm(operator, strikes(kind, operator), INSTANTS, usual[1], random.Random(f"{SEED} joins {kind}"))
-    while not storm.over:
+def test_joins_survive_random_faults(operator: Operator, baseline: tuple[float, float], kind: str) -> None:
+    injector = RandomFaults(operator, faults_of(kind, operator), INSTANTS, baseline[1], random.Random(f"{SEED} joins {kind}"))
+    while not injector.exhausted:
         reset(operator, operator.hosts[:0:-1])
-        with storm:
+        with injector:
             rejoin(operator)
         checks.healthy(operator)
-        storm.tell()
-    say(f"joins survived {dict(storm.survived)}")
+        injector.report()
+    say(f"joins survived {dict(injector.survived)}")
 
 
 @pytest.mark.parametrize("kind", ["cuts", "kills"])
-def test_bootstraps(operator: Operator, usual: tuple[float, float], kind: str) -> None:
-    storm = Storm(operator, strikes(kind, operator), INSTANTS, usual[0], random.Random(f"{SEED} bootstraps {kind}"))
-    while not storm.over:
+def test_bootstraps_survive_random_faults(operator: Operator, baseline: tuple[float, float], kind: str) -> None:
+    injector = RandomFaults(operator, faults_of(kind, operator), INSTANTS, baseline[0], random.Random(f"{SEED} bootstraps {kind}"))
+    while not injector.exhausted:
         reset(operator, operator.hosts[::-1])
-        with storm:
+        with injector:
             bootstrap(operator)
         checks.healthy(operator)
-        storm.tell()
-    say(f"bootstraps survived {dict(storm.survived)}")
+        injector.report()
+    say(f"bootstraps survived {dict(injector.survived)}")

@@ -1,12 +1,15 @@
-"""Between any two phases of an upgrade something is killed, or a host loses its power: the upgrade ends well anyhow.
+"""An upgrade succeeds although a process is killed or a host loses power between any two phases.
 
-It finishes by itself, or stops with a reason and `kfctl operation resume` completes it; then no node is cordoned, and
-nothing that was acknowledged is lost. The phases are those that `--dry-run` lists; upgrades and rollbacks take turns on
-one cluster, and each is struck at all of its boundaries, by another fault in every round.
+The upgrade either finishes by itself, or stops with an error and `kfctl operation resume` completes it. Afterwards no
+node is cordoned and no acknowledged write is lost. Upgrades and rollbacks alternate on one cluster. Each gets a fault
+at every boundary between the phases that `--dry-run` lists, and a different fault in each of the nine rounds.
 
-KUBEFORT_CELLS (30): how many boundaries are struck; 1000: each by every fault. KUBEFORT_SEED (the day): in which order.
-KUBEFORT_ROUND (0): the first of the nine rounds, to go on with a seed. KUBEFORT_SPARE=rollback: these are not struck.
-STEP=patch: between the versions of that benchmark.
+Environment:
+    KUBEFORT_CELLS: Number of faults to inject (default 30). 1000 covers every fault at every boundary.
+    KUBEFORT_SEED: Seed for the order of the faults (default: today's date).
+    KUBEFORT_ROUND: First round to run (default 0), to continue an earlier run with the same seed.
+    KUBEFORT_SPARE: If "rollback", inject no faults into rollbacks.
+    STEP: Which versions to upgrade between; see tests/support/cluster/upgrade_versions.py.
 """
 
 from __future__ import annotations
@@ -20,14 +23,14 @@ from typing import Any
 
 import pytest
 
-from tests.bench.upgrade import NEW, OLD, SUITE
+from tests.support.cluster.upgrade_versions import NEW, OLD, SUITE
 from tests.lab import Lab, bundle
 from tests.lab.shell import LabError, say
 from tests.support.cluster import checks, faults
-from tests.support.cluster.background_command import Typed
+from tests.support.cluster.background_command import BackgroundCommand
 from tests.support.cluster.blackout import heartbeats
-from tests.support.cluster.breakpoints import Halting
-from tests.support.cluster.chaos import Strike
+from tests.support.cluster.breakpoints import Breakpoints
+from tests.support.cluster.chaos import Fault
 from tests.support.cluster.load import Load
 from tests.support.cluster.operator import Operator
 
@@ -46,14 +49,14 @@ def operator(lab: Lab) -> Operator:
     operator = Operator.with_hosts(lab, SUITE, OLD, 3, 1)
     operator.build_from_file()
     checks.deploy_echo(operator)
-    checks.whole(operator)
+    checks.cluster_works(operator)
     operator.add_bundle(bundle.ensure(NEW))
     return operator
 
 
-def strikes(operator: Operator, turn: str) -> list[Strike]:
-    """All there are; programs are killed on the host whose turn is next, or on one that runs them."""
-    host = next((host for host in operator.hosts if host.name == turn), operator.first)
+def all_faults(operator: Operator, next_host: str) -> list[Fault]:
+    """Return all faults. Processes are killed on `next_host`, or on another host if it does not run them."""
+    host = next((host for host in operator.hosts if host.name == next_host), operator.first)
     control_plane = host if host in operator.control_planes else operator.control_planes[-1]
     return [
         (faults.kill_coordinator, operator.first),
@@ -65,21 +68,21 @@ def strikes(operator: Operator, turn: str) -> list[Strike]:
     ]
 
 
-def cells(operator: Operator, command: tuple[str, ...], number: int) -> dict[int, tuple[str, Strike]]:
-    """Phases that are done → what comes next, and what strikes before it in this round."""
+def cells(operator: Operator, command: tuple[str, ...], number: int) -> dict[int, tuple[str, Fault]]:
+    """Map each number of finished phases to the next phase's title and the fault to inject in round `number`."""
     phases = json.loads(operator.first.run(*command, "--dry-run", "--output=json"))["phases"]
-    turns = [(phase["title"], phase["host"]) for phase in phases] + [("its end", "")]
+    boundaries = [(phase["title"], phase["host"]) for phase in phases] + [("the end", "")]
     found = {}
-    for done, (title, turn) in enumerate(turns):
-        chance = random.Random(f"{SEED} {command} {done}")
-        order = strikes(operator, turn)
-        chance.shuffle(order)
+    for done, (title, next_host) in enumerate(boundaries):
+        rng = random.Random(f"{SEED} {command} {done}")
+        order = all_faults(operator, next_host)
+        rng.shuffle(order)
         found[done] = (title, order[number])
     return found
 
 
 def newest(operator: Operator) -> dict[str, Any] | None:
-    """The newest upgrade, {} where there was none; None: the coordinator does not answer."""
+    """Return the newest upgrade operation, {} if there is none, or None if the coordinator is unreachable."""
     try:
         states = json.loads(operator.first.run("kfctl", "operation", "list", "--output=json", timeout=10))
     except LabError:
@@ -87,76 +90,77 @@ def newest(operator: Operator) -> dict[str, Any] | None:
     return max((state for state in states if state["kind"] == "upgrade"), key=lambda s: s["created"], default={})
 
 
-def healed(operator: Operator, cut: float) -> None:
-    """The hosts are themselves again, without a coordinator: so each strike is one fault, not two.
+def wait_for_recovery(operator: Operator, cut: float) -> None:
+    """Wait until the hosts have recovered, without the coordinator's help, so that faults do not overlap.
 
-    cut   when the power last failed, in seconds since 1970
+    Args:
+        cut: Time of the last power cut, in seconds since the epoch.
     """
-    checks.etcd_whole(operator, TIMEOUT)
+    checks.etcd_healthy(operator, TIMEOUT)
     checks.api_servers_ready(operator, TIMEOUT)
     heartbeats(operator, cut)
     checks.nodes_ready(operator, TIMEOUT)
 
 
-def carry_out(operator: Operator, command: tuple[str, ...], due: dict[int, tuple[str, Strike]]) -> int:
-    """Strike between the phases, and type what an operator types until all is done; returns how often it was struck."""
-    former, struck, cut = newest(operator), 0, time.time()
+def run_with_faults(operator: Operator, command: tuple[str, ...], due: dict[int, tuple[str, Fault]]) -> int:
+    """Inject faults between phases and resume the operation until it succeeds. Return the number of faults."""
+    previous, injected, cut = newest(operator), 0, time.time()
     stops: set[float] = set()
-    with Halting(operator.first) as halting, contextlib.ExitStack() as shells:
-        typed = shells.enter_context(Typed(operator.first, *command))
+    with Breakpoints(operator.first) as breakpoints, contextlib.ExitStack() as shells:
+        background = shells.enter_context(BackgroundCommand(operator.first, *command))
         while True:
-            done = halting.phases_done()
+            done = breakpoints.phases_done()
             if done is not None:
                 if done in due:
                     title, (fault, host) = due.pop(done)
-                    healed(operator, cut)
+                    wait_for_recovery(operator, cut)
                     say(f"{fault.__name__} {host.name} before: {title}")
                     fault(host)
                     cut = time.time() if fault is faults.cut_power else cut
-                    struck += 1
-                halting.go_on()
-            elif not typed.running and (now := newest(operator)) is not None:
-                begun = {} if now == former else now
-                if begun.get("status") == "succeeded":
-                    return struck
-                if begun.get("error"):
-                    say(f"{begun['status']}: {begun['error']}")
-                    stops.add(begun["ended"])
-                    assert len(stops) <= 2 * struck, begun
-                typed = shells.enter_context(Typed(operator.first, *typed_next(command, begun)))
+                    injected += 1
+                breakpoints.resume()
+            elif not background.running and (now := newest(operator)) is not None:
+                operation = {} if now == previous else now
+                if operation.get("status") == "succeeded":
+                    return injected
+                if operation.get("error"):
+                    say(f"{operation['status']}: {operation['error']}")
+                    stops.add(operation["ended"])
+                    assert len(stops) <= 2 * injected, operation
+                background = shells.enter_context(BackgroundCommand(operator.first, *next_command(command, operation)))
             time.sleep(0.2)
 
 
-def typed_next(command: tuple[str, ...], operation: dict[str, Any]) -> tuple[str, ...]:
-    """By an operator who sees this of the operation that the command begins; {}: nothing yet."""
+def next_command(command: tuple[str, ...], operation: dict[str, Any]) -> tuple[str, ...]:
+    """Return the command that an operator would run next. `operation` is {} if it has not started."""
     if not operation:
         return command
     assert operation["status"] == "running" or operation["error"], f"stopped without a reason: {operation}"
     return ("kfctl", "operation", "watch" if operation["status"] == "running" else "resume", operation["id"])
 
 
-def survive(operator: Operator, command: tuple[str, ...], number: int, most: int) -> int:
-    """One upgrade or rollback, struck at up to `most` of its boundaries; returns at how many."""
-    due = dict([*cells(operator, command, number).items()][:most])
+def survive(operator: Operator, command: tuple[str, ...], number: int, limit: int) -> int:
+    """Run one upgrade or rollback with at most `limit` faults, and return the number of faults injected."""
+    due = dict([*cells(operator, command, number).items()][:limit])
     name = f"{command[2]}-{number}"
     with (
-        operator.steps.step(f"{name}, struck {len(due)} times"),
+        operator.steps.step(f"{name}, {len(due)} faults"),
         Load(operator, writes=5, reads=1, watches=0, timeout=2.0, name=name) as load,
     ):
-        struck = carry_out(operator, command, due)
-    say(f"{name} survived {struck} faults; {load.summary()}")
+        injected = run_with_faults(operator, command, due)
+    say(f"{name} survived {injected} faults; {load.summary()}")
     assert not due, f"never reached: {due}"
-    checks.whole(operator)
+    checks.cluster_works(operator)
     assert checks.kubelets(operator) == {NEW if command == UPGRADE else OLD}
     assert load.lost() == []
     checks.nothing_to_change(operator)
-    return struck
+    return injected
 
 
-def test_an_upgrade_and_the_way_back_end_well(operator: Operator) -> None:
-    struck = 0
-    for number in range(ROUND, len(strikes(operator, ""))):
+def test_upgrade_and_rollback_survive_faults_between_phases(operator: Operator) -> None:
+    injected = 0
+    for number in range(ROUND, len(all_faults(operator, ""))):
         for command in (UPGRADE, ROLLBACK):
-            if struck < CELLS:
-                struck += survive(operator, command, number, 0 if command[2] == SPARED else CELLS - struck)
-    say(f"{struck} faults survived")
+            if injected < CELLS:
+                injected += survive(operator, command, number, 0 if command[2] == SPARED else CELLS - injected)
+    say(f"{injected} faults survived")

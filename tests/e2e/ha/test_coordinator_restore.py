@@ -1,4 +1,4 @@
-"""The coordinator's host is lost, then every control-plane host: a backup and a snapshot bring all back. In order."""
+"""Recover with a backup and a snapshot after losing the coordinator's host, then all control planes. Run in order."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.lab import Host, Lab, bundle
 from tests.lab.artifacts import CURRENT
 from tests.lab.shell import LabError
 from tests.support.cluster import checks
-from tests.support.cluster.background_command import Typed
+from tests.support.cluster.background_command import BackgroundCommand
 from tests.support.cluster.operator import BUNDLE, Operator
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(3000)]
@@ -25,12 +25,12 @@ def operator(lab: Lab) -> Operator:
     operator = Operator.with_hosts(lab, "trixie", CURRENT, 3, 1)
     operator.build_from_file()
     checks.deploy_echo(operator)
-    checks.whole(operator)
+    checks.cluster_works(operator)
     return operator
 
 
 def restore(operator: Operator, host: Host, backup: Path) -> None:
-    """Make a host the coordinator's."""
+    """Restore the coordinator from a backup on the host."""
     host.put(backup, BACKUP)
     host.put(bundle.ensure(operator.version), BUNDLE)
     with operator.steps.step(f"kfctl coordinator restore on {host.name}"):
@@ -38,41 +38,41 @@ def restore(operator: Operator, host: Host, backup: Path) -> None:
     host.run("kfctl", "bundle", "add", BUNDLE, timeout=300)
 
 
-def carry(host: Host, remote: str, local: Path) -> None:
-    """Keep a file of a host elsewhere."""
+def download(host: Host, remote: str, local: Path) -> None:
+    """Copy a file from a host to the local machine."""
     host.get(remote, local.parent)
     (local.parent / remote.lstrip("/")).rename(local)
 
 
 def connected(host: Host) -> set[str]:
-    """Names of the hosts that the coordinator on that host hears."""
+    """Return the names of the hosts that are connected to the coordinator on `host`."""
     return {each["name"] for each in json.loads(host.run("kfctl", "nodes", "-o", "json")) if each["connected"]}
 
 
-def test_another_control_plane_host_becomes_the_coordinators(operator: Operator, lab: Lab, tmp_path: Path) -> None:
-    lost, next_ = operator.control_planes[:2]
+def test_coordinator_is_restored_on_another_control_plane_host(operator: Operator, lab: Lab, tmp_path: Path) -> None:
+    lost, successor = operator.control_planes[:2]
     lost.run("kfctl", "coordinator", "backup", BACKUP, env=SECRET, timeout=120)
     assert lost.run("stat", "--format=%a", BACKUP).strip() == "600"
-    carry(lost, BACKUP, tmp_path / "backup")
+    download(lost, BACKUP, tmp_path / "backup")
     lab.cut_power(lost)
-    restore(operator, next_, tmp_path / "backup")
+    restore(operator, successor, tmp_path / "backup")
     others = {host.name for host in operator.hosts if host is not lost}
-    operator.retry("every agent finds the coordinator", lambda: connected(next_) == others, 300)
-    next_.run("kfctl", "reset", lost.name, "--force", "--yes", timeout=300)
+    operator.retry("every agent finds the coordinator", lambda: connected(successor) == others, 300)
+    successor.run("kfctl", "reset", lost.name, "--force", "--yes", timeout=300)
     operator.control_planes.remove(lost)
     checks.nothing_to_change(operator)
-    checks.whole(operator)
+    checks.cluster_works(operator)
 
 
-def test_new_hosts_get_the_cluster_back_when_all_control_planes_are_gone(
+def test_cluster_is_restored_on_new_host_after_losing_all_control_planes(
     operator: Operator, lab: Lab, tmp_path: Path
 ) -> None:
     coordinator, worker = operator.first, operator.workers[0]
     operator.kubectl("create", "configmap", "saved")
     coordinator.run("kfctl", "etcd", "snapshot", "save", "last", timeout=300)
     coordinator.run("kfctl", "coordinator", "backup", BACKUP, env=SECRET, timeout=120)
-    carry(coordinator, "/var/lib/kubefort/coordinator/snapshots/last.db.gz.age", tmp_path / "snapshot")
-    carry(coordinator, BACKUP, tmp_path / "backup")
+    download(coordinator, "/var/lib/kubefort/coordinator/snapshots/last.db.gz.age", tmp_path / "snapshot")
+    download(coordinator, BACKUP, tmp_path / "backup")
     pods = checks.echo_pods(operator)
     gone = list(operator.control_planes)
     lab.cut_power(*gone)
@@ -84,16 +84,16 @@ def test_new_hosts_get_the_cluster_back_when_all_control_planes_are_gone(
     new.put(tmp_path / "snapshot", SNAPSHOT)
     new.run("kfctl", "etcd", "snapshot", "add", SNAPSHOT, "kept-elsewhere", timeout=300)
     worker.run(*operator.token("worker"), timeout=300)
-    with Typed(new, *operator.token("control-plane")):
-        operator.retry("the hosts are there", lambda: connected(new) == {new.name, worker.name}, 300)
+    with BackgroundCommand(new, *operator.token("control-plane")):
+        operator.retry("the hosts are connected", lambda: connected(new) == {new.name, worker.name}, 300)
         operator.retry("cp9 is prepared", lambda: _stage(new) == "etcd", 300)
         with operator.steps.step("kfctl etcd restore on a new host"):
             new.run("kfctl", "etcd", "restore", "kept-elsewhere", "--yes", timeout=900)
     for host in gone:
         new.run("kfctl", "reset", host.name, "--force", "--yes", timeout=300)
-    checks.whole(operator, 600)
+    checks.cluster_works(operator, 600)
     assert "saved" in {each["metadata"]["name"] for each in operator.get("configmaps")["items"]}
-    assert checks.echo_pods(operator)[worker.name] == pods[worker.name], "the workload went on"
+    assert checks.echo_pods(operator)[worker.name] == pods[worker.name], "the workload must keep running"
     print(operator.steps.table())
 
 

@@ -1,4 +1,4 @@
-"""Load balancers come, take each other's place and go on a living cluster, under load. In order."""
+"""Add, replace and remove load balancers in a running cluster under load. The tests run in order."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ pytestmark = [pytest.mark.timeout(1800), pytest.mark.slow]
 
 API, BALANCED = 6443, 8443
 CHANGES = (
-    # kind, run mode, the ports that answer before, meanwhile and after
+    # kind, run mode, and the ports that must answer before, during and after the change
     ("haproxy", "static-pod", (API,)),
     ("nginx", "static-pod", (API, BALANCED)),
     ("haproxy", "systemd", (API, BALANCED)),
@@ -38,7 +38,7 @@ def operator(lab: Lab) -> Operator:
 
 
 def under_load(operator: Operator, ports: tuple[int, ...], what: str, *command: str) -> None:
-    """Type a command; nobody who writes, reads or watches through these ports may notice."""
+    """Run a command and assert that no write, read or watch through these ports is disrupted."""
     name = re.sub(r"[^a-z0-9]+", "-", what.lower())
     with contextlib.ExitStack() as stack:
         loads = {
@@ -56,7 +56,7 @@ def under_load(operator: Operator, ports: tuple[int, ...], what: str, *command: 
 
 
 @pytest.mark.parametrize(("kind", "mode", "ports"), CHANGES, ids=[f"{kind}-{mode}" for kind, mode, _ in CHANGES])
-def test_nobody_notices_the_change(operator: Operator, kind: str, mode: str, ports: tuple[int, ...]) -> None:
+def test_load_balancer_change_causes_no_downtime(operator: Operator, kind: str, mode: str, ports: tuple[int, ...]) -> None:
     change = ("kfctl", "load-balancer", "set", kind, f"--run-mode={mode}")
     under_load(operator, ports, f"load balancer {kind} as {mode}", *change)
     server = {

@@ -1,4 +1,4 @@
-"""A cluster that the real kubeadm made, behind keepalived, becomes ours while it is used. In order."""
+"""Adopt a cluster that real kubeadm built behind keepalived, under load. The tests run in order."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import pytest
 from tests.lab import Host, Lab, bundle, each
 from tests.lab.artifacts import CURRENT, PREVIOUS_MINOR
 from tests.support.cluster import checks, web
-from tests.support.cluster.background_command import Typed
+from tests.support.cluster.background_command import BackgroundCommand
 from tests.support.cluster.operator import BUNDLE, JOIN, Operator
 from tests.support.kubeadm.preload import for_kubeadm
 
@@ -20,7 +20,7 @@ SCHEDULER = "/etc/kubernetes/manifests/kube-scheduler.yaml"
 
 @pytest.fixture(scope="module")
 def operator(lab: Lab) -> Operator:
-    """One scheduler was edited by hand."""
+    """Build the kubeadm cluster, with one scheduler manifest edited by hand."""
     operator = Operator.with_hosts(lab, "trixie", OLD, 2, 1)
     for_kubeadm(operator).build()
     edited = operator.control_planes[1]
@@ -30,13 +30,13 @@ def operator(lab: Lab) -> Operator:
     operator.first.put(bundle.ensure(OLD), BUNDLE)
     web.deploy(operator)
     checks.deploy_echo(operator)
-    checks.pods_talk(operator)
+    checks.pod_network_works(operator)
     operator.retry("the edited scheduler", lambda: "--v=1" in edited.run("pgrep", "-a", "kube-scheduler"), 120)
     return operator
 
 
 def processes(operator: Operator) -> set[tuple[str, ...]]:
-    """(host, program, process id)"""
+    """Return (host, process name, PID) of the cluster's processes."""
     listing = ("pgrep", "-l", "^(etcd|kube-.*|kubelet|containerd|coredns|pause)$")
     return {(host.name, *line.split()[::-1]) for host in operator.hosts for line in host.run(*listing).splitlines()}
 
@@ -45,10 +45,10 @@ def files(host: Host) -> str:
     return host.run("find", "/etc/kubernetes", "/etc/containerd", "/usr/local/bin", "-printf", "%p %C@\n")
 
 
-def test_the_plan_comes_first_and_changes_nothing(operator: Operator) -> None:
+def test_adopt_without_yes_only_plans(operator: Operator) -> None:
     before = processes(operator), each(files, operator.hosts)
     assert f"endpoint: {operator.vip}:6443" in operator.kfctl("adopt", "--dry-run")
-    with Typed(operator.first, "kfctl", "adopt", f"--bundle={BUNDLE}") as adopt:
+    with BackgroundCommand(operator.first, "kfctl", "adopt", f"--bundle={BUNDLE}") as adopt:
 
         def join(host: Host) -> None:
             host.run(*adopt.wait_for(rf"{operator.role(host)}: ({JOIN.pattern})", 120)[1].split(), timeout=200)
@@ -62,23 +62,23 @@ def test_the_plan_comes_first_and_changes_nothing(operator: Operator) -> None:
     assert (processes(operator), each(files, operator.hosts)) == before
 
 
-def test_what_matches_is_not_restarted(operator: Operator) -> None:
+def test_matching_components_are_not_restarted(operator: Operator) -> None:
     before = processes(operator)
-    with web.unnoticed(operator, "adopt"):
+    with web.no_downtime(operator, "adopt"):
         operator.kfctl("adopt", "--yes")
     ended = sorted(each[:2] for each in before - processes(operator) if each[1] not in ("kubelet", "containerd"))
     assert ended == [("cp2", "kube-scheduler"), ("cp2", "pause")]
     checks.nothing_to_change(operator)
 
 
-def test_it_is_upgraded_like_any_other(operator: Operator) -> None:
+def test_adopted_cluster_can_be_upgraded(operator: Operator) -> None:
     operator.add_bundle(bundle.ensure(NEW))
     operator.kfctl("upgrade", "apply", NEW, timeout=900)
     assert checks.kubelets(operator) == {NEW}
-    checks.whole(operator)
+    checks.cluster_works(operator)
 
 
-def test_a_host_that_leaves_keeps_no_key_of_kubeadms(operator: Operator) -> None:
+def test_reset_removes_kubeadm_credentials(operator: Operator) -> None:
     worker = operator.workers.pop()
     operator.kfctl("reset", worker.name, "--yes")
     assert not worker.exists("/etc/kubernetes/kubelet.conf")

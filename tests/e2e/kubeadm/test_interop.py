@@ -1,4 +1,4 @@
-"""The stock kubeadm of the same version on a cluster that we made: certificates, tokens, a worker that it joins."""
+"""Stock kubeadm of the same version works with a Kubefort cluster: certificates, tokens and joining a worker."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ from tests.lab import Lab
 from tests.lab.artifacts import CURRENT
 from tests.support.cluster import checks
 from tests.support.cluster.operator import Operator
-from tests.support.kubeadm.cluster import Peer
-from tests.support.kubeadm.preload import give
+from tests.support.kubeadm.cluster import KubeadmCluster
+from tests.support.kubeadm.preload import preload
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1200)]
 
@@ -21,18 +21,18 @@ def operator(lab: Lab) -> Operator:
     return operator
 
 
-def test_it_finds_every_certificate(operator: Operator) -> None:
-    said = operator.first.run("kubeadm", "certs", "check-expiration")
-    ours = {"admin.conf", "apiserver", "etcd-server", "front-proxy-client", "scheduler.conf", "etcd-ca"}
-    assert ours <= {line.split()[0] for line in said.splitlines() if line}
-    assert "!MISSING!" not in said
+def test_kubeadm_finds_every_certificate(operator: Operator) -> None:
+    output = operator.first.run("kubeadm", "certs", "check-expiration")
+    expected = {"admin.conf", "apiserver", "etcd-server", "front-proxy-client", "scheduler.conf", "etcd-ca"}
+    assert expected <= {line.split()[0] for line in output.splitlines() if line}
+    assert "!MISSING!" not in output
 
 
-def test_it_joins_a_worker(operator: Operator, lab: Lab) -> None:
-    """The worker has a runtime, kubelet and kubeadm, but nothing of ours."""
+def test_kubeadm_joins_a_worker(operator: Operator, lab: Lab) -> None:
+    """The worker has a container runtime, kubelet and kubeadm, but no Kubefort packages."""
     worker = lab.create("stock")
-    give(worker, "/usr/local/bin", CURRENT)
-    peer = Peer([operator.first], [worker], CURRENT)
+    preload(worker, "/usr/local/bin", CURRENT)
+    peer = KubeadmCluster([operator.first], [worker], CURRENT)
     peer.prepare_host(worker)
     operator.first.run("ip", "route", "replace", peer.subnet(worker), "via", worker.address)
 
@@ -41,5 +41,5 @@ def test_it_joins_a_worker(operator: Operator, lab: Lab) -> None:
 
     operator.workers.append(worker)
     checks.deploy_echo(operator)
-    checks.whole(operator)
+    checks.cluster_works(operator)
     checks.nothing_to_change(operator)

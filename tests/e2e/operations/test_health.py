@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from tests.lab import Lab, artifacts, bundle
-from tests.support.cluster.background_command import Typed
+from tests.support.cluster.background_command import BackgroundCommand
 from tests.support.cluster.operator import ADMIN, BUNDLE, Operator
 
 pytestmark = pytest.mark.timeout(600)
@@ -41,9 +41,9 @@ def set_corefile(operator: Operator, directive: str) -> None:
 
 def findings(operator: Operator, command: str = "doctor") -> list[dict[str, Any]]:
     """Run `doctor` or `status` once; return its errors, after checking that the exit code agrees."""
-    code, said = operator.first.run_coded("kfctl", command, "-o", "json", check=False)
-    print(said if command == "doctor" else "")
-    found = json.loads(said) if command == "doctor" else json.loads(said)["findings"]
+    code, output = operator.first.run_coded("kfctl", command, "-o", "json", check=False)
+    print(output if command == "doctor" else "")
+    found = json.loads(output) if command == "doctor" else json.loads(output)["findings"]
     errors = [each for each in found if each["severity"] == "error"]
     assert code == (1 if errors else 0)
     return errors
@@ -66,13 +66,13 @@ def unhealthy(found: list[dict[str, Any]]) -> set[str]:
 
 
 def test_init_fails_while_coredns_crashes(operator: Operator) -> None:
-    with Typed(operator.first, "kfctl", "init", f"--bundle={BUNDLE}", f"--vip={operator.vip}") as init:
+    with BackgroundCommand(operator.first, "kfctl", "init", f"--bundle={BUNDLE}", f"--vip={operator.vip}") as init:
         set_corefile(operator, DIRECTIVE)
-        code, said = init.wait(300)
-    print(said)
+        code, output = init.wait(300)
+    print(output)
     assert code == 1
-    assert "AddonCrashLoop" in said
-    assert DIRECTIVE in said
+    assert "AddonCrashLoop" in output
+    assert DIRECTIVE in output
 
 
 @pytest.mark.parametrize("command", ["doctor", "status"])

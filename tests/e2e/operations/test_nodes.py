@@ -1,4 +1,4 @@
-"""Nodes that leave, come back and are replaced, in a cluster that is used. In order."""
+"""Remove, rejoin and replace nodes under load. The tests run in order."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ def operator(lab: Lab) -> Operator:
     operator.build()
     checks.deploy_echo(operator)
     web.deploy(operator)
-    checks.whole(operator)
+    checks.cluster_works(operator)
     return operator
 
 
-def test_a_node_leaves_unnoticed_and_comes_back_with_its_marks(operator: Operator) -> None:
+def test_node_is_removed_without_downtime_and_rejoins_with_labels_and_taints(operator: Operator) -> None:
     leaving = operator.workers[0]
     operator.first.run("kfctl", "node", "label", leaving.name, "disk=ssd")
     operator.first.run("kfctl", "node", "taint", leaving.name, "slow:PreferNoSchedule")
@@ -42,15 +42,15 @@ def test_a_node_leaves_unnoticed_and_comes_back_with_its_marks(operator: Operato
     node = operator.get("node", leaving.name)
     assert node["metadata"]["labels"]["disk"] == "ssd"
     assert {"key": "slow", "effect": "PreferNoSchedule"} in node["spec"]["taints"]
-    checks.whole(operator)
+    checks.cluster_works(operator)
 
 
-def test_a_member_that_cannot_be_spared_stays(operator: Operator) -> None:
-    code, said = operator.first.run_coded(
+def test_remove_refuses_to_give_up_etcd_fault_tolerance(operator: Operator) -> None:
+    code, output = operator.first.run_coded(
         "kfctl", "node", "remove", "cp3", "--yes", "--delete-emptydir-data", check=False
     )
     assert code != 0
-    assert "none could be lost any more" in said
+    assert "none could be lost any more" in output
     assert not operator.get("node", "cp3")["spec"].get("unschedulable")
 
 
@@ -65,16 +65,16 @@ def test_a_dead_control_plane_is_replaced(operator: Operator) -> None:
 
     operator.retry(f"the coordinator notices that {dead.name} is gone", noticed, 120)
     with operator.steps.step(f"kfctl node replace {dead.name} --with cp4"):
-        said = operator.first.run("kfctl", "node", "replace", dead.name, "--with=cp4", "--yes", timeout=600)
-    command = JOIN.search(said)
-    assert command is not None, said
+        output = operator.first.run("kfctl", "node", "replace", dead.name, "--with=cp4", "--yes", timeout=600)
+    command = JOIN.search(output)
+    assert command is not None, output
     new = operator.lab.create("cp4")
     operator.control_planes[2] = new
     operator.install_on(new)
-    with operator.steps.step("kfctl join on cp4, as it was told"):
+    with operator.steps.step("run the printed join command on cp4"):
         new.run(*command[0].split(), timeout=600)
     operator.lab.remove(dead)
     assert operator.get("node", "cp4")["metadata"]["labels"]["rack"] == "7"
-    checks.whole(operator)
+    checks.cluster_works(operator)
     checks.nothing_to_change(operator)
     print(operator.steps.table())

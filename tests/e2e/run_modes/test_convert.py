@@ -1,6 +1,6 @@
-"""Run modes: the control plane of a living cluster becomes units, then Docker's containers, then static pods again.
+"""Convert the control plane of a running cluster to systemd units, Docker containers and static pods again.
 
-Under 20 writes a second and 50 watches through the virtual IP. In order.
+The load is 20 writes per second and 50 watches through the virtual IP. The tests run in order.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from tests.lab.artifacts import CURRENT
 from tests.support.cluster import blackout, checks
 from tests.support.cluster.load import Load
 from tests.support.cluster.operator import Operator
-from tests.support.cluster.run_modes import COMPONENTS, ways
+from tests.support.cluster.run_modes import COMPONENTS, active_modes
 
 pytestmark = [pytest.mark.timeout(3000), pytest.mark.slow]
 
@@ -25,7 +25,7 @@ def operator(lab: Lab) -> Operator:
     operator = Operator.with_hosts(lab, "trixie", CURRENT, 3, 0)
     operator.build_from_file()
     checks.deploy_echo(operator)
-    checks.whole(operator)
+    checks.cluster_works(operator)
     kept = [{"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": f"kept-{number}"}} for number in range(100)]
     operator.kubectl(
         "create", "-f", "-", stdin=json.dumps({"apiVersion": "v1", "kind": "List", "items": kept}).encode()
@@ -34,13 +34,13 @@ def operator(lab: Lab) -> Operator:
 
 
 def members(operator: Operator) -> dict[str, int]:
-    """etcd's members: name → id."""
+    """Return etcd member IDs by name."""
     listed = json.loads(checks.etcdctl(operator, "member", "list", "-w", "json"))["members"]
     return {member["name"]: member["ID"] for member in listed}
 
 
-def all_run(operator: Operator, components: tuple[str, ...], mode: str) -> None:
-    found = {(host.name, each): ways(host, each) for host in operator.control_planes for each in components}
+def assert_run_mode(operator: Operator, components: tuple[str, ...], mode: str) -> None:
+    found = {(host.name, each): active_modes(host, each) for host in operator.control_planes for each in components}
     assert found == {each: [mode] for each in found}
 
 
@@ -52,9 +52,9 @@ def by_file(operator: Operator, mode: str) -> str:
     components = {name: {"runMode": mode} for name in (*COMPONENTS, "kube-proxy")}
     settings = {"apiVersion": "kubefort.dev/v1", "kind": "Cluster", "components": components}
     operator.first.write("/root/changed.yaml", json.dumps(settings))
-    (before,) = ways(operator.first, "etcd")
-    code, said = operator.first.run_coded("kfctl", "plan", "-f", "/root/changed.yaml", check=False)
-    assert (code, f"etcd of cp1: {before} becomes {mode}" in said) == (3, True), said
+    (before,) = active_modes(operator.first, "etcd")
+    code, output = operator.first.run_coded("kfctl", "plan", "-f", "/root/changed.yaml", check=False)
+    assert (code, f"etcd of cp1: {before} becomes {mode}" in output) == (3, True), output
     return operator.first.run("kfctl", "apply", "-f", "/root/changed.yaml", timeout=1500)
 
 
@@ -71,22 +71,22 @@ def test_all_components_are_converted_under_load(
         load.settle()
     operator.steps.figure(f"load while converting to {mode}", load.summary())
     print(operator.steps.table(), load.reasons(), sep="\n")
-    all_run(operator, COMPONENTS, mode)
+    assert_run_mode(operator, COMPONENTS, mode)
     pods = operator.get("pods", "--namespace=kube-system", "--selector=k8s-app=kube-proxy")["items"]
     own = [] if mode == "static-pod" else [mode]
-    assert [ways(host, "kube-proxy") for host in operator.hosts] == [own] * len(operator.hosts)
+    assert [active_modes(host, "kube-proxy") for host in operator.hosts] == [own] * len(operator.hosts)
     assert len(pods) == (0 if own else len(operator.hosts))
     assert members(operator) == before
     assert (load.failed, load.missed(), load.lost()) == ([], 0, [])
     kept = {item["metadata"]["name"] for item in operator.get("configmaps")["items"]}
     assert {f"kept-{number}" for number in range(100)} <= kept
-    checks.whole(operator)
+    checks.cluster_works(operator)
     checks.nothing_to_change(operator)
 
 
 def test_a_second_conversion_changes_nothing(operator: Operator) -> None:
-    said = operator.first.run("kfctl", "convert", "--component=all", "--to=static-pod", timeout=60)
-    assert "nothing to change" in said
+    output = operator.first.run("kfctl", "convert", "--component=all", "--to=static-pod", timeout=60)
+    assert "nothing to change" in output
 
 
 def test_mixed_modes_survive_a_power_cut_of_all_hosts(operator: Operator) -> None:
@@ -96,10 +96,10 @@ def test_mixed_modes_survive_a_power_cut_of_all_hosts(operator: Operator) -> Non
     operator.first.run("kfctl", "convert", "--component=etcd", "--to=systemd", "--host=cp2", timeout=600)
     blackout.survive(operator)
     print(operator.steps.table())
-    assert ways(operator.control_planes[1], "etcd") == ["systemd"]
+    assert active_modes(operator.control_planes[1], "etcd") == ["systemd"]
     for component, mode in mixed.items():
-        assert ways(operator.first, component) == [mode], component
-    assert ways(operator.first, "kube-controller-manager") == ["static-pod"]
+        assert active_modes(operator.first, component) == [mode], component
+    assert active_modes(operator.first, "kube-controller-manager") == ["static-pod"]
     checks.nothing_to_change(operator, 120)
 
 
@@ -111,8 +111,8 @@ def test_mixed_modes_survive_a_power_cut_of_all_hosts(operator: Operator) -> Non
         ("kube-scheduler", ("docker", "rm", "-f", "kubefort-kube-scheduler")),
     ],
 )
-def test_what_somebody_stops_comes_back(operator: Operator, component: str, harm: tuple[str, ...]) -> None:
+def test_stopped_component_is_restarted(operator: Operator, component: str, harm: tuple[str, ...]) -> None:
     host = operator.control_planes[2]
-    (mode,) = ways(host, component)
+    (mode,) = active_modes(host, component)
     host.run(*harm, timeout=90)
-    operator.retry(f"{component} runs again as {mode}", lambda: ways(host, component) == [mode], 60)
+    operator.retry(f"{component} runs again as {mode}", lambda: active_modes(host, component) == [mode], 60)

@@ -1,4 +1,4 @@
-"""The lab itself: what every other end-to-end test relies on."""
+"""Check the lab features that all other end-to-end tests rely on."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def reaches(host: Host, other: Host) -> bool:
     return host.run_coded("ping", "-c1", "-W1", other.address, check=False, timeout=10)[0] == 0
 
 
-def test_hosts_are_alike_and_each_has_its_own_identity(one: Host, two: Host) -> None:
+def test_each_host_has_its_own_name_machine_id_and_address(one: Host, two: Host) -> None:
     assert one.wait_boot() == two.wait_boot() == "running"
     assert one.run("hostname").strip() == "one"
     assert len(one.read("/etc/machine-id").strip()) == 32
@@ -56,17 +56,17 @@ def test_containerd_and_docker_run_containers(lab: Lab, name: str) -> None:
     host = lab.host(name)
     host.run("mkdir", "-p", "/var/tmp/root/bin")
     host.run("cp", "/bin/busybox", "/var/tmp/root/bin/")
-    said = host.run("ctr", "run", "--rm", "--rootfs", "/var/tmp/root", "lab-ctr", "/bin/busybox", "echo", "from ctr")
-    assert said == "from ctr\n"
+    output = host.run("ctr", "run", "--rm", "--rootfs", "/var/tmp/root", "lab-ctr", "/bin/busybox", "echo", "from ctr")
+    assert output == "from ctr\n"
     host.run("systemctl", "start", "docker", timeout=90)
     host.run("sh", "-c", "tar -C /var/tmp/root -c . | docker import - tiny")
-    # A negative score needs a capability that this machine may lack: the host's runc sees to it.
-    said = host.run("docker", "run", "--rm", "--oom-score-adj=-500", "tiny", "/bin/busybox", "echo", "from docker")
-    assert said == "from docker\n"
+    # A negative score needs a capability that this machine may lack: the lab's runc wrapper handles that.
+    output = host.run("docker", "run", "--rm", "--oom-score-adj=-500", "tiny", "/bin/busybox", "echo", "from docker")
+    assert output == "from docker\n"
     host.run("systemctl", "stop", "docker", "docker.socket")
 
 
-def test_a_power_cut_loses_what_was_not_synced_and_only_that(lab: Lab, one: Host, two: Host) -> None:
+def test_power_cut_loses_only_unsynced_writes(lab: Lab, one: Host, two: Host) -> None:
     for host in (one, two):
         host.run("sh", "-c", "echo kept >/var/lib/kept && sync /var/lib/kept")
         host.run("sh", "-c", "echo lost >/var/lib/lost && mv /var/lib/lost /var/lib/renamed && echo x >>/etc/hosts")
@@ -84,7 +84,7 @@ def test_a_power_cut_loses_what_was_not_synced_and_only_that(lab: Lab, one: Host
     assert one.run("cat", "/var/lib/kept") == "kept\n"
 
 
-def test_a_crash_keeps_what_was_written(one: Host) -> None:
+def test_crash_keeps_unsynced_writes(one: Host) -> None:
     one.write("/var/lib/written", "still here")
     one.crash()
     assert not one.powered
@@ -100,7 +100,7 @@ def test_a_pulled_cable_and_a_partition_stop_the_traffic(lab: Lab, one: Host, tw
     assert not reaches(one, two)
     one.plug_cable()
     assert one.read("/sys/class/net/eth0/carrier").strip() == "1"
-    until("the bridge forwards again", lambda: reaches(one, two), 30)  # the kernel tells it up to a second later
+    until("the bridge forwards again", lambda: reaches(one, two), 30)  # the kernel can take up to a second
     lab.partition([one], [two])
     assert not reaches(one, two)
     assert not reaches(two, one)
@@ -108,7 +108,7 @@ def test_a_pulled_cable_and_a_partition_stop_the_traffic(lab: Lab, one: Host, tw
     assert reaches(one, two)
 
 
-def test_a_full_disk_and_a_wrong_clock(one: Host) -> None:
+def test_full_disk_and_clock_offset(one: Host) -> None:
     one.fill_disk("/var")
     assert "No space left" in one.run("dd", "if=/dev/zero", "of=/var/tmp/more", "bs=1M", "count=8", check=False)
     one.free_disk("/var")

@@ -1,4 +1,4 @@
-"""The main job: from packages to a highly available cluster of five hosts that survives a power cut. In order."""
+"""The quick start: from packages to a five-host HA cluster that survives a power cut. The tests run in order."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ def operator(lab: Lab) -> Operator:
 
 
 def test_five_hosts_become_a_cluster(operator: Operator) -> None:
-    checks.whole(operator)
+    checks.cluster_works(operator)
     roles = {n["metadata"]["name"]: n["metadata"]["labels"] for n in operator.get("nodes")["items"]}
     assert {name for name, labels in roles.items() if "node-role.kubernetes.io/control-plane" in labels} == {
         host.name for host in operator.control_planes
     }
 
 
-def test_a_second_plan_has_nothing_to_change(operator: Operator) -> None:
+def test_plan_shows_no_changes(operator: Operator) -> None:
     checks.nothing_to_change(operator)
 
 
@@ -40,29 +40,29 @@ def test_a_second_join_and_a_second_init_change_nothing(operator: Operator) -> N
     assert operator.get("node", worker.name)["metadata"]["uid"] == before
 
 
-def test_status_is_healthy_and_says_so(operator: Operator) -> None:
+def test_status_is_healthy_and_lists_all_hosts(operator: Operator) -> None:
     operator.retry("kfctl status is healthy", lambda: operator.first.run_coded("kfctl", "status")[0] == 0, 60)
-    said = operator.first.run("kfctl", "status")
-    assert all(host.name in said for host in operator.hosts), said
+    output = operator.first.run("kfctl", "status")
+    assert all(host.name in output for host in operator.hosts), output
 
 
 def test_kubeadm_reads_the_certificates(operator: Operator) -> None:
-    said = operator.first.run("kubeadm", "certs", "check-expiration", f"--kubeconfig={ADMIN}")
+    output = operator.first.run("kubeadm", "certs", "check-expiration", f"--kubeconfig={ADMIN}")
     for certificate in ("apiserver", "etcd-server", "front-proxy-client", "controller-manager.conf"):
-        assert certificate in said
-    assert "MISSING" not in said.upper()
+        assert certificate in output
+    assert "MISSING" not in output.upper()
 
 
-def test_the_holders_power_cut_costs_little(operator: Operator) -> None:
+def test_vip_fails_over_quickly_after_power_cut(operator: Operator) -> None:
     outage = vip_failover.survive(operator)
-    assert outage < 5, "a bound that a busy machine keeps; the figure itself is measured by the demo and the benchmarks"
+    assert outage < 5, "the limit allows for a busy machine; the demo and the benchmarks measure the actual outage"
 
 
-def test_a_power_cut_of_all_hosts_is_survived(operator: Operator) -> None:
+def test_cluster_survives_power_cut_of_all_hosts(operator: Operator) -> None:
     blackout.survive(operator)
 
 
-def test_drift_is_put_back_and_reported(operator: Operator) -> None:
+def test_drift_is_corrected_and_reported(operator: Operator) -> None:
     host = operator.control_planes[1]
     manifest = "/etc/kubernetes/manifests/kube-scheduler.yaml"
     before = host.read(manifest)
@@ -83,4 +83,4 @@ def test_a_reset_host_is_clean_and_can_join_again(operator: Operator) -> None:
         assert not worker.exists(path), path
     assert "cni0" not in worker.run("ip", "link")
     operator.join(worker)
-    checks.whole(operator)
+    checks.cluster_works(operator)

@@ -1,4 +1,4 @@
-"""A host in each run mode, under load: kubelet, containerd, Kubernetes, etcd, each alone. In order."""
+"""Upgrade kubelet, containerd, Kubernetes and etcd separately, under load, in every run mode. Run in order."""
 
 from __future__ import annotations
 
@@ -48,36 +48,36 @@ def containerd_minors(operator: Operator) -> set[str]:
     return {re.findall(r"Version: +v?(\d+\.\d+)", output)[0] for output in outputs}
 
 
-def test_kubelet_alone(operator: Operator) -> None:
+def test_upgrade_only_kubelet(operator: Operator) -> None:
     operator.add_bundle(bundle.ensure(NEW, etcd_suite="bookworm"))
     before = processes(operator, "kube-apiserver")
-    with web.unnoticed(operator, "kubelet"):
+    with web.no_downtime(operator, "kubelet"):
         operator.kfctl("upgrade", "component", "kubelet", NEW)
     assert checks.kubelets(operator) == {NEW}
     assert processes(operator, "kube-apiserver") == before
 
 
-def test_containerd_alone_after_a_version_that_nobody_has(operator: Operator) -> None:
+def test_upgrade_only_containerd_after_unavailable_version_fails(operator: Operator) -> None:
     each(lambda host: host.run("sh", "-ec", REPOSITORY, timeout=120), operator.hosts)
     wrong = ("kfctl", "upgrade", "component", "containerd", "9.9")
-    code, said = operator.first.run_coded(*wrong, check=False, timeout=300)
-    assert (code, "9.9 could not be installed" in said) == (1, True), said
+    code, output = operator.first.run_coded(*wrong, check=False, timeout=300)
+    assert (code, "9.9 could not be installed" in output) == (1, True), output
     package = operator.first.run("dpkg-deb", "--field", "/srv/repository/new.deb", "Version").strip()
     assert containerd_minors(operator) == {"1.6"}
-    with web.unnoticed(operator, "containerd"):
+    with web.no_downtime(operator, "containerd"):
         operator.kfctl("upgrade", "component", "containerd", package)
     assert containerd_minors(operator) == {"1.7"}
 
 
 def test_kubernetes_patch_release_keeps_etcd(operator: Operator) -> None:
-    with web.unnoticed(operator, NEW):
+    with web.no_downtime(operator, NEW):
         operator.kfctl("upgrade", "apply", NEW)
     assert (checks.kubelets(operator), checks.etcd_minors(operator)) == ({NEW}, {"3.4"})
 
 
-def test_etcd_alone_from_another_bundle(operator: Operator) -> None:
+def test_upgrade_only_etcd_from_another_bundle(operator: Operator) -> None:
     operator.add_bundle(bundle.ensure(PREVIOUS_MINOR, etcd_suite="trixie"))
-    with web.unnoticed(operator, "etcd 3.5"):
+    with web.no_downtime(operator, "etcd 3.5"):
         operator.kfctl("upgrade", "component", "etcd", PREVIOUS_MINOR)
     assert checks.etcd_minors(operator) == {"3.5"}
     operator.kfctl("etcd", "snapshot", "save")

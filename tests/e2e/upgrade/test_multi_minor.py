@@ -1,4 +1,4 @@
-"""A host in each run mode and a worker, under load: a patch release, then two minors in a row. In order."""
+"""Upgrade by a patch release and then by two minor versions, under load, in every run mode. Run in order."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 from tests.lab import Lab, bundle
 from tests.lab.artifacts import CURRENT, PREVIOUS_MINOR
 from tests.support.cluster import checks, run_modes, web
-from tests.support.cluster.background_command import Typed
+from tests.support.cluster.background_command import BackgroundCommand
 from tests.support.cluster.operator import Operator
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(2400)]
@@ -35,22 +35,22 @@ def unfinished_operations(operator: Operator) -> list[str]:
     return [each for version in (BETWEEN, NEW) if (each := status[f"Upgrade to {version}"]) != "succeeded"]
 
 
-def test_a_host_that_lacks_a_program_is_found_before_anything_changes(operator: Operator) -> None:
+def test_missing_binary_is_reported_before_anything_changes(operator: Operator) -> None:
     (worker,) = operator.workers
     worker.run("mv", NSENTER, f"{NSENTER}.away")
     try:
         _, planned = operator.first.run_coded("kfctl", "upgrade", "plan", PATCH, check=False)
-        code, said = operator.first.run_coded("kfctl", "upgrade", "apply", PATCH, check=False, timeout=300)
+        code, output = operator.first.run_coded("kfctl", "upgrade", "apply", PATCH, check=False, timeout=300)
     finally:
         worker.run("mv", f"{NSENTER}.away", NSENTER)
     assert "would stop at w1: [FileExisting-nsenter]" in planned
     assert planned.count("would stop") == 1, planned
-    assert (code, "w1: [FileExisting-nsenter]" in said) == (1, True), said
+    assert (code, "w1: [FileExisting-nsenter]" in output) == (1, True), output
     assert not any(host.exists(f"/opt/kubefort/bin/{PATCH}") for host in operator.hosts)
 
 
-def test_nobody_notices_a_patch_release(operator: Operator) -> None:
-    with web.unnoticed(operator, PATCH):
+def test_patch_upgrade_causes_no_downtime(operator: Operator) -> None:
+    with web.no_downtime(operator, PATCH):
         operator.kfctl("upgrade", "apply", PATCH, timeout=1500)
     assert checks.kubelets(operator) == {PATCH}
 
@@ -58,18 +58,18 @@ def test_nobody_notices_a_patch_release(operator: Operator) -> None:
 def test_two_minors_finish_under_load_after_a_pause_and_a_killed_kfctl(operator: Operator) -> None:
     for version in (BETWEEN, NEW):
         operator.add_bundle(bundle.ensure(version))
-    through = ("upgrade", "apply", NEW, "--multi-minor")
-    assert f"Upgrade to {NEW}" in operator.kfctl(*through, "--dry-run")
-    with web.unnoticed(operator, f"{BETWEEN} and {NEW}"):
-        with Typed(operator.first, "kfctl", *through) as typed:
-            typed.wait_for("Install kube-proxy", 1500)
+    command = ("upgrade", "apply", NEW, "--multi-minor")
+    assert f"Upgrade to {NEW}" in operator.kfctl(*command, "--dry-run")
+    with web.no_downtime(operator, f"{BETWEEN} and {NEW}"):
+        with BackgroundCommand(operator.first, "kfctl", *command) as background:
+            background.wait_for("Install kube-proxy", 1500)
             operator.kfctl("upgrade", "pause")
-            typed.wait()
+            background.wait()
         assert checks.kubelets(operator) == {PATCH, BETWEEN}
         assert unfinished_operations(operator) == ["paused", "queued"]
-        with Typed(operator.first, "kfctl", *through) as typed:
-            typed.wait_for("queued: ", 120)
-            typed.signal("KILL")
+        with BackgroundCommand(operator.first, "kfctl", *command) as background:
+            background.wait_for("queued: ", 120)
+            background.signal("KILL")
         assert unfinished_operations(operator) == ["running", "queued"]
         operator.retry("both upgrades have succeeded", lambda: not unfinished_operations(operator), 1500)
     operations = json.loads(operator.first.run("kfctl", "operation", "list", "--output=json"))
@@ -77,5 +77,5 @@ def test_two_minors_finish_under_load_after_a_pause_and_a_killed_kfctl(operator:
     assert sorted(ended) == [f"Upgrade to {version}" for version in (PATCH, BETWEEN, NEW)]
     assert checks.kubelets(operator) == {NEW}
     for host, mode in zip(operator.control_planes, run_modes.MODES, strict=True):
-        assert [run_modes.ways(host, name) for name in run_modes.COMPONENTS] == [[mode]] * 4
+        assert [run_modes.active_modes(host, name) for name in run_modes.COMPONENTS] == [[mode]] * 4
     checks.healthy(operator)

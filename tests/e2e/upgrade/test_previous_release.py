@@ -1,4 +1,4 @@
-"""An agent that was built from the previous release joins this coordinator, and the other way round."""
+"""An agent of the previous release works with this coordinator, and vice versa."""
 
 from __future__ import annotations
 
@@ -28,5 +28,5 @@ def test_a_worker_joins(previous: list[Path], older: str) -> None:
         operator.init()
         operator.join(operator.workers[0])
         checks.deploy_echo(operator)
-        checks.pods_talk(operator)
+        checks.pod_network_works(operator)
         checks.nothing_to_change(operator)

@@ -1,4 +1,4 @@
-"""A rolling upgrade of a cluster that is used: nobody notices. In order."""
+"""A rolling upgrade and its rollback cause no downtime under load. The tests run in order."""
 
 from __future__ import annotations
 
@@ -23,41 +23,41 @@ def operator(lab: Lab) -> Operator:
     operator.build_from_file()
     checks.deploy_echo(operator)
     web.deploy(operator)
-    checks.whole(operator)
+    checks.cluster_works(operator)
     operator.first.put(bundle.ensure(NEW), NEW_BUNDLE)
     return operator
 
 
-def test_nobody_notices_the_upgrade(operator: Operator) -> None:
-    with web.unnoticed(operator, "upgrade"):
+def test_upgrade_causes_no_downtime(operator: Operator) -> None:
+    with web.no_downtime(operator, "upgrade"):
         operator.kfctl("upgrade", "apply", NEW, f"--bundle={NEW_BUNDLE}", timeout=1500)
 
 
-def test_everything_is_new_and_whole(operator: Operator) -> None:
+def test_all_components_are_upgraded_and_healthy(operator: Operator) -> None:
     assert checks.kubelets(operator) == {NEW}
     pods = operator.get("pods", "--namespace=kube-system")["items"]
     images = {c["image"].rpartition("/")[2] for pod in pods for c in pod["spec"]["containers"]}
     assert not any(OLD in image for image in images), images
-    checks.whole(operator)
+    checks.cluster_works(operator)
     checks.nothing_to_change(operator)
 
 
 def test_a_second_upgrade_has_nothing_to_do(operator: Operator) -> None:
-    code, said = operator.first.run_coded("kfctl", "upgrade", "plan", NEW, check=False)
+    code, output = operator.first.run_coded("kfctl", "upgrade", "plan", NEW, check=False)
     assert code == 0
-    assert "already" in said
+    assert "already" in output
 
 
-def test_a_rollback_is_planned_first(operator: Operator) -> None:
+def test_rollback_dry_run_changes_nothing(operator: Operator) -> None:
     plan = json.loads(operator.first.run("kfctl", "upgrade", "rollback", "--dry-run", "-o", "json"))
     assert {host["to"] for host in plan["hosts"]} == {OLD}
     assert any(phase["lastTook"] > 0 for phase in plan["phases"])
     assert {node["status"]["nodeInfo"]["kubeletVersion"] for node in operator.get("nodes")["items"]} == {NEW}
 
 
-def test_nobody_notices_the_way_back(operator: Operator) -> None:
-    with web.unnoticed(operator, "rollback"):
+def test_rollback_causes_no_downtime(operator: Operator) -> None:
+    with web.no_downtime(operator, "rollback"):
         operator.kfctl("upgrade", "rollback", timeout=1500)
     assert checks.kubelets(operator) == {OLD}
-    checks.whole(operator)
+    checks.cluster_works(operator)
     checks.nothing_to_change(operator)

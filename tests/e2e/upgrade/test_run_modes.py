@@ -1,4 +1,4 @@
-"""A minor upgrade with etcd 3.4 → 3.5, a host in each run mode, under load."""
+"""A minor upgrade that also takes etcd from 3.4 to 3.5, under load, with one host in each run mode."""
 
 from __future__ import annotations
 
@@ -12,24 +12,24 @@ from tests.support.cluster.operator import Operator
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(2400)]
 
 OLD, NEW = PREVIOUS_MINOR, CURRENT
-TURNS = "/var/lib/kubefort/turns"
+GATE_LOG = "/var/lib/kubefort/gate-hosts"
 
 
-def test_nobody_notices_and_etcd_knows_no_way_back(lab: Lab) -> None:
+def test_upgrade_causes_no_downtime_and_etcd_minor_prevents_rollback(lab: Lab) -> None:
     operator = Operator.with_hosts(lab, "trixie", OLD, 3, 0)
     run_modes.one_in_each(operator)
     operator.build_from_file(bundle.ensure(OLD, etcd_suite="bookworm"))
     web.deploy(operator)
     operator.add_bundle(bundle.ensure(NEW, etcd_suite="trixie"))
     assert checks.etcd_minors(operator) == {"3.4"}
-    gate = f"sh -c 'kubectl get nodes && echo $KUBEFORT_HOSTS >>{TURNS}'"
-    with web.unnoticed(operator, "upgrade"):
-        said = operator.kfctl("upgrade", "apply", NEW, f"--gate-command={gate}", "--bandwidth=200", timeout=1500)
-    assert "no way back" in said
-    assert {*operator.first.read(TURNS).split()} == {"cp1", "cp2", "cp3"}
+    gate = f"sh -c 'kubectl get nodes && echo $KUBEFORT_HOSTS >>{GATE_LOG}'"
+    with web.no_downtime(operator, "upgrade"):
+        output = operator.kfctl("upgrade", "apply", NEW, f"--gate-command={gate}", "--bandwidth=200", timeout=1500)
+    assert "no way back" in output
+    assert {*operator.first.read(GATE_LOG).split()} == {"cp1", "cp2", "cp3"}
     assert (checks.kubelets(operator), checks.etcd_minors(operator)) == ({NEW}, {"3.5"})
     for host, mode in zip(operator.hosts, run_modes.MODES, strict=True):
-        assert [run_modes.ways(host, name) for name in run_modes.COMPONENTS] == [[mode]] * 4
+        assert [run_modes.active_modes(host, name) for name in run_modes.COMPONENTS] == [[mode]] * 4
     checks.healthy(operator)
-    code, said = operator.first.run_coded("kfctl", "upgrade", "rollback", check=False)
-    assert (code, "does not read what they store" in said) == (1, True), said
+    code, output = operator.first.run_coded("kfctl", "upgrade", "rollback", check=False)
+    assert (code, "does not read what they store" in output) == (1, True), output

@@ -1,4 +1,4 @@
-"""Kubefort replaces its own packages, and takes back those that do not work. In order."""
+"""Kubefort upgrades its own packages and rolls back broken ones. The tests run in order."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from kubefort import __version__
 from tests.lab import Host, Lab
 from tests.lab.artifacts import CURRENT
 from tests.support.cluster import checks
-from tests.support.cluster.background_command import Typed
+from tests.support.cluster.background_command import BackgroundCommand
 from tests.support.cluster.operator import PACKAGES, Operator
 from tests.support.cluster.releases import release
 from tests.support.paths import REPOSITORY
@@ -32,31 +32,31 @@ def installed(host: Host) -> set[str]:
     return {*host.run("dpkg-query", "--show", "--showformat=${db:Status-Abbrev}${Version}\n", *PACKAGES).splitlines()}
 
 
-def test_a_coordinator_that_does_not_start_is_taken_back(operator: Operator, tmp_path: Path) -> None:
+def test_coordinator_that_does_not_start_is_rolled_back(operator: Operator, tmp_path: Path) -> None:
     release(tmp_path, BAD, broken="kubefort-coordinator")
     operator.first.put(tmp_path, "/root/bad")
     command = ("kfctl", "self-upgrade", BAD, "--packages=/root/bad", "--rollback-timeout=10s")
     assert f"no packages of Kubefort {__version__}" in operator.first.run(*command, check=False)
-    code, said = operator.first.run_coded(*command, "--packages=/root/former", check=False, timeout=400)
-    assert (code, "cp1 went back to its former packages: agent and" in said) == (1, True), said
+    code, output = operator.first.run_coded(*command, "--packages=/root/former", check=False, timeout=400)
+    assert (code, "cp1 went back to its former packages: agent and" in output) == (1, True), output
     assert [installed(host) for host in operator.hosts] == [{f"ii {__version__}"}] * 2
     checks.nothing_to_change(operator)
 
 
-def test_all_get_a_good_one_also_through_a_power_cut(operator: Operator, lab: Lab, tmp_path: Path) -> None:
+def test_self_upgrade_survives_power_cut(operator: Operator, lab: Lab, tmp_path: Path) -> None:
     first, worker = operator.hosts
     release(tmp_path, GOOD)
     first.put(tmp_path, "/root/good")
-    programs = ("pgrep", "-x", "etcd|kubelet|kube-apiserver")
-    before = first.run(*programs)
-    with Typed(first, "kfctl", "self-upgrade", GOOD, "--packages=/root/good") as upgrade:
-        operator.retry("dpkg is at work on w1", lambda: worker.run("pgrep", "-x", "dpkg"), 200)
+    list_processes = ("pgrep", "-x", "etcd|kubelet|kube-apiserver")
+    before = first.run(*list_processes)
+    with BackgroundCommand(first, "kfctl", "self-upgrade", GOOD, "--packages=/root/good") as upgrade:
+        operator.retry("dpkg is running on w1", lambda: worker.run("pgrep", "-x", "dpkg"), 200)
         assert installed(first) == {f"ii {GOOD}"}
         lab.cut_power(worker)
         lab.restore_power(worker)
         upgrade.succeed()
     assert installed(worker) == {f"ii {GOOD}"}
-    assert first.run(*programs) == before
+    assert first.run(*list_processes) == before
     checks.nothing_to_change(operator)
     for host in operator.hosts:
         assert "self-upgrade" not in host.run("ls", "/var/lib/kubefort", "/etc/systemd/system")

@@ -1,4 +1,4 @@
-"""With one control plane nobody stands in: the API is away at each step, and all must end well anyhow. In order."""
+"""With one control-plane host, each operation interrupts the API but must still succeed. Run in order."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 from tests.lab import Lab, bundle
 from tests.lab.artifacts import CURRENT, PREVIOUS_MINOR
 from tests.support.cluster import checks
-from tests.support.cluster.background_command import Typed
+from tests.support.cluster.background_command import BackgroundCommand
 from tests.support.cluster.operator import Operator
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
@@ -27,27 +27,27 @@ def operator(lab: Lab) -> Operator:
     return operator
 
 
-def test_an_upgrade_whose_api_server_does_not_start_goes_back(operator: Operator) -> None:
+def test_upgrade_with_broken_api_server_can_be_rolled_back(operator: Operator) -> None:
     manifest = json.loads((bundle.ensure(NEW) / "manifest.json").read_text())
     images = {line["name"]: line for line in manifest["artifacts"] if line["kind"] == "image"}
     images["kube-apiserver"].update(images["pause"], name="kube-apiserver")
     operator.first.put(bundle.ensure(NEW), BROKEN)
     operator.first.write(f"{BROKEN}/manifest.json", json.dumps(manifest))
-    with Typed(operator.first, "kfctl", "upgrade", "apply", NEW, f"--bundle={BROKEN}") as typed:
-        typed.wait_for("kube-apiserver of cp1 to be healthy", 300)
+    with BackgroundCommand(operator.first, "kfctl", "upgrade", "apply", NEW, f"--bundle={BROKEN}") as background:
+        background.wait_for("kube-apiserver of cp1 to be healthy", 300)
         operator.kfctl("upgrade", "abort")
     operator.kfctl("upgrade", "rollback", timeout=400)
     assert checks.kubelets(operator) == {OLD}
 
 
-def test_there_and_back(operator: Operator) -> None:
+def test_upgrade_and_rollback(operator: Operator) -> None:
     operator.add_bundle(bundle.ensure(NEW))
     for command, version in ((("apply", NEW), NEW), (("rollback",), OLD)):
         operator.kfctl("upgrade", *command)
         assert checks.kubelets(operator) == {version}
 
 
-def test_certificates_and_all_keys_are_replaced(operator: Operator) -> None:
+def test_certificates_and_all_keys_are_rotated(operator: Operator) -> None:
     for command, file in (
         ("renew", "pki/apiserver.crt"),
         ("rotate-ca", "pki/etcd/ca.crt"),
@@ -60,7 +60,7 @@ def test_certificates_and_all_keys_are_replaced(operator: Operator) -> None:
         assert operator.get("secret", "kept")["data"]["word"] == "bWVsbG9u"
 
 
-def test_settings_of_etcd_and_kubelet_change(operator: Operator) -> None:
+def test_etcd_and_kubelet_settings_are_applied(operator: Operator) -> None:
     flags = {"etcd": {"extraArgs": {"log-level": "warn"}}, "kubelet": {"extraArgs": {"v": "1"}}}
     operator.first.write("/root/changed.yaml", json.dumps(json.loads(operator.cluster_file()) | {"components": flags}))
     operator.kfctl("apply", "-f", "/root/changed.yaml")

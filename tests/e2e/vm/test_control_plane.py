@@ -54,5 +54,5 @@ def test_init_makes_a_cluster_that_runs_a_confined_pod(operator: Operator) -> No
         kernel.wait_for_service(operator, vm)
     with operator.steps.step("check the node"):
         kernel.check_node(operator, vm, "1.7.")
-        checks.etcd_whole(operator)
+        checks.etcd_healthy(operator)
         assert checks.one_holder(operator) == vm.name

@@ -1,1 +1,1 @@
-"""A Kubefort cluster on lab hosts, made by what an operator would type; and what must be true of it."""
+"""Build a Kubefort cluster on lab hosts with the commands that an operator would run, and check its health."""

@@ -1,4 +1,4 @@
-"""A command typed in a shell of its own, which goes on while other things are done."""
+"""Run a command on a lab host in the background."""
 
 from __future__ import annotations
 
@@ -15,19 +15,19 @@ from tests.lab.shell import LabError
 _numbers = itertools.count()
 
 
-class Typed:
-    """As a context manager it ends the command at the end, if that still runs. Output: stdout and stderr together."""
+class BackgroundCommand:
+    """A context manager that starts a command and kills it on exit if it still runs. stdout and stderr are merged."""
 
     def __init__(self, host: Host, *argv: str) -> None:
         self.host, self.argv = host, argv
-        self._pid_file = f"/run/typed-{next(_numbers)}.pid"
+        self._pid_file = f"/run/background-{next(_numbers)}.pid"
         self._lines: list[str] = []
-        self._news = threading.Condition()
+        self._output_changed = threading.Condition()
 
-    def __enter__(self) -> Typed:
-        # Tests that a shell runs in its background ignore Ctrl-C, and so would the command.
-        remembered = ("env", "--default-signal=INT", "sh", "-c", f'echo $$ >{self._pid_file}; exec "$@"', "sh")
-        self._process = self.host.popen(*remembered, *self.argv)
+    def __enter__(self) -> BackgroundCommand:
+        # If a shell starts the tests in the background, SIGINT is ignored, and the command would inherit that.
+        wrapper = ("env", "--default-signal=INT", "sh", "-c", f'echo $$ >{self._pid_file}; exec "$@"', "sh")
+        self._process = self.host.popen(*wrapper, *self.argv)
         self._reader = threading.Thread(target=self._read, daemon=True)
         self._reader.start()
         return self
@@ -41,7 +41,7 @@ class Typed:
 
     @property
     def output(self) -> str:
-        with self._news:
+        with self._output_changed:
             return "".join(self._lines)
 
     @property
@@ -49,28 +49,28 @@ class Typed:
         return self._process.poll() is None
 
     def signal(self, name: str = "INT") -> None:
-        """Send the command a signal, by default what Ctrl-C does."""
+        """Send a signal to the command. The default is SIGINT, like Ctrl-C."""
         pid = self.host.read(self._pid_file).strip()
-        code, said = self.host.run_coded("kill", f"-{name}", pid, check=False)
+        code, output = self.host.run_coded("kill", f"-{name}", pid, check=False)
         if code != 0 and self.running:
-            raise LabError(f"{self.argv[0]} (process {pid}) did not get the signal {name}: {said}")
+            raise LabError(f"{self.argv[0]} (process {pid}) did not get the signal {name}: {output}")
 
     def wait_for(self, pattern: str, timeout: float = 60.0) -> re.Match[str]:
-        """The first match in the output; raises LabError where the command ends, or the time, without one."""
+        """Return the first match in the output. Raise LabError if the command exits or the timeout expires first."""
         end = time.monotonic() + timeout
         while True:
-            with self._news:
+            with self._output_changed:
                 found = re.search(pattern, "".join(self._lines))
                 if found:
                     return found
                 ended = not self._reader.is_alive()
                 if not ended:
-                    self._news.wait(0.5)
+                    self._output_changed.wait(0.5)
             if ended or time.monotonic() > end:
-                raise LabError(f"{' '.join(self.argv)} printed no {pattern!r}, but:\n{self.output}")
+                raise LabError(f"{' '.join(self.argv)} did not print {pattern!r}; output:\n{self.output}")
 
     def wait(self, timeout: float = 600.0) -> tuple[int, str]:
-        """(exit code, output) once it has ended."""
+        """Wait for the command to exit and return (exit code, output)."""
         try:
             code = self._process.wait(timeout)
         except subprocess.TimeoutExpired:
@@ -79,7 +79,7 @@ class Typed:
         return code, self.output
 
     def succeed(self, timeout: float = 600.0) -> str:
-        """The output of a command that must end with exit code 0."""
+        """Wait for the command and return its output. Raise LabError unless the exit code is 0."""
         code, output = self.wait(timeout)
         if code != 0:
             raise LabError(f"{' '.join(self.argv)} ended with exit code {code}:\n{output}")
@@ -88,6 +88,6 @@ class Typed:
     def _read(self) -> None:
         assert self._process.stdout is not None
         for line in self._process.stdout:
-            with self._news:
+            with self._output_changed:
                 self._lines.append(line.decode(errors="replace"))
-                self._news.notify_all()
+                self._output_changed.notify_all()

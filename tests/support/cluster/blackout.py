@@ -1,4 +1,4 @@
-"""The power of all hosts is cut at once and comes back; nobody touches anything until the cluster is whole."""
+"""Cut the power of all hosts at once, and check that the cluster recovers without intervention."""
 
 from __future__ import annotations
 
@@ -13,30 +13,31 @@ WITNESS = "written-before-the-blackout"
 
 
 def survive(operator: Operator) -> None:
-    """Cut the power of all hosts right after a write was acknowledged; the write and everything else is back."""
+    """Cut all power right after an acknowledged write, and check that the cluster recovers with that write."""
     stamp = f"{time.time():.3f}"
     operator.kubectl("create", "configmap", WITNESS, f"--from-literal=stamp={stamp}")
     with operator.steps.step("cut the power of all hosts"):
         operator.lab.cut_power()
-    with operator.steps.step("power back to every node Ready"):
-        start, back = time.monotonic(), time.time()
+    with operator.steps.step("restore power, until every node is Ready"):
+        start, powered_on = time.monotonic(), time.time()
         operator.lab.restore_power()
         operator.retry("the API answers", lambda: operator.kubectl("get", "--raw=/readyz").strip() == "ok", 180)
-        operator.steps.figure("power back to /readyz", f"{time.monotonic() - start:.1f} s")
-        heartbeats(operator, back)
+        operator.steps.figure("time from power-on to /readyz", f"{time.monotonic() - start:.1f} s")
+        heartbeats(operator, powered_on)
         checks.nodes_ready(operator)
     with operator.steps.step("check the cluster after the power cut"):
         found = operator.get("configmap", WITNESS)["data"]["stamp"]
         if found != stamp:
-            raise LabError(f"ConfigMap {WITNESS}, acknowledged before the cut, says {found!r}, not {stamp!r}")
-        checks.whole(operator)
+            raise LabError(f"ConfigMap {WITNESS}, written before the power cut, contains {found!r} (expected {stamp!r})")
+        checks.cluster_works(operator)
         operator.kubectl("delete", "configmap", WITNESS)
 
 
 def heartbeats(operator: Operator, since: float | None = None) -> None:
-    """Every kubelet renews its node's lease: a node's Ready from before the cut proves nothing.
+    """Wait until every kubelet has renewed its lease; a Ready condition from before a power cut proves nothing.
 
-    since   seconds since 1970, by the clock that all hosts of a lab have in common; None: now
+    Args:
+        since: Earliest renewal that counts, in seconds since the epoch (default: now). Lab hosts share one clock.
     """
     mark = f"{datetime.fromtimestamp(since or time.time(), timezone.utc):%Y-%m-%dT%H:%M:%S.%fZ}"
 

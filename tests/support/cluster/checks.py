@@ -1,4 +1,4 @@
-"""What must be true of a cluster. Each check raises LabError with what is missing."""
+"""Health checks for a lab cluster. A check that fails raises LabError and says what it was waiting for."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from tests.support.cluster.operator import Operator
 ECHO = "echo"
 
 
-def condition(thing: Any, kind: str) -> bool:
-    """Whether an object's status condition of that type is True."""
-    return any(c["type"] == kind and c["status"] == "True" for c in thing["status"].get("conditions", []))
+def condition(resource: Any, kind: str) -> bool:
+    """Return whether the object's status condition of this type is True."""
+    return any(c["type"] == kind and c["status"] == "True" for c in resource["status"].get("conditions", []))
 
 
 def nodes_ready(operator: Operator, timeout: float = 180.0) -> None:
-    """Every host is a node and Ready, and says so since now (not by a state from before a power cut)."""
+    """Wait until the nodes are exactly the lab's hosts and all are Ready."""
     expected = {host.name for host in operator.hosts}
 
     def ready() -> bool:
@@ -30,7 +30,7 @@ def nodes_ready(operator: Operator, timeout: float = 180.0) -> None:
 
 
 def etcdctl(operator: Operator, *arguments: str) -> str:
-    """etcdctl on the first control-plane host, with its health check's certificate."""
+    """Run etcdctl with the health check certificate on the first control-plane host that is powered on."""
     pki = "/etc/kubernetes/pki/etcd"
     host = next(host for host in operator.control_planes if host.powered)
     return host.run(
@@ -45,59 +45,59 @@ def etcdctl(operator: Operator, *arguments: str) -> str:
 
 
 def kubelets(operator: Operator) -> set[str]:
-    """Their versions; no node may be cordoned."""
+    """Return the kubelet versions, and assert that no node is cordoned."""
     nodes = operator.get("nodes")["items"]
     assert not any(node["spec"].get("unschedulable") for node in nodes)
     return {node["status"]["nodeInfo"]["kubeletVersion"] for node in nodes}
 
 
 def etcd_minors(operator: Operator) -> set[str]:
-    """Like 3.6, as the members say."""
-    said = (host.run("curl", "-s", "http://127.0.0.1:2381/metrics") for host in operator.control_planes)
-    return {re.findall(r'etcd_server_version{server_version="(\d+\.\d+)', each)[0] for each in said}
+    """Return the minor versions that the etcd members report, such as "3.6"."""
+    output = (host.run("curl", "-s", "http://127.0.0.1:2381/metrics") for host in operator.control_planes)
+    return {re.findall(r'etcd_server_version{server_version="(\d+\.\d+)', each)[0] for each in output}
 
 
-def etcd_whole(operator: Operator, timeout: float = 90.0) -> None:
-    """One voting etcd member on each control-plane host, all healthy."""
+def etcd_healthy(operator: Operator, timeout: float = 90.0) -> None:
+    """Wait until each control-plane host has one healthy voting etcd member."""
     expected = {host.name for host in operator.control_planes}
 
-    def whole() -> bool:
+    def all_healthy() -> bool:
         members = json.loads(etcdctl(operator, "member", "list", "-w", "json"))["members"]
         voting = {member["name"] for member in members if not member.get("isLearner")}
         health = json.loads(etcdctl(operator, "endpoint", "health", "--cluster", "-w", "json"))
         return voting == expected and len(health) == len(expected) and all(one["health"] for one in health)
 
-    operator.retry(f"etcd members {', '.join(sorted(expected))} healthy", whole, timeout)
+    operator.retry(f"etcd members {', '.join(sorted(expected))} healthy", all_healthy, timeout)
 
 
 def api_servers_ready(operator: Operator, timeout: float = 90.0) -> None:
-    """Each control-plane host's own API server answers /readyz."""
+    """Wait until the API server of each control-plane host answers /readyz."""
     for host in operator.control_planes:
         arguments = ("--kubeconfig=/etc/kubernetes/admin.conf", f"--server=https://{host.address}:6443")
 
         def ready(host: Any = host, arguments: tuple[str, ...] = arguments) -> bool:
-            said: str = host.run("kubectl", *arguments, "get", "--raw=/readyz")
-            return said.strip() == "ok"
+            output: str = host.run("kubectl", *arguments, "get", "--raw=/readyz")
+            return output.strip() == "ok"
 
         operator.retry(f"API server of {host.name} ready", ready, timeout)
 
 
 def system_pods_ready(operator: Operator, timeout: float = 400.0) -> None:
-    """All pods of kube-system are Ready, a kube-proxy on each host too. Kubelet's back-off is up to five minutes."""
+    """Wait until all kube-system pods are Ready and each host runs kube-proxy. Kubelet backs off for up to 5 min."""
 
     def ready() -> bool:
         pods = operator.get("pods", "--namespace=kube-system")["items"]
         proxies = {pod["spec"].get("nodeName") for pod in pods if pod["metadata"]["name"].startswith("kube-proxy-")}
-        if late := [pod["metadata"]["name"] for pod in pods if not condition(pod, "Ready")]:
-            raise LabError(f"not Ready: {', '.join(late)}")
-        # The others run it themselves.
+        if not_ready := [pod["metadata"]["name"] for pod in pods if not condition(pod, "Ready")]:
+            raise LabError(f"not Ready: {', '.join(not_ready)}")
+        # Hosts without a kube-proxy pod run it as a systemd unit or in Docker.
         return all(host.name in proxies or host.run("pgrep", "-x", "kube-proxy") for host in operator.hosts)
 
     operator.retry("all pods of kube-system Ready", ready, timeout)
 
 
 def echo_manifest(image: str) -> bytes:
-    """A DaemonSet on every node, control planes too, that serves its node's name, and a Service before it."""
+    """Return a DaemonSet that serves the node name on every node, including control planes, and its Service."""
     serve = 'mkdir -p /tmp/www && echo "$NODE" > /tmp/www/index.html && exec httpd -f -p 8080 -h /tmp/www'
     container = {
         "name": ECHO,
@@ -130,12 +130,12 @@ def echo_manifest(image: str) -> bytes:
 
 
 def deploy_echo(operator: Operator) -> None:
-    """Run the pods that `pods_talk` talks to."""
+    """Deploy the pods that `pod_network_works` connects to."""
     operator.kubectl("apply", "-f", "-", stdin=echo_manifest(bundle.TEST_IMAGE))
 
 
 def _echo_pods(operator: Operator) -> dict[str, tuple[str, str]]:
-    """Of the moment. The API tells a dead host's pods as they were, until its kubelet speaks again."""
+    """Return the Ready echo pods. The API reports a dead host's pods unchanged until its kubelet is back."""
     return {
         pod["spec"]["nodeName"]: (pod["metadata"]["name"], pod["status"]["podIP"])
         for pod in operator.get("pods", "--selector=app=echo")["items"]
@@ -144,43 +144,43 @@ def _echo_pods(operator: Operator) -> dict[str, tuple[str, str]]:
 
 
 def echo_pods(operator: Operator, timeout: float = 180.0) -> dict[str, tuple[str, str]]:
-    """Node's name → (pod's name, pod's address), once there is a Ready pod on each."""
+    """Wait for a Ready echo pod on each node, and return node name → (pod name, pod IP)."""
     nodes = {host.name for host in operator.hosts}
     operator.retry("an echo pod Ready on every node", lambda: set(_echo_pods(operator)) == nodes, timeout)
     return _echo_pods(operator)
 
 
 def get(address: str, port: int) -> str:
-    """Shell command that prints what http://address:port/ serves. Not wget: a static glibc's crashes on bookworm."""
+    """Return a shell command that prints http://address:port/. Statically linked wget crashes on bookworm."""
     return f"printf 'GET / HTTP/1.0\\r\\n\\r\\n' | nc -w 3 {address} {port} | tail -n 1"
 
 
-def pods_talk(operator: Operator, timeout: float = 180.0) -> None:
-    """From a pod on each node: every pod by its address, the Service by its address, and DNS for its name."""
+def pod_network_works(operator: Operator, timeout: float = 180.0) -> None:
+    """Check that a pod on each node reaches every pod IP and the Service IP, and resolves the Service name."""
     nodes = echo_pods(operator)
     service = operator.get("service", ECHO)["spec"]["clusterIP"]
 
-    def talks(node: str) -> bool:
-        """One exec for all of it: each costs a process of kubectl's and of runc's."""
+    def connects(node: str) -> bool:
+        """Use a single exec, because each one starts a kubectl and a runc process."""
         pod = nodes[node][0]
-        asked = [*(get(address, 8080) for _, address in nodes.values()), get(service, 80)]
+        requests = [*(get(address, 8080) for _, address in nodes.values()), get(service, 80)]
         lookup = f"nslookup {ECHO}.default.svc.cluster.local"
-        script = "; ".join([*(f'echo "$({one})"' for one in asked), lookup])
-        said = operator.kubectl("exec", pod, "--", "/bin/sh", "-c", script).splitlines()
-        pods, (served, *resolved) = said[: len(nodes)], said[len(nodes) :] or [""]
+        script = "; ".join([*(f'echo "$({one})"' for one in requests), lookup])
+        output = operator.kubectl("exec", pod, "--", "/bin/sh", "-c", script).splitlines()
+        pods, (served, *resolved) = output[: len(nodes)], output[len(nodes) :] or [""]
         if pods != [*nodes] or served not in nodes or service not in "".join(resolved):
-            raise LabError(f"the pod on {node} heard {pods} of pods, {served!r} of the Service, {resolved} of DNS")
+            raise LabError(f"the pod on {node} got {pods} from pods, {served!r} from the Service, {resolved} from DNS")
         return True
 
-    def all_talk() -> bool:
-        nodes.update(_echo_pods(operator))  # a pod has another address after a power cut
-        return all(each(lambda host: talks(host.name), operator.hosts))
+    def all_connect() -> bool:
+        nodes.update(_echo_pods(operator))  # a pod has a new IP after a power cut
+        return all(each(lambda host: connects(host.name), operator.hosts))
 
-    operator.retry("a pod on each node reaches every pod, the Service and DNS", all_talk, timeout)
+    operator.retry("a pod on each node reaches every pod, the Service and DNS", all_connect, timeout)
 
 
 def vip_holders(operator: Operator) -> list[str]:
-    """Names of the hosts that have the virtual IP on an interface."""
+    """Return the names of the hosts that have the virtual IP on an interface."""
     holders = []
     for host in operator.control_planes:
         if host.powered:
@@ -191,7 +191,7 @@ def vip_holders(operator: Operator) -> list[str]:
 
 
 def one_holder(operator: Operator, timeout: float = 60.0) -> str:
-    """The one host that holds the virtual IP."""
+    """Wait until exactly one host holds the virtual IP, and return its name."""
     holders: list[str] = []
 
     def one() -> bool:
@@ -203,32 +203,32 @@ def one_holder(operator: Operator, timeout: float = 60.0) -> str:
 
 
 def nothing_to_change(operator: Operator, timeout: float = 60.0) -> None:
-    """`kfctl plan` says that nothing is to be changed (exit code 0; 3 would say the opposite)."""
+    """Wait until `kfctl plan` exits with 0 (no changes) rather than 3 (changes pending)."""
 
     def nothing() -> bool:
-        code, said = operator.first.run_coded("kfctl", "plan", check=False)
+        code, output = operator.first.run_coded("kfctl", "plan", check=False)
         if code != 0:
-            raise LabError(f"kfctl plan: exit code {code}: {said}")
+            raise LabError(f"kfctl plan: exit code {code}: {output}")
         return True
 
     operator.retry("kfctl plan has nothing to change", nothing, timeout)
 
 
-def whole(operator: Operator, timeout: float = 400.0) -> None:
-    """All of it: nodes, etcd, API servers, system pods, pods' data path, and one holder of the virtual IP."""
+def cluster_works(operator: Operator, timeout: float = 400.0) -> None:
+    """Check nodes, etcd, API servers, system pods, the pod network and the virtual IP. Requires `deploy_echo`."""
     nodes_ready(operator, timeout)
-    etcd_whole(operator, timeout)
+    etcd_healthy(operator, timeout)
     api_servers_ready(operator)
     system_pods_ready(operator, timeout)
-    pods_talk(operator)
+    pod_network_works(operator)
     if operator.vip:
         one_holder(operator)
 
 
 def healthy(operator: Operator) -> None:
-    """As `whole`, on a cluster without pods of ours and without a virtual IP; and nothing is to be changed."""
+    """Check nodes, etcd, API servers and system pods, and that `kfctl plan` shows no changes."""
     nodes_ready(operator)
-    etcd_whole(operator)
+    etcd_healthy(operator)
     api_servers_ready(operator)
     system_pods_ready(operator)
     nothing_to_change(operator)

@@ -1,4 +1,4 @@
-"""Daemons of a host that die at each of their steps, and the steps that there were."""
+"""Make a daemon on a lab host crash at each of its steps, and list the steps that it took."""
 
 from __future__ import annotations
 
@@ -12,33 +12,33 @@ from tests.lab import Host
 from tests.support.cluster import crash_wrapper
 from tests.support.cluster.operator import Operator
 
-DYING = "/root/crash_wrapper.py"
+WRAPPER = "/root/crash_wrapper.py"
 
 
 @contextmanager
-def mortal(host: Host, program: str) -> Iterator[None]:
-    """Let a daemon die at each of its steps, from its next start on; at the end it lives as ever."""
-    directory = f"/run/systemd/system/{program}.service.d"
-    start = f"ExecStart=\nExecStart=/usr/bin/python3 -IBS {DYING} {program} run"
-    host.put(Path(crash_wrapper.__file__), DYING)
-    host.run("rm", "-f", deaths_file(program))
+def crashing(host: Host, daemon: str) -> Iterator[None]:
+    """Make a daemon crash before and after each of its steps while the context is active."""
+    directory = f"/run/systemd/system/{daemon}.service.d"
+    start = f"ExecStart=\nExecStart=/usr/bin/python3 -IBS {WRAPPER} {daemon} run"
+    host.put(Path(crash_wrapper.__file__), WRAPPER)
+    host.run("rm", "-f", crashes_file(daemon))
     host.write(f"{directory}/crash-wrapper.conf", f"[Service]\n{start}\nRestartSec=100ms\n")
     host.run("systemctl", "daemon-reload")
-    host.run("systemctl", "try-restart", program)
+    host.run("systemctl", "try-restart", daemon)
     try:
         yield
     finally:
         host.run("rm", "-r", directory)
         host.run("systemctl", "daemon-reload")
-        host.run("systemctl", "try-restart", program)
+        host.run("systemctl", "try-restart", daemon)
 
 
-def deaths_file(program: str) -> str:
-    return f"/run/kubefort/deaths-{program}"
+def crashes_file(daemon: str) -> str:
+    return f"/run/kubefort/crashes-{daemon}"
 
 
-def deaths(host: Host, program: str) -> set[str]:
-    return set(host.read(deaths_file(program)).splitlines())
+def crashes(host: Host, daemon: str) -> set[str]:
+    return set(host.read(crashes_file(daemon)).splitlines())
 
 
 def around(steps: set[str]) -> set[str]:
@@ -46,9 +46,12 @@ def around(steps: set[str]) -> set[str]:
 
 
 def journal_entries(operator: Operator, kind: str, since: float = 0.0) -> set[str]:
-    """What operations of a kind wrote down: their beginning, each phase's beginning and end, their own end.
+    """Return the expected journal entries of all operations of a kind.
 
-    since   seconds since 1970; older ones do not count
+    An operation writes an entry when it starts, when each phase starts and ends, and when it ends.
+
+    Args:
+        since: Ignore operations created before this time, in seconds since the epoch.
     """
     entries = set()
     for state in json.loads(operator.first.run("kfctl", "operation", "list", "-o", "json")):
@@ -66,18 +69,18 @@ def journal_entries(operator: Operator, kind: str, since: float = 0.0) -> set[st
 
 
 def applied(host: Host, since: str) -> set[str]:
-    """The resources that the agent says it applied."""
-    said = host.run("journalctl", "--unit=kubefort-agent", f"--since=@{since}", "--output=cat")
-    return set(re.findall(r"^applying .*resource='(.*)'$", said, re.MULTILINE))
+    """Return the resources that the agent logged as applied."""
+    output = host.run("journalctl", "--unit=kubefort-agent", f"--since=@{since}", "--output=cat")
+    return set(re.findall(r"^applying .*resource='(.*)'$", output, re.MULTILINE))
 
 
 @contextmanager
-def dying_around_every_resource(host: Host, fewest: int = 20) -> Iterator[None]:
-    """The agent does, and had at least that many to apply."""
+def crashing_around_every_resource(host: Host, minimum: int = 20) -> Iterator[None]:
+    """Crash the agent before and after every resource, and assert that it applied at least `minimum` resources."""
     since = host.run("date", "+%s").strip()
-    with mortal(host, "kubefort-agent"):
+    with crashing(host, "kubefort-agent"):
         yield
         resources = applied(host, since)
-        assert len(resources) >= fewest, resources
-        missed = around(resources) ^ deaths(host, "kubefort-agent")
+        assert len(resources) >= minimum, resources
+        missed = around(resources) ^ crashes(host, "kubefort-agent")
         assert not missed, missed

@@ -1,9 +1,8 @@
-"""Run on a host in a daemon's place: the daemon, which kills itself once before and once after each different step.
+"""Run a daemon on a lab host so that it kills itself once before and once after each distinct step.
 
-`python3 -IBS crash_wrapper.py kubefort-coordinator run` dies around each entry of its journal, `kubefort-agent` around
-each resource that it applies. Every death is a line in /run/kubefort/deaths-PROGRAM, so that it happens only once.
-`crash_wrapper.py halting kubefort-coordinator run` does not die, but stops between any two phases of an upgrade until
-it gets SIGCONT.
+`python3 -IBS crash_wrapper.py kubefort-coordinator run` crashes around each journal entry, and `kubefort-agent` around
+each resource that it applies. Each crash is recorded in /run/kubefort/crashes-DAEMON so that it happens only once.
+`crash_wrapper.py suspend kubefort-coordinator run` instead stops between any two upgrade phases until it gets SIGCONT.
 """
 
 from __future__ import annotations
@@ -20,31 +19,31 @@ from typing import Any
 HOME = Path("/usr/lib/kubefort")
 
 
-class Deaths:
-    """Steps at which this program died already."""
+class CrashPoints:
+    """Kills this process once at each step, and remembers the steps across restarts."""
 
-    blow = signal.SIGKILL
+    signal_number = signal.SIGKILL
 
-    def __init__(self, program: str) -> None:
-        self._file = Path(f"/run/kubefort/deaths-{program}")
+    def __init__(self, daemon: str) -> None:
+        self._file = Path(f"/run/kubefort/crashes-{daemon}")
         self._known = set(self._file.read_text().splitlines()) if self._file.exists() else set()
 
-    def die_once(self, when: str, step: str) -> None:
+    def trigger_once(self, when: str, step: str) -> None:
         line = f"{when} {step}"
         if line not in self._known and self.counts(when, step):
             self._known.add(line)
             with self._file.open("a") as file:
                 file.write(f"{line}\n")
-            os.kill(os.getpid(), self.blow)
+            os.kill(os.getpid(), self.signal_number)
 
     def counts(self, when: str, step: str) -> bool:
         return True
 
 
-class Halts(Deaths):
-    """Of a coordinator, whose steps are journal entries: an operation's id and status, and those of its phases."""
+class SuspendPoints(CrashPoints):
+    """Suspends the coordinator between upgrade phases. A step is an operation's ID, status and phase statuses."""
 
-    blow = signal.SIGSTOP
+    signal_number = signal.SIGSTOP
 
     def counts(self, when: str, step: str) -> bool:
         operation, status, *phases = step.split()
@@ -52,8 +51,8 @@ class Halts(Deaths):
         return when == "after" and operation.startswith("upgrade-") and between
 
 
-def around_journal_entries(deaths: Deaths) -> None:
-    """An entry is made when it is committed, which may be later than it was written."""
+def around_journal_entries(crashes: CrashPoints) -> None:
+    """Crash before a journal entry is written and after it is committed, which can be later than the write."""
     from kubefort_coordinator.state.records import OperationRecord, Records
     from kubefort_coordinator.state.store.sqlite import SqliteStore
 
@@ -63,13 +62,13 @@ def around_journal_entries(deaths: Deaths) -> None:
     def committed(store: SqliteStore) -> None:
         if store._depth == 0:
             for entry in written:
-                deaths.die_once("after", entry)
+                crashes.trigger_once("after", entry)
             written.clear()
 
     def put_operation(self: Records, record: OperationRecord) -> None:
         state = record.state
         entry = " ".join((state.id, state.status, *(phase.status for phase in state.phases)))
-        deaths.die_once("before", entry)
+        crashes.trigger_once("before", entry)
         write(self, record)
         written.append(entry)
         assert isinstance(self.store, SqliteStore)
@@ -85,36 +84,36 @@ def around_journal_entries(deaths: Deaths) -> None:
     SqliteStore.transaction = transaction  # type: ignore[method-assign]
 
 
-def around_resources(deaths: Deaths) -> None:
+def around_resources(crashes: CrashPoints) -> None:
     from kubefort_agent.reconcile import converge
 
-    apply, alone = converge._apply, asyncio.Lock()
+    apply, lock = converge._apply, asyncio.Lock()
 
-    async def apply_mortally(host: Any, resource: Any, gate: Any, doing: Any) -> Any:
-        async with alone:  # else a neighbour's death hides that this one was reached
-            deaths.die_once("before", resource.key)
-            left = await apply(host, resource, gate, doing)
-            deaths.die_once("after", resource.key)
-        return left
+    async def apply_with_crashes(host: Any, resource: Any, gate: Any, progress: Any) -> Any:
+        async with lock:  # otherwise a crash at a concurrent resource hides that this one was reached
+            crashes.trigger_once("before", resource.key)
+            pending = await apply(host, resource, gate, progress)
+            crashes.trigger_once("after", resource.key)
+        return pending
 
-    converge._apply = apply_mortally
+    converge._apply = apply_with_crashes
 
 
 def main() -> None:
     del sys.argv[0]
-    kind = Halts if sys.argv[0] == "halting" else Deaths
-    if kind is Halts:
+    kind = SuspendPoints if sys.argv[0] == "suspend" else CrashPoints
+    if kind is SuspendPoints:
         del sys.argv[0]
-    program = sys.argv[0]
+    daemon = sys.argv[0]
     sys.path[:0] = [str(HOME), str(HOME / "common"), str(HOME / f"cp3{sys.version_info[1]}")]
-    if program == "kubefort-agent":
+    if daemon == "kubefort-agent":
         from kubefort_agent import main as agent
 
-        around_resources(kind(program))
+        around_resources(kind(daemon))
         sys.exit(agent.main())
     from kubefort_coordinator import main as coordinator
 
-    around_journal_entries(kind(program))
+    around_journal_entries(kind(daemon))
     coordinator.main()
 
 

@@ -1,4 +1,4 @@
-"""What somebody does to a host, and how soon its agent has put it right and told."""
+"""Cause drift on a host, and measure how quickly the agent corrects and reports it."""
 
 from __future__ import annotations
 
@@ -9,33 +9,39 @@ from tests.lab import Host
 from tests.support.cluster.operator import Operator
 
 SOON, LATER = 10.0, 60.0
-"""Goals in seconds: for what files and systemd tell at once, and for what the agent looks for."""
-BOUND_S = 90.0
-"""Generous: the lab's machine is busy."""
+"""Target times in seconds: for drift that file and systemd events reveal, and for drift found by polling."""
+TIMEOUT_S = 90.0
+"""Long, because the machine is busy."""
 
 
 @dataclass(frozen=True)
 class Case:
-    """Shell commands: what somebody does, what is true once it is put right; a word of the event's diff ("": others,
-    such as Docker, mend it too); and the goal."""
+    """One kind of drift.
+
+    Attributes:
+        cause: Shell command that causes the drift.
+        check: Shell command that succeeds once the drift is corrected.
+        event_text: Text expected in the event's diff. Empty if other software, such as Docker, may correct it first.
+        goal: Target time for the correction, in seconds.
+    """
 
     name: str
-    meddle: str
-    mended: str
-    told: str = ""
+    cause: str
+    check: str
+    event_text: str = ""
     goal: float = SOON
 
 
-def is_put_right(operator: Operator, host: Host, case: Case) -> None:
-    """Meddle, wait, and note how long it took beside the goal."""
-    heard = len(_events(operator))
-    begun = time.monotonic()
-    host.run("sh", "-c", case.meddle, timeout=90)
+def assert_corrected(operator: Operator, host: Host, case: Case) -> None:
+    """Cause the drift, wait for the correction and its event, and record the time taken."""
+    seen = len(_events(operator))
+    start = time.monotonic()
+    host.run("sh", "-c", case.cause, timeout=90)
     operator.retry(
-        f"{case.name}: mended", lambda: host.run_coded("sh", "-c", case.mended, check=False)[0] == 0, BOUND_S
+        f"{case.name}: corrected", lambda: host.run_coded("sh", "-c", case.check, check=False)[0] == 0, TIMEOUT_S
     )
-    operator.steps.figure(case.name, f"{time.monotonic() - begun:.1f} s (goal {case.goal:.0f} s)")
-    operator.retry(f"{case.name}: told", lambda: case.told in "\n".join(_events(operator)[heard:]), 60)
+    operator.steps.figure(case.name, f"{time.monotonic() - start:.1f} s (goal {case.goal:.0f} s)")
+    operator.retry(f"{case.name}: reported", lambda: case.event_text in "\n".join(_events(operator)[seen:]), 60)
 
 
 def _events(operator: Operator) -> list[str]:

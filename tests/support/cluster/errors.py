@@ -10,10 +10,10 @@ FAILED, UNREACHABLE, INTERRUPTED = 1, 4, 130
 
 
 def fails(host: Host, *argv: str, code: int = FAILED, says: tuple[str, ...], timeout: float = 120) -> str:
-    """The command ends with that code and says these (regular expressions), the next step among them."""
-    found, said = host.run_coded(*argv, check=False, timeout=timeout)
-    assert found == code, f"exit code {found}\n{said}"
+    """Assert that the command exits with `code` and prints a match for each regular expression in `says`."""
+    found, output = host.run_coded(*argv, check=False, timeout=timeout)
+    assert found == code, f"exit code {found}\n{output}"
     for expected in says:
-        assert re.search(expected, said, re.IGNORECASE), f"no {expected!r} in:\n{said}"
-    assert "Traceback" not in said, said
-    return said
+        assert re.search(expected, output, re.IGNORECASE), f"no {expected!r} in:\n{output}"
+    assert "Traceback" not in output, output
+    return output

@@ -1,4 +1,4 @@
-"""What strikes a host all of a sudden: one of its programs is killed with SIGKILL, or its power fails."""
+"""Sudden faults on a host: a process gets SIGKILL, or the power fails."""
 
 from __future__ import annotations
 
@@ -26,13 +26,13 @@ def kill_api_server(host: Host) -> None:
     kill(host, "kube-apiserver")
 
 
-def kill(host: Host, program: str) -> None:
-    """Whatever runs it."""
-    for pid, _ in running(host.run(*PROCESSES), program):
+def kill(host: Host, binary: str) -> None:
+    """Kill all processes of a binary, in any run mode."""
+    for pid, _ in running(host.run(*PROCESSES), binary):
         host.run("kill", "-KILL", pid, check=False)
 
 
 def cut_power(host: Host) -> None:
-    """Off, and on again at once; it boots meanwhile."""
+    """Power-cycle the host without waiting for it to boot."""
     host.cut_power()
     host.start()

@@ -1,6 +1,6 @@
-"""Run on a host: asks for the health of what runs there, 20 times a second, and prints `NAME TIME` at each good answer.
+"""Poll health endpoints on a lab host 20 times per second, and print `NAME TIME` for each success.
 
-`python3 -c SOURCE NAME=URL ...`. TIME is that of time.monotonic(), which all hosts of a lab have in common.
+Usage: `python3 -c SOURCE NAME=URL ...`. TIME is time.monotonic(), which all hosts of a lab share.
 """
 
 from __future__ import annotations
@@ -16,14 +16,14 @@ import urllib.request
 INTERVAL, TIMEOUT = 0.05, 1.0
 
 
-def ask(name: str, url: str) -> None:
-    """Until nobody reads any more."""
+def poll(name: str, url: str) -> None:
+    """Poll one URL until stdout is closed."""
     context = ssl._create_unverified_context()
     while True:
         try:
             with urllib.request.urlopen(url, timeout=TIMEOUT, context=context):
                 answered = True
-        except (OSError, http.client.HTTPException):  # another status than 200 too
+        except (OSError, http.client.HTTPException):  # includes error statuses
             answered = False
         try:
             os.write(1, f"{name} {time.monotonic()}\n".encode() if answered else b"")
@@ -33,5 +33,5 @@ def ask(name: str, url: str) -> None:
 
 
 if __name__ == "__main__":
-    for word in sys.argv[1:]:
-        threading.Thread(target=ask, args=word.split("=", 1)).start()
+    for argument in sys.argv[1:]:
+        threading.Thread(target=poll, args=argument.split("=", 1)).start()

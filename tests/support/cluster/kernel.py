@@ -42,12 +42,12 @@ def prepare(host: Host) -> None:
 
 
 def swap_areas(host: Host) -> set[str]:
-    """The devices and files that the host swaps to."""
+    """Return the devices and files that the host swaps to."""
     return {line.split()[0] for line in host.read("/proc/swaps").splitlines()[1:]}
 
 
 def modules(host: Host) -> set[str]:
-    """The loaded kernel modules; built-in ones are not among them."""
+    """Return the loaded kernel modules, which excludes built-in ones."""
     return {line.split()[0] for line in host.read("/proc/modules").splitlines()}
 
 

@@ -1,4 +1,4 @@
-"""What is on a host: files, units, mounts, devices, routes, rules, containers; and how two such looks differ."""
+"""Capture a host's files, units, mounts, devices, routes, rules and containers, and compare two captures."""
 
 from __future__ import annotations
 
@@ -22,32 +22,32 @@ COMMANDS = {
     "process": "ps -eo comm= | grep -e kube -e etcd -e pause -e coredns | grep -v kubefort || true",
     "container": "ctr -n k8s.io containers ls -q; ctr -n k8s.io images ls -q",
 }
-"""Kind → shell command that prints one thing a line."""
+"""Kind → shell command that prints one item per line."""
 
-OTHERS = re.compile(
+IGNORED = re.compile(
     r" ?(/var/lib/(containerd|systemd|dpkg|apt|private|logrotate|kubefort/coordinator|kubefort d)\b"
     r"|/etc/(kubefort/kfctl\.json|ld\.so\.cache|machine-id|resolv\.conf|\.updated|\.pwd\.lock)"
     r"|/etc/systemd/system/multi-user\.target\.wants/kubefort-)"
 )
-"""Paths that are other programs' to change, and what a coordinator and its operator have beside a cluster."""
+"""Paths that other software changes, and the coordinator's and kfctl's files, which outlive a cluster."""
 
 
 def snapshot(host: Host) -> Snapshot:
     found = {}
     for kind, command in COMMANDS.items():
         lines = host.run("sh", "-c", command, timeout=120).splitlines()
-        found[kind] = frozenset(line.strip() for line in lines if line.strip() and not OTHERS.search(line))
+        found[kind] = frozenset(line.strip() for line in lines if line.strip() and not IGNORED.search(line))
     return found
 
 
-def delete_kept(host: Host) -> None:
+def delete_retained_etcd_data(host: Host) -> None:
     """Check that the reset of a control-plane host kept etcd's data, then delete it as an operator would."""
     host.run("sh", "-ec", "test -s /var/lib/etcd/member.reset-*/snap/db; rm -r /var/lib/etcd/member.*")
     host.run("rmdir", "/var/lib/etcd")
 
 
 def differences(before: Snapshot, after: Snapshot) -> list[str]:
-    """Lines that came (+) and went (-), by kind."""
+    """Return the added (+) and removed (-) lines, by kind."""
     return [
         f"{kind}: {sign} {line}"
         for kind in before

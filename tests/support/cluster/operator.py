@@ -1,4 +1,4 @@
-"""What an operator types to get a cluster: install packages, `kfctl init`, `kfctl join`."""
+"""Run the commands that an operator would to build a cluster: install packages, `kfctl init`, `kfctl join`."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Any
 
 from tests.lab import Host, Lab, bundle, each
 from tests.lab.shell import LabError, until
-from tests.support.cluster.background_command import Typed
+from tests.support.cluster.background_command import BackgroundCommand
 from tests.support.cluster.steps import Steps
 from tests.support.paths import REPOSITORY
 
@@ -22,7 +22,7 @@ JOIN = re.compile(r"kfctl join \S+ --token \S+ --ca-cert-hash \S+")
 
 
 def packages(kind: str = "deb") -> list[Path]:
-    """The packages that `make packages` left in dist/, in the order they are installed."""
+    """Return the packages that `make packages` built in dist/, in installation order."""
     found = [sorted((REPOSITORY / "dist").glob(f"{name}_*.{kind}")) for name in PACKAGES]
     missing = [name for name, files in zip(PACKAGES, found, strict=True) if not files]
     if missing:
@@ -32,10 +32,12 @@ def packages(kind: str = "deb") -> list[Path]:
 
 @dataclass
 class Operator:
-    """An operator with a lab: `control_planes` and `workers` are made as hosts, then made into a cluster.
+    """Builds and operates a cluster on lab hosts.
 
-    version: Kubernetes' version, of which the lab makes a bundle; vip: the cluster's virtual IP or "";
-    settings: what else its cluster.yaml says.
+    Attributes:
+        version: Kubernetes version, for which the lab builds a bundle.
+        vip: The cluster's virtual IP, or "" for none.
+        settings: Additional cluster.yaml settings.
     """
 
     lab: Lab
@@ -59,7 +61,7 @@ class Operator:
     def with_hosts(
         cls, lab: Lab, suite: str, version: str, control_planes: int, workers: int, *, with_vip: bool = True
     ) -> Operator:
-        """Hosts cp1, cp2, ... and w1, ... of one suite, booted."""
+        """Create and boot hosts cp1, cp2, ... and w1, w2, ... of one Debian suite."""
         bundle.ensure(version)
         steps = Steps()
         names = [f"cp{n + 1}" for n in range(control_planes)] + [f"w{n + 1}" for n in range(workers)]
@@ -69,7 +71,7 @@ class Operator:
         return cls(lab, suite, version, hosts[:control_planes], hosts[control_planes:], vip, steps)
 
     def install(self) -> None:
-        """Copy the packages to every host and install them as `dpkg -i` does."""
+        """Copy the packages to every host and install them with dpkg."""
         with self.steps.step("install the packages"):
             each(self.install_on, self.hosts)
 
@@ -81,7 +83,7 @@ class Operator:
         host.run("dpkg", "--install", *(f"/root/{package.name}" for package in chosen), timeout=180)
 
     def init(self, *arguments: str) -> str:
-        """`kfctl init` on the first host; returns what it printed."""
+        """Run `kfctl init` on the first host and return its output."""
         with self.steps.step("copy the bundle to cp1"):
             self.first.put(bundle.ensure(self.version), BUNDLE)
         vip = [f"--vip={self.vip}"] if self.vip else []
@@ -92,27 +94,27 @@ class Operator:
         return "worker" if host in self.workers else "control-plane"
 
     def token(self, role: str = "worker", *more: str) -> list[str]:
-        """A new join command for a role, in words."""
-        said = self.first.run("kfctl", "token", "create", f"--role={role}", *more)
-        found = JOIN.search(said)
+        """Create a token for a role and return the join command as an argument list."""
+        output = self.first.run("kfctl", "token", "create", f"--role={role}", *more)
+        found = JOIN.search(output)
         if found is None:
-            raise LabError(f"`kfctl token create` printed no join command: {said!r}")
+            raise LabError(f"`kfctl token create` printed no join command: {output!r}")
         return found[0].split()
 
     def join(self, host: Host) -> None:
-        """`kfctl join` on a host, with a token made for it."""
+        """Run `kfctl join` on a host with a new token."""
         with self.steps.step(f"kfctl join on {host.name} ({self.role(host)})"):
             host.run(*self.token(self.role(host)), timeout=600)
 
     def build(self) -> None:
-        """Everything from bare hosts to the whole cluster."""
+        """Build the cluster from bare hosts, joining one host at a time."""
         self.install()
         self.init()
         for host in self.hosts[1:]:
             self.join(host)
 
     def cluster_file(self) -> str:
-        """A cluster.yaml that names all hosts."""
+        """Return a cluster.yaml that lists all hosts."""
         document = {
             "apiVersion": "kubefort.dev/v1",
             "kind": "Cluster",
@@ -124,11 +126,11 @@ class Operator:
         return json.dumps(document, indent=1)
 
     def bootstrap(self, *arguments: str) -> None:
-        """`kfctl init --config` with all hosts, and while it waits for them, `kfctl join` on the others at once."""
+        """Run `kfctl init --config` on the first host and, while it waits, `kfctl join` on all others."""
         self.first.write(CLUSTER_FILE, self.cluster_file())
         with (
-            self.steps.step("kfctl init with a file on cp1, kfctl join on the others meanwhile"),
-            Typed(self.first, "kfctl", "init", f"--config={CLUSTER_FILE}", *arguments) as init,
+            self.steps.step("kfctl init --config on cp1, kfctl join on the other hosts"),
+            BackgroundCommand(self.first, "kfctl", "init", f"--config={CLUSTER_FILE}", *arguments) as init,
         ):
 
             def join(host: Host) -> None:
@@ -138,17 +140,17 @@ class Operator:
             init.succeed()
 
     def build_from_file(self, directory: Path | None = None) -> None:
-        """Everything from bare hosts to the whole cluster, in one bootstrap; `folder`: another bundle."""
+        """Build the cluster from bare hosts in a single bootstrap. `directory` overrides the default bundle."""
         self.install()
         with self.steps.step("copy the bundle to cp1"):
             self.first.put(directory or bundle.ensure(self.version), BUNDLE)
         self.bootstrap(f"--bundle={BUNDLE}")
 
     def kfctl(self, *arguments: str, timeout: float = 600.0) -> str:
-        """kfctl on the first host; what it said is printed, too."""
-        said = self.first.run("kfctl", *arguments, timeout=timeout)
-        print(said)
-        return said
+        """Run kfctl on the first host; print and return its output."""
+        output = self.first.run("kfctl", *arguments, timeout=timeout)
+        print(output)
+        return output
 
     def add_bundle(self, directory: Path) -> None:
         self.first.put(directory, f"{BUNDLE}-new")
@@ -156,16 +158,16 @@ class Operator:
         self.first.run("rm", "-r", f"{BUNDLE}-new")
 
     def kubectl(self, *arguments: str, timeout: float = 60.0, stdin: bytes | None = None) -> str:
-        """kubectl as the administrator, on the first control-plane host that is on."""
+        """Run kubectl as the administrator on the first control-plane host that is powered on."""
         host = next(host for host in self.control_planes if host.powered)
         return host.run("kubectl", f"--kubeconfig={ADMIN}", *arguments, timeout=timeout, stdin=stdin)
 
     def get(self, *arguments: str) -> Any:
-        """`kubectl get ... -o json`, parsed."""
+        """Return the parsed output of `kubectl get ... -o json`."""
         return json.loads(self.kubectl("get", *arguments, "-o", "json"))
 
     def retry(self, what: str, condition: Any, timeout: float) -> None:
-        """Wait until `condition()` is true; a LabError it raises counts as not yet, and is named at the end."""
+        """Wait until `condition()` is true. A LabError counts as false; the last one is shown on timeout."""
         last = ""
 
         def met() -> bool:

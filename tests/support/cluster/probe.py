@@ -1,4 +1,4 @@
-"""Clients that note when they were answered: one new connection a try, every 50 ms."""
+"""Probes that record when an endpoint answers. Each attempt opens a new connection, every 50 ms by default."""
 
 from __future__ import annotations
 
@@ -18,34 +18,34 @@ HEALTH = {
     "kube-controller-manager": "https://127.0.0.1:10257/healthz",
     "kube-scheduler": "https://127.0.0.1:10259/healthz",
 }
-"""Component → where it says on its own host whether it is healthy, in every run mode and with kubeadm."""
+"""Component → its local health endpoint, which is the same in every run mode and with kubeadm."""
 
 
 class Answers:
-    """When somebody answered: times are time.monotonic(), in seconds."""
+    """The times at which an endpoint answered, as time.monotonic() values."""
 
-    def __init__(self, whose: str) -> None:
-        self.whose = whose
+    def __init__(self, endpoint: str) -> None:
+        self.endpoint = endpoint
         self.answers: list[float] = []
 
     def longest_gap(self, since: float = 0.0) -> float:
-        """Seconds between the two answers after `since` that lie farthest apart."""
+        """Return the longest interval between two consecutive answers after `since`, in seconds."""
         times = [t for t in self.answers if t >= since]
         return max((b - a for a, b in itertools.pairwise(times)), default=float("inf"))
 
     def wait_answer(self, since: float, timeout: float) -> float:
-        """The first answer at or after `since`; raises TimeoutError."""
+        """Wait for the first answer at or after `since` and return its time. Raise TimeoutError if none comes."""
         deadline = time.monotonic() + timeout
         while time.monotonic() < deadline:
-            late = [t for t in self.answers if t >= since]
-            if late:
-                return late[0]
+            times = [t for t in self.answers if t >= since]
+            if times:
+                return times[0]
             time.sleep(0.05)
-        raise TimeoutError(f"{self.whose}: no answer within {timeout:.0f} s")
+        raise TimeoutError(f"{self.endpoint}: no answer within {timeout:.0f} s")
 
 
 class Health:
-    """Components of a host that are asked for their health there, since most of them listen on loopback only."""
+    """Polls the health of components from their own host, because most listen only on loopback."""
 
     def __init__(self, host: Host, *components: str) -> None:
         self._host = host
@@ -67,14 +67,14 @@ class Health:
         for line in self._process.stdout:
             name, _, moment = line.decode().partition(" ")
             if name not in self.of:
-                raise RuntimeError(f"{self._host.name} cannot ask its components: {line.decode()}")
+                raise RuntimeError(f"{self._host.name} cannot poll its components: {line.decode()}")
             self.of[name].answers.append(float(moment))
 
 
 class Probe(Answers):
-    """Ask https://address:6443/readyz from the machine until stopped.
+    """Polls https://address:6443/readyz from the local machine while the context is active.
 
-    A hung try is given up after `timeout` seconds; what counts is the longest time between two answers.
+    Each attempt times out after `timeout` seconds.
     """
 
     def __init__(self, address: str, interval: float = 0.05, timeout: float = 0.3) -> None:
@@ -82,7 +82,7 @@ class Probe(Answers):
         self.address, self.interval, self.timeout = address, interval, timeout
         self.failures = 0
         self._stop = threading.Event()
-        self._thread = threading.Thread(target=self._ask, daemon=True)
+        self._thread = threading.Thread(target=self._poll, daemon=True)
 
     def __enter__(self) -> Probe:
         self._thread.start()
@@ -92,7 +92,7 @@ class Probe(Answers):
         self._stop.set()
         self._thread.join(10)
 
-    def _ask(self) -> None:
+    def _poll(self) -> None:
         context = ssl._create_unverified_context()
         while not self._stop.is_set():
             connection = http.client.HTTPSConnection(self.address, 6443, timeout=self.timeout, context=context)

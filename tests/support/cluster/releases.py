@@ -1,4 +1,4 @@
-"""Further releases of Kubefort, made of the packages in dist/, and the one before."""
+"""Build packages of other Kubefort versions: repackaged copies of dist/, and the previous release."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ from tests.lab.shell import run
 from tests.support.cluster.operator import PACKAGES, packages
 from tests.support.paths import REPOSITORY
 
-BEFORE_ANY_RELEASE = "5f14ea3"
-"""The commit that stands in until there is a tag."""
+BEFORE_ANY_RELEASE = "3497112"
+"""The commit to use as the previous release until there is a tag. Older commits use different field names."""
 
 
 def release(directory: Path, version: str, broken: str = "") -> list[Path]:
-    """The same packages under another version, and their SHA256SUMS; the program `broken` ends at once."""
-    made = []
+    """Repackage dist/ as `version`, with SHA256SUMS. The binary named `broken`, if any, exits with an error."""
+    built = []
     directory.mkdir(exist_ok=True)
     for package in packages():
         with tempfile.TemporaryDirectory() as temporary:
@@ -30,16 +30,16 @@ def release(directory: Path, version: str, broken: str = "") -> list[Path]:
             for file in (root / "DEBIAN/control", root / "usr/lib/kubefort/kubefort/__init__.py"):
                 if file.exists():
                     file.write_text(file.read_text().replace(__version__, version))
-            if (program := root / "usr/sbin" / broken).is_file():
-                program.write_text("#!/bin/sh\nexit 1\n")
-            made.append(directory / package.name.replace(__version__, version))
-            run("dpkg-deb", "--build", "-Zgzip", "-z1", root, made[-1], timeout=120)
-    (directory / "SHA256SUMS").write_text("".join(f"{files.sha256(each)}  {each.name}\n" for each in made))
-    return made
+            if (binary := root / "usr/sbin" / broken).is_file():
+                binary.write_text("#!/bin/sh\nexit 1\n")
+            built.append(directory / package.name.replace(__version__, version))
+            run("dpkg-deb", "--build", "-Zgzip", "-z1", root, built[-1], timeout=120)
+    (directory / "SHA256SUMS").write_text("".join(f"{files.sha256(each)}  {each.name}\n" for each in built))
+    return built
 
 
 def previous(directory: Path) -> list[Path]:
-    """The packages of the release before this commit, built from its sources."""
+    """Build the packages of the release before this commit from its sources."""
     git = ("git", "-C", REPOSITORY)
     tags = run(*git, "tag", "--list", "v*", "--merged=HEAD", "--no-contains=HEAD", "--sort=version:refname").split()
     run(*git, "archive", f"--output={directory}/sources.tar", tags[-1] if tags else BEFORE_ANY_RELEASE)

@@ -1,4 +1,4 @@
-"""An operator who types a command again where its host lost power meanwhile, or nobody answered."""
+"""Re-run commands as an operator would after a power cut or an unreachable coordinator."""
 
 from __future__ import annotations
 
@@ -7,15 +7,15 @@ from collections.abc import Iterable
 
 from tests.lab import Host, each
 from tests.lab.shell import LabError, say, until
-from tests.support.cluster.background_command import Typed
+from tests.support.cluster.background_command import BackgroundCommand
 from tests.support.cluster.operator import BUNDLE, CLUSTER_FILE, JOIN, Operator
 
 INIT = ("kfctl", "init", f"--config={CLUSTER_FILE}", f"--bundle={BUNDLE}")
 TRIES = 10
 
 
-def wait_on(host: Host) -> None:
-    """Until a host that may just be losing its power has booted."""
+def wait_for_boot(host: Host) -> None:
+    """Wait until a host has booted, even if it is just losing power."""
 
     def booted() -> bool:
         try:
@@ -26,8 +26,8 @@ def wait_on(host: Host) -> None:
     until(f"{host.name} is on", booted, 300, interval=3)
 
 
-def type_until_done(host: Host, argv: Iterable[str]) -> None:
-    """An operator's patience: the same command again when its host lost power, or nobody answered."""
+def run_until_success(host: Host, argv: Iterable[str]) -> None:
+    """Run a command until it succeeds, at most TRIES times, waiting for the host to boot after each failure."""
     last = ""
     for _ in range(TRIES):
         try:
@@ -37,30 +37,30 @@ def type_until_done(host: Host, argv: Iterable[str]) -> None:
         if code == 0:
             return
         assert "Traceback" not in last, last
-        say(f"{host.name}: typed again after: {last[-300:]}")
+        say(f"{host.name}: retrying after: {last[-300:]}")
         time.sleep(3)
-        wait_on(host)
+        wait_for_boot(host)
     raise LabError(f"{' '.join(argv)} did not succeed in {TRIES} tries: {last}")
 
 
 def join_commands(operator: Operator) -> dict[str, list[str]]:
-    """What init prints for the others; typed again where its host lost power before that. The bootstrap goes on."""
+    """Return the join commands that `kfctl init` prints, by role. The bootstrap continues in the background."""
     roles = dict.fromkeys(operator.role(host) for host in operator.hosts[1:])
     for _ in range(TRIES):
         try:
-            with Typed(operator.first, *INIT) as init:
+            with BackgroundCommand(operator.first, *INIT) as init:
                 return {role: init.wait_for(rf"{role}: ({JOIN.pattern})", 120)[1].split() for role in roles}
         except LabError as error:
-            say(f"cp1: typed again after: {str(error)[-300:]}")
-            wait_on(operator.first)
+            say(f"cp1: retrying after: {str(error)[-300:]}")
+            wait_for_boot(operator.first)
     raise LabError(f"kfctl init printed no join commands in {TRIES} tries")
 
 
 def bootstrap(operator: Operator) -> None:
-    """init on the first, joins on the others as soon as they are known; each typed until it succeeds."""
+    """Run init on the first host and join on the others, each until it succeeds."""
     commands = join_commands(operator)
-    typed = {host: commands[operator.role(host)] for host in operator.hosts[1:]} | {operator.first: list(INIT)}
-    each(lambda host: type_until_done(host, typed[host]), typed)
+    argv = {host: commands[operator.role(host)] for host in operator.hosts[1:]} | {operator.first: list(INIT)}
+    each(lambda host: run_until_success(host, argv[host]), argv)
 
 
 def reset(operator: Operator, hosts: Iterable[Host]) -> None:
@@ -70,6 +70,6 @@ def reset(operator: Operator, hosts: Iterable[Host]) -> None:
 
 
 def rejoin(operator: Operator) -> None:
-    """Every host but the first joins, all at the same time."""
-    typed = {host: operator.token(operator.role(host)) for host in operator.hosts[1:]}
-    each(lambda host: type_until_done(host, typed[host]), typed)
+    """Join all hosts except the first, concurrently."""
+    argv = {host: operator.token(operator.role(host)) for host in operator.hosts[1:]}
+    each(lambda host: run_until_success(host, argv[host]), argv)

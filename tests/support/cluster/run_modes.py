@@ -1,4 +1,4 @@
-"""How the control plane of a cluster runs, and what that costs a host."""
+"""Set and inspect the run modes of control-plane components, and measure their memory use."""
 
 from __future__ import annotations
 
@@ -16,17 +16,17 @@ MIXED = "mixed"
 PROCESSES = ("ps", "-ww", "-eo", "pid=,ppid=,rss=,args=")
 
 
-def build(operator: Operator, mode: str, dice: random.Random | None = None) -> None:
-    """From bare hosts to a cluster whose control plane runs in that mode."""
+def build(operator: Operator, mode: str, rng: random.Random | None = None) -> None:
+    """Build a cluster from bare hosts with its control plane in the given run mode."""
     if mode != MIXED:
         operator.settings["components"] = {name: {"runMode": mode} for name in COMPONENTS}
     operator.build_from_file()
     if mode == MIXED:
-        convert(operator, mode, dice)
+        convert(operator, mode, rng)
 
 
 def one_in_each(operator: Operator) -> None:
-    """Let cluster.yaml give each of three control planes another run mode."""
+    """Give each of the three control-plane hosts a different run mode in cluster.yaml."""
     operator.settings["hosts"] = [
         {"name": host.name, "role": "control-plane", "runModes": dict.fromkeys(COMPONENTS, mode)}
         for host, mode in zip(operator.control_planes, MODES, strict=True)
@@ -34,30 +34,30 @@ def one_in_each(operator: Operator) -> None:
     operator.settings["hosts"] += [{"name": host.name, "role": "worker"} for host in operator.workers]
 
 
-def convert(operator: Operator, mode: str, dice: random.Random | None = None) -> None:
-    """Bring all components of all control planes into a run mode; "mixed": each on each host into one of chance."""
-    checks.nothing_to_change(operator, 240)  # after a power cut every agent is there again, too
+def convert(operator: Operator, mode: str, rng: random.Random | None = None) -> None:
+    """Convert all control-plane components to a run mode. "mixed" picks a random mode per component and host."""
+    checks.nothing_to_change(operator, 240)  # also waits for the agents to reconnect after a power cut
     with operator.steps.step(f"kfctl convert: everything to {mode}"):
         if mode != MIXED:
             operator.first.run("kfctl", "convert", "--component=all", f"--to={mode}", timeout=1500)
             return
         for host in operator.control_planes:
-            for to, components in mixture(dice or random.Random()).items():
-                words = (f"--component={','.join(components)}", f"--to={to}", f"--host={host.name}")
-                operator.first.run("kfctl", "convert", *words, timeout=900)
+            for to, components in mixture(rng or random.Random()).items():
+                flags = (f"--component={','.join(components)}", f"--to={to}", f"--host={host.name}")
+                operator.first.run("kfctl", "convert", *flags, timeout=900)
                 operator.steps.figure(f"  {', '.join(components)} of {host.name}", to)
 
 
-def mixture(dice: random.Random) -> dict[str, list[str]]:
-    """Run mode → components, each of which is in one."""
+def mixture(rng: random.Random) -> dict[str, list[str]]:
+    """Assign each component to a random run mode, and return run mode → components."""
     found = defaultdict(list)
     for component in COMPONENTS:
-        found[dice.choice(MODES)].append(component)
+        found[rng.choice(MODES)].append(component)
     return dict(found)
 
 
-def ways(host: Host, component: str) -> list[str]:
-    """The run modes in which a component runs on a host: one, if all is well."""
+def active_modes(host: Host, component: str) -> list[str]:
+    """Return the run modes in which a component is active on a host. Normally there is exactly one."""
     found = []
     if host.exists(f"/etc/kubernetes/manifests/{component}.yaml"):
         found.append("static-pod")
@@ -70,22 +70,22 @@ def ways(host: Host, component: str) -> list[str]:
 
 
 def resident(host: Host) -> dict[str, float]:
-    """Program → resident megabytes, of the control plane's components and of Docker's daemon where it runs."""
-    said = host.run(*PROCESSES)
-    return {name: size for name in (*COMPONENTS, "dockerd") if (size := family(said, name))}
+    """Return the resident memory in MB of each running control-plane component and of dockerd."""
+    output = host.run(*PROCESSES)
+    return {name: size for name in (*COMPONENTS, "dockerd") if (size := family(output, name))}
 
 
-def family(listing: str, program: str) -> float:
-    """Resident megabytes of a program and of what is there only to run it: a container's shim and pause.
+def family(listing: str, binary: str) -> float:
+    """Return the resident memory in MB of a binary's processes, including their container shim and pause process.
 
-    `listing` is what PROCESSES prints. 0.0 where the program does not run.
+    `listing` is the output of PROCESSES. The result is 0.0 if the binary is not running.
     """
-    heads = {pid if parent == "1" else parent for pid, parent in running(listing, program)}
+    heads = {pid if parent == "1" else parent for pid, parent in running(listing, binary)}
     rows = [line.split(None, 3) for line in listing.splitlines()]
     return sum(int(size) for pid, parent, size, _ in rows if heads & {pid, parent}) / 1000
 
 
-def running(listing: str, program: str) -> list[tuple[str, str]]:
-    """(process id, parent's) of each process of a program."""
+def running(listing: str, binary: str) -> list[tuple[str, str]]:
+    """Return (PID, parent PID) of each process of a binary."""
     rows = [line.split(None, 3) for line in listing.splitlines()]
-    return [(pid, parent) for pid, parent, _, command in rows if PurePath(command.split()[0]).name == program]
+    return [(pid, parent) for pid, parent, _, command in rows if PurePath(command.split()[0]).name == binary]

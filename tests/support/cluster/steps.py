@@ -1,4 +1,4 @@
-"""What was done and how long it took: progress while it happens, a table at the end."""
+"""Print progress while steps run, and a table of their durations at the end."""
 
 from __future__ import annotations
 
@@ -9,14 +9,14 @@ from contextlib import contextmanager
 
 
 class Steps:
-    """Steps in order with their durations in seconds, and figures that were measured on the way."""
+    """An ordered list of steps with their durations, and of other measurements."""
 
     def __init__(self) -> None:
         self.rows: list[tuple[str, str]] = []
 
     @contextmanager
     def step(self, title: str) -> Iterator[None]:
-        """Announce a step, and note how long it took; a step that fails is noted as failed."""
+        """Print the step's title, and record its duration and whether it failed."""
         print(f"==> {title}", file=sys.stderr, flush=True)
         start = time.monotonic()
         try:
@@ -27,10 +27,10 @@ class Steps:
         self.rows.append((title, f"{time.monotonic() - start:.1f} s"))
 
     def figure(self, what: str, value: str) -> None:
-        """Note something measured."""
+        """Record a measurement."""
         self.rows.append((what, value))
 
     def table(self) -> str:
-        """All rows, aligned."""
+        """Return all rows as an aligned table."""
         width = max((len(title) for title, _ in self.rows), default=0)
         return "\n".join(f"{title:<{width}}  {value:>12}" for title, value in self.rows)

@@ -1,4 +1,4 @@
-"""The power of the virtual IP's holder is cut under load: how long nobody answers."""
+"""Cut the power of the host that holds the virtual IP, under load, and measure the API outage."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.support.cluster.probe import Probe
 
 
 def survive(operator: Operator) -> float:
-    """Cut the holder's power; returns the API's outage through the virtual IP in seconds. The host comes back."""
+    """Cut the holder's power, restore it, and return the API outage through the virtual IP in seconds."""
     holder = checks.one_holder(operator)
     host = next(host for host in operator.hosts if host.name == holder)
     with (
@@ -25,12 +25,12 @@ def survive(operator: Operator) -> float:
         host.cut_power()
         probe.wait_answer(time.monotonic() + 2, 60)
         outage = probe.longest_gap(since=begin - 1)
-    operator.steps.figure("the API's outage through the virtual IP", f"{outage:.2f} s")
+    operator.steps.figure("API outage through the virtual IP", f"{outage:.2f} s")
     successor = checks.one_holder(operator)
     if successor == holder:
-        raise LabError(f"{holder} is off and still said to hold {operator.vip}")
-    with operator.steps.step(f"power of {holder} back to whole cluster"):
+        raise LabError(f"{holder} is powered off but is still reported to hold {operator.vip}")
+    with operator.steps.step(f"restore power to {holder}, until the cluster is healthy"):
         host.start()
         host.wait_boot()
-        checks.whole(operator)
+        checks.cluster_works(operator)
     return outage

@@ -1,4 +1,4 @@
-"""A workload that its users watch: a Deployment with a PodDisruptionBudget."""
+"""A sample workload whose availability is monitored: a Deployment with a PodDisruptionBudget."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ ROLES = ("control-plane", "master")
 
 
 def deploy(operator: Operator) -> None:
-    """Returns when its pods are available."""
+    """Deploy the workload and wait until its pods are available."""
     operator.kubectl("apply", "-f", "-", stdin=manifest(operator.version), timeout=60)
     operator.kubectl("rollout", "status", f"deployment/{NAME}", "--timeout=180s", timeout=200)
 
 
 @contextlib.contextmanager
-def unnoticed(operator: Operator, what: str) -> Iterator[None]:
-    """While this lasts no request fails, no event is missed, and the budget is kept."""
+def no_downtime(operator: Operator, what: str) -> Iterator[None]:
+    """Assert that no request fails, no watch event is missed and the PodDisruptionBudget holds during the block."""
     with Load(operator, name=f"load-{time.time():.0f}") as load:
         with Available(load, NAME) as available, operator.steps.step(f"{what} under load"):
             yield
@@ -35,7 +35,7 @@ def unnoticed(operator: Operator, what: str) -> Iterator[None]:
 
 
 def manifest(version: str) -> bytes:
-    """Three pods that may run anywhere, of which two must always be available."""
+    """Return a Deployment of three pods that can run on any node, two of which must always be available."""
     labels = {"app": NAME}
     container = {
         "name": NAME,
@@ -56,7 +56,7 @@ def manifest(version: str) -> bytes:
     }
     pod = {
         "terminationGracePeriodSeconds": 1,
-        # Not every taint: a cordoned node has one as well, and pods that bear it come back for ever.
+        # Do not tolerate every taint: a cordoned node has one too, so evicted pods would keep returning to it.
         "tolerations": [{"key": f"node-role.kubernetes.io/{role}", "operator": "Exists"} for role in ROLES],
         "topologySpreadConstraints": [spread],
         "containers": [container],

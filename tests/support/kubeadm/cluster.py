@@ -1,4 +1,4 @@
-"""The peer: the same hosts made a cluster by kubeadm of the same version, with the same kind of pod network."""
+"""Build a cluster with kubeadm for comparison, on the same hosts and with the same kind of pod network."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ CONTAINERD = """version = 2
 [plugins."io.containerd.grpc.v1.cri".cni]
   bin_dir = "/usr/lib/cni"
 """
-# Its order at boot and its restarts are those of kubernetes.io's packages.
+# The boot order and restart policy match the kubernetes.io packages.
 KUBELET = """[Unit]
 Wants=network-online.target
 After=network-online.target
@@ -39,7 +39,7 @@ CNI = """{{"cniVersion": "0.3.1", "name": "peer", "plugins": [
   "ipam": {{"type": "host-local", "ranges": [[{{"subnet": "{subnet}"}}]], "routes": [{{"dst": "0.0.0.0/0"}}]}}}},
  {{"type": "portmap", "capabilities": {{"portMappings": true}}}}]}}
 """
-# What this lab's hosts need (cgroup version 1, no conntrack sysctls); else kubeadm's defaults.
+# kubeadm's defaults, except for what lab hosts require (cgroup v1, no conntrack sysctls).
 CONFIG = """apiVersion: kubeadm.k8s.io/v1beta4
 kind: InitConfiguration
 bootstrapTokens: [{{token: {token}}}]
@@ -68,10 +68,11 @@ conntrack: {{maxPerCore: 0, min: 0, tcpEstablishedTimeout: 0s, tcpCloseWaitTimeo
 
 
 @dataclass(frozen=True)
-class Peer:
-    """Hosts for kubeadm; what a distribution's packages and an operator's preparation bring is done by `prepare`.
+class KubeadmCluster:
+    """A kubeadm cluster on lab hosts. `prepare` does the work of the distribution's packages and the operator.
 
-    vip   the API's address, held by keepalived; "": it is the first host's
+    Attributes:
+        vip: The API address, held by keepalived. If empty, the first host's address is used.
     """
 
     control_planes: list[Host]
@@ -85,14 +86,14 @@ class Peer:
 
     @property
     def images(self) -> dict[str, str]:
-        """Image references by name."""
+        """Return image references by name."""
         return bundle.references(self.version)
 
     def subnet(self, host: Host) -> str:
         return f"10.244.{self.hosts.index(host)}.0/24"
 
     def prepare(self) -> None:
-        """Runtime, kubelet's unit, sysctls, pod network and routes: not part of what is measured."""
+        """Set up the runtime, the kubelet unit, sysctls, the pod network and routes. Benchmarks do not time this."""
         each(self.prepare_host, self.hosts)
 
     def prepare_host(self, host: Host) -> None:
@@ -109,7 +110,7 @@ class Peer:
                 host.run("ip", "route", "replace", self.subnet(other), "via", other.address)
 
     def build(self) -> None:
-        """`kubeadm init`, then control planes one after another (kubeadm's own advice), workers beside them."""
+        """Run `kubeadm init`, then join control planes one at a time (as kubeadm advises) and workers concurrently."""
         first = self.control_planes[0]
         token = f"{secrets.token_hex(3)}.{secrets.token_hex(8)}"
         key = secrets.token_hex(32)

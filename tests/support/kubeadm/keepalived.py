@@ -1,6 +1,6 @@
-"""keepalived on control-plane hosts, as kubeadm's documents have it (kubeadm repository, docs/ha-considerations.md).
+"""Run keepalived on control-plane hosts as described in docs/ha-considerations.md of the kubeadm repository.
 
-The machine's own program is copied with its libraries, so that the lab's hosts need no package of it.
+The local machine's binary is copied with its libraries, so lab hosts do not need the package.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ WantedBy=multi-user.target
 
 
 def start(host: Host, vip: str, *, first: bool) -> None:
-    """The first host is the one that has the address while it is well."""
+    """Start keepalived on a host. The `first` host holds the address while it is healthy."""
     with tempfile.TemporaryDirectory() as directory:
         collect(Path(directory))
         host.put(Path(directory), DIRECTORY)
@@ -71,12 +71,12 @@ def start(host: Host, vip: str, *, first: bool) -> None:
 
 
 def collect(directory: Path) -> None:
-    """The program, its libraries, and the loader that finds these."""
+    """Copy the keepalived binary, its libraries and the dynamic loader into a directory."""
     machine.install({"keepalived": "keepalived"})
-    program = shutil.which("keepalived") or "/usr/sbin/keepalived"
+    binary = shutil.which("keepalived") or "/usr/sbin/keepalived"
     libraries = directory / "lib"
     libraries.mkdir()
-    shutil.copy(program, directory / "keepalived")
-    for path in re.findall(r"(/\S+) \(0x", run("ldd", program)):
+    shutil.copy(binary, directory / "keepalived")
+    for path in re.findall(r"(/\S+) \(0x", run("ldd", binary)):
         name = "loader" if Path(path).name.startswith("ld-") else Path(path).name
         shutil.copy(path, libraries / name)

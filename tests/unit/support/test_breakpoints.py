@@ -1,11 +1,11 @@
-"""Where a coordinator stands still, by the last line that it wrote before."""
+"""Determine where a coordinator is suspended from its last journal entry."""
 
 from __future__ import annotations
 
 import pytest
 
 from tests.support.cluster.breakpoints import before_next
-from tests.support.cluster.crash_wrapper import Halts
+from tests.support.cluster.crash_wrapper import SuspendPoints
 
 
 @pytest.mark.parametrize(
@@ -21,9 +21,9 @@ from tests.support.cluster.crash_wrapper import Halts
         ("join-5 running done pending", None),
     ],
 )
-def test_it_halts_between_two_phases_of_an_upgrade(entry: str, done: int | None) -> None:
-    halts = Halts("none")
-    assert halts.counts("after", entry) == (done is not None)
-    assert not halts.counts("before", entry)
+def test_coordinator_is_suspended_only_between_upgrade_phases(entry: str, done: int | None) -> None:
+    points = SuspendPoints("none")
+    assert points.counts("after", entry) == (done is not None)
+    assert not points.counts("before", entry)
     if done is not None:
         assert before_next(f"after {entry}") == done

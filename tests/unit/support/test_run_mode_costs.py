@@ -1,4 +1,4 @@
-"""What a component's run mode costs is read from a host's list of processes."""
+"""Compute a component's memory use from a process list, and pick random run modes."""
 
 from __future__ import annotations
 
@@ -31,11 +31,11 @@ LISTING = """\
         ("kube-apiserver", 0.0),
     ],
 )
-def test_memory_of_a_component_and_of_what_only_runs_it(program: str, megabytes: float) -> None:
-    assert family(LISTING, program) == megabytes
+def test_memory_includes_container_shim_and_pause(binary: str, megabytes: float) -> None:
+    assert family(LISTING, binary) == megabytes
 
 
-def test_a_mixture_has_each_component_once_and_is_the_same_for_a_seed() -> None:
+def test_mixture_assigns_each_component_once_and_is_reproducible() -> None:
     mixed = mixture(random.Random(7))
     assert sorted(name for names in mixed.values() for name in names) == sorted(COMPONENTS)
     assert set(mixed) <= set(MODES)

@@ -16,7 +16,7 @@ from kubefort.pki.ca import csr_for
 from kubefort.v1 import fleet_pb2
 from kubefort_coordinator.pki import external_ca
 
-from tests.support.cluster.external_ca import Outside
+from tests.support.cluster.external_ca import ExternalCA
 from tests.support.coordinator.running import Running, arguments
 from tests.support.coordinator.world import LONG
 
@@ -24,8 +24,8 @@ KUBELET = Certificate("kubelet", "kubernetes", "system:node:cp-1", ("system:node
 
 
 @pytest.fixture
-async def outside(running: Running, tmp_path: Path) -> Outside:
-    outside = Outside(tmp_path, "kubernetes")
+async def outside(running: Running, tmp_path: Path) -> ExternalCA:
+    outside = ExternalCA(tmp_path, "kubernetes")
     given = {"kubernetes": ProvidedCA(str(outside.certificate))}
     state = await running.start(
         "bootstrap", arguments((HostEntry("cp-1", "control-plane"),), certificate_authorities=given)
@@ -45,12 +45,12 @@ async def ask(running: Running, request: str) -> str:
             return str(error.details())
 
 
-async def test_a_host_gets_what_was_signed_for_it_and_nothing_else(running: Running, outside: Outside) -> None:
+async def test_a_host_gets_what_was_signed_for_it_and_nothing_else(running: Running, outside: ExternalCA) -> None:
     records, request = running.world.coordinator.records, csr_for(identity.new_key(), KUBELET)
     assert "external CA is needed for cp-1.kubelet" in await ask(running, request)
     good = outside.sign(request)
     wrong = {
-        "is not signed by": Outside(running.world.directory, "stranger").sign(request),
+        "is not signed by": ExternalCA(running.world.directory, "stranger").sign(request),
         "is for CN=admin": outside.sign(request, "-subj", "/CN=admin"),
         "extendedKeyUsage": outside.sign(request, "-copy_extensions", "none"),
         "nobody asks for": outside.sign(csr_for(identity.new_key(), KUBELET)),
@@ -64,7 +64,7 @@ async def test_a_host_gets_what_was_signed_for_it_and_nothing_else(running: Runn
     assert "is needed" in await ask(running, csr_for(identity.new_key(), KUBELET))
 
 
-async def test_a_request_for_more_than_the_host_may_have_never_goes_out(running: Running, outside: Outside) -> None:
+async def test_a_request_for_more_than_the_host_may_have_never_goes_out(running: Running, outside: ExternalCA) -> None:
     for more in (replace(KUBELET, organizations=("system:masters",)), replace(KUBELET, dns_names=("bank.example",))):
         assert "other names or purposes" in await ask(running, csr_for(identity.new_key(), more))
     assert external_ca.pending_csrs(running.world.coordinator.records) == ()
@@ -73,8 +73,8 @@ async def test_a_request_for_more_than_the_host_may_have_never_goes_out(running:
 
 
 def test_files_that_are_no_authority_are_named(tmp_path: Path) -> None:
-    root = Outside(tmp_path, "root")
-    (tmp_path / "chain").write_text(Outside(tmp_path, "below", root).chain)
+    root = ExternalCA(tmp_path, "root")
+    (tmp_path / "chain").write_text(ExternalCA(tmp_path, "below", root).chain)
     (tmp_path / "leaf").write_text(root.sign(csr_for(identity.new_key(), KUBELET)))
     cases = {
         ("missing",): "No such file",
