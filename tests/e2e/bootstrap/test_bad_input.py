@@ -221,9 +221,7 @@ def test_commands_report_unreachable_coordinator(one: Host, two: Host, operator:
     one.run("systemctl", "start", "kubefort-coordinator", timeout=90)
 
 
-def test_join_fixes_host_settings_and_survives_interruptions(
-    one: Host, two: Host, operator: Operator
-) -> None:
+def test_join_fixes_host_settings_and_survives_interruptions(one: Host, two: Host, operator: Operator) -> None:
     """The CRI plugin is disabled and /etc/fstab enables swap. Ctrl-C and a coordinator outage interrupt the join."""
     two.write("/etc/containerd/config.toml", 'version = 2\ndisabled_plugins = ["io.containerd.grpc.v1.cri"]\n')
     two.run("systemctl", "restart", "containerd")

@@ -68,7 +68,9 @@ def test_install(operator: Operator, before: set[str]) -> None:
     )
     for unit in UNITS:
         assert host.run("systemctl", "is-enabled", unit).strip() == "enabled"
-        assert host.run("systemctl", "is-active", unit, check=False).strip() == "inactive", "inactive until the host joins"
+        assert host.run("systemctl", "is-active", unit, check=False).strip() == "inactive", (
+            "inactive until the host joins"
+        )
         assert host.run("systemctl", "is-failed", unit, check=False).strip() != "failed"
     assert re.search(r"\d+\.\d+\.\d+", host.run("kfctl", "version"))
     shipped = host.run("dpkg", "--listfiles", *PACKAGES)

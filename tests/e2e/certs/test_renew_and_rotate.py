@@ -57,7 +57,9 @@ def test_renewed_certificates_are_served(operator: Operator) -> None:
     before = certificates(operator)
     assert {host for host, _ in before} == {host.name for host in operator.hosts}
     newest = max(each["notBefore"] for each in before.values())
-    operator.retry("the certificates are older than the allowed clock skew", lambda: issued_before(newest, time.time()), 120)
+    operator.retry(
+        "the certificates are older than the allowed clock skew", lambda: issued_before(newest, time.time()), 120
+    )
     under_load(operator, "renew", "kfctl", "certs", "renew")
     after = certificates(operator)
     renewable = [key for key in before if key[1] not in ("kubelet", "ca", "etcd/ca", "front-proxy-ca")]

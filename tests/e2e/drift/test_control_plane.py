@@ -146,9 +146,7 @@ def test_cluster_is_healthy_after_all_drift(operator: Operator, host: Host) -> N
     checks.nothing_to_change(operator, 120)
 
 
-def test_reset_leaves_nothing_and_init_works_again(
-    operator: Operator, host: Host, before: leftovers.Snapshot
-) -> None:
+def test_reset_leaves_nothing_and_init_works_again(operator: Operator, host: Host, before: leftovers.Snapshot) -> None:
     host.run("kfctl", "reset", host.name, "--yes", "--force", timeout=300)
     leftovers.delete_retained_etcd_data(host)
     host.run("sed", "-i", "/^.dev.sdx/d", "/etc/fstab")  # added by a drift case; the reset uncommented it

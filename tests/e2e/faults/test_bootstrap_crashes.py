@@ -10,7 +10,13 @@ import pytest
 from tests.lab import Lab, bundle
 from tests.lab.artifacts import CURRENT
 from tests.support.cluster import checks
-from tests.support.cluster.crash_injection import around, crashes, crashing_around_every_resource, journal_entries, crashing
+from tests.support.cluster.crash_injection import (
+    around,
+    crashes,
+    crashing,
+    crashing_around_every_resource,
+    journal_entries,
+)
 from tests.support.cluster.operator import BUNDLE, CLUSTER_FILE, Operator
 from tests.support.cluster.retry import bootstrap, rejoin, reset, run_until_success
 

@@ -15,7 +15,7 @@ from tests.lab.artifacts import CURRENT
 from tests.lab.shell import run
 from tests.support.cluster import blackout, checks
 from tests.support.cluster.operator import ADMIN, JOIN, Operator
-from tests.support.cluster.run_modes import COMPONENTS, MODES, PROCESSES, one_in_each, running, active_modes
+from tests.support.cluster.run_modes import COMPONENTS, MODES, PROCESSES, active_modes, one_in_each, running
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
 
@@ -58,7 +58,9 @@ def test_hosts_boot_in_isolation_and_two_form_a_cluster_without_coordinator(oper
     powered_on = time.time()
     lab.restore_power(wait=True)
     for host in operator.hosts:
-        operator.retry(f"all components of {host.name} run", lambda host=host: all_run(host, "kubelet", *COMPONENTS), 120)
+        operator.retry(
+            f"all components of {host.name} run", lambda host=host: all_run(host, "kubelet", *COMPONENTS), 120
+        )
         host.run("systemctl", "is-active", "kubefort-agent", "kubefort-vip")
     lab.cut_power(first)
     with operator.steps.step("from a quorum of hosts to the first write through the virtual IP"):
@@ -125,7 +127,9 @@ def test_host_with_older_disk_is_reported_and_its_etcd_member_catches_up(operato
     image.replace(host.disk.file)
     with operator.steps.step("from booting with an older disk to a healthy etcd"):
         lab.restore_power(host, wait=True)
-        operator.retry("an event is recorded", lambda: "HostGenerationRegressed" in kfctl_output(operator, "events"), 60)
+        operator.retry(
+            "an event is recorded", lambda: "HostGenerationRegressed" in kfctl_output(operator, "events"), 60
+        )
         checks.etcd_healthy(operator, 400)
     checks.cluster_works(operator)
     own = json.loads(host.run("kubectl", f"--kubeconfig={ADMIN}", "get", "configmap", "newer", "-o", "json"))

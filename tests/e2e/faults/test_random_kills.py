@@ -19,7 +19,7 @@ from tests.lab import Host, Lab, bundle, each
 from tests.lab.artifacts import CURRENT
 from tests.lab.shell import say
 from tests.support.cluster import checks, faults
-from tests.support.cluster.chaos import RandomFaults, Fault
+from tests.support.cluster.chaos import Fault, RandomFaults
 from tests.support.cluster.faults import kill_agent, kill_coordinator
 from tests.support.cluster.operator import BUNDLE, CLUSTER_FILE, Operator
 from tests.support.cluster.retry import bootstrap, rejoin, reset
@@ -68,7 +68,9 @@ def baseline(operator: Operator) -> tuple[float, float]:
 
 @pytest.mark.parametrize("kind", ["cuts", "kills"])
 def test_joins_survive_random_faults(operator: Operator, baseline: tuple[float, float], kind: str) -> None:
-    injector = RandomFaults(operator, faults_of(kind, operator), INSTANTS, baseline[1], random.Random(f"{SEED} joins {kind}"))
+    injector = RandomFaults(
+        operator, faults_of(kind, operator), INSTANTS, baseline[1], random.Random(f"{SEED} joins {kind}")
+    )
     while not injector.exhausted:
         reset(operator, operator.hosts[:0:-1])
         with injector:
@@ -80,7 +82,9 @@ def test_joins_survive_random_faults(operator: Operator, baseline: tuple[float, 
 
 @pytest.mark.parametrize("kind", ["cuts", "kills"])
 def test_bootstraps_survive_random_faults(operator: Operator, baseline: tuple[float, float], kind: str) -> None:
-    injector = RandomFaults(operator, faults_of(kind, operator), INSTANTS, baseline[0], random.Random(f"{SEED} bootstraps {kind}"))
+    injector = RandomFaults(
+        operator, faults_of(kind, operator), INSTANTS, baseline[0], random.Random(f"{SEED} bootstraps {kind}")
+    )
     while not injector.exhausted:
         reset(operator, operator.hosts[::-1])
         with injector:

@@ -23,7 +23,6 @@ from typing import Any
 
 import pytest
 
-from tests.support.cluster.upgrade_versions import NEW, OLD, SUITE
 from tests.lab import Lab, bundle
 from tests.lab.shell import LabError, say
 from tests.support.cluster import checks, faults
@@ -33,6 +32,7 @@ from tests.support.cluster.breakpoints import Breakpoints
 from tests.support.cluster.chaos import Fault
 from tests.support.cluster.load import Load
 from tests.support.cluster.operator import Operator
+from tests.support.cluster.upgrade_versions import NEW, OLD, SUITE
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(12 * 3600)]
 CELLS = int(os.environ.get("KUBEFORT_CELLS") or "30")

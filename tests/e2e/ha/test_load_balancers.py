@@ -56,7 +56,9 @@ def under_load(operator: Operator, ports: tuple[int, ...], what: str, *command: 
 
 
 @pytest.mark.parametrize(("kind", "mode", "ports"), CHANGES, ids=[f"{kind}-{mode}" for kind, mode, _ in CHANGES])
-def test_load_balancer_change_causes_no_downtime(operator: Operator, kind: str, mode: str, ports: tuple[int, ...]) -> None:
+def test_load_balancer_change_causes_no_downtime(
+    operator: Operator, kind: str, mode: str, ports: tuple[int, ...]
+) -> None:
     change = ("kfctl", "load-balancer", "set", kind, f"--run-mode={mode}")
     under_load(operator, ports, f"load balancer {kind} as {mode}", *change)
     server = {

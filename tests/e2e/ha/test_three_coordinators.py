@@ -79,7 +79,9 @@ def test_new_leader_resumes_operation(operator: Operator, lab: Lab, fault: str) 
 def test_store_switches_to_sqlite_and_back_to_etcd(operator: Operator) -> None:
     operator.kfctl("coordinator", "store", "sqlite", timeout=120)
     remaining = serving(operator)
-    operator.retry("keys on one host", lambda: [h for h in operator.hosts if h.exists(f"{DIRECTORY}/pki")] == remaining, 60)
+    operator.retry(
+        "keys on one host", lambda: [h for h in operator.hosts if h.exists(f"{DIRECTORY}/pki")] == remaining, 60
+    )
     operator.kfctl("coordinator", "store", "etcd", timeout=300)
     checks.nothing_to_change(operator)
 

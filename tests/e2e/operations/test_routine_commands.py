@@ -40,7 +40,9 @@ def operator(lab: Lab) -> Operator:
 @pytest.mark.parametrize("name", MODES)
 def test_logs_follow_continues_across_restart(operator: Operator, name: str) -> None:
     host = next(host for host in operator.hosts if host.name == name)
-    with BackgroundCommand(operator.first, "kfctl", "logs", "kube-scheduler", f"--host={name}", "--tail=0", "-f") as log:
+    with BackgroundCommand(
+        operator.first, "kfctl", "logs", "kube-scheduler", f"--host={name}", "--tail=0", "-f"
+    ) as log:
         host.run("pkill", "-x", "kube-scheduler")
         log.wait_for(STARTED, 120)
     before = operator.first.run("kfctl", "logs", "kube-scheduler", f"--host={name}", "--previous", "--tail=20")

@@ -18,7 +18,8 @@ OLD, NEW = PREVIOUS_PATCH, CURRENT
 # Make /srv/repository/new.deb the host's only source of packages.
 REPOSITORY = """
 cd /srv/repository
-(dpkg-deb --field new.deb; stat --printf 'Filename: ./%n\\nSize: %s\\nSHA256: ' new.deb; sha256sum new.deb | cut -c-64) >Packages
+(dpkg-deb --field new.deb; stat --printf 'Filename: ./%n\\nSize: %s\\nSHA256: ' new.deb
+ sha256sum new.deb | cut -c-64) >Packages
 rm -rf /etc/apt/sources.list.d/*
 echo 'deb [trusted=yes] file:/srv/repository ./' >/etc/apt/sources.list
 """

@@ -28,7 +28,9 @@ def survive(operator: Operator) -> None:
     with operator.steps.step("check the cluster after the power cut"):
         found = operator.get("configmap", WITNESS)["data"]["stamp"]
         if found != stamp:
-            raise LabError(f"ConfigMap {WITNESS}, written before the power cut, contains {found!r} (expected {stamp!r})")
+            raise LabError(
+                f"ConfigMap {WITNESS}, written before the power cut, contains {found!r} (expected {stamp!r})"
+            )
         checks.cluster_works(operator)
         operator.kubectl("delete", "configmap", WITNESS)
 

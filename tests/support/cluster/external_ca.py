@@ -16,7 +16,17 @@ class ExternalCA:
     def __init__(self, directory: Path, name: str, parent: ExternalCA | None = None) -> None:
         self.certificate, self.key = directory / f"{name}.crt", directory / f"{name}.key"
         subject_and_files = ("-subj", f"/CN={name} of Example Inc", "-keyout", self.key, "-out", self.certificate)
-        run("openssl", "req", "-x509", "-config", "/dev/null", *KEY, *CA_EXTENSIONS, *subject_and_files, *(parent._signing_options if parent else ()))
+        run(
+            "openssl",
+            "req",
+            "-x509",
+            "-config",
+            "/dev/null",
+            *KEY,
+            *CA_EXTENSIONS,
+            *subject_and_files,
+            *(parent._signing_options if parent else ()),
+        )
         self.chain: str = self.certificate.read_text() + (parent.chain if parent else "")
 
     @property

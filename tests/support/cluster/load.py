@@ -194,7 +194,9 @@ class Load:
         _, listed = self.request("GET", query)
         (now,) = listed["items"]
         callback(now)
-        self._start(lambda: self._follow(query, listed["metadata"]["resourceVersion"], lambda _, found: callback(found)))
+        self._start(
+            lambda: self._follow(query, listed["metadata"]["resourceVersion"], lambda _, found: callback(found))
+        )
 
     def _follow(self, query: str, version: str, callback: Callable[[str, Any], None]) -> None:
         """Watch from `version`, and reconnect from the last seen version if the connection ends."""
