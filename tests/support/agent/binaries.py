@@ -8,7 +8,7 @@ import sys
 from pathlib import Path
 
 
-class Programs:
+class FakeBinaries:
     """Fakes on PATH. `add` gives one a body: Python that sees `argv` and `state` (a folder)."""
 
     def __init__(self, directory: Path) -> None:

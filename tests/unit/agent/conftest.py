@@ -8,12 +8,12 @@ from pathlib import Path
 import pytest
 from kubefort_agent.host import Host
 
-from tests.support.agent.binaries import CTR, SYSTEMCTL, Programs
+from tests.support.agent.binaries import CTR, SYSTEMCTL, FakeBinaries
 
 
 @pytest.fixture
-def programs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Programs:
-    fakes = Programs(tmp_path)
+def binaries(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> FakeBinaries:
+    fakes = FakeBinaries(tmp_path)
     fakes.add("systemctl", SYSTEMCTL)
     fakes.add("ctr", CTR)
     for name in ("sync", "modprobe", "swapoff", "swapon", "umount"):
@@ -23,7 +23,7 @@ def programs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Programs:
 
 
 @pytest.fixture
-def host(tmp_path: Path, programs: Programs) -> Host:
+def host(tmp_path: Path, binaries: FakeBinaries) -> Host:
     root = tmp_path / "root"
     for directory in ("etc", "var/lib/kubefort", "proc/sys/net/ipv4", "proc/net"):
         (root / directory).mkdir(parents=True)

@@ -11,7 +11,7 @@ from kubefort_agent.components.self_upgrade import INSTALLER
 from kubefort_agent.host import Host
 from kubefort_agent.resources import Installed
 
-from tests.support.agent.binaries import Programs
+from tests.support.agent.binaries import FakeBinaries
 
 HAS = ("kubefort-common", "kubefort-agent")
 
@@ -30,12 +30,12 @@ HAS = ("kubefort-common", "kubefort-agent")
     ],
 )
 async def test_from_wherever_it_was_it_goes_back_when_nobody_stops_it(
-    host: Host, programs: Programs, kind: str, state: str, fault: str, installs: list[str], why: str
+    host: Host, binaries: FakeBinaries, kind: str, state: str, fault: str, installs: list[str], why: str
 ) -> None:
     result = f"sys.exit({fault == 'fails'} and argv[-1].startswith('new'))"
-    programs.add("dpkg-query", f"print('install ok installed' * (argv[-1] in {HAS}))")
-    programs.add("dpkg", result)
-    programs.add("rpm", f"'--query' in argv and sys.exit(argv[-1] not in {HAS})\n{result}")
+    binaries.add("dpkg-query", f"print('install ok installed' * (argv[-1] in {HAS}))")
+    binaries.add("dpkg", result)
+    binaries.add("rpm", f"'--query' in argv and sys.exit(argv[-1] not in {HAS})\n{result}")
     ending = "_1_all.deb" if kind == "deb" else "-1-1.noarch.rpm"
     for directory in ("new", "former"):
         (host.root / directory).mkdir()
@@ -44,9 +44,9 @@ async def test_from_wherever_it_was_it_goes_back_when_nobody_stops_it(
     if fault == "missing":
         (host.root / f"former/kubefort-agent{ending}").unlink()
     (host.root / "state").write_text(state)
-    path = {"PATH": f"{programs.directory}:/usr/bin:/bin"}
+    path = {"PATH": f"{binaries.directory}:/usr/bin:/bin"}
     subprocess.run(["/bin/sh", "-c", INSTALLER, "install", kind, "0"], cwd=host.root, env=path, check=True)
-    calls = [call for call in (*programs.calls("dpkg"), *programs.calls("rpm")) if "--query" not in call]
+    calls = [call for call in (*binaries.calls("dpkg"), *binaries.calls("rpm")) if "--query" not in call]
     found = [[word for word in call if not word.startswith("-")] for call in calls]
     assert found == [[f"{directory}/{name}{ending}" for name in HAS] for directory in installs]
     (told,) = await Installed(Path("/state")).diff(host)

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from kubefort_agent.host.containerd import BLOBS, Containerd
 
-from tests.support.agent.binaries import CTR, Programs
+from tests.support.agent.binaries import CTR, FakeBinaries
 
 SLOW = """
 import time
@@ -28,8 +28,8 @@ elif words[:2] == ['images', 'label']:
 """
 
 
-async def test_imports_at_the_same_time_do_not_see_each_others_old_list(programs: Programs, tmp_path: Path) -> None:
-    programs.add("ctr", SLOW)
+async def test_imports_at_the_same_time_do_not_see_each_others_old_list(binaries: FakeBinaries, tmp_path: Path) -> None:
+    binaries.add("ctr", SLOW)
     containerd = Containerd()
     for name in ("image-slow", "image-fast"):
         (tmp_path / name).write_text(name)
@@ -40,24 +40,24 @@ async def test_imports_at_the_same_time_do_not_see_each_others_old_list(programs
 
 @pytest.mark.parametrize("containerds_own", ["io.cri-containerd.image=managed", "io.cri-containerd.pinned=pinned"])
 async def test_an_import_that_was_cut_off_is_done_again_from_the_start(
-    programs: Programs, tmp_path: Path, containerds_own: str
+    binaries: FakeBinaries, tmp_path: Path, containerds_own: str
 ) -> None:
     containerd = Containerd()
-    (programs.state / "images.json").write_text(json.dumps({"docker.io/library/etcd:1": [containerds_own]}))
+    (binaries.state / "images.json").write_text(json.dumps({"docker.io/library/etcd:1": [containerds_own]}))
     assert await containerd.images() == {"docker.io/library/etcd:1": False}
     (tmp_path / "archive").write_text("docker.io/library/etcd:1")
     await containerd.load(tmp_path / "archive", "etcd:1")
     assert await containerd.images() == {"docker.io/library/etcd:1": True}
-    words = [call[3] for call in programs.calls("ctr") if call[2] == "images"]
+    words = [call[3] for call in binaries.calls("ctr") if call[2] == "images"]
     assert words.index("rm") < words.index("import") < words.index("label")
 
 
-async def test_what_was_cut_off_is_removed_with_every_name_that_it_has(programs: Programs, tmp_path: Path) -> None:
+async def test_what_was_cut_off_is_removed_with_every_name_that_it_has(binaries: FakeBinaries, tmp_path: Path) -> None:
     images = {name: ["io.cri-containerd.image=managed"] for name in ("docker.io/library/etcd:1", "sha256:1234")}
-    (programs.state / "images.json").write_text(json.dumps(images))
+    (binaries.state / "images.json").write_text(json.dumps(images))
     (tmp_path / "archive").write_text("docker.io/library/etcd:1")
     await Containerd().load(tmp_path / "archive", "etcd:1")
-    assert {call[-1] for call in programs.calls("ctr") if call[2:4] == ["images", "rm"]} == images.keys()
+    assert {call[-1] for call in binaries.calls("ctr") if call[2:4] == ["images", "rm"]} == images.keys()
 
 
 def blob(root: Path, document: object) -> str:
@@ -72,12 +72,12 @@ def blob(root: Path, document: object) -> str:
 @pytest.mark.parametrize("torn", ["index", "manifest", "configuration"])
 @pytest.mark.parametrize("empty", [True, False])
 async def test_an_image_whose_content_is_not_on_disk_is_damaged(
-    programs: Programs, tmp_path: Path, torn: str, empty: bool
+    binaries: FakeBinaries, tmp_path: Path, torn: str, empty: bool
 ) -> None:
     digests = {"configuration": blob(tmp_path, {"config": {"Cmd": ["etcd"]}})}
     digests["manifest"] = blob(tmp_path, {"config": {"digest": digests["configuration"]}, "layers": []})
     digests["index"] = blob(tmp_path, {"manifests": [{"digest": "sha256:other"}, {"digest": digests["manifest"]}]})
-    programs.add("ctr", f"print('REF TYPE DIGEST'); print('docker.io/library/etcd:1 x {digests['index']}')")
+    binaries.add("ctr", f"print('REF TYPE DIGEST'); print('docker.io/library/etcd:1 x {digests['index']}')")
     assert not await Containerd().damaged("etcd:1", tmp_path)
     file = tmp_path / BLOBS / digests[torn].replace(":", "/")
     file.write_bytes(b"") if empty else file.unlink()
@@ -92,16 +92,16 @@ if words[:2] == ['leases', 'ls']:
 """
 
 
-async def test_before_the_first_import_goes_all_that_may_share_a_layer(programs: Programs, tmp_path: Path) -> None:
-    programs.add("ctr", CTR + LEASES)
+async def test_before_the_first_import_goes_all_that_may_share_a_layer(binaries: FakeBinaries, tmp_path: Path) -> None:
+    binaries.add("ctr", CTR + LEASES)
     images: dict[str, list[str]] = {f"docker.io/library/{name}:1": [] for name in ("etcd", "pause")}
-    (programs.state / "images.json").write_text(json.dumps(images))
+    (binaries.state / "images.json").write_text(json.dumps(images))
     containerd = Containerd()
     for name in ("etcd:1", "pause:1"):
         containerd.mark_interrupted(name)
     (tmp_path / "archive").write_text("docker.io/library/etcd:1")
     await containerd.load(tmp_path / "archive", "etcd:1")
-    changes = [call[2:] for call in programs.calls("ctr") if call[3] in ("rm", "import")]
+    changes = [call[2:] for call in binaries.calls("ctr") if call[3] in ("rm", "import")]
     assert changes[0] == ["leases", "rm", "--sync", "dead"]
     assert {change[-1] for change in changes[1:-1]} == images.keys()
     assert changes[-1][1] == "import"

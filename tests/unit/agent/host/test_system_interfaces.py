@@ -21,14 +21,14 @@ from kubefort_agent.reconcile.probes import Prober
 from kubefort_agent.service import config
 from kubefort_agent.service.identity import common_name, lifetime_remaining
 
-from tests.support.agent.binaries import Programs
+from tests.support.agent.binaries import FakeBinaries
 from tests.support.waiting import until
 
 Place = Callable[[str, str], Path]
 
 
-async def test_facts_of_a_version_2_host(host: Host, place: Place, programs: Programs) -> None:
-    programs.add("containerd", "print('containerd github.com/containerd/containerd v1.7.24 abc')")
+async def test_facts_of_a_version_2_host(host: Host, place: Place, binaries: FakeBinaries) -> None:
+    binaries.add("containerd", "print('containerd github.com/containerd/containerd v1.7.24 abc')")
     place("/sys/fs/cgroup/cgroup.controllers", "cpu memory")
     host.path("/run/systemd/system").mkdir(parents=True)
     place("/etc/os-release", "ID=ubuntu\nID_LIKE=debian\n")
@@ -50,8 +50,10 @@ async def test_facts_of_a_lean_version_1_host(host: Host, place: Place) -> None:
     assert (found.resolv_conf, found.oom_restricted, found.containerd_version) == ("", True, "")
 
 
-async def test_a_containerd_that_does_not_answer_is_not_taken_for_an_old_one(host: Host, programs: Programs) -> None:
-    programs.add("containerd", "sys.exit('the disk is busy')")
+async def test_a_containerd_that_does_not_answer_is_not_taken_for_an_old_one(
+    host: Host, binaries: FakeBinaries
+) -> None:
+    binaries.add("containerd", "sys.exit('the disk is busy')")
     with pytest.raises(KubefortError, match="the disk is busy"):
         await facts.gather(host.root)
 
@@ -105,8 +107,8 @@ def test_kubernetes_chains_go_and_others_stay() -> None:
     ]
 
 
-async def test_masquerade_leaves_out_the_pods_themselves(programs: Programs) -> None:
-    programs.add("iptables")
+async def test_masquerade_leaves_out_the_pods_themselves(binaries: FakeBinaries) -> None:
+    binaries.add("iptables")
     subnets = ("10.244.0.0/16",), ("10.96.0.0/12",)
     missing = await firewall.difference(*subnets)
     assert "iptables nat: + -A KUBEFORT-POSTROUTING -s 10.244.0.0/16 -d 10.244.0.0/16 -j RETURN" in missing
@@ -116,7 +118,7 @@ async def test_masquerade_leaves_out_the_pods_themselves(programs: Programs) -> 
     chains = firewall.rules(*subnets)["iptables"]
     rules = [rule for chain in chains.values() for rule in chain]
     rules += ["-A POSTROUTING -j KUBEFORT-POSTROUTING", "-A FORWARD -j KUBEFORT-FORWARD"]
-    programs.add("iptables", f"for rule in {rules!r}:\n    if rule.split()[1] == argv[-1]: print(rule)")
+    binaries.add("iptables", f"for rule in {rules!r}:\n    if rule.split()[1] == argv[-1]: print(rule)")
     assert await firewall.difference(*subnets) == ()
 
 
@@ -224,18 +226,18 @@ def test_the_configuration(tmp_path: Path) -> None:
             config.load(path)
 
 
-async def test_a_reset_does_not_empty_what_is_still_mounted(host: Host, place: Place, programs: Programs) -> None:
+async def test_a_reset_does_not_empty_what_is_still_mounted(host: Host, place: Place, binaries: FakeBinaries) -> None:
     place("/proc/self/mounts", "server:/x /var/lib/kubelet/pods/a/volumes/my\\040data nfs rw 0 0\n")
     data = place("/var/lib/kubelet/pods/a/volumes/my data/precious", "x")
     await cleanup.stop(host)
-    assert programs.calls("umount") == [["--lazy", "/var/lib/kubelet/pods/a/volumes/my data"]]
+    assert binaries.calls("umount") == [["--lazy", "/var/lib/kubelet/pods/a/volumes/my data"]]
     with pytest.raises(KubefortError, match=r"still mounted.*my data.*\n.*umount"):
         await cleanup.wipe(host, ("/var/lib/kubelet",))
     assert data.exists()
 
 
 async def test_a_reset_ends_where_an_operator_linked_the_data_to_another_disk(
-    host: Host, place: Place, programs: Programs
+    host: Host, place: Place, binaries: FakeBinaries
 ) -> None:
     for name in ("kubelet", "etcd"):
         host.path(f"/data/{name}").mkdir(parents=True)
@@ -243,7 +245,7 @@ async def test_a_reset_ends_where_an_operator_linked_the_data_to_another_disk(
     place("/proc/self/mounts", "server:/x /data/kubelet/pods/a/volumes/x nfs rw 0 0\n")
     data = place("/data/kubelet/pods/a/volumes/x/precious", "x")
     await cleanup.stop(host)
-    assert programs.calls("umount") == [["--lazy", "/data/kubelet/pods/a/volumes/x"]]
+    assert binaries.calls("umount") == [["--lazy", "/data/kubelet/pods/a/volumes/x"]]
     with pytest.raises(KubefortError, match="still mounted"):
         await cleanup.wipe(host, ("/var/lib/kubelet", "/var/lib/etcd"))
     assert data.exists()
@@ -254,7 +256,7 @@ async def test_a_reset_ends_where_an_operator_linked_the_data_to_another_disk(
     assert host.path("/data/etcd/member/snap/db").exists()
 
 
-async def test_a_mount_point_that_is_no_utf_8_stops_no_reset(host: Host, programs: Programs) -> None:
+async def test_a_mount_point_that_is_no_utf_8_stops_no_reset(host: Host, binaries: FakeBinaries) -> None:
     host.path("/proc/self").mkdir()
     host.path("/proc/self/mounts").write_bytes(b"/dev/sdb /mnt/caf\xe9 ext4 rw 0 0\n")
     await cleanup.stop(host)

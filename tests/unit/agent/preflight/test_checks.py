@@ -15,7 +15,7 @@ from kubefort_agent.preflight import disks, machine, ports, preflight, registry
 from kubefort_agent.reconcile.converge import Outcome
 from kubefort_agent.reconcile.report import Report
 
-from tests.support.agent.binaries import Programs
+from tests.support.agent.binaries import FakeBinaries
 from tests.support.agent.specs import MASTER, WORKER
 
 Place = Callable[[str, str], Path]
@@ -54,20 +54,20 @@ async def test_swap_is_only_told(host: Host, place: Place) -> None:
     assert check.severity == "warning"
 
 
-async def test_a_clock_that_nobody_keeps(host: Host, programs: Programs) -> None:
-    programs.add("timedatectl", "print('no')")
+async def test_a_clock_that_nobody_keeps(host: Host, binaries: FakeBinaries) -> None:
+    binaries.add("timedatectl", "print('no')")
     (check,) = await machine.time_sync(host, WORKER)
     assert check.name == "TimeSync"
-    programs.add("timedatectl", "print('yes')")
+    binaries.add("timedatectl", "print('yes')")
     assert await machine.time_sync(host, WORKER) == []
 
 
-async def test_ports_in_use_are_errors_that_name_the_program(host: Host, place: Place, programs: Programs) -> None:
+async def test_ports_in_use_are_errors_that_name_the_program(host: Host, place: Place, binaries: FakeBinaries) -> None:
     row = "   0: 00000000:{:04X} 00000000:0000 {} 00000000:00000000 00:00000000 00000000 0 0 1\n"
     head = "  sl local_address rem_address st\n"
     place("/proc/net/tcp", head + row.format(6443, "0A") + row.format(2379, "01"))
     place("/proc/net/tcp6", head + row.replace("00000000:{", f"{'0' * 32}:{{", 1).format(10250, "0A"))
-    programs.add("ss", """print('LISTEN 0 4096 *:6443 *:* users:(("haproxy",pid=7,fd=3))')""")
+    binaries.add("ss", """print('LISTEN 0 4096 *:6443 *:* users:(("haproxy",pid=7,fd=3))')""")
     found = named(await ports.free(host, MASTER))
     assert set(found) == {"Port-6443", "Port-10250"}
     assert "haproxy (process 7)" in found["Port-6443"].message
@@ -115,7 +115,9 @@ async def test_no_room(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
     ]
 
 
-async def test_programs_that_are_missing_come_with_their_package(host: Host, place: Place, programs: Programs) -> None:
+async def test_programs_that_are_missing_come_with_their_package(
+    host: Host, place: Place, binaries: FakeBinaries
+) -> None:
     place("/etc/os-release", "ID=rocky\nID_LIKE='rhel centos fedora'\n")
     found = named(await program_checks.existing(host, WORKER))
     assert found["FileExisting-ip"].severity == "error"

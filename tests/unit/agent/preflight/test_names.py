@@ -10,7 +10,7 @@ from kubefort.model.spec import Node, NodeSpec
 from kubefort_agent.host import Host
 from kubefort_agent.preflight.names import host_name
 
-from tests.support.agent.binaries import Programs
+from tests.support.agent.binaries import FakeBinaries
 
 Place = Callable[[str, str], Path]
 
@@ -63,10 +63,10 @@ async def test_a_name_that_debians_installer_gave_to_loopback(host: Host, place:
     ],
 )
 async def test_what_the_name_service_says_of_the_own_name(
-    host: Host, place: Place, programs: Programs, answer: str, says: str
+    host: Host, place: Place, binaries: FakeBinaries, answer: str, says: str
 ) -> None:
     place("/proc/net/if_inet6", "20010db8000000000000000000000001 02 40 00 80 eth0\n")
-    programs.add("getent", f"print('{answer}   STREAM n1.example.org') if {answer!r} else sys.exit(2)")
+    binaries.add("getent", f"print('{answer}   STREAM n1.example.org') if {answer!r} else sys.exit(2)")
     found = await host_name(host, SPEC)
     assert [check.hint for check in found] == (["echo '192.0.2.1 n1.example.org' >> /etc/hosts"] if says else [])
     assert says in "".join(check.message for check in found)

@@ -11,7 +11,7 @@ from kubefort.model.vip import ObservedRouter, VipProbe
 from kubefort_agent.host import Host
 from kubefort_agent.preflight import firewall, network, virtualip
 
-from tests.support.agent.binaries import Programs
+from tests.support.agent.binaries import FakeBinaries
 
 Place = Callable[[str, str], Path]
 
@@ -89,9 +89,9 @@ async def test_a_default_route_that_would_go_when_the_host_forwards(host: Host, 
     assert await network.router_advertisements(host, DUAL) == []
 
 
-async def test_a_firewall_that_drops_what_is_forwarded(host: Host, programs: Programs) -> None:
+async def test_a_firewall_that_drops_what_is_forwarded(host: Host, binaries: FakeBinaries) -> None:
     for program in ("iptables", "ip6tables"):
-        programs.add(program, "print('-P FORWARD DROP')")
+        binaries.add(program, "print('-P FORWARD DROP')")
     found = await firewall.forward_policy(host, DUAL)
     assert [check.hint for check in found] == ["iptables -P FORWARD ACCEPT", "ip6tables -P FORWARD ACCEPT"]
     assert await firewall.forward_policy(host, WORKER) == []

@@ -11,7 +11,7 @@ from kubefort.model.spec import Node, NodeSpec
 from kubefort_agent.host import Host
 from kubefort_agent.preflight.runtime import cgroup_driver, docker, own_settings, runtime
 
-from tests.support.agent.binaries import Programs
+from tests.support.agent.binaries import FakeBinaries
 
 Place = Callable[[str, str], Path]
 
@@ -32,9 +32,9 @@ async def test_a_host_without_containerd(host: Host) -> None:
         "disabled_plugins = ['io.containerd.cri.v1.runtime']",
     ],
 )
-async def test_a_disabled_cri_plugin(host: Host, place: Place, programs: Programs, line: str) -> None:
+async def test_a_disabled_cri_plugin(host: Host, place: Place, binaries: FakeBinaries, line: str) -> None:
     """Told where the file is replaced anyway; an error where it stays, with a command that mends it."""
-    programs.add("containerd")
+    binaries.add("containerd")
     await host.systemd.start("containerd.service")
     place(CONFIG, f"{line}\n")
     drop_in = place(DROP_IN, f"version = 2\n{line}\n")
@@ -46,8 +46,8 @@ async def test_a_disabled_cri_plugin(host: Host, place: Place, programs: Program
     assert drop_in.read_text().strip() == "version = 2"
 
 
-async def test_other_disabled_plugins_are_fine(host: Host, place: Place, programs: Programs) -> None:
-    programs.add("containerd")
+async def test_other_disabled_plugins_are_fine(host: Host, place: Place, binaries: FakeBinaries) -> None:
+    binaries.add("containerd")
     await host.systemd.start("containerd.service")
     place(CONFIG, '# disabled_plugins = ["cri"]\ndisabled_plugins = ["io.containerd.snapshotter.v1.btrfs"]\n')
     assert await runtime(host, WORKER) == []
@@ -97,10 +97,10 @@ root = "/var/lib/containerd"
 
 @pytest.mark.parametrize(("version", "found"), [("1.7.24", ["error"]), ("2.0.4", [])])
 async def test_a_drop_in_that_would_replace_all_our_settings(
-    host: Host, place: Place, programs: Programs, version: str, found: list[str]
+    host: Host, place: Place, binaries: FakeBinaries, version: str, found: list[str]
 ) -> None:
     """Seen with containerd 1.6.20: `config dump` has its own pause image, cgroup driver and CNI folder again."""
-    programs.add("containerd", f"print('containerd github.com/containerd/containerd v{version} abc')")
+    binaries.add("containerd", f"print('containerd github.com/containerd/containerd v{version} abc')")
     place(DROP_IN, f"version = 2\n{MIRROR}\n")
     assert [check.severity for check in await own_settings(host, WORKER)] == found
 

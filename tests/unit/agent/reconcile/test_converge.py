@@ -21,7 +21,7 @@ from kubefort_agent.resources import File, Image, Resource
 from kubefort_agent.resources.package_version import PackageVersion
 from kubefort_agent.resources.undo import Undo
 
-from tests.support.agent.binaries import Programs
+from tests.support.agent.binaries import FakeBinaries
 from tests.support.agent.reconciler import SPEC, Broken, Eager, Life, Wanted, file, stage
 
 
@@ -342,9 +342,9 @@ async def test_artifacts_of_what_is_not_wanted_any_more_go(host: Host) -> None:
     assert sorted(file.name for file in directory.iterdir()) == ["a", "a.part"]
 
 
-async def test_failed_package_install_is_reported_with_its_own_reason(host: Host, programs: Programs) -> None:
-    programs.add("dpkg-query", "print('installed containerd 1.7')")
-    programs.add("systemd-run", "sys.exit(100)")
+async def test_failed_package_install_is_reported_with_its_own_reason(host: Host, binaries: FakeBinaries) -> None:
+    binaries.add("dpkg-query", "print('installed containerd 1.7')")
+    binaries.add("systemd-run", "sys.exit(100)")
     life = Life(host, Wanted(PackageVersion(("containerd",), "2.1", "debian")))
     assert not await life.cycle(SPEC)
     assert pending_reasons(life.report)[0] == ("package containerd", reasons.PACKAGE_INSTALL_FAILED)

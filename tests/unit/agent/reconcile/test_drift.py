@@ -27,7 +27,7 @@ from kubefort_agent.resources import (
     Unit,
 )
 
-from tests.support.agent.binaries import Programs
+from tests.support.agent.binaries import FakeBinaries
 from tests.support.agent.certificates import ADMIN, CA, CLIENT, Signer
 from tests.support.agent.reconciler import SPEC, Life, Wanted
 
@@ -44,16 +44,16 @@ PAUSE = Artifact("image", "pause", "d", 1, "registry.k8s.io/pause:3.10")
 class Case:
     name: str
     resources: tuple[Resource, ...]
-    meddle: Callable[[Host, Programs], Awaitable[None] | None]
+    meddle: Callable[[Host, FakeBinaries], Awaitable[None] | None]
     told: dict[str, str]
     seconds: float = SOON
 
 
-def systemd(change: Callable[[dict[str, dict[str, str]]], Any]) -> Callable[[Host, Programs], None]:
+def systemd(change: Callable[[dict[str, dict[str, str]]], Any]) -> Callable[[Host, FakeBinaries], None]:
     """Change the units that the fake systemctl knows."""
 
-    def meddle(host: Host, programs: Programs) -> None:
-        file = programs.state / "units.json"
+    def meddle(host: Host, binaries: FakeBinaries) -> None:
+        file = binaries.state / "units.json"
         units = json.loads(file.read_text())
         change(units)
         file.write_text(json.dumps(units))
@@ -61,10 +61,10 @@ def systemd(change: Callable[[dict[str, dict[str, str]]], Any]) -> Callable[[Hos
     return meddle
 
 
-def edit(path: str | Path, text: str | None) -> Callable[[Host, Programs], None]:
+def edit(path: str | Path, text: str | None) -> Callable[[Host, FakeBinaries], None]:
     """Write a file of the host, or (None) delete it."""
 
-    def meddle(host: Host, programs: Programs) -> None:
+    def meddle(host: Host, binaries: FakeBinaries) -> None:
         place = host.path(path)
         place.unlink() if text is None else place.write_text(text)
 
@@ -74,7 +74,7 @@ def edit(path: str | Path, text: str | None) -> Callable[[Host, Programs], None]
 RECORDS = f"/{containerd.RECORDS}"
 
 
-async def removed_image(host: Host, programs: Programs) -> None:
+async def removed_image(host: Host, binaries: FakeBinaries) -> None:
     """As containerd does: its records are written to."""
     await host.containerd.remove_image(PAUSE.ref)
     host.path(RECORDS).write_text("fewer images")
@@ -109,7 +109,7 @@ CASES = (
     Case(
         "chmod on a key",
         (CertificateFiles(CLIENT, "ECDSA-P256"),),
-        lambda host, programs: host.path("/etc/kubernetes/pki/front.key").chmod(0o644),
+        lambda host, binaries: host.path("/etc/kubernetes/pki/front.key").chmod(0o644),
         {"certificate front": "/etc/kubernetes/pki/front.key: mode is 0644, wanted 0600"},
     ),
     Case(
@@ -152,7 +152,7 @@ CASES = (
     Case(
         "removed image, containerd's records elsewhere",
         (Image(PAUSE),),
-        lambda host, programs: host.containerd.remove_image(PAUSE.ref),
+        lambda host, binaries: host.containerd.remove_image(PAUSE.ref),
         {f"image {PAUSE.ref}": f"image {PAUSE.ref}: is missing"},
         LATER,
     ),
@@ -209,7 +209,7 @@ def ready(host: Host, tmp_path: Path) -> Host:
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case.name)
 async def test_drift_is_put_right_in_time_and_told(
     ready: Host,
-    programs: Programs,
+    binaries: FakeBinaries,
     place: Callable[[str, str], Path],
     case: Case,
     monkeypatch: pytest.MonkeyPatch,
@@ -222,7 +222,7 @@ async def test_drift_is_put_right_in_time_and_told(
     life = Life(ready, Wanted(*case.resources))
     assert await life.cycle(SPEC)
     life.report.events.clear()
-    done = case.meddle(ready, programs)
+    done = case.meddle(ready, binaries)
     if done is not None:
         await done
     passed = case.seconds

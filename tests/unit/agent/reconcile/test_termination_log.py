@@ -15,7 +15,7 @@ from kubefort_agent.host import Host
 from kubefort_agent.reconcile.report import REPORT_INTERVAL_S, SLOW_S, Report
 from kubefort_agent.reconcile.termination_log import TerminationLogs
 
-from tests.support.agent.binaries import Programs
+from tests.support.agent.binaries import FakeBinaries
 from tests.support.agent.processes import process
 
 DEAD = Condition("etcd", False, "it does not run")
@@ -41,19 +41,19 @@ async def test_a_static_pods_last_starts_are_read_in_order(host: Host, place: Pl
     assert found.log == ("long ago it ended", "before it ended", "now it ended")
 
 
-async def test_a_units_log_is_the_journals(host: Host, programs: Programs) -> None:
-    programs.add("journalctl", f"print({entry('panic: cannot use none as id')!r})")
+async def test_a_units_log_is_the_journals(host: Host, binaries: FakeBinaries) -> None:
+    binaries.add("journalctl", f"print({entry('panic: cannot use none as id')!r})")
     (found,) = await TerminationLogs(host.root, first=0.0).add(spec("systemd"), (DEAD,))
     assert found.log == ("panic: cannot use none as id",)
-    assert "--unit=etcd.service" in programs.calls("journalctl")[0]
+    assert "--unit=etcd.service" in binaries.calls("journalctl")[0]
 
 
-async def test_containerd_is_named_where_kubelet_ended_for_its_sake(host: Host, programs: Programs) -> None:
+async def test_containerd_is_named_where_kubelet_ended_for_its_sake(host: Host, binaries: FakeBinaries) -> None:
     said = {
         "--unit=containerd.service": entry("containerd: failed to load TOML: /a"),
         "--unit=kubelet.service": entry("validate CRI v1 runtime API"),
     }
-    programs.add("journalctl", f"print(next(said for unit, said in {said!r}.items() if unit in argv))")
+    binaries.add("journalctl", f"print(next(said for unit, said in {said!r}.items() if unit in argv))")
     found = await TerminationLogs(host.root, first=0.0).add(
         spec(), (Condition("kubelet", False), Condition("etcd", True))
     )

@@ -13,7 +13,7 @@ from kubefort_agent.host import Host
 from kubefort_agent.host.containerd import full_reference
 from kubefort_agent.resources import Binary, File, Image, Unit
 
-from tests.support.agent.binaries import Programs
+from tests.support.agent.binaries import FakeBinaries
 
 Place = Callable[[str, str], Path]
 
@@ -41,7 +41,7 @@ def supply(host: Host, kind: Any, name: str, content: bytes, ref: str = "") -> A
     return Artifact(kind, name, digest, len(content), ref)
 
 
-async def test_a_units_configuration_decides_about_a_restart(host: Host, programs: Programs) -> None:
+async def test_a_units_configuration_decides_about_a_restart(host: Host, binaries: FakeBinaries) -> None:
     unit = Unit("kubelet.service", "[Service]\nExecStart=/bin/true\n", restart_on=("one",))
     assert "kubelet.service: is inactive, wanted active" in await unit.diff(host)
     await unit.apply(host)
@@ -50,18 +50,18 @@ async def test_a_units_configuration_decides_about_a_restart(host: Host, program
     assert await changed.diff(host) == ("kubelet.service: was started with an older configuration",)
     await changed.apply(host)
     assert await changed.diff(host) == ()
-    assert [call for call in programs.calls("systemctl") if call[0] == "restart"] == [
+    assert [call for call in binaries.calls("systemctl") if call[0] == "restart"] == [
         ["restart", "kubelet.service"]
     ] * 2
 
 
-async def test_a_stopped_unit_is_started_and_not_restarted(host: Host, programs: Programs) -> None:
+async def test_a_stopped_unit_is_started_and_not_restarted(host: Host, binaries: FakeBinaries) -> None:
     unit = Unit("kubelet.service", "[Service]\n")
     await unit.apply(host)
     await host.systemd.stop("kubelet.service")
     await unit.apply(host)
-    assert [call[0] for call in programs.calls("systemctl")].count("restart") == 1
-    assert [call[0] for call in programs.calls("systemctl")].count("start") == 1
+    assert [call[0] for call in binaries.calls("systemctl")].count("restart") == 1
+    assert [call[0] for call in binaries.calls("systemctl")].count("start") == 1
 
 
 async def test_undo_of_a_unit_stops_it_and_takes_its_file(host: Host) -> None:
@@ -101,12 +101,12 @@ async def test_another_packages_unit_is_kept_running_and_stays(host: Host) -> No
     assert (state.running, state.enabled) == (True, False)
 
 
-async def test_another_packages_unit_that_runs_is_not_restarted_for_nothing(host: Host, programs: Programs) -> None:
+async def test_another_packages_unit_that_runs_is_not_restarted_for_nothing(host: Host, binaries: FakeBinaries) -> None:
     await host.systemd.start("docker.service")
     unit = Unit("docker.service", "")
     await unit.apply(host)
     assert await unit.diff(host) == ()
-    assert "restart" not in [call[0] for call in programs.calls("systemctl")]
+    assert "restart" not in [call[0] for call in binaries.calls("systemctl")]
 
 
 async def test_a_unit_that_no_package_brought_is_named(host: Host) -> None:
@@ -114,23 +114,23 @@ async def test_a_unit_that_no_package_brought_is_named(host: Host) -> None:
         await Unit("containerd.service", "").apply(host)
 
 
-async def test_one_call_shows_all_units(host: Host, programs: Programs) -> None:
+async def test_one_call_shows_all_units(host: Host, binaries: FakeBinaries) -> None:
     names = ("a.service", "b.service")
     for name in (*names, *names):
         await host.systemd.show(name)
-    asked = len(programs.calls("systemctl"))
+    asked = len(binaries.calls("systemctl"))
     host.systemd.clear_cache()
     for name in names:
         await host.systemd.show(name)
-    assert len(programs.calls("systemctl")) == asked + 1
+    assert len(binaries.calls("systemctl")) == asked + 1
 
 
-async def test_an_image_is_imported_once_and_pinned(host: Host, programs: Programs) -> None:
+async def test_an_image_is_imported_once_and_pinned(host: Host, binaries: FakeBinaries) -> None:
     image = Image(supply(host, "image", "pause", b"registry.k8s.io/pause:3.10", "registry.k8s.io/pause:3.10"))
     assert await image.diff(host) == ("image registry.k8s.io/pause:3.10: is missing",)
     await image.apply(host)
     assert await image.diff(host) == ()
-    assert len(programs.calls("sync")) == 1
+    assert len(binaries.calls("sync")) == 1
     assert await image.undo(host) == ()
 
 
@@ -198,7 +198,7 @@ async def test_a_damaged_binary_is_noticed(host: Host) -> None:
     assert "sha256 is" in (await binary.diff(host))[0]
 
 
-async def test_a_file_that_is_put_back_restarts_the_unit_that_read_it(host: Host, programs: Programs) -> None:
+async def test_a_file_that_is_put_back_restarts_the_unit_that_read_it(host: Host, binaries: FakeBinaries) -> None:
     config = File(Path("/var/lib/kubelet/config.yaml"), b"ours", unit="kubelet.service")
     unit = Unit("kubelet.service", "[Service]\n", restart_on=("ours",))
     await config.apply(host)
@@ -209,10 +209,10 @@ async def test_a_file_that_is_put_back_restarts_the_unit_that_read_it(host: Host
     assert await unit.diff(host) == ("kubelet.service: was started with an older configuration",)
     await unit.apply(host)
     assert await unit.diff(host) == ()
-    assert [call[0] for call in programs.calls("systemctl")].count("restart") == 2
+    assert [call[0] for call in binaries.calls("systemctl")].count("restart") == 2
 
 
-async def test_another_packages_kubelet_is_hidden_and_comes_back(host: Host, programs: Programs) -> None:
+async def test_another_packages_kubelet_is_hidden_and_comes_back(host: Host, binaries: FakeBinaries) -> None:
     await host.systemd.enable("kubelet.service")
     drop_in = File(Path("/etc/systemd/system/kubelet.service.d/10-kubeadm.conf"), b"", unit="kubelet.service")
     unit = Unit("kubelet.service", "[Service]\n")
@@ -227,26 +227,26 @@ async def test_another_packages_kubelet_is_hidden_and_comes_back(host: Host, pro
     assert (state.running, state.enabled) == (False, True)
 
 
-async def test_a_masked_unit_is_unmasked(host: Host, programs: Programs) -> None:
+async def test_a_masked_unit_is_unmasked(host: Host, binaries: FakeBinaries) -> None:
     unit = Unit("containerd.service", "")
     await host.systemd.start("containerd.service")
     await unit.apply(host)
-    units = json.loads((programs.state / "units.json").read_text())
+    units = json.loads((binaries.state / "units.json").read_text())
     units["containerd.service"] = {"active": "inactive", "file": "masked"}
-    (programs.state / "units.json").write_text(json.dumps(units))
+    (binaries.state / "units.json").write_text(json.dumps(units))
     host.systemd.clear_cache()
     assert "containerd.service: is masked, wanted enabled" in await unit.diff(host)
     await unit.apply(host)
-    assert ["unmask", "--quiet", "containerd.service"] in programs.calls("systemctl")
+    assert ["unmask", "--quiet", "containerd.service"] in binaries.calls("systemctl")
     assert await unit.diff(host) == ()
 
 
-def shows(programs: Programs) -> int:
-    return [call[0] for call in programs.calls("systemctl")].count("show")
+def shows(binaries: FakeBinaries) -> int:
+    return [call[0] for call in binaries.calls("systemctl")].count("show")
 
 
 async def test_systemd_is_asked_when_a_file_says_that_something_changed(
-    host: Host, programs: Programs, monkeypatch: pytest.MonkeyPatch
+    host: Host, binaries: FakeBinaries, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     now = 600.0
     monkeypatch.setattr("time.monotonic", lambda: now)
@@ -256,14 +256,14 @@ async def test_systemd_is_asked_when_a_file_says_that_something_changed(
     link.parent.mkdir(parents=True)
     link.symlink_to("aaaa")
     assert await unit.diff(host) == ()
-    asked = shows(programs)
+    asked = shows(binaries)
 
     async def asks() -> bool:
         nonlocal asked
         before = asked
         host.systemd.clear_cache()
         await unit.diff(host)
-        asked = shows(programs)
+        asked = shows(binaries)
         return asked > before
 
     assert not await asks()

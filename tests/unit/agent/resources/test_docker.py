@@ -14,7 +14,7 @@ from kubefort_agent.host import Host
 from kubefort_agent.host import docker as edge
 from kubefort_agent.resources import Container, DockerImage
 
-from tests.support.agent.binaries import Programs
+from tests.support.agent.binaries import FakeBinaries
 
 REF = "registry.k8s.io/etcd:3.6.8-0"
 
@@ -167,9 +167,11 @@ async def test_a_container_that_somebody_stopped_is_started_again(host: Host, da
     assert daemon.log == ["start kubefort-etcd"]
 
 
-async def test_a_container_that_a_power_cut_tore_is_made_anew(host: Host, daemon: Daemon, programs: Programs) -> None:
+async def test_a_container_that_a_power_cut_tore_is_made_anew(
+    host: Host, daemon: Daemon, binaries: FakeBinaries
+) -> None:
     await ETCD.apply(host)
-    assert programs.calls("sync") == [["-f", "/srv/docker"]]
+    assert binaries.calls("sync") == [["-f", "/srv/docker"]]
     daemon.made["kubefort-etcd"].status, daemon.made["kubefort-etcd"].torn = "exited", True
     await ETCD.apply(host)
     assert daemon.log[-2:] == ["remove kubefort-etcd", "run kubefort-etcd"]
@@ -188,14 +190,14 @@ async def test_undo_removes_the_container_where_docker_is(host: Host, daemon: Da
 
 
 async def test_an_image_counts_once_it_is_on_disk(
-    host: Host, daemon: Daemon, image: DockerImage, programs: Programs
+    host: Host, daemon: Daemon, image: DockerImage, binaries: FakeBinaries
 ) -> None:
     assert await image.diff(host) == (f"docker image {REF}: is missing",)
     daemon.refs.add(REF)
     assert await image.diff(host) == (f"docker image {REF}: is not the bundle's",)
     await image.apply(host)
     assert daemon.log == [f"remove image {REF}", "load"]
-    assert programs.calls("sync") == [["-f", "/srv/docker"]]
+    assert binaries.calls("sync") == [["-f", "/srv/docker"]]
     assert await image.diff(host) == ()
 
 

@@ -9,7 +9,7 @@ from kubefort.errors import KubefortError
 from kubefort_agent.host import Host, cleanup
 from kubefort_agent.resources import Module, NoSwap, Route, Sysctl
 
-from tests.support.agent.binaries import Programs
+from tests.support.agent.binaries import FakeBinaries
 
 Place = Callable[[str, str], Path]
 
@@ -97,9 +97,9 @@ SWAPS = "Filename Type Size Used Priority\n"
 UNIT = "dev-zram0.swap"  # the one that the fake systemctl lists
 
 
-async def turn_swap_off_and_undo(host: Host, programs: Programs, before: dict[str, str]) -> dict[str, str]:
+async def turn_swap_off_and_undo(host: Host, binaries: FakeBinaries, before: dict[str, str]) -> dict[str, str]:
     """Return the state that a swap unit in the state `before` has after a join and a reset."""
-    units = programs.state / "units.json"
+    units = binaries.state / "units.json"
     units.write_text(json.dumps({UNIT: before}))
     undo = await NoSwap().undo(host)
     await NoSwap().apply(host)
@@ -112,28 +112,30 @@ async def turn_swap_off_and_undo(host: Host, programs: Programs, before: dict[st
 
 @pytest.mark.parametrize("file", ["enabled", "disabled", "generated"])
 @pytest.mark.parametrize("active", ["active", "inactive"])
-async def test_reset_restores_a_swap_unit(host: Host, place: Place, programs: Programs, file: str, active: str) -> None:
+async def test_reset_restores_a_swap_unit(
+    host: Host, place: Place, binaries: FakeBinaries, file: str, active: str
+) -> None:
     place("/proc/swaps", SWAPS + "/dev/zram0 partition 1 0 100\n")
     if file != "generated":  # its file is in /etc, so systemd refuses to mask it
-        script = programs.directory / "systemctl"
+        script = binaries.directory / "systemctl"
         script.write_text(script.read_text() + "sys.exit(command == 'mask')\n")
     before = {"active": active, "file": file}
-    assert await turn_swap_off_and_undo(host, programs, before) == before
+    assert await turn_swap_off_and_undo(host, binaries, before) == before
 
 
-async def test_reset_keeps_a_swap_unit_masked_that_was_masked(host: Host, place: Place, programs: Programs) -> None:
+async def test_reset_keeps_a_swap_unit_masked_that_was_masked(host: Host, place: Place, binaries: FakeBinaries) -> None:
     place("/proc/swaps", SWAPS + "/dev/sda2 partition 1 0 -2\n")
-    await turn_swap_off_and_undo(host, programs, {"active": "inactive", "file": "masked"})
-    assert not [call for call in programs.calls("systemctl") if call[0] == "unmask"]
+    await turn_swap_off_and_undo(host, binaries, {"active": "inactive", "file": "masked"})
+    assert not [call for call in binaries.calls("systemctl") if call[0] == "unmask"]
 
 
 async def test_reset_turns_on_a_swap_file_with_a_space_in_its_path(
-    host: Host, place: Place, programs: Programs
+    host: Host, place: Place, binaries: FakeBinaries
 ) -> None:
     place("/proc/swaps", SWAPS + "/data/swap\\040file file 1 0 -2\n")
     for step in await NoSwap().undo(host):
         await step.run(host)
-    assert programs.calls("swapon") == [["/data/swap file"]]
+    assert binaries.calls("swapon") == [["/data/swap file"]]
 
 
 async def test_a_route_is_seen_in_the_kernels_table(host: Host, place: Place) -> None:
@@ -166,8 +168,8 @@ async def test_comments_of_fstab_in_any_encoding_stay_as_they_are(host: Host) ->
 
 
 @pytest.mark.parametrize("in_use", [False, True])
-async def test_reset_stops_the_pod_slice_unless_it_is_in_use(host: Host, programs: Programs, in_use: bool) -> None:
-    units = programs.state / "units.json"
+async def test_reset_stops_the_pod_slice_unless_it_is_in_use(host: Host, binaries: FakeBinaries, in_use: bool) -> None:
+    units = binaries.state / "units.json"
     units.write_text(json.dumps({"kubepods.slice": {"active": "active", "file": "transient"}}))
     group = host.path("/sys/fs/cgroup/kubepods.slice/kubepods-burstable.slice")
     group.mkdir(parents=True)

@@ -25,7 +25,7 @@ from kubefort_agent.host import docker as edge
 from kubefort_agent.host import journal, podlog
 from kubefort_agent.host.loglines import BATCH_SIZE, MAX_LINE_LENGTH, Log, batches, parse_timestamp
 
-from tests.support.agent.binaries import Programs
+from tests.support.agent.binaries import FakeBinaries
 
 NOON = 1769860800.0
 """2026-01-31T12:00:00Z"""
@@ -169,13 +169,13 @@ os.execv(REAL, [REAL, f'--file={file}', *words])
 
 
 @pytest.fixture
-def recorded(programs: Programs) -> Programs:
+def recorded(binaries: FakeBinaries) -> FakeBinaries:
     """A journal with five entries of etcd.service, a second apart, read by the real journalctl."""
     journal = lzma.decompress((Path(__file__).parent / "data/etcd.journal.xz").read_bytes())
-    (programs.state / "etcd.journal").write_bytes(journal)
+    (binaries.state / "etcd.journal").write_bytes(journal)
     real = shutil.which("journalctl", path="/usr/bin:/bin")
-    programs.add("journalctl", JOURNALCTL.replace("REAL", repr(real)))
-    return programs
+    binaries.add("journalctl", JOURNALCTL.replace("REAL", repr(real)))
+    return binaries
 
 
 @pytest.mark.parametrize(
@@ -188,12 +188,12 @@ def recorded(programs: Programs) -> Programs:
         ({"since": 1703255650.5, "tail": 1}, ["line 4"]),
     ],
 )
-async def test_a_unit_s_log_is_its_journal(recorded: Programs, query: dict[str, Any], expected: list[str]) -> None:
+async def test_a_unit_s_log_is_its_journal(recorded: FakeBinaries, query: dict[str, Any], expected: list[str]) -> None:
     assert await texts(journal.read("etcd.service", LogQuery("etcd", **query))) == expected
     assert await texts(journal.read("other.service", LogQuery("other", **query))) == []
 
 
-async def test_what_a_unit_said_before_its_newest_start(recorded: Programs) -> None:
+async def test_what_a_unit_said_before_its_newest_start(recorded: FakeBinaries) -> None:
     started = "time.monotonic() - (time.time() - 1703255649.6)"
     recorded.add("systemctl", f"import time; print(int(({started}) * 1e6))")
     assert await texts(journal.read("etcd.service", LogQuery("etcd", previous=True))) == ["line 0", "line 1"]
@@ -204,8 +204,8 @@ async def test_what_a_unit_said_before_its_newest_start(recorded: Programs) -> N
 OF_AN_ENTRY = "'__CURSOR': 's=1', '__REALTIME_TIMESTAMP': '5000000'"
 
 
-async def test_an_entry_that_is_no_text_or_too_long_harms_no_other(programs: Programs) -> None:
-    programs.add(
+async def test_an_entry_that_is_no_text_or_too_long_harms_no_other(binaries: FakeBinaries) -> None:
+    binaries.add(
         "journalctl",
         f"def say(message): print(json.dumps({{{OF_AN_ENTRY}, 'MESSAGE': message}}))\n"
         f"say([104, 255, 105]); say('x' * {2 * journal.MAX_ENTRIES}); say(None); say('after')",
@@ -213,17 +213,17 @@ async def test_an_entry_that_is_no_text_or_too_long_harms_no_other(programs: Pro
     assert await texts(journal.read("etcd.service", LogQuery("etcd"))) == ["h\N{REPLACEMENT CHARACTER}i", "after"]
 
 
-async def test_who_stops_following_ends_journalctl(programs: Programs) -> None:
-    programs.add(
+async def test_who_stops_following_ends_journalctl(binaries: FakeBinaries) -> None:
+    binaries.add(
         "journalctl",
         "import os, time\n(state / 'pid').write_text(str(os.getpid()))\n"
         f"print(json.dumps({{{OF_AN_ENTRY}, 'MESSAGE': 'one'}}), flush=True)\ntime.sleep(3600)",
     )
     said = journal.read("etcd.service", LogQuery("etcd", follow=True))
     assert await within(60, anext(said)) == (LogLine(5.0, "one"),)
-    assert "--follow" in programs.calls("journalctl")[0]
+    assert "--follow" in binaries.calls("journalctl")[0]
     await said.aclose()
-    assert not Path("/proc", (programs.state / "pid").read_text()).exists()
+    assert not Path("/proc", (binaries.state / "pid").read_text()).exists()
 
 
 class Engine:
@@ -301,7 +301,7 @@ def test_what_runs_on_a_host_and_how() -> None:
     assert set(run_modes(worker)) == {"haproxy", "containerd", "kubelet", "kubefort-agent"}
 
 
-async def test_each_run_mode_reads_its_own(pods: Pods, recorded: Programs, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_each_run_mode_reads_its_own(pods: Pods, recorded: FakeBinaries, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sdk, "from_env", lambda **_: Engine((1, [1])))
     expected = {"static-pod": "a", "systemd": "line 0", "docker": "line 1"}
     for mode, first in expected.items():
