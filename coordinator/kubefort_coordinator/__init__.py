@@ -1,1 +1,1 @@
-"""Kubefort's coordinator: decides whose turn it is."""
+"""The Kubefort coordinator, which stores the desired state and rolls out changes to the hosts."""

@@ -40,8 +40,8 @@ from kubefort_coordinator.util.timers import Timers
 class Coordinator:
     """The components of one coordinator process.
 
-    `store` is the etcd store, or None for a SQLite file in `folder`. `changed` is notified of every change to a record
-    or an agent's status. `moves` is set when the state must migrate to the other kind of store.
+    `store` is the etcd store, or None for a SQLite file in `directory`. `changed` is notified of every change to a
+    record or an agent's status. `moves` is set when the state must migrate to the other kind of store.
     """
 
     def __init__(

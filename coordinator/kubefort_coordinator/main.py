@@ -132,8 +132,8 @@ def setup(state_dir: Path, address: str, csr: Path | None, certificate_out: Path
             name = identity.subject_names(load_csr(text))[1] or "admin"
             certificate = fleet.sign(text, name, (identity.OPERATORS,))
             known = coordinator.records.operator(name)
-            pins = dict.fromkeys((identity.certificate_hash(certificate), *(known.key_hashes if known else ())))
-            coordinator.records.put_operator(OperatorRecord(name, tuple(pins)))
+            hashes = dict.fromkeys((identity.certificate_hash(certificate), *(known.key_hashes if known else ())))
+            coordinator.records.put_operator(OperatorRecord(name, tuple(hashes)))
             files.write(certificate_out, certificate + fleet.certificate, 0o600)
     finally:
         coordinator.close()

@@ -1,5 +1,4 @@
-"""Logs on their way from a host to an operator. Nothing is kept here: the next portion is taken from the agent when the
-operator has the one before."""
+"""Relay logs from an agent to an operator. There is no buffer: a chunk is read once the previous one is delivered."""
 
 from __future__ import annotations
 
@@ -17,12 +16,12 @@ from kubefort.v1.fleet_pb2 import ReadLog, SendLogRequest
 from kubefort_coordinator.util.notifier import Notifier
 
 RESPONSE_TIMEOUT_S = 30.0
-"""How long an agent may take to begin."""
+"""Seconds that an agent may take to start sending."""
 
 
 @dataclass(eq=False)
 class LogRequest:
-    """One question, and where its answer comes from once the agent has called."""
+    """One request for logs. `source` resolves to the agent's stream once the agent responds."""
 
     host: str
     query: LogQuery
@@ -38,49 +37,49 @@ class LogRequest:
 
 
 class LogRelay:
-    """Brings the questions of operators and the calls of agents together; `about` tells a host of a new one."""
+    """Matches operators' log requests with agents' streams. `notifier` wakes a host's stream for a new request."""
 
-    def __init__(self, about: Callable[[str], Notifier]) -> None:
-        self._about = about
+    def __init__(self, notifier: Callable[[str], Notifier]) -> None:
+        self._notifier = notifier
         self._relays: dict[str, LogRequest] = {}
 
     def pending(self, host: str) -> list[LogRequest]:
-        """Those to a host that it has not taken up."""
+        """Return the requests that a host has not yet responded to."""
         return [each for each in self._relays.values() if each.host == host and not each.source.done()]
 
     async def read(self, host: str, query: LogQuery) -> AsyncGenerator[bytes, None]:
-        """Portions of lines, as the agent encodes them. Raises what the agent says, Unavailable where it goes away."""
+        """Yield chunks of encoded log lines. Raises the agent's error, or Unavailable if the agent disconnects."""
         relay = LogRequest(host, query)
         self._relays[relay.id] = relay
-        self._about(host).notify()
+        self._notifier(host).notify()
         try:
-            async for message in await _begun(relay):
+            async for message in await _wait_for_stream(relay):
                 if message.lines:
                     yield message.lines
                 if message.error:
                     raise KubefortError(message.error, message.hint)
                 if message.done:
                     return
-            raise Unavailable(f"the agent of {host} went away while it sent the log", "try again")
+            raise Unavailable(f"the agent on {host} disconnected while sending logs", "try again")
         finally:
             relay.over.set()
             del self._relays[relay.id]
 
     async def take(self, host: str, messages: AsyncIterator[SendLogRequest]) -> None:
-        """Let a question's reader have what the agent of a host sends; returns when he wants no more of it."""
+        """Pass an agent's stream to the reader that requested it. Return when the reader is done."""
         first = await anext(messages, None)
         relay = self._relays.get(first.id) if first is not None else None
         if relay is None or relay.host != host or relay.source.done():
-            raise InvalidInput("nobody waits for this log (any more)")
+            raise InvalidInput("this log request is unknown or no longer pending")
         relay.source.set_result(messages)
         await relay.over.wait()
 
 
-async def _begun(relay: LogRequest) -> AsyncIterator[SendLogRequest]:
+async def _wait_for_stream(relay: LogRequest) -> AsyncIterator[SendLogRequest]:
     try:
         return await within(RESPONSE_TIMEOUT_S, relay.source)
     except TimeoutError as error:
         raise Unavailable(
-            f"the agent of {relay.host} did not answer within {RESPONSE_TIMEOUT_S:.0f} s",
-            f"look at it: `systemctl status kubefort-agent` on {relay.host}",
+            f"the agent on {relay.host} did not respond within {RESPONSE_TIMEOUT_S:.0f} s",
+            f"run `systemctl status kubefort-agent` on {relay.host}",
         ) from error

@@ -17,10 +17,10 @@ Answer = TypeVar("Answer")
 
 
 class RemoteChecks(Generic[Question, Answer]):
-    """Brings questions and the calls of agents together; `about` tells a host of a new one."""
+    """Matches check requests with agents' responses. `notifier` wakes a host's stream for a new request."""
 
-    def __init__(self, about: Callable[[str], Notifier]) -> None:
-        self._about = about
+    def __init__(self, notifier: Callable[[str], Notifier]) -> None:
+        self._notifier = notifier
         self._open: dict[str, dict[str, tuple[Question, asyncio.Future[Answer]]]] = {}
 
     def pending(self, host: str) -> dict[str, Question]:
@@ -32,15 +32,15 @@ class RemoteChecks(Generic[Question, Answer]):
         id = secrets.token_hex(8)
         answer: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()
         self._open.setdefault(host, {})[id] = question, answer
-        self._about(host).notify()
+        self._notifier(host).notify()
         try:
             return await within(timeout, answer)
         finally:
             del self._open[host][id]
 
     def answer(self, host: str, id: str, found: Answer) -> None:
-        """Raises InvalidInput where the host was not asked, or is late."""
+        """Deliver a host's answer. Raises InvalidInput if the host was not asked, or answers too late."""
         _, answer = self._open.get(host, {}).get(id, (None, None))
         if answer is None or answer.done():
-            raise InvalidInput("nobody waits for these checks (any more)")
+            raise InvalidInput("this check request is unknown or no longer pending")
         answer.set_result(found)

@@ -1,4 +1,4 @@
-"""What agents said last, and whether they are connected; in memory only, because every agent says it again."""
+"""Each agent's connection state and latest status. Kept in memory only, because agents resend it on connecting."""
 
 from __future__ import annotations
 
@@ -15,17 +15,20 @@ from kubefort_coordinator.util.notifier import Notifier
 
 KUBELET_PORT = 10250
 TIMEOUT_S = 0.5
-"""On a network of one's own a machine that is there says something at once."""
+"""Seconds to wait for a TCP response. On a local network, a running host responds almost immediately."""
 
 
 @dataclass
 class AgentSession:
-    """The last that was heard of a host: `seen` in seconds since 1970; `left`, when it disconnected, is monotonic.
+    """The latest information about a host's agent.
 
-    refused  why somebody who shows its identity is not let in; `refused_hint` says what to do
-    holds    its agent can keep requests to etcd waiting
-    checks   and run the preflight checks of a member
-    checks_health   its agent runs a health check on request
+    Attributes:
+        disconnected_at: When the agent last disconnected, in monotonic seconds.
+        last_seen: When the agent last connected or reported, in seconds since 1970.
+        refused: Why a client with this host's certificate was rejected; `refused_hint` says what to do.
+        holds: Whether the agent can pause traffic to etcd.
+        checks: Whether the agent runs preflight checks on request.
+        checks_health: Whether the agent runs a health check on request.
     """
 
     disconnected_at: float
@@ -40,7 +43,7 @@ class AgentSession:
 
 
 async def is_reachable(address: str) -> bool:
-    """Whether a machine is there: it takes a connection to kubelet's port, or refuses it."""
+    """Return whether a host is up: it accepts or actively refuses a connection to the kubelet port."""
     try:
         _, writer = await within(TIMEOUT_S, asyncio.open_connection(address, KUBELET_PORT))
     except ConnectionRefusedError:
@@ -51,35 +54,35 @@ async def is_reachable(address: str) -> bool:
     return True
 
 
-def _lasting(status: NodeStatus) -> NodeStatus:
-    """The status without what is another at each look."""
+def _stable_fields(status: NodeStatus) -> NodeStatus:
+    """Return the status without the fields that change in every report."""
     return msgspec.structs.replace(status, facts=msgspec.structs.replace(status.facts, time=0.0), vip={})
 
 
 class AgentSessions:
-    """Keeps a Sight per host and tells `changed` of every news."""
+    """Keeps an AgentSession per host, and notifies `changed` of every change."""
 
     def __init__(self, changed: Notifier, clock: Callable[[], float] = time.time) -> None:
         self._changed = changed
         self._clock = clock
-        self._began = time.monotonic()
+        self._started = time.monotonic()
         self._hosts: dict[str, AgentSession] = {}
 
     def session(self, host: str) -> AgentSession:
-        return self._hosts.setdefault(host, AgentSession(self._began))
+        return self._hosts.setdefault(host, AgentSession(self._started))
 
     @property
     def connected_count(self) -> int:
-        """How many hosts are connected."""
+        """The number of connected hosts."""
         return sum(session.connections > 0 for session in self._hosts.values())
 
     def disconnected_for(self, host: str) -> float:
-        """For how many seconds a host has not been connected, as far as this observer knows."""
+        """Return the seconds since a host disconnected, at most since this coordinator started. 0 if connected."""
         session = self.session(host)
         return 0.0 if session.connections else time.monotonic() - session.disconnected_at
 
     def connected(self, host: str) -> AgentSession:
-        """Count a connection; what is returned is for `disconnected`."""
+        """Count a connection. Pass the returned session to `disconnected`."""
         session = self.session(host)
         session.connections += 1
         session.last_seen = self._clock()
@@ -87,18 +90,18 @@ class AgentSessions:
         return session
 
     def disconnected(self, host: str, counted: AgentSession | None = None) -> None:
-        """Where it was `counted`: a host that was forgotten and came back is not charged for its earlier connection."""
+        """Count a disconnect on `counted`, so that it does not affect the new session of a host that has rejoined."""
         session = counted or self.session(host)
         session.connections -= 1
         session.disconnected_at = time.monotonic()
         self._changed.notify()
 
     def status(self, host: str, status: NodeStatus) -> None:
-        """Take a status; only one that says something else wakes those who wait, for most say the same again."""
+        """Store a status. Notify only if it changed, because most reports repeat the previous one."""
         session = self.session(host)
-        news = session.status is None or _lasting(status) != _lasting(session.status)
+        differs = session.status is None or _stable_fields(status) != _stable_fields(session.status)
         session.status, session.last_seen = status, self._clock()
-        if news:
+        if differs:
             self._changed.notify()
 
     def forget(self, host: str) -> None:
@@ -106,16 +109,15 @@ class AgentSessions:
         self._changed.notify()
 
     def not_converged(self, name: str, generation: int) -> str:
-        """ "" when the host is as its spec of that generation wants it, else what it is waited for, without "waiting
-        for"."""
+        """Return "" if the host has converged to this generation, otherwise a text that completes "waiting for"."""
         session = self.session(name)
         status = session.status
         if status is None:
             return f"{name} to report"
         if status.observed_generation > generation:
-            return f"{name} to take up generation {generation}: it has {status.observed_generation}, a newer one"
+            return f"{name} to apply generation {generation} (it reports the newer {status.observed_generation})"
         if status.observed_generation < generation:
-            return f"{name} to take up generation {generation}" + ("" if session.connections else " (not connected)")
+            return f"{name} to apply generation {generation}" + ("" if session.connections else " (not connected)")
         if status.converged:
             return ""
         bad = [f"{each.name}: {each.message}" for each in status.conditions if not each.ok]

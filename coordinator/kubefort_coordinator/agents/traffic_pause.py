@@ -1,6 +1,6 @@
-"""A moment in which no API server asks anything of etcd: the agents keep the requests waiting.
+"""Briefly pause all requests from the API servers to etcd. The agents hold the traffic back.
 
-Nothing of it is recorded: a hold ends by itself after a second (kubefort_agent.host.hold).
+Nothing is stored, because a pause ends by itself after one second (kubefort_agent.host.hold).
 """
 
 from __future__ import annotations
@@ -18,9 +18,9 @@ from kubefort.system.retry import within
 from kubefort_coordinator.util.notifier import Notifier
 
 RESPONSE_TIMEOUT_S = 0.8
-"""How long agents are waited for: the hold of the first must outlast the hand-over."""
+"""Seconds to wait for the agents. The first agent's pause must outlast the etcd leader transfer."""
 UNDER_WAY_S = 0.1
-"""What etcd had got before is answered by then."""
+"""Seconds for etcd to answer the requests that are already in flight."""
 
 LOG = log.get("holds")
 
@@ -33,19 +33,19 @@ class _Hold:
 
 
 class TrafficPauses:
-    """Brings whoever needs that moment and the calls of agents together; `about` tells a host of it."""
+    """Coordinates a traffic pause across agents. `notifier` wakes a host's stream for a new pause."""
 
-    def __init__(self, about: Callable[[str], Notifier]) -> None:
-        self._about = about
+    def __init__(self, notifier: Callable[[str], Notifier]) -> None:
+        self._notifier = notifier
         self._holds: dict[str, _Hold] = {}
 
     def pending(self, host: str) -> list[str]:
-        """Ids of those that wait for a host."""
+        """Return the IDs of the pauses that a host has not yet confirmed."""
         return [id for id, hold in self._holds.items() if host in hold.missing]
 
     @contextlib.asynccontextmanager
     async def pause(self, hosts: Iterable[str]) -> AsyncIterator[None]:
-        """Requests of these hosts wait meanwhile. One that does not answer in time is done without."""
+        """Pause these hosts' requests to etcd inside the block. Proceed without any host that responds too late."""
         id = secrets.token_hex(8)
         hold = self._holds[id] = _Hold({*hosts})
         try:
@@ -58,17 +58,17 @@ class TrafficPauses:
 
     async def _begin(self, hold: _Hold) -> None:
         for host in hold.missing:
-            self._about(host).notify()
+            self._notifier(host).notify()
         try:
             await within(RESPONSE_TIMEOUT_S, hold.begun.wait())
         except TimeoutError:
-            LOG.warning("requests to etcd are not held", hosts=sorted(hold.missing))
+            LOG.warning("hosts did not pause their traffic to etcd", hosts=sorted(hold.missing))
         await asyncio.sleep(UNDER_WAY_S)
 
     async def holding(self, host: str, id: str) -> None:
-        """A host does as it was asked; returns when it may stop. Raises InvalidInput where it was not, or is late."""
+        """Confirm a host's pause and return when it may end. Raises InvalidInput if the pause is not pending."""
         if id not in self.pending(host):
-            raise InvalidInput("nobody waits for this hold (any more)")
+            raise InvalidInput("this traffic pause is unknown or no longer pending")
         hold = self._holds[id]
         hold.missing.remove(host)
         if not hold.missing:

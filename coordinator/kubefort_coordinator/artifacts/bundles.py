@@ -1,4 +1,4 @@
-"""The coordinator's bundles: copied in and served to agents."""
+"""Store bundles on the coordinator, to serve them to agents."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ CHUNK = 256 << 10
 
 
 class Bundles:
-    """The coordinator's bundles, each in a folder named after its Kubernetes version."""
+    """The coordinator's bundles, each in a directory named after its Kubernetes version."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
@@ -31,20 +31,20 @@ class Bundles:
         self._adding = threading.Lock()
 
     def recover(self) -> None:
-        """Put right what a crash left of `add`; to be called before anybody may call that."""
+        """Clean up after an `add` that crashed. Call this before the first `add`."""
         for old in self._directory.glob(".*.old"):
-            there = self._directory / old.name[1 : -len(".old")]
-            if not there.exists():
-                os.replace(old, there)
-        for left in (*self._directory.glob(".*.old"), *self._directory.glob(".*.new")):
-            shutil.rmtree(left, ignore_errors=True)
+            existing = self._directory / old.name[1 : -len(".old")]
+            if not existing.exists():
+                os.replace(old, existing)
+        for leftover in (*self._directory.glob(".*.old"), *self._directory.glob(".*.new")):
+            shutil.rmtree(leftover, ignore_errors=True)
 
     def add(self, source: Path) -> Manifest:
-        """Copy a bundle in, verified; one that is there with the same manifest stays as it is. Blocks.
+        """Copy and verify a bundle, unless one with the same manifest is already stored. Blocks.
 
-        Raises InvalidInput where a file is missing or its checksum is wrong.
+        Raises InvalidInput if a file is missing or has the wrong checksum.
         """
-        with self._adding:  # who interrupts kfctl and types it again meets his first try, which goes on
+        with self._adding:  # if kfctl is interrupted and re-run, the first copy is still in progress
             return self._add(source)
 
     def _add(self, source: Path) -> Manifest:
@@ -65,10 +65,10 @@ class Bundles:
             shutil.rmtree(fresh, ignore_errors=True)
             if error.errno in (errno.ENOSPC, errno.EDQUOT):
                 raise disk_full_error(
-                    self._directory, f"no space is left in {self._directory} for the bundle {source}"
+                    self._directory, f"no space left in {self._directory} for the bundle {source}"
                 ) from error
-            hint = f"see what is wrong with it: `kfctl bundle verify {source}`"
-            raise KubefortError(f"copying the bundle {source}: {error}", hint) from error
+            hint = f"check the bundle with `kfctl bundle verify {source}`"
+            raise KubefortError(f"cannot copy the bundle {source}: {error}", hint) from error
         except KubefortError:
             shutil.rmtree(fresh, ignore_errors=True)
             raise
@@ -82,15 +82,15 @@ class Bundles:
         return manifest
 
     def all(self) -> list[Manifest]:
-        """All bundles, by version."""
+        """Return the manifests of all bundles, sorted by version."""
         return [self.get(path.parent.name) for path in sorted(self._directory.glob(f"v*/{MANIFEST}"))]
 
     def get(self, version: str) -> Manifest:
-        """The bundle of a Kubernetes version; raises Refused where there is none."""
+        """Return the manifest of the bundle for a Kubernetes version. Raises Refused if there is none."""
         if version not in self._manifests:
             directory = self._directory / version
             if not (directory / MANIFEST).is_file():
-                raise Refused(f"there is no bundle for {version}", "add one with `kfctl bundle add FOLDER`")
+                raise Refused(f"there is no bundle for {version}", "add one with `kfctl bundle add DIR`")
             self._manifests[version] = read_manifest(directory)
         return self._manifests[version]
 
@@ -98,32 +98,32 @@ class Bundles:
         return tuple(line.artifact for line in self.get(version).artifacts)
 
     def require_binaries(self, version: str, components: Iterable[str]) -> None:
-        """Raises Refused where the bundle of a version has no programs of components that shall run as units."""
-        there = {artifact.name for artifact in self.artifacts(version) if artifact.kind == "binary"}
-        missing = [name for name in components if name not in there]
+        """Raise Refused if the bundle lacks a binary for any of these components, which are to run as systemd units."""
+        existing = {artifact.name for artifact in self.artifacts(version) if artifact.kind == "binary"}
+        missing = [name for name in components if name not in existing]
         if missing:
             raise Refused(
-                f"the bundle of {version} has no programs of {', '.join(missing)}, only images",
-                "make it again with `kfctl bundle create`, then `kfctl bundle add` it",
+                f"the bundle for {version} has only images, no binaries, for {', '.join(missing)}",
+                "recreate it with `kfctl bundle create`, then run `kfctl bundle add`",
             )
 
     def restore_tool(self, version: str) -> Path:
-        """The program that restores etcd's snapshots, ready to be run here; raises Refused where a bundle has none."""
+        """Return the executable that restores etcd snapshots. Raises Refused if the bundle has none."""
         manifest = self.get(version)
         old = tuple(map(int, manifest.etcd_version.split(".")[:2])) < (3, 6)
         for name in TOOLS if old else TOOLS[:1]:
             for line in manifest.artifacts:
                 if (line.kind, line.name) == ("binary", name):
-                    program = self._directory / version / line.file
-                    program.chmod(0o700)
-                    return program
+                    binary = self._directory / version / line.file
+                    binary.chmod(0o700)
+                    return binary
         raise Refused(
-            f"the bundle of {version} has no {TOOLS[0]}, which checks and restores copies of etcd's data",
-            "make it again with `kfctl bundle create`, then `kfctl bundle add` it",
+            f"the bundle for {version} has no {TOOLS[0]}, which is needed to verify and restore etcd snapshots",
+            "recreate it with `kfctl bundle create`, then run `kfctl bundle add`",
         )
 
     def copies(self) -> dict[str, tuple[Artifact, ...]]:
-        """Version → all files of its bundle, named by their paths in it, the manifest last."""
+        """Return version → the files of its bundle, named by relative path, with the manifest last."""
         found = {}
         for manifest in self.all():
             index = self._directory / manifest.kubernetes_version / MANIFEST
@@ -132,7 +132,7 @@ class Bundles:
         return found
 
     def find(self, sha256: str) -> Path:
-        """The file with that checksum; raises Refused where no bundle has it."""
+        """Return the file with this checksum. Raises Refused if no bundle has it."""
         for version, lines in self.copies().items():
             for line in lines:
                 if line.sha256 == sha256:
@@ -152,6 +152,6 @@ def _copy(source: Path, target: Path, expected: BundleArtifact) -> None:
         os.fsync(writer.fileno())
     if (digest.hexdigest(), size) != (expected.sha256, expected.size):
         raise InvalidInput(
-            f"{source} is damaged: its checksum or size is not the one in the manifest",
-            "copy the bundle again, then `kfctl bundle verify` it",
+            f"{source} is damaged: its checksum or size does not match the manifest",
+            "copy the bundle again, then check it with `kfctl bundle verify`",
         )

@@ -1,4 +1,4 @@
-"""Kubefort's own packages, as the coordinator keeps them for hosts: a folder for each version."""
+"""Store Kubefort's own packages for self-upgrades, in one directory per version."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ _LINE = re.compile(
     r"(?P<file>(?:kubefort-[a-z]+|kfctl)[-_](?P<version>[0-9][0-9A-Za-z.+~]*)(?:_\w+\.deb|-\d+\.\w+\.rpm))"
 )
 _DEBIAN = {"x86_64": "amd64", "aarch64": "arm64"}
-_HINT = f"name a folder on the coordinator's host with the packages of one release and their {SUMS}"
+_HINT = f"specify a directory on the coordinator host that contains the packages of one release and their {SUMS}"
 
 
 def read(directory: Path) -> tuple[str, tuple[Artifact, ...]]:
-    """Version and packages of a release's folder, of those that were copied there. Raises InvalidInput."""
+    """Return a release directory's version and those of its listed packages that exist. Raises InvalidInput."""
     try:
         lines = map(_LINE.fullmatch, (directory / SUMS).read_text(errors="replace").splitlines())
         found = [line for line in lines if line and (directory / line["file"]).is_file()]
@@ -33,20 +33,21 @@ def read(directory: Path) -> tuple[str, tuple[Artifact, ...]]:
         raise InvalidInput(f"{directory / SUMS}: {error.strerror}", _HINT) from error
     versions = sorted({line["version"] for line in found})
     if len(versions) != 1:
-        raise InvalidInput(f"{directory} has packages of {' and '.join(versions) or 'no version'} of Kubefort", _HINT)
+        found_versions = " and ".join(versions) or "no version"
+        raise InvalidInput(f"{directory} has Kubefort packages of {found_versions} (expected one version)", _HINT)
     return versions[0], tuple(
         Artifact("package", line["file"], line["sha256"], (directory / line["file"]).stat().st_size) for line in found
     )
 
 
 class Packages:
-    """A version counts once its index is written, which comes last."""
+    """The stored packages. A version is available once its index, the last file to be written, exists."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
 
     def add(self, source: Path) -> None:
-        """Copy a release in. Blocks. Raises InvalidInput where a checksum is wrong."""
+        """Copy and verify a release. Blocks. Raises InvalidInput if a checksum is wrong."""
         version, packages = read(source)
         require_disk_space(self._directory, sum(each.size for each in packages), f"the packages of {version}")
         for each in packages:
@@ -55,7 +56,7 @@ class Packages:
             except OSError as error:
                 raise InvalidInput(f"{source / each.name}: {error.strerror}", _HINT) from error
             if hashlib.sha256(content).hexdigest() != each.sha256:
-                raise InvalidInput(f"{source / each.name} has not the checksum that {SUMS} names", "copy it again")
+                raise InvalidInput(f"{source / each.name} does not match its checksum in {SUMS}", "copy the file again")
             files.write(self._directory / version / each.sha256, content, 0o600)
         files.write(self._directory / version / INDEX, document.encode(packages), 0o600)
 
@@ -63,7 +64,7 @@ class Packages:
         return {index.parent.name for index in self._directory.glob(f"*/{INDEX}")}
 
     def of(self, version: str, machine: str) -> tuple[Artifact, ...]:
-        """A version's packages for a kind of machine, as uname names it. Raises Refused where there are none."""
+        """Return a version's packages for an architecture (`uname -m`). Raises Refused for an unknown version."""
         if version not in self.versions():
             raise missing(version)
         index = self._directory / version / INDEX
@@ -72,11 +73,11 @@ class Packages:
         return tuple(each for each in found if each.name.endswith(endings))
 
     def find(self, sha256: str) -> Path | None:
-        """The file with that checksum."""
+        """Return the file with this checksum, or None."""
         return next((file for file in self._directory.glob("*/*") if file.name == sha256), None)
 
     def prune(self, versions: Collection[str]) -> None:
-        """Remove all others."""
+        """Delete all versions except these."""
         for version in self.versions().difference(versions):
             files.remove(self._directory / version / INDEX)
             shutil.rmtree(self._directory / version)
@@ -84,6 +85,6 @@ class Packages:
 
 def missing(version: str) -> Refused:
     return Refused(
-        f"the coordinator has no packages of Kubefort {version}: it needs the new ones, and those to go back to",
-        f"{_HINT}: --packages FOLDER, once for each version",
+        f"the coordinator has no packages for Kubefort {version} (it needs the new version, and the old for rollback)",
+        f"{_HINT}: pass --packages DIR once for each version",
     )

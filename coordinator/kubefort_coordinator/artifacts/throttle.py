@@ -1,4 +1,4 @@
-"""How fast hosts may fetch artifacts: an upgrade shall not take the network, or a disk, from those who work."""
+"""Limit artifact downloads, so that an upgrade does not starve workloads of network or disk bandwidth."""
 
 from __future__ import annotations
 
@@ -6,19 +6,19 @@ from kubefort_coordinator.state.records import Records
 
 
 def limit(records: Records) -> int:
-    """Bytes a second for each host, as the operation that runs was told; 0: no limit."""
-    said = (each.arguments.get("bandwidth") for each in records.operations() if each.state.status == "running")
-    return min((each for each in said if isinstance(each, int) and each > 0), default=0)
+    """Return the per-host limit that the running operations request, in bytes per second, or 0 for no limit."""
+    limits = (each.arguments.get("bandwidth") for each in records.operations() if each.state.status == "running")
+    return min((each for each in limits if isinstance(each, int) and each > 0), default=0)
 
 
 class RateLimiter:
-    """Shared by all that one host fetches at the same time. Time that was not used is not saved up."""
+    """Rate limiter shared by all concurrent downloads of one host. Idle time earns no burst."""
 
     def __init__(self) -> None:
         self._free = 0.0
 
     def delay(self, size: int, rate: int, now: float) -> float:
-        """Seconds to wait before `size` bytes are sent at `rate` bytes a second; `now` by a monotonic clock."""
+        """Return the seconds to wait before sending `size` bytes at `rate` bytes per second. `now` is monotonic."""
         begin = max(self._free, now)
         self._free = begin + size / rate
         return begin - now

@@ -1,4 +1,4 @@
-"""A folder in a bucket of an S3-compatible store; the only file that imports minio, when it is first needed."""
+"""Access a directory in an S3-compatible bucket. Only this module imports minio, and only on first use."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ CONNECT_S, READ_S = 10.0, 60.0
 
 @dataclass(frozen=True)
 class Stored:
-    """An object: its name within the folder, bytes, and when it came, seconds since 1970."""
+    """An S3 object: its name within the directory, its size in bytes, and its upload time in seconds since 1970."""
 
     name: str
     size: int
@@ -32,7 +32,7 @@ class Stored:
 
 @dataclass(frozen=True)
 class Bucket:
-    """`folder` lies below the prefix; `credentials` is a file like ~/.aws/credentials. Methods raise KubefortError."""
+    """A `directory` under the prefix. `credentials` is a file like ~/.aws/credentials. Methods raise KubefortError."""
 
     settings: S3
     directory: str
@@ -42,7 +42,7 @@ class Bucket:
         return f"s3://{self.settings.bucket}/{self._key('')}"
 
     async def contents(self) -> list[Stored]:
-        """The oldest first."""
+        """List the objects, oldest first."""
         found = await self._call(lambda client: [*client.list_objects(self.settings.bucket, self._key(""))])
         stored = (
             Stored(each.object_name.rpartition("/")[2], each.size or 0, each.last_modified.timestamp())
@@ -52,7 +52,7 @@ class Bucket:
         return sorted(stored, key=lambda each: each.time)
 
     async def put(self, file: Path) -> None:
-        """Under its own name, whole or not at all."""
+        """Upload a file atomically, under its own name."""
         await self._call(lambda client: client.fput_object(self.settings.bucket, self._key(file.name), str(file)))
 
     async def get(self, name: str, file: Path) -> None:
@@ -65,7 +65,7 @@ class Bucket:
         return f"{self.settings.prefix.strip('/')}/{self.directory}/{name}".lstrip("/")
 
     def _keys(self) -> tuple[str, str]:
-        """What is wrong with the file is never quoted: it may be a secret."""
+        """Return the access key and the secret key. Errors never quote the file, because it contains secrets."""
         file = configparser.ConfigParser(interpolation=None)
         try:
             file.read(self.credentials)
@@ -73,7 +73,7 @@ class Bucket:
         except (configparser.Error, UnicodeError):
             raise KubefortError(
                 f"{self.credentials} is missing, or has no keys for {self}",
-                "write three lines there, mode 0600: [default], aws_access_key_id = ..., aws_secret_access_key = ...",
+                "create it with mode 0600 and the lines [default], aws_access_key_id = ..., aws_secret_access_key = ...",
             ) from None
 
     async def _call(self, work: Callable[[Minio], T]) -> T:
@@ -100,14 +100,14 @@ class Bucket:
                 # whose 200 would count as a stored snapshot.
                 return super().urlopen(method, url, redirect and method in ("GET", "HEAD"), **kw)
 
-        again = urllib3.Retry(total=2, backoff_factor=0.2, status_forcelist=(500, 502, 503, 504))
-        # A pool of our own trusts the host's authorities, a company's among them; minio's only the public ones.
-        with Pool(timeout=urllib3.Timeout(connect=CONNECT_S, read=READ_S), retries=again) as pool:
+        retries = urllib3.Retry(total=2, backoff_factor=0.2, status_forcelist=(500, 502, 503, 504))
+        # A custom pool trusts the host's CAs, including corporate ones. minio's default trusts only public CAs.
+        with Pool(timeout=urllib3.Timeout(connect=CONNECT_S, read=READ_S), retries=retries) as pool:
             try:
                 return work(Minio(url.netloc, access, secret, secure=secure, region=region, http_client=pool))
             except (MinioException, urllib3.exceptions.HTTPError, OSError, ValueError, SyntaxError) as error:
                 why = f"{error.code}: {error.message}" if isinstance(error, S3Error) else str(error)[:300]
                 raise KubefortError(
                     f"{self} at {self.settings.endpoint}: {why}",
-                    f"see etcdSnapshots.s3 in cluster.yaml, and {self.credentials}",
+                    f"check etcdSnapshots.s3 in cluster.yaml, and {self.credentials}",
                 ) from error

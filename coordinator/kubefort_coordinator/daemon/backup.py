@@ -1,6 +1,6 @@
-"""A backup of the coordinator: its record, authorities and secrets, which nobody can make again.
+"""Back up and restore the coordinator's state, CAs and secrets, none of which can be recreated.
 
-Not in it: bundles, packages, and the copies of etcd's data, which control-plane hosts have too; the key of those is.
+A backup omits bundles, packages and etcd snapshots (control-plane hosts keep those too), but has the snapshot key.
 """
 
 from __future__ import annotations
@@ -26,18 +26,18 @@ from kubefort_coordinator.state.store.sqlite import SqliteStore
 from kubefort_coordinator.util import encryption
 
 RECORD, REPLICA = paths.DATABASE.name, paths.REPLICA.name
-_LEFT_OUT = {"bundles", "packages", "snapshots", *(a + b for a in (RECORD, REPLICA) for b in ("", "-wal", "-shm"))}
+_EXCLUDED = {"bundles", "packages", "snapshots", *(a + b for a in (RECORD, REPLICA) for b in ("", "-wal", "-shm"))}
 
 
 def write(directory: Path, file: Path, secret: str) -> None:
     """Write an encrypted backup of a coordinator, running or not, then record what it covers.
 
     `secret` is a passphrase or an age public key. Raises Refused if `file` exists and is not an age file, and
-    KubefortError if there is no coordinator in `folder`.
+    KubefortError if there is no coordinator state in `directory`.
     """
     if file.exists() and not _is_replaceable(file):
-        raise Refused(f"{file} exists and is not a backup", "choose another file, or move that one away")
-    if (directory / RECORD).exists():  # one of several coordinators gets its keys from the leader
+        raise Refused(f"{file} exists and is not a backup", "choose another file name, or move the existing file")
+    if (directory / RECORD).exists():  # a replica gets its keys from the leader
         with contextlib.closing(Coordinator(directory)) as coordinator:
             snapshots.ensure_key(coordinator)
     contents = _contents(directory)
@@ -53,17 +53,17 @@ def _is_replaceable(file: Path) -> bool:
 
 
 def pack(directory: Path) -> bytes:
-    """The backup of a coordinator's folder, also of one that runs; raises KubefortError where there is none."""
+    """Return a .tar.gz of a coordinator's directory, running or not. Raises KubefortError if it has no state."""
     return _archive(_contents(directory))
 
 
 def _contents(directory: Path) -> dict[str, bytes]:
     record = next((directory / name for name in (RECORD, REPLICA) if (directory / name).exists()), None)
     if record is None:
-        raise KubefortError(f"there is no coordinator's record in {directory}", "run this on the coordinator's host")
-    # Keys come and go with the record: those of before and of after it hold all that it names.
+        raise KubefortError(f"no coordinator state found in {directory}", "run this command on the coordinator host")
+    # Keys can be added or removed meanwhile. Read them before and after the database, to get every key it refers to.
     found = dict(_files(directory))
-    found[RECORD] = _record(record)
+    found[RECORD] = _copy_database(record)
     found |= {name: content for name, content in _files(directory) if name not in found}
     with tempfile.TemporaryDirectory(dir=directory, prefix=".backup-") as temporary:
         files.write(Path(temporary) / RECORD, found[RECORD], 0o600)
@@ -87,21 +87,19 @@ def _archive(found: Mapping[str, bytes]) -> bytes:
 def _files(directory: Path) -> Iterator[tuple[str, bytes]]:
     for path in directory.rglob("*"):
         relative = path.relative_to(directory)
-        if not _LEFT_OUT & {*relative.parts} and path.is_file():
+        if not _EXCLUDED & {*relative.parts} and path.is_file():
             yield relative.as_posix(), path.read_bytes()
 
 
-def _record(path: Path) -> bytes:
-    """The database as of one moment, whoever writes to it."""
+def _copy_database(path: Path) -> bytes:
+    """Return a consistent copy of the database, even while another process writes to it."""
     with tempfile.TemporaryDirectory(dir=path.parent, prefix=".backup-") as temporary:
         copy = Path(temporary) / RECORD
         source, target = sqlite3.connect(path, timeout=30.0), sqlite3.connect(copy)
         try:
             source.backup(target)
         except sqlite3.Error as error:
-            raise KubefortError(
-                f"{path} cannot be copied: {error}", "see whether the disk is full or damaged"
-            ) from error
+            raise KubefortError(f"cannot copy {path}: {error}", "check whether the disk is full or damaged") from error
         finally:
             source.close()
             target.close()
@@ -109,20 +107,20 @@ def _record(path: Path) -> bytes:
 
 
 def unpack(archive: bytes, directory: Path) -> None:
-    """Make a coordinator's folder of a backup; the record comes last, so that half a folder is none."""
+    """Extract a backup into `directory`. The database is written last, so a partial restore can be repeated."""
     if (directory / RECORD).exists() or (directory / REPLICA).exists():
         raise Refused(
-            f"{directory} has a coordinator's record already",
-            f"where it is worth nothing: `systemctl stop kubefort-coordinator`, `mv {directory} {directory}.old`",
+            f"{directory} already contains coordinator state",
+            f"to replace it, run `systemctl stop kubefort-coordinator` and `mv {directory} {directory}.old`",
         )
     try:
         with tarfile.open(fileobj=io.BytesIO(archive), mode="r:gz") as tar:
             found = {each.name: tar.extractfile(each) for each in tar}
             contents = {name: stream.read() for name, stream in found.items() if stream is not None}
     except (tarfile.TarError, EOFError, OSError) as error:
-        raise InvalidInput(f"that is no backup of a coordinator: {error}") from error
+        raise InvalidInput(f"the file is not a coordinator backup: {error}") from error
     if RECORD not in contents or any(PurePosixPath(n).is_absolute() or ".." in n.split("/") for n in contents):
-        raise InvalidInput("that is no backup of a coordinator", "make one with `kfctl coordinator backup`")
+        raise InvalidInput("the file is not a coordinator backup", "create one with `kfctl coordinator backup`")
     files.make_directory(directory, 0o700)
     with tempfile.TemporaryDirectory(dir=directory, prefix=".backup-") as temporary:
         files.write(Path(temporary) / RECORD, contents[RECORD], 0o600)
@@ -135,9 +133,9 @@ def unpack(archive: bytes, directory: Path) -> None:
 
 
 def take_over(directory: Path, address: str) -> str:
-    """Let the coordinator in a restored folder take the place of the one before; returns its authority's pin.
+    """Make the restored coordinator supersede the previous one, and return its CA certificate hash.
 
-    What ran when the backup was made has ended or not since, nobody knows: it does not go on by itself.
+    Operations that were running at the time of the backup are aborted, because they may have finished since.
     """
     coordinator = Coordinator(directory)
     try:
@@ -147,7 +145,7 @@ def take_over(directory: Path, address: str) -> str:
             records.put_settings(Settings(address))
             for operation in records.operations():
                 if operation.state.status == "running":
-                    hint = f"where it is still wanted: `kfctl operation resume {operation.state.id}`"
+                    hint = f"run `kfctl operation resume {operation.state.id}` if the operation is still needed"
                     state = msgspec.structs.replace(operation.state, status="aborted", ended=now, hint=hint)
                     records.put_operation(msgspec.structs.replace(operation, state=state))
             for host in records.hosts():

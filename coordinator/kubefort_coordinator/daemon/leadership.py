@@ -1,8 +1,8 @@
-"""Whether this process serves: always where the record is its own, and while it leads where that lies in etcd.
+"""Leader election. With SQLite the process always serves; with etcd, only while it holds the lease.
 
-    alone ──`store etcd`──▶ follows ◀──▶ leads ──`store sqlite`──▶ alone
+    standalone ──`store etcd`──▶ follower ◀──▶ leader ──`store sqlite`──▶ standalone
 
-Only who serves listens on the ports; agents and kfctl try all addresses.
+Only the serving coordinator listens on the ports. Agents and kfctl try every address.
 """
 
 from __future__ import annotations
@@ -32,59 +32,64 @@ COMPETING_LEADER_S = 5.0
 
 @dataclass
 class LeaderElection:
-    """`make` gives the coordinator of a store, or (None) of its own file; `serving` is that while it serves."""
+    """The main loop of the coordinator process.
+
+    Attributes:
+        make: Builds the coordinator for an etcd store or, given None, for the local SQLite file.
+        serving: The coordinator while this process serves, otherwise None.
+    """
 
     directory: Path
     listen: str
     make: Callable[[Store | None], Coordinator]
     config: Path = paths.COORDINATORS
     serving: Coordinator | None = field(default=None, init=False)
-    _trouble: str = field(default="", init=False)
+    _last_error: str = field(default="", init=False)
 
     def summary(self) -> str:
-        """For people who look at the service."""
+        """Return the status line that `systemctl status` shows."""
         if self.serving is not None:
             return f"{self.serving.sessions.connected_count} agents are connected"
-        return self._trouble or "stands by"
+        return self._last_error or "standing by"
 
     async def run(self) -> None:
-        """Until cancelled. Raises KubefortError where one that works alone cannot go on."""
-        self._seize()
+        """Run until cancelled. Raises KubefortError if a standalone coordinator cannot continue."""
+        self._take_over_if_forced()
         while True:
-            told = coordinators.load(self.config)
+            config = coordinators.load(self.config)
             if (self.directory / paths.DATABASE.name).exists():
                 with contextlib.closing(self.make(None)) as coordinator:
                     await self._serve(coordinator)
                 move(self.directory, paths.DATABASE, paths.REPLICA)
-            elif told is not None:
+            elif config is not None:
                 notify("READY=1")
                 try:
-                    if await self._take_part(Replica(self.directory, self.config, told)):
+                    if await self._participate(Replica(self.directory, self.config, config)):
                         move(self.directory, paths.REPLICA, paths.DATABASE)
                 except KubefortError as error:
-                    if error.message != self._trouble:
-                        LOG.warning("neither leads nor follows", why=str(error))
-                    self._trouble = error.message
+                    if error.message != self._last_error:
+                        LOG.warning("cannot take part in leader election", error=str(error))
+                    self._last_error = error.message
                     await asyncio.sleep(POLL_INTERVAL_S)
             else:
                 raise KubefortError("the coordinator is not set up", "run `kfctl init` on this host")
 
-    def _seize(self) -> None:
-        """Where an operator asks for it, go on alone with the record as it was last heard, as after a restore."""
-        options = self.directory / paths.FORCE_TAKEOVER.name
-        if options.exists():
+    def _take_over_if_forced(self) -> None:
+        """If an operator forced a takeover, continue standalone from the last replicated state, as after a restore."""
+        marker = self.directory / paths.FORCE_TAKEOVER.name
+        if marker.exists():
             if not (self.directory / paths.DATABASE.name).exists():
                 move(self.directory, paths.REPLICA, paths.DATABASE)
-            take_over(self.directory, options.read_text())
-            files.remove(options)
+            take_over(self.directory, marker.read_text())
+            files.remove(marker)
 
-    async def _take_part(self, replica: Replica) -> bool:
-        """Follow, and lead once; whether the record was left to this host."""
+    async def _participate(self, replica: Replica) -> bool:
+        """Follow the leader, and lead for at most one term. Return whether the state was handed over to this host."""
         with contextlib.closing(replica):
             while replica.wanted:
                 if replica.step():
                     return True
-                self._trouble = ""
+                self._last_error = ""
                 if replica.is_leader:
                     await self._lead(replica)
                     break
@@ -96,36 +101,39 @@ class LeaderElection:
         with contextlib.closing(self.make(replica.store)) as coordinator:
             with coordinator.records.transaction():
                 coordinator.records.put_settings(Settings(address))
-                coordinator.events.record("", "CoordinatorElected", f"the coordinator at {address} leads")
+                coordinator.events.record("", "CoordinatorElected", f"the coordinator at {address} is now the leader")
             await self._serve(coordinator, replica)
             if coordinator.moves.is_set():
                 replica.store.hand_over(address)
 
     async def _serve(self, coordinator: Coordinator, replica: Replica | None = None) -> None:
-        """Until the record is to move, or the replica leads no more."""
-        server, ends = Server(coordinator), list[asyncio.Task[object]]()
+        """Serve until the state must migrate to the other store, or until the replica loses the lease."""
+        server, tasks = Server(coordinator), list[asyncio.Task[object]]()
         try:
             await server.start(self.listen)
             self.serving = coordinator
             notify("READY=1")
-            ends += [asyncio.create_task(server.wait()), asyncio.create_task(coordinator.moves.wait())]
-            ends += map(asyncio.create_task, (_deposed(replica), _rivalled(replica)) if replica else ())
-            done, _ = await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
+            tasks += [asyncio.create_task(server.wait()), asyncio.create_task(coordinator.moves.wait())]
+            tasks += map(
+                asyncio.create_task,
+                (_wait_for_lease_loss(replica), _watch_for_competing_leader(replica)) if replica else (),
+            )
+            done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
             for each in done:
                 each.result()
         finally:
             self.serving = None
-            for each in ends:
+            for each in tasks:
                 each.cancel()
             await server.stop()
 
 
-async def _deposed(replica: Replica) -> None:
-    while replica.is_leader:  # noqa: ASYNC110 - a lease ends by the clock
+async def _wait_for_lease_loss(replica: Replica) -> None:
+    while replica.is_leader:  # noqa: ASYNC110 - a lease expires without an event
         await asyncio.sleep(POLL_INTERVAL_S)
 
 
-async def _rivalled(replica: Replica) -> None:
+async def _watch_for_competing_leader(replica: Replica) -> None:
     while True:
         await asyncio.sleep(COMPETING_LEADER_S)
         await asyncio.to_thread(replica.require_no_competing_leader, COMPETING_LEADER_S)

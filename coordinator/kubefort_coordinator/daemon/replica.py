@@ -1,6 +1,6 @@
-"""One of several coordinators: it follows the record in etcd, and leads when nobody else does. Blocks.
+"""One of several coordinators. It replicates the state from etcd, and campaigns if there is no leader.
 
-The keys in its folder travel inside the record; bundles and snapshots are brought by the host's agent.
+All calls block. Key files are replicated as part of the state; the host's agent downloads bundles and snapshots.
 """
 
 from __future__ import annotations
@@ -25,17 +25,19 @@ from kubefort_coordinator.state.store import Store
 from kubefort_coordinator.state.store.etcd import EtcdStore
 from kubefort_coordinator.state.store.sqlite import SqliteStore
 
-CARRIED = ("pki/**/*", "secrets/**/*", "s3-credentials", RECEIPT)
+REPLICATED_FILES = ("pki/**/*", "secrets/**/*", "s3-credentials", RECEIPT)
 
 
 class Replica:
-    """`told` is what the file `config` said when this began."""
+    """A coordinator replica. `initial_config` is the content of the file `config` when the replica was created."""
 
-    def __init__(self, directory: Path, config: Path, told: Coordinators) -> None:
-        self.initial_config, self._directory, self._config = told, directory, config
-        self._keys = Keyspace(self._access, f"/kubefort/{told.epoch}/")
-        self.store = EtcdStore(directory / paths.REPLICA.name, self._keys, _read(told.key), self._carry)
-        self._laid = 0
+    def __init__(self, directory: Path, config: Path, initial_config: Coordinators) -> None:
+        self.initial_config, self._directory, self._config = initial_config, directory, config
+        self._keys = Keyspace(self._access, f"/kubefort/{initial_config.epoch}/")
+        self.store = EtcdStore(
+            directory / paths.REPLICA.name, self._keys, _read(initial_config.key), self._store_key_files
+        )
+        self._files_index = 0
 
     @property
     def is_leader(self) -> bool:
@@ -43,32 +45,34 @@ class Replica:
 
     @property
     def wanted(self) -> bool:
-        """Whether this host still has a part in the same record."""
-        told = coordinators.load(self._config)
-        return told is not None and told.epoch == self.initial_config.epoch
+        """Whether this host is still configured as a replica of the same store epoch."""
+        config = coordinators.load(self._config)
+        return config is not None and config.epoch == self.initial_config.epoch
 
     def step(self) -> bool:
-        """Catch up, and lead where nobody does; True where the record is this host's alone from now on."""
+        """Catch up, and campaign if there is no leader. Return True if the state was handed over to this host."""
         head = self.store.catch_up()
-        if not head.successor and (head.last or self._founds()) and not self._keys.get(LEADER):
+        if not head.successor and (head.last or self._may_start_log()) and not self._keys.get(LEADER):
             self.require_no_competing_leader(0.5)
             self.store.leadership = campaign(self._keys, self.initial_config.address)
-            head = self.store.catch_up() if self.is_leader else head  # the last one's last words
+            head = self.store.catch_up() if self.is_leader else head  # the previous leader's final writes
         if head.successor:
             self.resign()
-        elif head.last != self._laid:
-            self._lay()
-            self._laid = head.last
+        elif head.last != self._files_index:
+            self._write_key_files()
+            self._files_index = head.last
         return head.successor == self.initial_config.address
 
     def require_no_competing_leader(self, timeout: float) -> None:
-        """Raises Refused where another one serves without the lease: it was told that we are dead, and has gone on
-        alone. Our agent finds it, unless we serve too."""
+        """Raise Refused if another coordinator serves without the lease, as it does after a forced takeover.
+
+        This replica must then stay silent, so that the local agent connects to that coordinator.
+        """
         with ThreadPoolExecutor() as pool:
             others = [each for each in self.initial_config.addresses if each != self.initial_config.address]
             for address, serves in zip(others, pool.map(lambda each: self._serves(each, timeout), others), strict=True):
                 if serves:
-                    raise Refused(f"the coordinator at {address} serves without a lease, and is left to it")
+                    raise Refused(f"cannot lead: the coordinator at {address} is serving without a lease")
 
     def _serves(self, address: str, timeout: float) -> bool:
         try:
@@ -86,30 +90,30 @@ class Replica:
         self.store.close()
         self._keys.close()
 
-    def _founds(self) -> bool:
-        """Whether an empty log is ours to begin: only the record that was moved knows this epoch before that."""
+    def _may_start_log(self) -> bool:
+        """Return whether this replica may start an empty log: only the migrated state has this epoch already."""
         record = Records(self.store).cluster()
         return record is not None and record.store_epoch == self.initial_config.epoch
 
     def _access(self) -> Access:
-        told = coordinators.load(self._config) or self.initial_config
-        ca, certificate, key = map(_read, told.etcd_files)
-        return told.etcd, ca, certificate, key
+        config = coordinators.load(self._config) or self.initial_config
+        ca, certificate, key = map(_read, config.etcd_files)
+        return config.etcd, ca, certificate, key
 
     def _on_disk(self) -> dict[str, bytes]:
-        found = (path for pattern in CARRIED for path in self._directory.glob(pattern) if path.is_file())
+        found = (path for pattern in REPLICATED_FILES for path in self._directory.glob(pattern) if path.is_file())
         return {path.relative_to(self._directory).as_posix(): path.read_bytes() for path in found}
 
-    def _carry(self, store: Store) -> None:
-        """A key is made before the record names it: so it is in the same transaction, or in an earlier one."""
+    def _store_key_files(self, store: Store) -> None:
+        """Add changed key files to the transaction, so that a key is replicated no later than a record that uses it."""
         on_disk, recorded = self._on_disk(), dict(store.items("file"))
         for name, content in on_disk.items() - recorded.items():
             store.put("file", name, content)
         for name in recorded.keys() - on_disk.keys():
-            if name.startswith("secrets/vip-key-"):  # no other is ever removed: one that is lost here stays elsewhere
+            if name.startswith("secrets/vip-key-"):  # other keys are never deleted: if lost here, they stay elsewhere
                 store.delete("file", name)
 
-    def _lay(self) -> None:
+    def _write_key_files(self) -> None:
         on_disk, recorded = self._on_disk(), dict(self.store.items("file"))
         for name, content in recorded.items() - on_disk.items():
             files.make_directory((self._directory / name).parent, 0o700)
@@ -120,7 +124,7 @@ class Replica:
 
 
 def move(directory: Path, source: Path, target: Path) -> None:
-    """Give the record its other name (kubefort.system.paths): that one step decides how this coordinator works."""
+    """Rename the database file. Its name (see kubefort.system.paths) selects standalone or replica mode atomically."""
     old, new = directory / source.name, directory / target.name
     SqliteStore(old).checkpoint_and_close()
     for suffix in ("-wal", "-shm"):
@@ -133,4 +137,4 @@ def _read(path: str) -> bytes:
     try:
         return Path(path).read_bytes()
     except OSError as error:
-        raise Unavailable(f"{path}: {error.strerror}", "this host's agent puts it back") from error
+        raise Unavailable(f"{path}: {error.strerror}", "wait for the agent on this host to restore it") from error

@@ -1,4 +1,4 @@
-"""The two ports: enrolment (server certificate only) and fleet (both sides show one)."""
+"""The coordinator's two gRPC servers: enrolment (server-side TLS) and fleet (mutual TLS)."""
 
 from __future__ import annotations
 
@@ -42,13 +42,13 @@ RENEWED_S = 182 * 86400.0
 
 
 class Server:
-    """Serves a coordinator and runs its operations. Ports of 0 are chosen by the system and written back to it."""
+    """Serves a coordinator and runs its operations. For port 0, the port that the kernel picks is written back."""
 
     def __init__(self, coordinator: Coordinator) -> None:
         self._coordinator = coordinator
         self.runner = Runner(coordinator, KINDS, interruption)
         gate = AuthorizationInterceptor(coordinator.records)
-        # Everybody may talk to the one, so it listens to nothing long.
+        # The enrolment port accepts unauthenticated clients, so it has a small message size limit.
         self._enrolment = grpc.aio.server(interceptors=(gate,), options=(*_OPTIONS, (_LENGTH, 256 << 10)))
         self._fleet = grpc.aio.server(interceptors=(gate,), options=(*_OPTIONS, (_LENGTH, 16 << 20)))
         add_EnrolmentServiceServicer_to_server(Enrolment(coordinator, self.runner), self._enrolment)
@@ -57,12 +57,12 @@ class Server:
         self._loops: list[asyncio.Task[None]] = []
 
     async def start(self, listen: str = "[::]") -> None:
-        """Listen on both ports; raises KubefortError where one is taken."""
+        """Listen on both ports. Raises KubefortError if a port is in use."""
         coordinator = self._coordinator
-        served = _Served(coordinator)
-        open_to_all = grpc.dynamic_ssl_server_credentials(served.configuration(), served.fetcher())
-        mutual = grpc.dynamic_ssl_server_credentials(served.configuration(), served.fetcher(), True)
-        coordinator.enrolment_port = _bind(self._enrolment, listen, coordinator.enrolment_port, open_to_all)
+        certificate = _ServerCertificate(coordinator)
+        server_only = grpc.dynamic_ssl_server_credentials(certificate.configuration(), certificate.fetcher())
+        mutual = grpc.dynamic_ssl_server_credentials(certificate.configuration(), certificate.fetcher(), True)
+        coordinator.enrolment_port = _bind(self._enrolment, listen, coordinator.enrolment_port, server_only)
         coordinator.fleet_port = _bind(self._fleet, listen, coordinator.fleet_port, mutual)
         coordinator.bundles.recover()
         snapshots.clear(coordinator)
@@ -72,18 +72,18 @@ class Server:
         coordinator.publisher.publish()
         await self._enrolment.start()
         await self._fleet.start()
-        keepers = (scheduler.run(coordinator, self.runner), cordon.run(coordinator), kube_proxy_gc.run(coordinator))
-        self._loops = [asyncio.create_task(each) for each in (self.runner.run(), *keepers)]
+        loops = (scheduler.run(coordinator, self.runner), cordon.run(coordinator), kube_proxy_gc.run(coordinator))
+        self._loops = [asyncio.create_task(each) for each in (self.runner.run(), *loops)]
         LOG.info("listening", enrolment=coordinator.enrolment_port, fleet=coordinator.fleet_port)
 
     async def wait(self) -> None:
-        """Until the runner or another of the loops ends, which they only do by an error; raises that."""
+        """Wait until the runner or another background loop fails, and raise its error."""
         if self._loops:
             done, _ = await asyncio.wait(self._loops, return_when=asyncio.FIRST_COMPLETED)
             done.pop().result()
 
     async def stop(self) -> None:
-        """Close streams and listeners; a running operation stays in the journal and goes on at the next start."""
+        """Close streams and listeners. A running operation stays in the journal and resumes at the next start."""
         for task in self._loops:
             task.cancel()
         if self._loops:
@@ -91,8 +91,8 @@ class Server:
         await asyncio.gather(self._enrolment.stop(0.2), self._fleet.stop(0.2))
 
 
-class _Served:
-    """The certificate that both ports show, made anew when it is half a year old."""
+class _ServerCertificate:
+    """The server certificate of both ports, reissued every six months."""
 
     def __init__(self, coordinator: Coordinator) -> None:
         self._coordinator = coordinator
@@ -107,7 +107,7 @@ class _Served:
         return grpc.ssl_server_certificate_configuration([(key.encode(), chain.encode())], ca)
 
     def fetcher(self) -> Callable[[], grpc.ServerCertificateConfiguration]:
-        """What gRPC asks at every handshake: None while the last one is good."""
+        """Return the callback that gRPC calls on every handshake. It returns None to keep the current certificate."""
         last = self._period()
 
         def fetch() -> grpc.ServerCertificateConfiguration | None:
@@ -127,5 +127,5 @@ def _bind(server: grpc.aio.Server, listen: str, port: int, credentials: Any) -> 
         LOG.debug("bind failed", port=port, error=str(error))
         bound = 0
     if bound == 0:
-        raise KubefortError(f"port {port} cannot be used", f"see who has it: `ss -ltnp sport = :{port}`")
+        raise KubefortError(f"cannot listen on port {port}", f"run `ss -ltnp sport = :{port}` to see what uses it")
     return bound

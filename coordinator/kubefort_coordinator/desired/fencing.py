@@ -41,8 +41,8 @@ class Fencing:
         self._diverged.pop(name, None)
         if term > spec.term:
             raise Refused(
-                f"{name} follows a coordinator that was restored from a backup of this one, which is out of date",
-                "end this one: `systemctl disable --now kubefort-coordinator`",
+                f"this coordinator is out of date: {name} now follows one that was restored from a backup",
+                "stop this coordinator with `systemctl disable --now kubefort-coordinator`",
             )
         if spec.stage == "enrolled":
             if spec.generation < generation:
@@ -70,13 +70,13 @@ class Fencing:
         fields = self.diverged_fields(name)
         if not fields:
             return ""
-        what = f"{name} was changed after this record was made ({', '.join(fields)})"
-        return f"a decision: {what}, and keeps what it has; `kfctl coordinator force-sync {name}`"
+        what = f"{name} has diverged from the restored coordinator state ({', '.join(fields)})"
+        return f"an operator: {what} and gets no updates until you run `kfctl coordinator force-sync {name}`"
 
     def force_sync(self, name: str) -> None:
         """Make the coordinator's state authoritative for a diverged host. Does nothing for any other host.
 
-        The fields in HELD are copied from the host first, because its values are the newer ones.
+        The HOST_OWNED_FIELDS are copied from the host first, because its values are the newer ones.
         """
         if name in self._diverged:
             generation, held = self._diverged.pop(name)

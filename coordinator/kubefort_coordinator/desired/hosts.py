@@ -44,7 +44,7 @@ class HostQueries:
         if paused:
             until = max(self._records.require_host(name).paused_until for name in paused)
             raise Refused(
-                f"{', '.join(paused)}: paused until {datetime.fromtimestamp(until, timezone.utc):%Y-%m-%d %H:%M} UTC, "
-                "and changed by nobody",
-                f"when whoever paused it agrees: `kfctl node unpause {paused[0]}`; then try again",
+                f"cannot change {', '.join(paused)}: "
+                f"paused until {datetime.fromtimestamp(until, timezone.utc):%Y-%m-%d %H:%M} UTC",
+                f"check with the operator who paused it, run `kfctl node unpause {paused[0]}`, then try again",
             )

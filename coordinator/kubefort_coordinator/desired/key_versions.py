@@ -1,4 +1,4 @@
-"""Which versions of the cluster's keys count, for everybody and for one host on its way to the next. Pure."""
+"""Compute which versions of the cluster's keys are valid, cluster-wide and per host during a rotation. No I/O."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ KEY_OF: dict[str, Key] = {secret: key for key, secrets in SECRETS.items() for se
 
 
 def versions(record: ClusterRecord, key: Key, host: HostRecord | None = None) -> tuple[int, ...]:
-    """The versions of a key that count, the one in use first: on a host, or (None) for whoever talks to all of them."""
+    """Return a key's valid versions, the active one first, on `host` or (None) for a client of all hosts."""
     current, rotation = record.key_versions.get(key, 1), record.rotation
     if rotation is None or key not in rotation.keys:
         return (current,)
@@ -20,7 +20,7 @@ def versions(record: ClusterRecord, key: Key, host: HostRecord | None = None) ->
 
 
 def rotated_secrets(record: ClusterRecord, host: HostRecord) -> dict[str, tuple[int, ...]]:
-    """Secret → versions, of the secrets that are not (only) those that the cluster was made with."""
+    """Return secret name → valid versions, for each secret that is being rotated or has been rotated."""
     found = {name: versions(record, key, host) for name, key in KEY_OF.items()}
     return {
         name: numbers for name, numbers in found.items() if numbers != (1,) and (name != SIGNING or len(numbers) > 1)
@@ -28,10 +28,10 @@ def rotated_secrets(record: ClusterRecord, host: HostRecord) -> dict[str, tuple[
 
 
 def rotating_keys(record: ClusterRecord, host: HostRecord) -> tuple[Key, ...]:
-    """The keys of which two versions count on a host."""
+    """Return the keys that have two valid versions on a host."""
     return tuple(key for key in SECRETS if len(versions(record, key, host)) > 1)
 
 
 def has_reached_step(host: HostRecord, step: KeyStep) -> bool:
-    """Whether a host is at a step, or further."""
+    """Return whether a host is at this rotation step or a later one."""
     return STEPS.index(host.key_step) >= STEPS.index(step)

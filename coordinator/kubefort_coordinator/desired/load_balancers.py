@@ -1,4 +1,4 @@
-"""Load balancers before the API servers: which host runs which, and who gets connections. Pure."""
+"""Decide which API server load balancer each host runs, and which backends it has. No I/O."""
 
 from __future__ import annotations
 
@@ -14,64 +14,64 @@ from kubefort_coordinator.state.records import ClusterRecord, HostRecord
 
 
 def balanced(record: ClusterRecord | None) -> bool:
-    """Whether there are load balancers of ours."""
+    """Return whether the cluster uses load balancers that Kubefort manages."""
     return record is not None and record.cluster.load_balancer in (*BALANCERS, "local")
 
 
 def kind_of(kind: LoadBalancer) -> BalancerKind | None:
-    """The program that runs on each control plane, or for `local` on each worker: haproxy, which asks for /readyz."""
+    """Return the load balancer to run, or None. `local` uses haproxy, because it can probe /readyz."""
     return "haproxy" if kind == "local" else next((each for each in BALANCERS if each == kind), None)
 
 
 def kind_for(kind: LoadBalancer, role: Role) -> BalancerKind | None:
-    """What a host of that role runs."""
+    """Return the load balancer that a host with this role runs, or None."""
     return kind_of(kind) if role == (WORKER if kind == "local" else CONTROL_PLANE) else None
 
 
 def require_image(cluster: Cluster, artifacts: Iterable[Artifact]) -> None:
-    """Raises Refused where the load balancer shall run as containers, and the bundle has no image of it."""
-    program = kind_of(cluster.load_balancer)
-    if program is None or cluster.component(program).run_mode == "systemd":
+    """Raise Refused if the load balancer runs in a container and the bundle has no image for it."""
+    balancer = kind_of(cluster.load_balancer)
+    if balancer is None or cluster.component(balancer).run_mode == "systemd":
         return
-    if not any(each.kind == "image" and each.name == program for each in artifacts):
+    if not any(each.kind == "image" and each.name == balancer for each in artifacts):
         version = cluster.kubernetes_version
         raise Refused(
-            f"the bundle of {version} has no image of {program}",
-            f"make it again with `kfctl bundle create {version} --image {BALANCER_IMAGES[program]}` and add it,\n"
-            f"or choose the run mode systemd, which needs the distribution's package {program} on the hosts",
+            f"the bundle for {version} has no {balancer} image",
+            f"recreate it with `kfctl bundle create {version} --image {BALANCER_IMAGES[balancer]}` and add it,\n"
+            f"or use the systemd run mode, which requires the distribution's {balancer} package on the hosts",
         )
 
 
 def kind_on(record: ClusterRecord, host: HostRecord) -> BalancerKind | None:
-    """What a host shall run now, also while the cluster's kind changes."""
+    """Return the load balancer that a host should run now, even while the cluster switches to another kind."""
     if host.balancer:
         return None if host.balancer == "none" else host.balancer
     return kind_for(record.cluster.load_balancer, host.role)
 
 
 def balancer_of(record: ClusterRecord, host: HostRecord, hosts: Iterable[HostRecord]) -> Balancer | None:
-    """The host's part of its spec. A control plane has its own port for it, for its API server has 6443 already."""
-    program = kind_on(record, host)
-    if program is None:
+    """Return the load balancer part of a host's spec. Control planes use another port: the API server has 6443."""
+    balancer = kind_on(record, host)
+    if balancer is None:
         return None
     servers = api_servers(record, hosts)
     if host.role == CONTROL_PLANE:
-        return Balancer(program, record.cluster.load_balancer_port, servers)
-    return Balancer(program, API_PORT, servers, LOOPBACK)
+        return Balancer(balancer, record.cluster.load_balancer_port, servers)
+    return Balancer(balancer, API_PORT, servers, LOOPBACK)
 
 
 def api_servers(record: ClusterRecord, hosts: Iterable[HostRecord]) -> tuple[str, ...]:
-    """Addresses of API servers that get connections: of members, and not the one that is to stop, if there is another.
+    """Return the backend addresses: the joined control planes, except the drained one unless it is the only one.
 
-    One that joins comes in when its node is Ready. Until the first has joined, it is the only one.
+    A joining host is added when its node is Ready. Until any host has joined, the first host is the only backend.
     """
     planes = [each for each in hosts if each.role == CONTROL_PLANE]
     serving = [each for each in planes if each.joined and STAGES.index(each.stage) >= STAGES.index("control-plane")]
     chosen = serving or [each for each in planes if each.name == record.first] or planes
-    left = [each for each in chosen if each.name != record.drained_api_server]
-    return tuple(sorted(each.address for each in left or chosen))
+    undrained = [each for each in chosen if each.name != record.drained_api_server]
+    return tuple(sorted(each.address for each in undrained or chosen))
 
 
 def balancer_mode(host: HostRecord) -> Mapping[str, RunMode]:
-    """How the host's load balancer runs, where that differs from the cluster's settings."""
+    """Return the host's load balancer run mode if it overrides the cluster's."""
     return {name: mode for name, mode in host.run_modes.items() if name in BALANCERS}

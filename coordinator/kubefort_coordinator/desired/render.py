@@ -1,4 +1,4 @@
-"""From records to each host's NodeSpec; pure, and the only place that decides what a host is told."""
+"""Render each host's NodeSpec from the records. No I/O; no other module decides what a spec contains."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ _WORKERS_BINARIES = ("kubelet", "kubectl", "kubeadm", "crictl")
 
 
 def reaches(host: HostRecord, stage: Stage) -> bool:
-    """Whether a host shall be at least at `stage`."""
+    """Return whether a host's desired stage is `stage` or a later one."""
     return STAGES.index(host.stage) >= STAGES.index(stage)
 
 
 def pod_cidrs(cluster: Cluster, index: int) -> tuple[str, ...]:
-    """Host number `index`'s part of each pod subnet: a /24 (IPv4) or /64 (IPv6), smaller in a small subnet.
+    """Return host number `index`'s CIDR in each pod subnet: a /24 (IPv4) or /64 (IPv6), smaller in a small subnet.
 
-    Empty where something else than us gives pods their addresses. Raises InvalidInput where the subnet is used up.
+    Return () if another network plugin assigns pod addresses. Raises InvalidInput if a subnet is exhausted.
     """
     if cluster.pod_network != "routed":
         return ()
@@ -47,13 +47,13 @@ def _part(
 
 
 def free_pod_index(hosts: Iterable[HostRecord]) -> int:
-    """The smallest index that no host has."""
+    """Return the lowest unused pod CIDR index."""
     taken = {host.pod_index for host in hosts}
     return next(index for index in range(len(taken) + 1) if index not in taken)
 
 
 def node_of(cluster: Cluster, host: HostRecord) -> Node:
-    """The Kubernetes node that a host is or becomes."""
+    """Return the desired Kubernetes node of a host."""
     return Node(
         name=host.name,
         address=host.address,
@@ -66,14 +66,14 @@ def node_of(cluster: Cluster, host: HostRecord) -> Node:
 
 
 def labelled_node_of(cluster: Cluster, host: HostRecord) -> Node:
-    """The same with the label that keeps the DaemonSet's kube-proxy away, where the host runs its own."""
+    """Return `node_of`, plus the label that excludes the kube-proxy DaemonSet if the host runs its own kube-proxy."""
     node = node_of(cluster, host)
     own = run_modes(cluster, host)[PROXY] != "static-pod"
     return msgspec.structs.replace(node, labels={**node.labels, OWN_PROXY: ""}) if own else node
 
 
 def second_address(cluster: Cluster, host: HostRecord) -> str | None:
-    """The host's address of the other IP family, where pods have addresses of both; "": not needed, None: missing."""
+    """Return the host's address in the other IP family: "" unless the cluster is dual-stack, None if it is missing."""
     if len({":" in subnet for subnet in cluster.pod_subnets}) < 2:
         return ""
     virtual = cluster.vip.address if cluster.vip else ""
@@ -82,12 +82,12 @@ def second_address(cluster: Cluster, host: HostRecord) -> str | None:
 
 
 def run_modes(cluster: Cluster, host: HostRecord) -> dict[str, RunMode]:
-    """How the components of a host run there; a worker has but kube-proxy."""
+    """Return component → run mode on a host. For a worker, the only component is kube-proxy."""
     return {name: host.run_modes.get(name) or cluster.component(name).run_mode for name in components_of(host.role)}
 
 
 def with_run_modes(cluster: Cluster, modes: Mapping[str, RunMode]) -> Cluster:
-    """The cluster with other run modes of some components."""
+    """Return a copy of the cluster with these run modes."""
     changed = {
         name: msgspec.structs.replace(cluster.component(name), run_mode=mode)
         for name, mode in modes.items()
@@ -97,7 +97,7 @@ def with_run_modes(cluster: Cluster, modes: Mapping[str, RunMode]) -> Cluster:
 
 
 def with_settings(cluster: Cluster, settings: Mapping[str, ComponentSettings]) -> Cluster:
-    """The cluster with other settings of some components, but for their run modes."""
+    """Return a copy of the cluster with these component settings, keeping the run modes."""
     changed = {
         name: msgspec.structs.replace(new, run_mode=cluster.component(name).run_mode) for name, new in settings.items()
     }
@@ -105,7 +105,7 @@ def with_settings(cluster: Cluster, settings: Mapping[str, ComponentSettings]) -
 
 
 def artifacts_for(cluster: Cluster, host: HostRecord, artifacts: Iterable[Artifact]) -> tuple[Artifact, ...]:
-    """Those artifacts of a bundle that a host needs: components' programs only where they run as units."""
+    """Return the artifacts that a host needs. A component's binary is needed only in the systemd run mode."""
     modes = run_modes(cluster, host)
     if host.role == CONTROL_PLANE:
         return tuple(
@@ -125,12 +125,12 @@ def artifacts_for(cluster: Cluster, host: HostRecord, artifacts: Iterable[Artifa
 
 
 def version_of(record: ClusterRecord, host: HostRecord) -> str:
-    """The version of Kubernetes that a host has, or leaves, until the upgrade of all hosts has ended."""
+    """Return a host's Kubernetes version. During an upgrade, this is the old version until all hosts are done."""
     return host.version or record.cluster.kubernetes_version
 
 
 def running_version(record: ClusterRecord, host: HostRecord) -> str:
-    """The version of Kubernetes that runs on a host; while it is on its way, the one it leaves."""
+    """Return the Kubernetes version that a host runs: the old one until its own upgrade is done."""
     return (
         host.node_upgrade.version
         if host.node_upgrade is not None and host.node_upgrade.done
@@ -139,7 +139,7 @@ def running_version(record: ClusterRecord, host: HostRecord) -> str:
 
 
 def shared_peers(cluster: Cluster, hosts: Iterable[HostRecord]) -> tuple[HostRecord, ...]:
-    """Those of whom every host is told. Workers only for the routes to their pods: n hosts have n² of these."""
+    """Return the hosts that every spec lists as peers. Workers are listed only for pod routes, which cost O(n²)."""
     return tuple(host for host in hosts if host.role == CONTROL_PLANE or cluster.pod_network == "routed")
 
 
@@ -152,8 +152,11 @@ def render(
     secrets: Mapping[str, str] | None = None,
     bundles: Mapping[str, tuple[Artifact, ...]] | None = None,
 ) -> NodeSpec:
-    """A host's spec, with generation 0. `artifacts` are of the host's version, `upcoming` of the one it moves to;
-    `secrets` and `bundles` as in NodeSpec."""
+    """Return a host's spec, with generation 0.
+
+    `artifacts` belong to the host's version and `upcoming` to its upgrade target. See NodeSpec for `secrets` and
+    `bundles`.
+    """
     cluster = msgspec.structs.replace(with_settings(record.cluster, host.settings), store="sqlite")  # see store_epoch
     record = msgspec.structs.replace(record, cluster=in_version(cluster, version_of(record, host)))
     hosts, node_upgrade = tuple(hosts), host.node_upgrade
@@ -195,23 +198,25 @@ def _virtual_ip(record: ClusterRecord) -> dict[str, Any]:
 
 
 HOST_OWNED_FIELDS = ("paused_until", "renew_before", "restarts", "snapshots")
-"""Fields of a spec that a record may take over from the host where it was restored from a backup."""
+"""Spec fields that a restored coordinator copies from a diverged host, whose values are newer."""
 
 
 _STORE = ("store_epoch", "bundles")
 
 
-def changed_since(held: NodeSpec, ours: NodeSpec) -> list[str]:
-    """What is another in the spec that a host has than in ours, by the names of its fields; those of HELD, and who told
-    it, do not count."""
+def changed_since(held: NodeSpec, published: NodeSpec) -> list[str]:
+    """Return the fields in which the host's spec differs from the published one.
+
+    The generation, the term, the store fields and HOST_OWNED_FIELDS are ignored.
+    """
     fields = [
         name for name in NodeSpec.__struct_fields__ if name not in ("generation", "term", *_STORE, *HOST_OWNED_FIELDS)
     ]
-    return [name for name in fields if getattr(held, name) != getattr(ours, name)]
+    return [name for name in fields if getattr(held, name) != getattr(published, name)]
 
 
 def next_spec(published: NodeSpec | None, rendered: NodeSpec, *, force: bool = False) -> NodeSpec | None:
-    """What to publish: `rendered` with the next generation, or None where nothing changed."""
+    """Return `rendered` with the next generation, or None if nothing changed."""
     if published is None:
         return msgspec.structs.replace(rendered, generation=1)
     if not force and msgspec.structs.replace(published, generation=0) == rendered:

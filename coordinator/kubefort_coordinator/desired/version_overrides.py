@@ -1,7 +1,7 @@
-"""etcd and kubelet can go ahead of their cluster: a host then borrows them from the bundle of another version.
+"""Component version overrides: a host can run a newer etcd or kubelet, from another Kubernetes version's bundle.
 
-`borrowed` is component → that version. It counts while it is newer than what the host's own bundle has, so no later
-upgrade of the cluster takes a component back, and nothing is to be undone once that has caught up.
+`overrides` maps a component to that Kubernetes version. An override applies only while it is newer than the component
+in the host's own bundle, so a cluster upgrade never downgrades a component, and a stale override needs no cleanup.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ PARTS = {"etcd": ("etcd", "etcdctl", "etcdutl"), "kubelet": ("kubelet",)}
 
 
 def source(bundles: Bundles, version: str, overrides: Mapping[str, str], component: str) -> str:
-    """The bundle from which a host at `version` has a component. Raises Refused where one is missing."""
+    """Return the version of the bundle that supplies a component. Raises Refused if a bundle is missing."""
     other = overrides.get(component)
     if other is None:
         return version
@@ -32,38 +32,38 @@ def source(bundles: Bundles, version: str, overrides: Mapping[str, str], compone
 
 
 def artifacts(bundles: Bundles, version: str, overrides: Mapping[str, str]) -> tuple[Artifact, ...]:
-    """All that a host at `version` can have."""
+    """Return all artifacts for a host at `version`, with its overrides applied."""
     found = bundles.artifacts(version)
     for component, names in PARTS.items():
         if (other := source(bundles, version, overrides, component)) != version:
-            theirs = (each for each in bundles.artifacts(other) if each.name in names)
-            found = (*(each for each in found if each.name not in names), *theirs)
+            replacements = (each for each in bundles.artifacts(other) if each.name in names)
+            found = (*(each for each in found if each.name not in names), *replacements)
     return found
 
 
 def etcd_version(bundles: Bundles, version: str, overrides: Mapping[str, str]) -> str:
-    """Like 3.6.13."""
+    """Return the etcd version, such as "3.6.13", for a host at `version` with these overrides."""
     return bundles.get(source(bundles, version, overrides, "etcd")).etcd_version
 
 
 def etcd_blocker(old: str, new: str) -> str:
-    """Why a member of the one version cannot become the other, "" where it can (etcd.io/docs/v3.6/upgrades)."""
+    """Return why a member cannot go from `old` to `new`, or "" if it can (etcd.io/docs/v3.6/upgrades)."""
     steps = etcd_sort_key(new)[1] - etcd_sort_key(old)[1]
     if steps < 0:
-        return f"etcd {new} does not read what {old} stores"
-    return f"from etcd {old} to {new} are {steps} minor versions: one at a time" if steps > 1 else ""
+        return f"etcd {new} cannot read the data of etcd {old}"
+    return f"etcd {old} and {new} are {steps} minor versions apart (upgrade one at a time)" if steps > 1 else ""
 
 
 def etcd_warning(old: str, new: str) -> str:
-    """What the operator should know of that step."""
+    """Return a warning about an etcd upgrade from `old` to `new`, or "" for a patch upgrade."""
     if minor_of(old) == minor_of(new):
         return ""
-    final = f"once all members have etcd {new}, there is no way back to {old}"
+    final = f"once all members run etcd {new}, you cannot roll back to {old}"
     if (3, 5) <= etcd_sort_key(old) < (3, 5, 26):  # etcd#19557, etcd#20967
-        return f"{final}; where members ever joined or left, go to 3.5.26 or later first, or 3.6 may not start"
+        return f"{final}; if members were ever added or removed, upgrade to 3.5.26 or later first, or 3.6 may not start"
     return final
 
 
 def etcd_sort_key(version: str) -> tuple[int, ...]:
-    """Sorts versions of etcd."""
+    """Return a sort key for an etcd version."""
     return tuple(map(int, re.findall(r"\d+", version)))

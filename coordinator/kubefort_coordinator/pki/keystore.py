@@ -1,4 +1,4 @@
-"""The coordinator's folder of keys and secrets: which authorities there are, and who may have what of them."""
+"""The coordinator's CAs, keys and secrets on disk, and which hosts may fetch them."""
 
 from __future__ import annotations
 
@@ -29,9 +29,9 @@ from kubefort_coordinator.util import encryption
 
 _FLEET = "pki/fleet-ca"
 _CLUSTER: dict[CAName, str] = {"kubernetes": "ca", "etcd": "etcd/ca", "front-proxy": "front-proxy-ca"}
-_EVERYBODY = ("pki/ca.crt",)
+_ALL_HOSTS = ("pki/ca.crt",)
 _CONTROL_PLANE = (
-    *_EVERYBODY,
+    *_ALL_HOSTS,
     "pki/ca.key",
     SIGNING,
     "pki/etcd/ca.crt",
@@ -45,36 +45,36 @@ _CONTROL_PLANE = (
 
 
 def may_fetch(role: Role, secret: str) -> bool:
-    """Whether a host of that role needs the secret of that name."""
+    """Return whether a host with this role may fetch the named secret."""
     if role == CONTROL_PLANE:
         return secret in _CONTROL_PLANE or re.fullmatch(r"(vip|store)-key-[0-9]+", secret) is not None
-    return secret in _EVERYBODY
+    return secret in _ALL_HOSTS
 
 
 class Pki:
-    """Authorities and secrets below the coordinator's folder.
+    """The CAs and secrets in the coordinator's directory.
 
-    What hosts trust, or etcd's data are encrypted with, is made once, by `make_fleet` and `make_cluster`. From then on
-    it is only read, and KubefortError says where it is lost: another one in its place would be worse than none.
+    CAs and encryption keys are created once, by `ensure_fleet_ca` and `ensure_cluster_keys`. After that they are only
+    read. A missing file raises KubefortError, because a silently regenerated key would be worse than none.
     """
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
 
     def ensure_fleet_ca(self) -> CertificateAuthority:
-        """The authority of agents', operators' and the coordinator's own identities, made where there is none."""
+        """Return the CA that signs agent, operator and coordinator certificates. Create it if it is missing."""
         return self._make_ca(_FLEET, "kubefort-fleet-ca")
 
     def ensure_cluster_keys(
         self, algorithm: KeyAlgorithm, given: Mapping[CAName, CertificateAuthority] | None = None
     ) -> None:
-        """A cluster's authorities and secrets, made where they are missing; only while no host has any of them."""
+        """Create the cluster's missing CAs and secrets. Call this only before any host has received them."""
         for name, stem in _CLUSTER.items():
-            key_file = self._directory / _place(f"pki/{stem}.key", 1)
+            key_file = self._directory / _path_of(f"pki/{stem}.key", 1)
             if given and name in given:
                 self.import_secret(f"pki/{stem}.key", given[name].key)
                 self.import_secret(f"pki/{stem}.crt", given[name].certificate)
-            elif key_file.exists() and not key_file.read_bytes():  # an earlier try named an external one
+            elif key_file.exists() and not key_file.read_bytes():  # an earlier attempt used an external CA
                 files.remove(key_file.with_suffix(".crt"))
                 files.remove(key_file)
         for key in SECRETS:
@@ -82,25 +82,25 @@ class Pki:
 
     def import_secret(self, name: str, content: str) -> None:
         """Store a secret that was created elsewhere. A different one in its place is renamed to NAME.replaced."""
-        path = self._directory / _place(name, 1)
+        path = self._directory / _path_of(name, 1)
         if path.exists() and path.read_bytes() != content.encode():
             files.set_aside(path, f"{path.name}.replaced")
-        self._make(_place(name, 1), lambda: content)
+        self._make(_path_of(name, 1), lambda: content)
 
     def client_key(self, name: CAName, algorithm: KeyAlgorithm) -> str:
-        """The key of the coordinator's own certificate from an external authority."""
-        place = f"pki/cluster/coordinator-{name}.key"
-        self._make(place, lambda: identity.new_key(algorithm))
-        return self._read(place).decode()
+        """Return the key for the coordinator's client certificate from an external CA. Create it if it is missing."""
+        path = f"pki/cluster/coordinator-{name}.key"
+        self._make(path, lambda: identity.new_key(algorithm))
+        return self._read(path).decode()
 
     def ensure_key(self, key: Key, version: int, algorithm: KeyAlgorithm) -> None:
-        """A version of one of the cluster's keys, where it is missing. Those before stay: nothing is overwritten."""
+        """Create a version of a cluster key if it is missing. Earlier versions are kept; nothing is overwritten."""
         if key == "service-account":
-            self._make(_place("pki/sa.key", version), lambda: identity.new_key(algorithm))
+            self._make(_path_of("pki/sa.key", version), lambda: identity.new_key(algorithm))
         elif key == "encryption":
-            self._make(_place("encryption-config", version), lambda: _encryption_config([_encryption_key(version)]))
+            self._make(_path_of("encryption-config", version), lambda: _encryption_config([_encryption_key(version)]))
         else:
-            stem = _place(f"pki/{_CLUSTER[key]}", version)
+            stem = _path_of(f"pki/{_CLUSTER[key]}", version)
             self._make_ca(stem, CA_COMMON_NAMES[key], algorithm)
 
     @cached_property
@@ -112,15 +112,14 @@ class Pki:
         return identity.certificate_hash(self.fleet_ca.certificate)
 
     def cluster_ca(self, name: CAName, versions: Sequence[int] = (1,)) -> CertificateAuthority:
-        """One of the cluster's authorities: the first of `versions` signs, the certificates are those of all."""
+        """Return a cluster CA with the key of the first of `versions` and the certificates of all of them."""
         stem = f"pki/{_CLUSTER[name]}"
         return CertificateAuthority(
             self.secret(f"{stem}.crt", versions).decode(), self.secret(f"{stem}.key", versions).decode()
         )
 
     def retire_cluster(self) -> None:
-        """Put the cluster's authorities, secrets and etcd's copies aside, because its last host is gone; nothing is
-        deleted."""
+        """Move the cluster's CAs, secrets and snapshots to retired-N after its last host is gone. Deletes nothing."""
         number = next(n for n in range(1, 10_000) if not (self._directory / f"retired-{n}").exists())
         key = self._directory / "pki/snapshots.key"
         if key.exists() and any(self._directory.glob("snapshots/*.age")):  # joining other coordinators replaces the key
@@ -135,7 +134,7 @@ class Pki:
                 files.sync_directory(path.parent)
 
     def server(self, address: str) -> tuple[str, str]:
-        """Key and certificate chain (PEM) of the coordinator's servers; only the key is kept on disk."""
+        """Return the key and certificate chain (PEM) for the gRPC servers. Only the key is stored on disk."""
         self._make("pki/server.key", identity.new_key)
         key = self._read("pki/server.key").decode()
         dns = [identity.SERVER_NAME, "localhost", socket.gethostname().lower()]
@@ -151,27 +150,29 @@ class Pki:
         return key, leaf + self.fleet_ca.certificate
 
     def secret(self, name: str, versions: Sequence[int] = (1,)) -> bytes:
-        """The content of a secret of the cluster; `may_fetch` knows their names. Of `versions` the first is used."""
+        """Return a cluster secret (see `may_fetch` for the names). The first of `versions` is the active one."""
         if name == "pki/sa.pub":
-            return b"".join(_public(self._read(_place("pki/sa.key", version))) for version in versions)
+            return b"".join(_public(self._read(_path_of("pki/sa.key", version))) for version in versions)
         if name == SIGNING:
             return self.secret("pki/ca.crt", versions[:1])
         if name == "encryption-config" and len(versions) > 1:
-            configs = [yaml.safe_load(self._read(_place(name, version))) for version in versions]
+            configs = [yaml.safe_load(self._read(_path_of(name, version))) for version in versions]
             return _encryption_config([key for config in configs for key in _encryption_keys(config)]).encode()
         if name.endswith(".crt"):
-            return b"".join(self._read(_place(name, version)) for version in versions)
-        return self._read(_place(name, versions[0]))
+            return b"".join(self._read(_path_of(name, version)) for version in versions)
+        return self._read(_path_of(name, versions[0]))
 
     def ensure_vip_key(self, id: int) -> str:
-        """The name of the secret that holds the key `id` of the virtual IP's adverts, made where missing."""
+        """Create the VRRP authentication key `id` if it is missing, and return the name of its secret."""
         name = f"vip-key-{id}"
         self._make(f"secrets/{name}", lambda: secrets.token_bytes(32))
         return name
 
     def ensure_ha_keys(self, epoch: int, operator: str) -> str:
-        """What several coordinators need: the key of their record in etcd, and an identity for root on their hosts, who
-        has the fleet's authority anyway. Returns the pin of that."""
+        """Create the key that encrypts the etcd store, and a client certificate for root on the coordinator hosts.
+
+        Root can read the fleet CA key there anyway. Return the hash of the client certificate.
+        """
         self._make(f"secrets/store-key-{epoch}", lambda: secrets.token_bytes(32))
         key = identity.new_key()
         request = identity.new_csr(key, operator)
@@ -181,7 +182,7 @@ class Pki:
         return identity.certificate_hash(identity.Identity.load(self._directory / LOCAL_OPERATOR).certificate)
 
     def prune_vip_keys(self, id: int) -> None:
-        """Remove every other key of the virtual IP's adverts: an id that comes round again gets a new secret."""
+        """Delete every VRRP authentication key except `id`, so that a reused ID gets a new secret."""
         for path in (self._directory / "secrets").glob("vip-key-*"):
             if path.name != f"vip-key-{id}":
                 files.remove(path)
@@ -208,12 +209,12 @@ class Pki:
             return path.read_bytes()
         except FileNotFoundError as error:
             raise KubefortError(
-                f"{path} is missing, and another one in its place would not do",
-                "put it back from a copy; control-plane hosts have the cluster's in /var/lib/kubefort/secrets",
+                f"{path} is missing and cannot be regenerated",
+                "restore it from a backup; control-plane hosts keep the cluster's keys in /var/lib/kubefort/secrets",
             ) from error
 
     def _make_ca(self, stem: str, common_name: str, algorithm: KeyAlgorithm = "ECDSA-P256") -> CertificateAuthority:
-        """A key without its certificate is what a crash leaves: it is kept. The other way round the key is lost."""
+        """Create a CA if it is missing. A key left by a crash is reused; a certificate without its key is an error."""
         if not (self._directory / f"{stem}.crt").exists():
             self._make(f"{stem}.key", lambda: identity.new_key(algorithm))
             self._make(
@@ -226,8 +227,8 @@ class Pki:
         return CertificateAuthority(self._read(f"{stem}.crt").decode(), self._read(f"{stem}.key").decode())
 
 
-def _place(name: str, version: int) -> str:
-    """Where a version of a secret lies; the first one beside those that have no versions."""
+def _path_of(name: str, version: int) -> str:
+    """Return the relative path of a version of a secret. Version 1 has no directory of its own."""
     directory, rest = ("pki/cluster", name[4:]) if name.startswith("pki/") else ("secrets", name)
     return f"{directory}/{rest}" if version == 1 else f"{directory}/version-{version}/{rest}"
 
@@ -246,7 +247,7 @@ def _encryption_keys(config: Any) -> list[tuple[str, str]]:
 
 
 def _encryption_config(keys: Iterable[tuple[str, str]]) -> str:
-    """An API server's settings: the first key seals, each opens."""
+    """Return an API server EncryptionConfiguration. The first key encrypts; all keys decrypt."""
     lines = "".join(f"      - name: {name}\n        secret: {secret}\n" for name, secret in keys)
     return (
         "apiVersion: apiserver.config.k8s.io/v1\n"

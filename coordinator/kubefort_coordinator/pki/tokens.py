@@ -1,4 +1,4 @@
-"""Enrolment tokens in kubeadm's form, and how often somebody may guess."""
+"""Join tokens in kubeadm's format, and a rate limit on failed attempts."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from kubefort_coordinator.state.records import Records, TokenRecord
 LIFETIME_S = 24 * 3600.0
 _FORM = re.compile(r"([a-z0-9]{6})\.([a-z0-9]{16})")
 _ALPHABET = string.ascii_lowercase + string.digits
-_HINT = "make a new one with `kfctl token create`"
+_HINT = "create a new token with `kfctl token create`"
 _WINDOW_S = 60.0
 _TRIES_PER_ADDRESS = 10
 _TRIES_PER_TOKEN = 60
@@ -36,9 +36,9 @@ def _hash(secret: str) -> str:
 
 
 class RateLimit:
-    """Counts failures in the last minute: of each address, and of all addresses together for each token's public half.
+    """Counts failed attempts in the last minute, per address and per token ID.
 
-    So nobody guesses a secret from many addresses, and nobody who guesses keeps others with another token out.
+    An attacker thus cannot guess a secret from many addresses, or lock out hosts that use another token.
     """
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
@@ -46,20 +46,20 @@ class RateLimit:
         self._failures: collections.deque[tuple[float, str, str]] = collections.deque()
 
     def check(self, address: str, id: str) -> None:
-        """Raises Refused where `address` failed too often, or everybody together with the token `id`."""
+        """Raise Refused if there were too many failures from `address`, or from all addresses for the token `id`."""
         while self._failures and self._failures[0][0] < self._clock() - _WINDOW_S:
             self._failures.popleft()
         own = sum(each == address for _, each, _ in self._failures)
         same = sum(each == id for _, _, each in self._failures)
         if own >= _TRIES_PER_ADDRESS or same >= _TRIES_PER_TOKEN:
-            raise Refused("too many wrong tokens in the last minute", "wait a minute, then try again with a right one")
+            raise Refused("too many invalid tokens in the last minute", "wait a minute, then retry with a valid token")
 
     def failed(self, address: str, id: str) -> None:
         self._failures.append((self._clock(), address, id))
 
 
 class Tokens:
-    """Makes and spends tokens. The secret half is kept as a hash only."""
+    """Creates, checks and consumes join tokens. Only a hash of each token's secret is stored."""
 
     def __init__(self, records: Records, clock: Callable[[], float] = time.time) -> None:
         self._records = records
@@ -67,9 +67,9 @@ class Tokens:
         self._limit = RateLimit()
 
     def create(self, role: Role, lifetime_s: float = 0.0, uses: int = 0) -> str:
-        """A new token; 0 stands for 24 hours, and for one use. Expired ones are forgotten."""
+        """Return a new token, and delete long-expired ones. 0 selects the defaults: 24 hours and one use."""
         if lifetime_s < 0 or uses < 0:
-            raise InvalidInput("a token's lifetime and number of uses are not negative")
+            raise InvalidInput("a token's lifetime and number of uses must not be negative")
         for old in self._records.tokens():
             if old.expires < self._clock() - LIFETIME_S:
                 self._records.delete_token(old.id)
@@ -79,9 +79,9 @@ class Tokens:
         return f"{id}.{secret}"
 
     def check(self, token: str, address: str, *, spent_before: bool = False) -> TokenRecord:
-        """The record of a good token that `address` shows; raises Refused or InvalidInput, and counts the failure.
+        """Return the record of a valid token. Otherwise count a failure for `address`; raise Refused or InvalidInput.
 
-        With `spent_before` (the caller's answer got lost) it may be used up.
+        With `spent_before`, accept a token that has no uses left: the caller is retrying after a lost response.
         """
         id = token.partition(".")[0]
         self._limit.check(address, id)
@@ -94,18 +94,18 @@ class Tokens:
     def _check(self, token: str, spent_before: bool) -> TokenRecord:
         found = _FORM.fullmatch(token)
         if found is None:
-            raise InvalidInput("a token looks like abcdef.0123456789abcdef", _HINT)
+            raise InvalidInput("malformed token (expected the format abcdef.0123456789abcdef)", _HINT)
         record = self._records.token(found[1])
-        right = hmac.compare_digest(_hash(found[2]), record.secret_sha256 if record else _hash(""))
-        if record is None or not right:
-            raise Refused("this token is wrong", _HINT)
+        matches = hmac.compare_digest(_hash(found[2]), record.secret_sha256 if record else _hash(""))
+        if record is None or not matches:
+            raise Refused("this token is invalid", _HINT)
         if record.expires <= self._clock():
             moment = datetime.datetime.fromtimestamp(record.expires, datetime.timezone.utc)
             raise Refused(f"this token expired at {moment:%Y-%m-%d %H:%M:%S} UTC", _HINT)
         if record.uses_left < 1 and not spent_before:
-            raise Refused("this token is used up", _HINT)
+            raise Refused("this token has no uses left", _HINT)
         return record
 
     def consume(self, record: TokenRecord) -> None:
-        """One use less; to be called in the transaction that registers the host."""
+        """Count one use of a token. Call this in the transaction that registers the host."""
         self._records.put_token(msgspec.structs.replace(record, uses_left=record.uses_left - 1))

@@ -1,4 +1,4 @@
-"""Room on the coordinator's disk."""
+"""Check for free space on the coordinator's disk."""
 
 from __future__ import annotations
 
@@ -9,18 +9,18 @@ from kubefort.errors import KubefortError
 from kubefort.system import files
 
 RESERVE_BYTES = 512 << 20
-"""Bytes that stay free: etcd, which ends when it cannot write, may be on the same disk."""
+"""Bytes to keep free. etcd may share the disk, and exits if it cannot write."""
 
 
 def require_disk_space(directory: Path, size: int, what: str) -> None:
-    """Raises KubefortError where `size` bytes more would fill the disk; makes the folder where it is missing."""
+    """Create `directory` if needed. Raise KubefortError unless it has space for `size` bytes plus the reserve."""
     files.make_directory(directory, 0o700)
     free = shutil.disk_usage(directory).free
     if free < size + RESERVE_BYTES:
         raise disk_full_error(
-            directory, f"{free >> 20} MiB are free in {directory}, {what} needs {(size + RESERVE_BYTES) >> 20} MiB"
+            directory, f"{what} needs {(size + RESERVE_BYTES) >> 20} MiB, but {directory} has {free >> 20} MiB free"
         )
 
 
 def disk_full_error(directory: Path, message: str) -> KubefortError:
-    return KubefortError(message, f"make room (`df -h {directory}`), then try again")
+    return KubefortError(message, f"free up disk space (check with `df -h {directory}`), then try again")

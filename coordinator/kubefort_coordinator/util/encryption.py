@@ -1,6 +1,6 @@
-"""Files at rest: packed with gzip, then encrypted in age's format (https://age-encryption.org/v1).
+"""Encryption at rest: files are compressed with gzip, then encrypted with age (https://age-encryption.org/v1).
 
-So nobody depends on us to read them: `age --decrypt --identity KEY FILE | gunzip`.
+They can be read without Kubefort: `age --decrypt --identity KEY FILE | gunzip`.
 """
 
 from __future__ import annotations
@@ -16,59 +16,59 @@ from kubefort.errors import InvalidInput, KubefortError
 
 _GZIP = 16 + zlib.MAX_WBITS
 MAGIC = b"age-encryption.org/v1"
-"""What such a file begins with."""
+"""The first bytes of an age file."""
 TRIES = 10
-"""age refuses a passphrase that it would take long to check, by how fast the machine is at that moment."""
-_PIECE = 256 << 10
+"""Decryption attempts. age rejects a passphrase that looks too slow to check, which depends on the current load."""
+_CHUNK = 256 << 10
 
 
 def new_key() -> str:
-    """A private key, AGE-SECRET-KEY-1..."""
+    """Generate a private key (AGE-SECRET-KEY-1...)."""
     return str(pyrage.x25519.Identity.generate())
 
 
 def public_key(key: str) -> str:
-    """The public key, age1..., of a private one."""
+    """Return the public key (age1...) of a private key."""
     return str(pyrage.x25519.Identity.from_str(key.strip()).to_public())
 
 
 def encrypt_file(source: Path, target: Path, key: str) -> None:
-    """Write `source` into `target`, durably, so that only `key` opens it. Blocks; other threads go on."""
+    """Compress and encrypt `source` into `target` for the private `key`, and sync it. Blocks only this thread."""
     recipient = pyrage.x25519.Identity.from_str(key.strip()).to_public()
     with source.open("rb") as reader, target.open("wb") as writer:
         os.fchmod(writer.fileno(), 0o600)
-        pyrage.encrypt_io(io.BufferedReader(_Packed(reader), _PIECE), writer, [recipient])
+        pyrage.encrypt_io(io.BufferedReader(_CompressingReader(reader), _CHUNK), writer, [recipient])
         writer.flush()
         os.fsync(writer.fileno())
 
 
 def decrypt_file(source: Path, target: Path, key: str) -> None:
-    """The other way round; raises KubefortError where the file is damaged, or was sealed with another key. Blocks."""
+    """Reverse `encrypt_file`. Blocks. Raises KubefortError if the file is damaged or was encrypted for another key."""
     identity = pyrage.x25519.Identity.from_str(key.strip())
     with source.open("rb") as reader, target.open("wb") as writer:
         os.fchmod(writer.fileno(), 0o600)
         try:
-            pyrage.decrypt_io(reader, _Unpacking(writer), [identity])
+            pyrage.decrypt_io(reader, _DecompressingWriter(writer), [identity])
         except (pyrage.DecryptError, OSError, zlib.error) as error:
             raise KubefortError(
-                f"{source} cannot be decrypted: {error}",
-                "it is damaged, or was encrypted by another coordinator: take another copy",
+                f"cannot decrypt {source}: {error}",
+                "use another copy: this one is damaged, or was encrypted by another coordinator",
             ) from error
 
 
 def encrypt(content: bytes, secret: str) -> bytes:
-    """What is small, for whoever knows `secret`: a passphrase, or the holder of the key of age1..."""
+    """Encrypt `content` in memory. `secret` is a passphrase or an age public key (age1...)."""
     if not secret.startswith("age1"):
         return bytes(pyrage.passphrase.encrypt(content, secret))
     try:
         recipient = pyrage.x25519.Recipient.from_str(secret)
     except pyrage.RecipientError as error:
-        raise InvalidInput(f"{secret} is no public key of age's: {error}", "make a pair with `age-keygen`") from error
+        raise InvalidInput(f"{secret} is not an age public key: {error}", "create one with `age-keygen`") from error
     return bytes(pyrage.encrypt(content, [recipient]))
 
 
 def decrypt(content: bytes, secret: str) -> bytes:
-    """The other way round; `secret` is the passphrase, or the private key AGE-SECRET-KEY-1... Raises InvalidInput."""
+    """Reverse `encrypt` with the passphrase or the private key (AGE-SECRET-KEY-1...). Raises InvalidInput."""
     tries = 1 if secret.startswith("AGE-SECRET-KEY-") else TRIES
     while True:
         tries -= 1
@@ -80,33 +80,33 @@ def decrypt(content: bytes, secret: str) -> bytes:
             if tries and "xcessive work" in str(error):
                 continue
             raise InvalidInput(
-                f"the backup cannot be decrypted: {error}",
-                "give the passphrase that it was made with, or the private key that belongs to its public one",
+                f"cannot decrypt the backup: {error}",
+                "provide the backup's passphrase, or the private key that matches its age public key",
             ) from error
 
 
-class _Packed(io.RawIOBase):
-    """Reads what a file holds, compressed."""
+class _CompressingReader(io.RawIOBase):
+    """A stream that reads a file and returns its content compressed."""
 
     def __init__(self, source: BinaryIO) -> None:
         self._source, self._packer = source, zlib.compressobj(1, wbits=_GZIP)
-        self._left, self._ended = memoryview(b""), False
+        self._pending, self._ended = memoryview(b""), False
 
     def readable(self) -> bool:
         return True
 
     def readinto(self, buffer: memoryview) -> int:  # type: ignore[override]
-        while not self._left and not self._ended:
-            piece = self._source.read(_PIECE)
-            self._ended = not piece
-            self._left = memoryview(self._packer.compress(piece) if piece else self._packer.flush())
-        size = min(len(buffer), len(self._left))
-        buffer[:size], self._left = self._left[:size], self._left[size:]
+        while not self._pending and not self._ended:
+            chunk = self._source.read(_CHUNK)
+            self._ended = not chunk
+            self._pending = memoryview(self._packer.compress(chunk) if chunk else self._packer.flush())
+        size = min(len(buffer), len(self._pending))
+        buffer[:size], self._pending = self._pending[:size], self._pending[size:]
         return size
 
 
-class _Unpacking(io.BufferedIOBase):
-    """Writes into a file what it is given, uncompressed."""
+class _DecompressingWriter(io.BufferedIOBase):
+    """A stream that decompresses its input and writes it to a file."""
 
     def __init__(self, target: BinaryIO) -> None:
         self._target, self._unpacker = target, zlib.decompressobj(_GZIP)
@@ -114,6 +114,6 @@ class _Unpacking(io.BufferedIOBase):
     def writable(self) -> bool:
         return True
 
-    def write(self, piece: bytes) -> int:  # type: ignore[override]
-        self._target.write(self._unpacker.decompress(piece))
-        return len(piece)
+    def write(self, chunk: bytes) -> int:  # type: ignore[override]
+        self._target.write(self._unpacker.decompress(chunk))
+        return len(chunk)

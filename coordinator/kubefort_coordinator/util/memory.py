@@ -1,4 +1,4 @@
-"""Memory that was freed goes back to the system, so that a coordinator at rest is as small as a fresh one."""
+"""Return freed memory to the operating system, so that an idle coordinator stays as small as a new one."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import gc
 
 
 def trim() -> None:
-    """Collect garbage and have the C library give back what it kept (malloc_trim(3); nothing where it has none)."""
+    """Collect garbage and call malloc_trim(3), if the C library has it."""
     gc.collect()
     with contextlib.suppress(OSError, AttributeError):
         ctypes.CDLL(None).malloc_trim(0)

@@ -1,4 +1,4 @@
-"""One thing to wait for: something changed."""
+"""Wait for changes."""
 
 from __future__ import annotations
 
@@ -8,20 +8,20 @@ from kubefort.system.retry import within
 
 
 class Notifier:
-    """Counts changes; whoever remembers the count before looking misses none."""
+    """Counts changes. A waiter that reads `count` before it checks its condition misses none."""
 
     def __init__(self) -> None:
         self.count = 0
         self._event = asyncio.Event()
 
     def notify(self) -> None:
-        """Wake everybody who waits."""
+        """Wake all waiters."""
         self.count += 1
         self._event.set()
         self._event = asyncio.Event()
 
     async def wait(self, seen: int, timeout: float | None = None) -> bool:
-        """Wait until the count is beyond `seen`; False when `timeout` seconds passed before."""
+        """Wait until the count exceeds `seen`. Return False if `timeout` seconds pass first."""
         while self.count == seen:
             event = self._event
             if timeout is None:

@@ -1,1 +1,1 @@
-"""The coordinator's view of etcd: its members, and whether one may come or go."""
+"""etcd clients, leader election, quorum checks and snapshots."""

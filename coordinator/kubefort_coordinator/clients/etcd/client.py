@@ -1,4 +1,4 @@
-"""A small client of etcd's cluster and maintenance services, over its own gRPC interface (etcd 3.4 and above)."""
+"""A small gRPC client for etcd's cluster and maintenance services (etcd 3.4 and later)."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ _TRANSIENT = {
     grpc.StatusCode.CANCELLED,
     grpc.StatusCode.UNKNOWN,
 }
-# What etcd says (api/v3rpc/rpctypes/error.go).
+# Error messages from etcd (api/v3rpc/rpctypes/error.go).
 _NOT_A_LEARNER = "can only promote a learner member"
 _PEER_URL_EXISTS = "Peer URLs already exists"
 _NOT_LEADER = "not leader"
@@ -57,8 +57,13 @@ class Member:
 
 @dataclass(frozen=True)
 class MemberStatus:
-    """What one member says of itself. `db_size` in bytes, `db_in_use` without what is free again; `leader` is a
-    member's id, 0 without one; `errors` are alarms as well, of any member."""
+    """The status that one member reports.
+
+    Attributes:
+        db_size: The database size in bytes. `db_in_use` excludes free pages.
+        leader: The leader's member ID, or 0 if there is no leader.
+        errors: The member's errors, including the alarms of any member.
+    """
 
     endpoint: str
     member_id: int
@@ -73,10 +78,10 @@ class MemberStatus:
 
 
 class EtcdClient:
-    """Talks to the first of `endpoints` ("https://host:2379") that answers. Use as an async context manager.
+    """A client for the first of `endpoints` ("https://host:2379") that responds. Use as an async context manager.
 
-    Every call raises Unavailable where nobody answers or there is no quorum, and KubefortError where etcd refuses; all
-    may be repeated. `timeout` in seconds is for one endpoint. Certificates and key are PEM.
+    Every call is safe to retry. It raises Unavailable if no member responds or there is no quorum, and KubefortError if
+    etcd rejects the request. `timeout` is in seconds per endpoint. The certificates and the key are PEM.
     """
 
     def __init__(
@@ -94,118 +99,122 @@ class EtcdClient:
         await self.close()
 
     async def close(self) -> None:
-        """End all connections."""
+        """Close all connections."""
         channels, self._channels = self._channels, {}
         for channel in channels.values():
             await channel.close()
 
     async def members(self) -> tuple[Member, ...]:
-        """All members by name, as a quorum knows them."""
+        """Return all members sorted by name, from a linearizable read."""
         request = rpc_pb2.MemberListRequest(linearizable=True)
-        answer = await self._anywhere(lambda channel: _cluster(channel).MemberList(request, timeout=self.timeout))
-        return tuple(sorted(map(_member, answer.members), key=lambda m: (m.name, m.peer_urls)))
+        response = await self._call_any(lambda channel: _cluster(channel).MemberList(request, timeout=self.timeout))
+        return tuple(sorted(map(_member, response.members), key=lambda m: (m.name, m.peer_urls)))
 
     async def add_learner(self, peer_urls: Sequence[str]) -> Member:
-        """Add a learner; where a member with these URLs is there already, that one is returned."""
+        """Add a learner and return it. If a member with these peer URLs exists, return that member."""
         known = await self._by_peer_urls(peer_urls)
         if known:
             return known
         request = rpc_pb2.MemberAddRequest(peerURLs=peer_urls, isLearner=True)
         try:
-            answer = await self._anywhere(lambda channel: _cluster(channel).MemberAdd(request, timeout=self.timeout))
+            response = await self._call_any(lambda channel: _cluster(channel).MemberAdd(request, timeout=self.timeout))
         except KubefortError as error:
-            # An earlier try may have arrived although its answer was lost.
+            # An earlier attempt may have succeeded although its response was lost.
             known = await self._by_peer_urls(peer_urls) if _PEER_URL_EXISTS in error.message else None
             if known:
                 return known
             raise
-        return _member(answer.member)
+        return _member(response.member)
 
     async def promote(self, member_id: int) -> None:
-        """Make a learner a voting member; done already is fine. Raises NotInSync."""
+        """Promote a learner to a voting member, unless it already is one. Raises NotInSync if it lags."""
         request = rpc_pb2.MemberPromoteRequest(ID=member_id)
         try:
-            await self._anywhere(lambda channel: _cluster(channel).MemberPromote(request, timeout=self.timeout))
+            await self._call_any(lambda channel: _cluster(channel).MemberPromote(request, timeout=self.timeout))
         except KubefortError as error:
             if _NOT_A_LEARNER not in error.message:
                 raise
-            # etcd 3.4 answers the same for a learner that lags and for a member that votes already.
+            # etcd 3.4 returns the same error for a lagging learner and for a voting member.
             if any(m.id == member_id and m.is_learner for m in await self.members()):
                 name = f"the etcd member {member_id:x}"
                 raise NotInSync(f"{name} is not yet in sync with the leader") from error
 
     async def remove(self, member_id: int) -> None:
-        """Remove a member; removed already is fine. Whether it may go is quorum.may_remove's to say, before."""
+        """Remove a member if it exists. Check `quorum.remove_blocker` first."""
         request = rpc_pb2.MemberRemoveRequest(ID=member_id)
         try:
-            await self._anywhere(lambda channel: _cluster(channel).MemberRemove(request, timeout=self.timeout))
+            await self._call_any(lambda channel: _cluster(channel).MemberRemove(request, timeout=self.timeout))
         except KubefortError as error:
             if _NOT_FOUND not in error.message:
                 raise
 
     async def status(self, endpoint: str) -> MemberStatus:
-        """Status of the member behind one endpoint, which need not be among the client's own; alarms are errors."""
+        """Return the status of the member at `endpoint`, which need not be one of the client's endpoints."""
         try:
             stub = rpc_pb2_grpc.MaintenanceStub(self._channel(endpoint))
-            answer = await stub.Status(rpc_pb2.StatusRequest(), timeout=self.timeout)
+            response = await stub.Status(rpc_pb2.StatusRequest(), timeout=self.timeout)
         except grpc.aio.AioRpcError as error:
             raise translated(endpoint, error) from error
         return MemberStatus(
             endpoint=endpoint,
-            member_id=answer.header.member_id,
-            version=answer.version,
-            db_size=answer.dbSize,
-            leader=answer.leader,
-            raft_index=answer.raftIndex,
-            raft_applied_index=answer.raftAppliedIndex,
-            is_learner=answer.isLearner,
-            errors=tuple(answer.errors),
-            db_in_use=answer.dbSizeInUse,
+            member_id=response.header.member_id,
+            version=response.version,
+            db_size=response.dbSize,
+            leader=response.leader,
+            raft_index=response.raftIndex,
+            raft_applied_index=response.raftAppliedIndex,
+            is_learner=response.isLearner,
+            errors=tuple(response.errors),
+            db_in_use=response.dbSizeInUse,
         )
 
     async def full_members(self) -> tuple[int, ...]:
-        """Ids of members with the alarm NOSPACE: while there is one, etcd takes no more data."""
+        """Return the IDs of the members with a NOSPACE alarm. etcd rejects writes while there are any."""
         request = rpc_pb2.AlarmRequest(action=rpc_pb2.AlarmRequest.GET, alarm=rpc_pb2.NOSPACE)
-        answer = await self._anywhere(lambda channel: _maintenance(channel).Alarm(request, timeout=self.timeout))
-        return tuple(each.memberID for each in answer.alarms if each.alarm == rpc_pb2.NOSPACE)
+        response = await self._call_any(lambda channel: _maintenance(channel).Alarm(request, timeout=self.timeout))
+        return tuple(each.memberID for each in response.alarms if each.alarm == rpc_pb2.NOSPACE)
 
     async def clear_full(self, member_id: int) -> None:
-        """End a member's alarm NOSPACE."""
+        """Disarm a member's NOSPACE alarm."""
         action = rpc_pb2.AlarmRequest.DEACTIVATE
         request = rpc_pb2.AlarmRequest(action=action, memberID=member_id, alarm=rpc_pb2.NOSPACE)
-        await self._anywhere(lambda channel: _maintenance(channel).Alarm(request, timeout=self.timeout))
+        await self._call_any(lambda channel: _maintenance(channel).Alarm(request, timeout=self.timeout))
 
     async def revision(self) -> int:
-        """The number of the newest change, as a quorum knows it."""
+        """Return the current revision, from a linearizable read."""
         request = rpc_pb2.RangeRequest(key=b"\0", limit=1)
-        answer = await self._anywhere(lambda channel: rpc_pb2_grpc.KVStub(channel).Range(request, timeout=self.timeout))
-        return int(answer.header.revision)
+        response = await self._call_any(
+            lambda channel: rpc_pb2_grpc.KVStub(channel).Range(request, timeout=self.timeout)
+        )
+        return int(response.header.revision)
 
     async def compact(self, timeout: float) -> None:
-        """Forget every key's history up to now, and wait until its space is free."""
+        """Compact the key history up to the current revision, and wait until the space is freed."""
         request = rpc_pb2.CompactionRequest(revision=await self.revision(), physical=True)
         try:
-            await self._anywhere(lambda channel: rpc_pb2_grpc.KVStub(channel).Compact(request, timeout=timeout))
+            await self._call_any(lambda channel: rpc_pb2_grpc.KVStub(channel).Compact(request, timeout=timeout))
         except KubefortError as error:
             if _COMPACTED not in error.message:
                 raise
 
     async def defragment(self, endpoint: str, timeout: float) -> None:
-        """Give one member's free space back to its disk; it answers nobody meanwhile."""
+        """Defragment one member's database. The member serves no requests meanwhile."""
         try:
             await _maintenance(self._channel(endpoint)).Defragment(rpc_pb2.DefragmentRequest(), timeout=timeout)
         except grpc.aio.AioRpcError as error:
             raise translated(endpoint, error) from error
 
     async def count(self, prefix: str) -> int:
-        """How many keys begin with that."""
+        """Return the number of keys with this prefix."""
         end = prefix.encode()[:-1] + bytes([prefix.encode()[-1] + 1])
         request = rpc_pb2.RangeRequest(key=prefix.encode(), range_end=end, count_only=True)
-        answer = await self._anywhere(lambda channel: rpc_pb2_grpc.KVStub(channel).Range(request, timeout=self.timeout))
-        return int(answer.count)
+        response = await self._call_any(
+            lambda channel: rpc_pb2_grpc.KVStub(channel).Range(request, timeout=self.timeout)
+        )
+        return int(response.count)
 
     async def move_leader(self, endpoint: str, target_id: int) -> None:
-        """Let the leader, which is behind `endpoint`, hand over to a voting member; it leads no more: fine."""
+        """Transfer leadership from the member at `endpoint` to a voting member. Does nothing if it is not leader."""
         request = rpc_pb2.MoveLeaderRequest(targetID=target_id)
         try:
             await _maintenance(self._channel(endpoint)).MoveLeader(request, timeout=self.timeout)
@@ -214,23 +223,25 @@ class EtcdClient:
                 raise translated(endpoint, error) from error
 
     async def put(self, key: str, value: bytes) -> int:
-        """Write a key; returns the revision."""
+        """Write a key and return the revision."""
         request = rpc_pb2.PutRequest(key=key.encode(), value=value)
-        answer = await self._anywhere(lambda channel: rpc_pb2_grpc.KVStub(channel).Put(request, timeout=self.timeout))
-        return int(answer.header.revision)
+        response = await self._call_any(lambda channel: rpc_pb2_grpc.KVStub(channel).Put(request, timeout=self.timeout))
+        return int(response.header.revision)
 
     async def get(self, key: str) -> bytes | None:
-        """A key's value, None where there is none."""
+        """Return a key's value, or None if the key does not exist."""
         request = rpc_pb2.RangeRequest(key=key.encode(), limit=1)
-        answer = await self._anywhere(lambda channel: rpc_pb2_grpc.KVStub(channel).Range(request, timeout=self.timeout))
-        return answer.kvs[0].value if answer.kvs else None
+        response = await self._call_any(
+            lambda channel: rpc_pb2_grpc.KVStub(channel).Range(request, timeout=self.timeout)
+        )
+        return response.kvs[0].value if response.kvs else None
 
     async def snapshot(self, endpoint: str) -> AsyncIterator[bytes]:
-        """The database of one member, in chunks; the last 32 bytes are its SHA-256."""
+        """Yield a snapshot of one member's database in chunks. The last 32 bytes are its SHA-256."""
         stub = rpc_pb2_grpc.MaintenanceStub(self._channel(endpoint))
         try:
-            async for answer in stub.Snapshot(rpc_pb2.SnapshotRequest()):
-                yield answer.blob
+            async for response in stub.Snapshot(rpc_pb2.SnapshotRequest()):
+                yield response.blob
         except grpc.aio.AioRpcError as error:
             raise translated(endpoint, error) from error
 
@@ -244,7 +255,7 @@ class EtcdClient:
             self._channels[endpoint] = grpc.aio.secure_channel(target, self._credentials, options=OPTIONS)
         return self._channels[endpoint]
 
-    async def _anywhere(self, call: Callable[[Any], Awaitable[T]]) -> T:
+    async def _call_any(self, call: Callable[[Any], Awaitable[T]]) -> T:
         failure: KubefortError = Unavailable("no etcd endpoint is known")
         for endpoint in self.endpoints:
             try:
@@ -269,11 +280,11 @@ def _member(message: rpc_pb2.Member) -> Member:
 
 
 def translated(endpoint: str, error: grpc.RpcError | grpc.aio.AioRpcError) -> KubefortError:
-    """Unavailable where another try, or another member, may do."""
+    """Convert a gRPC error. Return Unavailable if a retry or another member may succeed."""
     details = (error.details() or error.code().name).removeprefix("etcdserver: ")
-    if error.code() in _TRANSIENT or "not supported for learner" in details:  # another member answers, or this one soon
-        return Unavailable(f"etcd at {endpoint} does not answer: {details}")
+    if error.code() in _TRANSIENT or "not supported for learner" in details:
+        return Unavailable(f"etcd at {endpoint} is unavailable: {details}")
     hint = ""
     if _NOT_ENOUGH_STARTED in details:
-        hint = "a member was added that has never started; start it, or remove it"
+        hint = "start or remove the member that was added but never started"
     return KubefortError(f"etcd at {endpoint} refused: {details}", hint)

@@ -1,4 +1,4 @@
-"""One leader: whose token stands under a key that ends with his lease."""
+"""Leader election in etcd. The leader's token is stored under a key that expires with its lease."""
 
 from __future__ import annotations
 
@@ -12,44 +12,45 @@ from kubefort_coordinator.clients.etcd.keyspace import Keyspace
 
 LEADER = "leader"
 LEASE_S = 6
-"""A dead leader is followed after so long; where etcd elects a leader of its own, it counts from then."""
+"""Seconds until a dead leader is replaced. An etcd leader election restarts this period."""
 RENEW_S = 1.0
 
 
 class Leadership:
-    """Kept alive by a thread of its own, which a busy coordinator does not keep up.
+    """A held lease. A dedicated thread renews it, so that a busy event loop cannot delay the renewal.
 
-    fence   the condition of every write: one who is deposed, and does not know yet, changes nothing
+    Attributes:
+        fence: The condition for every write, so that a leader that has lost the lease unnoticed changes nothing.
     """
 
     def __init__(self, keys: Keyspace, lease: int, token: bytes, since: float) -> None:
         self.fence = {LEADER: token}
         self._keys, self._lease, self._until = Keyspace(keys.access, keys.prefix), lease, since + LEASE_S
-        self._over = threading.Event()
-        self._thread = threading.Thread(target=self._keep, name="lease", daemon=True)
+        self._resigned = threading.Event()
+        self._thread = threading.Thread(target=self._run, name="lease", daemon=True)
         self._thread.start()
 
     @property
     def is_held(self) -> bool:
-        return not self._over.is_set() and time.monotonic() < self._until
+        return not self._resigned.is_set() and time.monotonic() < self._until
 
     def resign(self) -> None:
-        """Another one may lead at once."""
-        self._over.set()
+        """Revoke the lease, so that another coordinator can lead immediately."""
+        self._resigned.set()
         self._thread.join()
 
-    def _keep(self) -> None:
-        while not self._over.wait(RENEW_S) and self.is_held:
-            asked = time.monotonic()
+    def _run(self) -> None:
+        while not self._resigned.wait(RENEW_S) and self.is_held:
+            requested_at = time.monotonic()
             with contextlib.suppress(Unavailable):
-                self._until = asked + self._keys.renew(self._lease)
+                self._until = requested_at + self._keys.renew(self._lease)
         with contextlib.suppress(Unavailable):
             self._keys.revoke(self._lease)
         self._keys.close()
 
 
 def campaign(keys: Keyspace, name: str) -> Leadership | None:
-    """None where another one leads. Raises Unavailable."""
+    """Try to become the leader. Return None if another coordinator leads. Raises Unavailable."""
     if keys.get(LEADER):
         return None
     since, lease = time.monotonic(), keys.grant(LEASE_S)

@@ -1,4 +1,4 @@
-"""Keys below a prefix in etcd, changed under conditions, and leases. Blocks, for the store does."""
+"""Conditional writes and leases under one etcd key prefix. Calls block, because the store is synchronous."""
 
 from __future__ import annotations
 
@@ -15,26 +15,26 @@ from kubefort_coordinator.clients.etcd.client import OPTIONS, translated
 T = TypeVar("T")
 
 Access = tuple[Sequence[str], bytes, bytes, bytes]
-"""Endpoints; authority, certificate and key in PEM."""
+"""The endpoints, and the CA certificate, client certificate and key in PEM."""
 
 TIMEOUT_S = 1.5
-"""For one member: short, so that a lease outlives one that is dead."""
+"""Seconds per member. Short, so that a lease does not expire while a dead member is being tried."""
 
 
 class Keyspace:
-    """For one thread at a time. `access` is asked for each connection: members and certificates change.
+    """The keys under `prefix`. Not thread-safe. `access` is called per connection, as members and certificates change.
 
-    Methods raise Unavailable where no member answers; a write may then have been made, or may still be.
+    Methods raise Unavailable if no member responds. A write may then have been applied, or may still be applied later.
     """
 
     def __init__(self, access: Callable[[], Access], prefix: str) -> None:
         self.access, self.prefix = access, prefix
         self._channel: grpc.Channel | None = None
         self._endpoints: Sequence[str] = ()
-        self._turn = 0
+        self._index = 0
 
     def get(self, name: str) -> bytes:
-        """As a quorum knows it; b"" where there is none."""
+        """Return a key's value from a linearizable read, or b"" if the key does not exist."""
         request = rpc.RangeRequest(key=self._key(name))
         found = self._call(lambda channel: KVStub(channel).Range(request, timeout=TIMEOUT_S))
         return found.kvs[0].value if found.kvs else b""
@@ -46,9 +46,9 @@ class Keyspace:
         drop: tuple[str, str] | None = None,
         lease: int = 0,
     ) -> bool:
-        """All at once, where the keys of `only_if` have these values (b"": are not there); whether they had.
+        """Write atomically if the keys in `only_if` have these values (b"" means absent). Return whether they did.
 
-        drop   from this name up to, and without, that one
+        `drop` is a range of keys to delete, excluding its end.
         """
         request = rpc.TxnRequest()
         for name, value in only_if.items():
@@ -64,22 +64,22 @@ class Keyspace:
         return self._call(lambda channel: KVStub(channel).Txn(request, timeout=TIMEOUT_S)).succeeded
 
     def grant(self, seconds: int) -> int:
-        """A new lease."""
+        """Create a lease and return its ID."""
         request = rpc.LeaseGrantRequest(TTL=seconds)
         return self._call(lambda channel: LeaseStub(channel).LeaseGrant(request, timeout=TIMEOUT_S)).ID
 
     def renew(self, lease: int) -> int:
-        """The seconds that it has now; 0: it has ended."""
-        asked = [rpc.LeaseKeepAliveRequest(ID=lease)]
-        answers = self._call(lambda channel: [*LeaseStub(channel).LeaseKeepAlive(iter(asked), timeout=TIMEOUT_S)])
-        return max(0, answers[0].TTL) if answers else 0
+        """Renew a lease and return its TTL in seconds, or 0 if it has expired."""
+        requests = [rpc.LeaseKeepAliveRequest(ID=lease)]
+        responses = self._call(lambda channel: [*LeaseStub(channel).LeaseKeepAlive(iter(requests), timeout=TIMEOUT_S)])
+        return max(0, responses[0].TTL) if responses else 0
 
     def revoke(self, lease: int) -> None:
         request = rpc.LeaseRevokeRequest(ID=lease)
         self._call(lambda channel: LeaseStub(channel).LeaseRevoke(request, timeout=TIMEOUT_S))
 
     def close(self) -> None:
-        """The next call connects again."""
+        """Close the connection. The next call reconnects."""
         if self._channel is not None:
             self._channel.close()
         self._channel = None
@@ -88,19 +88,19 @@ class Keyspace:
         return f"{self.prefix}{name}".encode()
 
     def _call(self, call: Callable[[grpc.Channel], T]) -> T:
-        """At the member that answered last, then at each other one."""
+        """Call the member that responded last, then each of the others until one responds."""
         failures: list[KubefortError] = []
         while True:
             if self._channel is None:
                 self._endpoints, ca, certificate, key = self.access()
-                self._turn %= len(self._endpoints)
-                target = self._endpoints[self._turn].removeprefix("https://")
+                self._index %= len(self._endpoints)
+                target = self._endpoints[self._index].removeprefix("https://")
                 self._channel = grpc.secure_channel(target, grpc.ssl_channel_credentials(ca, key, certificate), OPTIONS)
             try:
                 return call(self._channel)
             except grpc.RpcError as error:
-                failures.append(translated(self._endpoints[self._turn], error))
+                failures.append(translated(self._endpoints[self._index], error))
                 self.close()
-                self._turn += 1
+                self._index += 1
                 if len(failures) >= len(self._endpoints):
                     raise Unavailable(failures[0].message) from error

@@ -1,4 +1,4 @@
-"""Copies of etcd's data: written durably, and restored by etcd's own tool before they count."""
+"""Save etcd snapshots durably, and verify them with a test restore."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ _PAGE = 512
 
 
 async def save(chunks: AsyncIterator[bytes], target: Path) -> int:
-    """Write a snapshot to `target`, which is there as a whole and checked, or not at all; its size in bytes.
+    """Verify a snapshot stream and write it to `target` atomically. Return its size in bytes.
 
-    The stream ends with the SHA-256 of all before it. Raises KubefortError where it does not fit, or cannot be written.
+    The stream ends with the SHA-256 of its content. Raises KubefortError on a checksum mismatch or a write error.
     """
     files.make_directory(target.parent, 0o700)
-    for left in target.parent.glob(".*.new"):  # by a coordinator that was killed: as large as all of etcd, each
-        left.unlink()
+    for leftover in target.parent.glob(".*.new"):  # left by a killed coordinator; each is as large as the database
+        leftover.unlink()
     temporary = target.with_name(f".{target.name}.new")
     digest, tail, size = hashlib.sha256(), b"", 0
     try:
@@ -39,20 +39,21 @@ async def save(chunks: AsyncIterator[bytes], target: Path) -> int:
             writer.flush()
             await asyncio.to_thread(os.fsync, writer.fileno())
         if size % _PAGE != _DIGEST or digest.digest() != tail:
-            raise KubefortError("the copy of etcd's data is damaged: its checksum is wrong", "try again")
+            raise KubefortError("the etcd snapshot is damaged: its checksum does not match", "try again")
         os.replace(temporary, target)
         files.sync_directory(target.parent)
     except OSError as error:
-        raise KubefortError(f"etcd's data cannot be copied to {target}: {error.strerror}", "free space") from error
+        hint = "free up disk space, then try again"
+        raise KubefortError(f"cannot save the etcd snapshot to {target}: {error.strerror}", hint) from error
     finally:
         temporary.unlink(missing_ok=True)
     return size
 
 
 async def check(tool: Path, snapshot: Path) -> Content:
-    """Restore a snapshot beside itself, as if it were needed, and read all that came of it; what it holds.
+    """Restore a snapshot into a temporary directory next to it, read the result, and return what it contains.
 
-    Raises KubefortError where it is worth nothing.
+    Raises KubefortError if the snapshot cannot be restored or is empty.
     """
     directory = snapshot.with_name(f"{snapshot.name}.restored")
     await asyncio.to_thread(shutil.rmtree, directory, ignore_errors=True)
@@ -62,5 +63,5 @@ async def check(tool: Path, snapshot: Path) -> Content:
     finally:
         await asyncio.to_thread(shutil.rmtree, directory, ignore_errors=True)
     if not found.keys:
-        raise KubefortError("the copy of etcd's data can be restored, but holds no keys", "try again")
+        raise KubefortError("the etcd snapshot can be restored, but contains no keys", "try again")
     return found

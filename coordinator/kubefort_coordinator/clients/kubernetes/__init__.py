@@ -1,1 +1,1 @@
-"""The coordinator's side of the Kubernetes API: a small client, and the objects kubeadm would make."""
+"""A small Kubernetes API client, and the objects that kubeadm would create."""

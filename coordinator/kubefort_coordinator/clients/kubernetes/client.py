@@ -1,7 +1,7 @@
-"""A small client of the Kubernetes API: JSON over mutually authenticated TLS, server-side apply, and nodes.
+"""A small Kubernetes API client: JSON over mutual TLS, server-side apply, and node helpers.
 
-ApiError      a server answered and refused (KubefortError)
-Unavailable   none answered, or none can at the moment: trying again makes sense
+ApiError      a server rejected the request (a KubefortError)
+Unavailable   no server responded, or all are temporarily failing; the caller can retry
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ _BUSY = {429, 500, 502, 503, 504}
 
 
 class ApiError(KubefortError):
-    """The API server said no: `code` is HTTP's, `reason` that of the Status object ("NotFound", "Conflict", ...)."""
+    """The API server rejected a request. `code` is the HTTP status, `reason` the Status reason, such as "NotFound"."""
 
     def __init__(self, code: int, reason: str, message: str) -> None:
         super().__init__(f"the API server refused ({code} {reason}): {message}")
@@ -35,10 +35,10 @@ class ApiError(KubefortError):
 
 
 class KubernetesClient:
-    """Talks to the first of `servers` ("https://host:6443") that answers; nothing is kept open between requests.
+    """A client for the first of `servers` ("https://host:6443") that responds. It keeps no connections open.
 
-    Every method raises Unavailable where no server answers properly, and ApiError where one refuses. `timeout` in
-    seconds is for one request to one server; certificates and key are PEM.
+    Every method raises Unavailable if no server gives a valid response, and ApiError if one rejects the request.
+    `timeout` is in seconds per request and server. The certificates and the key are PEM.
     """
 
     def __init__(
@@ -58,16 +58,15 @@ class KubernetesClient:
     async def request(
         self, method: str, path: str, body: object = None, content_type: str = "application/json"
     ) -> Object:
-        """One request, tried on each server in turn; the answer's JSON. `body` is encoded as JSON.
+        """Send a request to each server until one responds, and return the JSON response. `body` is encoded as JSON.
 
-        A request may arrive twice: where its answer was lost it is sent to the next server. So everything that this
-        client sends may be repeated without harm.
+        If a response is lost, the request is sent to the next server, so every request must be idempotent.
         """
-        return await self._ask(
+        return await self._send(
             _document, method, path, b"" if body is None else json.dumps(body).encode(), content_type
         )
 
-    async def _ask(
+    async def _send(
         self,
         read: Callable[[str, http.Response], T],
         method: str,
@@ -75,13 +74,13 @@ class KubernetesClient:
         body: bytes = b"",
         content_type: str = "application/json",
     ) -> T:
-        """What `read` makes of the first answer for which it does not raise Unavailable."""
+        """Return the result of `read` for the first response for which it does not raise Unavailable."""
         failure = Unavailable("no API server is known")
         for index in self._order():
             server = self.servers[index]
             try:
-                answer = await http.request(self._context, server, method, path, body, content_type, self.timeout)
-                found = read(server, answer)
+                response = await http.request(self._context, server, method, path, body, content_type, self.timeout)
+                found = read(server, response)
             except Unavailable as error:
                 failure = error
                 continue
@@ -90,28 +89,28 @@ class KubernetesClient:
         raise failure
 
     async def ready(self) -> tuple[bool, str]:
-        """Whether a server's /readyz says ok, and in words why not. Never raises."""
+        """Return whether /readyz succeeds on any server and, if not, the reason. Never raises."""
         try:
-            await self._ask(_readyz, "GET", "/readyz?verbose=1")
+            await self._send(_readyz, "GET", "/readyz?verbose=1")
         except Unavailable as error:
             return False, error.message
         return True, ""
 
     async def version(self) -> str:
-        """The server's version, like v1.36.2."""
+        """Return the server version, such as "v1.36.2"."""
         return str((await self.request("GET", "/version"))["gitVersion"])
 
     async def metrics(self) -> str:
-        """The server's metrics in Prometheus' text format, some megabytes."""
-        return await self._ask(_text, "GET", "/metrics")
+        """Return the server's metrics in the Prometheus text format (several megabytes)."""
+        return await self._send(_text, "GET", "/metrics")
 
     async def pod_log(self, namespace: str, name: str, container: str) -> str:
         """Return the end of the log of a container's latest run: at most 200 lines and 64 KiB."""
         query = urlencode({"container": container, "tailLines": 200, "limitBytes": 65536})
-        return await self._ask(_text, "GET", f"{object_path('v1', KNOWN[('v1', 'Pod')], namespace, name)}/log?{query}")
+        return await self._send(_text, "GET", f"{object_path('v1', KNOWN[('v1', 'Pod')], namespace, name)}/log?{query}")
 
     async def get(self, kind: str, name: str, namespace: str = "", api_version: str = "v1") -> Object | None:
-        """An object, or None where there is none."""
+        """Return an object, or None if it does not exist."""
         path = object_path(api_version, await self._kind(api_version, kind), namespace, name)
         try:
             return await self.request("GET", path)
@@ -123,7 +122,7 @@ class KubernetesClient:
     async def list(
         self, kind: str, namespace: str = "", api_version: str = "v1", labels: str = "", fields: str = ""
     ) -> list[Object]:
-        """Objects of a kind, of all namespaces where none is named; `labels` and `fields` are selectors."""
+        """List the objects of a kind, by default in all namespaces. `labels` and `fields` are selectors."""
         return [each async for page in self.pages(kind, namespace, api_version, labels, fields) for each in page]
 
     async def pages(
@@ -142,33 +141,33 @@ class KubernetesClient:
             query["continue"] = following
 
     async def apply(self, wanted: Object) -> Object:
-        """Server-side apply (field manager kubefort, forced); creates where missing. Works for any kind."""
+        """Create or update an object of any kind with a forced server-side apply, as the field manager kubefort."""
         query = urlencode({"fieldManager": FIELD_MANAGER, "force": "true"})
         try:
             return await self.request("PATCH", f"{await self._path_of(wanted)}?{query}", wanted, APPLY)
         except ApiError as error:
-            raise _not_yet(error) from error
+            raise _as_transient(error) from error
 
     async def create_if_missing(self, wanted: Object) -> bool:
-        """Create; False where it was there already (left as it is)."""
+        """Create an object. If it already exists, leave it unchanged and return False."""
         path = (await self._path_of(wanted)).rpartition("/")[0]
         try:
             await self.request("POST", f"{path}?{urlencode({'fieldManager': FIELD_MANAGER})}", wanted)
         except ApiError as error:
             if error.reason == "AlreadyExists":
                 return False
-            raise _not_yet(error) from error
+            raise _as_transient(error) from error
         return True
 
     async def patch(self, kind: str, name: str, patch: Object, namespace: str = "", api_version: str = "v1") -> Object:
-        """JSON merge patch: null removes, a list replaces a list."""
+        """Apply a JSON merge patch: null removes a field, and a list replaces a list."""
         path = object_path(api_version, await self._kind(api_version, kind), namespace, name)
         return await self.request("PATCH", f"{path}?{urlencode({'fieldManager': FIELD_MANAGER})}", patch, MERGE)
 
     async def delete(
         self, kind: str, name: str, namespace: str = "", api_version: str = "v1", *, force: bool = False
     ) -> bool:
-        """False where there was none. `force`: at once, without a word of its kubelet."""
+        """Delete an object and return whether it existed. With `force`, do not wait for the kubelet to confirm."""
         path = object_path(api_version, await self._kind(api_version, kind), namespace, name)
         try:
             await self.request("DELETE", f"{path}?gracePeriodSeconds=0" if force else path)
@@ -179,33 +178,33 @@ class KubernetesClient:
         return True
 
     async def evict(self, namespace: str, name: str, api_version: str = "policy/v1") -> str:
-        """Ask that a pod be evicted: "" where it is going or gone, else why not now, in the API's words.
+        """Request a pod's eviction. Return "" if it is terminating or gone, otherwise the API's reason for refusing.
 
-        `api_version` of the Eviction: policy/v1 from 1.22 on, policy/v1beta1 before.
+        `api_version` is that of the Eviction: policy/v1 from 1.22 on, policy/v1beta1 before.
         """
         path = f"{object_path('v1', KNOWN[('v1', 'Pod')], namespace, name)}/eviction"
         metadata = {"name": name, "namespace": namespace}
         wanted = json.dumps({"apiVersion": api_version, "kind": "Eviction", "metadata": metadata}).encode()
-        return await self._ask(_eviction, "POST", path, wanted)
+        return await self._send(_eviction, "POST", path, wanted)
 
     async def node_ready(self, name: str) -> tuple[bool, str]:
-        """Whether the node is there and Ready, and in words why not."""
+        """Return whether the node exists and is Ready and, if not, the reason."""
         node = await self.get("Node", name)
         if node is None:
             return False, f"the node {name} has not registered yet"
         return readiness(node)
 
     async def patch_node(self, name: str, patch: Object) -> Object:
-        """JSON merge patch of a node; {} changes nothing. Unavailable when it names a version that is past."""
+        """Apply a JSON merge patch to a node; {} changes nothing. Raises Unavailable for a stale resourceVersion."""
         try:
             return await self.patch("Node", name, patch)
         except ApiError as error:
             if error.reason == "Conflict":
-                raise Unavailable(f"the node {name} was changed by somebody else meanwhile") from error
+                raise Unavailable(f"the node {name} was modified concurrently") from error
             raise
 
     async def delete_node(self, name: str) -> bool:
-        """False where there was none."""
+        """Delete a node and return whether it existed."""
         return await self.delete("Node", name)
 
     def _order(self) -> Sequence[int]:
@@ -232,13 +231,13 @@ class KubernetesClient:
             if "/" not in resource["name"]:
                 self._kinds[(api_version, resource["kind"])] = Kind(resource["name"], bool(resource["namespaced"]))
         if (api_version, kind) not in self._kinds:
-            # A definition that was applied a moment ago is served a moment later.
+            # A new CustomResourceDefinition takes a moment to be served.
             raise Unavailable(f"the API server does not serve {kind} of {api_version} (yet)")
         return self._kinds[(api_version, kind)]
 
 
 def readiness(node: Object) -> tuple[bool, str]:
-    """Whether a Node object is Ready, and in words why not."""
+    """Return whether a Node object is Ready and, if not, the reason."""
     name = node["metadata"]["name"]
     conditions = node.get("status", {}).get("conditions") or []
     ready = next((c for c in conditions if c.get("type") == "Ready"), None)
@@ -250,67 +249,70 @@ def readiness(node: Object) -> tuple[bool, str]:
     return False, f"the node {name} is not Ready: {why}"
 
 
-def _readyz(server: str, answer: http.Response) -> None:
-    if answer.code != 200:
-        raise Unavailable(f"{server} is not ready: {_failed_checks(answer)}")
+def _readyz(server: str, response: http.Response) -> None:
+    if response.code != 200:
+        raise Unavailable(f"{server} is not ready: {_failed_checks(response)}")
 
 
-def _eviction(server: str, answer: http.Response) -> str:
-    """Why the pod does not go now; "" where it is going or gone."""
+def _eviction(server: str, response: http.Response) -> str:
+    """Return why the eviction was refused, or "" if the pod is terminating or gone."""
     try:
-        said = json.loads(answer.body)
+        status = json.loads(response.body)
     except ValueError:
-        said = {}
-    if not isinstance(said, dict):  # a proxy's answer
-        said = {}
-    causes = (said.get("details") or {}).get("causes") or []
-    budget = said.get("reason") == "TooManyRequests" or "PodDisruptionBudget" in str(said.get("message"))
-    # A namespace that is being deleted takes no evictions, and its pods go a moment later.
-    ending = any(cause.get("reason") == "NamespaceTerminating" for cause in causes)
-    if answer.code >= 400 and (budget or ending):
-        return "; ".join(cause["message"] for cause in causes if cause.get("message")) or str(said["message"])
+        status = {}
+    if not isinstance(status, dict):  # a response from a proxy
+        status = {}
+    causes = (status.get("details") or {}).get("causes") or []
+    budget = status.get("reason") == "TooManyRequests" or "PodDisruptionBudget" in str(status.get("message"))
+    # A terminating namespace rejects evictions, but its pods are deleted shortly afterwards.
+    terminating = any(cause.get("reason") == "NamespaceTerminating" for cause in causes)
+    if response.code >= 400 and (budget or terminating):
+        return "; ".join(cause["message"] for cause in causes if cause.get("message")) or str(status["message"])
     try:
-        _document(server, answer)
+        _document(server, response)
     except ApiError as error:
         if error.code != 404:
             raise
     return ""
 
 
-def _text(server: str, answer: http.Response) -> str:
-    if answer.code != 200:
-        _document(server, answer)
-        raise Unavailable(f"{server} answered {answer.code}")
-    return answer.body.decode(errors="replace")
+def _text(server: str, response: http.Response) -> str:
+    if response.code != 200:
+        _document(server, response)
+        raise Unavailable(f"{server} returned HTTP {response.code}")
+    return response.body.decode(errors="replace")
 
 
-def _document(server: str, answer: http.Response) -> Object:
+def _document(server: str, response: http.Response) -> Object:
     try:
-        document = json.loads(answer.body) if answer.body else {}
+        document = json.loads(response.body) if response.body else {}
     except ValueError:
-        document = {"message": answer.body[:500].decode(errors="replace").strip()}
-        if answer.code < 400:
-            raise Unavailable(f"{server} answered with something that is not JSON") from None
-    if answer.code < 400 and isinstance(document, dict):
+        document = {"message": response.body[:500].decode(errors="replace").strip()}
+        if response.code < 400:
+            raise Unavailable(f"{server} returned a response that is not JSON") from None
+    if response.code < 400 and isinstance(document, dict):
         return document
     status = document if isinstance(document, dict) else {}
     message, reason = str(status.get("message", "")), str(status.get("reason", ""))
-    if answer.code in _BUSY:
-        raise Unavailable(f"{server} cannot answer now ({answer.code}): {message or reason or 'no reason given'}")
-    raise ApiError(answer.code, reason, message)
+    if response.code in _BUSY:
+        raise Unavailable(f"{server} is unavailable ({response.code}): {message or reason or 'no reason given'}")
+    raise ApiError(response.code, reason, message)
 
 
-def _not_yet(error: ApiError) -> KubefortError:
-    """A server that has just become ready makes the system namespaces a moment later; and who applies by force can only
-    have met somebody else who wrote at the same moment."""
+def _as_transient(error: ApiError) -> KubefortError:
+    """Convert transient errors to Unavailable.
+
+    A new API server creates the system namespaces shortly after it is ready, and a forced apply can only conflict with
+    a concurrent write.
+    """
     if error.reason == "Conflict":
-        return Unavailable(f"somebody else changed it at the same moment: {error.message}")
+        return Unavailable(f"the object was modified concurrently: {error.message}")
     if error.code == 404 and "namespaces " in error.message:
-        return Unavailable(f"the namespace is not there yet: {error.message}")
+        return Unavailable(f"the namespace does not exist yet: {error.message}")
     return error
 
 
-def _failed_checks(answer: http.Response) -> str:
-    lines = answer.body.decode(errors="replace").splitlines()
+def _failed_checks(response: http.Response) -> str:
+    lines = response.body.decode(errors="replace").splitlines()
     failed = [line[3:].split(" ", 1)[0] for line in lines if line.startswith("[-]")]
-    return ", ".join(failed) or f"{answer.code} {' '.join(lines)[:200]}"
+    return ", ".join(failed) or f"{response.code} {' '.join(lines)[:200]}"

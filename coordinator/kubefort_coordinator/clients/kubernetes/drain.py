@@ -1,6 +1,6 @@
-"""Which pods of a node must go before its kubelet is changed, and which may not be made to; pure but for `evict`.
+"""Select, evict and delete the pods of a node that is being drained.
 
-As `kubectl drain` does it: DaemonSets' pods and static pods stay, finished ones do not count.
+As in `kubectl drain`, DaemonSet pods and static pods stay. Finished pods are ignored.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from kubefort_coordinator.clients.kubernetes.client import KubernetesClient
 Object = dict[str, Any]
 
 LAST_PHASE = 27
-"""Before this minor a deleted pod gets no last phase (KEP-3329), and may linger for a minute after its containers."""
+"""Before this minor, a deleted pod gets no terminal phase (KEP-3329) and can outlast its containers by a minute."""
 _MIRROR = "kubernetes.io/config.mirror"
 _FINISHED = ("Succeeded", "Failed")
 _EVICTION_V1 = 22
@@ -24,7 +24,7 @@ _EVICTION_V1 = 22
 
 
 def full_name(pod: Object) -> str:
-    """namespace/name"""
+    """Return the pod's namespace/name."""
     return f"{pod['metadata']['namespace']}/{pod['metadata']['name']}"
 
 
@@ -34,7 +34,7 @@ def _owner(pod: Object) -> str:
 
 
 def is_stuck_terminating(pod: Object) -> bool:
-    """It was told to go, and by its kubelet's word none of its containers runs."""
+    """Return whether a pod is being deleted and its kubelet reports no running containers."""
     status = pod.get("status") or {}
     containers = [*status.get("initContainerStatuses", ()), *status.get("containerStatuses", ())]
     ended = bool(containers) and not any("running" in each.get("state", {}) for each in containers)
@@ -42,7 +42,7 @@ def is_stuck_terminating(pod: Object) -> bool:
 
 
 def _finished(pod: Object) -> bool:
-    """One that lingers is, unless its successor may need its name, or its volume."""
+    """Return whether a pod is finished. A stuck terminating pod is, unless a replacement needs its name or volume."""
     if (pod.get("status") or {}).get("phase") in _FINISHED:
         return True
     return is_stuck_terminating(pod) and _owner(pod) == "ReplicaSet" and not _has(pod, "persistentVolumeClaim")
@@ -53,7 +53,7 @@ def _has(pod: Object, kind: str) -> bool:
 
 
 def evictable(pods: Iterable[Object]) -> list[Object]:
-    """The pods that a drain moves, those that are going already among them."""
+    """Return the pods that a drain evicts, including those that are already terminating."""
     return [
         pod
         for pod in pods
@@ -64,42 +64,40 @@ def evictable(pods: Iterable[Object]) -> list[Object]:
 
 
 def eviction_blocker(pod: Object, settings: DrainSettings) -> str:
-    """Why a pod may not be evicted under these settings; "" where it may."""
+    """Return why these settings forbid evicting a pod, or "" if they allow it."""
     if "deletionTimestamp" in pod["metadata"]:
         return ""
     if not _owner(pod) and not settings.delete_unmanaged_pods:
-        return (
-            f"pod {full_name(pod)} belongs to nobody who would start it again (allow it with --delete-unmanaged-pods)"
-        )
+        return f"pod {full_name(pod)} has no controller to recreate it (allow it with --delete-unmanaged-pods)"
     if _has(pod, "emptyDir") and not settings.delete_emptydir_data:
         return f"pod {full_name(pod)} would lose the data in its emptyDir volume (allow it with --delete-emptydir-data)"
     return ""
 
 
 async def pods_of(kubernetes: KubernetesClient, node: str) -> list[Object]:
-    """The pods of a node that a drain moves."""
+    """Return the pods on a node that a drain evicts."""
     return evictable(await kubernetes.list("Pod", fields=f"spec.nodeName={node}"))
 
 
 async def evict(kubernetes: KubernetesClient, pods: Iterable[Object], oldest: Version) -> list[str]:
-    """Ask that these go; what is waited for, in sentences. `oldest`: version of the oldest API server."""
+    """Evict these pods, and return a "waiting for" text for each. `oldest` is the oldest API server's version."""
     api_version = "policy/v1" if oldest.minor >= _EVICTION_V1 else "policy/v1beta1"
     waits = []
     for pod in pods:
         metadata = pod["metadata"]
         if "deletionTimestamp" in metadata:
-            waits.append(f"pod {full_name(pod)} to end")
+            waits.append(f"pod {full_name(pod)} to terminate")
             continue
         why = await kubernetes.evict(metadata["namespace"], metadata["name"], api_version)
-        waits.append(f"pod {full_name(pod)} to be evicted ({why})" if why else f"pod {full_name(pod)} to end")
+        waits.append(f"pod {full_name(pod)} to be evicted ({why})" if why else f"pod {full_name(pod)} to terminate")
     return waits
 
 
 async def delete(kubernetes: KubernetesClient, pods: Iterable[Object]) -> list[str]:
-    """Delete these whatever a PodDisruptionBudget says; what is waited for."""
+    """Delete these pods, ignoring PodDisruptionBudgets, and return a "waiting for" text for each."""
     waits = []
     for pod in pods:
         if "deletionTimestamp" not in pod["metadata"]:
             await kubernetes.delete("Pod", pod["metadata"]["name"], pod["metadata"]["namespace"])
-        waits.append(f"pod {full_name(pod)} to end")
+        waits.append(f"pod {full_name(pod)} to terminate")
     return waits

@@ -1,4 +1,4 @@
-"""Applying objects to a cluster, with the exceptions that kubeadm makes for what operators are known to change."""
+"""Apply objects to a cluster. Like kubeadm, preserve the settings that operators commonly edit."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ Object = dict[str, Any]
 
 
 async def install(api: KubernetesClient, objects: Iterable[Object]) -> None:
-    """Apply each in order; may be repeated. Raises what the client raises, at the first object that fails.
+    """Apply the objects in order; safe to repeat. Raises the client's error at the first object that fails.
 
     An edited Corefile and the number of CoreDNS replicas are kept. An unedited Corefile follows the CoreDNS version.
     """

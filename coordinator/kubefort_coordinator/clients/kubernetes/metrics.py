@@ -1,4 +1,4 @@
-"""What an upgrade wants to know of an API server's metrics (Prometheus' text format). Pure."""
+"""Parse the API server metrics that upgrade checks use, from the Prometheus text format. No I/O."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ _LABEL = re.compile(r'(\w+)="((?:[^"\\]|\\.)*)"')
 
 @dataclass(frozen=True)
 class Requests:
-    """How many requests for objects were answered, and how many of them with a server error, since a server began."""
+    """The number of resource requests since a server started, and how many of them failed with a server error."""
 
     answered: int = 0
     failed: int = 0
 
     def since(self, before: Requests) -> Requests:
-        """What came after `before`; all of it where the server began anew meanwhile."""
+        """Return the increase since `before`, or the full counts if the server has restarted since."""
         if self.answered < before.answered or self.failed < before.failed:
             return self
         return Requests(self.answered - before.answered, self.failed - before.failed)
@@ -28,7 +28,7 @@ class Requests:
 
 @dataclass(frozen=True)
 class DeprecatedApi:
-    """An API that somebody asked for since the server began; `removed` is the first minor without it, like 1.25."""
+    """A deprecated API requested since the server started. `removed` is the first release without it, like 1.25."""
 
     group: str
     version: str
@@ -41,7 +41,7 @@ class DeprecatedApi:
 
 
 def requests(text: str) -> Requests:
-    """Sums apiserver_request_total. Health checks are no requests for objects: /readyz fails on purpose."""
+    """Sum apiserver_request_total for resource requests. Health checks are excluded, as /readyz fails by design."""
     answered = failed = 0
     for labels, value in _samples(text, "apiserver_request_total"):
         if labels.get("resource"):
@@ -51,7 +51,7 @@ def requests(text: str) -> Requests:
 
 
 def deprecated(text: str) -> set[DeprecatedApi]:
-    """Reads apiserver_requested_deprecated_apis (1.19 and above); without those that no release is known to remove."""
+    """Return the APIs in apiserver_requested_deprecated_apis (1.19 and later) that have a removal release."""
     return {
         DeprecatedApi(labels.get("group", ""), labels["version"], labels["resource"], labels["removed_release"])
         for labels, value in _samples(text, "apiserver_requested_deprecated_apis")

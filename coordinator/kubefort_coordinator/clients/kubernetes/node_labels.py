@@ -1,4 +1,4 @@
-"""Labels, taints, annotation and pod networks of nodes, as kubeadm sets them (phases/markcontrolplane, patchnode)."""
+"""Set node labels, taints, annotations and pod CIDRs as kubeadm does (phases/markcontrolplane, patchnode)."""
 
 from __future__ import annotations
 
@@ -15,19 +15,19 @@ CRI_SOCKET = {"kubeadm.alpha.kubernetes.io/cri-socket": "unix:///run/containerd/
 
 
 def label_change_patch(current: Object, change: NodeChange) -> Object:
-    """A merge patch as from `mark_node`, for what an operator changes about the node `current`."""
+    """Return the merge patch that applies an operator's change to the node `current`. See `node_patch`."""
     present = current["metadata"].get("labels") or {}
     labels = {key: value for key, value in change.labels.items() if present.get(key) != value}
     taints = list((current.get("spec") or {}).get("taints") or [])
-    left = [taint for taint in taints if not _named(taint["key"], taint["effect"], change.untaint)]
-    merged = merge_taints(left, [_object(taint) for taint in change.taints])
+    remaining = [taint for taint in taints if not _named(taint["key"], taint["effect"], change.untaint)]
+    merged = merge_taints(remaining, [_object(taint) for taint in change.taints])
     return _patch(current, {"labels": labels} if labels else {}, {"taints": merged} if merged != taints else {})
 
 
 def apply_label_change(
     labels: dict[str, str], taints: tuple[Taint, ...], change: NodeChange
 ) -> tuple[dict[str, str], tuple[Taint, ...]]:
-    """Labels and taints that a node shall have after the change."""
+    """Return the labels and taints that result from a change."""
     changed = {key: value for key, value in (labels | change.labels).items() if value is not None}
     kept = {(t.key, t.effect): t for t in taints if not _named(t.key, t.effect, change.untaint)}
     return changed, tuple((kept | {(t.key, t.effect): t for t in change.taints}).values())
@@ -42,10 +42,10 @@ def _object(taint: Taint) -> Object:
 
 
 def node_patch(current: Object, node: Node, cluster: Cluster) -> Object:
-    """A merge patch for KubernetesClient.patch_node; {} when the node (`current`, from get) is as it should be.
+    """Return a merge patch for KubernetesClient.patch_node, or {} if the node object `current` is up to date.
 
-    What others put on the node stays. The patch names the version it was made for: when the node changed meanwhile,
-    patch_node raises Unavailable, and the caller reads the node and tries again.
+    Labels and taints from other sources are kept. The patch includes the resourceVersion: if the node has changed
+    meanwhile, patch_node raises Unavailable, and the caller must read the node and try again.
     """
     table = rules(parse(cluster.kubernetes_version))
     is_control_plane = node.role == CONTROL_PLANE
@@ -82,14 +82,14 @@ def _spec(present: Object, wanted_taints: list[Object], pod_cidrs: tuple[str, ..
     merged = merge_taints(taints, wanted_taints)
     if merged != taints:
         spec["taints"] = merged
-    # The API lets it be set once and never changed.
+    # podCIDR is immutable once set.
     if pod_cidrs and not present.get("podCIDR"):
         spec |= {"podCIDR": pod_cidrs[0], "podCIDRs": list(pod_cidrs)}
     return spec
 
 
 def merge_taints(present: list[Object], wanted: list[Object]) -> list[Object]:
-    """`present` with those of `wanted` that are missing or have another value; key and effect are what identifies."""
+    """Return `present`, with the taints in `wanted` added or updated. Key and effect identify a taint."""
     by_identity = {(t["key"], t["effect"]): t for t in wanted}
     kept: list[Object] = []
     for taint in present:

@@ -1,4 +1,4 @@
-"""Where objects of a kind are found: a table for the kinds we make ourselves; others are asked of the server."""
+"""Build API paths. The kinds that Kubefort uses are listed here; the client discovers the others."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from urllib.parse import quote
 
 @dataclass(frozen=True)
 class Kind:
-    """A kind's plural, as paths name it, and whether its objects lie in namespaces."""
+    """A kind's plural resource name, and whether it is namespaced."""
 
     plural: str
     namespaced: bool
@@ -36,12 +36,12 @@ KNOWN: dict[tuple[str, str], Kind] = {
 
 
 def group_path(api_version: str) -> str:
-    """/api/v1 for the core group, /apis/GROUP/VERSION for any other."""
+    """Return /api/v1 for the core group, and /apis/GROUP/VERSION for any other."""
     return f"/apis/{api_version}" if "/" in api_version else f"/api/{api_version}"
 
 
 def object_path(api_version: str, kind: Kind, namespace: str = "", name: str = "") -> str:
-    """Path of one object, or (without a name) of all; of all namespaces where none is named."""
+    """Return the path of an object or, without `name`, of its collection (by default in all namespaces)."""
     path = group_path(api_version)
     if kind.namespaced and namespace:
         path += f"/namespaces/{quote(namespace, safe='')}"

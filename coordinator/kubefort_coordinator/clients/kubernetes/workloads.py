@@ -1,5 +1,4 @@
-"""Deployments, StatefulSets and DaemonSets: whose pods are not all ready, and how they replace them, as `kubectl
-rollout restart` and `status` do it. Pure but for `short`."""
+"""Check and restart Deployments, StatefulSets and DaemonSets, like `kubectl rollout status` and `restart`."""
 
 from __future__ import annotations
 
@@ -14,14 +13,14 @@ Object = dict[str, Any]
 KINDS = ("Deployment", "StatefulSet", "DaemonSet")
 
 KEYS = "kubefort.io/keys"
-"""Annotation that says for which keys something was made anew."""
+"""Annotation that records the key versions for which an object was restarted or recreated."""
 
 
 def counts(workload: Object) -> tuple[int, int]:
-    """How many of its pods are ready, and how many there shall be.
+    """Return a workload's ready and expected pod counts.
 
-    A DaemonSet that replaces its pods lacks one all the time, which is hours on many nodes. That is as it shall be once
-    two are new: with only one pod lacking, one of them works.
+    A DaemonSet is one pod short throughout a rolling update, which takes hours on many nodes. That is expected once two
+    pods are updated: if only one pod is missing, at least one of the two works.
     """
     status = workload.get("status") or {}
     if "desiredNumberScheduled" in status:
@@ -33,7 +32,7 @@ def counts(workload: Object) -> tuple[int, int]:
 
 
 async def underreplicated(kubernetes: KubernetesClient) -> dict[str, tuple[int, int]]:
-    """Like {"Deployment shop/web": (2, 3)}: what has fewer ready pods than it shall have."""
+    """Return the (ready, expected) counts of the workloads that lack pods, like {"Deployment shop/web": (2, 3)}."""
     found = {}
     lists = await asyncio.gather(*(kubernetes.list(kind, api_version="apps/v1") for kind in KINDS))
     for kind, listed in zip(KINDS, lists, strict=True):
@@ -46,21 +45,24 @@ async def underreplicated(kubernetes: KubernetesClient) -> dict[str, tuple[int, 
 
 
 def missing(now: Mapping[str, tuple[int, int]], before: Mapping[str, int]) -> str:
-    """The first workload with fewer ready pods than before, in words. `before`: those that were short then."""
+    """Return a "waiting for" text for the first workload with fewer ready pods than before, or "".
+
+    `before` has the ready pod counts of the workloads that already lacked pods.
+    """
     for name, (ready, wanted) in now.items():
         usual = min(wanted, before.get(name, wanted))
         if ready < usual:
-            return f"the pods of {name} to be ready again ({ready} of {usual} are)"
+            return f"the pods of {name} to be ready again ({ready} of {usual} ready)"
     return ""
 
 
 def uses_api(workload: Object) -> bool:
-    """Whether its pods are given a way to the API."""
+    """Return whether a workload's pods mount a service account token."""
     return workload["spec"]["template"]["spec"].get("automountServiceAccountToken") is not False
 
 
 def restart(workload: Object, mark: str) -> Object:
-    """A merge patch after which the workload replaces its pods; {} where it was restarted for `mark` already."""
+    """Return a merge patch that restarts a workload, or {} if it was already restarted for `mark`."""
     template = workload["spec"]["template"]
     if ((template.get("metadata") or {}).get("annotations") or {}).get(KEYS) == mark:
         return {}
@@ -68,8 +70,10 @@ def restart(workload: Object, mark: str) -> Object:
 
 
 def rollout_status(workload: Object, absent: int = 0) -> str:
-    """How many of its pods are new; "" where all are, and available. Of a DaemonSet's, none on so many nodes that are
-    `absent`."""
+    """Describe a rollout's progress, or return "" if all pods are updated and available.
+
+    For a DaemonSet, `absent` is the number of nodes whose pods are not expected.
+    """
     spec, status = workload.get("spec") or {}, workload.get("status") or {}
     if "desiredNumberScheduled" in status:
         wanted, new = status["desiredNumberScheduled"] - absent, status.get("updatedNumberScheduled", 0)
@@ -81,4 +85,4 @@ def rollout_status(workload: Object, absent: int = 0) -> str:
     by_hand = (spec.get("updateStrategy") or {}).get("type") == "OnDelete" or spec.get("paused")
     if seen and (by_hand or (new >= wanted and available >= wanted)):
         return ""
-    return f"{workload['metadata']['name']}: {min(new, available)} of {wanted} pods are new and available"
+    return f"{workload['metadata']['name']}: {min(new, available)} of {wanted} pods are updated and available"

@@ -1,4 +1,4 @@
-"""The coordinator's record: its documents, and typed access to them."""
+"""The coordinator state: its record types, and typed access to them."""
 
 from kubefort_coordinator.state.records.access import Records
 from kubefort_coordinator.state.records.documents import (

@@ -1,4 +1,4 @@
-"""Documents into the store and out of it, each kind with its type."""
+"""Read and write typed records in the store."""
 
 from __future__ import annotations
 
@@ -27,8 +27,10 @@ D = TypeVar("D", bound=Document)
 
 
 class Records:
-    """Typed access to the store. Calls `on_change` with kind and name after every write that changes something; others
-    are left out, for a phase that waits is run again at every change."""
+    """Typed access to the store. Calls `on_change` with the kind and name after every change.
+
+    A write that changes nothing is skipped, because every change re-runs the waiting phases.
+    """
 
     def __init__(self, store: Store, on_change: Callable[[str, str], None] = lambda kind, name: None) -> None:
         self.store = store
@@ -57,7 +59,7 @@ class Records:
         return found
 
     def settings(self) -> Settings:
-        """Raises KubefortError before `setup`."""
+        """Return the coordinator's settings. Raises KubefortError before `setup` has run."""
         settings = self._get("settings", "settings", Settings)
         if settings is None:
             raise KubefortError("the coordinator is not set up", "run `kfctl init` on this host")
@@ -70,34 +72,34 @@ class Records:
         return self._get("cluster", "cluster", ClusterRecord)
 
     def require_cluster(self) -> ClusterRecord:
-        """Raises Refused before `kfctl init`."""
+        """Return the cluster record. Raises Refused before `kfctl init` has run."""
         record = self.cluster()
         if record is None:
-            raise Refused("there is no cluster yet", "run `kfctl init` on the coordinator's host")
+            raise Refused("there is no cluster yet", "run `kfctl init` on the coordinator host")
         return record
 
     def require_bootstrapped_cluster(self) -> ClusterRecord:
-        """Raises Refused before the cluster's bootstrap has ended well."""
+        """Return the cluster record. Raises Refused unless the bootstrap has succeeded."""
         record = self.require_cluster()
         if not record.bootstrapped:
             raise Refused(
-                "the cluster's bootstrap has not ended well",
-                "see `kfctl operation list`, and run `kfctl init` again on the first host",
+                "the cluster bootstrap has not completed",
+                "check `kfctl operation list`, then re-run `kfctl init` on the first host",
             )
         return record
 
     def require_stacked_etcd(self) -> ClusterRecord:
-        """As need_whole_cluster, and raises Refused where others run etcd."""
+        """Return the record of a bootstrapped cluster. Raises Refused if it uses an external etcd."""
         record = self.require_bootstrapped_cluster()
         if record.cluster.external_etcd:
-            raise Refused("this cluster's etcd is an external one, which Kubefort never changes", "do it with etcdctl")
+            raise Refused("this cluster uses an external etcd, which Kubefort does not manage", "use etcdctl instead")
         return record
 
     def put_cluster(self, record: ClusterRecord) -> None:
         self._put("cluster", "cluster", record)
 
     def delete_cluster(self) -> None:
-        """With the copies of its data: no other cluster can be made of these."""
+        """Delete the cluster record, its CSRs and its snapshot records, which are of no use to another cluster."""
         with self.transaction():
             for snapshot in self.snapshots():
                 self.delete_snapshot(snapshot.name)
@@ -105,7 +107,7 @@ class Records:
             self._delete("cluster", "cluster")
 
     def hosts(self) -> list[HostRecord]:
-        """All hosts, in the order of their enrolment."""
+        """Return all hosts in enrolment order."""
         return [self._host(name, body) for name, body in self.store.items("host")]
 
     def host(self, name: str) -> HostRecord | None:
@@ -113,17 +115,17 @@ class Records:
         return None if body is None else self._host(name, body)
 
     def _host(self, name: str, body: bytes) -> HostRecord:
-        """Hosts are many and asked for all the time: each is decoded once."""
-        kept = self._hosts.get(name)
-        if kept is None or kept[0] != body:
-            kept = self._hosts[name] = body, decode(body, HostRecord, f"record host/{name}")
-        return kept[1]
+        """Decode a host record. The result is cached, because there are many hosts and they are read constantly."""
+        cached = self._hosts.get(name)
+        if cached is None or cached[0] != body:
+            cached = self._hosts[name] = body, decode(body, HostRecord, f"record host/{name}")
+        return cached[1]
 
     def require_host(self, name: str) -> HostRecord:
-        """Raises Refused where there is no such host."""
+        """Return a host record. Raises Refused for an unknown host."""
         record = self.host(name)
         if record is None:
-            raise Refused(f"there is no host {name}", "see `kfctl nodes`")
+            raise Refused(f"there is no host {name}", "run `kfctl nodes` to list the hosts")
         return record
 
     def put_host(self, record: HostRecord) -> None:
@@ -137,7 +139,7 @@ class Records:
             self._hosts.pop(name, None)
 
     def spec(self, host: str) -> NodeSpec | None:
-        """The spec that was last published for a host."""
+        """Return the spec that was last published for a host, or None."""
         return self._get("spec", host, NodeSpec)
 
     def put_spec(self, spec: NodeSpec) -> None:
@@ -168,17 +170,17 @@ class Records:
         return self._delete("token", id)
 
     def operations(self) -> list[OperationRecord]:
-        """All operations, in the order in which they were begun or last resumed."""
+        """Return all operations, in the order in which they were started or last resumed."""
         return self._all("operation", OperationRecord)
 
     def operation(self, id: str) -> OperationRecord | None:
         return self._get("operation", id, OperationRecord)
 
     def require_operation(self, id: str) -> OperationRecord:
-        """Raises Refused where there is no such operation."""
+        """Return an operation record. Raises Refused for an unknown ID."""
         record = self.operation(id)
         if record is None:
-            raise Refused(f"there is no operation {id}", "see `kfctl operation list`")
+            raise Refused(f"there is no operation {id}", "run `kfctl operation list` to list the operations")
         return record
 
     def put_operation(self, record: OperationRecord) -> None:
@@ -188,14 +190,14 @@ class Records:
         return self._delete("operation", id)
 
     def snapshots(self) -> list[SnapshotRecord]:
-        """All copies of etcd's data, the oldest first."""
+        """Return all etcd snapshots, oldest first."""
         return sorted(self._all("snapshot", SnapshotRecord), key=lambda record: record.created)
 
     def require_snapshot(self, name: str) -> SnapshotRecord:
-        """Raises Refused where there is none of that name."""
+        """Return a snapshot record. Raises Refused for an unknown name."""
         record = self._get("snapshot", name, SnapshotRecord)
         if record is None:
-            raise Refused(f"there is no snapshot {name}", "see `kfctl etcd snapshot list`")
+            raise Refused(f"there is no snapshot {name}", "run `kfctl etcd snapshot list` to list the snapshots")
         return record
 
     def put_snapshot(self, record: SnapshotRecord) -> None:
@@ -219,7 +221,7 @@ class Records:
                 self._delete("request", record.request.name)
 
     def operation_of(self, host: str) -> OperationRecord | None:
-        """The newest operation that changes a host."""
+        """Return the newest operation that changes a host, or None."""
         return next((record for record in reversed(self.operations()) if host in record.hosts), None)
 
     def add_event(self, event: Event) -> None:
@@ -227,5 +229,5 @@ class Records:
         self.on_change("event", "")
 
     def events(self, after: int = 0) -> list[tuple[int, Event]]:
-        """Events behind the one with number `after`, with their numbers."""
+        """Return (number, event) for each event whose number is greater than `after`."""
         return [(number, decode(body, Event, f"event {number}")) for number, body in self.store.events(after)]

@@ -1,4 +1,4 @@
-"""What the coordinator knows, as documents: the cluster, hosts, tokens, operators, snapshots, operations."""
+"""The stored record types: cluster, hosts, tokens, operators, snapshots, CSRs and operations."""
 
 from __future__ import annotations
 
@@ -21,16 +21,17 @@ HostLocal = Annotated[T, HOST_LOCAL]
 
 
 class Settings(Document, frozen=True):
-    """Where agents find the coordinator; made by `setup`."""
+    """The address at which agents reach the coordinator. Written by `setup`."""
 
     address: str
 
 
 class HealthBaseline(Document, frozen=True):
-    """What was wrong with the cluster before an upgrade.
+    """The problems that the cluster already had before an upgrade.
 
-    short     workload → how many of its pods were ready, of those that had too few
-    failing   part of the API's requests that ended with a server error
+    Attributes:
+        ready_pods: Workload → number of ready pods, for each workload that had too few.
+        error_ratio: The fraction of API requests that failed with a server error.
     """
 
     ready_pods: dict[str, int] = {}
@@ -38,12 +39,15 @@ class HealthBaseline(Document, frozen=True):
 
 
 class UpgradeRecord(Document, frozen=True, forbid_unknown_fields=False):
-    """An upgrade that was begun and has not ended well by now.
+    """An upgrade that has started and has not yet completed.
 
-    control_planes   in the order of their turn; workers: in batches; skipped: without a turn
-    snapshot         name of the copy of etcd's data that was made before
-    adopted          the cluster's own objects are of the new version
-    back             hosts go back to the old version; the turns are of those that had left it
+    Attributes:
+        control_planes: The control-plane hosts in rollout order.
+        workers: The workers, in batches.
+        skipped: The hosts that are left out of the rollout.
+        snapshot: The name of the etcd snapshot that was saved before the upgrade.
+        adopted: Whether the cluster's own Kubernetes objects have been updated to the new version.
+        rollback: Whether hosts are rolling back. The rollout then covers only those that had left the old version.
     """
 
     old: str
@@ -58,9 +62,10 @@ class UpgradeRecord(Document, frozen=True, forbid_unknown_fields=False):
 
 
 class NodeUpgradeState(Document, frozen=True, forbid_unknown_fields=False):
-    """A host on its way to another version.
+    """The progress of one host's upgrade to `version`.
 
-    done   all of it is there; the old version's artifacts stay until every host is so far, for pods move around
+    Attributes:
+        done: Whether the host is fully upgraded. It keeps the old artifacts until all hosts are, because pods move.
     """
 
     version: str
@@ -69,27 +74,28 @@ class NodeUpgradeState(Document, frozen=True, forbid_unknown_fields=False):
 
 
 class Cordon(Document, frozen=True, forbid_unknown_fields=False):
-    """A node that we keep pods from. `before`: it was cordoned already; `keep`: it shall stay so."""
+    """A node that Kubefort cordoned. `was_cordoned`: it was cordoned already. `keep`: do not uncordon it."""
 
     was_cordoned: bool = False
     keep: bool = False
 
 
 class LabelsAndTaints(Document, frozen=True):
-    """What an operator puts on a node."""
+    """The labels and taints that an operator sets on a node."""
 
     labels: dict[str, str] = {}
     taints: tuple[Taint, ...] = ()
 
 
 class Rotation(Document, frozen=True):
-    """Keys on their way to their next version.
+    """A key rotation in progress.
 
-    hosts     the control planes, in the order of their turn
-    begun     the step after which the operation began that runs now, or ran last
-    done      the last step that every host has taken
-    done_at   when, seconds since 1970
-    finished  the last step for which pods and Secrets were looked after, too
+    Attributes:
+        hosts: The control-plane hosts in rollout order.
+        begun: The step after which the current or latest operation started.
+        done: The last step that every host has completed.
+        done_at: When that step was completed, in seconds since 1970.
+        finished: The last step for which pods and Secrets have also been updated.
     """
 
     keys: tuple[Key, ...]
@@ -101,18 +107,21 @@ class Rotation(Document, frozen=True):
 
 
 class ClusterRecord(Document, frozen=True):
-    """The cluster and how far it is. `expected`: the hosts that its bootstrap waits for, `first` among them.
+    """The cluster's configuration and progress.
 
-    etcd_token    names the last restore of etcd, "": there was none; `restored` is the same once it serves those data
-    term          see NodeSpec, also for `store_epoch`
-    drained       the host whose API server load balancers leave alone, because it is to stop; "": none
-    restarts      component → when its restart was last asked for (RFC 3339)
-    key_versions  key → the version that counts, 1 where none is named; `rotation`: those that get the next one
-    renew_before  certificates that are older are renewed when their host has its turn, seconds since 1970
-    marks         name → what the node of a host shall have that left, or takes the place of one, when it joins
-    vip_rotated   when the virtual IP's key was last changed, seconds since 1970; the other vip_* as in NodeSpec
-    revision      etcd's at the time `noted`: it only grows, unless older data are put back
-    borrowed      see kubefort_coordinator.desired.version_overrides; for hosts that join
+    Attributes:
+        expected: The hosts that the bootstrap waits for, including `first`.
+        vip_rotated: When the VRRP key was last rotated, in seconds since 1970. See NodeSpec for the other vip_* fields.
+        drained_api_server: The host that load balancers skip because its API server is about to stop, or "".
+        etcd_token: Identifies the latest etcd restore; "" if there was none.
+        restored: Equals `etcd_token` once etcd serves the restored data.
+        term, store_epoch: See NodeSpec.
+        restarts: Component → when a restart was last requested (RFC 3339).
+        node_metadata: Host name → the labels and taints to apply when a removed host, or its replacement, joins.
+        key_versions: Key → its current version (default 1). `rotation` lists the keys that are getting the next one.
+        renew_before: The rollout renews certificates issued before this time, in seconds since 1970.
+        revision: The etcd revision at `revision_time`. It decreases only if older data is restored.
+        overrides: The version overrides for joining hosts; see kubefort_coordinator.desired.version_overrides.
     """
 
     cluster: Cluster
@@ -142,32 +151,35 @@ class ClusterRecord(Document, frozen=True):
     overrides: dict[str, str] = {}
 
     def labels_and_taints_of(self, name: str) -> LabelsAndTaints:
-        """What the node of a host gets when it joins."""
+        """Return the labels and taints that a host's node gets when it joins."""
         entry = self.entry(name)
         return self.node_metadata.get(name) or (
             LabelsAndTaints(entry.labels, entry.taints) if entry else LabelsAndTaints()
         )
 
     def entry(self, name: str) -> HostEntry | None:
-        """What the operator said of a host."""
+        """Return the operator's entry for a host, or None."""
         return next((entry for entry in self.expected if entry.name == name), None)
 
 
 class HostRecord(Document, frozen=True):
-    """A host. `identities`: pins of the public keys it may show; `pod_index` chooses its part of the pod subnets.
+    """An enrolled host.
 
-    run_modes   component's name → run mode on this host, where it is another than the cluster's
-    settings    component's name → its settings on this host, while the cluster's change
-    balancer    load balancer on this host while the cluster's kind changes; "": what follows from that
-    version   of Kubernetes, "" for the cluster's
-    restarts, paused_until, renew_before, containerd, adopted    as in NodeSpec
-    borrowed    see kubefort_coordinator.desired.version_overrides
-    key_step    how far it is with the keys of the cluster's rotation
-    identity_ends   of its newest certificate, seconds since 1970; 0: not known
-    reached     the newest generation of its spec that it said it has, on its disk then
-    inherited   the generation of its spec when this record was restored: up to that, it knows nothing that we do not
-    snapshots   copies of etcd's data that it keeps
-    trial       of another version of Kubefort, while it lasts; `trial_failed`: why the last one did
+    Attributes:
+        pod_index: Selects the host's CIDR in each pod subnet.
+        key_hashes: The hashes of the public keys that the host may authenticate with.
+        run_modes: Component → its run mode on this host, if that differs from the cluster's.
+        settings: Component → its settings on this host while a configuration change rolls out.
+        balancer: The load balancer on this host while the cluster switches kinds; "" follows the cluster.
+        version: The host's Kubernetes version; "" follows the cluster.
+        restarts, paused_until, renew_before, containerd, adopted: See NodeSpec.
+        certificate_not_after: When its newest client certificate expires, in seconds since 1970; 0 if unknown.
+        key_step: The host's step in the current key rotation.
+        observed_generation: The newest spec generation that the host has reported, and therefore has on disk.
+        snapshots: The etcd snapshots that the host keeps.
+        self_upgrade: The self-upgrade in progress. `self_upgrade_error` says why the last one failed.
+        overrides: See kubefort_coordinator.desired.version_overrides.
+        restored_generation: The spec generation when the coordinator was restored. A host beyond it may have diverged.
     """
 
     name: str
@@ -204,21 +216,21 @@ class HostRecord(Document, frozen=True):
     restored_generation: int = 0
 
     def identity(self, now: float) -> IdentityState:
-        """Whether the host may still show the identity that it was given."""
+        """Return whether the host's client certificate is valid, expired or revoked."""
         if not self.key_hashes:
             return "revoked"
         return "expired" if 0 < self.certificate_not_after <= now else "valid"
 
 
 class OperatorRecord(Document, frozen=True):
-    """An operator and the pins of the public keys he may show."""
+    """An operator, and the hashes of the public keys that the operator may authenticate with."""
 
     name: str
     key_hashes: tuple[str, ...]
 
 
 class TokenRecord(Document, frozen=True):
-    """A token: the public half, a hash of the secret half. `expires` in seconds since 1970."""
+    """A join token: its public ID and the hash of its secret. `expires` is in seconds since 1970."""
 
     id: str
     secret_sha256: str
@@ -228,9 +240,12 @@ class TokenRecord(Document, frozen=True):
 
 
 class SnapshotRecord(SnapshotOverview, frozen=True, kw_only=True):
-    """A copy of etcd's data; `sha256` of its file, which is packed and encrypted; `data_*` of what is in it.
+    """An etcd snapshot.
 
-    encryption   the version of the cluster's key that Secrets in it are encrypted with
+    Attributes:
+        sha256: The checksum of the compressed and encrypted file.
+        data_size, data_sha256: The size in bytes and the checksum of the plain snapshot.
+        encryption: The version of the cluster's encryption key with which its Secrets are encrypted.
     """
 
     sha256: str
@@ -240,17 +255,17 @@ class SnapshotRecord(SnapshotOverview, frozen=True, kw_only=True):
 
     @property
     def data(self) -> Artifact:
-        """What a host is told that restores it."""
+        """The plain snapshot, as an artifact for a host that restores it."""
         return Artifact(kind="snapshot", name=self.name, sha256=self.data_sha256, size=self.data_size)
 
     @property
     def artifact(self) -> Artifact:
-        """What hosts are told of it."""
+        """The encrypted file, as an artifact for the hosts that keep it."""
         return Artifact(kind="snapshot", name=f"{self.name}{SNAPSHOT_SUFFIX}", sha256=self.sha256, size=self.size)
 
 
 class CSRRecord(Document, frozen=True):
-    """A request to an external CA, of a host or ("") of the coordinator, and its answer (PEM) once there is one."""
+    """A CSR for an external CA, and its certificate (PEM) once imported. `host` is "" for the coordinator."""
 
     host: str
     request: SigningRequest
@@ -260,10 +275,11 @@ class CSRRecord(Document, frozen=True):
 class OperationRecord(Document, frozen=True):
     """A journalled operation.
 
-    hosts      the hosts that it changes
-    pausing    it stops after the current phase
-    deferred   it was queued and has not started: its arguments are not resolved, and it has no hosts or phases yet
-    request    "<planner>:<digest>" of the request that its queue was planned for; "" if it was started on its own
+    Attributes:
+        hosts: The hosts that the operation changes.
+        pausing: Whether it stops after the current phase.
+        deferred: Whether it is queued and not yet started: its arguments are unresolved and it has no hosts or phases.
+        request: "<planner>:<digest>" of the request that its queue was planned for; "" if it was started on its own.
     """
 
     state: OperationState

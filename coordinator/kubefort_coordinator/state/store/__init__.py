@@ -1,4 +1,4 @@
-"""Where the coordinator keeps its records: documents by kind and name, and SQLite or etcd behind it."""
+"""The interface of the coordinator's store, which SQLite and etcd implement."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ class Store(Protocol):
     """Documents (bytes) by kind and name, and a bounded log of events. Every write is durable when it returns."""
 
     def transaction(self) -> AbstractContextManager[None]:
-        """All writes inside, or none. May be nested; the outermost one counts."""
+        """Commit all enclosed writes or none. Transactions nest, and only the outermost one commits."""
         ...
 
     def get(self, kind: str, name: str) -> bytes | None: ...
@@ -18,19 +18,19 @@ class Store(Protocol):
     def put(self, kind: str, name: str, body: bytes) -> None: ...
 
     def delete(self, kind: str, name: str) -> bool:
-        """False where there was none."""
+        """Delete a document and return whether it existed."""
         ...
 
     def items(self, kind: str) -> list[tuple[str, bytes]]:
-        """Names and documents of a kind, in the order of their first writing."""
+        """Return (name, document) for each document of a kind, in creation order."""
         ...
 
     def add_event(self, body: bytes) -> int:
-        """Append to the log of events, dropping the oldest beyond its bound; returns its number."""
+        """Append an event and return its number. The oldest events are dropped when the log is full."""
         ...
 
     def events(self, after: int = 0) -> list[tuple[int, bytes]]:
-        """Numbers and events behind the one with number `after`, oldest first."""
+        """Return (number, event) for each event whose number is greater than `after`, oldest first."""
         ...
 
     def close(self) -> None: ...

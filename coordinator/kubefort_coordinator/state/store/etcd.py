@@ -1,10 +1,10 @@
-"""The store in etcd: a log of transactions there, which the leader writes and everybody plays into a file of his own.
+"""The etcd store: the leader writes a transaction log to etcd, and each replica replays it into a local SQLite file.
 
-    head             which entries count: the first holds everything, each further one a transaction
-    log/ENTRY/PART   packed and encrypted; in parts, for etcd takes no more than 1.5 MiB at once
+    head             the range of valid entries; the first is a full copy of the state, each later one a transaction
+    log/ENTRY/PART   a compressed and encrypted entry, in parts because etcd limits a request to 1.5 MiB
 
-A key for each document would not do: a change of the cluster rewrites every host's spec, and a transaction of etcd's
-has 128 keys at most. Reads come from the file, which is also what is left when etcd is lost.
+One key per document would not work: a cluster change rewrites every host's spec, and an etcd transaction is limited to
+128 keys. Reads use the local file, which also survives the loss of etcd.
 """
 
 from __future__ import annotations
@@ -35,13 +35,15 @@ NONCE = 12
 TIMEOUT_S = 10.0
 
 Change = tuple[str, str, bytes | None]
-"""Kind, name, and the document, or None where it goes. Without a kind it is an event."""
+"""Kind, name and document. A document of None is a deletion, and an empty kind is an event."""
 
 
 class Head(Document, frozen=True):
-    """Entries `first` to `last` count. With an `heir` the log has ended: that coordinator has taken the record.
+    """The head of the log. Entries `first` to `last` are valid.
 
-    mark   tells a head of ours, whose answer was lost, from the next leader's with the same numbers
+    Attributes:
+        mark: A random value that distinguishes this leader's unacknowledged write from the next leader's.
+        successor: If set, the log is closed and the state was handed over to the coordinator at this address.
     """
 
     first: int = 0
@@ -51,10 +53,11 @@ class Head(Document, frozen=True):
 
 
 class EtcdStore(SqliteStore):
-    """See `Store`. Writes raise Unavailable without `leadership`, and end it where etcd does not take them.
+    """A `Store` in etcd. A write raises Unavailable without `leadership`, and resigns if etcd does not accept it.
 
-    key           32 bytes that all coordinators have
-    with_commit   may add to each transaction before it ends
+    Args:
+        key: The 32-byte encryption key that all coordinators share.
+        with_commit: Called before each commit. It may add writes to the transaction.
     """
 
     def __init__(
@@ -67,36 +70,36 @@ class EtcdStore(SqliteStore):
 
     @property
     def applied_index(self) -> Head:
-        """How far the file is."""
+        """The head up to which the log has been applied to the local file."""
         return _head(self.get(HEAD, self._keys.prefix))
 
     def catch_up(self) -> Head:
-        """Play what etcd has beyond that. Raises Unavailable; KubefortError where etcd has lost what it once had.
+        """Apply new log entries and return the head. Raises Unavailable, or KubefortError if etcd has lost entries.
 
         Raises Refused, and leaves the file as it is, if a newer coordinator has migrated the store.
         """
-        head, played = _head(self._keys.get(HEAD)), self.applied_index
-        if head == played or head.successor:
+        head, applied = _head(self._keys.get(HEAD)), self.applied_index
+        if head == applied or head.successor:
             return head
-        if head.last < played.last:
+        if head.last < applied.last:
             raise KubefortError(
-                "etcd has an older record of the coordinator than this host: its data were put back",
-                "on one control-plane host: `kfctl coordinator store sqlite --force`",
+                "the coordinator state in etcd is older than the copy on this host: etcd was restored from a snapshot",
+                "run `kfctl coordinator store sqlite --force` on one control-plane host",
             )
         with self._local():
-            if played.last < head.first:
+            if applied.last < head.first:
                 self._execute("DELETE FROM documents")
                 self._execute("DELETE FROM events")
-            for number in range(max(head.first, played.last + 1), head.last + 1):
+            for number in range(max(head.first, applied.last + 1), head.last + 1):
                 for change in self._read(number):
-                    self._play(*change)
+                    self._apply(*change)
             require_supported(self)
             super().put(HEAD, self._keys.prefix, encode(head))
         return head
 
-    def hand_over(self, heir: str) -> None:
-        """End the log; what it held is in this file."""
-        self._write(HEAD, encode(Head(successor=heir)), ("log/", "log0"))
+    def hand_over(self, successor: str) -> None:
+        """Close and delete the log, and name the coordinator that continues from its local file."""
+        self._write(HEAD, encode(Head(successor=successor)), ("log/", "log0"))
 
     @contextlib.contextmanager
     def transaction(self) -> Iterator[None]:
@@ -130,7 +133,7 @@ class EtcdStore(SqliteStore):
 
     @contextlib.contextmanager
     def _local(self) -> Iterator[list[Change]]:
-        """A transaction of the file alone."""
+        """Open a transaction on the local file only."""
         self._changes = []
         try:
             with super().transaction():
@@ -138,7 +141,7 @@ class EtcdStore(SqliteStore):
         finally:
             self._changes = None
 
-    def _play(self, kind: str, name: str, body: bytes | None) -> None:
+    def _apply(self, kind: str, name: str, body: bytes | None) -> None:
         if body is None:
             self.delete(kind, name)
         elif kind:
@@ -147,10 +150,10 @@ class EtcdStore(SqliteStore):
             self.add_event(body)
 
     def _append(self, changes: list[Change]) -> Head:
-        """An entry counts from when the head names it, so that one of many parts is there whole or not at all."""
-        played = self.applied_index
-        head, drop = Head(played.first, played.last + 1, os.urandom(8).hex()), None
-        if not played.last or head.last - head.first >= ENTRIES_KEPT:
+        """Append an entry. The head is written last, which makes an entry of several parts atomic."""
+        applied = self.applied_index
+        head, drop = Head(applied.first, applied.last + 1, os.urandom(8).hex()), None
+        if not applied.last or head.last - head.first >= ENTRIES_KEPT:
             documents = self._execute("SELECT kind, name, body FROM documents WHERE kind!=? ORDER BY number", (HEAD,))
             changes = [*documents, *(("", "", body) for _, body in self.events())]
             head, drop = Head(head.last, head.last, head.mark), ("log/", _name(head.last, 0))
@@ -162,9 +165,11 @@ class EtcdStore(SqliteStore):
         return head
 
     def _write(self, name: str, value: bytes, drop: tuple[str, str] | None = None) -> None:
-        """While we lead, and the head is where our file is. Who cannot find out whether it was written leads no more:
-        the next leader reads what counts."""
-        leadership, why = self.leadership, "its lease has ended"
+        """Write a key, provided that this replica leads and the head in etcd matches the local file.
+
+        Resign if the outcome is unknown. The next leader reads the authoritative state from etcd.
+        """
+        leadership, why = self.leadership, "its lease has expired"
         expected = {HEAD: self.get(HEAD, self._keys.prefix) or b""}
         end = time.monotonic() + TIMEOUT_S
         while leadership is not None and leadership.is_held and time.monotonic() < end:
@@ -177,7 +182,9 @@ class EtcdStore(SqliteStore):
                 time.sleep(0.2)
         if leadership is not None:
             leadership.resign()
-        raise Unavailable(f"this coordinator leads no more: {why}", "try again: another one follows within seconds")
+        raise Unavailable(
+            f"this coordinator is no longer the leader: {why}", "try again: a new leader is elected within seconds"
+        )
 
     def _read(self, number: int) -> list[Change]:
         unpacker, parts = lzma.LZMADecompressor(), list[bytes]()
@@ -185,7 +192,7 @@ class EtcdStore(SqliteStore):
             name = _name(number, len(parts))
             value = self._keys.get(name)
             if not value:
-                raise Unavailable(f"{name} has just made room for a newer entry")
+                raise Unavailable(f"the log entry {name} was just replaced by a newer one")
             try:
                 parts.append(unpacker.decompress(self._cipher.decrypt(value[:NONCE], value[NONCE:], name.encode())))
             except (InvalidTag, ValueError) as error:

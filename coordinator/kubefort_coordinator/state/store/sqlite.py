@@ -1,4 +1,4 @@
-"""The store in one SQLite file: WAL, every commit synced to the disk."""
+"""The SQLite store: one file in WAL mode, with every commit synced to disk."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ CREATE TABLE IF NOT EXISTS events (number INTEGER PRIMARY KEY AUTOINCREMENT, bod
 
 
 class SqliteStore:
-    """See `Store`. To be used from one thread; a write takes some milliseconds.
+    """A `Store` in a SQLite file. Use it from one thread only. A write blocks for a few milliseconds.
 
     Opening a store with a newer schema version raises Refused, and leaves the file as it is.
     """
@@ -40,13 +40,14 @@ class SqliteStore:
                 require_supported(self)
             self._database.execute("PRAGMA journal_mode=WAL")
             self._database.execute("PRAGMA synchronous=FULL")
-            self._database.execute("PRAGMA temp_store=MEMORY")  # the service may write nowhere else than in its folder
+            self._database.execute("PRAGMA temp_store=MEMORY")  # the service can write only to its state directory
             self._database.executescript(_SCHEMA)
         except KubefortError:
             self._database.close()
             raise
         except sqlite3.Error as error:
-            raise KubefortError(f"{path}: {error}", "is another coordinator running, is the disk full?") from error
+            hint = "check that no other coordinator is running and that the disk is not full"
+            raise KubefortError(f"cannot open {path}: {error}", hint) from error
         path.chmod(0o600)
         files.sync_directory(path.parent)
         self._depth = 0
@@ -56,8 +57,8 @@ class SqliteStore:
             return self._database.execute(statement, values)
         except sqlite3.Error as error:
             raise Unavailable(
-                f"the coordinator's record cannot be read or written: {error}",
-                "see whether its disk is full or damaged: `df /var/lib/kubefort`, `journalctl -k`",
+                f"cannot read or write the coordinator state: {error}",
+                "run `df /var/lib/kubefort` and `journalctl -k` to check whether the disk is full or damaged",
             ) from error
 
     @contextlib.contextmanager
@@ -110,7 +111,7 @@ class SqliteStore:
         return [(int(number), bytes(body)) for number, body in rows]
 
     def checkpoint_and_close(self) -> None:
-        """Close, with everything in the one file. Raises Unavailable where somebody else has it open."""
+        """Merge the WAL into the database file and close it. Raises Unavailable if another process has it open."""
         with contextlib.closing(self):
             self._execute("PRAGMA journal_mode=DELETE")
 

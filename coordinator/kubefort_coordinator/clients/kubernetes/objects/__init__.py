@@ -1,4 +1,4 @@
-"""The objects of a cluster, as kubeadm makes them for each minor version. Pure: settings in, objects out."""
+"""Build the Kubernetes objects that kubeadm creates for each minor version. No I/O."""
 
 from __future__ import annotations
 
@@ -26,11 +26,11 @@ def cluster_objects(
     cgroup_driver: str = "systemd",
     cgroup_version: int = 2,
 ) -> list[Object]:
-    """Roles, bindings and ConfigMaps, in the order to apply them (`install` does).
+    """Return the roles, bindings and ConfigMaps, in the order in which to `install` them.
 
-    `control_planes` are those that exist by now: up to 1.21 kubeadm-config names them, so apply again after a join.
-    `cgroup_driver` ("systemd", "cgroupfs") and `cgroup_version` are what a host joined by stock kubeadm is told.
-    Raises InvalidInput where the cluster has no endpoint, or the bundle lacks an image.
+    `control_planes` are the current ones. Up to 1.21, kubeadm-config lists them, so apply it again after a join.
+    `cgroup_driver` ("systemd" or "cgroupfs") and `cgroup_version` apply to hosts that join with `kubeadm join`.
+    Raises InvalidInput if the cluster has no endpoint, or the bundle lacks an image.
     """
     _require_endpoint(cluster)
     table = rules(parse(cluster.kubernetes_version))
@@ -43,7 +43,7 @@ def cluster_objects(
 
 
 def addon_objects(cluster: Cluster, artifacts: Sequence[Artifact]) -> list[Object]:
-    """kube-proxy and CoreDNS, in the order to apply them (`install` does). Raises InvalidInput as above."""
+    """Return the kube-proxy and CoreDNS objects in `install` order. Raises InvalidInput like `cluster_objects`."""
     _require_endpoint(cluster)
     table = rules(parse(cluster.kubernetes_version))
     return [*kube_proxy(cluster, table, artifacts), *coredns(cluster, table, artifacts)]

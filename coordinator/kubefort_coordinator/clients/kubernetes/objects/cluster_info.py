@@ -1,4 +1,4 @@
-"""The ConfigMap cluster-info in kube-public: by it a host with a token learns the endpoint and trusts the authority.
+"""The cluster-info ConfigMap in kube-public, from which a host with a token discovers the endpoint and the CA.
 
 The controller manager's bootstrap signer adds a signature (jws-kubeconfig-ID) for each bootstrap token.
 """
@@ -22,7 +22,7 @@ _ROLE = "kubeadm:bootstrap-signer-clusterinfo"
 
 
 def cluster_info(cluster: Cluster, ca_pem: bytes) -> list[Object]:
-    """cluster-info, and that everybody may read it."""
+    """Return the cluster-info ConfigMap and the RBAC objects that allow anonymous reads of it."""
     kubeconfig: Object = {
         "apiVersion": "v1",
         "kind": "Config",

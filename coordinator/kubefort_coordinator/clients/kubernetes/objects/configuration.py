@@ -1,4 +1,4 @@
-"""The ConfigMap kubeadm-config: what `kubeadm token create --print-join-command`, join and upgrade read."""
+"""The kubeadm-config ConfigMap, which `kubeadm join`, `kubeadm upgrade` and `kubeadm token create` read."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ _COMPONENTS = {
 def kubeadm_config(
     cluster: Cluster, rules: Rules, artifacts: Sequence[Artifact], control_planes: Sequence[Node]
 ) -> list[Object]:
-    """kubeadm-config, and who may read it."""
+    """Return the kubeadm-config ConfigMap and the RBAC objects for reading it."""
     data = {"ClusterConfiguration": to_yaml(cluster_configuration(cluster, rules, artifacts))}
     if rules.config_api == _V1BETA2:
         data["ClusterStatus"] = to_yaml(_cluster_status(rules, control_planes))
@@ -46,7 +46,7 @@ def kubeadm_config(
 
 
 def cluster_configuration(cluster: Cluster, rules: Rules, artifacts: Sequence[Artifact]) -> Object:
-    """kubeadm's ClusterConfiguration in the version of its API that belongs to the minor."""
+    """Return kubeadm's ClusterConfiguration, in the API version for this Kubernetes minor version."""
     networking = {"dnsDomain": cluster.domain, "serviceSubnet": ",".join(cluster.service_subnets)}
     if cluster.pod_subnets:
         networking["podSubnet"] = ",".join(cluster.pod_subnets)
@@ -100,7 +100,7 @@ def _settings(cluster: Cluster, component: str, rules: Rules, volumes: bool = Tr
 
 
 def _cluster_status(rules: Rules, control_planes: Sequence[Node]) -> Object:
-    """Up to 1.21 kubeadm keeps every API server's address here."""
+    """Return the ClusterStatus, in which kubeadm up to 1.21 lists the address of every API server."""
     return {
         "apiVersion": rules.config_api,
         "kind": "ClusterStatus",

@@ -30,11 +30,11 @@ _CACHE_DISABLE_SINCE = (1, 9, 4)
 
 
 def coredns(cluster: Cluster, rules: Rules, artifacts: Sequence[Artifact]) -> list[Object]:
-    """Rights, Corefile, Deployment, and the Service at the tenth service address."""
+    """Return the RBAC objects, the Corefile, the Deployment, and the Service at the tenth service address."""
     reference = image(artifacts, _NAME)
     return [
         service_account(_NAME),
-        role("system:coredns", _rights(rules)),
+        role("system:coredns", _rbac_rules(rules)),
         binding("system:coredns", "system:coredns", [account(_NAME)]),
         config_map(_NAME, SYSTEM, {"Corefile": corefile(cluster.domain, rules, reference)}),
         _service(dns_address(cluster), rules),
@@ -82,12 +82,12 @@ def _corefile(domain: str, cache_cluster_names: bool) -> str:
     )
 
 
-def _rights(rules: Rules) -> list[Object]:
-    rights = [rule(["endpoints", "services", "pods", "namespaces"], ["list", "watch"])]
+def _rbac_rules(rules: Rules) -> list[Object]:
+    granted = [rule(["endpoints", "services", "pods", "namespaces"], ["list", "watch"])]
     if rules.minor < 26:
-        rights.append(rule(["nodes"], ["get"]))
-    # Before 1.22 kubeadm does not give it, for its CoreDNS did not ask: a bundle may hold a newer one.
-    return [*rights, rule(["endpointslices"], ["list", "watch"], group="discovery.k8s.io")]
+        granted.append(rule(["nodes"], ["get"]))
+    # kubeadm grants this only from 1.22 on, but a bundle may contain a newer CoreDNS that needs it.
+    return [*granted, rule(["endpointslices"], ["list", "watch"], group="discovery.k8s.io")]
 
 
 def _service(address: str, rules: Rules) -> Object:
@@ -129,7 +129,7 @@ def _deployment(reference: str, rules: Rules) -> Object:
 
 def _pod(reference: str, rules: Rules) -> Object:
     keys = [*(["node-role.kubernetes.io/master"] if rules.minor < 26 else []), "node-role.kubernetes.io/control-plane"]
-    apart = {
+    anti_affinity = {
         "weight": 100,
         "podAffinityTerm": {
             "labelSelector": {"matchExpressions": [{"key": "k8s-app", "operator": "In", "values": ["kube-dns"]}]},
@@ -137,7 +137,7 @@ def _pod(reference: str, rules: Rules) -> Object:
         },
     }
     return {
-        "affinity": {"podAntiAffinity": {"preferredDuringSchedulingIgnoredDuringExecution": [apart]}},
+        "affinity": {"podAntiAffinity": {"preferredDuringSchedulingIgnoredDuringExecution": [anti_affinity]}},
         "containers": [_container(reference, rules)],
         "dnsPolicy": "Default",
         "nodeSelector": {"kubernetes.io/os": "linux"},

@@ -31,7 +31,7 @@ _ACCOUNT = "/var/run/secrets/kubernetes.io/serviceaccount"
 
 
 def kube_proxy(cluster: Cluster, rules: Rules, artifacts: Sequence[Artifact]) -> list[Object]:
-    """Account, rights, configuration, DaemonSet."""
+    """Return the ServiceAccount, the RBAC objects, the ConfigMap and the DaemonSet."""
     data = {
         "config.conf": to_yaml(proxy_configuration(cluster, f"{_DIRECTORY}/kubeconfig.conf")),
         "kubeconfig.conf": to_yaml(_kubeconfig(cluster)),
@@ -67,7 +67,7 @@ def _kubeconfig(cluster: Cluster) -> Object:
 
 
 def _daemon_set(cluster: Cluster, rules: Rules, reference: str) -> Object:
-    """With another server its pods are made anew: kube-proxy reads its kubeconfig at its start only."""
+    """Return the DaemonSet. A new API server address recreates its pods, which read the kubeconfig only at startup."""
     labels = {"k8s-app": _NAME}
     tolerations: list[Object] = [{"operator": "Exists"}]
     if rules.minor < 22:

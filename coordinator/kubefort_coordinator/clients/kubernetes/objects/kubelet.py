@@ -1,4 +1,4 @@
-"""The ConfigMap kubelet-config: what a stock `kubeadm join` writes to /var/lib/kubelet/config.yaml."""
+"""The kubelet-config ConfigMap, which `kubeadm join` writes to /var/lib/kubelet/config.yaml."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from kubefort_coordinator.clients.kubernetes.objects.shapes import (
 
 
 def kubelet_config(cluster: Cluster, rules: Rules, cgroup_driver: str, cgroup_version: int) -> list[Object]:
-    """kubelet-config (up to 1.23 with the minor in its name), and who may read it."""
+    """Return the kubelet-config ConfigMap (named after the minor version up to 1.23) and its RBAC objects."""
     document = kubelet_configuration(cluster, rules, cgroup_driver, cgroup_version)
     name = rules.kubelet_config_map
     readers = [group(NODES), group(BOOTSTRAPPERS)]
@@ -31,7 +31,7 @@ def kubelet_config(cluster: Cluster, rules: Rules, cgroup_driver: str, cgroup_ve
 
 
 def kubelet_configuration(cluster: Cluster, rules: Rules, cgroup_driver: str, cgroup_version: int) -> Object:
-    """KubeletConfiguration for a host with this driver ("systemd" or "cgroupfs") and cgroup version (1 or 2)."""
+    """Return the KubeletConfiguration for this cgroup driver ("systemd" or "cgroupfs") and version (1 or 2)."""
     document: Object = {
         "apiVersion": "kubelet.config.k8s.io/v1beta1",
         "kind": "KubeletConfiguration",

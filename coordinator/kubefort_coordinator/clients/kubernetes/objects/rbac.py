@@ -1,4 +1,4 @@
-"""Who may do what: kubeadm's bindings (cmd/kubeadm/app/phases/bootstraptoken/node/tlsbootstrap.go, kubeconfig.go)."""
+"""kubeadm's RBAC bindings (cmd/kubeadm/app/phases/bootstraptoken/node/tlsbootstrap.go, kubeconfig.go)."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _CSR = "system:certificates.k8s.io:certificatesigningrequests"
 
 
 def rbac(rules: Rules) -> list[Object]:
-    """Cluster roles and bindings beside the ConfigMaps' own."""
+    """Return the cluster roles and bindings, except those for reading ConfigMaps."""
     token = [group(BOOTSTRAPPERS)]
     return [
         *(
@@ -32,8 +32,8 @@ def rbac(rules: Rules) -> list[Object]:
         binding("kubeadm:kubelet-bootstrap", "system:node-bootstrapper", token),
         binding("kubeadm:node-autoapprove-bootstrap", f"{_CSR}:nodeclient", token),
         binding("kubeadm:node-autoapprove-certificate-rotation", f"{_CSR}:selfnodeclient", [group(NODES)]),
-        # kubeadm has it since 1.36.1 and late patches of 1.33 to 1.35. With every version it does no harm, and a
-        # certificate without an organization, made during an upgrade, works at once.
+        # kubeadm creates this since 1.36.1 and in late patches of 1.33 to 1.35. It is harmless in every version, and
+        # lets a certificate without an organization, issued during an upgrade, work immediately.
         binding(
             "kubeadm:apiserver-kubelet-client", "system:kubelet-api-admin", [user("kube-apiserver-kubelet-client")]
         ),

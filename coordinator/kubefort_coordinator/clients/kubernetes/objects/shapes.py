@@ -1,4 +1,4 @@
-"""Small makers of objects that all files here share."""
+"""Object builders that the modules of this package share."""
 
 from __future__ import annotations
 
@@ -21,16 +21,16 @@ NODES = "system:nodes"
 
 
 def to_yaml(document: object) -> str:
-    """YAML with a stable order of keys: the same document is the same text, so applying it again changes nothing."""
+    """Serialize with sorted keys, so that applying the same document again changes nothing."""
     return yaml.safe_dump(document, sort_keys=True, default_flow_style=False)
 
 
 def image(artifacts: Sequence[Artifact], name: str) -> str:
-    """The full reference of the image artifact `name`; raises InvalidInput where the bundle has none."""
+    """Return the full reference of the image artifact `name`. Raises InvalidInput if the bundle has none."""
     for artifact in artifacts:
         if artifact.kind == "image" and artifact.name == name:
             return artifact.ref
-    raise InvalidInput(f"the bundle has no image {name}", "make the bundle again with `kfctl bundle create`")
+    raise InvalidInput(f"the bundle has no image {name}", "recreate the bundle with `kfctl bundle create`")
 
 
 def metadata(name: str, namespace: str = "") -> Object:
@@ -51,13 +51,13 @@ def rule(resources: Sequence[str], verbs: Sequence[str], names: Sequence[str] = 
 
 
 def role(name: str, rules: Sequence[Object], namespace: str = "") -> Object:
-    """A Role, or without a namespace a ClusterRole."""
+    """Return a Role, or a ClusterRole if there is no namespace."""
     kind = "Role" if namespace else "ClusterRole"
     return {"apiVersion": RBAC, "kind": kind, "metadata": metadata(name, namespace), "rules": list(rules)}
 
 
 def binding(name: str, role_name: str, subjects: Sequence[Object], namespace: str = "") -> Object:
-    """A RoleBinding to a Role of its namespace, or without a namespace a ClusterRoleBinding to a ClusterRole."""
+    """Return a RoleBinding to a Role, or a ClusterRoleBinding to a ClusterRole if there is no namespace."""
     prefix = "" if namespace else "Cluster"
     return {
         "apiVersion": RBAC,
@@ -81,7 +81,7 @@ def account(name: str, namespace: str = SYSTEM) -> Object:
 
 
 def readable_config_map(role_name: str, map_name: str, subjects: Sequence[Object], namespace: str) -> list[Object]:
-    """The Role and RoleBinding that let `subjects` read one ConfigMap."""
+    """Return the Role and RoleBinding that let `subjects` read one ConfigMap."""
     return [
         role(role_name, [rule(["configmaps"], ["get"], [map_name])], namespace),
         binding(role_name, role_name, subjects, namespace),
