@@ -26,7 +26,7 @@ from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.daemon.server import Server
 from kubefort_coordinator.main import setup
 
-from tests.support.fleet.agents import MadeUpFleet
+from tests.support.fleet.agents import SimulatedFleet
 from tests.support.fleet.cluster import NEW, OLD, fakes, names, populate
 from tests.support.pdeathsig import MORTAL
 
@@ -89,7 +89,7 @@ async def measure(count: int) -> dict[str, Any]:
         assert child.stdout is not None
         port = int(await child.stdout.readline())
         identities = msgspec.json.decode((directory / "identities").read_bytes(), type=dict[str, Identity])
-        fleet = MadeUpFleet(directory / "hosts", f"127.0.0.1:{port}", identities, OLD)
+        fleet = SimulatedFleet(directory / "hosts", f"127.0.0.1:{port}", identities, OLD)
         agents = asyncio.create_task(fleet.run())
         output = await child.stdout.readline()
         agents.cancel()

@@ -22,7 +22,7 @@ from kubefort_coordinator.clients.kubernetes.objects import addon_objects, clust
 from tests.lab.artifacts import CURRENT, OLDEST, programs
 from tests.support.conformance import sample
 from tests.support.conformance.api_server import ApiServer, api_server
-from tests.support.servers.processes import eventually, free_ports, program
+from tests.support.servers.processes import eventually, free_ports, run_process
 
 pytestmark = pytest.mark.timeout(300)
 
@@ -126,7 +126,7 @@ async def test_stock_kubeadm_makes_a_token_and_joins_with_it(version: str, serve
     argv += ["--bind-address=127.0.0.1", f"--secure-port={free_ports(1)[0]}", f"--cert-dir={tmp_path}"]
     if version == OLDEST:
         argv.append("--port=0")
-    with program(tmp_path / "manager.log", *argv) as signer:
+    with run_process(tmp_path / "manager.log", *argv) as signer:
 
         async def signed() -> None:
             info = await server.client.get("ConfigMap", "cluster-info", "kube-public")

@@ -55,7 +55,7 @@ class Bundles:
         fresh = self._directory / f".{manifest.kubernetes_version}.new"
         shutil.rmtree(fresh, ignore_errors=True)
         try:
-            require_disk_space(self._directory, manifest.size, f"the bundle of {manifest.kubernetes_version}")
+            require_disk_space(self._directory, manifest.size, f"the bundle for {manifest.kubernetes_version}")
             for artifact in manifest.artifacts:
                 _copy(source / artifact.file, fresh / artifact.file, artifact)
             files.write(fresh / MANIFEST, document.encode(manifest))

@@ -49,7 +49,7 @@ class Packages:
     def add(self, source: Path) -> None:
         """Copy and verify a release. Blocks. Raises InvalidInput if a checksum is wrong."""
         version, packages = read(source)
-        require_disk_space(self._directory, sum(each.size for each in packages), f"the packages of {version}")
+        require_disk_space(self._directory, sum(each.size for each in packages), f"Kubefort {version}")
         for each in packages:
             try:
                 content = (source / each.name).read_bytes()

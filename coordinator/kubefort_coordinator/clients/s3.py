@@ -73,7 +73,7 @@ class Bucket:
         except (configparser.Error, UnicodeError):
             raise KubefortError(
                 f"{self.credentials} is missing, or has no keys for {self}",
-                "create it with mode 0600 and the lines [default], aws_access_key_id = ..., aws_secret_access_key = ...",
+                "create it with mode 0600 and three lines: [default], aws_access_key_id=..., aws_secret_access_key=...",
             ) from None
 
     async def _call(self, work: Callable[[Minio], T]) -> T:

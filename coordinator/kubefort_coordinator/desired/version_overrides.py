@@ -20,7 +20,7 @@ PARTS = {"etcd": ("etcd", "etcdctl", "etcdutl"), "kubelet": ("kubelet",)}
 
 
 def source(bundles: Bundles, version: str, overrides: Mapping[str, str], component: str) -> str:
-    """Return the version of the bundle that supplies a component. Raises Refused if a bundle is missing."""
+    """Return the version of the bundle that provides a component. Raises Refused if a bundle is missing."""
     other = overrides.get(component)
     if other is None:
         return version

@@ -66,7 +66,7 @@ def test_init_rejects_corrupt_bundle(one: Host, operator: Operator) -> None:
 def test_init_reports_full_disk(one: Host, operator: Operator) -> None:
     one.fill_disk("/var/lib", leave_mib=150)
     try:
-        fails(one, *INIT, says=("MiB are free in", "df -h"))
+        fails(one, *INIT, says=("MiB free", "df -h"))
     finally:
         one.free_disk("/var/lib")
 
@@ -151,13 +151,13 @@ def test_join_rejects_used_up_token(two: Host, operator: Operator) -> None:
         first.succeed()
     assert "already" in two.run(*command, timeout=120)
     reset_two(operator, two)
-    fails(two, *command, says=("used up", "kfctl token create"))
+    fails(two, *command, says=("no uses left", "kfctl token create"))
 
 
 def test_join_rejects_wrong_malformed_and_expired_tokens(two: Host, operator: Operator) -> None:
     good = operator.token()
     wrong = with_option(good, "--token", "abcdef.0123456789abcdef")
-    fails(two, *wrong, says=("token is wrong", "kfctl token create"))
+    fails(two, *wrong, says=("token is invalid", "kfctl token create"))
     fails(two, *with_option(good, "--token", "abc"), says=("does not have the form", "kfctl token create"))
     short = operator.token("worker", "--ttl=1s")
     two.run("sleep", "1.2")

@@ -44,7 +44,7 @@ def test_disk_fills_up_during_bundle_add(operator: Operator) -> None:
         filling.kill()
         first.free_disk("/var/lib")
     assert code == FAILED, output
-    assert f"no space is left in {BUNDLES}" in output, output
+    assert f"no space left in {BUNDLES}" in output, output
     assert f"df -h {BUNDLES}" in output, output
     assert first.run("ls", "-A", BUNDLES).split() == [VERSION]
     first.run(*add, timeout=120)

@@ -50,7 +50,7 @@ def test_remove_refuses_to_give_up_etcd_fault_tolerance(operator: Operator) -> N
         "kfctl", "node", "remove", "cp3", "--yes", "--delete-emptydir-data", check=False
     )
     assert code != 0
-    assert "none could be lost any more" in output
+    assert "no fault tolerance" in output
     assert not operator.get("node", "cp3")["spec"].get("unschedulable")
 
 

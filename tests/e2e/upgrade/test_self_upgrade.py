@@ -36,7 +36,7 @@ def test_coordinator_that_does_not_start_is_rolled_back(operator: Operator, tmp_
     release(tmp_path, BAD, broken="kubefort-coordinator")
     operator.first.put(tmp_path, "/root/bad")
     command = ("kfctl", "self-upgrade", BAD, "--packages=/root/bad", "--rollback-timeout=10s")
-    assert f"no packages of Kubefort {__version__}" in operator.first.run(*command, check=False)
+    assert f"no packages for Kubefort {__version__}" in operator.first.run(*command, check=False)
     code, output = operator.first.run_coded(*command, "--packages=/root/former", check=False, timeout=400)
     assert (code, "cp1 went back to its former packages: agent and" in output) == (1, True), output
     assert [installed(host) for host in operator.hosts] == [{f"ii {__version__}"}] * 2

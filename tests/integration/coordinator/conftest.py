@@ -25,7 +25,7 @@ def directory(tmp_path: Path) -> Path:
 
 @pytest.fixture
 async def world(directory: Path) -> AsyncIterator[World]:
-    """A coordinator without a cluster."""
+    """Yield a coordinator without a cluster."""
     result = World(directory)
     await result.start()
     yield result
@@ -46,7 +46,7 @@ def agent_checks() -> Checks:
 
 @pytest.fixture
 async def agent(world: World, tmp_path: Path, agent_checks: Checks) -> AsyncIterator[Path]:
-    """cp-1's agent, connected; its host's files lie below what is returned."""
+    """Run a connected agent for cp-1, and yield the root directory of its host."""
     world.coordinator.records.put_cluster(CLUSTER)
     host, root = world.host("cp-1"), tmp_path / "root"
     await host.enrol(await world.token("control-plane"))

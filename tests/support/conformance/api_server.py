@@ -11,7 +11,7 @@ from kubefort_coordinator.clients.kubernetes.client import KubernetesClient
 
 from tests.lab.artifacts import programs
 from tests.support.servers.ca import CertificateAuthority
-from tests.support.servers.processes import etcd_argv, eventually, free_ports, program
+from tests.support.servers.processes import etcd_argv, eventually, free_ports, run_process
 
 SECONDS_PER_REQUEST = 30.0
 
@@ -70,8 +70,8 @@ async def api_server(directory: Path, version: str) -> AsyncIterator[ApiServer]:
     url = f"https://127.0.0.1:{port}"
     client = KubernetesClient([url], ca.certificate, user.certificate, user.key, SECONDS_PER_REQUEST)
     with (
-        program(directory / "etcd.log", *etcd) as database,
-        program(directory / "apiserver.log", *argv) as server,
+        run_process(directory / "etcd.log", *etcd) as database,
+        run_process(directory / "apiserver.log", *argv) as server,
     ):
 
         async def ready() -> None:

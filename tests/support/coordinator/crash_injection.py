@@ -1,4 +1,4 @@
-"""Kills of a coordinator at its journal entries."""
+"""Kill a coordinator at each of its journal writes."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ from tests.support.coordinator.world import World
 
 
 class Killed(BaseException):
-    """What a phase cannot catch, as it could not catch SIGKILL."""
+    """Stands in for SIGKILL: a phase cannot catch it."""
 
 
 class Killer:
-    """Kills a coordinator once before and once after each different journal entry, from the first phase's end on."""
+    """Kills a coordinator once before and once after each distinct journal write, once the first phase has ended."""
 
     def __init__(self) -> None:
         self.seen: set[tuple[str, ...]] = set()
@@ -51,7 +51,7 @@ class Killer:
 
 
 async def live_until_dead(world: World) -> None:
-    """Wait for the first death, and start the coordinator again until it lives."""
+    """Restart the coordinator after each crash, until it stays up."""
     while True:
         loop = world.server._loops[0]
         done, _ = await asyncio.wait({loop}, timeout=0.5)
@@ -62,7 +62,7 @@ async def live_until_dead(world: World) -> None:
 
 
 async def live_through(world: World, id: str) -> OperationState:
-    """Start the coordinator again whenever it died, until the operation has ended."""
+    """Restart the coordinator after each crash, until the operation has ended."""
     for _ in range(200):
         loop = world.server._loops[0]
         await asyncio.wait({loop, asyncio.ensure_future(running_end(world, id))}, return_when=asyncio.FIRST_COMPLETED)

@@ -1,4 +1,4 @@
-"""An etcd and an API server that remember what the coordinator asked of them."""
+"""A fake etcd and a fake API server that record the coordinator's requests."""
 
 from __future__ import annotations
 
@@ -21,17 +21,17 @@ ARTIFACTS = {
 }
 
 ETCDUTL = b"""#!/bin/sh
-for word; do case "$word" in --data-dir=*) folder="${word#*=}/member/snap" ;; esac; done
+for word; do case "$word" in --data-dir=*) snap="${word#*=}/member/snap" ;; esac; done
 case "$2" in
-restore) [ "$3" = --help ] || { grep -q etcd "$3" && mkdir -p "$folder" && cp "$3" "$folder/db"; } ;;
+restore) [ "$3" = --help ] || { grep -q etcd "$3" && mkdir -p "$snap" && cp "$3" "$snap/db"; } ;;
 status) echo '{"hash": 1, "revision": 21, "totalKey": 20, "totalSize": 24576}' ;;
 esac
 """
-"""Restores whatever has the word etcd in it."""
+"""A fake etcdutl that restores any file containing the word "etcd"."""
 
 
 def bundle(directory: Path, version: str = "v1.36.2", etcdutl: bytes = ETCDUTL, etcd: str = "3.6.13") -> Path:
-    """A bundle of tiny files."""
+    """Write a bundle of tiny files and return its directory."""
     lines = []
     for kind, names in ARTIFACTS.items():
         for name in names:
@@ -47,7 +47,7 @@ def bundle(directory: Path, version: str = "v1.36.2", etcdutl: bytes = ETCDUTL, 
 
 
 class FakeEtcd:
-    """One cluster; a learner is in sync when it was asked for the second time."""
+    """An etcd cluster in which a learner can be promoted at the second attempt."""
 
     def __init__(self) -> None:
         self.members_: dict[int, Member] = {}
@@ -57,7 +57,7 @@ class FakeEtcd:
         self.leader = 1
 
     def found(self, cluster: Sequence[tuple[str, str]]) -> None:
-        """The members that a new cluster begins with; nothing where there is one."""
+        """Create the initial members, unless the cluster already exists."""
         for id, (name, url) in enumerate(() if self.members_ else cluster, 1):
             self.members_[id] = Member(id, name, (url,), (url.replace("2380", "2379"),), False)
 
@@ -103,19 +103,20 @@ class FakeEtcd:
 
 
 def workload(ready: int) -> dict[str, Any]:
-    """An add-on that wants two pods, which are `FakeKubernetes.addon_pods`."""
+    """Return an add-on workload with two replicas, whose pods are `FakeKubernetes.addon_pods`."""
     status = {"observedGeneration": 1, "updatedReplicas": 2, "readyReplicas": ready, "availableReplicas": ready}
     spec = {"replicas": 2, "selector": {"matchLabels": {"app": "addon"}}}
     return {"metadata": {"name": "addon"}, "spec": spec, "status": status}
 
 
 class FakeKubernetes:
-    """Nodes are there and Ready as soon as somebody looks, and run what their specs say.
+    """An API server whose nodes are Ready as soon as they are read, and run the version in their spec.
 
-    pods        as the API lists them; one is gone when it was evicted
-    budgets     pod's name → why it may not be evicted
-    workloads   Deployments, StatefulSets and DaemonSets
-    addons      name → workload, or None if it is missing; any other add-on is ready
+    Attributes:
+        pods: The pods that the API lists. Evicting a pod removes it.
+        budgets: Pod name → why it cannot be evicted.
+        listed: The objects of other kinds that the API lists.
+        addons: Name → workload, or None if it is missing. Any other add-on is ready.
     """
 
     def __init__(self) -> None:
@@ -136,7 +137,7 @@ class FakeKubernetes:
         self.coordinators: list[Coordinator] = []
 
     def of(self, *hosts: str) -> FakeKubernetes:
-        """The same, as asked on these hosts."""
+        """Return a client for the API servers on these hosts, which shares this one's state."""
         one = copy.copy(self)
         one.hosts = hosts
         return one
@@ -203,9 +204,9 @@ class FakeKubernetes:
         node = self.nodes.setdefault(name, {"metadata": {"name": name}, "spec": {}})
         coordinator = self.coordinators[-1]
         spec = coordinator.publisher.spec(name).running
-        programs = (coordinator.bundles.find(each.sha256) for each in spec.artifacts if each.name == "kubelet")
+        binaries = (coordinator.bundles.find(each.sha256) for each in spec.artifacts if each.name == "kubelet")
         version = (
-            next(programs).parents[1].name
+            next(binaries).parents[1].name
             if coordinator.records.require_host(name).overrides
             else spec.cluster.kubernetes_version
         )
@@ -236,7 +237,7 @@ class FakeKubernetes:
 
 
 class Fakes:
-    """Both, put into a coordinator; they outlive its restarts."""
+    """Both fakes, to install in a coordinator. They survive its restarts."""
 
     def __init__(self) -> None:
         self.etcd = FakeEtcd()

@@ -14,7 +14,7 @@ CLUSTER = ClusterRecord(Cluster("v1.36.2", endpoint="192.0.2.1:6443"), "cp-1", b
 
 
 async def node(world: World, name: str = "w-1") -> Host:
-    """A worker that is a node since long."""
+    """Return a worker that has already joined the cluster."""
     world.coordinator.records.put_cluster(CLUSTER)
     world.coordinator.pki.ensure_cluster_keys("ECDSA-P256")
     host = world.host(name)

@@ -25,7 +25,7 @@ Step = Callable[[], Outcome]
 
 
 class Bench:
-    """A runner whose phases do what a test puts into `steps`."""
+    """A runner whose phases call the functions that a test puts in `steps`."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory

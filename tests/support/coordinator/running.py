@@ -1,4 +1,4 @@
-"""A coordinator with a bundle, and hosts that join it: what tests of operations share."""
+"""Run a coordinator with a bundle, and join hosts to it, for tests of operations."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ ENTRIES = (
 
 @dataclass
 class Running:
-    """A world with a bundle and fakes."""
+    """A running coordinator with a bundle, a fake etcd and a fake API server."""
 
     world: World
     fakes: Fakes
@@ -75,7 +75,7 @@ async def events(running: Running) -> list[Event]:
 
 @contextlib.asynccontextmanager
 async def serving(directory: Path) -> AsyncIterator[Running]:
-    """A coordinator that has a bundle, and no host yet."""
+    """Run a coordinator that has a bundle but no hosts."""
     world, fakes = World(directory), Fakes()
     world.patch = fakes.install
     await world.start()

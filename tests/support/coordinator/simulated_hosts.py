@@ -25,7 +25,7 @@ HOSTS = ("cp1", "cp2", "cp3")
 
 
 class Fleet:
-    """Three control-plane hosts. `deaf` do not take up new specs, `gone` are not connected, `sick` are not healthy."""
+    """Three control-plane hosts and a worker. Hosts in `deaf` ignore new specs, and those in `sick` are unhealthy."""
 
     def __init__(self, directory: Path, *, keys: bool = True, vip: bool = True) -> None:
         self.now = 1_800_000_000.0
@@ -54,7 +54,7 @@ class Fleet:
         self.sick: set[str] = set()
         self.history: list[tuple[str, tuple[int, ...], int | None, str]] = []
         self.runner = Runner(self.coordinator, KINDS, interruption)
-        self.tasks = [asyncio.create_task(self.runner.run()), asyncio.create_task(self.obey())]
+        self.tasks = [asyncio.create_task(self.runner.run()), asyncio.create_task(self.apply_specs())]
 
     async def close(self) -> None:
         for task in self.tasks:
@@ -62,8 +62,8 @@ class Fleet:
         await asyncio.wait(self.tasks)
         self.coordinator.close()
 
-    async def obey(self) -> None:
-        """Every host takes up every spec, each at its own time."""
+    async def apply_specs(self) -> None:
+        """Make every host that is not in `deaf` apply each new spec."""
         done: dict[str, NodeSpec] = {}
         while True:
             seen = self.coordinator.changed.count
@@ -113,7 +113,7 @@ class Fleet:
         return [state async for state in self.runner.watch(id)][-1]
 
     async def waits(self, id: str, what: str = "") -> None:
-        """Until an operation waits, for `what` where that is given."""
+        """Wait until an operation is waiting, for exactly `what` if that is given."""
 
         async def wait() -> None:
             async for state in self.runner.watch(id):
@@ -131,7 +131,7 @@ class Fleet:
 
 
 class Etcd:
-    """Members on cp1, cp2 and cp3 with ids 1, 2 and 3."""
+    """etcd members on cp1, cp2 and cp3, with the IDs 1, 2 and 3."""
 
     ids: tuple[int, ...] = (1, 2, 3)
 

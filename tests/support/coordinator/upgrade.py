@@ -16,7 +16,7 @@ ENTRIES = (
     HostEntry("w-1", "worker"),
     HostEntry("w-2", "worker"),
 )
-EVERYBODY = tuple(entry.name for entry in ENTRIES)
+ALL_HOSTS = tuple(entry.name for entry in ENTRIES)
 
 
 async def cluster(running: Running, hosts: tuple[HostEntry, ...] = ENTRIES, **settings: Any) -> None:
@@ -27,7 +27,7 @@ async def cluster(running: Running, hosts: tuple[HostEntry, ...] = ENTRIES, **se
     running.fakes.etcd.log.clear()
 
 
-def options(hosts: tuple[str, ...] = EVERYBODY, **changes: Any) -> UpgradeArguments:
+def options(hosts: tuple[str, ...] = ALL_HOSTS, **changes: Any) -> UpgradeArguments:
     return UpgradeArguments(**{"version": NEW, "hosts": hosts, "gate": GateSettings(0.0), **changes})
 
 
@@ -42,16 +42,16 @@ def pod(name: str, node: str, owner: str = "ReplicaSet", **spec: Any) -> dict[st
 
 
 def steps(running: Running, name: str) -> list[str]:
-    """What the host was told, in order: versions, and how far it shall be on its way to the next."""
+    """Return the distinct versions and upgrade steps in the specs that a host received, in order."""
     host = next(host for host in running.world.hosts if host.name == name)
-    told = [
+    received = [
         (s.cluster.kubernetes_version, s.upgrade.step if s.upgrade else "") for s in host.specs if s.stage == "node"
     ]
-    return [f"{version} {step}".strip() for version, step in dict.fromkeys(told)]
+    return [f"{version} {step}".strip() for version, step in dict.fromkeys(received)]
 
 
 def steps_since(running: Running, name: str, version: str) -> list[str]:
-    """What the host was told from the moment on at which it had nothing but `version`."""
+    """Return the same as `steps`, starting at the first spec with `version` and no upgrade."""
     host = next(host for host in running.world.hosts if host.name == name)
-    told = [f"{s.cluster.kubernetes_version} {s.upgrade.step if s.upgrade else ''}".strip() for s in host.specs]
-    return list(dict.fromkeys(told[told.index(version) :]))
+    received = [f"{s.cluster.kubernetes_version} {s.upgrade.step if s.upgrade else ''}".strip() for s in host.specs]
+    return list(dict.fromkeys(received[received.index(version) :]))

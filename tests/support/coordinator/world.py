@@ -1,4 +1,4 @@
-"""A coordinator served on loopback with real TLS, and hosts that talk to it like agents."""
+"""A coordinator on loopback with real TLS, and simulated agents that connect to it."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ LONG = 120.0
 
 @dataclass
 class Host:
-    """What an agent does, without a host: it agrees with every spec at once."""
+    """A simulated agent that reports every spec as converged immediately."""
 
     world: World
     name: str
@@ -72,15 +72,15 @@ class Host:
     async def enrol(
         self, token: str, pin: str = "", offset: float = 0.0, bare: bool = False
     ) -> fleet_pb2.EnrolResponse:
-        """As `kfctl join` does it: a host that talks to the coordinator stops that meanwhile."""
-        talking = self.task is not None
+        """Enrol like `kfctl join`. A connected agent disconnects meanwhile."""
+        connected = self.task is not None
         if self.task is not None:
             self.task.cancel()
             await asyncio.wait({self.task})
         try:
             return await self._enrol(token, pin, offset, bare)
         finally:
-            if talking:
+            if connected:
                 self.start()
 
     async def _enrol(self, token: str, pin: str, offset: float, bare: bool) -> fleet_pb2.EnrolResponse:
@@ -109,7 +109,7 @@ class Host:
             yield FleetServiceStub(channel)
 
     def certificates(self) -> tuple[CertificateState, ...]:
-        """New ones of each authority, as the coordinator signs them for this host now."""
+        """Return a fresh certificate state for each CA, with the key that currently signs for this host."""
         coordinator = self.world.coordinator
         made = (coordinator.directory / "pki/cluster").exists()
         if not made or coordinator.records.cluster() is None or coordinator.records.host(self.name) is None:
@@ -121,7 +121,7 @@ class Host:
         )
 
     def start(self) -> None:
-        """Connect, and connect again whenever the stream breaks."""
+        """Connect, and reconnect whenever the stream breaks."""
         self.task = asyncio.create_task(self._run())
 
     async def stop(self) -> None:
@@ -135,10 +135,10 @@ class Host:
         while True:
             with contextlib.suppress(grpc.aio.AioRpcError):
                 async with self.stub() as stub:
-                    await self._talk(stub)
+                    await self._stream(stub)
             await asyncio.sleep(0.02)
 
-    async def _talk(self, stub: Any) -> None:
+    async def _stream(self, stub: Any) -> None:
         call = stub.Connect()
         hello = fleet_pb2.Hello(
             version=self.version,
@@ -165,7 +165,7 @@ class Host:
                 continue
             spec = document.decode(answer.spec, NodeSpec, "spec")
             if self.remembers and self.specs and spec.generation < self.specs[-1].generation:
-                spec = self.specs[-1]  # an agent takes no older one
+                spec = self.specs[-1]  # an agent rejects an older generation
             self.specs.append(spec)
             if not self.reports:
                 continue
@@ -178,7 +178,7 @@ class Host:
 
 
 def hold_port() -> socket.socket:
-    """A port of loopback that nobody else is given while no coordinator listens on it."""
+    """Reserve a loopback port, so that it stays free while the coordinator is stopped."""
     held = socket.socket()
     held.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
     held.bind(("127.0.0.1", 0))
@@ -186,7 +186,7 @@ def hold_port() -> socket.socket:
 
 
 class World:
-    """A coordinator's folder, its process (as far as a test sees it), an operator and hosts."""
+    """A coordinator's directory and in-process server, an operator, and simulated hosts."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
@@ -252,7 +252,7 @@ class World:
         return str(answer.token)
 
     async def until(self, condition: Callable[[], bool]) -> None:
-        """Wait until something is so; the coordinator tells of every change."""
+        """Wait until `condition` is true, checking it at every change in the coordinator."""
 
         async def wait() -> None:
             while True:

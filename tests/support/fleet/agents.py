@@ -1,6 +1,6 @@
-"""Agents by the hundred: the real agent's link and reconciler, on hosts that are made up.
+"""Run hundreds of agents, with the real link and reconciler, on simulated hosts.
 
-A host is one component, kubelet, that needs a moment to restart in another version; and it tells when it does.
+Each host has one component, a kubelet that takes a moment to restart in another version and records that it did.
 """
 
 from __future__ import annotations
@@ -34,10 +34,10 @@ RESTART_S = 0.05
 
 @dataclass(frozen=True)
 class Kubelet(Resource):
-    """In the version that the spec asks for."""
+    """A kubelet at the version in the spec."""
 
     version: str
-    host: MadeUpHost = field(compare=False, repr=False)
+    host: SimulatedHost = field(compare=False, repr=False)
 
     @property
     def key(self) -> str:
@@ -52,10 +52,10 @@ class Kubelet(Resource):
             self.host.version = self.version
 
 
-class MadeUpHost:
-    """One host and its agent; it is its own `Desired`."""
+class SimulatedHost:
+    """A simulated host and its agent. It also implements `Desired` for that agent."""
 
-    def __init__(self, fleet: MadeUpFleet, name: str, identity: Identity, version: str) -> None:
+    def __init__(self, fleet: SimulatedFleet, name: str, identity: Identity, version: str) -> None:
         self.fleet, self.name, self.version = fleet, name, version
         host = Host(fleet.directory / name)
         identity.save(host.path(paths.IDENTITY))
@@ -79,25 +79,31 @@ class MadeUpHost:
 
 
 def _no_log(_: LogQuery) -> NoReturn:
-    raise KubefortError("nothing runs here that says anything")
+    raise KubefortError("a simulated host has no logs")
 
 
 async def _nothing_to_check(*_: object) -> tuple[Check, ...]:
     return ()
 
 
-class MadeUpFleet:
-    """All hosts. `coordinator`: host:port; `order`: whose kubelet changed, as it began; `most`: at the same time."""
+class SimulatedFleet:
+    """All simulated hosts.
+
+    Attributes:
+        coordinator: The coordinator's host:port.
+        order: The hosts in the order in which their kubelets began to restart.
+        most: The highest number of concurrent restarts.
+    """
 
     def __init__(self, directory: Path, coordinator: str, identities: Mapping[str, Identity], version: str) -> None:
         self.directory, self.coordinator = directory, coordinator
         self.order: list[str] = []
         self.most = 0
         self._now: set[str] = set()
-        self.hosts = [MadeUpHost(self, name, identity, version) for name, identity in identities.items()]
+        self.hosts = [SimulatedHost(self, name, identity, version) for name, identity in identities.items()]
 
     @contextlib.contextmanager
-    def restarting(self, host: MadeUpHost) -> Iterator[None]:
+    def restarting(self, host: SimulatedHost) -> Iterator[None]:
         self.order.append(host.name)
         self._now.add(host.name)
         self.most = max(self.most, len(self._now))
@@ -105,7 +111,7 @@ class MadeUpFleet:
         self._now.discard(host.name)
 
     async def run(self) -> None:
-        """Until cancelled. Nothing of this machine is looked at, and no write waits for its disk."""
+        """Run until cancelled, without gathering facts from this machine or syncing to its disk."""
 
         async def gather(root: Path) -> HostFacts:
             return HostFacts()

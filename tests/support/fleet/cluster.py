@@ -1,4 +1,4 @@
-"""A coordinator whose cluster has as many hosts as one likes, as if all had joined; etcd and API server are made up."""
+"""Fill a coordinator with any number of joined hosts. etcd and the API server are fakes."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ PLANES = 3
 
 
 class QuickKubernetes(FakeKubernetes):
-    """Answers without rendering specs, for what is measured is the coordinator."""
+    """A fake API server that does not render specs, so that it adds little to the coordinator's measured load."""
 
     async def _node(self, name: str) -> dict[str, Any]:
         node = self.nodes.setdefault(name, {"metadata": {"name": name}, "spec": {}})
@@ -36,7 +36,7 @@ class QuickKubernetes(FakeKubernetes):
 
 
 def names(hosts: int) -> tuple[str, ...]:
-    """Control planes first."""
+    """Return the host names, control planes first."""
     return tuple(f"cp-{i + 1}" if i < PLANES else f"w-{i + 1 - PLANES:04}" for i in range(hosts))
 
 
@@ -50,11 +50,11 @@ def fakes() -> Fakes:
 
 
 def populate(coordinator: Coordinator, directory: Path, hosts: int) -> dict[str, Identity]:
-    """Record the cluster and its hosts; their agents' identities."""
+    """Store the cluster and its hosts, and return each agent's credentials by host name."""
     for version in (OLD, NEW):
         coordinator.bundles.add(bundle(directory / version, version))
     identities, records = {}, coordinator.records
-    # Host routes between thousands of hosts are nobody's pod network.
+    # A cluster with thousands of hosts would not use host routes as its pod network.
     cluster = Cluster(OLD, endpoint="192.0.2.1:6443", pod_network="manifest")
     first = (("cp-1", "https://10.0.0.1:2380"),)
     coordinator.pki.ensure_cluster_keys(cluster.key_algorithm)

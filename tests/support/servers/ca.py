@@ -1,4 +1,4 @@
-"""A certificate authority of a test's own."""
+"""A throwaway CA for tests."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 @dataclass(frozen=True)
 class Pair:
-    """A certificate and its key, PEM."""
+    """A certificate and its key, in PEM."""
 
     certificate: bytes
     key: bytes
 
     def write(self, directory: Path, name: str) -> tuple[Path, Path]:
-        """NAME.crt and NAME.key below `folder`."""
+        """Write NAME.crt and NAME.key to `directory` and return their paths."""
         paths = directory / f"{name}.crt", directory / f"{name}.key"
         for path, content in zip(paths, (self.certificate, self.key), strict=True):
             path.write_bytes(content)
@@ -29,7 +29,7 @@ class Pair:
 
 
 class CertificateAuthority:
-    """Issues certificates for 127.0.0.1, ::1 and localhost that serve as server's and client's alike."""
+    """Issues certificates for 127.0.0.1, ::1 and localhost, valid for both server and client authentication."""
 
     def __init__(self, name: str = "test-ca") -> None:
         self._key = ec.generate_private_key(ec.SECP256R1())
@@ -48,7 +48,7 @@ class CertificateAuthority:
         return Pair(self.certificate, _pem(self._key))
 
     def issue(self, common_name: str, organization: str = "") -> Pair:
-        """A leaf certificate, one day long."""
+        """Issue a leaf certificate that is valid for one day."""
         key = ec.generate_private_key(ec.SECP256R1())
         names = [x509.DNSName("localhost"), *(x509.IPAddress(ipaddress.ip_address(a)) for a in ("127.0.0.1", "::1"))]
         usages = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]

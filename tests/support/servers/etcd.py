@@ -14,11 +14,11 @@ SECONDS_PER_CALL = 10.0
 
 
 class Members:
-    """Up to three members; the first is started at once."""
+    """Up to three etcd members with a shared CA."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
-        self.program = binaries.etcd()
+        self.binary = binaries.etcd()
         self.ca = CertificateAuthority()
         (directory / "ca.crt").write_bytes(self.ca.certificate)
         self.ca.issue("member").write(directory, "etcd")
@@ -38,7 +38,7 @@ class Members:
         cluster = ",".join(f"m{i}={self.peer_url(i)}" for i in indexes)
         last = indexes[-1]
         argv = etcd_argv(
-            self.program,
+            self.binary,
             f"m{last}",
             self.directory,
             self.client_ports[last],

@@ -1,4 +1,4 @@
-"""API servers as load balancers see them: TLS with the cluster's names, /readyz, and their own name for who asks."""
+"""Fake API servers for load balancer tests. They serve TLS and /readyz, and respond with their own address."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from kubefort.pki.ca import CertificateAuthority
 
 
 def ca(directory: Path) -> CertificateAuthority:
-    """The cluster's, its certificate readable for everybody as on a host."""
+    """Return the cluster CA, and create it if needed. Its certificate is world-readable, as on a host."""
     certificate, key = directory / "ca.crt", directory / "ca.key"
     if not certificate.exists():
         made = CertificateAuthority.from_key(identity.new_key(), "kubernetes")
@@ -26,7 +26,7 @@ def ca(directory: Path) -> CertificateAuthority:
 
 
 class Server(http.server.ThreadingHTTPServer):
-    """One at `address`; `ready` False: /readyz says 500, everything else is still answered."""
+    """A server at `address`. If `ready` is false, /readyz returns 500 but other requests still succeed."""
 
     daemon_threads = True
     request_queue_size = 128
@@ -48,17 +48,17 @@ class Server(http.server.ThreadingHTTPServer):
         threading.Thread(target=self.serve_forever, daemon=True).start()
 
     def stop(self) -> None:
-        """It listens no more, and answers whom it has accepted."""
+        """Stop listening. Accepted connections are still served."""
         self.shutdown()
         self.server_close()
 
     def finish_request(self, request: object, client_address: object) -> None:
-        """The handshake in the connection's own thread: a client that is slow holds nobody up."""
+        """Do the TLS handshake in the connection's own thread, so that a slow client does not block the others."""
         wrapped = self._context.wrap_socket(request, server_side=True)  # type: ignore[arg-type]
         super().finish_request(wrapped, client_address)
 
     def handle_error(self, request: object, client_address: object) -> None:
-        """Health checks end their connections as they like."""
+        """Ignore errors, because health checks close their connections abruptly."""
 
 
 class Handler(http.server.BaseHTTPRequestHandler):
@@ -77,21 +77,21 @@ class Handler(http.server.BaseHTTPRequestHandler):
 
 
 def connect(port: int, directory: Path) -> http.client.HTTPSConnection:
-    """A client that knows the cluster's authority, at 127.0.0.1."""
+    """Return a connection to 127.0.0.1 that trusts the cluster CA."""
     context = ssl.create_default_context(cafile=str(directory / "ca.crt"))
     context.check_hostname = False
     return http.client.HTTPSConnection("127.0.0.1", port, timeout=10, context=context)
 
 
 def who(connection: http.client.HTTPSConnection) -> str:
-    """The address of the server that answers."""
+    """Return the address of the server that responds."""
     connection.request("GET", "/")
     return connection.getresponse().read().decode()
 
 
 @dataclass
 class Crowd:
-    """Clients that come one after the other, each with a connection of its own, until it is left."""
+    """A context manager that keeps sending requests, each on a new connection."""
 
     port: int
     directory: Path
@@ -100,7 +100,7 @@ class Crowd:
 
     def __enter__(self) -> Crowd:
         self._stop = threading.Event()
-        self._threads = [threading.Thread(target=self._come, daemon=True) for _ in range(4)]
+        self._threads = [threading.Thread(target=self._send_requests, daemon=True) for _ in range(4)]
         for thread in self._threads:
             thread.start()
         return self
@@ -111,14 +111,14 @@ class Crowd:
             thread.join(20)
 
     def only(self, *addresses: str) -> bool:
-        """Whether the next clients, and there are some, are answered by these only."""
+        """Return whether the next requests are served by exactly these servers."""
         begun = len(self.answers)
         end = time.monotonic() + 20
         while len(self.answers) < begun + 30 and time.monotonic() < end:
             time.sleep(0.05)
         return set(self.answers[begun + 4 :]) == {*addresses}
 
-    def _come(self) -> None:
+    def _send_requests(self) -> None:
         while not self._stop.wait(0.01):
             connection = connect(self.port, self.directory)
             try:

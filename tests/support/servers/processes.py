@@ -1,4 +1,4 @@
-"""Real servers on loopback for the length of a test."""
+"""Run real servers on loopback for the duration of a test."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ T = TypeVar("T")
 
 
 class Process:
-    """A program whose output goes to a file; `log` is what it said last."""
+    """A child process whose output goes to a file. `log` is the end of that output."""
 
     def __init__(self, output: Path, *argv: str) -> None:
         self._output = output
@@ -34,7 +34,7 @@ class Process:
 
     @property
     def code(self) -> int:
-        """The exit code; waits for the end."""
+        """The exit code. Waits for the process to exit."""
         return self._process.wait(timeout=30)
 
     @property
@@ -42,7 +42,7 @@ class Process:
         return self._output.read_text(errors="replace")[-3000:]
 
     def stop(self) -> None:
-        """In good order."""
+        """Stop the process gracefully."""
         self._process.terminate()
         self._process.wait(timeout=60)
 
@@ -53,8 +53,8 @@ class Process:
 
 
 @contextlib.contextmanager
-def program(output: Path, *argv: str) -> Iterator[Process]:
-    """Run a program until the block ends."""
+def run_process(output: Path, *argv: str) -> Iterator[Process]:
+    """Run a process until the block ends."""
     process = Process(output, *argv)
     try:
         yield process
@@ -63,7 +63,7 @@ def program(output: Path, *argv: str) -> Iterator[Process]:
 
 
 def free_ports(count: int) -> list[int]:
-    """Ports of loopback that nobody uses at the moment."""
+    """Return loopback ports that are currently unused."""
     sockets = [socket.create_server(("127.0.0.1", 0)) for _ in range(count)]
     ports = [s.getsockname()[1] for s in sockets]
     for s in sockets:
@@ -77,7 +77,7 @@ async def eventually(
     seconds: float = 90.0,
     but: type[Exception] = AssertionError,
 ) -> T:
-    """The result of `attempt` once it raises `but` no more; fails at once when a process has ended."""
+    """Retry `attempt` while it raises `but`, and return its result. Fail immediately if a process exits."""
     deadline = time.monotonic() + seconds
     while True:
         try:
@@ -85,15 +85,15 @@ async def eventually(
         except (but, AssertionError) as error:
             ended = next((p for p in processes if not p.running), None)
             if ended is not None:
-                raise AssertionError(f"a server has ended:\n{ended.log}") from error
+                raise AssertionError(f"a server has exited:\n{ended.log}") from error
             if time.monotonic() > deadline:
                 raise AssertionError(f"not within {seconds:g} s: {error}") from error
         await asyncio.sleep(0.05)
 
 
-def etcd_argv(program: Path, name: str, directory: Path, client: int, peer: int, cluster: str, state: str) -> list[str]:
-    """Arguments of an etcd member; `folder` holds ca.crt, etcd.crt and etcd.key."""
-    argv = [str(program), "--name", name, "--data-dir", str(directory / name)]
+def etcd_argv(binary: Path, name: str, directory: Path, client: int, peer: int, cluster: str, state: str) -> list[str]:
+    """Return the command line of an etcd member. `directory` contains ca.crt, etcd.crt and etcd.key."""
+    argv = [str(binary), "--name", name, "--data-dir", str(directory / name)]
     argv += [f"--listen-client-urls=https://127.0.0.1:{client}", f"--advertise-client-urls=https://127.0.0.1:{client}"]
     argv += [f"--listen-peer-urls=https://127.0.0.1:{peer}"]
     argv += [f"--initial-advertise-peer-urls=https://127.0.0.1:{peer}"]

@@ -21,7 +21,7 @@ from typing import Any
 import pytest
 
 from tests.support.netns.hosts import wait_for
-from tests.support.servers.processes import program
+from tests.support.servers.processes import run_process
 
 
 @dataclass(frozen=True)
@@ -140,7 +140,7 @@ def docker_registry(directory: Path, storage: Path, **settings: Any) -> Iterator
     }
     config = directory / "config.yml"
     config.write_text(json.dumps(base | settings))
-    with program(directory / "log", "docker-registry", "serve", str(config)) as process:
+    with run_process(directory / "log", "docker-registry", "serve", str(config)) as process:
 
         def address() -> list[str]:
             assert process.running, process.log

@@ -1,4 +1,4 @@
-"""`kubefort-coordinator setup`: the authority is made once, and operators are admitted."""
+"""Test that `kubefort-coordinator setup` creates the CA once and signs operator certificates."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.main import main, setup
 
 
-def test_a_second_setup_keeps_the_authority_and_takes_the_new_address(tmp_path: Path) -> None:
+def test_second_setup_keeps_the_ca_and_updates_the_address(tmp_path: Path) -> None:
     directory = tmp_path / "state"
     first = setup(directory, "192.0.2.1", None, None)
     assert setup(directory, "192.0.2.2", None, None) == first
@@ -19,22 +19,22 @@ def test_a_second_setup_keeps_the_authority_and_takes_the_new_address(tmp_path: 
     assert coordinator.pki.ca_cert_hash == first
 
 
-def test_an_operator_keeps_access_when_another_key_of_his_is_admitted(tmp_path: Path) -> None:
+def test_operator_keeps_access_when_a_second_key_is_added(tmp_path: Path) -> None:
     directory, out = tmp_path / "state", tmp_path / "out"
-    pins = []
+    hashes = []
     for name in ("one", "two"):
         request = tmp_path / name
         request.write_text(identity.new_csr(identity.new_key(), "root@cp-1"))
         setup(directory, "192.0.2.1", request, out)
         leaf = out.read_text().split("-----END CERTIFICATE-----\n")[0] + "-----END CERTIFICATE-----\n"
-        pins.append(identity.certificate_hash(leaf))
+        hashes.append(identity.certificate_hash(leaf))
     record = Coordinator(directory).records.operator("root@cp-1")
     assert record is not None
-    assert set(record.key_hashes) == set(pins)
+    assert set(record.key_hashes) == set(hashes)
     assert out.stat().st_mode & 0o777 == 0o600
 
 
-def test_run_before_setup_says_what_to_type(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_run_before_setup_suggests_kfctl_init(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     ports = ["--enrolment-port", "0", "--fleet-port", "0"]
     monkeypatch.setattr("sys.argv", ["kubefort-coordinator", "--state-dir", str(tmp_path), "run", *ports])
     with pytest.raises(SystemExit, match="not set up\nrun `kfctl init`"):

@@ -1,4 +1,4 @@
-"""A component's log: real agent, real coordinator, an operator who reads it fast, slowly, or not to the end."""
+"""Test relaying logs from a real agent through a real coordinator, to fast, slow and disconnecting readers."""
 
 from __future__ import annotations
 
@@ -43,63 +43,61 @@ def cri(second: int, text: str) -> str:
     return f"2026-01-31T12:00:{second:02}.000000001Z stderr F {text}\n"
 
 
-async def test_a_log_comes_from_the_host_s_disk_and_goes_on_as_long_as_somebody_follows(
-    world: World, agent: Path
-) -> None:
+async def test_logs_are_read_from_disk_and_followed_across_restarts(world: World, agent: Path) -> None:
     file = pod_log(agent, "etcd")
     files.write(file, cri(1, "one") + cri(2, "two"))
-    async with log(world, "etcd", tail=1, follow=True) as portions:
-        assert [line.text for line in await anext(portions)] == ["two"]
+    async with log(world, "etcd", tail=1, follow=True) as chunks:
+        assert [line.text for line in await anext(chunks)] == ["two"]
         with file.open("a") as more:
             more.write(cri(3, "three"))
-        assert [line.text for line in await anext(portions)] == ["three"]
-        files.write(pod_log(agent, "etcd", 1), cri(4, "started anew"))
-        assert [line.text for line in await anext(portions)] == ["started anew"]
-    async with log(world, "etcd") as portions:
-        assert [line.text async for portion in portions for line in portion] == ["one", "two", "three", "started anew"]
-    async with log(world, "etcd", previous=True) as portions:
-        assert [line.text async for portion in portions for line in portion] == ["one", "two", "three"]
+        assert [line.text for line in await anext(chunks)] == ["three"]
+        files.write(pod_log(agent, "etcd", 1), cri(4, "restarted"))
+        assert [line.text for line in await anext(chunks)] == ["restarted"]
+    async with log(world, "etcd") as chunks:
+        assert [line.text async for chunk in chunks for line in chunk] == ["one", "two", "three", "restarted"]
+    async with log(world, "etcd", previous=True) as chunks:
+        assert [line.text async for chunk in chunks for line in chunk] == ["one", "two", "three"]
 
 
 class Endless:
-    """A component that says more than anybody reads; `said` portions have been asked for."""
+    """A component with an endless log. `sent` counts the chunks that were requested."""
 
     def __init__(self) -> None:
-        self.said = 0
+        self.sent = 0
         self.closed = asyncio.Event()
 
     async def log(self, spec: NodeSpec, query: LogQuery, root: Path) -> AsyncIterator[Lines]:
         try:
             while True:
-                self.said += 1
-                yield (LogLine(float(self.said), "x" * 65_000),)
+                self.sent += 1
+                yield (LogLine(float(self.sent), "x" * 65_000),)
         finally:
             self.closed.set()
 
 
-async def test_a_reader_who_stops_reading_holds_up_the_log_and_nothing_else(
+async def test_stalled_reader_blocks_only_its_own_log(
     world: World, agent: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     endless, coordinator = Endless(), world.coordinator
     monkeypatch.setattr(runmodes, "log", endless.log)
-    async with log(world, "etcd", follow=True) as portions:
-        assert len((await anext(portions))[0].text) == 65_000
+    async with log(world, "etcd", follow=True) as chunks:
+        assert len((await anext(chunks))[0].text) == 65_000
         before = -1
-        while endless.said != before:  # nobody reads on: at some time, all that lies between is full
-            before = endless.said
+        while endless.sent != before:  # with no reader, the buffers eventually fill up
+            before = endless.sent
             assert before < 4000  # gRPC's windows grow with a busy machine's delays; 408 were seen
             for number in range(5):
                 coordinator.publisher.update_host("cp-1", labels={"round": f"{before}-{number}"})
                 await world.until(lambda: not_converged(coordinator, "cp-1") == "")
         assert not endless.closed.is_set()
         for _ in range(before + 100):
-            await anext(portions)
-        assert endless.said > before + 100
+            await anext(chunks)
+        assert endless.sent > before + 100
     await within(LONG, endless.closed.wait())
     assert coordinator.logs._relays == {}
 
 
-async def test_who_leaves_a_silent_log_is_noticed(world: World, agent: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_reader_disconnect_closes_an_idle_log(world: World, agent: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     begun, closed = asyncio.Event(), asyncio.Event()
 
     async def silent(spec: NodeSpec, query: LogQuery, root: Path) -> AsyncIterator[Lines]:
@@ -111,29 +109,27 @@ async def test_who_leaves_a_silent_log_is_noticed(world: World, agent: Path, mon
             closed.set()
 
     monkeypatch.setattr(runmodes, "log", silent)
-    async with log(world, "kubelet", follow=True) as portions:
-        reading = asyncio.ensure_future(anext(portions))
+    async with log(world, "kubelet", follow=True) as chunks:
+        reading = asyncio.ensure_future(anext(chunks))
         await within(LONG, begun.wait())
     await asyncio.wait({reading})
     await within(LONG, closed.wait())
 
 
-async def test_what_the_agent_cannot_read_is_told_in_its_words(
-    world: World, agent: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_agent_error_is_passed_to_the_reader(world: World, agent: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def broken(spec: NodeSpec, query: LogQuery, root: Path) -> AsyncIterator[Lines]:
         yield (LogLine(1.0, "a line"),)
-        raise KubefortError("Docker refused", "look at it")
+        raise KubefortError("Docker refused", "check Docker")
 
     monkeypatch.setattr(runmodes, "log", broken)
-    async with log(world, "etcd") as portions:
-        assert await anext(portions) == (LogLine(1.0, "a line"),)
+    async with log(world, "etcd") as chunks:
+        assert await anext(chunks) == (LogLine(1.0, "a line"),)
         with pytest.raises(grpc.aio.AioRpcError) as caught:
-            await anext(portions)
-    assert caught.value.details() == "Docker refused\nlook at it"
+            await anext(chunks)
+    assert caught.value.details() == "Docker refused\ncheck Docker"
 
 
-async def test_an_agent_that_goes_away_in_mid_log_is_told(world: World) -> None:
+async def test_agent_disconnect_during_log_is_reported(world: World) -> None:
     world.coordinator.records.put_cluster(CLUSTER)
     host = world.host("cp-1")
     await host.enrol(await world.token("control-plane"))
@@ -152,11 +148,11 @@ async def test_an_agent_that_goes_away_in_mid_log_is_told(world: World) -> None:
 
     asked = asyncio.Event()
     leaving = asyncio.create_task(half())
-    async with log(world, "etcd") as portions:
-        assert await anext(portions) == (LogLine(1.0, "a line"),)
+    async with log(world, "etcd") as chunks:
+        assert await anext(chunks) == (LogLine(1.0, "a line"),)
         asked.set()
-        with pytest.raises(grpc.aio.AioRpcError, match="went away while it sent the log"):
-            await anext(portions)
+        with pytest.raises(grpc.aio.AioRpcError, match="cp-1 disconnected"):
+            await anext(chunks)
     await leaving
 
 
@@ -168,15 +164,15 @@ async def test_an_agent_that_goes_away_in_mid_log_is_told(world: World) -> None:
         ("kubelet", "cp-1", "the agent of cp-1 is not connected"),
     ],
 )
-async def test_what_nobody_can_read_is_refused_at_once(world: World, component: str, host: str, words: str) -> None:
+async def test_invalid_log_request_is_refused_immediately(world: World, component: str, host: str, words: str) -> None:
     world.coordinator.records.put_cluster(CLUSTER)
     await world.host("cp-1").enrol(await world.token("control-plane"))
-    async with log(world, component, host) as portions:
+    async with log(world, component, host) as chunks:
         with pytest.raises(grpc.aio.AioRpcError, match=words):
-            await anext(portions)
+            await anext(chunks)
 
 
-async def test_no_host_sends_the_log_of_another(world: World) -> None:
+async def test_host_cannot_answer_log_request_for_another_host(world: World) -> None:
     coordinator = world.coordinator
     coordinator.records.put_cluster(CLUSTER)
     for name, role in (("cp-1", "control-plane"), ("w-1", "worker")):
@@ -185,7 +181,7 @@ async def test_no_host_sends_the_log_of_another(world: World) -> None:
     await world.until(lambda: bool(coordinator.logs._relays))
     async with world.hosts[1].stub() as stub:
         call = stub.SendLog(iter([fleet_pb2.SendLogRequest(id=next(iter(coordinator.logs._relays)))]))
-        with pytest.raises(grpc.aio.AioRpcError, match="nobody waits for this log"):
+        with pytest.raises(grpc.aio.AioRpcError, match="no longer pending"):
             await call
     reading.cancel()
     await asyncio.wait({reading})

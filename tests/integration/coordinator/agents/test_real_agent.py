@@ -1,4 +1,4 @@
-"""The real agent and the real coordinator, on a host below a temporary folder."""
+"""Test the real agent against the real coordinator, with the host's files in a temporary directory."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.support.coordinator.world import LONG, World
 
 
 async def joined(world: World, root: Path) -> Agent:
-    """An agent whose host enrolled as w-1, not yet running."""
+    """Return an agent that is enrolled as w-1 but not yet running."""
     world.coordinator.records.put_cluster(CLUSTER)
     host = world.host("w-1")
     await host.enrol(await world.token("worker"))
@@ -32,14 +32,14 @@ async def joined(world: World, root: Path) -> Agent:
 
 
 def replace_certificate(world: World, place: Path, lifetime: datetime.timedelta) -> None:
-    """Another certificate for the same key of w-1, good since five minutes ago and until `lifetime` from now."""
+    """Write a new certificate for w-1's key, valid from five minutes ago until `lifetime` from now."""
     who = world.hosts[0].identity
     assert who is not None
     request = identity.new_csr(who.key, "")
     files.write(place, world.coordinator.pki.fleet_ca.sign(request, "w-1", (identity.AGENTS,), lifetime=lifetime))
 
 
-async def test_a_host_that_was_reset_forgets_its_membership_and_ends(world: World, tmp_path: Path) -> None:
+async def test_agent_of_reset_host_deletes_its_credentials_and_exits(world: World, tmp_path: Path) -> None:
     root = tmp_path / "root"
     files.write(root / "usr/share/kubefort/agent.yaml", "# as installed\n")
     agent, coordinator = await joined(world, root), world.coordinator
@@ -51,15 +51,15 @@ async def test_a_host_that_was_reset_forgets_its_membership_and_ends(world: Worl
     assert not running.done()
     await DeleteHost("w-1").run(coordinator)
     await asyncio.wait_for(running, LONG)
-    left = sorted(str(path.relative_to(root)) for path in root.rglob("*") if path.is_file())
-    assert left == ["etc/kubefort/agent.yaml", "usr/share/kubefort/agent.yaml"]
+    remaining = sorted(str(path.relative_to(root)) for path in root.rglob("*") if path.is_file())
+    assert remaining == ["etc/kubefort/agent.yaml", "usr/share/kubefort/agent.yaml"]
     assert (root / "etc/kubefort/agent.yaml").read_text() == "# as installed\n"
 
 
-async def test_an_agent_renews_its_identity_before_that_ends(world: World, tmp_path: Path) -> None:
+async def test_agent_renews_its_certificate_before_expiry(world: World, tmp_path: Path) -> None:
     agent, coordinator = await joined(world, tmp_path), world.coordinator
     certificate = tmp_path / "var/lib/kubefort/identity/tls.crt"
-    replace_certificate(world, certificate, datetime.timedelta(minutes=2))  # of seven, five of which are over
+    replace_certificate(world, certificate, datetime.timedelta(minutes=2))  # two of seven minutes remaining
     assert 0 < lifetime_remaining(certificate) < RENEW_BELOW
     running = asyncio.create_task(agent.run())
     await world.until(lambda: lifetime_remaining(certificate) > 0.99)
@@ -69,9 +69,7 @@ async def test_an_agent_renews_its_identity_before_that_ends(world: World, tmp_p
     await asyncio.wait_for(running, LONG)
 
 
-async def test_an_agent_whose_identity_ended_says_what_to_type_and_goes_on_with_a_new_one(
-    world: World, tmp_path: Path
-) -> None:
+async def test_agent_with_expired_certificate_shows_command_and_accepts_a_new_one(world: World, tmp_path: Path) -> None:
     agent, coordinator = await joined(world, tmp_path), world.coordinator
     host, place = world.hosts[0], tmp_path / "var/lib/kubefort/identity"
     assert host.identity is not None
@@ -89,19 +87,19 @@ async def test_an_agent_whose_identity_ended_says_what_to_type_and_goes_on_with_
     await asyncio.wait_for(running, LONG)
 
 
-async def test_a_host_that_was_not_reset_keeps_its_membership_when_it_is_refused(world: World, tmp_path: Path) -> None:
+async def test_refused_agent_keeps_its_credentials_unless_host_was_reset(world: World, tmp_path: Path) -> None:
     agent, coordinator = await joined(world, tmp_path), world.coordinator
     running = asyncio.create_task(agent.run())
     await world.until(lambda: not_converged(coordinator, "w-1") == "")
-    decide, told = agent._link._refused, asyncio.Event()
+    decide, was_refused = agent._link._refused, asyncio.Event()
 
     def refused() -> None:
         decide()
-        told.set()
+        was_refused.set()
 
     agent._link._refused = refused
     coordinator.records.delete_host("w-1")
-    await within(LONG, told.wait())
+    await within(LONG, was_refused.wait())
     assert not agent._over.is_set()
     agent._over.set()
     await asyncio.wait_for(running, LONG)

@@ -1,4 +1,4 @@
-"""Requests to etcd wait while its leader hands over: real agent, real coordinator, no packet filter."""
+"""Test pausing etcd traffic during a leader transfer, with a real agent and coordinator but no packet filter."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.support.coordinator.world import LONG, World
 
 
 @pytest.mark.usefixtures("agent")
-async def test_an_agent_holds_from_before_the_hand_over_until_after_it(
+async def test_agent_pauses_traffic_for_the_whole_leader_transfer(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     done: asyncio.Queue[str] = asyncio.Queue()
@@ -34,7 +34,7 @@ async def test_an_agent_holds_from_before_the_hand_over_until_after_it(
     assert [await within(LONG, done.get()) for _ in range(3)] == ["hold 2379", "hand over", "let go"]
 
 
-async def test_a_host_that_does_not_answer_is_done_without(world: World) -> None:
+async def test_pause_proceeds_without_unresponsive_host(world: World) -> None:
     async with world.coordinator.holds.pause(["cp-1"]):
         assert len(world.coordinator.holds.pending("cp-1")) == 1
     assert world.coordinator.holds.pending("cp-1") == []

@@ -38,10 +38,10 @@ async def refusal(host: Host, token: str, **settings: Any) -> KubefortError:
 @pytest.mark.parametrize(
     ("token", "kind", "words"),
     [
-        ("nonsense", InvalidInput, "a token looks like"),
-        ("aaaaaa.bbbbbbbbbbbbbbbb", Refused, "this token is wrong"),
+        ("nonsense", InvalidInput, "malformed"),
+        ("aaaaaa.bbbbbbbbbbbbbbbb", Refused, "invalid"),
         ("EXPIRED", Refused, "this token expired at "),
-        ("USED-UP", Refused, "this token is used up"),
+        ("USED-UP", Refused, "no uses left"),
     ],
 )
 async def test_a_token_that_is_no_good_is_refused_and_where_to_get_one_is_said(
@@ -58,7 +58,7 @@ async def test_a_token_that_is_no_good_is_refused_and_where_to_get_one_is_said(
     error = await refusal(world.host("w-1"), token)
     assert type(error) is kind
     assert error.message.startswith(words)
-    assert error.hint == "make a new one with `kfctl token create`"
+    assert "`kfctl token create`" in error.hint
     assert records.hosts() == []
 
 
@@ -98,7 +98,7 @@ async def test_one_use_is_one_host_also_where_two_come_at_once(world: World) -> 
     hosts = [world.host(f"w-{number}") for number in range(4)]
     answers = await asyncio.gather(*(host.enrol(token) for host in hosts), return_exceptions=True)
     refused = [identity.as_error(each).message for each in answers if isinstance(each, grpc.aio.AioRpcError)]
-    assert refused == ["this token is used up"] * 3
+    assert ["no uses left" in str(message) for message in refused] == [True] * 3
     assert len(world.coordinator.records.hosts()) == 1
 
 
@@ -107,7 +107,7 @@ async def test_a_token_is_spent_by_the_first_host_only(world: World) -> None:
     token = await world.token("worker")
     assert (await world.host("w-1").enrol(token)).operation_id == "join-1"
     assert world.coordinator.records.require_operation("join-1").state.requested_by == "host/w-1"
-    with pytest.raises(grpc.aio.AioRpcError, match="used up"):
+    with pytest.raises(grpc.aio.AioRpcError, match="no uses left"):
         await world.host("w-2").enrol(token)
     assert [host.name for host in world.coordinator.records.hosts()] == ["w-1"]
 

@@ -1,4 +1,4 @@
-"""EtcdClient against real members on loopback: the artifacts' etcd where there is one, else Debian's."""
+"""Test EtcdClient against real etcd members on loopback."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ async def members(tmp_path: Path) -> AsyncIterator[Members]:
 async def test_a_learner_is_added_promoted_and_removed(members: Members) -> None:
     async with members.client(0) as client:
         url = members.peer_url(1)
-        # etcd refuses changes for some seconds after a member has started: that is Unavailable, to be tried again.
+        # etcd rejects membership changes for a few seconds after a member starts, which raises Unavailable.
         learner = await eventually(lambda: client.add_learner([url]), but=Unavailable)
         assert (learner.is_learner, learner.started, learner.peer_urls) == (True, False, (url,))
         assert (await client.add_learner([url])).id == learner.id
@@ -68,7 +68,7 @@ async def test_a_learner_is_added_promoted_and_removed(members: Members) -> None
         assert [m.name for m in await client.members()] == ["m0"]
 
 
-async def test_reading_and_writing_with_the_first_endpoint_dead(members: Members) -> None:
+async def test_reads_and_writes_succeed_if_first_endpoint_is_down(members: Members) -> None:
     async with members.client(2, 0) as client:
         revision = await client.put("a", b"1")
         assert await client.put("a", b"2") == revision + 1
@@ -76,7 +76,7 @@ async def test_reading_and_writing_with_the_first_endpoint_dead(members: Members
         assert await client.get("b") is None
 
 
-async def test_without_quorum_writes_say_unavailable(members: Members) -> None:
+async def test_writes_raise_unavailable_without_quorum(members: Members) -> None:
     async with members.client(0) as client:
         learner = await eventually(lambda: client.add_learner([members.peer_url(1)]), but=Unavailable)
         second = members.start(0, 1)
@@ -96,7 +96,7 @@ async def test_without_quorum_writes_say_unavailable(members: Members) -> None:
         assert await eventually(lambda: client.put("a", b"1"), second, but=Unavailable) > 0
 
 
-async def test_a_server_of_another_authority_is_not_trusted(members: Members) -> None:
+async def test_server_signed_by_another_ca_is_not_trusted(members: Members) -> None:
     other = CertificateAuthority("other")
     user = other.issue("client")
     client = EtcdClient([members.endpoint(0)], other.certificate, user.certificate, user.key, timeout=3.0)

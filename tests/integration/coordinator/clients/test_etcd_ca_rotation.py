@@ -1,4 +1,4 @@
-"""Real etcd members go through the steps of another authority, one after the other, and are a cluster all the time."""
+"""Test that real etcd members stay one cluster while they go through a CA rotation one at a time."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ NAMES = ("m0", "m1", "m2")
 
 
 class Members:
-    """Three members, each with the files that its host would have at its step."""
+    """Three members, each with the certificates for its current rotation step."""
 
     def __init__(self, directory: Path) -> None:
         self.directory, self.pki = directory, Pki(directory / "coordinator")
@@ -41,7 +41,7 @@ class Members:
         return ClusterRecord(Cluster("v1.36.2"), "m0", rotation=Rotation(("etcd",), NAMES, done=self.done))
 
     def start(self, name: str, step: KeyStep = "") -> None:
-        """Start a member, again where it runs, with the keys of a step."""
+        """Start or restart a member with the keys of a rotation step."""
         if name in self.processes:
             self.processes[name].kill()
         host = HostRecord(name, "control-plane", "127.0.0.1", Facts(name, name, "127.0.0.1"), 0, key_step=step)
@@ -57,18 +57,18 @@ class Members:
         self.processes[name] = Process(self.directory / f"{name}.log", *argv)
 
     def client(self, trusted: tuple[int, ...] = (), signer: int = 0) -> EtcdClient:
-        """As the coordinator is one; or with other versions of the authority."""
-        counting = versions(self.record, "etcd")
-        ca = self.pki.cluster_ca("etcd", trusted or counting)
+        """Return a client like the coordinator's, or one that uses other versions of the CA."""
+        valid = versions(self.record, "etcd")
+        ca = self.pki.cluster_ca("etcd", trusted or valid)
         key = identity.new_key()
-        signing = self.pki.cluster_ca("etcd", (signer or counting[0],))
+        signing = self.pki.cluster_ca("etcd", (signer or valid[0],))
         certificate = signing.sign(identity.new_csr(key, "client"), "client")
         endpoints = [f"https://127.0.0.1:{port}" for port in self.client_ports.values()]
         pems = (ca.certificate.encode(), certificate.encode(), key.encode())
         return EtcdClient(endpoints, *pems, SECONDS_PER_CALL)
 
     async def agree(self) -> None:
-        """Each member answers the coordinator, and knows the same leader."""
+        """Wait until every member responds to the coordinator and reports the same leader."""
         async with self.client() as client:
 
             async def one_leader() -> None:
@@ -87,7 +87,7 @@ def members(tmp_path: Path) -> Iterator[Members]:
         process.kill()
 
 
-async def test_members_understand_each_other_at_every_step(members: Members) -> None:
+async def test_members_trust_each_other_at_every_step(members: Members) -> None:
     for name in NAMES:
         members.start(name)
     await members.agree()

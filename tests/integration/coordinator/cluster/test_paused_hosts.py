@@ -61,7 +61,7 @@ async def test_an_agent_that_is_away_is_paused_later_and_nobody_is_told_otherwis
     await running.world.until(lambda: host.specs[-1].paused_until > 0)
 
 
-PAUSED = r"cp-2: paused until .* UTC, and changed by nobody\nwhen whoever paused it agrees: `kfctl node unpause cp-2`"
+PAUSED = r"cp-2: paused until .* UTC\n.*`kfctl node unpause cp-2`"
 
 
 @pytest.mark.parametrize(

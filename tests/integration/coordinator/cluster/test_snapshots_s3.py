@@ -133,4 +133,4 @@ async def test_what_somebody_else_put_there_is_not_taken(running: Running, store
     forged.write_bytes(b"etcd" * 256)
     await snapshots_s3.bucket(running.world.coordinator).put(forged)
     state = await do(running, "etcd-snapshot-fetch", FetchSnapshotArguments("forged"))
-    assert (state.status, "cannot be decrypted" in state.error) == ("failed", True)
+    assert (state.status, "cannot decrypt" in state.error) == ("failed", True)

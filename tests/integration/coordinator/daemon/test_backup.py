@@ -1,4 +1,4 @@
-"""Hosts go on with a coordinator that was restored from a backup of the one they had."""
+"""Test how hosts continue with a coordinator that was restored from a backup."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from kubefort_coordinator.util import encryption
 from tests.support.coordinator.running import Running, events
 
 
-async def test_hosts_follow_the_restored_one_and_keep_what_is_newer(running: Running) -> None:
+async def test_hosts_follow_restored_coordinator_and_keep_newer_state(running: Running) -> None:
     world, key = running.world, encryption.new_key()
     await running.bootstrap()
     for host in world.hosts:
@@ -42,7 +42,7 @@ async def test_hosts_follow_the_restored_one_and_keep_what_is_newer(running: Run
     await world.until(lambda: all(host.specs[-1].term > 0 for host in planes))
     await world.until(lambda: not any(not_converged(world.coordinator, host.name) for host in planes))
     assert [host.specs[-1].snapshots for host in planes] == [copies] * 3
-    assert planes[0].specs[-1].restarts == restarts, "or every member of etcd would start anew, all at once"
+    assert planes[0].specs[-1].restarts == restarts, "otherwise all etcd members would restart at once"
 
     await world.until(lambda: world.coordinator.fencing.diverged_fields("w-1") == ["ignored_checks"])
     assert world.hosts[3].specs[-1].ignored_checks == ("Mem",)
@@ -51,18 +51,18 @@ async def test_hosts_follow_the_restored_one_and_keep_what_is_newer(running: Run
     assert len(world.hosts[3].specs[-1].ignored_checks) == 0
 
 
-async def test_a_host_that_was_away_takes_what_the_restored_one_has_changed_meanwhile(running: Running) -> None:
+async def test_offline_host_receives_changes_made_after_restore(running: Running) -> None:
     world = running.world
     await running.bootstrap()
-    away = world.host_named("w-1")
-    away.remembers = True
-    await away.stop()
+    offline = world.host_named("w-1")
+    offline.remembers = True
+    await offline.stop()
     await world.stop()
     await asyncio.to_thread(take_over, world.directory / "state", "127.0.0.1")
     await world.start()
     world.coordinator.publisher.update_host("w-1", ignored_checks=("Mem",))
-    away.start()
-    await world.until(lambda: away.specs[-1].ignored_checks == ("Mem",))
+    offline.start()
+    await world.until(lambda: offline.specs[-1].ignored_checks == ("Mem",))
 
 
 def hello_with_undecodable_spec(term: int, generation: int) -> fleet_pb2.ConnectRequest:

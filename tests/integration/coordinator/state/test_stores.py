@@ -1,4 +1,4 @@
-"""The store's contract, alike in SQLite and in a real etcd; and what only several coordinators must hold to."""
+"""Test the store contract against SQLite and a real etcd, and replication between coordinators."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ from kubefort_coordinator.state.store.sqlite import SqliteStore
 from tests.lab.shell import until
 from tests.support.servers.etcd import Members
 
-Next = Callable[[], Store]
-"""The store as the next coordinator finds it: after a restart, or on another host."""
+OpenStore = Callable[[], Store]
+"""Opens the store as the next coordinator would, after a restart or on another host."""
 
 
 @pytest.fixture(scope="module")
@@ -34,7 +34,7 @@ def members(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Members]:
 
 
 class Hosts:
-    """Each has a file of its own. The first of etcd's endpoints is dead."""
+    """Coordinator replicas, each with its own file. The first etcd endpoint is down."""
 
     def __init__(self, members: Members, directory: Path) -> None:
         pems = members.ca.certificate, members.user.certificate, members.user.key
@@ -66,7 +66,7 @@ class Hosts:
 
 @pytest.fixture
 def hosts(members: Members, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Hosts]:
-    monkeypatch.setattr(keyspace, "TIMEOUT_S", 60.0)  # a busy machine deposes nobody
+    monkeypatch.setattr(keyspace, "TIMEOUT_S", 60.0)  # do not lose the lease on a busy machine
     monkeypatch.setattr(election, "LEASE_S", 300)
     monkeypatch.setattr(etcd, "ENTRIES_KEPT", 4)
     yield (hosts := Hosts(members, tmp_path))
@@ -77,14 +77,14 @@ def hosts(members: Members, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> 
 
 
 @pytest.fixture(params=["sqlite", "etcd"])
-def opened(request: pytest.FixtureRequest, tmp_path: Path) -> Next:
+def opened(request: pytest.FixtureRequest, tmp_path: Path) -> OpenStore:
     if request.param == "sqlite":
         return lambda: SqliteStore(tmp_path / "kubefort.db")
     hosts: Hosts = request.getfixturevalue("hosts")
     return hosts.leader
 
 
-def test_documents_stay_in_the_order_of_their_first_writing(opened: Next) -> None:
+def test_documents_are_listed_in_creation_order(opened: OpenStore) -> None:
     store = opened()
     for number, name in enumerate("cbacba"):
         store.put("host", name, b"%d" % number)
@@ -94,7 +94,7 @@ def test_documents_stay_in_the_order_of_their_first_writing(opened: Next) -> Non
         assert (each.get("host", "a"), each.get("host", "c"), each.get("token", "a")) == (b"5", None, None)
 
 
-def test_a_failed_transaction_leaves_nothing(opened: Next) -> None:
+def test_a_failed_transaction_leaves_nothing(opened: OpenStore) -> None:
     store = opened()
     store.put("host", "a", b"old")
     with contextlib.suppress(KeyError), store.transaction():
@@ -108,7 +108,7 @@ def test_a_failed_transaction_leaves_nothing(opened: Next) -> None:
         assert (each.items("host"), each.events()) == ([("a", b"old")], [])
 
 
-def test_a_transaction_may_be_larger_than_any_of_etcds(opened: Next) -> None:
+def test_transaction_can_exceed_etcd_limits(opened: OpenStore) -> None:
     store, specs = opened(), [(f"w{number}", os.urandom(1000)) for number in range(2000)]
     with store.transaction():
         for name, body in specs:
@@ -116,7 +116,7 @@ def test_a_transaction_may_be_larger_than_any_of_etcds(opened: Next) -> None:
     assert opened().items("spec") == specs
 
 
-def test_old_events_make_room(opened: Next, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_oldest_events_are_dropped(opened: OpenStore, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sqlite, "EVENTS_KEPT", 3)
     store = opened()
     numbers = [store.add_event(b"%d" % number) for number in range(6)]
@@ -124,23 +124,23 @@ def test_old_events_make_room(opened: Next, monkeypatch: pytest.MonkeyPatch) -> 
     assert [body for _, body in opened().events()] == [b"3", b"4", b"5"]
 
 
-def test_only_one_leads_and_writes(hosts: Hosts) -> None:
+def test_only_the_leader_can_write(hosts: Hosts) -> None:
     hosts.leader()
     assert campaign(hosts.keys, "b") is None
-    with pytest.raises(Unavailable, match="leads no more"):
+    with pytest.raises(Unavailable, match="no longer the leader"):
         hosts.follower().put("host", "a", b"1")
 
 
-def test_a_deposed_leader_that_does_not_know_it_changes_nothing(hosts: Hosts) -> None:
+def test_leader_that_lost_its_lease_unnoticed_cannot_write(hosts: Hosts) -> None:
     store = hosts.leader()
     store.put("host", "a", b"1")
     hosts.keys.write({}, {LEADER: b"another one"})
-    with pytest.raises(Unavailable, match="leads no more"):
+    with pytest.raises(Unavailable, match="no longer the leader"):
         store.put("host", "a", b"2")
     assert store.get("host", "a") == hosts.follower().get("host", "a") == b"1"
 
 
-def test_a_write_whose_answer_is_lost_counts_once(hosts: Hosts, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_write_with_lost_response_is_applied_once(hosts: Hosts, monkeypatch: pytest.MonkeyPatch) -> None:
     store, write = hosts.leader(), hosts.keys.write
 
     def twice(*arguments: Any) -> bool:
@@ -153,7 +153,7 @@ def test_a_write_whose_answer_is_lost_counts_once(hosts: Hosts, monkeypatch: pyt
     assert [body for _, body in hosts.follower().events()] == [b"1", b"2"]
 
 
-def test_who_was_away_for_longer_than_the_log_begins_anew(hosts: Hosts) -> None:
+def test_follower_behind_the_log_reloads_the_full_state(hosts: Hosts) -> None:
     store = hosts.leader()
     store.put("host", "gone", b"1")
     late = hosts.follower()
@@ -165,17 +165,17 @@ def test_who_was_away_for_longer_than_the_log_begins_anew(hosts: Hosts) -> None:
     assert hosts.keys.get(etcd._name(1, 0)) == b""
 
 
-def test_nobody_follows_an_etcd_with_older_data(hosts: Hosts) -> None:
+def test_replica_refuses_etcd_with_older_data(hosts: Hosts) -> None:
     store = hosts.leader()
     store.put("host", "a", b"1")
     older = hosts.keys.get(etcd.HEAD)
     store.put("host", "a", b"2")
     hosts.keys.write({}, {etcd.HEAD: older})
-    with pytest.raises(KubefortError, match="older record"):
+    with pytest.raises(KubefortError, match="older than"):
         store.catch_up()
 
 
-def test_without_the_key_nothing_is_read(hosts: Hosts) -> None:
+def test_log_is_unreadable_without_the_key(hosts: Hosts) -> None:
     hosts.leader().put("file", "ca.key", b"secret")
     with pytest.raises(KubefortError, match="not written by a coordinator"):
         hosts.follower(b"x" * 32)

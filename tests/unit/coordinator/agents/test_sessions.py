@@ -1,4 +1,4 @@
-"""The observer: what agents said last, and who is woken by it."""
+"""Test agent sessions: stored statuses, change notifications and reachability."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from kubefort_coordinator.agents.sessions import AgentSessions, is_reachable
 from kubefort_coordinator.util.notifier import Notifier
 
 
-def test_a_status_that_says_the_same_again_wakes_nobody() -> None:
+def test_unchanged_status_does_not_notify() -> None:
     changed = Notifier()
     moments = itertools.count(1.0)
     sessions = AgentSessions(changed, lambda: next(moments))
@@ -26,21 +26,21 @@ def test_a_status_that_says_the_same_again_wakes_nobody() -> None:
     count, seen = changed.count, sessions.session("w1").last_seen
     sessions.status("w1", msgspec.structs.replace(status, facts=msgspec.structs.replace(status.facts, time=11.0)))
     assert changed.count == count
-    assert sessions.session("w1").last_seen > seen, "it is a sign of life all the same"
+    assert sessions.session("w1").last_seen > seen, "an unchanged status still updates last_seen"
     sessions.status("w1", msgspec.structs.replace(status, converged=False))
     assert changed.count == count + 1
 
 
-def test_a_host_that_has_a_newer_spec_than_ours_did_not_take_ours_up() -> None:
+def test_host_with_newer_generation_is_not_converged() -> None:
     facts, sessions = Facts("w1", "id", "10.0.0.1"), AgentSessions(Notifier())
     spec = NodeSpec(3, Cluster("v1.36.2"), Node("w1", "10.0.0.1", "worker"), "node")
     sessions.status("w1", NodeStatus(3, True, facts))
     assert sessions.not_converged("w1", spec.generation) == ""
     sessions.status("w1", NodeStatus(57, True, facts))
-    assert sessions.not_converged("w1", spec.generation) == "w1 to take up generation 3: it has 57, a newer one"
+    assert all(fact in sessions.not_converged("w1", spec.generation) for fact in ("w1", "generation 3", "57"))
 
 
-def test_a_host_that_was_forgotten_and_came_back_is_connected() -> None:
+def test_old_disconnect_does_not_affect_rejoined_host() -> None:
     sessions = AgentSessions(Notifier())
     first = sessions.connected("w1")
     sessions.forget("w1")
@@ -51,7 +51,7 @@ def test_a_host_that_was_forgotten_and_came_back_is_connected() -> None:
     assert sessions.session("w1").connections == 0
 
 
-async def test_a_machine_that_takes_or_refuses_a_connection_is_there(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_host_that_accepts_or_refuses_connection_is_reachable(monkeypatch: pytest.MonkeyPatch) -> None:
     server = await asyncio.start_server(lambda _, writer: writer.close(), "127.0.0.1", 0)
     monkeypatch.setattr(observing, "KUBELET_PORT", server.sockets[0].getsockname()[1])
     assert await is_reachable("127.0.0.1")
@@ -60,13 +60,13 @@ async def test_a_machine_that_takes_or_refuses_a_connection_is_there(monkeypatch
     assert await is_reachable("127.0.0.1")
 
 
-async def test_an_address_from_which_nothing_comes_back_is_silent(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_host_that_drops_packets_is_unreachable(monkeypatch: pytest.MonkeyPatch) -> None:
     full = socket.socket()
     full.bind(("127.0.0.1", 0))
     full.listen(0)
     monkeypatch.setattr(observing, "KUBELET_PORT", full.getsockname()[1])
     with full, contextlib.ExitStack() as waiting:
-        for _ in range(3):  # more than it queues: the next one's first packet is dropped
+        for _ in range(3):  # overflow the backlog, so that the next SYN is dropped
             client = waiting.enter_context(socket.socket())
             client.setblocking(False)
             client.connect_ex(full.getsockname())

@@ -1,4 +1,4 @@
-"""Bundles: copied whole and right, or not at all."""
+"""Test that bundles are verified and stored atomically."""
 
 from __future__ import annotations
 
@@ -38,8 +38,8 @@ def bundles(tmp_path: Path) -> Bundles:
 
 
 def test_a_bundle_is_found_by_version_and_checksum(bundles: Bundles, tmp_path: Path) -> None:
-    (tmp_path / "kept/lost+found").mkdir(parents=True)  # a disk of its own
-    (tmp_path / "kept/v1.34.1").mkdir()  # somebody deleted half of it
+    (tmp_path / "kept/lost+found").mkdir(parents=True)  # a dedicated file system
+    (tmp_path / "kept/v1.34.1").mkdir()  # a partly deleted bundle
     manifest = bundles.add(bundle(tmp_path / "source"))
     assert [each.kubernetes_version for each in bundles.all()] == ["v1.36.2"]
     assert bundles.find(manifest.artifacts[0].sha256).read_bytes() == b"kubelet"
@@ -48,7 +48,7 @@ def test_a_bundle_is_found_by_version_and_checksum(bundles: Bundles, tmp_path: P
         bundles.get("v1.35.0")
 
 
-def test_a_damaged_one_is_refused_and_leaves_the_good_one(bundles: Bundles, tmp_path: Path) -> None:
+def test_damaged_bundle_is_refused_and_stored_one_is_kept(bundles: Bundles, tmp_path: Path) -> None:
     good = bundles.add(bundle(tmp_path / "good"))
     bad = bundle(tmp_path / "bad", b"kubelet 2")
     (bad / "bin/kubelet").write_bytes(b"kubelet 3")
@@ -64,7 +64,9 @@ def test_a_newer_bundle_of_the_same_version_replaces_the_old(bundles: Bundles, t
     assert bundles.find(manifest.artifacts[0].sha256).read_bytes() == b"another"
 
 
-def test_added_twice_at_once_it_is_whole(bundles: Bundles, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_concurrent_adds_leave_a_complete_bundle(
+    bundles: Bundles, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     source = bundle(tmp_path / "source")
     again = threading.Thread(target=bundles.add, args=(source,))
     write = files.write
@@ -72,7 +74,7 @@ def test_added_twice_at_once_it_is_whole(bundles: Bundles, tmp_path: Path, monke
     def interrupted(path: Path, *rest: Any) -> None:
         if not again.ident:
             again.start()
-            again.join(0.5)  # the second one gets as far as it can
+            again.join(0.5)  # let the second add run as far as it can
         write(path, *rest)
 
     monkeypatch.setattr(files, "write", interrupted)
@@ -82,7 +84,7 @@ def test_added_twice_at_once_it_is_whole(bundles: Bundles, tmp_path: Path, monke
 
 
 @pytest.mark.parametrize("call", ["rmtree", "replace"])
-def test_killed_while_one_is_replaced_the_old_or_the_new_one_is_there(
+def test_crash_during_replacement_leaves_old_or_new_bundle(
     bundles: Bundles, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, call: str
 ) -> None:
     bundles.add(bundle(tmp_path / "one"))
@@ -115,19 +117,19 @@ def test_killed_while_one_is_replaced_the_old_or_the_new_one_is_there(
     ("settings", "words"),
     [({"file": "../outside"}, "outside"), ({"file": "/etc/passwd"}, "outside"), ({"version": "../x"}, "no Kubernetes")],
 )
-def test_a_manifest_that_leads_outside_is_refused(
+def test_manifest_with_path_outside_bundle_is_refused(
     bundles: Bundles, tmp_path: Path, settings: dict[str, str], words: str
 ) -> None:
     with pytest.raises(InvalidInput, match=words):
         bundles.add(bundle(tmp_path / "source", **settings))  # type: ignore[arg-type]
 
 
-def test_a_folder_without_manifest_is_no_bundle(bundles: Bundles, tmp_path: Path) -> None:
+def test_directory_without_manifest_is_refused(bundles: Bundles, tmp_path: Path) -> None:
     with pytest.raises(InvalidInput, match="is not a bundle"):
         bundles.add(tmp_path)
 
 
-def test_hosts_keep_what_they_were_told_of_a_bundle_that_is_gone(tmp_path: Path) -> None:
+def test_specs_keep_artifacts_of_a_deleted_bundle(tmp_path: Path) -> None:
     coordinator = Coordinator(tmp_path / "state")
     coordinator.bundles.add(bundle(tmp_path / "source"))
     coordinator.records.put_cluster(ClusterRecord(Cluster("v1.36.2"), "cp"))
@@ -143,27 +145,25 @@ def test_hosts_keep_what_they_were_told_of_a_bundle_that_is_gone(tmp_path: Path)
     assert before.artifacts
 
 
-def test_a_bundle_that_would_fill_the_disk_is_not_begun(
+def test_bundle_is_refused_without_enough_disk_space(
     bundles: Bundles, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     usage = shutil.disk_usage(tmp_path)
     monkeypatch.setattr(shutil, "disk_usage", lambda _: usage._replace(free=100 << 20))
-    with pytest.raises(KubefortError, match=r"100 MiB are free in .*kept, the bundle of v1\.36\.2 needs") as raised:
+    with pytest.raises(KubefortError, match=r"v1\.36\.2 needs 512 MiB.*kept has 100 MiB free") as raised:
         bundles.add(bundle(tmp_path / "source"))
     assert f"df -h {tmp_path / 'kept'}" in raised.value.hint
     assert bundles.all() == []
 
 
-def test_a_disk_that_fills_up_leaves_nothing_half_written(
-    bundles: Bundles, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_full_disk_leaves_no_partial_bundle(bundles: Bundles, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def full(_: int) -> None:
         raise OSError(errno.ENOSPC, "No space left on device")
 
     source = bundle(tmp_path / "source")
     with monkeypatch.context() as patch:
         patch.setattr(os, "fsync", full)
-        with pytest.raises(KubefortError, match=r"no space is left in .*kept"):
+        with pytest.raises(KubefortError, match=r"no space left in .*kept"):
             bundles.add(source)
     assert bundles.all() == []
     bundles.add(source)

@@ -1,4 +1,4 @@
-"""How fast hosts fetch."""
+"""Test the rate limit on artifact downloads."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ from kubefort_coordinator.state.records import OperationRecord, Records
 from kubefort_coordinator.state.store.sqlite import SqliteStore
 
 
-def test_streams_of_a_host_share_its_rate_and_save_nothing_up() -> None:
-    pace = RateLimiter()
-    assert [pace.delay(500, 1000, now) for now in (10.0, 10.0, 10.5, 100.0, 100.0)] == [0.0, 0.5, 0.5, 0.0, 0.5]
+def test_downloads_share_the_rate_and_idle_time_earns_no_burst() -> None:
+    limiter = RateLimiter()
+    assert [limiter.delay(500, 1000, now) for now in (10.0, 10.0, 10.5, 100.0, 100.0)] == [0.0, 0.5, 0.5, 0.0, 0.5]
 
 
 @pytest.mark.parametrize(("status", "found"), [("running", 5000), ("succeeded", 0), ("aborted", 0)])
-def test_a_limit_holds_while_its_upgrade_runs(tmp_path: Path, status: OperationStatus, found: int) -> None:
+def test_limit_applies_only_while_the_upgrade_runs(tmp_path: Path, status: OperationStatus, found: int) -> None:
     records = Records(SqliteStore(tmp_path / "db"))
     arguments = msgspec.to_builtins(UpgradeArguments("v1.36.2", (), bandwidth=5000))
     records.put_operation(OperationRecord(OperationState("upgrade-1", "upgrade", "", status, ()), arguments))

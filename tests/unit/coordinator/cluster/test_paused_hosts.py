@@ -15,12 +15,12 @@ async def test_nobody_waits_long_for_what_a_paused_host_leaves_as_it_is(fleet: F
     coordinator = fleet.coordinator
     fleet.deaf.add("cp2")
     coordinator.publisher.update_host("cp2", paused_until=fleet.now + 600)
-    assert "cp2 to take up generation" in not_converged(coordinator, "cp2")
+    assert "cp2 to apply generation" in not_converged(coordinator, "cp2")
     fleet.passed += 11
     with pytest.raises(Refused, match="cp2: paused until 2027-01-15 08:10 UTC"):
         not_converged(coordinator, "cp2")
     fleet.now += 601
-    assert "cp2 to take up generation" in not_converged(coordinator, "cp2")
+    assert "cp2 to apply generation" in not_converged(coordinator, "cp2")
 
 
 async def test_a_paused_host_is_not_given_the_virtual_ip_and_no_key_is_changed_without_it(fleet: Fleet) -> None:

@@ -1,4 +1,4 @@
-"""Versions of the cluster's keys: which count when, what a secret holds then, and who starts again for it."""
+"""Test which key versions are valid during a rotation, what secrets contain, and which components restart."""
 
 from __future__ import annotations
 
@@ -29,27 +29,27 @@ def host(step: KeyStep) -> HostRecord:
 
 
 @pytest.mark.parametrize("done", STEPS[:-1])
-def test_whoever_is_a_step_ahead_or_behind_understands_the_others(done: KeyStep) -> None:
-    """While hosts go from one step to the next: what any of them uses counts for all, and for who talks to all."""
+def test_hosts_one_step_apart_accept_each_others_keys(done: KeyStep) -> None:
+    """Between two steps, the key that any host or the coordinator uses must be valid for all the others."""
     next_ = STEPS[STEPS.index(done) + 1]
-    counting = [versions(record(done), "kubernetes", who) for who in (host(done), host(next_), None)]
-    for used, *_ in counting:
-        assert all(used in each for each in counting)
+    valid = [versions(record(done), "kubernetes", who) for who in (host(done), host(next_), None)]
+    for used, *_ in valid:
+        assert all(used in each for each in valid)
 
 
-def test_the_new_version_is_the_only_one_afterwards() -> None:
+def test_only_new_version_is_valid_after_rotation() -> None:
     assert versions(record("drop", 4), "kubernetes", host("drop")) == (5,)
     ended = ClusterRecord(Cluster("v1.36.2"), "cp1", key_versions={"kubernetes": 5})
     assert versions(ended, "kubernetes") == (5,)
     assert rotated_secrets(ended, host("")) == {"pki/ca.crt": (5,), "pki/ca.key": (5,)}
 
 
-def test_a_cluster_whose_keys_were_never_replaced_has_specs_without_a_word_of_it() -> None:
+def test_specs_list_no_key_versions_before_first_rotation() -> None:
     never = ClusterRecord(Cluster("v1.36.2"), "cp1")
     assert (rotated_secrets(never, host("")), rotating_keys(never, host(""))) == ({}, ())
 
 
-def test_the_controller_manager_has_one_authority_to_sign_with() -> None:
+def test_controller_manager_signs_with_a_single_ca() -> None:
     assert rotated_secrets(record("accept"), host("accept"))[SIGNING] == (1, 2)
     assert rotating_keys(record("accept"), host("accept")) == ("kubernetes", "etcd")
 
@@ -63,7 +63,7 @@ def pki(tmp_path: Path) -> Pki:
     return pki
 
 
-def test_the_first_authority_of_a_bundle_signs(pki: Pki) -> None:
+def test_first_ca_in_a_bundle_signs(pki: Pki) -> None:
     old, new = pki.cluster_ca("etcd"), pki.cluster_ca("etcd", (2,))
     both = pki.cluster_ca("etcd", (2, 1))
     assert (both.certificate, both.key) == (new.certificate + old.certificate, new.key)
@@ -73,7 +73,7 @@ def test_the_first_authority_of_a_bundle_signs(pki: Pki) -> None:
         assert own == serialization.load_pem_private_key(ca.key.encode(), None).public_key()
 
 
-def test_tokens_and_secrets_of_both_keys_are_read(pki: Pki) -> None:
+def test_tokens_and_secrets_of_both_key_versions_are_accepted(pki: Pki) -> None:
     publics = pki.secret("pki/sa.pub", (2, 1))
     assert publics == pki.secret("pki/sa.pub", (2,)) + pki.secret("pki/sa.pub")
     assert pki.secret("pki/sa.key", (2, 1)) == pki.secret("pki/sa.key", (2,)) != pki.secret("pki/sa.key")
@@ -82,21 +82,21 @@ def test_tokens_and_secrets_of_both_keys_are_read(pki: Pki) -> None:
     assert providers[1] == {"identity": {}}
 
 
-def test_making_a_version_again_changes_nothing(pki: Pki) -> None:
+def test_ensure_key_is_idempotent(pki: Pki) -> None:
     before = [pki.secret(name, (2, 1)) for names in SECRETS.values() for name in names]
     for key in SECRETS:
         pki.ensure_key(key, 2, "ECDSA-P256")
     assert before == [pki.secret(name, (2, 1)) for names in SECRETS.values() for name in names]
 
 
-def test_only_who_reads_a_secret_at_its_start_starts_again_for_it() -> None:
+def test_only_components_that_read_a_secret_at_startup_restart() -> None:
     assert restarted_for(["etcd"]) == ("kube-apiserver", "etcd")
     assert restarted_for(["service-account"]) == ("kube-apiserver", "kube-controller-manager")
     assert restarted_for(["front-proxy"]) == ()
     assert {each.secret for each in READERS} <= {name for names in SECRETS.values() for name in names}
 
 
-def test_the_operators_handbook_has_the_table_of_readers() -> None:
+def test_documentation_lists_all_key_consumers() -> None:
     text = (REPOSITORY / "docs/reference/key-consumers.md").read_text()
     rows = re.findall(r"^\| (.+?) \| `(.+?)` \| (.+?) \| (.+?) \|$", text, re.MULTILINE)
     assert [(each.name, each.secret, each.use, each.reload_method) for each in READERS] == [

@@ -1,4 +1,4 @@
-"""From records to specs."""
+"""Test rendering NodeSpecs from records."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def host(name: str, stage: Stage = "node", role: Role = "control-plane", index: 
     return HostRecord(name, role, facts.address, facts, index, stage=stage)
 
 
-def test_peers_are_the_other_hosts_that_are_prepared_at_least() -> None:
+def test_peers_are_other_hosts_at_stage_prepared_or_later() -> None:
     hosts = [
         host("d", "absent", index=4),
         host("c", "prepared", "worker", 3),
@@ -53,7 +53,7 @@ def test_peers_are_the_other_hosts_that_are_prepared_at_least() -> None:
     assert spec.node.pod_cidrs == ("10.244.2.0/24",)
 
 
-def test_a_worker_gets_what_a_worker_needs() -> None:
+def test_worker_gets_only_worker_artifacts() -> None:
     worker = msgspec.structs.replace(host("w", role="worker"), etcd=EtcdMembership((), "new"))
     spec = render(RECORD, [worker], worker, ARTIFACTS)
     names = [artifact.name for artifact in spec.artifacts]
@@ -70,7 +70,7 @@ def test_a_control_plane_gets_everything() -> None:
     assert spec.ignored_checks == ("NumCPU", "Mem")
 
 
-def test_generations_grow_only_with_a_change() -> None:
+def test_generation_increases_only_on_change_or_force() -> None:
     rendered = render(RECORD, [], host("cp-1"), ())
     first = next_spec(None, rendered)
     assert first is not None
@@ -93,18 +93,18 @@ def test_generations_grow_only_with_a_change() -> None:
         (("10.0.0.0/8",), 256, ("10.1.0.0/24",)),
     ],
 )
-def test_each_host_has_its_part_of_every_pod_subnet(
+def test_each_host_gets_a_cidr_in_every_pod_subnet(
     subnets: tuple[str, ...], index: int, expected: tuple[str, ...]
 ) -> None:
     assert pod_cidrs(Cluster("v1.36.2", pod_subnets=subnets), index) == expected
 
 
-def test_a_pod_subnet_that_is_used_up_says_so() -> None:
+def test_exhausted_pod_subnet_is_an_error() -> None:
     with pytest.raises(InvalidInput, match="no /24 left"):
         pod_cidrs(Cluster("v1.36.2"), 256)
 
 
-def test_a_pod_network_of_others_gets_no_subnets() -> None:
+def test_third_party_pod_network_gets_no_cidrs() -> None:
     assert pod_cidrs(Cluster("v1.36.2", pod_network="manifest"), 0) == ()
 
 
@@ -113,10 +113,10 @@ def test_the_index_of_a_removed_host_is_used_again() -> None:
     assert free_pod_index([host("a", index=0), host("c", index=2)]) == 1
 
 
-PROGRAMS = tuple(Artifact("binary", name, "0", 1) for name in ("etcd", "kube-apiserver", "kube-scheduler"))
+BINARIES = tuple(Artifact("binary", name, "0", 1) for name in ("etcd", "kube-apiserver", "kube-scheduler"))
 
 
-def test_a_host_runs_what_the_cluster_says_or_what_was_said_of_it() -> None:
+def test_host_run_modes_override_cluster_run_modes() -> None:
     cluster = Cluster("v1.36.2", components={"etcd": ComponentSettings("systemd", {"quota-backend-bytes": "1"})})
     record = msgspec.structs.replace(RECORD, cluster=cluster)
     plane = msgspec.structs.replace(host("cp-1"), run_modes={"kube-apiserver": "docker"})
@@ -127,15 +127,15 @@ def test_a_host_runs_what_the_cluster_says_or_what_was_said_of_it() -> None:
         "kube-scheduler": "static-pod",
         "kube-proxy": "static-pod",
     }
-    spec = render(record, [plane], plane, (*ARTIFACTS, *PROGRAMS))
+    spec = render(record, [plane], plane, (*ARTIFACTS, *BINARIES))
     assert spec.cluster.component("kube-apiserver").run_mode == "docker"
     assert spec.cluster.component("etcd").extra_args == {"quota-backend-bytes": "1"}
-    programs = {each.name for each in spec.artifacts if each.kind == "binary"}
-    assert programs & {each.name for each in PROGRAMS} == {"etcd"}
+    binaries = {each.name for each in spec.artifacts if each.kind == "binary"}
+    assert binaries & {each.name for each in BINARIES} == {"etcd"}
     assert run_modes(cluster, host("w", role="worker")) == {"kube-proxy": "static-pod"}
 
 
-def test_a_host_keeps_its_version_and_is_told_of_the_next() -> None:
+def test_upgrading_host_spec_has_old_and_new_version() -> None:
     plane = msgspec.structs.replace(host("cp-1"), version="v1.35.6", node_upgrade=NodeUpgradeState("v1.36.2", "node"))
     spec = render(RECORD, [plane], plane, ARTIFACTS, ARTIFACTS[:3])
     assert spec.cluster.kubernetes_version == "v1.35.6"

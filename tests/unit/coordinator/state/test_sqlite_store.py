@@ -1,4 +1,4 @@
-"""What only the store in SQLite has; the contract of all is in tests/integration/coordinator/state/test_stores.py."""
+"""Test SQLite-specific behaviour. The store contract is in tests/integration/coordinator/state/test_stores.py."""
 
 from __future__ import annotations
 
@@ -27,11 +27,11 @@ def test_every_commit_is_synced(store: SqliteStore) -> None:
     assert store._database.execute("PRAGMA journal_mode").fetchone() == ("wal",)
 
 
-def test_the_file_is_for_its_owner_only(store: SqliteStore, tmp_path: Path) -> None:
+def test_database_file_is_private(store: SqliteStore, tmp_path: Path) -> None:
     assert (tmp_path / "state/kubefort.db").stat().st_mode & 0o777 == 0o600
 
 
-def test_a_record_that_stays_the_same_wakes_nobody(store: SqliteStore) -> None:
+def test_unchanged_record_does_not_notify(store: SqliteStore) -> None:
     changes: list[int] = []
     records = Records(store, lambda kind, name: changes.append(1))
     for address, expected in (("192.0.2.1", 1), ("192.0.2.1", 1), ("192.0.2.2", 2)):

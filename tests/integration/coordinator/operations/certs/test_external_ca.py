@@ -47,11 +47,11 @@ async def ask(running: Running, request: str) -> str:
 
 async def test_a_host_gets_what_was_signed_for_it_and_nothing_else(running: Running, outside: ExternalCA) -> None:
     records, request = running.world.coordinator.records, csr_for(identity.new_key(), KUBELET)
-    assert "external CA is needed for cp-1.kubelet" in await ask(running, request)
+    assert "must sign the CSR for cp-1.kubelet" in await ask(running, request)
     good = outside.sign(request)
     wrong = {
         "is not signed by": ExternalCA(running.world.directory, "stranger").sign(request),
-        "is for CN=admin": outside.sign(request, "-subj", "/CN=admin"),
+        "subject CN=admin": outside.sign(request, "-subj", "/CN=admin"),
         "extendedKeyUsage": outside.sign(request, "-copy_extensions", "none"),
         "nobody asks for": outside.sign(csr_for(identity.new_key(), KUBELET)),
     }
@@ -61,12 +61,12 @@ async def test_a_host_gets_what_was_signed_for_it_and_nothing_else(running: Runn
     assert [each.csr for each in external_ca.pending_csrs(records)] == [request]
     await running.end((await running.start("import-certificates", ImportArguments({"good": good}))).id)
     assert (await ask(running, request), external_ca.pending_csrs(records)) == (good, ())
-    assert "is needed" in await ask(running, csr_for(identity.new_key(), KUBELET))
+    assert "must sign" in await ask(running, csr_for(identity.new_key(), KUBELET))
 
 
 async def test_a_request_for_more_than_the_host_may_have_never_goes_out(running: Running, outside: ExternalCA) -> None:
     for more in (replace(KUBELET, organizations=("system:masters",)), replace(KUBELET, dns_names=("bank.example",))):
-        assert "other names or purposes" in await ask(running, csr_for(identity.new_key(), more))
+        assert "names or key usages" in await ask(running, csr_for(identity.new_key(), more))
     assert external_ca.pending_csrs(running.world.coordinator.records) == ()
     with pytest.raises(grpc.aio.AioRpcError, match="an external authority"):
         await running.start("rotate", RotateArguments(("kubernetes",)))
@@ -78,10 +78,10 @@ def test_files_that_are_no_authority_are_named(tmp_path: Path) -> None:
     (tmp_path / "leaf").write_text(root.sign(csr_for(identity.new_key(), KUBELET)))
     cases = {
         ("missing",): "No such file",
-        ("root.key",): "is no PEM",
+        ("root.key",): "PEM",
         ("leaf",): "lacks CA:TRUE",
         ("below.crt",): "chain up to the root",
-        ("root.crt", "below.key"): "is not the key of",
+        ("root.crt", "below.key"): "does not match",
         ("chain", "below.key"): "is a chain",
     }
     for names, words in cases.items():

@@ -32,7 +32,7 @@ async def test_reset_takes_a_host_out_and_revokes_it(running: Running) -> None:
     assert "kfctl doctor" in refused.hint
     running.fakes.etcd.sick.clear()
     refused = await running.end((await running.start("reset", ResetArguments("cp-3"))).id)
-    assert "etcd would have 2 members, and none could be lost any more" in refused.error
+    assert "2 members, with no fault tolerance" in refused.error
     assert "kfctl reset cp-3 --force" in refused.hint
     state = await running.start("reset", ResetArguments("cp-3", force=True))
     assert (state.id, refused.id) == ("reset-3", "reset-2")

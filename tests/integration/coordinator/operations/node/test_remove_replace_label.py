@@ -119,7 +119,7 @@ async def test_a_dead_control_plane_is_replaced(running: Running, monkeypatch: p
 
 
 async def test_a_healthy_member_of_a_host_without_agent_is_not_given_up(running: Running) -> None:
-    """Only the agent is away: three members become two, and none could be lost any more."""
+    """Only the agent is away: three members become two, and no fault tolerance."""
     await running.bootstrap()
     world = running.world
     task = world.hosts[2].task
@@ -129,4 +129,4 @@ async def test_a_healthy_member_of_a_host_without_agent_is_not_given_up(running:
     await world.until(lambda: not world.coordinator.sessions.session("cp-3").connections)
     ended = await running.end((await running.start("reset", ResetArguments("cp-3", successor="cp-4"))).id)
     assert ended.status == "failed"
-    assert "none could be lost any more" in ended.error
+    assert "no fault tolerance" in ended.error

@@ -106,7 +106,7 @@ async def test_no_member_is_stopped_that_etcd_cannot_spare_and_an_abort_leaves_a
     [
         (convert("coredns"), "coredns cannot be converted"),
         (convert("etcd", hosts=("w-1",)), "w-1: no host of this cluster that runs etcd, there are cp-1, cp-2, cp-3"),
-        (convert("kube-controller-manager"), "the bundle of v1.36.2 has no programs of kube-controller-manager"),
+        (convert("kube-controller-manager"), "no binaries, for kube-controller-manager"),
         (ConvertArguments((), "docker", ("cp-1",)), "nothing is named"),
     ],
 )
@@ -120,7 +120,7 @@ async def test_what_cannot_be_converted_is_refused(running: Running, wanted: Con
 
 async def test_a_bootstrap_with_units_needs_their_programs(running: Running) -> None:
     components = {"kube-controller-manager": ComponentSettings(run_mode="systemd")}
-    with pytest.raises(grpc.aio.AioRpcError, match="has no programs of kube-controller-manager"):
+    with pytest.raises(grpc.aio.AioRpcError, match="no binaries, for kube-controller-manager"):
         await running.start("bootstrap", arguments(components=components))
 
 

@@ -120,7 +120,7 @@ async def test_a_bootstrap_may_name_run_modes_of_its_hosts(running: Running) -> 
 
 async def test_a_host_whose_run_mode_has_no_program_is_refused(running: Running) -> None:
     hosts = (HostEntry("cp-1", "control-plane", run_modes={"kube-controller-manager": "systemd"}),)
-    with pytest.raises(grpc.aio.AioRpcError, match="has no programs of kube-controller-manager"):
+    with pytest.raises(grpc.aio.AioRpcError, match="no binaries, for kube-controller-manager"):
         await running.start("bootstrap", arguments(hosts))
 
 

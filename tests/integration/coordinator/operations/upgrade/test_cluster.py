@@ -14,8 +14,8 @@ from kubefort_coordinator.cluster import snapshots
 from tests.support.coordinator.crash_injection import Killer, live_through
 from tests.support.coordinator.running import Running, arguments
 from tests.support.coordinator.upgrade import (
+    ALL_HOSTS,
     ENTRIES,
-    EVERYBODY,
     NEW,
     OLD,
     PLANES,
@@ -156,7 +156,7 @@ async def test_what_happens_when_a_drain_is_late(
     kubernetes = running.fakes.kubernetes
     kubernetes.pods.append(pod("web", "w-1"))
     kubernetes.budgets["web"] = "no"
-    state = await upgrade(running, options(EVERYBODY[:4], drain=settings))
+    state = await upgrade(running, options(ALL_HOSTS[:4], drain=settings))
     assert state.status == status
     assert words in f"{state.error} {kubernetes.log}"
     await running.world.until(lambda: kubernetes.log[-1] == "uncordon w-1")
@@ -166,13 +166,13 @@ async def test_pods_that_would_be_lost_stop_the_drain(running: Running) -> None:
     await cluster(running, ENTRIES[:4])
     kubernetes = running.fakes.kubernetes
     kubernetes.pods += [pod("bare", "w-1", ""), pod("cache", "w-1", volumes=[{"name": "a", "emptyDir": {}}])]
-    state = await upgrade(running, options(EVERYBODY[:4]))
+    state = await upgrade(running, options(ALL_HOSTS[:4]))
     assert state.status == "failed"
-    assert "default/bare belongs to nobody" in state.error
+    assert "default/bare has no controller" in state.error
     assert "default/cache" in state.error
     assert "--delete-emptydir-data" in state.error
     allowed = DrainSettings(delete_emptydir_data=True, delete_unmanaged_pods=True)
-    assert (await upgrade(running, options(EVERYBODY[:4], drain=allowed))).status == "succeeded"
+    assert (await upgrade(running, options(ALL_HOSTS[:4], drain=allowed))).status == "succeeded"
     assert "evict bare" in kubernetes.log
 
 
@@ -213,7 +213,7 @@ async def test_settings_that_a_version_does_not_know_are_named(running: Running)
 async def test_a_bundle_without_the_programs_of_units_is_refused(running: Running) -> None:
     await cluster(running, ENTRIES[:1])
     running.world.coordinator.publisher.update_host("cp-1", run_modes={"kube-controller-manager": "systemd"})
-    with pytest.raises(grpc.aio.AioRpcError, match="has no programs of kube-controller-manager, only images"):
+    with pytest.raises(grpc.aio.AioRpcError, match="no binaries, for kube-controller-manager"):
         await running.start("upgrade", options(("cp-1",)))
 
 
@@ -233,12 +233,12 @@ async def test_a_gate_that_stays_shut_pauses_with_the_reason_and_resume_goes_on(
     kubernetes = running.fakes.kubernetes
     old, web = workload("old", ready=0), workload("web", ready=3)
     kubernetes.listed += [old, web]
-    wanted = options(EVERYBODY[:4], gate=GateSettings(0.0, timeout_s=0.0))
+    wanted = options(ALL_HOSTS[:4], gate=GateSettings(0.0, timeout_s=0.0))
     kubernetes.on_evict = lambda: web["status"].update(readyReplicas=2)
     kubernetes.pods.append(pod("web-1", "cp-2"))
     state = await upgrade(running, wanted)
     assert (state.status, state.phases[-1].status) == ("paused", "pending")
-    assert "waiting for the pods of Deployment default/web to be ready again (2 of 3 are)" in state.error
+    assert "waiting for the pods of Deployment default/web to be ready again (2 of 3 ready)" in state.error
     assert steps(running, "cp-2")[-1] == f"{OLD} node"
     assert steps(running, "cp-3")[-1] == f"{OLD} artifacts"
     web["status"]["readyReplicas"] = 3
@@ -250,7 +250,7 @@ async def test_pause_ends_after_the_phase_and_resume_goes_on(running: Running) -
     kubernetes, runner = running.fakes.kubernetes, running.world.server.runner
     kubernetes.pods.append(pod("web", "cp-2"))
     kubernetes.budgets["web"] = "no"
-    id = (await running.start("upgrade", options(EVERYBODY[:4]))).id
+    id = (await running.start("upgrade", options(ALL_HOSTS[:4]))).id
     await running.world.until(lambda: any("default/web" in phase.waiting_for for phase in runner.state(id).phases))
     async with running.world.control() as stub:
         await stub.AbortOperation(control_pb2.AbortOperationRequest(id=id, pause=True), timeout=LONG)
@@ -268,7 +268,7 @@ async def test_a_host_that_is_joining_is_waited_for(running: Running) -> None:
     host = running.world.host("w-2")
     join = (await host.enrol(await running.world.token("worker"))).operation_id  # its agent is not started yet
     with pytest.raises(grpc.aio.AioRpcError, match=f"Join w-2 is running \\({join}\\)"):
-        await running.start("upgrade", options(EVERYBODY[:4]))
+        await running.start("upgrade", options(ALL_HOSTS[:4]))
     host.start()
     assert (await running.end(join)).status == "succeeded"
     assert (await upgrade(running, options())).status == "succeeded"
@@ -279,7 +279,7 @@ async def test_a_host_that_joined_in_a_pause_gets_its_own_turn(running: Running)
     kubernetes, runner = running.fakes.kubernetes, running.world.server.runner
     kubernetes.pods.append(pod("web", "cp-1"))
     kubernetes.budgets["web"] = "no"
-    id = (await running.start("upgrade", options(EVERYBODY[:4]))).id
+    id = (await running.start("upgrade", options(ALL_HOSTS[:4]))).id
     await running.world.until(lambda: any("default/web" in phase.waiting_for for phase in runner.state(id).phases))
     runner.abort(id)
     kubernetes.budgets.clear()

@@ -10,7 +10,7 @@ from kubefort.model.operation import ComponentUpgradeArguments, GateSettings, Up
 
 from tests.support.coordinator.fakes import bundle
 from tests.support.coordinator.running import Running
-from tests.support.coordinator.upgrade import EVERYBODY, NEW, OLD, cluster, options, upgrade
+from tests.support.coordinator.upgrade import ALL_HOSTS, NEW, OLD, cluster, options, upgrade
 
 
 def add(running: Running, version: str, etcd: str = "3.6.13") -> None:
@@ -18,7 +18,7 @@ def add(running: Running, version: str, etcd: str = "3.6.13") -> None:
 
 
 async def alone(running: Running, component: UpgradableComponent, version: str) -> None:
-    wanted = ComponentUpgradeArguments(version, EVERYBODY, gate=GateSettings(0.0), component=component)
+    wanted = ComponentUpgradeArguments(version, ALL_HOSTS, gate=GateSettings(0.0), component=component)
     state = await running.end((await running.start("upgrade-component", wanted)).id)
     assert state.status == "succeeded", state.error
 
@@ -34,11 +34,11 @@ async def test_kubelet_goes_ahead_on_one_drained_host_after_the_other_and_on_new
     await cluster(running)
     add(running, "v1.35.9")
     await alone(running, "kubelet", "v1.35.9")
-    assert running.fakes.kubernetes.log == [f"{verb} {name}" for name in EVERYBODY for verb in ("cordon", "uncordon")]
+    assert running.fakes.kubernetes.log == [f"{verb} {name}" for name in ALL_HOSTS for verb in ("cordon", "uncordon")]
     await running.end((await running.join("w-3", "worker"))[1])
-    assert {source(running, host, "kubelet") for host in (*EVERYBODY, "w-3")} == {"v1.35.9"}
+    assert {source(running, host, "kubelet") for host in (*ALL_HOSTS, "w-3")} == {"v1.35.9"}
     assert source(running, "cp-1", "kube-apiserver") == OLD
-    assert (await upgrade(running, options((*EVERYBODY, "w-3")))).status == "succeeded"
+    assert (await upgrade(running, options((*ALL_HOSTS, "w-3")))).status == "succeeded"
     assert source(running, "w-3", "kubelet") == NEW
 
 

@@ -12,14 +12,14 @@ from kubefort_coordinator.context import Coordinator
 
 from tests.support.coordinator.running import Running
 from tests.support.coordinator.world import World
-from tests.support.fleet.agents import MadeUpFleet
+from tests.support.fleet.agents import SimulatedFleet
 from tests.support.fleet.cluster import NEW, OLD, fakes, names, populate
 
 HOSTS = 40
 
 
 @pytest.fixture
-async def fleet(directory: Path) -> AsyncIterator[tuple[Running, MadeUpFleet]]:
+async def fleet(directory: Path) -> AsyncIterator[tuple[Running, SimulatedFleet]]:
     world, made = World(directory), fakes()
     identities = {}
 
@@ -29,7 +29,7 @@ async def fleet(directory: Path) -> AsyncIterator[tuple[Running, MadeUpFleet]]:
 
     world.patch = patch
     await world.start()
-    agents = MadeUpFleet(directory / "hosts", world.fleet_address, identities, OLD)
+    agents = SimulatedFleet(directory / "hosts", world.fleet_address, identities, OLD)
     task = asyncio.create_task(agents.run())
     yield Running(world, made), agents
     task.cancel()
@@ -38,7 +38,7 @@ async def fleet(directory: Path) -> AsyncIterator[tuple[Running, MadeUpFleet]]:
 
 
 @pytest.mark.timeout(300)
-async def test_order_batches_and_limits_hold(fleet: tuple[Running, MadeUpFleet]) -> None:
+async def test_order_batches_and_limits_hold(fleet: tuple[Running, SimulatedFleet]) -> None:
     running, agents = fleet
     canaries, workers = ("w-0007", "w-0030"), [name for name in names(HOSTS) if name.startswith("w")]
     wanted = UpgradeArguments(NEW, names(HOSTS), "25%", gate=GateSettings(0.0), groups=(canaries,))

@@ -77,7 +77,7 @@ async def test_an_older_agent_is_not_asked_and_one_that_is_late_is_an_error(
     found = dict(await preflight.of_members(coordinator, NEW))
     assert (found["w-1"].severity, "too old" in found["w-1"].message) == ("warning", True)
     assert (found["w-2"].severity, "did not end the checks" in found["w-2"].message) == ("error", True)
-    with pytest.raises(InvalidInput, match="nobody waits"):
+    with pytest.raises(InvalidInput, match="no longer pending"):
         coordinator.remote_checks.answer("w-2", "any", ())
 
 

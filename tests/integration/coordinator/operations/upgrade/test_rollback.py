@@ -8,8 +8,8 @@ from kubefort.errors import Refused
 
 from tests.support.coordinator.running import Running
 from tests.support.coordinator.upgrade import (
+    ALL_HOSTS,
     ENTRIES,
-    EVERYBODY,
     NEW,
     OLD,
     PLANES,
@@ -47,9 +47,9 @@ async def test_an_upgrade_that_stopped_goes_back_from_where_it_is(running: Runni
     kubernetes, runner = running.fakes.kubernetes, running.world.server.runner
     kubernetes.pods.append(pod("web", "cp-2"))
     kubernetes.budgets["web"] = "no"
-    id = (await running.start("upgrade", options(EVERYBODY[:4]))).id
+    id = (await running.start("upgrade", options(ALL_HOSTS[:4]))).id
     await running.world.until(lambda: any("default/web" in phase.waiting_for for phase in runner.state(id).phases))
-    back = options(EVERYBODY[:4], version=OLD, rollback=True)
+    back = options(ALL_HOSTS[:4], version=OLD, rollback=True)
     with pytest.raises(grpc.aio.AioRpcError, match="is running"):
         await running.start("upgrade", back)
     runner.abort(id)

@@ -1,4 +1,4 @@
-"""May a member come or go? Each row: members, who, and a part of the answer ("" when it may)."""
+"""Test the quorum checks. Each row has the members, the target, and the start of the blocker ("" if allowed)."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from kubefort_coordinator.clients.etcd.quorum import MemberHealth, add_blocker, 
 
 
 def members(pattern: str) -> list[MemberHealth]:
-    """Named a, b, c by place: v a healthy voter, s a sick one, l a learner, n a learner that has not started."""
+    """Build members a, b, c... from letters: v healthy voter, s unhealthy voter, l learner, n unstarted learner."""
     return [
         MemberHealth(
             index, chr(ord("a") + index - 1), started=letter != "n", healthy=letter in "vl", learner=letter in "ln"
@@ -22,7 +22,7 @@ def test_quorum(voters: int, needed: int) -> None:
 
 
 @pytest.mark.parametrize(
-    ("pattern", "answer"),
+    ("pattern", "expected"),
     [
         ("v", ""),
         ("vv", ""),
@@ -35,15 +35,15 @@ def test_quorum(voters: int, needed: int) -> None:
         ("ss", "etcd has no quorum: 0 of 2"),
     ],
 )
-def test_adding(pattern: str, answer: str) -> None:
-    said = add_blocker(members(pattern))
-    assert said.startswith(answer) if answer else said == ""
+def test_add_blocker(pattern: str, expected: str) -> None:
+    blocker = add_blocker(members(pattern))
+    assert blocker.startswith(expected) if expected else blocker == ""
 
 
 @pytest.mark.parametrize(
-    ("pattern", "who", "forced", "answer"),
+    ("pattern", "member_id", "forced", "expected"),
     [
-        ("vvv", 3, False, "without c etcd would have 2 members, and none could be lost"),
+        ("vvv", 3, False, "without c etcd would have 2 members, with no fault tolerance"),
         ("vvv", 3, True, ""),
         ("vvvv", 1, False, ""),
         ("vvvvv", 5, False, ""),
@@ -52,44 +52,44 @@ def test_adding(pattern: str, answer: str) -> None:
         ("vvv", 9, False, ""),
         ("v", 1, False, "a is the last etcd member"),
         ("v", 1, True, "a is the last etcd member"),
-        ("vv", 2, False, "without b etcd would have 1 member, and none could be lost"),
+        ("vv", 2, False, "without b etcd would have 1 member, with no fault tolerance"),
         ("vv", 2, True, ""),
         ("vvs", 3, False, ""),
         ("vvs", 1, False, "without a only 1 of 2 etcd members would be healthy"),
         ("vvs", 1, True, "without a only 1 of 2 etcd members would be healthy"),
-        ("vvvvs", 1, False, "without a only 3 of 4 etcd members would be healthy, and none could be lost"),
+        ("vvvvs", 1, False, "without a only 3 of 4 etcd members would be healthy, with no fault tolerance"),
         ("vvvvvs", 1, False, ""),
         ("vvvvs", 1, True, ""),
         ("vss", 3, False, "etcd has no quorum: 1 of 3"),
         ("vss", 3, True, "etcd has no quorum: 1 of 3"),
     ],
 )
-def test_removing(pattern: str, who: int, forced: bool, answer: str) -> None:
-    said = remove_blocker(members(pattern), who, forced)
-    assert said.startswith(answer) if answer else said == ""
+def test_remove_blocker(pattern: str, member_id: int, forced: bool, expected: str) -> None:
+    blocker = remove_blocker(members(pattern), member_id, forced)
+    assert blocker.startswith(expected) if expected else blocker == ""
 
 
-def test_nothing_is_forced_unless_that_is_said() -> None:
+def test_removal_is_not_forced_by_default() -> None:
     assert remove_blocker(members("vvv"), 3)
 
 
 @pytest.mark.parametrize(
-    ("pattern", "who", "answer"),
+    ("pattern", "member_id", "expected"),
     [
         ("v", 1, ""),
         ("vv", 1, ""),
         ("vs", 1, "the etcd member b must be healthy"),
         ("vs", 2, ""),
         ("vvv", 1, ""),
-        ("vvs", 1, "of the other etcd members 1 are healthy, and 2 are needed"),
+        ("vvs", 1, "only 1 of the other etcd members are healthy, and 2 are needed"),
         ("vvs", 3, ""),
         ("vvvvs", 1, ""),
-        ("vvvss", 1, "of the other etcd members 2 are healthy, and 3 are needed"),
+        ("vvvss", 1, "only 2 of the other etcd members are healthy, and 3 are needed"),
         ("vvl", 3, ""),
         ("vsl", 3, ""),
         ("vv", 9, ""),
     ],
 )
-def test_stopping_for_a_moment(pattern: str, who: int, answer: str) -> None:
-    said = stop_blocker(members(pattern), who)
-    assert said.startswith(answer) if answer else said == ""
+def test_stop_blocker(pattern: str, member_id: int, expected: str) -> None:
+    blocker = stop_blocker(members(pattern), member_id)
+    assert blocker.startswith(expected) if expected else blocker == ""

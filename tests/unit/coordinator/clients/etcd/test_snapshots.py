@@ -1,4 +1,4 @@
-"""A copy of etcd's data is there as a whole and checked, or not at all."""
+"""Test that an etcd snapshot is verified and saved atomically."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ async def stream(data: bytes, size: int, error: Exception | None = None) -> Asyn
 
 
 @pytest.mark.parametrize("size", [1, 7, 512, 513, 100_000])
-async def test_however_it_is_cut_it_is_written_and_checked(tmp_path: Path, size: int) -> None:
+async def test_snapshot_is_saved_with_any_chunk_size(tmp_path: Path, size: int) -> None:
     target = tmp_path / "snapshots" / "one.db"
     assert await save(stream(WHOLE, size), target) == len(WHOLE)
     assert target.read_bytes() == WHOLE
@@ -33,26 +33,26 @@ async def test_however_it_is_cut_it_is_written_and_checked(tmp_path: Path, size:
 
 
 @pytest.mark.parametrize("data", [b"", WHOLE[:-1], WHOLE[1:], WHOLE[:-32], bytes([WHOLE[0] ^ 1]) + WHOLE[1:]])
-async def test_a_damaged_one_is_refused_and_leaves_nothing(tmp_path: Path, data: bytes) -> None:
+async def test_damaged_snapshot_is_refused_and_leaves_no_file(tmp_path: Path, data: bytes) -> None:
     with pytest.raises(KubefortError, match="checksum"):
         await save(stream(data, 512), tmp_path / "one.db")
     assert list(tmp_path.iterdir()) == []
 
 
-async def test_one_that_breaks_off_leaves_nothing(tmp_path: Path) -> None:
+async def test_interrupted_stream_leaves_no_file(tmp_path: Path) -> None:
     with pytest.raises(Unavailable):
-        await save(stream(WHOLE[:1024], 512, Unavailable("etcd went")), tmp_path / "one.db")
+        await save(stream(WHOLE[:1024], 512, Unavailable("connection lost")), tmp_path / "one.db")
     assert list(tmp_path.iterdir()) == []
 
 
-async def test_what_a_killed_one_left_goes(tmp_path: Path) -> None:
+async def test_leftover_from_crashed_save_is_deleted(tmp_path: Path) -> None:
     (tmp_path / ".before.db.new").write_text("half")
     await save(stream(WHOLE, 512), tmp_path / "one.db")
     assert [path.name for path in tmp_path.iterdir()] == ["one.db"]
 
 
-def test_one_that_would_fill_the_disk_is_not_begun(tmp_path: Path) -> None:
+def test_snapshot_is_refused_without_enough_disk_space(tmp_path: Path) -> None:
     free = shutil.disk_usage(tmp_path).free
     require_disk_space(tmp_path / "snapshots", 1, "it")
-    with pytest.raises(KubefortError, match=r"MiB are free in .*snapshots, a copy of etcd's data needs"):
-        require_disk_space(tmp_path / "snapshots", free, "a copy of etcd's data")
+    with pytest.raises(KubefortError, match=r"a snapshot needs \d+ MiB.*snapshots has \d+ MiB free"):
+        require_disk_space(tmp_path / "snapshots", free, "a snapshot")

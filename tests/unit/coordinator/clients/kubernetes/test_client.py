@@ -1,4 +1,4 @@
-"""Reading HTTP answers, and the client's verdicts on them, against a server of the test's own over TLS."""
+"""Test how the client reads and classifies HTTP responses, against a local TLS server."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ Respond = Callable[[str, bytes], bytes]
 async def serving(
     directory: Path, respond: Respond, timeout: float = 20.0, address: str = "127.0.0.1"
 ) -> AsyncIterator[KubernetesClient]:
-    """A client of a server that answers each request (its head, its body) with these bytes, then closes."""
+    """Yield a client for a server that sends `respond(head, body)` for each request, then closes the connection."""
     ca = CertificateAuthority()
     certificate, key = ca.issue("server").write(directory, "server")
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
@@ -54,7 +54,7 @@ async def serving(
         server.close()
 
 
-def said(code: int, document: object) -> bytes:
+def json_response(code: int, document: object) -> bytes:
     body = json.dumps(document).encode()
     return f"HTTP/1.1 {code} X\r\nContent-Length: {len(body)}\r\n\r\n".encode() + body
 
@@ -68,7 +68,7 @@ def said(code: int, document: object) -> bytes:
         (b"HTTP/1.1 204 No Content\r\nContent-Length: 0\r\n\r\n", b""),
     ],
 )
-async def test_bodies(raw: bytes, body: bytes, tmp_path: Path) -> None:
+async def test_response_body_is_read_with_any_framing(raw: bytes, body: bytes, tmp_path: Path) -> None:
     async with serving(tmp_path, lambda *_: raw) as client:
         answer = await http.request(client._context, client.servers[0], "GET", "/")
     assert answer.body == body
@@ -87,7 +87,7 @@ async def test_bodies(raw: bytes, body: bytes, tmp_path: Path) -> None:
         b"HTTP/1.1 503 Busy\r\nContent-Length: 3\r\n\r\nnot",
     ],
 )
-async def test_what_is_no_whole_answer_is_unavailable(raw: bytes, tmp_path: Path) -> None:
+async def test_incomplete_or_invalid_response_raises_unavailable(raw: bytes, tmp_path: Path) -> None:
     async with serving(tmp_path, lambda *_: raw) as client:
         with pytest.raises(Unavailable):
             await client.get("Node", "m1")
@@ -154,7 +154,7 @@ async def test_the_size_limit_applies_to_the_whole_body(
 async def test_an_untrusted_certificate_is_rejected_even_if_the_environment_trusts_its_ca(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async with serving(tmp_path, lambda *_: said(200, {})) as client:
+    async with serving(tmp_path, lambda *_: json_response(200, {})) as client:
         (ca,) = client._context.get_ca_certs(binary_form=True)
         (tmp_path / "trusted.pem").write_text(ssl.DER_cert_to_PEM_cert(ca))
         monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "trusted.pem"))
@@ -168,13 +168,13 @@ async def test_proxies_in_the_environment_are_ignored(tmp_path: Path, monkeypatc
     for name in ("https_proxy", "all_proxy"):
         monkeypatch.setenv(name, "http://127.0.0.1:9")
     monkeypatch.setenv("no_proxy", "")
-    async with serving(tmp_path, lambda *_: said(200, {"gitVersion": "v1.36.2"})) as client:
+    async with serving(tmp_path, lambda *_: json_response(200, {"gitVersion": "v1.36.2"})) as client:
         assert await client.version() == "v1.36.2"
 
 
 async def test_requests_are_not_logged(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level("INFO")
-    async with serving(tmp_path, lambda *_: said(200, {})) as client:
+    async with serving(tmp_path, lambda *_: json_response(200, {})) as client:
         await client.get("Node", "m1")
     assert not caplog.records
 
@@ -185,7 +185,7 @@ async def test_a_refused_connection_names_the_server_and_the_socket_error() -> N
 
 
 async def test_a_server_is_reached_over_ipv6(tmp_path: Path) -> None:
-    async with serving(tmp_path, lambda head, _: said(200, {"head": head}), address="::1") as client:
+    async with serving(tmp_path, lambda head, _: json_response(200, {"head": head}), address="::1") as client:
         assert "\r\nHost: [::1]:" in (await client.request("GET", "/"))["head"]
 
 
@@ -210,42 +210,42 @@ def test_importing_the_client_does_not_load_the_httpx_command_line_tool() -> Non
 
 async def test_refusals_carry_code_and_reason(tmp_path: Path) -> None:
     status = {"kind": "Status", "reason": "Forbidden", "message": "no", "code": 403}
-    async with serving(tmp_path, lambda *_: said(403, status)) as client:
+    async with serving(tmp_path, lambda *_: json_response(403, status)) as client:
         with pytest.raises(ApiError, match="no") as error:
             await client.get("Node", "m1")
     assert (error.value.code, error.value.reason) == (403, "Forbidden")
 
 
 async def test_not_found_is_none(tmp_path: Path) -> None:
-    async with serving(tmp_path, lambda *_: said(404, {"reason": "NotFound"})) as client:
+    async with serving(tmp_path, lambda *_: json_response(404, {"reason": "NotFound"})) as client:
         assert await client.get("Node", "m1") is None
         assert not await client.delete("Node", "m1")
 
 
-async def test_a_namespace_that_is_yet_to_come_is_waited_for(tmp_path: Path) -> None:
+async def test_missing_namespace_raises_unavailable(tmp_path: Path) -> None:
     status = {"reason": "NotFound", "message": 'namespaces "kube-public" not found'}
     wanted = {"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "x", "namespace": "kube-public"}}
-    async with serving(tmp_path, lambda *_: said(404, status)) as client:
+    async with serving(tmp_path, lambda *_: json_response(404, status)) as client:
         with pytest.raises(Unavailable, match="kube-public"):
             await client.apply(wanted)
         with pytest.raises(Unavailable, match="kube-public"):
             await client.create_if_missing(wanted)
 
 
-async def test_an_object_that_somebody_else_changes_meanwhile_is_tried_again(tmp_path: Path) -> None:
+async def test_concurrent_modification_raises_unavailable(tmp_path: Path) -> None:
     status = {"reason": "Conflict", "message": "the object has been modified; please apply your changes to the latest"}
     wanted = {"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "x", "namespace": "kube-system"}}
-    async with serving(tmp_path, lambda *_: said(409, status)) as client:
+    async with serving(tmp_path, lambda *_: json_response(409, status)) as client:
         with pytest.raises(Unavailable, match="has been modified"):
             await client.apply(wanted)
 
 
-async def test_apply_is_forced_under_our_name(tmp_path: Path) -> None:
+async def test_apply_is_forced_with_kubefort_field_manager(tmp_path: Path) -> None:
     seen: list[tuple[str, bytes]] = []
 
     def respond(head: str, body: bytes) -> bytes:
         seen.append((head, body))
-        return said(200, json.loads(body))
+        return json_response(200, json.loads(body))
 
     wanted = {"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "x:y", "namespace": "kube-system"}}
     async with serving(tmp_path, respond) as client:
@@ -260,8 +260,8 @@ async def test_apply_is_forced_under_our_name(tmp_path: Path) -> None:
 async def test_long_lists_are_read_page_by_page(tmp_path: Path) -> None:
     def respond(head: str, _: bytes) -> bytes:
         if "continue=next" in head:
-            return said(200, {"items": [{"a": 2}], "metadata": {}})
-        return said(200, {"items": [{"a": 1}], "metadata": {"continue": "next"}})
+            return json_response(200, {"items": [{"a": 2}], "metadata": {}})
+        return json_response(200, {"items": [{"a": 1}], "metadata": {"continue": "next"}})
 
     async with serving(tmp_path, respond) as client:
         assert await client.list("Pod") == [{"a": 1}, {"a": 2}]

@@ -1,4 +1,4 @@
-"""Which pods a drain moves, which it must not, and what the Eviction API's answers mean."""
+"""Test which pods a drain evicts, which block it, and how Eviction API responses are interpreted."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def pod(name: str = "web", owner: str = "ReplicaSet", **changes: Any) -> dict[st
 
 
 @pytest.mark.parametrize(
-    ("given", "leaves"),
+    ("given", "evicted"),
     [
         (pod(), True),
         (pod(owner=""), True),
@@ -42,8 +42,8 @@ def pod(name: str = "web", owner: str = "ReplicaSet", **changes: Any) -> dict[st
         (pod(metadata=EVICTED, status=ENDED, spec={"volumes": [{"persistentVolumeClaim": {}}]}), True),
     ],
 )
-def test_daemons_static_and_finished_pods_stay(given: dict[str, Any], leaves: bool) -> None:
-    assert (drain.evictable([given]) == [given]) is leaves
+def test_daemonset_static_and_finished_pods_are_not_evicted(given: dict[str, Any], evicted: bool) -> None:
+    assert (drain.evictable([given]) == [given]) is evicted
 
 
 EMPTY_DIR: dict[str, Any] = {"spec": {"volumes": [{"name": "cache", "emptyDir": {}}]}}
@@ -53,20 +53,22 @@ EMPTY_DIR: dict[str, Any] = {"spec": {"volumes": [{"name": "cache", "emptyDir": 
     ("given", "settings", "words"),
     [
         (pod(), DrainSettings(), ""),
-        (pod(owner=""), DrainSettings(), "belongs to nobody"),
+        (pod(owner=""), DrainSettings(), "--delete-unmanaged-pods"),
         (pod(owner=""), DrainSettings(delete_unmanaged_pods=True), ""),
         (pod(owner="", metadata={"deletionTimestamp": "now"}), DrainSettings(), ""),
         (pod(**EMPTY_DIR), DrainSettings(), "emptyDir"),
         (pod(**EMPTY_DIR), DrainSettings(delete_emptydir_data=True), ""),
     ],
 )
-def test_what_would_be_lost_needs_leave(given: dict[str, Any], settings: DrainSettings, words: str) -> None:
+def test_unmanaged_pods_and_emptydir_data_require_a_flag(
+    given: dict[str, Any], settings: DrainSettings, words: str
+) -> None:
     found = drain.eviction_blocker(given, settings)
     assert (words in found and "shop/web" in found) if words else found == ""
 
 
 class Server:
-    """Answers from a list, and remembers what it was sent."""
+    """Returns canned responses and records the requests."""
 
     def __init__(self, *answers: tuple[int, Any] | Exception) -> None:
         self.answers = list(answers)
@@ -106,7 +108,7 @@ TWO_BUDGETS = {"reason": "InternalError", "message": "This pod has more than one
 
 
 @pytest.mark.parametrize(
-    ("answer", "said"),
+    ("answer", "expected"),
     [
         ((201, {"kind": "Status", "status": "Success"}), ""),
         ((404, {"kind": "Status", "reason": "NotFound", "message": "gone"}), ""),
@@ -115,45 +117,47 @@ TWO_BUDGETS = {"reason": "InternalError", "message": "This pod has more than one
         ((500, TWO_BUDGETS), "This pod has more than one PodDisruptionBudget, which ..."),
     ],
 )
-async def test_an_eviction_is_done_or_says_which_budget(
-    monkeypatch: pytest.MonkeyPatch, answer: tuple[int, dict[str, Any]], said: str
+async def test_eviction_succeeds_or_returns_the_reason(
+    monkeypatch: pytest.MonkeyPatch, answer: tuple[int, dict[str, Any]], expected: str
 ) -> None:
     kubernetes, server = client(monkeypatch, answer)
-    assert await kubernetes.evict("shop", "web") == said
+    assert await kubernetes.evict("shop", "web") == expected
     request, _, body = server.asked[0]
     assert request == "POST /api/v1/namespaces/shop/pods/web/eviction"
     assert (body["apiVersion"], body["kind"], body["metadata"]["name"]) == ("policy/v1", "Eviction", "web")
 
 
-async def test_another_server_is_asked_where_one_is_away(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_eviction_fails_over_to_the_next_server(monkeypatch: pytest.MonkeyPatch) -> None:
     kubernetes, server = client(monkeypatch, Unavailable("off"), (201, {}))
     assert await kubernetes.evict("shop", "web") == ""
     assert [where for _, where, _ in server.asked] == ["https://one:6443", "https://two:6443"]
-    kubernetes, _ = client(monkeypatch, (502, "a proxy's words"), (201, {}))
+    kubernetes, _ = client(monkeypatch, (502, "proxy error"), (201, {}))
     assert await kubernetes.evict("shop", "web") == ""
     kubernetes, _ = client(monkeypatch, (503, {"message": "starting"}), Unavailable("off"))
     with pytest.raises(Unavailable, match="off"):
         await kubernetes.evict("shop", "web")
 
 
-async def test_what_the_server_forbids_is_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_forbidden_eviction_is_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
     kubernetes, _ = client(monkeypatch, (403, {"reason": "Forbidden", "message": "no"}))
     with pytest.raises(ApiError, match="Forbidden"):
         await kubernetes.evict("shop", "web")
 
 
 @pytest.mark.parametrize(("oldest", "api"), [("v1.21.9", "policy/v1beta1"), ("v1.22.0", "policy/v1")])
-async def test_old_servers_get_the_old_form(monkeypatch: pytest.MonkeyPatch, oldest: str, api: str) -> None:
+async def test_eviction_api_version_follows_the_oldest_server(
+    monkeypatch: pytest.MonkeyPatch, oldest: str, api: str
+) -> None:
     kubernetes, server = client(monkeypatch, (201, {}))
     gone = pod("old", metadata={"deletionTimestamp": "now"})
     assert await drain.evict(kubernetes, [pod(), gone], parse(oldest)) == [
-        "pod shop/web to end",
-        "pod shop/old to end",
+        "pod shop/web to terminate",
+        "pod shop/old to terminate",
     ]
     assert [body["apiVersion"] for _, _, body in server.asked] == [api]
 
 
-async def test_only_a_proxy_that_shall_go_and_has_ended_is_removed_by_force() -> None:
+async def test_only_stuck_terminating_kube_proxy_pods_are_force_deleted() -> None:
     runs: dict[str, Any] = {"containerStatuses": [{"state": {"running": {}}}]}
     kubernetes = mock.create_autospec(KubernetesClient)
     kubernetes.list.return_value = [

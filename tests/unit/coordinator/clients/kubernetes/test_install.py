@@ -1,4 +1,4 @@
-"""install: in order, and what belongs to the operator once it is there stays."""
+"""Test that install applies objects in order and preserves an operator's edits."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ Object = dict[str, Any]
 
 
 class FakeApi(KubernetesClient):
-    """Objects by kind and name, and what was written in which order."""
+    """Stores objects by kind and name, and records the order of writes."""
 
     def __init__(self) -> None:
         self.objects: dict[tuple[str, str], Object] = {}
@@ -40,23 +40,23 @@ def an_object(kind: str, name: str, **more: Any) -> Object:
     return {"apiVersion": "v1", "kind": kind, "metadata": {"name": name}, **more}
 
 
-async def test_everything_in_order() -> None:
+async def test_objects_are_applied_in_order() -> None:
     api = FakeApi()
     await install(api, [an_object("ConfigMap", "b"), an_object("ConfigMap", "coredns"), an_object("Service", "a")])
     assert api.written == ["b", "coredns", "a"]
 
 
-async def test_the_corefile_and_the_number_of_replicas_are_the_operators() -> None:
+async def test_edited_corefile_and_replica_count_are_preserved() -> None:
     api = FakeApi()
     wanted = [
-        an_object("ConfigMap", "coredns", data={"Corefile": "ours"}),
+        an_object("ConfigMap", "coredns", data={"Corefile": "default"}),
         an_object("Deployment", "coredns", spec={"replicas": 2, "paused": False}),
     ]
     await install(api, wanted)
-    api.objects[("ConfigMap", "coredns")]["data"]["Corefile"] = "theirs"
+    api.objects[("ConfigMap", "coredns")]["data"]["Corefile"] = "edited"
     api.objects[("Deployment", "coredns")]["spec"] = {"replicas": 5, "paused": True}
     await install(api, wanted)
-    assert api.objects[("ConfigMap", "coredns")]["data"]["Corefile"] == "theirs"
+    assert api.objects[("ConfigMap", "coredns")]["data"]["Corefile"] == "edited"
     assert api.objects[("Deployment", "coredns")]["spec"] == {"replicas": 5, "paused": False}
     assert wanted[1]["spec"]["replicas"] == 2
 

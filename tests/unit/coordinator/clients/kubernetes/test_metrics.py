@@ -1,4 +1,4 @@
-"""What is read from an API server's metrics."""
+"""Test parsing API server metrics."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ def test_requests_for_objects_are_counted_and_health_checks_are_not() -> None:
     assert requests("") == Requests()
 
 
-def test_a_server_that_began_anew_counts_from_nothing() -> None:
+def test_counters_start_from_zero_after_server_restart() -> None:
     assert Requests(100, 5).since(Requests(40, 5)) == Requests(60, 0)
     assert Requests(10, 1).since(Requests(40, 0)) == Requests(10, 1)
 
 
-def test_deprecated_apis_that_a_release_removes() -> None:
+def test_only_requested_apis_with_a_removal_release_are_reported() -> None:
     (found,) = deprecated(TEXT)
     assert found == DeprecatedApi("batch", "v1beta1", "cronjobs", "1.25")
     assert (found.api_version, DeprecatedApi("", "v1", "nodes", "").api_version) == ("batch/v1beta1", "v1")

@@ -1,4 +1,4 @@
-"""Labels, taints, annotation and pod networks by version; what others put on the node stays."""
+"""Test node labels, taints, annotations and pod CIDRs per version, and that those of other sources are kept."""
 
 from __future__ import annotations
 
@@ -35,24 +35,26 @@ def node(role: Role, **more: Any) -> Node:
         ("v1.36.2", {CONTROL_PLANE, BALANCERS}, {CONTROL_PLANE}, False),
     ],
 )
-def test_a_control_plane_by_version(version: str, labels: set[str], taints: set[str], annotated: bool) -> None:
+def test_control_plane_labels_and_taints_by_version(
+    version: str, labels: set[str], taints: set[str], annotated: bool
+) -> None:
     patch = node_patch({"metadata": {"name": "m1"}}, node("control-plane"), Cluster(version))
     assert set(patch["metadata"]["labels"]) == labels
     assert {t["key"] for t in patch["spec"]["taints"]} == taints
     assert (patch["metadata"].get("annotations", {}) == CRI_SOCKET) == annotated
 
 
-def test_a_plain_worker_needs_nothing() -> None:
+def test_plain_worker_needs_no_patch() -> None:
     assert node_patch({"metadata": {"name": "w1", "resourceVersion": "5"}}, node("worker"), Cluster("v1.36.2")) == {}
 
 
-def test_the_patch_is_for_the_version_that_was_read() -> None:
+def test_patch_includes_resource_version() -> None:
     current = {"metadata": {"name": "w1", "resourceVersion": "5"}}
     patch = node_patch(current, node("worker", labels={"zone": "a"}), Cluster("v1.36.2"))
     assert patch == {"metadata": {"labels": {"zone": "a"}, "resourceVersion": "5"}}
 
 
-def test_pod_networks_are_set_once() -> None:
+def test_pod_cidrs_are_set_only_once() -> None:
     worker = node("worker", pod_cidrs=("10.244.3.0/24", "fd00:3::/64"))
     fresh = node_patch({"metadata": {"name": "w1"}}, worker, Cluster("v1.36.2"))
     assert fresh["spec"] == {"podCIDR": "10.244.3.0/24", "podCIDRs": ["10.244.3.0/24", "fd00:3::/64"]}
@@ -61,7 +63,7 @@ def test_pod_networks_are_set_once() -> None:
     )
 
 
-def test_what_is_marked_needs_no_patch() -> None:
+def test_up_to_date_node_needs_no_patch() -> None:
     wanted = node("control-plane", labels={"zone": "a"}, taints=(Taint("own", "NoExecute", "x"),))
     patch = node_patch({"metadata": {"name": "m1"}}, wanted, Cluster("v1.36.2"))
     assert (
@@ -105,7 +107,7 @@ CHANGE = NodeChange(
 )
 
 
-def test_an_operator_s_change_leaves_what_it_does_not_name() -> None:
+def test_label_change_keeps_other_labels_and_taints() -> None:
     taints = [{"key": "old", "effect": "NoSchedule"}, *({"key": "b", "effect": e} for e in ("NoSchedule", "NoExecute"))]
     current = {"metadata": {"labels": {"zone": "a", "x": "y"}, "resourceVersion": "5"}, "spec": {"taints": taints}}
     assert label_change_patch(current, CHANGE) == {
@@ -114,12 +116,12 @@ def test_an_operator_s_change_leaves_what_it_does_not_name() -> None:
     }
 
 
-def test_a_change_that_is_there_already_needs_no_patch() -> None:
+def test_label_change_already_applied_needs_no_patch() -> None:
     taints = [{"key": "gpu", "effect": "NoExecute", "value": "a100"}]
     assert label_change_patch({"metadata": {"labels": {"disk": "ssd"}}, "spec": {"taints": taints}}, CHANGE) == {}
 
 
-def test_a_change_is_remembered_by_itself() -> None:
+def test_apply_label_change_is_idempotent() -> None:
     labels, taints = apply_label_change(
         {"zone": "a", "x": "y"}, (Taint("old", "NoSchedule"), Taint("gpu", "NoExecute")), CHANGE
     )

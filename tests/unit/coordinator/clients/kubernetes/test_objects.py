@@ -1,4 +1,4 @@
-"""Objects for every minor in the table, and what settings change in them."""
+"""Test the Kubernetes objects for every supported minor version, and how settings change them."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ IMAGES = tuple(
 NODES = (Node("m1", "10.0.0.1", "control-plane"), Node("m2", "10.0.0.2", "control-plane"))
 
 
-def made(cluster: Cluster, **more: Any) -> dict[tuple[str, str], dict[str, Any]]:
+def objects_by_name(cluster: Cluster, **more: Any) -> dict[tuple[str, str], dict[str, Any]]:
     objects = [*cluster_objects(cluster, IMAGES, NODES, b"PEM", **more), *addon_objects(cluster, IMAGES)]
     return {(o["kind"], o["metadata"]["name"]): o for o in objects}
 
@@ -32,7 +32,7 @@ def a_cluster(minor: int = 36, **more: Any) -> Cluster:
 
 
 def configuration(cluster: Cluster) -> dict[str, Any]:
-    text = made(cluster)[("ConfigMap", "kubeadm-config")]["data"]["ClusterConfiguration"]
+    text = objects_by_name(cluster)[("ConfigMap", "kubeadm-config")]["data"]["ClusterConfiguration"]
     return dict(yaml.safe_load(text))
 
 
@@ -60,8 +60,8 @@ def test_every_minor_gives_distinct_known_objects(minor: int) -> None:
         (38, "kubeadm.k8s.io/v1beta4", "kubelet-config", False),
     ],
 )
-def test_what_kubeadm_reads_by_minor(minor: int, api: str, kubelet_config: str, status: bool) -> None:
-    objects = made(a_cluster(minor))
+def test_kubeadm_config_maps_by_minor_version(minor: int, api: str, kubelet_config: str, status: bool) -> None:
+    objects = objects_by_name(a_cluster(minor))
     data = objects[("ConfigMap", "kubeadm-config")]["data"]
     assert yaml.safe_load(data["ClusterConfiguration"])["apiVersion"] == api
     assert ("ConfigMap", kubelet_config) in objects
@@ -73,8 +73,8 @@ def test_what_kubeadm_reads_by_minor(minor: int, api: str, kubelet_config: str, 
 
 
 @pytest.mark.parametrize(("minor", "present"), [(28, False), (29, True), (36, True)])
-def test_administrators_group_is_bound_where_its_certificates_name_it(minor: int, present: bool) -> None:
-    assert (("ClusterRoleBinding", "kubeadm:cluster-admins") in made(a_cluster(minor))) == present
+def test_cluster_admins_binding_exists_from_1_29(minor: int, present: bool) -> None:
+    assert (("ClusterRoleBinding", "kubeadm:cluster-admins") in objects_by_name(a_cluster(minor))) == present
 
 
 def test_extra_arguments_take_the_form_of_the_api_version() -> None:
@@ -97,7 +97,7 @@ def test_extra_arguments_take_the_form_of_the_api_version() -> None:
 
 
 def test_images_come_from_the_bundle() -> None:
-    objects = made(a_cluster())
+    objects = objects_by_name(a_cluster())
     proxy = objects[("DaemonSet", "kube-proxy")]["spec"]["template"]["spec"]["containers"][0]
     assert proxy["image"] == "registry.example/k8s/kube-proxy:v1"
     assert configuration(a_cluster())["imageRepository"] == "registry.example/k8s"
@@ -116,7 +116,7 @@ def test_dual_stack() -> None:
         service_subnets=("fd00:2::/112", "10.96.0.0/16"),
         domain="k.example",
     )
-    objects = made(cluster)
+    objects = objects_by_name(cluster)
     proxy = yaml.safe_load(objects[("ConfigMap", "kube-proxy")]["data"]["config.conf"])
     assert (proxy["bindAddress"], proxy["clusterCIDR"]) == ("::", "fd00:1::/56,10.244.0.0/16")
     assert objects[("Service", "kube-dns")]["spec"]["clusterIP"] == "fd00:2::a"
@@ -125,9 +125,9 @@ def test_dual_stack() -> None:
     assert "kubernetes k.example in-addr.arpa" in objects[("ConfigMap", "coredns")]["data"]["Corefile"]
 
 
-def test_kubelets_of_hosts_with_the_first_cgroup_version() -> None:
+def test_kubelet_config_allows_cgroup_v1() -> None:
     def kubelet(minor: int, version: int) -> dict[str, Any]:
-        objects = made(a_cluster(minor), cgroup_driver="cgroupfs", cgroup_version=version)
+        objects = objects_by_name(a_cluster(minor), cgroup_driver="cgroupfs", cgroup_version=version)
         return dict(yaml.safe_load(objects[("ConfigMap", "kubelet-config")]["data"]["kubelet"]))
 
     assert kubelet(36, 1)["failCgroupV1"] is False
@@ -136,16 +136,16 @@ def test_kubelets_of_hosts_with_the_first_cgroup_version() -> None:
     assert "failCgroupV1" not in kubelet(28, 1)
 
 
-def test_a_patch_reaches_the_proxys_configuration() -> None:
+def test_patch_is_applied_to_kube_proxy_config() -> None:
     patch: dict[str, object] = {"mode": "nftables", "conntrack": {"min": None, "maxPerCore": 1000}}
-    objects = made(a_cluster(components={"kube-proxy": ComponentSettings(patch=patch)}))
+    objects = objects_by_name(a_cluster(components={"kube-proxy": ComponentSettings(patch=patch)}))
     proxy = yaml.safe_load(objects[("ConfigMap", "kube-proxy")]["data"]["config.conf"])
     assert proxy["mode"] == "nftables"
     assert proxy["conntrack"] == {"maxPerCore": 1000, "tcpCloseWaitTimeout": "0s", "tcpEstablishedTimeout": "0s"}
 
 
-def test_cluster_info_names_endpoint_and_authority() -> None:
-    text = made(a_cluster())[("ConfigMap", "cluster-info")]["data"]["kubeconfig"]
+def test_cluster_info_contains_endpoint_and_ca() -> None:
+    text = objects_by_name(a_cluster())[("ConfigMap", "cluster-info")]["data"]["kubeconfig"]
     cluster = yaml.safe_load(text)["clusters"][0]["cluster"]
     assert cluster["server"] == "https://10.0.0.9:6443"
     assert base64.b64decode(cluster["certificate-authority-data"]) == b"PEM"

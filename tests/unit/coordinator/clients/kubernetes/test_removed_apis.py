@@ -1,4 +1,4 @@
-"""Who uses an API that the next version has no more."""
+"""Test finding objects that use an API which the target version removes."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from kubefort_coordinator.clients.kubernetes.apis import RemovedApi, objects_usi
 OLD = "batch/v1beta1"
 
 
-def thing(**metadata: Any) -> dict[str, Any]:
+def cron_job(**metadata: Any) -> dict[str, Any]:
     return {"metadata": {"name": "nightly", "namespace": "shop", **metadata}}
 
 
-def test_only_what_goes_on_the_way_counts() -> None:
+def test_only_apis_removed_between_the_versions_are_listed() -> None:
     assert {api.minor for api in removed_between(24, 26)} == {25, 26}
     assert removed_between(35, 36) == []
 
@@ -33,12 +33,12 @@ def test_only_what_goes_on_the_way_counts() -> None:
         ({"annotations": {"kubectl.kubernetes.io/last-applied-configuration": "{"}}, False),
     ],
 )
-def test_who_keeps_an_object_by_an_old_api(metadata: dict[str, Any], expected: bool) -> None:
-    assert uses_version(thing(**metadata), OLD) is expected
+def test_uses_version_checks_managed_fields_and_last_applied(metadata: dict[str, Any], expected: bool) -> None:
+    assert uses_version(cron_job(**metadata), OLD) is expected
 
 
 class Api:
-    """Serves one object, or does not know the kind."""
+    """Lists one object, or does not serve the kind."""
 
     def __init__(self, served: bool = True) -> None:
         self.served = served
@@ -46,7 +46,7 @@ class Api:
     async def list(self, kind: str, **_: str) -> list[dict[str, Any]]:
         if not self.served:
             raise Unavailable("does not serve it")
-        return [thing()]
+        return [cron_job()]
 
 
 async def test_all_objects_of_a_kind_without_successor_are_named() -> None:

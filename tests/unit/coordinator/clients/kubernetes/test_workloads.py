@@ -1,4 +1,4 @@
-"""Whether pods are ready that were so before."""
+"""Test comparing workloads' ready pods with the baseline from before an upgrade."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from kubefort_coordinator.clients.kubernetes.workloads import counts, missing
         ({"status": {"desiredNumberScheduled": 5, "numberReady": 4}}, (4, 5)),
     ],
 )
-def test_pods_of_a_workload(workload: dict[str, Any], expected: tuple[int, int]) -> None:
+def test_counts_returns_ready_and_expected_pods(workload: dict[str, Any], expected: tuple[int, int]) -> None:
     assert counts(workload) == expected
 
 
@@ -25,13 +25,13 @@ def test_pods_of_a_workload(workload: dict[str, Any], expected: tuple[int, int])
     ("now", "before", "waits"),
     [
         ({}, {}, ""),
-        ({"a": (2, 3)}, {}, "the pods of a to be ready again (2 of 3 are)"),
+        ({"a": (2, 3)}, {}, "the pods of a to be ready again (2 of 3 ready)"),
         ({"a": (2, 3)}, {"a": 2}, ""),
-        ({"a": (0, 3)}, {"a": 1}, "the pods of a to be ready again (0 of 1 are)"),
-        ({"a": (1, 2)}, {"a": 5}, "the pods of a to be ready again (1 of 2 are)"),
+        ({"a": (0, 3)}, {"a": 1}, "the pods of a to be ready again (0 of 1 ready)"),
+        ({"a": (1, 2)}, {"a": 5}, "the pods of a to be ready again (1 of 2 ready)"),
     ],
 )
-def test_only_what_was_ready_before_is_waited_for(
+def test_only_previously_ready_pods_are_waited_for(
     now: dict[str, tuple[int, int]], before: dict[str, int], waits: str
 ) -> None:
     assert missing(now, before) == waits
@@ -41,6 +41,6 @@ def test_only_what_was_ready_before_is_waited_for(
     ("strategy", "new", "wanted"),
     [("RollingUpdate", 1, 5), ("RollingUpdate", 2, 4), ("RollingUpdate", 5, 5), ("OnDelete", 2, 5)],
 )
-def test_a_daemon_set_whose_new_pods_work_may_lack_the_one_it_replaces(strategy: str, new: int, wanted: int) -> None:
+def test_daemonset_may_lack_one_pod_during_a_working_rollout(strategy: str, new: int, wanted: int) -> None:
     status = {"desiredNumberScheduled": 5, "numberReady": 4, "updatedNumberScheduled": new}
     assert counts({"spec": {"updateStrategy": {"type": strategy}}, "status": status}) == (4, wanted)

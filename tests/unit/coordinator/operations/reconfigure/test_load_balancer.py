@@ -179,7 +179,7 @@ async def test_what_cannot_be_is_refused(fleet: Fleet) -> None:
         KIND.check(LoadBalancerArguments("external", "none"), fleet.coordinator)
     with pytest.raises(Refused, match="the load balancer is none meanwhile, not nginx"):
         KIND.check(LoadBalancerArguments("haproxy", "nginx"), fleet.coordinator)
-    with pytest.raises(Refused, match="has no image of haproxy") as caught:
+    with pytest.raises(Refused, match="no haproxy image") as caught:
         KIND.check(LoadBalancerArguments("haproxy", "none"), fleet.coordinator)
     assert "kfctl bundle create v1.36.2 --image docker.io/library/haproxy:" in caught.value.hint
     KIND.check(LoadBalancerArguments("haproxy", "none", run_mode="systemd"), fleet.coordinator)

@@ -52,7 +52,7 @@ async def test_no_member_restarts_while_another_is_sick(fleet: Fleet) -> None:
     coordinator.publisher.update_host("cp1", etcd=membership, node_upgrade=NodeUpgradeState(NEW))
     outcome = await UpgradeNodes("cp1", NEW, ("cp1",)).run(coordinator)
     assert isinstance(outcome, Wait)
-    assert "of the other etcd members 1 are healthy, and 2 are needed" in outcome.what
+    assert "1 of the other etcd members are healthy, and 2 are needed" in outcome.what
     assert coordinator.records.require_host("cp1").node_upgrade.step == "artifacts"
 
 

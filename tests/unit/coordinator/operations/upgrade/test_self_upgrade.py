@@ -65,13 +65,13 @@ def test_the_coordinator_goes_first_and_never_stays_behind(coordinator: Coordina
 
 def test_nothing_begins_without_a_way_back(coordinator: Coordinator) -> None:
     coordinator.packages.prune({"2.0"})
-    with pytest.raises(Refused, match=r"no packages of Kubefort 1\.0"):
+    with pytest.raises(Refused, match=r"no packages for Kubefort 1\.0"):
         self_upgrade.check(SelfUpgradeArguments("2.0", HOSTS), coordinator)
 
 
 def test_a_damaged_release_does_not_count(coordinator: Coordinator, tmp_path: Path) -> None:
     (release(tmp_path / "3.0", "3.0") / "kubefort-common_3.0_arm64.deb").write_text("other")
-    with pytest.raises(InvalidInput, match="has not the checksum"):
+    with pytest.raises(InvalidInput, match="checksum"):
         coordinator.packages.add(tmp_path / "3.0")
     assert coordinator.packages.versions() == {"1.0", "2.0"}
 

@@ -111,7 +111,7 @@ async def test_a_key_is_accepted_by_all_before_any_uses_it_and_used_by_all_befor
 async def test_a_host_that_does_not_take_the_key_up_stops_the_change_before_it_is_used(fleet: Fleet) -> None:
     fleet.deaf.add("cp2")
     id = fleet.runner.begin("vip-rotate-key", VipRotateKeyArguments()).id
-    await fleet.waits(id, "cp2 to take up generation 2")
+    await fleet.waits(id, "cp2 to apply generation 2")
     assert (fleet.record.vip_send_key, len(fleet.record.vip_keys)) == (1, 2)
     fleet.runner.abort(id)
     fleet.deaf.clear()
