@@ -1,7 +1,10 @@
-"""make bench-blackout: the power of all hosts is cut; from its return to the first /readyz through the virtual IP.
+"""make bench-blackout: time from power-on to the first /readyz through the virtual IP, after a cut of all hosts.
 
-Three control planes of ours in each run mode, then three of kubeadm's with keepalived as its documents have it, in one
-run. What was not fsynced before the cut is gone. BENCH_ROUNDS: cuts of each, medians count (3).
+Measures three Kubefort control planes in each run mode, then three kubeadm control planes with keepalived configured as
+kubeadm documents. Data that was not fsynced before the cut is lost.
+
+Environment:
+    BENCH_ROUNDS: Power cuts per configuration (default 3). The median is reported.
 """
 
 from __future__ import annotations
@@ -26,23 +29,23 @@ TIMEOUT = 300.0
 
 
 def cut(operator: Operator) -> float:
-    """Seconds from the power's return to the first answer; the cluster is whole again afterwards."""
-    each(lambda host: host.run("sync", timeout=120), operator.hosts)  # kubeadm's own files are not all fsynced
+    """Cut the power and return the seconds from power-on to the first answer. Wait for a full recovery."""
+    each(lambda host: host.run("sync", timeout=120), operator.hosts)  # kubeadm does not fsync all of its files
     operator.lab.cut_power()
     with Probe(operator.vip, timeout=1.0) as probe:
-        begin, back = time.monotonic(), time.time()
+        begin, powered_on = time.monotonic(), time.time()
         operator.lab.restore_power()
         took = probe.wait_answer(begin, TIMEOUT) - begin
-    say(f"/readyz through {operator.vip} {took:.1f} s after the power's return")
-    blackout.heartbeats(operator, back)
+    say(f"/readyz through {operator.vip} {took:.1f} s after power-on")
+    blackout.heartbeats(operator, powered_on)
     checks.nodes_ready(operator, TIMEOUT)
     checks.etcd_healthy(operator, TIMEOUT)
     checks.api_servers_ready(operator, TIMEOUT)
     return took
 
 
-def ours(rounds: int) -> dict[str, list[float]]:
-    """Run mode → seconds."""
+def measure_kubefort(rounds: int) -> dict[str, list[float]]:
+    """Return Kubefort's recovery times in seconds, by run mode."""
     found = {}
     with Lab("bench-blackout") as lab:
         operator = Operator.with_hosts(lab, "trixie", VERSION, 3, 0)
@@ -55,7 +58,7 @@ def ours(rounds: int) -> dict[str, list[float]]:
     return found
 
 
-def peer(rounds: int) -> list[float]:
+def measure_kubeadm(rounds: int) -> list[float]:
     with Lab("bench-blackout") as lab:
         operator = Operator.with_hosts(lab, "trixie", VERSION, 3, 0)
         kubeadm = for_kubeadm(operator)
@@ -68,14 +71,14 @@ def peer(rounds: int) -> list[float]:
 
 def main() -> int:
     rounds = int(os.environ.get("BENCH_ROUNDS", "3"))
-    found = {**ours(rounds), "kubeadm": peer(rounds)}
-    middle = {name: round(statistics.median(times), 1) for name, times in found.items()}
+    found = {**measure_kubefort(rounds), "kubeadm": measure_kubeadm(rounds)}
+    medians = {name: round(statistics.median(times), 1) for name, times in found.items()}
     for name, times in found.items():
-        print(f"{name:12} {middle[name]:6.1f} s   ({', '.join(f'{each:.1f}' for each in times)})")
-    theirs = middle.pop("kubeadm")
-    worst = max(middle.values())
+        print(f"{name:12} {medians[name]:6.1f} s   ({', '.join(f'{each:.1f}' for each in times)})")
+    theirs = medians.pop("kubeadm")
+    worst = max(medians.values())
     line = {"bench": "blackout", "ours": worst, "peer": theirs, "ratio": round(worst / theirs, 2), "unit": "s"}
-    print(json.dumps({**line, "version": VERSION, "rounds": rounds, "modes": middle}))
+    print(json.dumps({**line, "version": VERSION, "rounds": rounds, "modes": medians}))
     return 0
 
 

@@ -1,10 +1,13 @@
-"""make bench-bootstrap: 3 control planes and 1 worker, from prepared hosts to every node and system pod Ready.
+"""make bench-bootstrap: time 3 control planes and 1 worker from prepared hosts until all nodes and pods are Ready.
 
-Side by side: ours (`kfctl init --config`, `kfctl join` on the others meanwhile) and the same version's kubeadm.
-Both find binaries and images on every host. kubeadm's hosts are prepared before the clock starts (runtime, sysctls, pod
-network, routes); ours are not, since that is a part of what the agents do. Both have their own defaults: kubeadm makes
-RSA-2048 keys, we ECDSA P-256.
-BENCH_ROUNDS: how many rounds, the medians count (1).
+Compares Kubefort (`kfctl init --config` with concurrent `kfctl join`) with kubeadm of the same version. Binaries and
+images are preloaded for both. kubeadm's hosts are also prepared before the clock starts (runtime, sysctls, pod network,
+routes); Kubefort's are not, because that is the agents' job. Each tool uses its default keys: RSA-2048 for kubeadm,
+ECDSA P-256 for Kubefort.
+
+Environment:
+    BENCH_ROUNDS: Number of rounds (default 1). The median is reported.
+    BENCH_ONLY: Run only one side: "ours" or "peer".
 """
 
 from __future__ import annotations
@@ -26,13 +29,13 @@ from tests.support.kubeadm.preload import for_kubeadm, preload
 
 VERSION = CURRENT
 NODES = 4
-THINGS = ("pod ", "node ")
+OBJECT_PREFIXES = ("pod ", "node ")
 PODS = 4 * 3 + NODES + 2
-"""Static pods of three control planes, kube-proxy, CoreDNS twice."""
+"""Four static pods on each of three control planes, kube-proxy on each node, and two CoreDNS pods."""
 
 
 def until_ready(first: Host) -> None:
-    """Until every node and every pod of kube-system is Ready."""
+    """Wait until every node and every kube-system pod is Ready."""
 
     def state() -> Any:
         output = first.run("kubectl", f"--kubeconfig={ADMIN}", "get", "nodes,pods", "-n=kube-system", "-o=json")
@@ -51,26 +54,26 @@ def until_ready(first: Host) -> None:
     until("every node and system pod is Ready", ready, 400, interval=0.5)
 
 
-def moments(first: Host, begin: float) -> dict[str, float]:
-    """When each node and pod became Ready, in seconds after the beginning (full seconds, as Kubernetes notes them)."""
+def ready_times(first: Host, begin: float) -> dict[str, float]:
+    """Return when each node and pod became Ready, in seconds after `begin`. Kubernetes records whole seconds."""
     output = first.run("kubectl", f"--kubeconfig={ADMIN}", "get", "nodes,pods", "-n=kube-system", "-o=json")
     found = {}
-    for thing in json.loads(output)["items"]:
-        ready = next(each for each in thing["status"]["conditions"] if each["type"] == "Ready")
+    for item in json.loads(output)["items"]:
+        ready = next(each for each in item["status"]["conditions"] if each["type"] == "Ready")
         moment = datetime.datetime.fromisoformat(ready["lastTransitionTime"].replace("Z", "+00:00")).timestamp()
-        started = [each["state"]["running"]["startedAt"] for each in thing["status"].get("containerStatuses", ())]
+        started = [each["state"]["running"]["startedAt"] for each in item["status"].get("containerStatuses", ())]
         begun = [datetime.datetime.fromisoformat(each.replace("Z", "+00:00")).timestamp() for each in started]
-        title = f"{thing['kind'].lower()} {thing['metadata']['name']} Ready"
+        title = f"{item['kind'].lower()} {item['metadata']['name']} Ready"
         found[title + (f" (started {max(begun) - begin:.0f} s)" if begun else "")] = moment - begin
     return dict(sorted(found.items(), key=lambda item: item[1]))
 
 
-def ours() -> tuple[float, dict[str, float]]:
-    """Seconds, and the phases of the operation in seconds."""
+def measure_kubefort() -> tuple[float, dict[str, float]]:
+    """Bootstrap with Kubefort. Return the total time and the time of each phase, in seconds."""
     with Lab("bench-ours") as lab:
         operator = Operator.with_hosts(lab, "trixie", VERSION, 3, 1, with_vip=False)
         operator.install()
-        with operator.steps.step("binaries and images to every host"):
+        with operator.steps.step("preload binaries and images"):
             each(lambda host: preload(host, f"/opt/kubefort/bin/{VERSION}", VERSION), operator.hosts)
             operator.first.put(bundle.ensure(VERSION), f"/var/lib/kubefort/coordinator/bundles/{VERSION}")
         start, clock = time.monotonic(), time.time()
@@ -78,13 +81,13 @@ def ours() -> tuple[float, dict[str, float]]:
         done = time.monotonic() - start
         until_ready(operator.first)
         took = time.monotonic() - start
-        phases = journal(operator, clock)
+        phases = phase_durations(operator, clock)
         print(operator.steps.table(), file=sys.stderr)
-        return took, {**phases, "kfctl init returned": done, **moments(operator.first, clock)}
+        return took, {**phases, "kfctl init returned": done, **ready_times(operator.first, clock)}
 
 
-def journal(operator: Operator, begin: float) -> dict[str, float]:
-    """Each phase's length in seconds; before them, what was needed until the operation began."""
+def phase_durations(operator: Operator, begin: float) -> dict[str, float]:
+    """Return the seconds until the operation started, and the duration of each phase."""
     operation = json.loads(operator.first.run("kfctl", "operation", "list", "-o", "json"))[0]
     phases = {"before the operation": operation["created"] - begin}
     for number, phase in enumerate(operation["phases"], 1):
@@ -92,8 +95,8 @@ def journal(operator: Operator, begin: float) -> dict[str, float]:
     return phases
 
 
-def peer() -> tuple[float, dict[str, float]]:
-    """As ours, by kubeadm."""
+def measure_kubeadm() -> tuple[float, dict[str, float]]:
+    """Bootstrap with kubeadm. Return the total time and the times of its milestones, in seconds."""
     with Lab("bench-kubeadm") as lab:
         operator = Operator.with_hosts(lab, "trixie", VERSION, 3, 1, with_vip=False)
         kubeadm = for_kubeadm(operator)
@@ -103,7 +106,7 @@ def peer() -> tuple[float, dict[str, float]]:
         done = time.monotonic() - start
         until_ready(operator.first)
         took = time.monotonic() - start
-        return took, {"kubeadm's commands returned": done, **moments(operator.first, clock)}
+        return took, {"kubeadm's commands returned": done, **ready_times(operator.first, clock)}
 
 
 def main() -> int:
@@ -112,7 +115,7 @@ def main() -> int:
     details: dict[str, dict[str, float]] = {}
     only = os.environ.get("BENCH_ONLY")
     for _ in range(rounds):
-        for name, side in (("ours", ours), ("peer", peer)):
+        for name, side in (("ours", measure_kubefort), ("peer", measure_kubeadm)):
             if only in (None, "", name):
                 took, details[name] = side()
                 found[name].append(took)
@@ -122,7 +125,7 @@ def main() -> int:
             print(f"{name:5} {title:60} {seconds:6.1f} s")
     if only:
         return 0
-    phases = {title: round(seconds, 1) for title, seconds in details["ours"].items() if not title.startswith(THINGS)}
+    phases = {title: round(seconds, 1) for title, seconds in details["ours"].items() if not title.startswith(OBJECT_PREFIXES)}
     mine, theirs = statistics.median(found["ours"]), statistics.median(found["peer"])
     print(
         json.dumps(

@@ -1,4 +1,4 @@
-"""Moments in which a processor stood still for everybody, as a virtual one does when its host runs something else."""
+"""Detect CPU stalls, such as those of a virtual CPU while the hypervisor runs something else."""
 
 from __future__ import annotations
 
@@ -12,24 +12,24 @@ from collections.abc import Iterator
 
 from tests.support.pdeathsig import MORTAL
 
-NAP = 0.002
-NOTED = 0.010
-"""Seconds that a nap lasted too long. Nothing but the machine itself keeps the highest priority waiting so long."""
+SLEEP_S = 0.002
+MIN_STALL_S = 0.010
+"""Seconds of oversleeping that count as a stall. Only the machine itself delays the highest priority this long."""
 
 
 @contextlib.contextmanager
-def standstills() -> Iterator[list[tuple[float, float]]]:
-    """Of all processors: from when to when, in seconds since 1970. Filled in at the end."""
-    program = [*MORTAL, sys.executable, "-c"]
+def cpu_stalls() -> Iterator[list[tuple[float, float]]]:
+    """Yield a list that, on exit, holds (start, end) of each stall on any CPU, in seconds since the epoch."""
+    command = [*MORTAL, sys.executable, "-c"]
     watches = [
-        subprocess.Popen([*program, f"from {__name__} import watch; watch({core})"], stdout=subprocess.PIPE, text=True)
+        subprocess.Popen([*command, f"from {__name__} import watch; watch({core})"], stdout=subprocess.PIPE, text=True)
         for core in sorted(os.sched_getaffinity(0))
     ]
     found: list[tuple[float, float]] = []
     try:
         for watch in watches:
             assert watch.stdout is not None
-            assert watch.stdout.readline(), "standstills cannot be watched"
+            assert watch.stdout.readline(), "cannot start the CPU stall monitor"
         yield found
     finally:
         for watch in watches:
@@ -41,15 +41,15 @@ def standstills() -> Iterator[list[tuple[float, float]]]:
 
 
 def watch(core: int) -> None:
-    """Of one processor, until it is told to end."""
+    """Print the stalls of one CPU until SIGTERM."""
     os.sched_setaffinity(0, {core})
     os.sched_setscheduler(0, os.SCHED_FIFO, os.sched_param(os.sched_get_priority_max(os.SCHED_FIFO)))
     signal.signal(signal.SIGTERM, lambda *_: sys.exit())
     print("watching", flush=True)
     before = time.time()
     while True:
-        time.sleep(NAP)
+        time.sleep(SLEEP_S)
         now = time.time()
-        if now - before - NAP >= NOTED:
+        if now - before - SLEEP_S >= MIN_STALL_S:
             print(before, now, flush=True)
         before = now

@@ -1,6 +1,8 @@
 """make bench-etcd-leader-transfer: count failed writes during a leader transfer, with and without a traffic pause.
 
-Three real members on loopback; each of the two that follow gets 100 writes a second. ROUNDS: hand-overs of a kind (15).
+Runs three real etcd members on loopback and sends 100 writes per second to each follower.
+Environment:
+    ROUNDS: Number of transfers with the pause, and again without it (default 15).
 """
 
 from __future__ import annotations
@@ -35,7 +37,7 @@ async def grow(members: Members, first: EtcdClient) -> None:
 
 
 async def write(client: EtcdClient) -> float | None:
-    """Seconds that it took; None: it failed."""
+    """Write a key and return the seconds taken, or None if the write failed."""
     begin = time.monotonic()
     try:
         await client.put("key", b"value")
@@ -50,8 +52,8 @@ async def keep_writing(client: EtcdClient, writes: list[Write]) -> None:
         await asyncio.sleep(0.01)
 
 
-async def hand_over(members: Members, clients: list[EtcdClient], hold: bool) -> list[Write]:
-    """Once; the writes that began around it."""
+async def transfer_leadership(members: Members, clients: list[EtcdClient], hold: bool) -> list[Write]:
+    """Transfer leadership once and return the writes that started around it."""
     states = [await clients[0].status(members.endpoint(index)) for index in range(3)]
     leader, *followers = sorted(range(3), key=lambda index: states[index].member_id != states[0].leader)
     move = partial(clients[0].move_leader, members.endpoint(leader), states[followers[0]].member_id)
@@ -75,7 +77,7 @@ async def measure(members: Members) -> None:
     async with members.client(0) as first, members.client(1) as second, members.client(2) as third:
         await grow(members, first)
         for name, hold in (("ours", True), ("peer", False)):
-            rounds = [await hand_over(members, [first, second, third], hold) for _ in range(ROUNDS)]
+            rounds = [await transfer_leadership(members, [first, second, third], hold) for _ in range(ROUNDS)]
             took = [await each for writes in rounds for each in writes]
             failed[name] = took.count(None)
             print(f"{name}: {failed[name]} of {len(took)} writes failed, slowest {max(filter(None, took)):.2f} s")

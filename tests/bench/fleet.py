@@ -1,8 +1,10 @@
-"""make bench-fleet: one upgrade of 10, 100, 500 and 2,000 hosts: the coordinator's memory, and its time for each host.
+"""make bench-fleet: measure the coordinator's memory and CPU time in upgrades of 10, 100, 500 and 2,000 hosts.
 
-The agents are the real link and reconciler on made-up hosts, in a process of their own; API server and etcd are fakes,
-so what they cost is not in here. Three hosts are control planes; a tenth of the workers changes at once. BENCH_HOSTS:
-other numbers, separated by commas.
+The agents run the real link and reconciler on simulated hosts, in a separate process. The API server and etcd are
+fakes, so their cost is not included. Three hosts are control planes, and 10% of the workers upgrade at a time.
+
+Environment:
+    BENCH_HOSTS: Comma-separated fleet sizes to measure instead.
 """
 
 from __future__ import annotations
@@ -38,17 +40,17 @@ def resident_mb() -> float:
     return next(int(line.split()[1]) for line in lines if line.startswith("VmRSS")) / 1000
 
 
-def processor_s() -> float:
+def cpu_seconds() -> float:
     used = resource.getrusage(resource.RUSAGE_SELF)
     return used.ru_utime + used.ru_stime
 
 
 async def coordinate(directory: Path, count: int) -> None:
-    """A coordinator that upgrades its fleet once all agents are there; prints where it listens, then the result."""
+    """Run a coordinator that upgrades the fleet once all agents are connected. Print its port, then the result."""
     log.setup("error")
     setup(directory / "state", "127.0.0.1", None, None)
-    coordinator, made = Coordinator(directory / "state", enrolment_port=0, fleet_port=0), fakes()
-    made.install(coordinator)
+    coordinator, fake_clients = Coordinator(directory / "state", enrolment_port=0, fleet_port=0), fakes()
+    fake_clients.install(coordinator)
     identities = populate(coordinator, directory, count)
     (directory / "identities").write_bytes(msgspec.json.encode(identities))
     server = Server(coordinator)
@@ -58,20 +60,20 @@ async def coordinate(directory: Path, count: int) -> None:
         not_converged(coordinator, name) for name in names(count)
     ):
         await asyncio.sleep(1.0)
-    at_rest, began, used = resident_mb(), time.monotonic(), processor_s()
-    wanted = UpgradeArguments(NEW, names(count), "10%", gate=GateSettings(0.0))
-    id = server.runner.begin("upgrade", wanted).id
-    most = at_rest
+    at_rest, began, used = resident_mb(), time.monotonic(), cpu_seconds()
+    arguments = UpgradeArguments(NEW, names(count), "10%", gate=GateSettings(0.0))
+    id = server.runner.begin("upgrade", arguments).id
+    peak = at_rest
     async for state in server.runner.watch(id):
-        most, last = max(most, resident_mb()), state
+        peak, last = max(peak, resident_mb()), state
     if last.status != "succeeded":
         raise SystemExit(f"the upgrade {last.status}: {last.error}")
     result = {
         "hosts": count,
         "at_rest_mb": round(at_rest),
-        "most_mb": round(most),
+        "most_mb": round(peak),
         "took_s": round(time.monotonic() - began, 1),
-        "processor_ms_per_host": round((processor_s() - used) * 1000 / count, 1),
+        "processor_ms_per_host": round((cpu_seconds() - used) * 1000 / count, 1),
     }
     print(json.dumps(result), flush=True)
     while coordinator.sessions.connected_count:  # gRPC prints a traceback for each stream that it has to end itself
@@ -81,9 +83,9 @@ async def coordinate(directory: Path, count: int) -> None:
 
 
 async def measure(count: int) -> dict[str, Any]:
-    """Run the agents for a coordinator of their own."""
-    with tempfile.TemporaryDirectory(prefix="fleet-", dir="/dev/shm") as place:
-        directory = Path(place)
+    """Start a coordinator process, run `count` agents against it, and return its result."""
+    with tempfile.TemporaryDirectory(prefix="fleet-", dir="/dev/shm") as temporary:
+        directory = Path(temporary)
         argv = [*MORTAL, sys.executable, "-m", "tests.bench.fleet", str(directory), str(count)]
         child = await asyncio.create_subprocess_exec(*argv, stdout=asyncio.subprocess.PIPE)
         assert child.stdout is not None
@@ -95,14 +97,14 @@ async def measure(count: int) -> dict[str, Any]:
         agents.cancel()
         await asyncio.wait({agents})
         if await child.wait() != 0:
-            raise SystemExit(f"the coordinator of {count} hosts ended with {child.returncode}")
+            raise SystemExit(f"the coordinator of {count} hosts exited with {child.returncode}")
         assert sorted(fleet.order) == sorted(names(count))
         found: dict[str, Any] = json.loads(output)
         return found
 
 
 def main() -> None:
-    """One row for each number of hosts, then all as JSON."""
+    """Print one row for each fleet size, then all rows as JSON."""
     if len(sys.argv) == 3:
         asyncio.run(coordinate(Path(sys.argv[1]), int(sys.argv[2])))
         return

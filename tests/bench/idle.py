@@ -1,8 +1,11 @@
-"""make bench-idle: what agents and coordinator use while five hosts of a cluster are at rest.
+"""make bench-idle: measure the memory and CPU use of the agents and the coordinator in an idle five-host cluster.
 
-Memory is resident, shared pages counted for each who has them. Processor time is that of the service's whole control
-group, children and all, in percent of one core. BENCH_SECONDS: how long to watch (300). BENCH_LAB: the name of one
-that is up already, hosts cp1.. and w1.., for instance `demo`.
+Memory is RSS, so shared pages count for every process. CPU is that of the service's whole cgroup, including child
+processes, in percent of one core.
+
+Environment:
+    BENCH_SECONDS: How long to measure (default 300).
+    BENCH_LAB: Name of a running lab with hosts cp1, ... and w1, ... to measure instead, such as `demo`.
 """
 
 from __future__ import annotations
@@ -31,15 +34,15 @@ GOALS = {
 
 
 @dataclass(frozen=True)
-class Use:
-    """A service at one moment: resident MB of all its processes, and the CPU seconds its control group has used."""
+class Usage:
+    """One sample of a service: the RSS of all its processes in MB, and the CPU seconds used by its cgroup."""
 
     rss_mb: float
     cpu_s: float
 
 
-def look(host: Host, unit: str) -> Use:
-    """Raises CommandError where the service does not run."""
+def sample_usage(host: Host, unit: str) -> Usage:
+    """Sample a service. Raise CommandError if it is not running."""
     group = host.run("systemctl", "show", "--property=ControlGroup", "--value", unit).strip()
     pids = host.run("cat", f"/sys/fs/cgroup/systemd{group}/cgroup.procs", check=False).split()
     if not pids or not pids[0].isdigit():
@@ -48,11 +51,11 @@ def look(host: Host, unit: str) -> Use:
     for pid in pids:
         status = host.run("cat", f"/proc/{pid}/status", check=False)
         rss += next((int(line.split()[1]) for line in status.splitlines() if line.startswith("VmRSS")), 0)
-    return Use(rss / 1000, cpu_seconds(host, group, pids))
+    return Usage(rss / 1000, cpu_seconds(host, group, pids))
 
 
 def cpu_seconds(host: Host, group: str, pids: list[str]) -> float:
-    """By the control group where it is accounted, else by the main process and its children that have ended."""
+    """Return CPU time from cgroup accounting if available, otherwise from the processes and their reaped children."""
     for path in (f"/sys/fs/cgroup/cpuacct{group}/cpuacct.usage", f"/sys/fs/cgroup/cpu,cpuacct{group}/cpuacct.usage"):
         if host.exists(path):
             return int(host.read(path)) / 1e9
@@ -67,13 +70,13 @@ def cpu_seconds(host: Host, group: str, pids: list[str]) -> float:
 
 
 def measure(hosts: list[Host], seconds: float) -> dict[str, float]:
-    """The four figures: agents' are the mean over the hosts, memory is the median over the time."""
+    """Return memory (median over time) and CPU use of the coordinator, and of the agents averaged over the hosts."""
     watched = [(host, "kubefort-agent.service") for host in hosts] + [(hosts[0], "kubefort-coordinator.service")]
-    samples = [[look(host, unit) for host, unit in watched]]
+    samples = [[sample_usage(host, unit) for host, unit in watched]]
     begin = time.monotonic()
     while (now := time.monotonic()) < begin + seconds:
         time.sleep(min(20.0, begin + seconds - now))
-        samples.append([look(host, unit) for host, unit in watched])
+        samples.append([sample_usage(host, unit) for host, unit in watched])
     took = time.monotonic() - begin
     rss = [statistics.median(sample[i].rss_mb for sample in samples) for i in range(len(watched))]
     cpu = [(samples[-1][i].cpu_s - samples[0][i].cpu_s) / took * 100 for i in range(len(watched))]
@@ -88,7 +91,7 @@ def measure(hosts: list[Host], seconds: float) -> dict[str, float]:
 
 
 def report(found: dict[str, float], seconds: float) -> None:
-    """The last line. `ratio` is the worst of the four to its goal."""
+    """Print the final JSON line. `ratio` is the highest ratio of a measurement to its goal."""
     rows = [
         {"event": name, "ours": value, "peer": GOALS[name], "ratio": round(value / GOALS[name], 2)}
         for name, value in found.items()
@@ -100,16 +103,16 @@ def report(found: dict[str, float], seconds: float) -> None:
 
 def main() -> int:
     seconds = float(os.environ.get("BENCH_SECONDS", "300"))
-    there = os.environ.get("BENCH_LAB")
-    if there:
-        report(measure(Lab(there).hosts, seconds), seconds)
+    existing_lab = os.environ.get("BENCH_LAB")
+    if existing_lab:
+        report(measure(Lab(existing_lab).hosts, seconds), seconds)
         return 0
     with Lab("bench-idle") as lab:
         operator = Operator.with_hosts(lab, "trixie", VERSION, 3, 2)
         operator.build_from_file()
         checks.nodes_ready(operator)
         checks.system_pods_ready(operator)
-        say(f"at rest: {SETTLE:.0f} s to settle, {seconds:.0f} s to measure")
+        say(f"idle: {SETTLE:.0f} s to settle, {seconds:.0f} s to measure")
         time.sleep(SETTLE)
         report(measure(operator.hosts, seconds), seconds)
     return 0

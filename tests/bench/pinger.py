@@ -1,4 +1,4 @@
-"""A client of the virtual IP: an ICMP echo every millisecond, and how long answers stayed away. Answered by kernels."""
+"""Ping the virtual IP every millisecond and record gaps in the replies, which come from the kernel."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ from tests.support.netns.hosts import Host
 from tests.support.paths import REPOSITORY
 
 PERIOD = 0.001
-NOTED = 0.002
-PROGRAM = "from tests.bench.pinger import main; main()"
+MIN_GAP_S = 0.002
+SCRIPT = "from tests.bench.pinger import main; main()"
 
 
 class Pinger:
@@ -26,7 +26,7 @@ class Pinger:
 
     def __init__(self, host: Host, target: str) -> None:
         self._process = subprocess.Popen(
-            ["ip", "netns", "exec", host.namespace, sys.executable, "-c", PROGRAM, target],
+            ["ip", "netns", "exec", host.namespace, sys.executable, "-c", SCRIPT, target],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,
@@ -34,20 +34,20 @@ class Pinger:
         )
 
     def gaps(self) -> tuple[list[tuple[float, float]], float]:
-        """The silences so far as (last answer before, first one after), and when the last answer came."""
+        """Return the gaps so far as (last reply before, first reply after), and the time of the latest reply."""
         assert self._process.stdin is not None
         assert self._process.stdout is not None
         self._process.stdin.write("gaps\n")
         self._process.stdin.flush()
-        told = json.loads(self._process.stdout.readline())
-        return [(start, end) for start, end in told["gaps"]], told["last"]
+        report = json.loads(self._process.stdout.readline())
+        return [(start, end) for start, end in report["gaps"]], report["last"]
 
     def answered(self) -> bool:
-        """Whether an answer came a moment ago."""
+        """Return whether a reply arrived in the last 50 ms."""
         return time.monotonic() - self.gaps()[1] < 0.05
 
     def longest(self, since: float) -> float:
-        """The longest silence (seconds) that ended after `since`; a period where there was none."""
+        """Return the longest gap that ended after `since`, in seconds, or PERIOD if there was none."""
         return max((end - start for start, end in self.gaps()[0] if end > since), default=PERIOD)
 
     def close(self) -> None:
@@ -56,7 +56,7 @@ class Pinger:
 
 
 def main() -> None:
-    """The child: `gaps` on standard input is answered by one line."""
+    """Run in the child process: send pings, and answer each line on stdin with one line of JSON."""
     gc.disable()
     with contextlib.suppress(OSError):
         os.sched_setscheduler(0, os.SCHED_FIFO, os.sched_param(10))
@@ -64,19 +64,19 @@ def main() -> None:
     echo.connect((sys.argv[1], 0))
     echo.setblocking(False)
     gaps: list[tuple[float, float]] = []
-    last, following = time.monotonic(), time.monotonic()
+    last, next_send = time.monotonic(), time.monotonic()
     while True:
-        ready = select.select([echo.fileno(), 0], [], [], max(0.0, following - time.monotonic()))[0]
+        ready = select.select([echo.fileno(), 0], [], [], max(0.0, next_send - time.monotonic()))[0]
         now = time.monotonic()
         if echo.fileno() in ready:
             with contextlib.suppress(OSError):
                 while True:
                     if echo.recv(256)[20] == 0:
-                        if now - last >= NOTED:
+                        if now - last >= MIN_GAP_S:
                             gaps.append((last, now))
                         last = now
-        if now >= following:
-            following = max(following + PERIOD, now)
+        if now >= next_send:
+            next_send = max(next_send + PERIOD, now)
             with contextlib.suppress(OSError):
                 echo.send(_request(os.getpid() & 0xFFFF))
         if 0 in ready:

@@ -1,14 +1,18 @@
-"""make bench-run-modes: what it costs to run the control plane as static pods, as units, or as Docker's containers.
+"""make bench-run-modes: compare the cost of running the control plane as static pods, units and Docker containers.
 
-A cluster in each run mode is upgraded by a minor (upgrade: s of `kfctl upgrade apply`). Then, on one of its hosts,
-for each component:
+For each run mode, a cluster is upgraded by one minor version. Then each component is measured on one host.
 
-memory    resident MB, with what is there only to run it (a container's shim, pause, Docker's daemon)
-restart   s without a good answer of its health check while `kfctl restart` starts it anew
-start     s from the host's power on to the first good answer
+Measurements:
+    upgrade: Seconds that `kfctl upgrade apply` takes.
+    memory: RSS in MB, including overhead (container shim, pause process, Docker daemon).
+    restart: Seconds without a successful health check during `kfctl restart`.
+    start: Seconds from power-on to the first successful health check.
 
-BENCH_CONTROL_PLANES: 1 or 3 (3). BENCH_ROUNDS: restarts of each component, and starts of the host; medians count (3).
-Prints the "Run modes" table of docs/measured-history.md, its figures by component, and one JSON object.
+Environment:
+    BENCH_CONTROL_PLANES: 1 or 3 (default 3).
+    BENCH_ROUNDS: Restarts of each component, and boots of the host (default 3). The median is reported.
+
+Prints the results by component, a Markdown summary table, and one JSON object.
 """
 
 from __future__ import annotations
@@ -32,11 +36,11 @@ SETTLE = 20.0
 TIMEOUT = 240.0
 
 Figures = dict[str, dict[str, float]]
-"""What was measured → component → figure."""
+"""Measurement → component → value."""
 
 
 def restart(operator: Operator, host: Host, component: str) -> float:
-    """Seconds without an answer."""
+    """Restart a component and return its downtime in seconds."""
     with Health(host, component) as health:
         answers = health.of[component]
         begin = answers.wait_answer(time.monotonic(), TIMEOUT)
@@ -46,7 +50,7 @@ def restart(operator: Operator, host: Host, component: str) -> float:
 
 
 def start(operator: Operator, host: Host) -> dict[str, float]:
-    """Component → seconds from power on to its first good answer. The host had crashed."""
+    """Crash and boot the host. Return the seconds from power-on to each component's first healthy answer."""
     host.crash()
     begin = time.monotonic()
     host.start()
@@ -58,7 +62,7 @@ def start(operator: Operator, host: Host) -> dict[str, float]:
 
 
 def upgrade(operator: Operator) -> float:
-    """Seconds, with the way of the new version from the coordinator to the hosts."""
+    """Upgrade the cluster and return the seconds taken, including the distribution of artifacts."""
     operator.first.put(bundle.ensure(VERSION), f"{BUNDLE}-new")
     operator.first.run("kfctl", "bundle", "add", f"{BUNDLE}-new", timeout=600)
     begin = time.monotonic()
@@ -67,7 +71,7 @@ def upgrade(operator: Operator) -> float:
 
 
 def measure(operator: Operator, rounds: int) -> Figures:
-    """The last host's, which is the coordinator's only where there is no other."""
+    """Measure the last control-plane host, which runs the coordinator only if it is the only one."""
     host, upgraded = operator.control_planes[-1], upgrade(operator)
     say(f"{SETTLE:.0f} s to settle")
     time.sleep(SETTLE)
@@ -88,20 +92,20 @@ def table(found: dict[str, Figures]) -> str:
         "memory of the four components on a host": [
             f"{sum(each['memory'].values()):.0f} MB" for each in found.values()
         ],
-        "power on to the API server's first answer": [
+        "power-on to the API server's first answer": [
             f"{each['start']['kube-apiserver']:.1f} s" for each in found.values()
         ],
         **{
-            f"a restart of {name} is noticed for": [f"{each['restart'][name]:.1f} s" for each in found.values()]
+            f"downtime during a restart of {name}": [f"{each['restart'][name]:.1f} s" for each in found.values()]
             for name in ("etcd", "kube-apiserver")
         },
-        "an upgrade by a minor takes": [f"{each['upgrade']['all']:.0f} s" for each in found.values()],
+        "duration of a minor upgrade": [f"{each['upgrade']['all']:.0f} s" for each in found.values()],
     }
     return "\n".join(f"| {title} | {' | '.join(cells)} |" for title, cells in rows.items())
 
 
 def details(found: dict[str, Figures]) -> str:
-    """Everything, a line for each component and figure."""
+    """Return a table with one line for each measurement and component."""
     lines = [f"{'':36}" + "".join(f"{mode:>12}" for mode in found)]
     for what, unit in (("memory", "MB"), ("restart", "s"), ("start", "s")):
         for name in (*COMPONENTS, "dockerd"):

@@ -1,8 +1,10 @@
-"""make bench-startup: `kfctl --help`, `kfctl status`, and an agent until it tells systemd that it is ready.
+"""make bench-startup: time `kfctl --help`, `kfctl status`, and an agent's start until it notifies systemd.
 
-The packages' own programs on this machine's Python, unpacked into a folder. Four hosts are connected to the
-coordinator, which listens on loopback. The agent has joined and has no spec yet, so that it leaves this machine alone.
-BENCH_ROUNDS: how many rounds (20). The minimum counts: other work on the machine only adds to it.
+The packages are unpacked into a directory and run with this machine's Python. Four hosts are connected to a coordinator
+on loopback. The agent is enrolled but has no spec yet, so it does not change this machine.
+
+Environment:
+    BENCH_ROUNDS: Number of rounds (default 20). The minimum is reported, because other load only adds time.
 """
 
 from __future__ import annotations
@@ -30,7 +32,7 @@ GOALS = {"kfctl --help": 150.0, "kfctl status": 300.0, "agent ready": 1500.0}
 
 
 def unpack(directory: Path) -> None:
-    """The packages as dpkg installs them, bytecode and all."""
+    """Unpack the packages as dpkg installs them, including bytecode."""
     for package in packages():
         run("dpkg-deb", "--extract", package, directory, timeout=120)
     home = directory / "usr/lib/kubefort"
@@ -39,19 +41,19 @@ def unpack(directory: Path) -> None:
     run("/usr/bin/python3", "-IS", "-m", "compileall", "-q", "-x", "pygments/(lexers|styles)/", *modules, timeout=300)
 
 
-async def ended(*command: str | Path) -> float:
-    """Milliseconds until a command has ended."""
+async def time_command(*command: str | Path) -> float:
+    """Run a command and return its duration in milliseconds."""
     began = time.perf_counter()
     process = await asyncio.create_subprocess_exec(*command, stdout=asyncio.subprocess.PIPE)
     output, _ = await process.communicate()
     took = time.perf_counter() - began
     if process.returncode != 0:
-        raise LabError(f"{command} ended with {process.returncode}: {output.decode()}")
+        raise LabError(f"{command} exited with {process.returncode}: {output.decode()}")
     return took * 1000
 
 
-async def ready(agent: Path, root: Path) -> float:
-    """Milliseconds until an agent, started as systemd does it, says that it is ready."""
+async def time_agent_start(agent: Path, root: Path) -> float:
+    """Start an agent as systemd does, and return the milliseconds until it reports READY=1."""
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
         systemd.bind("")  # the kernel chooses an abstract name
         systemd.setblocking(False)
@@ -67,14 +69,14 @@ async def ready(agent: Path, root: Path) -> float:
             process.terminate()
             await process.wait()
     if output != b"READY=1":
-        raise LabError(f"the agent's first word is {output!r}, not READY=1")
+        raise LabError(f"the agent's first notification is {output!r} (expected READY=1)")
     return took * 1000
 
 
 async def measure(directory: Path, rounds: int) -> dict[str, list[float]]:
-    """Each round takes all three in turn."""
-    programs, root, config = directory / "usr", directory / "root", directory / "kfctl.json"
-    kfctl = (programs / "bin/kfctl", "--kfctl-config", config)
+    """Take all three measurements in each round, and return them by name."""
+    prefix, root, config = directory / "usr", directory / "root", directory / "kfctl.json"
+    kfctl = (prefix / "bin/kfctl", "--kfctl-config", config)
     found: dict[str, list[float]] = {name: [] for name in GOALS}
     async with serving(directory) as running:
         await running.bootstrap()
@@ -83,9 +85,9 @@ async def measure(directory: Path, rounds: int) -> dict[str, list[float]]:
         assert identity is not None
         identity.save(root / "var/lib/kubefort/identity")
         for _ in range(rounds):
-            found["kfctl --help"].append(await ended(*kfctl, "--help"))
-            found["kfctl status"].append(await ended(*kfctl, "status"))
-            found["agent ready"].append(await ready(programs / "sbin/kubefort-agent", root))
+            found["kfctl --help"].append(await time_command(*kfctl, "--help"))
+            found["kfctl status"].append(await time_command(*kfctl, "status"))
+            found["agent ready"].append(await time_agent_start(prefix / "sbin/kubefort-agent", root))
     return found
 
 
@@ -97,9 +99,9 @@ def main() -> int:
         found = asyncio.run(measure(Path(directory), rounds))
     rows = []
     for name, values in found.items():
-        least, goal = round(min(values)), GOALS[name]
-        print(f"{name:14} {least:5} ms, median {statistics.median(values):5.0f} ms, goal {goal:5.0f} ms")
-        rows.append({"event": name, "ours": least, "peer": goal, "ratio": round(least / goal, 2)})
+        minimum, goal = round(min(values)), GOALS[name]
+        print(f"{name:14} {minimum:5} ms, median {statistics.median(values):5.0f} ms, goal {goal:5.0f} ms")
+        rows.append({"event": name, "ours": minimum, "peer": goal, "ratio": round(minimum / goal, 2)})
     worst = max(rows, key=lambda row: float(str(row["ratio"])))
     print(json.dumps({"bench": "start", **worst, "unit": "ms", "rounds": rounds, "rows": rows}))
     return 0

@@ -1,4 +1,4 @@
-"""Two hosts with the same program on both, a client, and what happens to the address."""
+"""Two hosts that run the same VRRP daemon, and a client that measures what happens to the virtual IP."""
 
 from __future__ import annotations
 
@@ -28,25 +28,25 @@ TIMEOUT = 60.0
 
 
 @dataclass(frozen=True)
-class RequiredBinary:
-    """`start` begins it on a host with a priority and adverts every so many milliseconds; neither preempts."""
+class Daemon:
+    """A VRRP daemon. `start(host, priority, interval_ms)` starts it with preemption disabled."""
 
     name: str
     start: Callable[[Host, int, int], object]
 
 
-OURS = RequiredBinary("kubefort-vip", lambda host, priority, ms: host.vip(priority=priority, interval_ms=ms, auth=AUTH))
-PEER = RequiredBinary(
+OURS = Daemon("kubefort-vip", lambda host, priority, ms: host.vip(priority=priority, interval_ms=ms, auth=AUTH))
+PEER = Daemon(
     "keepalived",
     lambda host, priority, ms: host.keepalived(extra="  nopreempt\n", priority=priority, advert_int=ms / 1000),
 )
 
 
 class Pair:
-    """Priorities 254 and 253, as close as planned moves want them. A context manager."""
+    """A context manager for two hosts with priorities 254 and 253, as close together as planned moves require."""
 
-    def __init__(self, program: RequiredBinary, interval_ms: int) -> None:
-        self.program, self.interval_ms = program, interval_ms
+    def __init__(self, daemon: Daemon, interval_ms: int) -> None:
+        self.daemon, self.interval_ms = daemon, interval_ms
         self._directory = tempfile.TemporaryDirectory()
         self._open = contextlib.ExitStack()
 
@@ -81,30 +81,31 @@ class Pair:
         self._open.close()
 
     def _start(self, host: Host) -> None:
-        self.program.start(host, 255 - host.number, self.interval_ms)
+        self.daemon.start(host, 255 - host.number, self.interval_ms)
 
     def until(self, condition: Callable[[], object], what: str) -> None:
-        wait_for(condition, f"{self.program.name}, adverts every {self.interval_ms} ms: {what}", TIMEOUT)
+        wait_for(condition, f"{self.daemon.name}, adverts every {self.interval_ms} ms: {what}", TIMEOUT)
 
     def holds(self, host: Host) -> bool:
         return self._holding[host.number].holds()
 
     def roles(self) -> tuple[Host, Host]:
-        """The holder and the other."""
+        """Return (holder, backup)."""
         one, other = self.hosts
         self.until(lambda: self.holds(one) != self.holds(other), "exactly one holder")
         return (one, other) if self.holds(one) else (other, one)
 
     def settle(self) -> None:
-        """Long enough for a host that came (back) to hear an advert, and the client to be answered."""
+        """Wait until a restarted host has received an advertisement and the client gets replies."""
         time.sleep(0.8 + 1.5 * self.interval_ms / 1000)
         self.roles()
         self.until(self.pinger.answered, "the client is answered")
 
     def _outage(self, event: Callable[[], object], phase: float) -> float:
-        """Milliseconds without an answer around an event that makes the other host the holder.
+        """Trigger a failover and return the outage in milliseconds.
 
-        It comes `phase` of an interval after an advert: with the same phases for everybody, chance is none's friend.
+        The event occurs `phase` of an interval after an advertisement. Both daemons get the same phases, so luck does
+        not favour either.
         """
         active, other = self.roles()
         interval = self.interval_ms / 1000
@@ -118,7 +119,7 @@ class Pair:
         return self.pinger.longest(since) * 1000
 
     def cut(self, phase: float) -> float:
-        """The holder's link is cut."""
+        """Cut the holder's link and return the outage in milliseconds."""
         link = self._links[self.roles()[0].number]
         outage = self._outage(lambda: link.set(plugged=False), phase)
         link.set(plugged=True)
@@ -126,7 +127,7 @@ class Pair:
         return outage
 
     def stop(self, phase: float) -> float:
-        """The holder is told to end (SIGTERM)."""
+        """Stop the holder with SIGTERM and return the outage in milliseconds."""
         active = self.roles()[0]
         process = active.process
         assert process is not None
@@ -136,14 +137,14 @@ class Pair:
         self.settle()
         return outage
 
-    def two_holders(self, number: int, most: float) -> float:
-        """Milliseconds with two holders after a signal to the holder's whole program, looked at for `most` seconds."""
+    def two_holders(self, number: int, limit: float) -> float:
+        """Signal the holder's process group; return the milliseconds with two holders, waiting at most `limit` s."""
         active, other = self.roles()
         since = time.time()
         active.kill(number)
         self.until(lambda: self.holds(other), "the other takes over")
         with contextlib.suppress(AssertionError):
-            wait_for(lambda: not self.holds(active), "", most)
+            wait_for(lambda: not self.holds(active), "", limit)
         result = dual_holder_seconds(self._holding[active.number], self._holding[other.number], since) * 1000
         if number == signal.SIGSTOP:
             active.kill(signal.SIGCONT)
@@ -153,9 +154,9 @@ class Pair:
         return result
 
     def hand_over(self) -> float:
-        """How many requests fail and open connections break when the address moves on purpose under traffic.
+        """Return how many requests fail and connections break during a planned move under traffic.
 
-        keepalived has no command for that: it is told to end, what moves the address fastest.
+        keepalived has no command for a move, so it gets SIGTERM, which moves the address fastest.
         """
         for host in self.hosts:
             if host.server is None:
@@ -165,29 +166,29 @@ class Pair:
         assert process is not None
         running = traffic(self.client, VIP)
         time.sleep(0.5)
-        if self.program is OURS:
+        if self.daemon is OURS:
             assert active.ask("move", to=other.address)["ok"]
         else:
             os.kill(process.pid, signal.SIGTERM)
         self.until(lambda: self.holds(other) and not self.holds(active), "the other takes over")
         time.sleep(0.5)
-        told = json.loads(running.communicate("\n", timeout=TIMEOUT)[0])
-        if self.program is not OURS:
+        report = json.loads(running.communicate("\n", timeout=TIMEOUT)[0])
+        if self.daemon is not OURS:
             process.wait(TIMEOUT)
             self._start(active)
             self.settle()
-        failed = sum(error.startswith("request") for error in told["errors"])
-        return float(failed + sum(one != another for one, another in zip(told["before"], told["after"], strict=True)))
+        failed = sum(error.startswith("request") for error in report["errors"])
+        return float(failed + sum(one != another for one, another in zip(report["before"], report["after"], strict=True)))
 
     def used(self) -> tuple[float, float]:
-        """Resident megabytes, and seconds on a processor so far, of all processes of the holder's program together."""
+        """Return the RSS in MB and the CPU seconds so far of all processes of the holder's daemon."""
         process = self.roles()[0].process
         assert process is not None
         members = [pid for pid in map(int, filter(str.isdigit, os.listdir("/proc"))) if _group(pid) == process.pid]
         return sum(map(_resident, members)), sum(map(_cpu, members))
 
-    def taken(self, since: float) -> list[float]:
-        """When a host took the address, in seconds since 1970."""
+    def takeovers(self, since: float) -> list[float]:
+        """Return the times at which a host took the address, in seconds since the epoch."""
         return [at for holding in self._holding.values() for at, has in holding.changes() if has and at >= since]
 
 
@@ -199,19 +200,19 @@ def _group(pid: int) -> int:
 
 
 def _cpu(pid: int) -> float:
-    """Seconds on a processor."""
+    """Return the CPU seconds that a process has used."""
     return int(Path(f"/proc/{pid}/schedstat").read_text().split()[0]) / 1e9
 
 
 def _resident(pid: int) -> float:
     lines = Path(f"/proc/{pid}/status").read_text().splitlines()
-    # A process that has ended and was not waited for has none.
+    # A zombie process has no VmRSS.
     return next((int(line.split()[1]) / 1024 for line in lines if line.startswith("VmRSS")), 0.0)
 
 
 @contextlib.contextmanager
 def busy(loops: int) -> Iterator[None]:
-    """So many processes that never rest."""
+    """Run `loops` busy-looping processes."""
     processes = [subprocess.Popen([sys.executable, "-c", "while True: pass"]) for _ in range(loops)]
     try:
         yield
@@ -221,7 +222,7 @@ def busy(loops: int) -> Iterator[None]:
             process.wait()
 
 
-def at_hand() -> str:
-    """What is missing for all this, "" where nothing is."""
+def missing_tools() -> str:
+    """Return a message that names the missing tools, or "" if all are installed."""
     missing = [name for name in ("ip", "keepalived") if shutil.which(name) is None]
     return f"not installed: {', '.join(missing)} (make apt-test)" if missing else ""

@@ -1,8 +1,7 @@
-"""The lab: real systemd hosts on one machine, with power, cables and disks that fail as real ones do.
+"""The lab: systemd hosts on one machine, with realistic power, network and disk faults.
+The lab is independent of the product. This example shows its interface:
 
-Knows nothing of the product. The whole interface:
-
-    with Lab("mine") as lab:                     # Lab("mine") without `with` stays up, and is found again by name
+    with Lab("mine") as lab:                     # without `with`, the lab stays up and is found by its name
         a, b = lab.create_all({"a": "trixie", "b": "bookworm"})
         c = lab.create("c", "forky", vm=True)    # a virtual machine: its own kernel, the same interface
         a.run("systemctl", "start", "docker"); a.put(Path("x.deb"), "/root/x.deb"); a.read("/etc/os-release")

@@ -1,4 +1,4 @@
-"""python -m tests.lab prepare|up|down|clean|list|ssh HOST|logs FOLDER|bundle VERSION: the lab for people and make."""
+"""Manage lab hosts from the command line and from make."""
 
 from __future__ import annotations
 
@@ -17,19 +17,19 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.lab", description=__doc__)
     parser.add_argument("--lab", default="kubefort", help="the lab's name (default: %(default)s)")
     commands = parser.add_subparsers(dest="command", required=True)
-    prepare = commands.add_parser("prepare", help="packages, Docker engine, host images and bundles")
+    prepare = commands.add_parser("prepare", help="install packages, start Docker, and build host images and bundles")
     prepare.add_argument("--suite", action="append", default=[])
     prepare.add_argument("--version", action="append", default=[])
-    up = commands.add_parser("up", help="create and boot hosts; those that exist are switched on")
+    up = commands.add_parser("up", help="create and boot hosts; existing hosts are powered on")
     up.add_argument("--suite", default="trixie")
     up.add_argument("--vm", action="store_true", help="create virtual machines instead of containers")
     up.add_argument("hosts", nargs="*", default=["cp1", "cp2", "cp3", "w1", "w2"])
     commands.add_parser("down", help="remove hosts, disks and network")
     commands.add_parser("clean", help="remove every lab, host image and cached file")
-    commands.add_parser("list", help="hosts with address and power")
-    commands.add_parser("ssh", help="a root shell on a host").add_argument("host")
+    commands.add_parser("list", help="list the hosts with their address and power state")
+    commands.add_parser("ssh", help="open a root shell on a host").add_argument("host")
     commands.add_parser("logs", help="collect every host's logs").add_argument("directory", type=Path)
-    commands.add_parser("bundle", help="make a Kubernetes bundle, print its folder").add_argument("version")
+    commands.add_parser("bundle", help="build a Kubernetes bundle and print its directory").add_argument("version")
     options = parser.parse_args()
     try:
         return _do(options)
@@ -62,7 +62,7 @@ def _do(options: argparse.Namespace) -> int:
         command = lab.host(options.host).login_command(terminal=sys.stdin.isatty())
         os.execvp(command[0], command)
     elif options.command == "logs":
-        lab.logs(options.folder)
+        lab.logs(options.directory)
     elif options.command == "bundle":
         print(bundle.ensure(options.version))
     return 0

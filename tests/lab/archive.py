@@ -1,6 +1,6 @@
-"""Container images as files, made without an engine: the archive that `docker save` writes, always the same bytes.
+"""Build reproducible container image archives in the format of `docker save`, without a container engine.
 
-Read by `docker load` and `ctr images import` alike. Source: moby's image/spec/v1.2.md.
+Both `docker load` and `ctr images import` read them. Source: moby's image/spec/v1.2.md.
 """
 
 from __future__ import annotations
@@ -18,9 +18,12 @@ PATH = "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 
 @dataclass(frozen=True)
 class Image:
-    """What an image holds: `files` maps a path in it (no leading slash) to a local file, `links` a path to its target.
+    """The content of an image.
 
-    base: uncompressed tar files that become layers below.
+    Attributes:
+        files: Path in the image (no leading slash) → local file.
+        links: Path in the image → symlink target.
+        base: Uncompressed tar files that become the lower layers.
     """
 
     ref: str
@@ -32,7 +35,7 @@ class Image:
 
 
 def write(image: Image, target: Path) -> None:
-    """Write the image's archive to `target`; a temporary file beside it holds the layer meanwhile."""
+    """Write the image's archive to `target`, using a temporary file in the same directory for the layer."""
     layer = target.with_suffix(".layer")
     with tarfile.open(layer, "w", format=tarfile.GNU_FORMAT) as tar:
         for directory in sorted({str(parent) for path in _paths(image) for parent in Path(path).parents} - {"."}):
@@ -85,7 +88,7 @@ def _entry(path: str, kind: bytes, mode: int) -> tarfile.TarInfo:
 
 
 def sha256(path: Path) -> str:
-    """A file's digest in hex."""
+    """Return a file's SHA-256 digest in hex."""
     with path.open("rb") as handle:
         digest = hashlib.sha256()
         while block := handle.read(1 << 20):

@@ -76,7 +76,7 @@ def sources() -> tuple[str, ...]:
     return tuple(_SOURCES)
 
 
-def programs(version: str) -> Path:
+def fetch_binaries(version: str) -> Path:
     """Return a directory with the KUBERNETES binaries of `version`, etcd, etcdctl, etcdutl (from 3.5) and coredns.
 
     Raises LabError, with the error of each source, if no source has them.
@@ -97,7 +97,7 @@ def programs(version: str) -> Path:
 def prefetch(versions: Iterable[str]) -> None:
     """Fetch several versions concurrently."""
     with ThreadPoolExecutor(max_workers=3) as pool:
-        list(pool.map(programs, versions))
+        list(pool.map(fetch_binaries, versions))
 
 
 def kubeadm_images(kubeadm: Path, version: str) -> dict[str, str]:

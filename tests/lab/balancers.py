@@ -1,6 +1,6 @@
-"""A bundle that has the load balancers' images as well, made of Debian's programs.
+"""Build a bundle that also contains load balancer images, made from Debian's binaries.
 
-nginx passes TCP on by a module of its own, which the hosts do not have: a copy of their image gets its package.
+nginx needs the stream module to proxy TCP. Lab hosts do not have it, so it is installed in a copy of their image.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ FORMAT = 2
 
 
 def ensure(version: str, references: Mapping[Any, str]) -> Path:
-    """The folder of a bundle of `version` with an image for each of haproxy and nginx under these references."""
+    """Return the directory of a bundle of `version` with haproxy and nginx images under these references."""
     plain = bundle.ensure(version)
     recipe = hashlib.sha256(f"{FORMAT} {json.dumps(references)}".encode()).hexdigest()[:12]
 
@@ -40,26 +40,26 @@ def _add(version: str, references: Mapping[Any, str], target: Path) -> None:
     source, work = _with_stream(artifacts.suite(version)), target / "work"
     manifest = json.loads((target / "manifest.json").read_text())
     for name, ref in references.items():
-        program = f"/usr/sbin/{name}"
-        files = rootfs.files(source, (program, *(STREAM if name == "nginx" else ())), [], work / name)
+        binary = f"/usr/sbin/{name}"
+        files = rootfs.files(source, (binary, *(STREAM if name == "nginx" else ())), [], work / name)
         path = target / "images" / f"{name}.tar"
-        write(Image(ref, [program], files, {"usr/share/nginx/modules": "/usr/lib/nginx/modules"}), path)
+        write(Image(ref, [binary], files, {"usr/share/nginx/modules": "/usr/lib/nginx/modules"}), path)
         manifest["artifacts"].append({**bundle.listed(target, "image", path), "ref": ref})
     shutil.rmtree(work)
-    (target / "manifest.json").unlink()  # a link to the other bundle's
+    (target / "manifest.json").unlink()  # a hard link to the plain bundle's manifest
     (target / "manifest.json").write_text(json.dumps(manifest, indent=1) + "\n")
 
 
 def _with_stream(suite: str) -> str:
-    """The hosts' image with nginx' module for TCP."""
-    made = image.ensure(suite)
-    name = made.replace("kubefort-lab/", "kubefort-lab-balancers/")
+    """Return a copy of the host image that has nginx's stream module."""
+    base = image.ensure(suite)
+    name = base.replace("kubefort-lab/", "kubefort-lab-balancers/")
     if run_coded("docker", "image", "inspect", name, check=False, timeout=60)[0] != 0:
         container = f"kubefort-lab-balancers-{suite}"
         install = "apt-get -qq update && apt-get -qq install -y --no-install-recommends libnginx-mod-stream"
         run_coded("docker", "rm", "-f", container, check=False)
         run(
-            *("docker", "run", "--name", container, "--network=host", "--entrypoint=/bin/sh", made, "-c", install),
+            *("docker", "run", "--name", container, "--network=host", "--entrypoint=/bin/sh", base, "-c", install),
             timeout=300,
         )
         run("docker", "commit", container, name, timeout=300)

@@ -26,10 +26,10 @@ TEST_IMAGE = "kubefort.lab/busybox:1"
 """A static busybox (httpd, nslookup, wget by address, nc, sh) for pods of tests."""
 
 GLIBC = tuple(f"/lib/x86_64-linux-gnu/{name}" for name in ("libpthread.so.0", "libdl.so.2", "libresolv.so.2"))
-"""With libc and the dynamic loader, which they bring along: packaged binaries are not linked statically."""
+"""These pull in libc and the dynamic loader. The packaged binaries are dynamically linked."""
 PROXY_TOOLS = ("/usr/sbin/xtables-nft-multi", "/usr/sbin/nft", "/usr/sbin/conntrack", "/usr/sbin/ip", "/bin/dash")
 PROXY_LIBRARIES = "/usr/lib/x86_64-linux-gnu/xtables"
-PROXY_MATCHES = (f"{PROXY_LIBRARIES}/libxt_statistic.so",)  # needs a library that the programs do not: libm
+PROXY_MATCHES = (f"{PROXY_LIBRARIES}/libxt_statistic.so",)  # needs libm, which the binaries do not pull in
 PROXY_LINKS = {"bin/sh": "dash"} | {
     f"usr/sbin/{ip}{what}": "xtables-nft-multi"
     for ip in ("iptables", "ip6tables")
@@ -60,7 +60,7 @@ def references(version: str) -> dict[str, str]:
 def _build(version: str, etcd_suite: str, target: Path) -> None:
     machine.prepare()
     with ThreadPoolExecutor() as pool:
-        fetching = pool.submit(artifacts.programs, version)
+        fetching = pool.submit(artifacts.fetch_binaries, version)
         host_image = image.ensure(artifacts.suite(version))
     binaries = {path.name: path for path in fetching.result().iterdir()}
     if etcd_suite:
@@ -111,6 +111,6 @@ def _images(version: str, binaries: dict[str, Path], host_image: str, work: Path
 
 
 def listed(target: Path, kind: str, path: Path) -> dict[str, object]:
-    """A line of the manifest."""
+    """Return the manifest entry for a file."""
     relative = str(path.relative_to(target))
     return {"kind": kind, "name": path.stem, "file": relative, "sha256": sha256(path), "size": path.stat().st_size}

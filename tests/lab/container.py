@@ -33,7 +33,7 @@ class ContainerHost(Host):
         return Disk(self.directory / f"{self.name}.ext4", self.directory / f"{self.name}.mnt")
 
     def create(self) -> None:
-        """Make disk and container and switch it on; Lab.create calls this."""
+        """Create the disk and the container and power it on. Called by Lab.create."""
         self.disk.create(self.image)
         self.disk.attach()
         run(
@@ -73,7 +73,7 @@ class ContainerHost(Host):
         run("docker", "stop", f"--time={timeout:.0f}", self.container, timeout=timeout + 30)
 
     def kill(self) -> None:
-        """SIGKILL to init, with which the kernel kills everything on the host; returns at once."""
+        """Send SIGKILL to init, which makes the kernel kill every process on the host. Return immediately."""
         pid = self._find_pid()
         if pid is not None:
             with contextlib.suppress(ProcessLookupError):
@@ -86,21 +86,21 @@ class ContainerHost(Host):
         until(f"{self.name} is off", off, timeout)
 
     def cable(self) -> str:
-        """The machine's end of this host's cable."""
+        """Return the name of the machine's end of this host's veth pair."""
         return network.cable(self._pid())
 
     def _set_cable(self, plugged: bool) -> None:
         network.set_cable(self.cable(), plugged)
 
     def allow_realtime(self, unit: str) -> None:
-        """Let a systemd service of the host have real-time scheduling, from its next start on."""
+        """Allow a systemd service on the host to use real-time scheduling from its next start."""
         if realtime.grant():
             self.write(*realtime.drop_in(unit))
             self.run("sync")
             self.run("systemctl", "daemon-reload")
 
     def remove(self) -> None:
-        """Container and disk are gone afterwards."""
+        """Delete the container and its disk."""
         self.kill()
         run_coded("docker", "rm", "--force", "--volumes", self.container, check=False, timeout=120)
         self.disk.remove()
@@ -113,19 +113,19 @@ class ContainerHost(Host):
         return int(output) if code == 0 and int(output) else None
 
     def _pid(self) -> int:
-        """Init's process id on the machine; asked of Docker once a boot."""
+        """Return the PID of the host's init on the machine. Docker is queried once per boot."""
         known = _inits.get(self.container)
         if known is not None and process_start(known[0]) == known[1]:
             return known[0]
         pid = self._find_pid()
         started = process_start(pid) if pid is not None else None
         if pid is None or started is None:
-            raise HostOff(f"{self.name} is off{self._last_words()}")
+            raise HostOff(f"{self.name} is off{self._exit_details()}")
         _inits[self.container] = (pid, started)
         return pid
 
-    def _last_words(self) -> str:
-        """Why the container ended, when Docker knows."""
+    def _exit_details(self) -> str:
+        """Describe why the container exited, if Docker knows."""
         state = run(
             "docker", "inspect", "-f", "{{.State.Status}}, code {{.State.ExitCode}}", self.container, check=False
         )
@@ -134,7 +134,7 @@ class ContainerHost(Host):
 
 
 _inits: dict[str, tuple[int, str]] = {}
-"""container -> its init's pid and start: asking Docker each time would take longer than most commands."""
+"""Container → its init's PID and start time. Querying Docker each time would take longer than most commands."""
 
 
 def _hide_swap() -> list[str]:

@@ -2,9 +2,9 @@
 
     absent ── create ──▶ off ── attach ──▶ on ── cut ──▶ dead ── detach ──▶ off
 
-`cut` is ext4's shutdown ioctl without a log flush, which file system developers test power loss with: from that instant
-nothing reaches the file, neither dirty pages nor the running transaction, and attaching again replays the journal.
-commit=300 leaves renames and the like, which a program did not fsync, five minutes in memory instead of five seconds.
+`cut` uses ext4's shutdown ioctl without a log flush, as file system developers do to test power loss. After that,
+neither dirty pages nor the running transaction reach the file, and attaching it again replays the journal. With
+commit=300, renames and other changes that a process did not fsync stay in memory for five minutes, not five seconds.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from tests.lab.paths import cache, locked
 from tests.lab.shell import CommandError, LabError, run, run_coded, say, step, until
 
 DIRECTORIES = ("etc", "var", "opt", "usr/local")
-"""What of a host is on its disk; the rest (/usr, /root) is the container's and survives a power cut."""
+"""The directories on a host's disk. The rest (/usr, /root) belongs to the container and survives a power cut."""
 
 SIZE_GIB = 20
 EXT4_IOC_SHUTDOWN = 0x8004587D  # _IOR('X', 125, __u32), fs/ext4/ext4.h
@@ -35,22 +35,22 @@ class Disk:
     mount: Path
 
     def binds(self) -> list[str]:
-        """`docker run` arguments that put the disk's folders over the host's."""
+        """Return the `docker run` arguments that mount the disk's directories into the container."""
         return [f"--volume={self.mount / directory}:/{directory}" for directory in DIRECTORIES]
 
     def create(self, image: str) -> None:
-        """Make the file anew, filled with what `image` has in these folders."""
+        """Create the file, with the content that `image` has in DIRECTORIES."""
         self.file.parent.mkdir(parents=True, exist_ok=True)
         run("cp", "--sparse=always", _template(image), self.file, timeout=300)
 
     def attach(self) -> None:
-        """Mount; replays the journal after a power cut."""
+        """Mount the disk. After a power cut this replays the journal."""
         self.mount.mkdir(parents=True, exist_ok=True)
         if not os.path.ismount(self.mount):
             run("mount", "-o", "loop,commit=300", self.file, self.mount, timeout=120)
 
     def cut(self) -> None:
-        """Nothing reaches the file any more."""
+        """Stop all further writes to the file."""
         handle = os.open(self.mount, os.O_RDONLY | os.O_DIRECTORY)
         try:
             fcntl.ioctl(handle, EXT4_IOC_SHUTDOWN, struct.pack("I", NO_LOG_FLUSH))
@@ -58,19 +58,19 @@ class Disk:
             os.close(handle)
 
     def detach(self) -> None:
-        """Unmount. A mount namespace that somebody made meanwhile may hold the old mount: then the file is replaced."""
+        """Unmount the disk. If a newer mount namespace still holds the old mount, replace the file with a copy."""
         loop = self._loop()
         self._unmount()
         try:
             until("the disk is free", lambda: self._loop() is None, 5)
         except LabError:
-            say(f"{loop} is held by another mount namespace: going on with a copy of {self.file.name}")
+            say(f"{loop} is held by another mount namespace: continuing with a copy of {self.file.name}")
             fresh = self.file.with_suffix(".copy")
             run("cp", "--sparse=always", self.file, fresh, timeout=300)
             fresh.replace(self.file)
 
     def remove(self) -> None:
-        """File and mount are gone afterwards; nothing is written back to a file that goes anyway."""
+        """Delete the file and the mount point without flushing pending writes."""
         if os.path.ismount(self.mount):
             self.cut()
         self._unmount()
@@ -88,7 +88,7 @@ class Disk:
 
 
 def _template(image: str) -> Path:
-    """An ext4 file filled from the image; made once per image."""
+    """Return an ext4 file with the image's content. It is built once per image."""
     file = cache() / "templates" / f"{image.replace('/', '_').replace(':', '_')}-{SIZE_GIB}g.ext4"
     with locked("template"):
         if not file.exists():
@@ -103,12 +103,12 @@ def _fill(image: str, file: Path) -> None:
         suite = image.partition(":")[0].replace("/", "_")
         if old.name.startswith(suite):
             old.unlink()
-    half, mount = file.with_suffix(".half"), file.parent / "mount"
-    with half.open("wb") as handle:
+    partial, mount = file.with_suffix(".half"), file.parent / "mount"
+    with partial.open("wb") as handle:
         handle.truncate(SIZE_GIB * 2**30)
-    run("mkfs.ext4", "-q", "-F", "-m", "0", "-E", "lazy_itable_init=1,lazy_journal_init=0", half, timeout=120)
+    run("mkfs.ext4", "-q", "-F", "-m", "0", "-E", "lazy_itable_init=1,lazy_journal_init=0", partial, timeout=120)
     mount.mkdir(exist_ok=True)
-    run("mount", "-o", "loop", half, mount)
+    run("mount", "-o", "loop", partial, mount)
     container = run("docker", "create", image).strip()
     try:
         for directory in DIRECTORIES:
@@ -120,4 +120,4 @@ def _fill(image: str, file: Path) -> None:
     finally:
         run("docker", "rm", container)
         run("umount", mount)
-    half.rename(file)
+    partial.rename(file)

@@ -43,9 +43,12 @@ class Storage(Protocol):
 
 @dataclass(frozen=True)
 class Host(ABC):
-    """A host of a lab; get one from Lab.create or Lab.host.
+    """A lab host. Get one from Lab.create or Lab.host.
 
-    name: its host name; suite: its Debian release; address: its IPv4 address on eth0, the same at every start.
+    Attributes:
+        name: The host name.
+        suite: The Debian release.
+        address: The IPv4 address of eth0, which is the same at every boot.
     """
 
     lab: str
@@ -78,7 +81,7 @@ class Host(ABC):
 
     @abstractmethod
     def create(self) -> None:
-        """Create the host and its disk and switch it on; Lab.create calls this."""
+        """Create the host and its disk and power it on. Called by Lab.create."""
 
     @abstractmethod
     def remove(self) -> None:
@@ -86,29 +89,29 @@ class Host(ABC):
 
     @abstractmethod
     def kill(self) -> None:
-        """End everything that runs on the host; returns at once."""
+        """Kill everything that runs on the host. Return immediately."""
 
     @abstractmethod
     def wait_off(self, timeout: float = 60.0) -> None: ...
 
     @abstractmethod
     def cable(self) -> str:
-        """The name of the interface that is the machine's end of this host's cable."""
+        """Return the name of the interface that is the machine's end of this host's cable."""
 
     @abstractmethod
     def allow_realtime(self, unit: str) -> None:
-        """Let a systemd service of the host have real-time scheduling, from its next start on."""
+        """Allow a systemd service on the host to use real-time scheduling from its next start."""
 
     @abstractmethod
     def login_command(self, terminal: bool) -> list[str]:
-        """The command on the machine that opens a root shell on the host."""
+        """Return the local command that opens a root shell on the host."""
 
     @abstractmethod
     def _inside(self, *argv: str | Path) -> list[str]:
-        """The command on the machine that runs `argv` on the host. Raises HostOff."""
+        """Return the local command that runs `argv` on the host. Raises HostOff."""
 
     def _on_files(self, *argv: str | Path) -> list[str]:
-        """As _inside, for a command that needs only the host's files."""
+        """Like _inside, for a command that needs only the host's files."""
         return self._inside(*argv)
 
     @abstractmethod
@@ -133,9 +136,9 @@ class Host(ABC):
         stdin: bytes | None = None,
         env: Mapping[str, str] | None = None,
     ) -> str:
-        """Run a command as root; returns stdout (and stderr when it failed and check is False).
+        """Run a command as root and return its stdout, plus stderr if it failed and `check` is False.
 
-        timeout in seconds; then the command is killed on the host. Raises CommandError or HostOff.
+        The command is killed after `timeout` seconds. Raises CommandError or HostOff.
         """
         return self.run_coded(*argv, check=check, timeout=timeout, stdin=stdin, env=env)[1]
 
@@ -147,12 +150,12 @@ class Host(ABC):
         stdin: bytes | None = None,
         env: Mapping[str, str] | None = None,
     ) -> tuple[int, str]:
-        """As run; returns (exit code, output)."""
+        """Like `run`, but return (exit code, output)."""
         variables = [f"{key}={value}" for key, value in {**self.environment, **(env or {})}.items()]
         timeout *= self.time_factor
         limit = ("timeout", "--kill-after=2", f"{timeout:.1f}")
-        words = self._inside("/usr/bin/env", "-i", *variables, *limit, *argv)
-        code, output = run_coded(*words, check=False, timeout=timeout + 10 * self.time_factor, stdin=stdin)
+        command = self._inside("/usr/bin/env", "-i", *variables, *limit, *argv)
+        code, output = run_coded(*command, check=False, timeout=timeout + 10 * self.time_factor, stdin=stdin)
         shown = [f"{self.name}#", *map(str, argv)]
         if code == 124:
             raise CommandError(shown, None, output)
@@ -161,15 +164,15 @@ class Host(ABC):
         return code, output
 
     def popen(self, *argv: str | Path) -> subprocess.Popen[bytes]:
-        """Start a command and leave it running; its output is in the pipes. The caller ends it."""
+        """Start a command with its output in a pipe. The caller must end it."""
         variables = [f"{key}={value}" for key, value in self.environment.items()]
-        words = self._inside("/usr/bin/env", "-i", *variables, *argv)
-        return subprocess.Popen(words, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
+        command = self._inside("/usr/bin/env", "-i", *variables, *argv)
+        return subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
 
     def put(self, local: Path, remote: str, mode: int | None = None) -> None:
-        """Copy a file, or a folder with all below it (then `remote` is the folder's new name); makes parent folders.
+        """Copy a file or a directory tree to the path `remote`, creating parent directories.
 
-        mode: the file's, by default the local file's.
+        `mode` applies to a single file and defaults to the local file's mode.
         """
         if local.is_dir():
             run(*self._on_files("mkdir", "-p", remote))
@@ -183,7 +186,7 @@ class Host(ABC):
             self._write(handle.fileno(), remote, local.stat().st_mode & 0o7777 if mode is None else mode)
 
     def write(self, remote: str, content: str | bytes, mode: int = 0o644) -> None:
-        """Write a file (not synced: a power cut loses it, unless the host syncs it); makes parent folders."""
+        """Write a file, creating parent directories. The file is not synced, so a power cut can lose it."""
         data = content.encode() if isinstance(content, str) else content
         run(*self._on_files("mkdir", "-p", os.path.dirname(remote) or "/"))
         run(*self._on_files("dd", f"of={remote}", "status=none"), stdin=data)
@@ -195,7 +198,7 @@ class Host(ABC):
         run(*self._on_files("chmod", f"{mode:o}", remote))
 
     def read(self, remote: str) -> str:
-        """A file's text; raises CommandError when there is none."""
+        """Return a file's text. Raises CommandError if it does not exist."""
         return run(*self._on_files("cat", remote))
 
     def exists(self, remote: str) -> bool:
@@ -206,7 +209,7 @@ class Host(ABC):
         return code == 0
 
     def get(self, remote: str, local: Path) -> None:
-        """Copy a folder's or a file's content below the folder `local`."""
+        """Copy a file or a directory tree into the directory `local`, keeping its full path."""
         local.mkdir(parents=True, exist_ok=True)
         with subprocess.Popen(self._on_files("tar", "-c", remote), stdout=subprocess.PIPE) as source:
             assert source.stdout is not None
@@ -215,44 +218,44 @@ class Host(ABC):
     # -- power
 
     def wait_boot(self, timeout: float = 120.0) -> str:
-        """Wait until systemd has started everything; returns its state: running, or degraded when a unit failed."""
+        """Wait until systemd has finished booting, and return "running", or "degraded" if a unit failed."""
         limit = timeout * self.time_factor
         deadline = time.monotonic() + limit
         while True:
-            left = max(1.0, (deadline - time.monotonic()) / self.time_factor)
-            output = self.run("systemctl", "is-system-running", "--wait", check=False, timeout=left).strip()
+            remaining = max(1.0, (deadline - time.monotonic()) / self.time_factor)
+            output = self.run("systemctl", "is-system-running", "--wait", check=False, timeout=remaining).strip()
             if output in ("running", "degraded"):
                 return output
             if time.monotonic() > deadline:
-                raise LabError(f"{self.name}: not booted within {limit:.0f} s, systemd says {output!r}")
+                raise LabError(f"{self.name} did not boot within {limit:.0f} s; systemd's state is {output!r}")
             time.sleep(0.2)
 
     def crash(self) -> None:
-        """Everything dies at once, as at a kernel panic, but the disk keeps all that was written."""
+        """Kill the host at once, like a kernel panic, but keep all writes on the disk."""
         self._write_back()
         self.kill()
         self.wait_off()
 
     def cut_power(self) -> None:
-        """Everything dies at once, and what was not fsynced is gone. For several hosts at once: Lab.cut_power."""
-        self.unplug_for_good()
+        """Kill the host at once and lose writes that were not fsynced. For several hosts, use Lab.cut_power."""
+        self.disconnect()
         self.disk.cut()
         self.kill()
         self.wait_off()
         self.disk.detach()
 
     def start(self) -> None:
-        """Switch on (again); does not wait for the boot. Idempotent."""
+        """Power the host on if it is off. Do not wait for the boot."""
         if not self.powered:
             self._power_on()
 
     def stop(self, timeout: float = 90.0) -> None:
-        """Shut down properly, as `poweroff` does."""
+        """Shut down cleanly, as `poweroff` does."""
         if self.powered:
             self._shut_down(timeout)
 
     def reboot(self, timeout: float = 120.0) -> None:
-        """Shut down properly, start, and wait for the boot."""
+        """Shut down cleanly, power on, and wait for the boot."""
         self.stop()
         self.start()
         self.wait_boot(timeout)
@@ -260,24 +263,24 @@ class Host(ABC):
     # -- faults
 
     def pull_cable(self) -> None:
-        """eth0 loses its carrier; addresses stay. A start plugs it in again."""
+        """Drop the carrier of eth0, keeping its addresses. The next boot restores it."""
         self._set_cable(plugged=False)
 
     def plug_cable(self) -> None:
         self._set_cable(plugged=True)
 
-    def unplug_for_good(self) -> None:
-        """As pull_cable, on a host that is about to die and may have died already."""
+    def disconnect(self) -> None:
+        """Pull the cable of a host that is about to be killed, unless it is already off."""
         if self.powered:
             self.pull_cable()
 
     @staticmethod
     def with_clock(offset_seconds: int, *argv: str) -> list[str]:
-        """`argv`, seeing its clock that much ahead: host.run(*host.with_clock(40, "date"))."""
+        """Wrap a command so that its clock is `offset_seconds` ahead: host.run(*host.with_clock(40, "date"))."""
         return ["faketime", "-f", f"{offset_seconds:+d}s", *argv]
 
     def fill_disk(self, path: str, leave_mib: int = 0) -> None:
-        """Fill the file system that holds the folder `path` but for `leave_mib` MiB, with a file .lab-fill there."""
+        """Create .lab-fill in the directory `path` so that only `leave_mib` MiB remain free on its file system."""
         blocks, block_size = self.run("stat", "--file-system", "--format=%a %S", path).split()
         size = int(blocks) * int(block_size) - leave_mib * 2**20
         self.run("fallocate", f"--length={max(size, 1)}", f"{path}/.lab-fill", check=False)

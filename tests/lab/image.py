@@ -1,4 +1,4 @@
-"""Images of lab hosts: Debian with systemd, containerd and Docker; mmdebstrap makes them, the recipe names them."""
+"""Build lab host images with mmdebstrap: Debian with systemd, containerd and Docker."""
 
 from __future__ import annotations
 
@@ -36,16 +36,16 @@ BUILD_OPTIONS = ("force-unsafe-io", *(f"path-exclude=/usr/share/{name}/*" for na
 
 
 def tag(suite: str) -> str:
-    """The image's name: its tag is a hash of all that the image is made of."""
+    """Return the image's name. Its tag is a hash of all inputs."""
     parts = [suite, MIRROR, platform.machine(), *BASE, *PACKAGES, *ONLY_IN[suite]]
     parts += [path.read_text() for path in sorted(RECIPE.iterdir())]
     return f"kubefort-lab/{suite}:{hashlib.sha256(chr(0).join(parts).encode()).hexdigest()[:12]}"
 
 
 def ensure(suite: str) -> str:
-    """The image of `suite`, built when this machine has none (1 to 3 minutes); returns its tag."""
+    """Return the name of the image of `suite`, building it first if needed (1 to 3 minutes)."""
     if suite not in SUITES:
-        raise ValueError(f"suite {suite!r}: the lab knows {', '.join(SUITES)}")
+        raise ValueError(f"unknown suite {suite!r}; choose one of {', '.join(SUITES)}")
     name = tag(suite)
     with locked(f"image-{suite}"):
         if run_coded("docker", "image", "inspect", name, check=False, timeout=60)[0] != 0:
@@ -67,11 +67,11 @@ def _build(suite: str, name: str) -> None:
     shutil.copytree(RECIPE, root / "lab")
     run("chroot", root, "/bin/sh", "/lab/build", timeout=300)
     change = ["--change", 'ENTRYPOINT ["/usr/sbin/lab-entry"]', "--change", "ENV container=docker"]
-    half = f"{name}-half"
-    pipe(["tar", "-C", root, "-c", "."], ["docker", "import", *change, "-", half], timeout=600)
-    run("docker", "tag", half, name)
-    run("docker", "rmi", half)
-    _forget_older(suite, name)
+    partial = f"{name}-half"
+    pipe(["tar", "-C", root, "-c", "."], ["docker", "import", *change, "-", partial], timeout=600)
+    run("docker", "tag", partial, name)
+    run("docker", "rmi", partial)
+    _remove_older(suite, name)
     _remove(root)
 
 
@@ -82,7 +82,7 @@ def _remove(root: Path) -> None:
         run("rm", "-rf", "--one-file-system", root, timeout=300)
 
 
-def _forget_older(suite: str, name: str) -> None:
+def _remove_older(suite: str, name: str) -> None:
     for other in run("docker", "images", "--format={{.Repository}}:{{.Tag}}", f"kubefort-lab/{suite}").split():
         if other != name:
-            run_coded("docker", "rmi", other, check=False, timeout=120)  # refused while a host uses it: kept
+            run_coded("docker", "rmi", other, check=False, timeout=120)  # fails while a host still uses the image

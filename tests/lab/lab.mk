@@ -23,8 +23,8 @@ lab-ssh: ## Open a root shell on a lab host: HOST=cp1
 lab-list: ## List the lab's hosts
 	@$(PYTHON) -m tests.lab --lab $(LAB) list
 
-lab-logs: ## Collect the logs of every lab host: FOLDER=build/logs
-	$(PYTHON) -m tests.lab --lab $(LAB) logs $(or $(FOLDER),build/lab-logs)
+lab-logs: ## Collect the logs of every lab host: DIR=build/logs
+	$(PYTHON) -m tests.lab --lab $(LAB) logs $(or $(DIR),build/lab-logs)
 
 lab-clean: ## Delete all labs and their cached images and bundles
 	$(PYTHON) -m tests.lab clean

@@ -1,4 +1,4 @@
-"""A lab: hosts on one network, remembered in a file, so that another process finds them again."""
+"""A lab: hosts on one network. Its state is stored in a file, so other processes can find it."""
 
 from __future__ import annotations
 
@@ -31,15 +31,15 @@ class _State(TypedDict):
 
 
 class Lab:
-    """Real hosts on this machine. As a context manager it takes everything down at the end; without, it stays up.
+    """A set of hosts on this machine. As a context manager, it removes them on exit; otherwise they stay up.
 
-    Lab("demo") finds what an earlier process created under that name. Methods may be called from several threads.
-    Raises LabError and its kinds.
+    Lab("demo") finds what an earlier process created under that name. Methods are thread-safe and raise LabError or its
+    subclasses.
     """
 
     def __init__(self, name: str = "kubefort") -> None:
         self.name = name
-        self._guard = threading.RLock()
+        self._lock = threading.RLock()
         self._held = ExitStack()
         self._directory = cache() / "labs" / name
         self._state: _State = {"subnet": "", "hosts": {}, "partitions": []}
@@ -74,19 +74,19 @@ class Lab:
     # -- up and down
 
     def create(self, name: str, suite: str = "trixie", wait: bool = True, *, vm: bool = False) -> Host:
-        """A new host, booted (unless wait is False). The name is its host name: lower case, up to 40 characters."""
+        """Create a host and wait for its boot, unless `wait` is False. `name` is lower case, up to 40 characters."""
         return self.create_all({name: suite}, wait=wait, vm=vm)[0]
 
     def create_all(self, wanted: dict[str, str], wait: bool = True, *, vm: bool = False) -> list[Host]:
-        """New hosts (name -> suite), all at once: containers, or virtual machines if `vm` is true."""
+        """Create hosts (name → suite) concurrently: containers, or virtual machines if `vm` is true."""
         if not wanted:
             return []
         machine.prepare()
         ensure = vm_image.ensure if vm else image.ensure
         images = {suite: ensure(suite) for suite in dict.fromkeys(wanted.values())}
-        with self._guard:
+        with self._lock:
             hosts = [
-                self._admit(name, suite, images[suite], "vm" if vm else "container") for name, suite in wanted.items()
+                self._register(name, suite, images[suite], "vm" if vm else "container") for name, suite in wanted.items()
             ]
         with step(f"starting {', '.join(wanted)}"):
             each(lambda host: host.create(), hosts)
@@ -94,7 +94,7 @@ class Lab:
                 each(Host.wait_boot, hosts)
         return hosts
 
-    def _admit(self, name: str, suite: str, tag: str, kind: str) -> Host:
+    def _register(self, name: str, suite: str, tag: str, kind: str) -> Host:
         if not self._state["subnet"]:
             self._directory.mkdir(parents=True, exist_ok=True)
             with locked("network"):
@@ -102,7 +102,7 @@ class Lab:
                 self._state["subnet"] = network.free_subnet()
                 network.create(self.name, self._state["subnet"])
         if name in self._state["hosts"]:
-            raise LabError(f"lab {self.name} has a host {name} already")
+            raise LabError(f"lab {self.name} already has a host named {name}")
         prefix = self._state["subnet"].rpartition(".")[0]
         taken = {fields["address"] for fields in self._state["hosts"].values()}
         free = (f"{prefix}.{number}" for number in range(FIRST_ADDRESS, 200))
@@ -112,36 +112,36 @@ class Lab:
         return self.host(name)
 
     def remove(self, *hosts: Host) -> None:
-        """These hosts are gone, disks and all."""
+        """Delete these hosts and their disks."""
         each(lambda host: host.remove(), hosts)
-        with self._guard:
+        with self._lock:
             for host in hosts:
                 self._state["hosts"].pop(host.name, None)
             self._save()
 
     def down(self) -> None:
-        """Every host, disk and the network of this lab is gone. Idempotent; also clears what a killed run left."""
+        """Delete all hosts, disks and the network, including leftovers of a killed run. Idempotent."""
         if not self._file.exists():
             return
         machine.prepare()
         with step(f"taking lab {self.name} down"):
             network.set_partitions(self.name, ())
             self.remove(*self.hosts)
-            left = run("docker", "ps", "-aq", "--filter", f"label=kubefort-lab={self.name}").split()
-            if left:
-                run("docker", "rm", "--force", "--volumes", *left, timeout=120)
+            leftovers = run("docker", "ps", "-aq", "--filter", f"label=kubefort-lab={self.name}").split()
+            if leftovers:
+                run("docker", "rm", "--force", "--volumes", *leftovers, timeout=120)
             network.remove(self.name)
         self._state = {"subnet": "", "hosts": {}, "partitions": []}
         self._file.unlink()
 
-    # -- faults that touch several hosts
+    # -- faults that affect several hosts
 
     def cut_power(self, *hosts: Host) -> None:
-        """The power of these hosts (all, when none is named) fails at one instant; what was not fsynced is gone."""
+        """Cut the power of these hosts (default: all) at the same instant. Writes that were not fsynced are lost."""
         victims = [host for host in hosts or self.hosts if host.powered]
         with step(f"cutting the power of {', '.join(host.name for host in victims)}"):
-            # First nobody hears of them: what they still sync before their disk stops is a promise to nobody.
-            each(Host.unplug_for_good, victims)
+            # Disconnect first, so that no host acknowledges a write to a peer while the disks are stopped one by one.
+            each(Host.disconnect, victims)
             for host in victims:
                 host.disk.cut()
             for host in victims:
@@ -150,18 +150,18 @@ class Lab:
             each(lambda host: host.disk.detach(), victims)
 
     def restore_power(self, *hosts: Host, wait: bool = False) -> None:
-        """Switch these hosts (all, when none is named) on; wait: until they have booted."""
+        """Power on these hosts (default: all). If `wait` is true, wait until they have booted."""
         chosen = hosts or self.hosts
-        with step(f"power to {', '.join(host.name for host in chosen)}"):
+        with step(f"powering on {', '.join(host.name for host in chosen)}"):
             each(Host.start, chosen)
             self._apply_partitions()
             if wait:
                 each(Host.wait_boot, chosen)
 
     def partition(self, some: Iterable[Host], others: Iterable[Host]) -> None:
-        """No frame passes between the two sets, either way; adds to partitions made before."""
+        """Drop all frames between the two sets of hosts, in addition to existing partitions."""
         pairs = [[a.name, b.name] for a in some for b in others]
-        with self._guard:
+        with self._lock:
             self._state["partitions"] += pairs
             self._save()
         say(f"partition: {' '.join('|'.join(pair) for pair in pairs)}")
@@ -169,22 +169,22 @@ class Lab:
 
     def heal(self) -> None:
         """End all partitions."""
-        with self._guard:
+        with self._lock:
             self._state["partitions"] = []
             self._save()
         self._apply_partitions()
 
     def _apply_partitions(self) -> None:
-        with self._guard:
+        with self._lock:
             names = {name for pair in self._state["partitions"] for name in pair}
             cables = {name: self.host(name).cable() for name in names if self.host(name).powered}
             pairs = [(cables[a], cables[b]) for a, b in self._state["partitions"] if a in cables and b in cables]
             network.set_partitions(self.name, pairs)
 
-    # -- evidence
+    # -- logs
 
     def logs(self, directory: Path) -> None:
-        """Gather what a person needs to understand a failure into `folder`/HOST/; never raises for a dead host."""
+        """Collect each host's logs and state in `directory`/HOST/. A dead host does not cause an error."""
         each(lambda host: collect(host, directory / host.name), self.hosts)
         say(f"logs are in {directory}")
 
@@ -199,7 +199,7 @@ class Lab:
 
 
 def each(action: Callable[[Host], T], hosts: Iterable[Host]) -> list[T]:
-    """Do the same to several hosts at once; raises the first error after all have ended."""
+    """Run an action on several hosts concurrently. Wait for all of them, then raise the first error, if any."""
     chosen = list(hosts)
     with ThreadPoolExecutor(max_workers=max(1, len(chosen))) as pool:
         futures = [pool.submit(action, host) for host in chosen]

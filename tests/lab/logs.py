@@ -1,4 +1,4 @@
-"""What to keep of a host when a test failed."""
+"""Collect a host's logs and state after a test failure."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ SECRET = ("*.key", "*.db-wal", "*bundles*", "artifacts", "*.tar")
 
 
 def collect(host: Host, directory: Path) -> None:
-    """Write the files above and the folders' tar into `folder`; what cannot be had leaves its error in the file."""
+    """Save the output of COMMANDS and an archive of DIRECTORIES. If one fails, save its error instead."""
     directory.mkdir(parents=True, exist_ok=True)
     if isinstance(host, VirtualMachine) and host.console.exists():
         shutil.copy(host.console, directory / "console.txt")
@@ -57,4 +57,4 @@ def collect(host: Host, directory: Path) -> None:
             host.get("/tmp/lab-logs.tgz", directory)
             host.run("rm", "/tmp/lab-logs.tgz")
     except LabError as error:
-        (directory / "folders-error.txt").write_text(str(error))
+        (directory / "archive-error.txt").write_text(str(error))

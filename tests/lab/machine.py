@@ -1,4 +1,4 @@
-"""Make this machine able to run lab hosts: packages, and a Docker engine that answers."""
+"""Prepare this machine to run lab hosts: install packages and start a Docker engine."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.lab.debian import KEYRING
 from tests.lab.paths import cache, locked
 from tests.lab.shell import CommandError, LabError, run, say, step, until
 
-# program -> Debian package that brings it
+# binary or file -> the Debian package that provides it
 TOOLS = {
     "dockerd": "docker.io",
     "docker": "docker.io" if platform.freedesktop_os_release().get("VERSION_CODENAME") == "bookworm" else "docker-cli",
@@ -34,14 +34,14 @@ TOOLS = {
 }
 FREE_GIB = 30
 PIDFILE = Path("/var/run/docker.pid")
-# All hosts share this machine's kernel and these limits of it; each host alone would have them for itself.
+# All hosts share this machine's kernel, and therefore its inotify limits.
 LIMITS = {"max_user_instances": 8192, "max_user_watches": 1048576}
 
 
 def prepare() -> None:
     """Install what is missing and start dockerd if none answers. Idempotent; safe in several processes at once."""
     if os.geteuid() != 0:
-        raise LabError("the lab needs root: it starts hosts, mounts disks and cuts cables; run it with sudo")
+        raise LabError("the lab needs root: it starts containers, mounts disks and changes network links; run it with sudo")
     with locked("machine"):
         install(TOOLS)
         free = shutil.disk_usage(cache()).free / 2**30
@@ -54,9 +54,9 @@ def prepare() -> None:
         _raise_limits()
         # Container hosts cannot load modules into the kernel that they share. Some kernels have these built in.
         run("modprobe", "--all", "--quiet", "overlay", "br_netfilter", "nf_conntrack", check=False)
-        # As systemd does at boot: what is unmounted goes from the mount namespaces of others (`ip netns exec`) as well.
+        # As systemd does at boot, so that unmounts propagate to other mount namespaces (such as `ip netns exec`).
         run("mount", "--make-rshared", "/")
-        _engine()
+        _ensure_engine()
 
 
 def _raise_limits() -> None:
@@ -67,12 +67,12 @@ def _raise_limits() -> None:
 
 
 def has_every_capability() -> bool:
-    """Whether `--privileged` can work here: the bounding set holds CAP_SYS_RESOURCE."""
+    """Return whether `--privileged` can work here, which requires CAP_SYS_RESOURCE in the bounding set."""
     return "cap_sys_resource" in _bounding_set()
 
 
 def capability_arguments() -> list[str]:
-    """`docker run` arguments that give a host every capability that this machine can give."""
+    """Return `docker run` arguments that give a host every capability that this machine can grant."""
     if has_every_capability():
         return ["--privileged"]
     refused = {"cap_sys_resource", "cap_bpf", "cap_perfmon", "cap_checkpoint_restore"}  # the last three: docker 20.10
@@ -89,7 +89,7 @@ def _bounding_set() -> list[str]:
 
 
 def install(needs: Mapping[str, str]) -> None:
-    """Install the Debian packages (values) whose program, or file by its path, is missing."""
+    """Install each Debian package (value) whose binary or file path (key) is missing."""
     missing = sorted({package for need, package in needs.items() if not (shutil.which(need) or os.path.exists(need))})
     if not missing:
         return
@@ -101,21 +101,21 @@ def install(needs: Mapping[str, str]) -> None:
 
 
 def answers(timeout: float = 10.0) -> bool:
-    """Whether a Docker engine answers at the default socket within `timeout` seconds."""
+    """Return whether a Docker engine answers on the default socket within `timeout` seconds."""
     try:
         return bool(run("docker", "version", "--format", "{{.Server.Version}}", timeout=timeout).strip())
     except CommandError:
         return False
 
 
-def _engine() -> None:
+def _ensure_engine() -> None:
     if answers():
         return
     if Path("/run/systemd/system").is_dir():
         run("systemctl", "start", "docker", timeout=120)
         until("dockerd answers", answers, 60)
         return
-    _end_former()
+    _clean_up_previous_engine()
     with step("starting dockerd"):
         log = (cache() / "dockerd.log").open("ab")
         process = subprocess.Popen(
@@ -128,17 +128,17 @@ def _engine() -> None:
             raise LabError(f"{error}; its log is {cache() / 'dockerd.log'}") from None
         if process.poll() is not None:
             tail = (cache() / "dockerd.log").read_text(errors="replace")[-2000:]
-            raise LabError(f"dockerd ended at once with {process.returncode}: {tail}")
+            raise LabError(f"dockerd exited immediately with code {process.returncode}: {tail}")
 
 
-def _end_former() -> None:
-    """Clear what an earlier dockerd of ours left: a hung process, its containerd, stale pid files, frozen hosts."""
+def _clean_up_previous_engine() -> None:
+    """Clean up after a dockerd that the lab started: a hung process, its containerd, PID files, frozen hosts."""
     for state in Path("/sys/fs/cgroup/freezer/docker").glob("*/freezer.state"):
         state.write_text("THAWED")
-    former = _recorded()
-    if former:
-        say(f"the dockerd that the lab started (process {former}) does not answer: ending it")
-        family = [former, *_children(former)]
+    previous = _recorded()
+    if previous:
+        say(f"the dockerd that the lab started (process {previous}) does not answer; stopping it")
+        family = [previous, *_children(previous)]
         for number in (signal.SIGTERM, signal.SIGKILL):
             for pid in family:
                 if Path(f"/proc/{pid}").exists():
@@ -153,7 +153,7 @@ def _end_former() -> None:
             continue
         if _alive(pid) and _name(pid) in ("dockerd", "containerd"):
             raise LabError(
-                f"process {pid} ({_name(pid)}) does not answer, and the lab did not start it: end it yourself"
+                f"process {pid} ({_name(pid)}) does not answer, and the lab did not start it; stop it manually"
             )
         pidfile.unlink()
 
@@ -182,7 +182,7 @@ def _alive(pid: int) -> bool:
 
 
 def process_start(pid: int) -> str | None:
-    """A live process' start in clock ticks since boot, None when there is none: with the pid it names it for good."""
+    """Return a process's start time in clock ticks since boot, or None if it is gone. This detects PID reuse."""
     stat = _stat(pid)
     return stat[19] if stat and stat[0] != "Z" else None
 

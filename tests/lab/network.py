@@ -1,4 +1,4 @@
-"""The lab's network on the machine's side: subnets, the cable of a host, and partitions between hosts."""
+"""Manage the lab's network on the machine: subnets, host cables (veth pairs) and partitions."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ def network_name(lab: str) -> str:
 
 
 def bridge_name(subnet: str) -> str:
-    """The bridge's interface name, at most 15 characters: kflab-10-77-3."""
+    """Return the bridge's interface name, such as kflab-10-77-3. The kernel allows at most 15 characters."""
     return "kflab-" + "-".join(subnet.split(".")[:3])
 
 
 def free_subnet() -> str:
-    """The first 10.77.N.0/24 that no network of this machine overlaps."""
+    """Return the first 10.77.N.0/24 that does not overlap a route of this machine."""
     taken = [ipaddress.ip_network(route["dst"], strict=False) for route in _routes() if route["dst"] != "default"]
     for number in range(256):
         subnet = ipaddress.ip_network(f"10.77.{number}.0/24")
@@ -44,22 +44,22 @@ def remove(lab: str) -> None:
 
 
 def cable(pid: int) -> str:
-    """The machine's end of the cable of the host whose init is `pid`: a veth's name."""
+    """Return the name of the machine's end of the veth pair of the host whose init is `pid`."""
     shown = json.loads(run("nsenter", "--target", str(pid), "--net", "ip", "-j", "link", "show", "dev", "eth0"))
     index = shown[0]["link_index"]
     for link in json.loads(run("ip", "-j", "link", "show", "type", "veth")):
         if link["ifindex"] == index:
             return str(link["ifname"])
-    raise LabError(f"no interface {index}: the cable of process {pid}'s host has no other end")
+    raise LabError(f"cannot find the veth peer (interface {index}) of the host with init process {pid}")
 
 
 def set_cable(veth: str, plugged: bool) -> None:
-    """Carrier on or off; the host keeps its interface and addresses, as with a real cable."""
+    """Turn the carrier on or off. The host keeps its interface and addresses, as with a real cable."""
     run("ip", "link", "set", veth, "up" if plugged else "down")
 
 
 def set_partitions(lab: str, pairs: Iterable[tuple[str, str]]) -> None:
-    """Make these pairs of cables the only ones of the lab that exchange nothing: drops every frame, both ways."""
+    """Drop all frames between these pairs of cables in both directions, replacing earlier partitions."""
     table = f"bridge kubefort_lab_{lab.replace('-', '_')}"
     rules = [f"iifname {a} oifname {b} drop" for pair in pairs for a, b in (pair, pair[::-1])]
     lines = [f"table {table} {{", "chain forward {", "type filter hook forward priority 0;", *rules, "}", "}"]

@@ -1,4 +1,4 @@
-"""Where the lab keeps things, and the locks that let several processes use it at once."""
+"""The lab's cache directory, and the locks that let several processes share it."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.lab.shell import say
 
 
 def cache() -> Path:
-    """The lab's folder: KUBEFORT_LAB_CACHE, by default ~/.cache/kubefort-lab; made when missing."""
+    """Return the cache directory, creating it if needed: KUBEFORT_LAB_CACHE or ~/.cache/kubefort-lab."""
     directory = Path(os.environ.get("KUBEFORT_LAB_CACHE") or Path.home() / ".cache" / "kubefort-lab")
     directory.mkdir(parents=True, exist_ok=True)
     return directory
@@ -22,7 +22,7 @@ def cache() -> Path:
 
 @contextmanager
 def locked(name: str) -> Iterator[None]:
-    """Hold the lab's lock `name` against other processes; the kernel frees it when we die."""
+    """Hold the inter-process lock `name`. The kernel releases it if this process dies."""
     with (cache() / f"{name}.lock").open("w") as handle:
         try:
             fcntl.flock(handle, fcntl.LOCK_EX | fcntl.LOCK_NB)

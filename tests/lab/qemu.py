@@ -18,7 +18,7 @@ ACCELERATORS = {
 KERNEL_ARGUMENTS = (
     *("root=/dev/nvme0n1", "rootwait", "rw", "console=ttyS0", "net.ifnames=0"),
     *("quiet", "mitigations=off", "init_on_alloc=0", "cryptomgr.notests"),  # speed
-    "norandmaps",  # QEMU reuses translated code only at the same address: programs start three times as fast
+    "norandmaps",  # QEMU reuses translated code only at the same address: processes start three times as fast
     *("no_timer_check", "tsc=reliable", "nowatchdog"),  # a busy machine stalls its guests
 )
 PROBE_SECONDS = 20
@@ -26,7 +26,7 @@ PROBE_WORD = "user-space-runs"
 
 
 def boot_arguments(accelerator: str, image: Path, drive: str, *kernel_arguments: str) -> list[str]:
-    """The QEMU command that boots the kernel of `image` from a root disk; `drive` is that disk's -drive options."""
+    """Return the QEMU command that boots the kernel of `image`. `drive` holds the root disk's -drive options."""
     return [
         *(BINARY, "-nodefaults", "-no-user-config", "-display", "none", *ACCELERATORS[accelerator], "-smp", "2"),
         *("-kernel", str(image / "vmlinuz"), "-append", " ".join((*KERNEL_ARGUMENTS, *kernel_arguments))),
@@ -52,7 +52,7 @@ def accelerator(image: Path) -> str:
 
 
 def boots(accelerator: str, image: Path, timeout: float) -> bool:
-    """Whether `image` reaches user space with this accelerator within `timeout` seconds. The image is not changed."""
+    """Return whether `image` reaches user space with this accelerator in `timeout` seconds, without changing it."""
     drive = f"file={image / 'root.ext4'},format=raw,snapshot=on"
     # The kernel panics when its init exits, and that ends QEMU.
     command = boot_arguments(accelerator, image, drive, "panic=-1", "init=/bin/echo", "--", PROBE_WORD)

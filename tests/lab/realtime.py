@@ -1,7 +1,7 @@
-"""Real-time scheduling for a service of a host, as a real machine has it.
+"""Allow real-time scheduling for a service in a container host, as on a physical machine.
 
-A kernel with RT_GROUP_SCHED (this file is there then) gives a container none of the real-time budget; without it there
-is nothing to do.
+A kernel with RT_GROUP_SCHED (which provides cpu.rt_runtime_us) gives containers no real-time budget by default. Other
+kernels need no setup.
 """
 
 from __future__ import annotations
@@ -11,11 +11,11 @@ from pathlib import Path
 CPU = Path("/sys/fs/cgroup/cpu")
 BUDGET = "cpu.rt_runtime_us"
 ALL_HOSTS, EACH_HOST = 900_000, 100_000
-"""Microseconds of each second."""
+"""Real-time budgets, in microseconds per second."""
 
 
 def grant() -> bool:
-    """Let containers have a part of the real-time budget; whether it is dealt out by groups here at all."""
+    """Give containers a share of the real-time budget. Return False if this kernel has no per-cgroup budgets."""
     group = CPU / "docker" / BUDGET
     if not group.exists():
         return False
@@ -24,7 +24,7 @@ def grant() -> bool:
 
 
 def drop_in(unit: str) -> tuple[str, str]:
-    """Path and content of what makes systemd pass the host's part on to the unit, at every start of it."""
+    """Return the path and content of a drop-in that passes the host's budget to the unit at every start."""
     groups = " ".join(f"{CPU}{below}/{BUDGET}" for below in ("", "/system.slice", f"/system.slice/{unit}"))
     command = f"for group in {groups}; do echo {EACH_HOST} >$group; done"
     directory = f"/usr/local/lib/systemd/system/{unit}.d"

@@ -1,4 +1,4 @@
-"""The lab's one subprocess boundary: no shell, always a deadline, a typed error; and its progress lines."""
+"""Run the lab's subprocesses (no shell, always a timeout, typed errors) and print progress lines."""
 
 from __future__ import annotations
 
@@ -12,15 +12,15 @@ from pathlib import Path
 
 
 class LabError(Exception):
-    """Something the lab needs is missing or did not happen in time; the text says what."""
+    """A lab requirement is missing, or a condition was not met in time."""
 
 
 class CommandError(LabError):
-    """A program ended with another exit code than 0, or (code None) not within its deadline."""
+    """A command exited with a non-zero code, or timed out (`code` is None)."""
 
     def __init__(self, argv: Sequence[str], code: int | None, output: str) -> None:
         self.argv, self.code, self.output = tuple(argv), code, output
-        how = "did not end in time" if code is None else f"ended with exit code {code}"
+        how = "did not finish in time" if code is None else f"failed with exit code {code}"
         super().__init__(f"`{' '.join(argv)[:600]}` {how}: {output.strip()[-3000:]}")
 
 
@@ -32,9 +32,9 @@ def run(
     env: Mapping[str, str] | None = None,
     cwd: Path | None = None,
 ) -> str:
-    """Run a program and return stdout (with stderr after it when it failed and check is False).
+    """Run a command and return its stdout, plus stderr if it failed and `check` is False.
 
-    timeout in seconds. Raises CommandError.
+    `timeout` is in seconds. Raises CommandError.
     """
     return run_coded(*argv, timeout=timeout, check=check, stdin=stdin, env=env, cwd=cwd)[1]
 
@@ -47,11 +47,11 @@ def run_coded(
     env: Mapping[str, str] | None = None,
     cwd: Path | None = None,
 ) -> tuple[int, str]:
-    """As run, but returns (exit code, output)."""
-    words = [str(word) for word in argv]
+    """Like `run`, but return (exit code, output)."""
+    command = [str(word) for word in argv]
     try:
         done = subprocess.run(
-            words,
+            command,
             input=stdin,
             stdin=subprocess.DEVNULL if stdin is None else None,
             capture_output=True,
@@ -61,18 +61,18 @@ def run_coded(
             check=False,
         )
     except FileNotFoundError as error:
-        raise CommandError(words, 127, str(error)) from error
+        raise CommandError(command, 127, str(error)) from error
     except subprocess.TimeoutExpired as error:
         output = (error.stdout or b"") + (error.stderr or b"")
-        raise CommandError(words, None, output.decode(errors="replace")) from error
+        raise CommandError(command, None, output.decode(errors="replace")) from error
     out, err = done.stdout.decode(errors="replace"), done.stderr.decode(errors="replace")
     if check and done.returncode != 0:
-        raise CommandError(words, done.returncode, out + err)
+        raise CommandError(command, done.returncode, out + err)
     return done.returncode, out if done.returncode == 0 else out + err
 
 
 def pipe(producer: Sequence[str | Path], consumer: Sequence[str | Path], timeout: float) -> str:
-    """`producer | consumer`; returns the consumer's stdout."""
+    """Run `producer | consumer` and return the consumer's stdout."""
     first, second = [str(word) for word in producer], [str(word) for word in consumer]
     with subprocess.Popen(first, stdout=subprocess.PIPE, stdin=subprocess.DEVNULL) as source:
         try:
@@ -89,14 +89,14 @@ def pipe(producer: Sequence[str | Path], consumer: Sequence[str | Path], timeout
     return done.stdout.decode(errors="replace").strip()
 
 
-def say(sentence: str) -> None:
-    """One progress line on stderr."""
-    print(f"lab {time.strftime('%H:%M:%S')}  {sentence}", file=sys.stderr, flush=True)
+def say(message: str) -> None:
+    """Print a progress line to stderr."""
+    print(f"lab {time.strftime('%H:%M:%S')}  {message}", file=sys.stderr, flush=True)
 
 
 @contextmanager
 def step(title: str) -> Iterator[None]:
-    """Announce a step that takes long, and afterwards how long it took."""
+    """Print the title of a slow step, and its duration when it ends."""
     start = time.monotonic()
     say(f"{title} ...")
     yield
@@ -109,5 +109,5 @@ def until(what: str, condition: object, timeout: float, interval: float = 0.1) -
     deadline = time.monotonic() + timeout
     while not condition():
         if time.monotonic() > deadline:
-            raise LabError(f"{what}: not within {timeout:.0f} s")
+            raise LabError(f"timed out after {timeout:.0f} s waiting for: {what}")
         time.sleep(interval)

@@ -78,7 +78,7 @@ def official(site: Path) -> Path:
 @pytest.mark.usefixtures("official")
 def test_official_downloads_are_preferred_and_serve_any_version() -> None:
     assert artifacts.sources() == ("official", "packages")
-    directory = artifacts.programs(VERSION)
+    directory = artifacts.fetch_binaries(VERSION)
     assert {path.name for path in directory.iterdir()} == {
         *artifacts.KUBERNETES,
         "etcd",
@@ -94,9 +94,9 @@ def test_a_tampered_download_is_an_error_and_is_not_cached(official: Path) -> No
     kubelet = official / f"release/{VERSION}/bin/linux/amd64/kubelet"
     kubelet.write_bytes(b"tampered")
     with pytest.raises(download.ChecksumMismatch):
-        artifacts.programs(VERSION)
+        artifacts.fetch_binaries(VERSION)
     kubelet.write_bytes(b"kubelet")
-    assert (artifacts.programs(VERSION) / "kubelet").read_bytes() == b"kubelet"
+    assert (artifacts.fetch_binaries(VERSION) / "kubelet").read_bytes() == b"kubelet"
 
 
 @pytest.mark.usefixtures("site")
@@ -105,7 +105,7 @@ def test_without_official_downloads_only_packaged_versions_are_available() -> No
     assert [artifacts.minor(each) for each in artifacts.every_minor()] == [*range(20, 26), *range(29, 35)]
     assert (artifacts.every_minor()[0], artifacts.every_minor()[-1]) == (artifacts.OLDEST, artifacts.CURRENT)
     with pytest.raises(LabError, match=re.escape(artifacts.CURRENT)):
-        artifacts.programs(VERSION)
+        artifacts.fetch_binaries(VERSION)
 
 
 @pytest.mark.parametrize("filename", ["tool-1-0.conda", "tool-1-0.tar.bz2"])

@@ -1,4 +1,4 @@
-"""What of the lab can be checked without Docker, mounts or root."""
+"""Test the parts of the lab that need no Docker, mounts or root."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ from tests.lab.shell import CommandError, LabError, run, until
 
 
 def small_image(directory: Path) -> archive.Image:
-    program = directory / "program"
-    program.write_text("#!/bin/sh\n")
-    return archive.Image("example.org/p:1", ["/bin/p"], {"bin/p": program}, {"bin/sh": "p"})
+    binary = directory / "binary"
+    binary.write_text("#!/bin/sh\n")
+    return archive.Image("example.org/p:1", ["/bin/p"], {"bin/p": binary}, {"bin/sh": "p"})
 
 
-def test_an_archive_is_what_docker_load_reads(tmp_path: Path) -> None:
+def test_archive_has_docker_load_format(tmp_path: Path) -> None:
     archive.write(small_image(tmp_path), tmp_path / "p.tar")
     with tarfile.open(tmp_path / "p.tar") as tar:
         manifest = json.load(tar.extractfile("manifest.json") or pytest.fail("no manifest"))[0]
@@ -38,14 +38,14 @@ def test_an_archive_is_what_docker_load_reads(tmp_path: Path) -> None:
         assert tar.getmember("bin/p").mode == 0o755
 
 
-def test_the_same_image_is_the_same_bytes(tmp_path: Path) -> None:
+def test_archive_is_reproducible(tmp_path: Path) -> None:
     archive.write(small_image(tmp_path), tmp_path / "a.tar")
-    (tmp_path / "program").touch()
+    (tmp_path / "binary").touch()
     archive.write(small_image(tmp_path), tmp_path / "b.tar")
     assert (tmp_path / "a.tar").read_bytes() == (tmp_path / "b.tar").read_bytes()
 
 
-def test_a_host_image_is_named_by_its_recipe(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_host_image_tag_depends_on_its_inputs(monkeypatch: pytest.MonkeyPatch) -> None:
     before = image.tag("trixie")
     assert before.startswith("kubefort-lab/trixie:")
     assert before != image.tag("bookworm").replace("bookworm", "trixie")
@@ -53,7 +53,7 @@ def test_a_host_image_is_named_by_its_recipe(monkeypatch: pytest.MonkeyPatch) ->
     assert image.tag("trixie") != before
 
 
-def test_a_bridge_name_fits_the_kernel() -> None:
+def test_bridge_name_is_within_kernel_limit() -> None:
     assert len(network.bridge_name("10.77.255.0/24")) <= 15
 
 
@@ -75,23 +75,23 @@ def test_partitions_drop_both_ways(monkeypatch: pytest.MonkeyPatch) -> None:
     assert scripts[1] == "table bridge kubefort_lab_my_lab\ndelete table bridge kubefort_lab_my_lab\n"
 
 
-def test_commands_have_a_deadline_and_say_what_failed() -> None:
+def test_command_error_reports_exit_code_output_and_timeout() -> None:
     with pytest.raises(CommandError, match="exit code 3") as failed:
         run(sys.executable, "-c", "import sys; print('why'); sys.exit(3)")
     assert failed.value.code == 3
     assert "why" in failed.value.output
-    with pytest.raises(CommandError, match="did not end in time"):
+    with pytest.raises(CommandError, match="in time"):
         run("sleep", "60", timeout=0.01)
     with pytest.raises(CommandError, match="exit code 127"):
-        run("no-such-program-here")
+        run("no-such-binary-here")
 
 
-def test_waiting_says_what_for() -> None:
-    with pytest.raises(LabError, match="the moon: not within 0 s"):
+def test_wait_timeout_names_the_condition() -> None:
+    with pytest.raises(LabError, match="the moon"):
         until("the moon", lambda: False, timeout=0)
 
 
-def test_each_runs_for_all_before_it_fails() -> None:
+def test_each_runs_on_all_hosts_before_raising() -> None:
     done: list[str] = []
 
     def act(host: Host) -> None:
