@@ -125,7 +125,9 @@ def main() -> int:
             print(f"{name:5} {title:60} {seconds:6.1f} s")
     if only:
         return 0
-    phases = {title: round(seconds, 1) for title, seconds in details["ours"].items() if not title.startswith(OBJECT_PREFIXES)}
+    phases = {
+        title: round(seconds, 1) for title, seconds in details["ours"].items() if not title.startswith(OBJECT_PREFIXES)
+    }
     mine, theirs = statistics.median(found["ours"]), statistics.median(found["peer"])
     print(
         json.dumps(

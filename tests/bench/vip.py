@@ -20,7 +20,7 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 from tests.bench.cpu_stalls import cpu_stalls
-from tests.bench.vip_pair import BUSY, OURS, PEER, Pair, Daemon, missing_tools, busy
+from tests.bench.vip_pair import BUSY, OURS, PEER, Daemon, Pair, busy, missing_tools
 
 ROUNDS = max(1, int(os.environ.get("BENCH_ROUNDS", "20")))
 PAIRS = 5
@@ -56,7 +56,10 @@ def rounds(daemon: Daemon, interval_ms: int, once: Once, pairs: int, loops: int)
     """Run ROUNDS rounds, spread evenly over the advertisement interval, on `pairs` pairs of hosts concurrently."""
     phases = [(number + 0.5) / ROUNDS for number in range(ROUNDS)]
     batches = [phases[first::pairs] for first in range(min(pairs, ROUNDS))]
-    with ThreadPoolExecutor(len(batches), initializer=use_realtime_priority) as threads, contextlib.ExitStack() as opened:
+    with (
+        ThreadPoolExecutor(len(batches), initializer=use_realtime_priority) as threads,
+        contextlib.ExitStack() as opened,
+    ):
         results = list(threads.map(lambda _: opened.enter_context(Pair(daemon, interval_ms)), batches))
         opened.enter_context(busy(loops))
         found = threads.map(lambda pair, batch: [once(pair, phase) for phase in batch], results, batches)
@@ -73,9 +76,7 @@ def false_takeovers() -> Row:
     found = [[at for at in moments if not any(a <= at <= b + 3 * interval for a, b in stalls)] for moments in takeovers]
     longest = max((end - begin for begin, end in stalls), default=0.0)
     excused = [len(every) - len(false) for every, false in zip(takeovers, found, strict=True)]
-    print(
-        f"{len(stalls)} CPU stalls, the longest {longest * 1000:.0f} ms; takeovers during stalls: {excused}"
-    )
+    print(f"{len(stalls)} CPU stalls, the longest {longest * 1000:.0f} ms; takeovers during stalls: {excused}")
     event = f"false take-overs in {FALSE_SECONDS:.0f} s, adverts every 10 ms, {BUSY} busy loops"
     return row(event, ([float(len(false))] for false in found), "times", 0)
 
@@ -106,7 +107,8 @@ def rows() -> list[Row]:
     results.append(both(event, 100, lambda pair, _: pair.hand_over(), 2, unit="times", digits=0))
     for number in (signal.SIGKILL, signal.SIGSTOP):
         event = f"two holders after {number.name}, adverts every 100 ms (at most {MAX_OBSERVATION_S:.0f} s)"
-        results.append(both(event, 100, lambda pair, _, number=number: pair.two_holders(number, MAX_OBSERVATION_S), PAIRS))  # type: ignore[misc]
+        once = lambda pair, _, number=number: pair.two_holders(number, MAX_OBSERVATION_S)  # noqa: E731
+        results.append(both(event, 100, once, PAIRS))
     return [*results, false_takeovers(), *cost()]
 
 

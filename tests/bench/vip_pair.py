@@ -178,7 +178,9 @@ class Pair:
             self._start(active)
             self.settle()
         failed = sum(error.startswith("request") for error in report["errors"])
-        return float(failed + sum(one != another for one, another in zip(report["before"], report["after"], strict=True)))
+        return float(
+            failed + sum(one != another for one, another in zip(report["before"], report["after"], strict=True))
+        )
 
     def used(self) -> tuple[float, float]:
         """Return the RSS in MB and the CPU seconds so far of all processes of the holder's daemon."""

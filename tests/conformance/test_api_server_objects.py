@@ -19,7 +19,7 @@ from kubefort_coordinator.clients.kubernetes.install import install
 from kubefort_coordinator.clients.kubernetes.node_labels import node_patch
 from kubefort_coordinator.clients.kubernetes.objects import addon_objects, cluster_objects
 
-from tests.lab.artifacts import CURRENT, OLDEST, programs
+from tests.lab.artifacts import CURRENT, OLDEST, fetch_binaries
 from tests.support.conformance import sample
 from tests.support.conformance.api_server import ApiServer, api_server
 from tests.support.servers.processes import eventually, free_ports, run_process
@@ -103,7 +103,7 @@ def kubeconfig(server: ApiServer, directory: Path) -> Path:
 
 async def run_kubeadm(version: str, *arguments: str, **environment: str) -> str:
     """What kubeadm of that version says; it must succeed."""
-    kubeadm = programs(version) / "kubeadm"
+    kubeadm = fetch_binaries(version) / "kubeadm"
     done = await run(str(kubeadm), *arguments, timeout=120.0, env=environment, check=False)
     assert done.code == 0, f"{done.stdout[-2000:]}\n{done.stderr[-3000:]}"
     return done.stdout
@@ -121,7 +121,7 @@ async def test_stock_kubeadm_makes_a_token_and_joins_with_it(version: str, serve
     assert command is not None, printed
     assert command[1] == address
 
-    manager = programs(version) / "kube-controller-manager"
+    manager = fetch_binaries(version) / "kube-controller-manager"
     argv = [str(manager), f"--kubeconfig={configuration}", "--controllers=bootstrapsigner", "--leader-elect=false"]
     argv += ["--bind-address=127.0.0.1", f"--secure-port={free_ports(1)[0]}", f"--cert-dir={tmp_path}"]
     if version == OLDEST:

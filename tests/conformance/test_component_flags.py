@@ -14,14 +14,14 @@ from kubefort_agent.components import Context, component
 from kubefort_agent.components.kubelet import flags
 from kubefort_agent.host.facts import HostFacts
 
-from tests.lab.artifacts import programs
+from tests.lab.artifacts import fetch_binaries
 from tests.support.conformance import sample
 from tests.support.conformance.kubeadm_output import VERSIONS, Stock
 
 
 @pytest.mark.parametrize("name", [*CONTROL_PLANE_COMPONENTS, "kubelet"])
 def test_flags_are_known(name: str, theirs: Stock, spec: NodeSpec, facts: HostFacts) -> None:
-    program = programs(theirs.version) / name
+    program = fetch_binaries(theirs.version) / name
     context = Context(msgspec.structs.replace(spec, artifacts=sample.lab_artifacts(theirs.version)), facts)
     if name == "kubelet":
         given = tuple(f"--{flag}={value}" for flag, value in flags(context).items())
@@ -34,7 +34,7 @@ def test_flags_are_known(name: str, theirs: Stock, spec: NodeSpec, facts: HostFa
 @pytest.mark.parametrize("name", REMOVED_FLAGS)
 def test_an_upgrade_knows_every_flag_that_is_gone(name: str) -> None:
     """An operator's flag that the new version does not know would stop it at its first start."""
-    old, new = (programs(version) / name for version in (VERSIONS[0], VERSIONS[-1]))
+    old, new = (fetch_binaries(version) / name for version in (VERSIONS[0], VERSIONS[-1]))
     before, after = (
         set(re.findall(r"^ +(?:-\w, )?--([a-z0-9-]+)[ \n]", said(program, "--help"), re.MULTILINE))
         for program in (old, new)

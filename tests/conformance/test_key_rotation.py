@@ -34,7 +34,7 @@ from kubefort_coordinator.operations.certs import rotate_workloads as readers
 from kubefort_coordinator.operations.certs.rotate_hosts import CompleteRotation, RecordKeyStep
 from kubefort_coordinator.state.records import ClusterRecord, HostRecord, Settings
 
-from tests.lab.artifacts import CURRENT, programs
+from tests.lab.artifacts import CURRENT, fetch_binaries
 from tests.support.conformance import sample
 from tests.support.servers.processes import Process, eventually, free_ports
 
@@ -117,7 +117,7 @@ class ControlPlane:
         flags = dict(component(name, Context(self.spec, HostFacts(containerd_version="1.7.24"))).args) | more
         argv = [f"--{flag}={value}".replace("=/etc/", f"={self.root}/etc/") for flag, value in flags.items()]
         argv = [each.replace("=/var/lib/etcd", f"={self.root}/var/lib/etcd") for each in argv]
-        self.processes.append(Process(self.directory / f"{name}.log", str(programs(VERSION) / name), *argv))
+        self.processes.append(Process(self.directory / f"{name}.log", str(fetch_binaries(VERSION) / name), *argv))
 
     async def ready(self) -> None:
         ok, why = await self.api.ready()

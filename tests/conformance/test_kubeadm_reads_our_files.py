@@ -15,7 +15,7 @@ from kubefort_agent.host.facts import HostFacts
 from kubefort_agent.resources import CertificateFiles, Kubeconfig, Secret
 from kubefort_coordinator.pki.keystore import Pki
 
-from tests.lab.artifacts import programs
+from tests.lab.artifacts import fetch_binaries
 from tests.lab.shell import run
 from tests.support.conformance.kubeadm_output import Stock
 
@@ -67,7 +67,7 @@ ALONE = 'ip link add eth0 type veth peer eth1 && ip addr add 10.30.0.11/24 dev e
 
 def kubeadm(version: str, root: Path, *arguments: str) -> str:
     """Run kubeadm on the host's files, in a network of its own; without a cluster it goes by the files alone."""
-    program = programs(version) / "kubeadm"
+    program = fetch_binaries(version) / "kubeadm"
     alone = ("unshare", "--net", "sh", "-c", f"ip link set lo up && {ALONE}", "sh")
     return run(*alone, program, *arguments, "--rootfs", root, timeout=120)
 

@@ -86,7 +86,8 @@ class Lab:
         images = {suite: ensure(suite) for suite in dict.fromkeys(wanted.values())}
         with self._lock:
             hosts = [
-                self._register(name, suite, images[suite], "vm" if vm else "container") for name, suite in wanted.items()
+                self._register(name, suite, images[suite], "vm" if vm else "container")
+                for name, suite in wanted.items()
             ]
         with step(f"starting {', '.join(wanted)}"):
             each(lambda host: host.create(), hosts)

@@ -41,7 +41,9 @@ LIMITS = {"max_user_instances": 8192, "max_user_watches": 1048576}
 def prepare() -> None:
     """Install what is missing and start dockerd if none answers. Idempotent; safe in several processes at once."""
     if os.geteuid() != 0:
-        raise LabError("the lab needs root: it starts containers, mounts disks and changes network links; run it with sudo")
+        raise LabError(
+            "the lab needs root: it starts containers, mounts disks and changes network links; run it with sudo"
+        )
     with locked("machine"):
         install(TOOLS)
         free = shutil.disk_usage(cache()).free / 2**30

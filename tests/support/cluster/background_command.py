@@ -82,7 +82,7 @@ class BackgroundCommand:
         """Wait for the command and return its output. Raise LabError unless the exit code is 0."""
         code, output = self.wait(timeout)
         if code != 0:
-            raise LabError(f"{' '.join(self.argv)} ended with exit code {code}:\n{output}")
+            raise LabError(f"{' '.join(self.argv)} failed with exit code {code}:\n{output}")
         return output
 
     def _read(self) -> None:

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from kubefort_coordinator.clients.kubernetes.client import KubernetesClient
 
-from tests.lab.artifacts import programs
+from tests.lab.artifacts import fetch_binaries
 from tests.support.servers.ca import CertificateAuthority
 from tests.support.servers.processes import etcd_argv, eventually, free_ports, run_process
 
@@ -34,7 +34,7 @@ class ApiServer:
 @contextlib.asynccontextmanager
 async def api_server(directory: Path, version: str) -> AsyncIterator[ApiServer]:
     """A kube-apiserver of that version until the block ends."""
-    binaries = programs(version)
+    binaries = fetch_binaries(version)
     ca = CertificateAuthority("kubernetes")
     (directory / "ca.crt").write_bytes(ca.certificate)
     ca.issue("etcd").write(directory, "etcd")

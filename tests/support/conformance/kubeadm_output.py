@@ -11,7 +11,7 @@ from typing import Any
 import yaml
 from kubefort.model.versions import parse, rules
 
-from tests.lab.artifacts import every_minor, programs
+from tests.lab.artifacts import every_minor, fetch_binaries
 from tests.lab.shell import run
 
 VERSIONS = every_minor()
@@ -77,7 +77,7 @@ def configuration(version: str) -> str:
 
 def stock(version: str, directory: Path) -> Stock:
     """Run the kubeadm of that version, which changes its root to a folder (root needed)."""
-    program = programs(version) / "kubeadm"
+    program = fetch_binaries(version) / "kubeadm"
     root = _root(directory / "files", version)
     for phase in _PHASES:
         run(program, "init", "phase", *phase.split(), "--config", "/config.yaml", "--rootfs", root, timeout=120)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from kubefort.model.cluster import Cluster
 from kubefort.model.spec import Artifact, Node
 
-from tests.lab.artifacts import actual_images, kubeadm_images, programs
+from tests.lab.artifacts import actual_images, fetch_binaries, kubeadm_images
 
 FIRST = Node("m1", "10.1.2.3", "control-plane", pod_cidrs=("10.244.0.0/24",))
 
@@ -16,12 +16,12 @@ def cluster(version: str) -> Cluster:
 
 def artifacts(version: str) -> tuple[Artifact, ...]:
     """Return the images that kubeadm of `version` uses."""
-    return _images(kubeadm_images(programs(version) / "kubeadm", version))
+    return _images(kubeadm_images(fetch_binaries(version) / "kubeadm", version))
 
 
 def lab_artifacts(version: str) -> tuple[Artifact, ...]:
     """Return the images that match the lab's binaries, whose etcd may be older than kubeadm's."""
-    return _images(actual_images(version, {path.name: path for path in programs(version).iterdir()}))
+    return _images(actual_images(version, {path.name: path for path in fetch_binaries(version).iterdir()}))
 
 
 def _images(references: dict[str, str]) -> tuple[Artifact, ...]:

@@ -22,7 +22,7 @@ LISTING = """\
 
 
 @pytest.mark.parametrize(
-    ("program", "megabytes"),
+    ("binary", "megabytes"),
     [
         ("etcd", 72.5),
         ("kube-scheduler", 50.0),
