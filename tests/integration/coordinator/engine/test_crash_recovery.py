@@ -53,7 +53,7 @@ async def test_whatever_loop_dies_the_coordinator_ends_and_is_started_again(
     async def die(*_: object) -> None:
         raise KubefortError("the record cannot be read")
 
-    monkeypatch.setattr(module, "keep", die)
+    monkeypatch.setattr(module, "run", die)
     world = World(directory)
     await world.start()
     with pytest.raises(KubefortError, match="cannot be read"):
