@@ -1,1 +1,1 @@
-"""The coordinator's gRPC services, and the one place that decides who may call what."""
+"""The coordinator's gRPC services and their authorization."""

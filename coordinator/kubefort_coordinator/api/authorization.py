@@ -1,4 +1,4 @@
-"""Who may call what: one table, one interceptor, which also turns errors into gRPC's statuses."""
+"""The access table for all RPCs, and the interceptor that enforces it and converts errors to gRPC statuses."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from kubefort_coordinator.state.records import Records
 LOG = log.get("access")
 
 ACCESS: dict[str, tuple[str, ...]] = {
-    # method: organizations whose certificate is needed; none: no certificate, a token instead
+    # method: the certificate organizations that may call it; empty if it takes a token instead of a certificate
     "/kubefort.v1.EnrolmentService/Enrol": (),
     "/kubefort.v1.FleetService/Connect": (identity.AGENTS,),
     "/kubefort.v1.FleetService/SignCertificate": (identity.AGENTS,),
@@ -55,8 +55,10 @@ ACCESS: dict[str, tuple[str, ...]] = {
 
 @dataclass(frozen=True)
 class Caller:
-    """Who calls. `organization`, `name` and `key` (the pin of his public key) are "" without a certificate; `address`
-    without port."""
+    """The client of an RPC.
+
+    `organization`, `name` and `key` (the public key hash) are "" without a client certificate. `address` has no port.
+    """
 
     organization: str
     name: str
@@ -68,41 +70,41 @@ CALLER: contextvars.ContextVar[Caller] = contextvars.ContextVar("caller")
 
 
 def authorise(method: str, certificate: str, address: str, records: Records) -> Caller:
-    """The caller, where he may call `method`; `certificate` is PEM, "" without one. Raises Refused."""
+    """Return the caller, or raise Refused if it may not call `method`. `certificate` is PEM, or "" if there is none."""
     allowed = ACCESS.get(method)
     if allowed is None:
-        raise Refused(f"nobody may call {method}")
+        raise Refused(f"access denied: {method} is not in the access table")
     if not allowed:
         return Caller("", "", address)
     if not certificate:
-        raise Refused("a client certificate is needed", "run `kfctl join` on a host, `kfctl init` on the first")
-    shown = identity.load_certificate(certificate)
-    organization, name = identity.subject_names(shown)
+        raise Refused("a client certificate is required", "run `kfctl join`, or `kfctl init` on the first host")
+    presented = identity.load_certificate(certificate)
+    organization, name = identity.subject_names(presented)
     if organization not in allowed:
         raise Refused(f"{name} ({organization}) may not call {method.rpartition('/')[2]}")
-    caller = Caller(organization, name, address, identity.public_key_hash(shown))
+    caller = Caller(organization, name, address, identity.public_key_hash(presented))
     check_key(caller, records)
     return caller
 
 
 def check_key(caller: Caller, records: Records) -> None:
-    """Raises Refused where the caller's key is none of those that he may show (any more)."""
+    """Raise Refused if the caller is unknown, or its key was replaced or revoked."""
     if caller.organization == identity.OPERATORS:
-        again = "on the coordinator's host, as root, `kfctl init` makes a new one"
+        hint = "run `kfctl init` as root on the coordinator's host to issue a new client certificate"
         operator = records.operator(caller.name)
         known = operator.key_hashes if operator else None
     else:
         host = records.host(caller.name)
-        again = readmission_hint(caller.name) if host else "let it join anew: `kfctl token create` prints the command"
+        hint = readmission_hint(caller.name) if host else "run `kfctl token create` to get a new join command"
         known = host.key_hashes if host else None
     if known is None:
-        raise Refused(f"{caller.name} is not known (any more)", again)
+        raise Refused(f"{caller.name} is unknown or was removed", hint)
     if caller.key not in known:
-        raise Refused(f"the identity of {caller.name} was replaced or revoked", again)
+        raise Refused(f"the client certificate of {caller.name} was replaced or revoked", hint)
 
 
 def address_of(peer: str) -> str:
-    """The address in gRPC's form of a peer: ipv4:192.0.2.1:4711, ipv6:%5B2001:db8::1%5D:4711."""
+    """Return the IP address in a gRPC peer string, such as ipv4:192.0.2.1:4711 or ipv6:%5B2001:db8::1%5D:4711."""
     return peer.partition(":")[2].rpartition(":")[0].replace("%5B", "").replace("%5D", "").strip("[]")
 
 
@@ -127,7 +129,7 @@ Handler = Callable[[Any, Any], Any]
 
 
 class AuthorizationInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc, unused-ignore]
-    """Lets calls through that the table allows, with CALLER set."""
+    """Rejects the calls that ACCESS does not allow, and sets CALLER for the others."""
 
     def __init__(self, records: Records) -> None:
         self._records = records
@@ -137,11 +139,11 @@ class AuthorizationInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc
         return authorise(method, pems[0].decode(), address_of(context.peer()), self._records)
 
     async def _enter(self, method: str, context: Any) -> None:
-        """Set CALLER, or end the call."""
+        """Set CALLER, or abort the call if it is not allowed."""
         try:
             CALLER.set(self._admit(method, context))
         except KubefortError as error:
-            LOG.warning("call refused", method=method, peer=context.peer(), why=error.message)
+            LOG.warning("call refused", method=method, peer=context.peer(), error=error.message)
             await _abort(context, error)
 
     def _unary(self, method: str, inner: Handler) -> Handler:

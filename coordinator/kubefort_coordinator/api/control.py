@@ -1,4 +1,4 @@
-"""What operators ask for."""
+"""The control service, which handles operator requests."""
 
 from __future__ import annotations
 
@@ -35,11 +35,11 @@ from kubefort_coordinator.state.records import SnapshotRecord
 from kubefort_coordinator.util import memory
 
 LIVENESS_TIMEOUT_S = 20.0
-"""How long an agent may take to hear that it is paused: it ends first what it is just doing."""
+"""Seconds that an agent has to acknowledge a pause. It finishes its current step first."""
 
 
 class Control(ControlServiceServicer):
-    """Served to operators only."""
+    """The control service. Only operators may call it."""
 
     def __init__(self, coordinator: Coordinator, runner: Runner) -> None:
         self._coordinator = coordinator
@@ -85,14 +85,16 @@ class Control(ControlServiceServicer):
     async def GetOverview(self, request: wire.GetOverviewRequest, context: Any) -> wire.GetOverviewResponse:
         checked = await cluster_health.check(self._coordinator) if request.check_health else None
         hosts, sessions = self._coordinator.records.hosts(), self._coordinator.sessions
-        away = [host for host in hosts if not sessions.session(host.name).connections]
-        answers = await asyncio.gather(*(is_reachable(host.address) for host in away))
-        silent = {host.name for host, answer in zip(away, answers, strict=True) if not answer}
-        overview = cluster_health.with_health(self.overview(silent), *checked) if checked else self.overview(silent)
+        disconnected = [host for host in hosts if not sessions.session(host.name).connections]
+        answers = await asyncio.gather(*(is_reachable(host.address) for host in disconnected))
+        unreachable = {host.name for host, answer in zip(disconnected, answers, strict=True) if not answer}
+        overview = (
+            cluster_health.with_health(self.overview(unreachable), *checked) if checked else self.overview(unreachable)
+        )
         return wire.GetOverviewResponse(overview=document.encode(overview))
 
-    def overview(self, silent: Collection[str] = ()) -> Overview:
-        """Everything known, as one document; `silent` hosts do not answer at all."""
+    def overview(self, unreachable: Collection[str] = ()) -> Overview:
+        """Return the state of the cluster as one document. `unreachable` hosts do not respond on the network."""
         coordinator = self._coordinator
         record = coordinator.records.cluster()
         hosts = []
@@ -119,7 +121,7 @@ class Control(ControlServiceServicer):
                     refusal=session.refused,
                     refused_hint=session.refused_hint,
                     diverged=tuple(coordinator.fencing.diverged_fields(host.name)),
-                    unreachable=host.name in silent,
+                    unreachable=host.name in unreachable,
                 )
             )
         return Overview(
@@ -129,7 +131,7 @@ class Control(ControlServiceServicer):
             hosts=tuple(hosts),
             operations=tuple(self._runner.states()),
             previous_version=record.upgrade.old if record and record.upgrade else "",
-            snapshots=tuple(map(_seen, coordinator.records.snapshots())),
+            snapshots=tuple(map(_snapshot_overview, coordinator.records.snapshots())),
             backup=backup_coverage.last_backup(coordinator.directory, coordinator.records),
             store=coordinator.store_kind,
             address=coordinator.records.settings().address,
@@ -151,15 +153,15 @@ class Control(ControlServiceServicer):
             await self._coordinator.changed.wait(seen)
 
     async def ReadLog(self, request: wire.ReadLogRequest, context: Any) -> AsyncIterator[wire.ReadLogResponse]:
-        query = document.decode(request.query, LogQuery, "the question for a log")
+        query = document.decode(request.query, LogQuery, "the log query")
         require_run_mode(self._coordinator.publisher.spec(request.host), query.component)
         if self._coordinator.sessions.session(request.host).connections <= 0:
             raise Unavailable(
-                f"the agent of {request.host} is not connected, and its logs are read by it",
-                f"on {request.host}: `systemctl status kubefort-agent`",
+                f"cannot read logs: the agent on {request.host} is not connected",
+                f"run `systemctl status kubefort-agent` on {request.host}",
             )
-        async with contextlib.aclosing(self._coordinator.logs.read(request.host, query)) as portions:
-            async for lines in portions:
+        async with contextlib.aclosing(self._coordinator.logs.read(request.host, query)) as batches:
+            async for lines in batches:
                 yield wire.ReadLogResponse(lines=lines)
 
     async def CreateToken(self, request: wire.CreateTokenRequest, context: Any) -> wire.CreateTokenResponse:
@@ -167,8 +169,8 @@ class Control(ControlServiceServicer):
             raise InvalidInput(f"role {request.role!r} is not one of {', '.join(get_args(Role))}")
         role = cast(Role, request.role)
         token = self._coordinator.tokens.create(role, request.lifetime_s, request.uses)
-        settings, pin = self._coordinator.records.settings(), self._coordinator.pki.ca_cert_hash
-        command = f"kfctl join {settings.address} --token {token} --ca-cert-hash {pin}"
+        settings, ca_cert_hash = self._coordinator.records.settings(), self._coordinator.pki.ca_cert_hash
+        command = f"kfctl join {settings.address} --token {token} --ca-cert-hash {ca_cert_hash}"
         return wire.CreateTokenResponse(token=token, join_command=command)
 
     async def ListTokens(self, request: wire.ListTokensRequest, context: Any) -> wire.ListTokensResponse:
@@ -183,7 +185,7 @@ class Control(ControlServiceServicer):
 
     async def DeleteToken(self, request: wire.DeleteTokenRequest, context: Any) -> wire.DeleteTokenResponse:
         if not self._coordinator.records.delete_token(request.id.partition(".")[0]):
-            raise Refused(f"there is no token {request.id}", "see `kfctl token list`")
+            raise Refused(f"token {request.id} not found", "run `kfctl token list`")
         return wire.DeleteTokenResponse()
 
     async def ListOperators(self, request: wire.ListOperatorsRequest, context: Any) -> wire.ListOperatorsResponse:
@@ -197,7 +199,7 @@ class Control(ControlServiceServicer):
 
     async def RevokeOperator(self, request: wire.RevokeOperatorRequest, context: Any) -> wire.RevokeOperatorResponse:
         if not self._coordinator.records.delete_operator(request.name):
-            raise Refused(f"there is no operator {request.name}", "see `kfctl operator list`")
+            raise Refused(f"operator {request.name} not found", "run `kfctl operator list`")
         self._coordinator.events.record(
             "", "OperatorRevoked", f"{CALLER.get().name} revoked {request.name}", warning=True
         )
@@ -206,29 +208,29 @@ class Control(ControlServiceServicer):
     async def RevokeHost(self, request: wire.RevokeHostRequest, context: Any) -> wire.RevokeHostResponse:
         self._coordinator.records.require_host(request.name)
         self._coordinator.publisher.update_host(request.name, key_hashes=())
-        message = f"{CALLER.get().name} revoked the identity of {request.name}"
+        message = f"{CALLER.get().name} revoked the client certificate of {request.name}"
         self._coordinator.events.record(request.name, "HostRevoked", message, warning=True)
         return wire.RevokeHostResponse()
 
     async def PauseHost(self, request: wire.PauseHostRequest, context: Any) -> wire.PauseHostResponse:
         coordinator, name, who = self._coordinator, request.name, CALLER.get().name
         if not coordinator.records.require_host(name).joined:
-            raise Refused(f"{name} is no node of the cluster yet", "see `kfctl nodes`")
+            raise Refused(f"{name} has not joined the cluster yet", "run `kfctl nodes` to see its state")
         until = coordinator.clock() + request.seconds if request.seconds > 0 else 0.0
         coordinator.publisher.update_host(name, paused_until=until)
-        what = f"paused {name} for {request.seconds:.0f} s" if until else f"ended the pause of {name}"
+        what = f"paused {name} for {request.seconds:.0f} s" if until else f"unpaused {name}"
         coordinator.events.record(name, "Paused" if until else "Unpaused", f"{who} {what}")
         try:
-            await within(LIVENESS_TIMEOUT_S, self._heard(name))
+            await within(LIVENESS_TIMEOUT_S, self._wait_until_observed(name))
         except TimeoutError as error:
             raise Unavailable(
-                f"that is recorded, but the agent of {name} has not heard it yet: it is busy, or not connected",
-                f"it will, by itself; see `kfctl status`, and on {name} `systemctl status kubefort-agent`",
+                f"the change is saved, but the agent on {name} has not acknowledged it: it is busy or not connected",
+                f"wait for the agent; check `kfctl status`, and `systemctl status kubefort-agent` on {name}",
             ) from error
         return wire.PauseHostResponse()
 
-    async def _heard(self, name: str) -> None:
-        """Until a host's agent acts by its newest spec."""
+    async def _wait_until_observed(self, name: str) -> None:
+        """Wait until a host's agent has observed its latest spec."""
         changed, sessions = self._coordinator.changed, self._coordinator.sessions
         while True:
             seen, session = changed.count, sessions.session(name)
@@ -242,10 +244,10 @@ class Control(ControlServiceServicer):
         cluster = coordinator.records.require_cluster().cluster
         control_planes = coordinator.hosts.control_planes()
         if not control_planes or not cluster.endpoint:
-            raise Refused("the cluster has no control plane yet", "wait for `kfctl init` to end")
+            raise Refused("the cluster has no control plane yet", "wait for `kfctl init` to finish")
         wanted = certificate("admin.conf", cluster, node_of(cluster, control_planes[0]))
         if wanted is None:
-            raise Refused("there is no administrator's certificate")
+            raise Refused("cannot issue a kubeconfig: no certificate is defined for admin.conf")
         ca = coordinator.credentials.ca("kubernetes")
         return wire.IssueKubeconfigResponse(
             certificate=ca.sign(request.csr, wanted.common_name, wanted.organizations),
@@ -274,5 +276,5 @@ class Control(ControlServiceServicer):
         )
 
 
-def _seen(record: SnapshotRecord) -> SnapshotOverview:
+def _snapshot_overview(record: SnapshotRecord) -> SnapshotOverview:
     return SnapshotOverview(**{name: getattr(record, name) for name in SnapshotOverview.__struct_fields__})

@@ -1,4 +1,4 @@
-"""Enrolment: a token for an identity."""
+"""The enrolment service, which exchanges a join token for a client certificate."""
 
 from __future__ import annotations
 
@@ -25,43 +25,43 @@ from kubefort_coordinator.desired.render import free_pod_index, pod_cidrs, reach
 from kubefort_coordinator.engine.runner import Runner
 from kubefort_coordinator.state.records import ClusterRecord, HostRecord, TokenRecord
 
-GONE_S = 35.0
-"""How long a host that stopped its agent, or lost its power, may still look connected: longer than keepalive takes."""
+DISCONNECT_TIMEOUT_S = 35.0
+"""Seconds to wait for the connection of a stopped or powered-off host to close; longer than the keepalive timeout."""
 
 
 def check_unique(facts: Facts, hosts: list[HostRecord]) -> HostRecord | None:
-    """The record of this very host where it enrolled before; raises Refused where another one is like it."""
+    """Return the host's record if it enrolled before. Raises Refused if another has its name, machine-id or address."""
     for other in hosts:
         same = other.name == facts.hostname, bool(facts.machine_id) and other.facts.machine_id == facts.machine_id
         if all(same):
             return other
         if same[0]:
             raise Refused(
-                f"there is another host named {facts.hostname} (its machine-id is not this one's)",
-                f"give this host another name, or remove the other one with `kfctl reset {other.name}`",
+                f"another host named {facts.hostname} already exists with a different machine-id",
+                f"rename this host, or remove the other one with `kfctl reset {other.name}`",
             )
         if same[1]:
             raise Refused(
-                f"this host has the machine-id of {other.name}",
-                "make a new one: `rm /etc/machine-id /var/lib/dbus/machine-id; systemd-machine-id-setup`, then reboot",
+                f"this host has the same machine-id as {other.name}",
+                "run `rm /etc/machine-id /var/lib/dbus/machine-id; systemd-machine-id-setup`, then reboot",
             )
         if other.address == facts.address:
-            raise Refused(f"{other.name} has the address {facts.address} already", "give this host another address")
+            raise Refused(f"address {facts.address} is already used by {other.name}", "give this host another address")
     return None
 
 
 def check_families(cluster: Cluster, host: HostRecord) -> None:
-    """Raises Refused where pods have IPv4 and IPv6 addresses, and the host has only one of both."""
+    """Raise Refused if the cluster is dual-stack and the host has an address in only one family."""
     if second_address(cluster, host) is None:
         missing = "IPv4" if ":" in host.address else "IPv6"
         raise Refused(
-            f"pods have IPv4 and IPv6 addresses, and {host.name} has no {missing} address by which others reach them",
-            "give it one in the network that its other address is in: `ip address add ADDRESS/PREFIX dev INTERFACE`",
+            f"the cluster is dual-stack, but {host.name} has no {missing} address through which to route to its pods",
+            "add one on the same network as its other address: `ip address add ADDRESS/PREFIX dev INTERFACE`",
         )
 
 
 class Enrolment(EnrolmentServiceServicer):
-    """Served without client certificates."""
+    """The enrolment service. Callers authenticate with a join token instead of a client certificate."""
 
     def __init__(self, coordinator: Coordinator, runner: Runner) -> None:
         self._coordinator = coordinator
@@ -70,33 +70,33 @@ class Enrolment(EnrolmentServiceServicer):
     async def Enrol(self, request: wire.EnrolRequest, context: Any) -> wire.EnrolResponse:
         coordinator = self._coordinator
         facts = document.decode(request.facts, Facts, "the host's facts")
-        # Whoever shows the key of the host that enrolled with it lost our answer: his token is good once more.
+        # A caller with the key of an enrolled host missed the first response, so accept its used token again.
         before = coordinator.records.host(facts.hostname)
-        pin = identity.public_key_hash(load_csr(request.csr))
-        again = before is not None and pin in before.key_hashes
-        check_token = partial(coordinator.tokens.check, request.token, CALLER.get().address, spent_before=again)
+        key_hash = identity.public_key_hash(load_csr(request.csr))
+        is_retry = before is not None and key_hash in before.key_hashes
+        check_token = partial(coordinator.tokens.check, request.token, CALLER.get().address, spent_before=is_retry)
         check_token()
         check_clock(facts.hostname, request.time, coordinator.clock())
         check_host_name(facts.hostname)
         coordinator.records.require_cluster()
-        if check_unique(facts, coordinator.records.hosts()) is not None and not again:
-            await self._until_gone(facts.hostname)
-        # Nothing is awaited from here on: what is found now stays so.
+        if check_unique(facts, coordinator.records.hosts()) is not None and not is_retry:
+            await self._wait_for_disconnect(facts.hostname)
+        # No awaits from here on, so the state cannot change between the checks and the update.
         token, cluster = check_token(), coordinator.records.require_cluster()
         known = check_unique(facts, coordinator.records.hosts())
         certificate = coordinator.pki.fleet_ca.sign(request.csr, facts.hostname, (identity.AGENTS,))
         with coordinator.publisher.transaction():
-            if not again:
+            if not is_retry:
                 coordinator.tokens.consume(token)
-            host = self._record(facts, token, cluster, known, pin, tuple(request.ignored_checks))
+            host = self._record(facts, token, cluster, known, key_hash, tuple(request.ignored_checks))
             host = msgspec.structs.replace(host, certificate_not_after=identity.not_after(certificate))
             check_families(cluster.cluster, host)
-            replace_failed = request.bare and not again and self._lost(cluster, host)
+            replace_failed = request.bare and not is_retry and self._must_rejoin(cluster, host)
             if replace_failed:
                 host = msgspec.structs.replace(host, stage="enrolled", joined=False, etcd=None, adopted=False)
             coordinator.records.put_host(host)
             operation = self._operation(cluster, host, replace_failed=replace_failed)
-        self._tell(host, known, again=again)
+        self._record_event(host, known, is_retry=is_retry)
         return wire.EnrolResponse(
             certificate=certificate,
             ca=coordinator.pki.fleet_ca.certificate,
@@ -105,16 +105,16 @@ class Enrolment(EnrolmentServiceServicer):
             member=host.joined and not operation,
         )
 
-    def _tell(self, host: HostRecord, known: HostRecord | None, *, again: bool) -> None:
+    def _record_event(self, host: HostRecord, known: HostRecord | None, *, is_retry: bool) -> None:
         who, where = f"{host.name} ({host.role}, {host.address})", f"from {CALLER.get().address}"
-        if known is None or again:
+        if known is None or is_retry:
             self._coordinator.events.record(host.name, "HostEnrolled", f"{who} enrolled {where}")
         else:
-            message = f"{who} was admitted again {where}: its key is a new one, the one before is worthless"
+            message = f"{who} re-enrolled {where} with a new key; its previous client certificate is revoked"
             self._coordinator.events.record(host.name, "HostReadmitted", message, warning=True)
 
-    async def _until_gone(self, name: str) -> None:
-        """Raises Refused where a host stays connected: a token does not take the place of one that is there."""
+    async def _wait_for_disconnect(self, name: str) -> None:
+        """Wait for a host to disconnect. Raises Refused if it does not: a token cannot replace a connected host."""
         changed, sessions = self._coordinator.changed, self._coordinator.sessions
 
         async def gone() -> None:
@@ -122,27 +122,27 @@ class Enrolment(EnrolmentServiceServicer):
                 await changed.wait(changed.count)
 
         try:
-            await within(GONE_S, gone())
+            await within(DISCONNECT_TIMEOUT_S, gone())
         except TimeoutError as error:
             raise Refused(
-                f"{name} is connected with the identity it has, and a token does not replace that",
-                f"if this is a copy of {name}, give it another name and machine-id; if the key of {name} is in strange "
-                f"hands, make it worthless first: `kfctl node revoke {name}`",
+                f"cannot enrol {name}: a host with that name is still connected",
+                f"if this host is a clone of {name}, change its hostname and machine-id; if the key of {name} is "
+                f"compromised, run `kfctl node revoke {name}` first",
             ) from error
 
-    def _lost(self, cluster: ClusterRecord, host: HostRecord) -> bool:
-        """Whether a host that has nothing of the cluster any more had something; raises Refused where that was all."""
+    def _must_rejoin(self, cluster: ClusterRecord, host: HostRecord) -> bool:
+        """Return whether a host with no cluster state must rejoin. Raises Refused if it had the only etcd data."""
         if not reaches(host, "prepared") or (not cluster.bootstrapped and cluster.entry(host.name) is not None):
             return False
         others = [each for each in self._coordinator.hosts.control_planes("etcd") if each.name != host.name]
-        message = f"{host.name} was a member and has nothing of the cluster any more: it joins anew"
+        message = f"{host.name} has lost its cluster state and will rejoin"
         if host.etcd is not None and not others:
             if not any(each.verified for each in self._coordinator.records.snapshots()):
                 raise Refused(
-                    f"{host.name} had the only etcd member, and its data are gone: so is the cluster",
-                    f"forget it with `kfctl reset {host.name} --force`, then make another one with `kfctl init`",
+                    f"cannot recover the cluster: {host.name} lost the only etcd member, and no snapshot exists",
+                    f"run `kfctl reset {host.name} --force`, then create a new cluster with `kfctl init`",
                 )
-            message += ", when `kfctl etcd restore SNAPSHOT` has brought back etcd's data"
+            message += " after you run `kfctl etcd restore SNAPSHOT`"
         self._coordinator.events.record(host.name, "HostLost", message, warning=True)
         return True
 
@@ -152,40 +152,40 @@ class Enrolment(EnrolmentServiceServicer):
         token: TokenRecord,
         cluster: ClusterRecord,
         known: HostRecord | None,
-        pin: str,
+        key_hash: str,
         ignored: tuple[str, ...],
     ) -> HostRecord:
         entry = cluster.entry(facts.hostname)
         if entry is not None and entry.role != token.role:
             raise Refused(
-                f"{facts.hostname} is a {entry.role} in cluster.yaml, and this token is for a {token.role}",
-                f"make one with `kfctl token create --role {entry.role}`",
+                f"{facts.hostname} has the role {entry.role} in cluster.yaml, but this token is for a {token.role}",
+                f"run `kfctl token create --role {entry.role}`",
             )
         if known is not None:
             if known.role != token.role:
                 raise Refused(
-                    f"{known.name} is a {known.role} already, and this token is for a {token.role}",
-                    f"make one with `kfctl token create --role {known.role}`, or `kfctl reset {known.name}` first",
+                    f"{known.name} is already enrolled as a {known.role}, but this token is for a {token.role}",
+                    f"run `kfctl token create --role {known.role}`, or run `kfctl reset {known.name}` first",
                 )
             return msgspec.structs.replace(
                 known,
                 facts=facts,
-                key_hashes=(pin,),
+                key_hashes=(key_hash,),
                 observed_generation=0,
                 ignored_checks=ignored or known.ignored_checks,
             )
         index = free_pod_index(self._coordinator.records.hosts())
         pod_cidrs(cluster.cluster, index)
-        marks = cluster.labels_and_taints_of(facts.hostname)
+        declared = cluster.labels_and_taints_of(facts.hostname)
         return HostRecord(
             name=facts.hostname,
             role=token.role,
             address=(entry.address if entry and entry.address else facts.address),
             facts=facts,
             pod_index=index,
-            key_hashes=(pin,),
-            labels=marks.labels,
-            taints=marks.taints,
+            key_hashes=(key_hash,),
+            labels=declared.labels,
+            taints=declared.taints,
             run_modes=entry.run_modes if entry else {},
             key_step=cluster.rotation.done if cluster.rotation else "",
             overrides=cluster.overrides,
@@ -194,7 +194,7 @@ class Enrolment(EnrolmentServiceServicer):
         )
 
     def _operation(self, cluster: ClusterRecord, host: HostRecord, *, replace_failed: bool) -> str:
-        """The id of the operation that makes the host a member, begun where there is none yet, or `anew`."""
+        """Start or resume the host's join operation and return its ID; "" if the host does not need one."""
         if replace_failed:
             return self._runner.begin(
                 "join", JoinArguments(host.name), replace_failed=True, requested_by=f"host/{host.name}"

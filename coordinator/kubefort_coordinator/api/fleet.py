@@ -1,4 +1,4 @@
-"""What agents ask for, each for its own host."""
+"""The fleet service, which handles agent requests."""
 
 from __future__ import annotations
 
@@ -34,19 +34,19 @@ from kubefort_coordinator.pki.keystore import may_fetch
 from kubefort_coordinator.state.records import OperatorRecord
 
 PROTOCOL, OLDEST = 1, 1
-"""What this coordinator speaks, and the oldest protocol of agents that it still understands."""
+"""The coordinator's protocol version, and the oldest agent protocol version that it supports."""
 
 LOG = log.get("fleet")
 
 
 class Fleet(FleetServiceServicer):
-    """The caller is the host that its certificate names."""
+    """The fleet service. Each agent can act only for the host that its client certificate names."""
 
     def __init__(self, coordinator: Coordinator, runner: Runner) -> None:
         self._coordinator = coordinator
         self._runner = runner
-        self._strangers: set[str] = set()
-        self._paces: dict[str, throttle.RateLimiter] = {}
+        self._refusal_reported: set[str] = set()
+        self._limiters: dict[str, throttle.RateLimiter] = {}
 
     async def Connect(
         self, request_iterator: AsyncIterator[wire.ConnectRequest], context: Any
@@ -54,12 +54,12 @@ class Fleet(FleetServiceServicer):
         host = CALLER.get().name
         hello = await anext(request_iterator, None)
         if hello is None or hello.WhichOneof("message") != "hello":
-            raise InvalidInput("the first message of a connection is a hello")
-        self._protocol(host, hello.hello)
-        self._machine(host, hello.hello.machine_id)
-        self._disk(host, hello.hello.generation)
-        self._clock(host, hello.hello.time)
-        self._meet(host, hello.hello)
+            raise InvalidInput("the first message of a connection must be a hello")
+        self._check_protocol(host, hello.hello)
+        self._check_machine_id(host, hello.hello.machine_id)
+        self._check_generation(host, hello.hello.generation)
+        self._check_clock(host, hello.hello.time)
+        self._handshake(host, hello.hello)
         session = self._coordinator.sessions.session(host)
         session.holds, session.checks = hello.hello.holds, hello.hello.checks
         session.checks_health = hello.hello.checks_health
@@ -69,27 +69,29 @@ class Fleet(FleetServiceServicer):
             async for message in self._messages(host, reader):
                 yield message
         finally:
-            # First, for a second cancellation may end what is awaited here: the host would look connected for ever.
+            # Do this first: a second cancellation could interrupt the await, and the host would stay connected forever.
             self._coordinator.sessions.disconnected(host, counted)
             reader.cancel()
             await asyncio.wait({reader})
 
-    def _protocol(self, host: str, hello: wire.Hello) -> None:
-        """Raises Refused where agent and coordinator do not understand each other; operators are told once."""
+    def _check_protocol(self, host: str, hello: wire.Hello) -> None:
+        """Raise Refused if the agent's protocol version is not supported. Records one event per host."""
         if OLDEST <= hello.protocol <= PROTOCOL:
-            self._strangers.discard(host)
+            self._refusal_reported.discard(host)
             return
-        theirs = f"kubefort-agent {hello.version} of {host} speaks protocol {hello.protocol}"
-        ours = f"this coordinator, {kubefort.__version__}, {OLDEST} to {PROTOCOL}"
+        found = f"kubefort-agent {hello.version} on {host} uses protocol {hello.protocol}"
+        supported = f"coordinator {kubefort.__version__} supports {OLDEST} to {PROTOCOL}"
         newer = hello.protocol > PROTOCOL
-        error = Refused(f"{theirs}, {ours}", f"upgrade {'the coordinator' if newer else f'the agent of {host}'}")
-        if host not in self._strangers:
-            self._strangers.add(host)
+        error = Refused(
+            f"{found}, but {supported}", f"upgrade {'the coordinator' if newer else f'the agent on {host}'}"
+        )
+        if host not in self._refusal_reported:
+            self._refusal_reported.add(host)
             self._coordinator.events.record(host, "ProtocolMismatch", f"{error.message}: {error.hint}", warning=True)
         raise error
 
-    def _machine(self, host: str, machine_id: str) -> None:
-        """Raises Refused where another machine shows a host's identity: a copy of its disk would do what it does."""
+    def _check_machine_id(self, host: str, machine_id: str) -> None:
+        """Raise Refused if another machine presents the host's certificate: a clone would act as the same host."""
         session, known = (
             self._coordinator.sessions.session(host),
             self._coordinator.records.require_host(host).facts.machine_id,
@@ -98,28 +100,28 @@ class Fleet(FleetServiceServicer):
             session.refused = session.refused_hint = ""
             return
         error = Refused(
-            f"a machine with the machine-id {machine_id} shows the identity of {host}, whose machine-id is {known}",
-            f"if it is {host}: put the old one back there, `echo {known} >/etc/machine-id`, and reboot\n"
-            f"if it is a copy of {host}: `kfctl reset --local` there, then let it join under a name of its own",
+            f"the client certificate of {host} is used by a machine with machine-id {machine_id} (expected {known})",
+            f"if that machine is {host}, run `echo {known} >/etc/machine-id` on it and reboot\n"
+            f"if it is a clone of {host}, run `kfctl reset --local` on it, then join it under a different name",
         )
         if not session.refused:
             self._coordinator.events.record(host, "HostRefused", f"{error.message}: {error.hint}", warning=True)
         session.refused, session.refused_hint = error.message, error.hint
         raise error
 
-    def _disk(self, host: str, generation: int) -> None:
-        """An agent keeps each spec on its disk before it acts on it: one that has an older spec has an older disk."""
+    def _check_generation(self, host: str, generation: int) -> None:
+        """Detect a restored disk. An agent saves each spec before acting on it, so its generation never decreases."""
         reached = self._coordinator.records.require_host(host).observed_generation
         if 0 < generation < reached:
             message = (
-                f"{host} came back with an older copy of its disk: it has generation {generation}, and had {reached}. "
-                "What its pods kept there since is lost; an etcd member that lost what it had acknowledged is rebuilt"
+                f"{host} reconnected with an older copy of its disk (generation {generation}, was {reached}). Data "
+                "that its pods wrote since then is lost; an etcd member that lost acknowledged writes will be rebuilt"
             )
             self._coordinator.events.record(host, "HostGenerationRegressed", message, warning=True)
             self._coordinator.publisher.update_host(host, observed_generation=generation)
 
-    def _reached(self, host: str, status: NodeStatus) -> None:
-        """Note what a member has; on its way there it changes too often for that."""
+    def _record_generation(self, host: str, status: NodeStatus) -> None:
+        """Record the generation of a converged node. While a host joins, it changes too often to be worth storing."""
         record = self._coordinator.records.host(host)
         if (
             record is not None
@@ -131,7 +133,7 @@ class Fleet(FleetServiceServicer):
                 msgspec.structs.replace(record, observed_generation=status.observed_generation)
             )
 
-    def _meet(self, host: str, hello: wire.Hello) -> None:
+    def _handshake(self, host: str, hello: wire.Hello) -> None:
         try:
             held = document.decode(hello.spec, NodeSpec, f"spec of {host}") if hello.spec else None
         except InvalidInput as error:
@@ -140,21 +142,21 @@ class Fleet(FleetServiceServicer):
         try:
             self._coordinator.fencing.handshake(host, hello.term, hello.generation, held)
         except Refused as error:
-            if host not in self._strangers:
-                self._strangers.add(host)
+            if host not in self._refusal_reported:
+                self._refusal_reported.add(host)
                 self._coordinator.events.record(
                     host, "CoordinatorReplaced", f"{error.message}: {error.hint}", warning=True
                 )
             raise
 
-    def _clock(self, host: str, time: float) -> None:
+    def _check_clock(self, host: str, time: float) -> None:
         try:
             check_clock(host, time, self._coordinator.clock())
         except Refused as error:
             self._coordinator.events.record(host, "ClockSkew", error.message, warning=True)
 
     async def _messages(self, host: str, reader: asyncio.Task[None]) -> AsyncIterator[wire.ConnectResponse]:
-        """Every new spec, and every question."""
+        """Yield each new spec and each pending request for the host."""
         changed = self._coordinator.publisher.notifier(host)
         reader.add_done_callback(lambda _: changed.notify())
         sent = 0
@@ -162,13 +164,13 @@ class Fleet(FleetServiceServicer):
         while not reader.done():
             seen = changed.count
             check_key(CALLER.get(), self._coordinator.records)
-            leads = self._coordinator.fencing.may_send_spec(host)
+            may_send = self._coordinator.fencing.may_send_spec(host)
             spec = self._coordinator.publisher.spec(host)
-            if leads and spec.generation > sent:
+            if may_send and spec.generation > sent:
                 sent = spec.generation
                 yield wire.ConnectResponse(spec=document.encode(spec))
                 continue
-            questions = dict(self._questions(host))
+            questions = dict(self._pending_requests(host))
             for id, question in questions.items():
                 if id not in asked:
                     yield question
@@ -177,7 +179,7 @@ class Fleet(FleetServiceServicer):
         if not reader.cancelled() and (error := reader.exception()) is not None:
             raise error
 
-    def _questions(self, host: str) -> Iterator[tuple[str, wire.ConnectResponse]]:
+    def _pending_requests(self, host: str) -> Iterator[tuple[str, wire.ConnectResponse]]:
         for id in self._coordinator.holds.pending(host):
             yield id, wire.ConnectResponse(hold=wire.HoldRequests(id=id))
         for id, upgrade in self._coordinator.remote_checks.pending(host).items():
@@ -193,7 +195,7 @@ class Fleet(FleetServiceServicer):
             if what == "status":
                 status = document.decode(message.status, NodeStatus, f"status of {host}")
                 self._coordinator.sessions.status(host, status)
-                self._reached(host, status)
+                self._record_generation(host, status)
                 self_upgrade.evaluate(self._coordinator, host, status)
             elif what == "event":
                 event = document.decode(message.event, Event, f"event of {host}")
@@ -202,7 +204,7 @@ class Fleet(FleetServiceServicer):
     async def SignCertificate(self, request: wire.SignCertificateRequest, context: Any) -> wire.SignCertificateResponse:
         spec = self._coordinator.publisher.spec(CALLER.get().name)
         if not spec.reaches("etcd"):
-            raise Refused(f"{spec.node.name} gets no certificates before it joins the cluster")
+            raise Refused(f"cannot sign a certificate for {spec.node.name}: it has not joined the cluster")
         wanted = certificate(request.name, spec.cluster, spec.node, spec.peers)
         if wanted is None:
             raise Refused(f"{spec.node.name} has no certificate named {request.name}")
@@ -222,28 +224,28 @@ class Fleet(FleetServiceServicer):
     async def FetchSecret(self, request: wire.FetchSecretRequest, context: Any) -> wire.FetchSecretResponse:
         spec = self._coordinator.publisher.spec(CALLER.get().name)
         if not spec.reaches("etcd") or not may_fetch(spec.node.role, request.name):
-            raise Refused(f"{spec.node.name} ({spec.node.role}) may not have {request.name}")
+            raise Refused(f"{spec.node.name} ({spec.node.role}) may not fetch {request.name}")
         return wire.FetchSecretResponse(content=self._coordinator.credentials.secret(request.name, spec.node.name))
 
     async def FetchArtifact(
         self, request: wire.FetchArtifactRequest, context: Any
     ) -> AsyncIterator[wire.FetchArtifactResponse]:
         rate = throttle.limit(self._coordinator.records)
-        pace = self._paces.setdefault(CALLER.get().name, throttle.RateLimiter())
+        limiter = self._limiters.setdefault(CALLER.get().name, throttle.RateLimiter())
         async with self._file(request.sha256) as path:
             async for chunk in _chunks(path, request.offset):
                 if rate:
-                    await asyncio.sleep(pace.delay(len(chunk), rate, self._coordinator.monotonic()))
+                    await asyncio.sleep(limiter.delay(len(chunk), rate, self._coordinator.monotonic()))
                 yield wire.FetchArtifactResponse(chunk=chunk)
 
     @contextlib.asynccontextmanager
     async def _file(self, sha256: str) -> AsyncIterator[Path]:
-        """An artifact. The data of etcd, which hold every secret, are only for the host that shall restore them."""
+        """Yield the path of an artifact. Only a host that must restore a snapshot gets it decrypted: it has Secrets."""
         coordinator = self._coordinator
         for record in coordinator.records.snapshots():
             if sha256 == record.sha256:
                 if not snapshots.path(coordinator, record).exists():
-                    lost = f"this coordinator has no file of the snapshot {record.name}, which another one made"
+                    lost = f"the file of snapshot {record.name} is missing on this coordinator (another one saved it)"
                     coordinator.events.record(CALLER.get().name, "SnapshotMissing", lost, warning=True)
                     raise Refused(lost)
                 if not record.verified:
@@ -282,15 +284,15 @@ class Fleet(FleetServiceServicer):
     async def RenewIdentity(self, request: wire.RenewIdentityRequest, context: Any) -> wire.RenewIdentityResponse:
         caller, coordinator = CALLER.get(), self._coordinator
         signed = coordinator.pki.fleet_ca.sign(request.csr, caller.name, (caller.organization,))
-        pin = identity.certificate_hash(signed)
+        key_hash = identity.certificate_hash(signed)
         if caller.organization == identity.OPERATORS:
             operator = coordinator.records.operator(caller.name)
             known = operator.key_hashes if operator else ()
-            coordinator.records.put_operator(OperatorRecord(caller.name, tuple(dict.fromkeys((pin, *known)))))
+            coordinator.records.put_operator(OperatorRecord(caller.name, tuple(dict.fromkeys((key_hash, *known)))))
         else:
             host = coordinator.records.require_host(caller.name)
-            # The one before stays good until the agent has written the new one and shown it.
-            known = tuple(dict.fromkeys((pin, *host.key_hashes)))[:2]
+            # The previous key stays valid until the agent has saved and presented the new one.
+            known = tuple(dict.fromkeys((key_hash, *host.key_hashes)))[:2]
             coordinator.publisher.update_host(
                 host.name, key_hashes=known, certificate_not_after=identity.not_after(signed)
             )

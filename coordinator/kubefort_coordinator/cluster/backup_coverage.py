@@ -23,7 +23,7 @@ _REPLACEABLE = ("secrets/vip-key-", "secrets/store-key-")
 
 
 class Receipt(document.Document, frozen=True):
-    """A backup: `taken` in seconds since 1970; `keys` (file name) and `state` (subject) map to SHA-256 digests."""
+    """A backup: `created` in seconds since 1970; `keys` (file name) and `state` (subject) map to SHA-256 digests."""
 
     created: float
     keys: dict[str, str]
@@ -46,7 +46,7 @@ def receipt(contents: Mapping[str, bytes], records: Records, now: float) -> Rece
 
 
 def last_backup(directory: Path, records: Records) -> BackupOverview | None:
-    """Compare the last backup with the coordinator in `folder`; None if there is no readable receipt."""
+    """Compare the last backup with the coordinator in `directory`; None if there is no readable receipt."""
     try:
         then = document.decode((directory / RECEIPT).read_bytes(), Receipt, RECEIPT)
     except (OSError, InvalidInput):

@@ -1,4 +1,4 @@
-"""Nodes from which pods are kept while something is done to their host, and how they were before."""
+"""Cordon and drain nodes during an operation, and restore their previous schedulability afterwards."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ BATCH_DELAY_S = 0.1
 
 
 async def set_unschedulable(coordinator: Coordinator, name: str, unschedulable: bool) -> bool:
-    """Cordon or uncordon a node; False where there is none. Raises what the client raises."""
+    """Cordon or uncordon a node. Returns False if it does not exist. Raises the API client's errors."""
     kubernetes = coordinator.kubernetes()
     node = await kubernetes.get("Node", name)
     if node is None:
@@ -31,50 +31,55 @@ async def set_unschedulable(coordinator: Coordinator, name: str, unschedulable: 
 
 
 async def hold(coordinator: Coordinator, name: str, *, keep: bool = False) -> Cordon:
-    """Cordon a node, and write down before that how it was."""
+    """Record whether a node is already cordoned, then cordon it. With `keep`, `release` leaves it cordoned."""
     cordon = coordinator.records.require_host(name).cordon
     if cordon is None:
         node = await coordinator.kubernetes().get("Node", name)
         before = bool(((node or {}).get("spec") or {}).get("unschedulable"))
         cordon = Cordon(before, keep)
         coordinator.publisher.update_host(name, cordon=cordon)
-        coordinator.events.record(name, "Cordoned", f"{name} takes no new pods")
+        coordinator.events.record(name, "Cordoned", f"node {name} was cordoned")
     await set_unschedulable(coordinator, name, True)
     return cordon
 
 
 async def release(coordinator: Coordinator, name: str) -> None:
-    """Put a node back to how it was before `hold`."""
+    """Restore the schedulability that a node had before `hold`."""
     host = coordinator.records.host(name)
     coordinator.timers.reset("drain", name)
     if host is None or host.cordon is None:
         return
     if not host.cordon.was_cordoned and not host.cordon.keep:
         await set_unschedulable(coordinator, name, False)
-        coordinator.events.record(name, "Uncordoned", f"{name} takes pods again")
+        coordinator.events.record(name, "Uncordoned", f"node {name} was uncordoned")
     coordinator.publisher.update_host(name, cordon=None)
 
 
 async def evict_pods(coordinator: Coordinator, name: str, settings: DrainSettings) -> str:
-    """Make the pods of a held node leave: what is waited for, "" when they have. Raises KubefortError when it is late
-    and `settings` say so, or where a pod may not be moved."""
+    """Evict the pods of a cordoned node. Returns what the drain is waiting for, or "" when it is complete.
+
+    Raises KubefortError if a pod must not be evicted, or if the drain times out and `settings.on_timeout` is "stop".
+    """
     kubernetes = coordinator.kubernetes()
     pods = await drain.pods_of(kubernetes, name)
-    left = settings.timeout_s - coordinator.timers.elapsed("drain", name)
-    if not pods or (left <= 0 and settings.on_timeout == "ignore"):
+    remaining = settings.timeout_s - coordinator.timers.elapsed("drain", name)
+    if not pods or (remaining <= 0 and settings.on_timeout == "ignore"):
         return ""
-    if left <= 0 and settings.on_timeout == "delete":
+    if remaining <= 0 and settings.on_timeout == "delete":
         return _first(await drain.delete(kubernetes, pods))
-    refusals = [sentence for pod in pods if (sentence := drain.eviction_blocker(pod, settings))]
+    refusals = [blocker for pod in pods if (blocker := drain.eviction_blocker(pod, settings))]
     if refusals:
-        raise KubefortError(f"{name} cannot be drained: {'; '.join(refusals[:5])}", "move them yourself, or allow it")
+        raise KubefortError(
+            f"cannot drain node {name}: {'; '.join(refusals[:5])}",
+            "move or delete these pods, or re-run the command with the flag that allows evicting them",
+        )
     record = coordinator.records.require_cluster()
     oldest = min(parse(version_of(record, each)) for each in coordinator.hosts.control_planes())
     waits = await drain.evict(kubernetes, pods, oldest)
-    if left <= 0:
+    if remaining <= 0:
         coordinator.timers.reset("drain", name)
         raise KubefortError(
-            f"{name} is not empty after {settings.timeout_s:.0f} s, still waiting for {_first(waits)}",
+            f"cannot drain node {name}: timed out after {settings.timeout_s:.0f} s waiting for {_first(waits)}",
             "add replicas or relax the PodDisruptionBudget, or pass --on-drain-timeout=delete or =ignore; then resume",
         )
     return _first(waits)
@@ -86,7 +91,7 @@ def _first(waits: list[str]) -> str:
 
 
 def orphaned(coordinator: Coordinator) -> list[str]:
-    """Hosts whose node we hold although no running operation is about them."""
+    """Return the hosts that are still cordoned for an operation that is no longer running."""
     busy = {
         name for record in coordinator.records.operations() if record.state.status == "running" for name in record.hosts
     }
@@ -94,7 +99,7 @@ def orphaned(coordinator: Coordinator) -> list[str]:
 
 
 async def run(coordinator: Coordinator) -> None:
-    """For ever: nodes that an operation left held when it failed, was aborted or paused, get their state back."""
+    """Release the nodes that a failed, aborted or paused operation left cordoned. Runs until cancelled."""
     while True:
         seen = coordinator.changed.count
         names = orphaned(coordinator)
@@ -102,6 +107,6 @@ async def run(coordinator: Coordinator) -> None:
             try:
                 await release(coordinator, name)
             except KubefortError as error:
-                LOG.warning("the node is still cordoned", host=name, why=error.message)
+                LOG.warning("cannot uncordon node", host=name, error=error.message)
         await coordinator.changed.wait(seen, RETRY_INTERVAL_S if orphaned(coordinator) else None)
-        await asyncio.sleep(BATCH_DELAY_S)  # changes come in crowds, and this looks at every host
+        await asyncio.sleep(BATCH_DELAY_S)  # changes come in bursts, and each pass reads every host

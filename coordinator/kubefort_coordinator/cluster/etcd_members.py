@@ -1,4 +1,4 @@
-"""etcd's members as they are now, in the form that the rules of kubefort_coordinator.clients.etcd.quorum judge."""
+"""Query the health of etcd members for the rules in clients.etcd.quorum, and prepare a member to stop."""
 
 from __future__ import annotations
 
@@ -16,21 +16,21 @@ from kubefort_coordinator.state.records import HostRecord
 
 
 def peer_url(host: HostRecord) -> str:
-    """Where etcd's other members reach the one on this host."""
+    """Return the peer URL of the etcd member on a host."""
     return f"https://{host_port(host.address, 2380)}"
 
 
 def member_of(members: Sequence[Member], host: HostRecord) -> Member | None:
-    """The member on a host."""
+    """Return the etcd member on a host, or None."""
     return next((member for member in members if peer_url(host) in member.peer_urls), None)
 
 
 async def member_health(etcd: EtcdClient, members: Sequence[Member]) -> tuple[MemberHealth, ...]:
-    """Each member with its health: it answers, knows a leader, and reports no error or alarm."""
-    return tuple(await asyncio.gather(*(_view(etcd, member) for member in members)))
+    """Return the health of each member. A healthy member responds, has a leader, and reports no error or alarm."""
+    return tuple(await asyncio.gather(*(_health_of(etcd, member) for member in members)))
 
 
-async def _view(etcd: EtcdClient, member: Member) -> MemberHealth:
+async def _health_of(etcd: EtcdClient, member: Member) -> MemberHealth:
     name = member.name or member.peer_urls[0]
     if not member.client_urls:
         return MemberHealth(member.id, name, started=False, healthy=False, learner=member.is_learner)
@@ -44,35 +44,35 @@ async def _view(etcd: EtcdClient, member: Member) -> MemberHealth:
 
 
 async def prepare_stop(coordinator: Coordinator, host: HostRecord) -> str:
-    """Why the host's member may not stop now; "" when it may: it leads no more."""
+    """Move leadership off a host's member and return "", or return what to wait for if it cannot stop safely."""
     async with coordinator.etcd() as etcd:
         members = await etcd.members()
         own = member_of(members, host)
         if own is None:
             return ""
-        seen = await member_health(etcd, members)
-        blocker = stop_blocker(seen, own.id)
+        health = await member_health(etcd, members)
+        blocker = stop_blocker(health, own.id)
         if blocker:
-            return f"etcd to spare a member ({blocker})"
-        await transfer_leadership(coordinator, etcd, own, seen)
+            return f"etcd to tolerate stopping a member ({blocker})"
+        await transfer_leadership(coordinator, etcd, own, health)
     return ""
 
 
 async def transfer_leadership(
-    coordinator: Coordinator, etcd: EtcdClient, own: Member, seen: Sequence[MemberHealth]
+    coordinator: Coordinator, etcd: EtcdClient, own: Member, health: Sequence[MemberHealth]
 ) -> None:
-    """Where a member leads, another one does from now on: so nobody waits for an election when it stops.
+    """If `own` is the leader, transfer leadership to another member, so that stopping it causes no election.
 
-    Raft drops the writes that are on their way to a leader which hands over, and their clients get a time-out: so the
-    API servers' requests wait meanwhile. Should that fail, the heir is the first to know and loses least: so it is the
-    member behind the virtual IP, where most writes come in.
+    Raft drops proposals that are in flight during a transfer, and their clients time out, so the API servers' requests
+    are held in the meantime. In case holding fails, the member on the virtual IP holder is preferred: most writes
+    arrive there, and the new leader is the first to learn of the transfer, so it loses the fewest.
     """
-    well = [view.id for view in seen if view.healthy and not view.learner]
+    voters = [view.id for view in health if view.healthy and not view.learner]
     held = vip.holders(coordinator)
-    heirs = [view.id for view in sorted(seen, key=lambda view: view.name not in held) if view.id in well]
-    heir = next((id for id in heirs if id != own.id), None)
-    if heir is not None and own.id in well and (await etcd.status(own.client_urls[0])).leader == own.id:
-        sights = {host.name: coordinator.sessions.session(host.name) for host in coordinator.hosts.control_planes()}
-        able = [name for name, session in sights.items() if session.connections and session.holds]
-        async with coordinator.holds.pause(name for name in able if not coordinator.hosts.is_paused(name)):
-            await etcd.move_leader(own.client_urls[0], heir)
+    candidates = [view.id for view in sorted(health, key=lambda view: view.name not in held) if view.id in voters]
+    transferee = next((id for id in candidates if id != own.id), None)
+    if transferee is not None and own.id in voters and (await etcd.status(own.client_urls[0])).leader == own.id:
+        sessions = {host.name: coordinator.sessions.session(host.name) for host in coordinator.hosts.control_planes()}
+        can_hold = [name for name, session in sessions.items() if session.connections and session.holds]
+        async with coordinator.holds.pause(name for name in can_hold if not coordinator.hosts.is_paused(name)):
+            await etcd.move_leader(own.client_urls[0], transferee)

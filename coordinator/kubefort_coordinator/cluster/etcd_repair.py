@@ -1,4 +1,4 @@
-"""What of etcd the coordinator mends by itself. Judged by what agents report; the phases ask etcd once more."""
+"""Decide when to repair etcd automatically, based on agent reports. The phases confirm with etcd before they act."""
 
 from __future__ import annotations
 
@@ -14,24 +14,26 @@ from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.state.records import HostRecord
 
 CONFIRM_S = 30.0
-"""For so long a member's data must have been unusable: no restart and no slow disk looks like that."""
+"""Seconds for which a member's data must be unusable, to rule out a restart or a slow disk."""
 RETRY_INTERVAL_S = {"failed": 600.0, "succeeded": 3600.0}
-"""After how an operation ended, when it may begin again by itself. Data that are damaged again within the hour lie on a
-bad disk, and a database that is full again holds too much; what an operator aborted or paused stays so."""
+"""Seconds before a repair may be repeated automatically, by the status of the last attempt.
+
+Data that is corrupt again within an hour points to a bad disk, and a database that is full again holds too much data.
+A repair that an operator aborted or paused is never repeated."""
 
 REVISION_INTERVAL_S = 600.0
-"""Between two looks at etcd's revision."""
+"""Seconds between two checks of the etcd revision."""
 
 
 def damage(coordinator: Coordinator, host: str) -> CrashSignature | None:
-    """Why the data of a host's member cannot be used any more, by its own last words."""
+    """Return why the data of a host's member is unusable, according to its termination log; None if it is usable."""
     condition = _condition(coordinator, host)
     cause = explain("etcd", condition.log) if condition is not None and not condition.ok else None
     return cause if cause is not None and cause.unusable else None
 
 
 def reported(coordinator: Coordinator) -> dict[str, MemberHealth]:
-    """etcd's members by their hosts, as the agents see them: who is not connected does not count as healthy."""
+    """Return the health of etcd members by host, as the agents report it. A disconnected host counts as unhealthy."""
     members = [host.name for host in _hosts(coordinator) if host.etcd is not None]
     conditions = {name: _condition(coordinator, name) for name in members}
     return {
@@ -41,8 +43,11 @@ def reported(coordinator: Coordinator) -> dict[str, MemberHealth]:
 
 
 def member_to_rebuild(coordinator: Coordinator) -> RebuildEtcdArguments | None:
-    """The host whose member is lost, where nothing else goes on and the others can do without it; or that has none any
-    more, because it was away while etcd was restored."""
+    """Return the arguments to rebuild a member, if one needs it and no other operation is running.
+
+    A member needs it if its data is unusable and it can be removed safely, or if its host was offline during an etcd
+    restore and so is no longer a member.
+    """
     record = coordinator.records.cluster()
     if record is None or not record.bootstrapped:
         return None
@@ -61,20 +66,20 @@ def member_to_rebuild(coordinator: Coordinator) -> RebuildEtcdArguments | None:
 
 
 async def needs_defragmentation(coordinator: Coordinator) -> DefragmentEtcdArguments | None:
-    """Whether etcd takes no more data, because its database has reached its quota. Asked only where it is not well.
+    """Return the arguments to defragment etcd if its database has reached the quota. Queries etcd only if unhealthy.
 
-    Also while something else goes on: that may wait for a node that cannot tell etcd that it is Ready.
+    This does not wait for other operations: they may be waiting for a node whose Ready status etcd cannot store.
     """
     hosts = [host.name for host in _hosts(coordinator)]
-    sick = [name for name in hosts if (condition := _condition(coordinator, name)) and not condition.ok]
-    if not sick or not _rested(coordinator, "defragment-etcd"):
+    unhealthy = [name for name in hosts if (condition := _condition(coordinator, name)) and not condition.ok]
+    if not unhealthy or not _retry_due(coordinator, "defragment-etcd"):
         return None
     async with coordinator.etcd() as etcd:
         return DefragmentEtcdArguments() if await etcd.full_members() else None
 
 
 async def compare_revision(coordinator: Coordinator) -> None:
-    """Tell where etcd knows less than it did: a majority has an older disk, or somebody restored a copy."""
+    """Record a warning if the etcd revision has decreased: a quorum has older disks, or a snapshot was restored."""
     record, now = coordinator.records.cluster(), coordinator.clock()
     if record is None or not record.bootstrapped or 0 <= now - record.revision_time < REVISION_INTERVAL_S:
         return
@@ -82,26 +87,28 @@ async def compare_revision(coordinator: Coordinator) -> None:
         revision = await etcd.revision()
     if revision < record.revision:
         message = (
-            f"etcd's data are older than they were: revision {revision}, and it was {record.revision}. An older disk "
-            "or a copy was put back, and what was written since is gone. Where the newer disks are still there, stop "
-            "the hosts and put these back; otherwise restart kubelet on every host, which remembers newer objects"
+            f"the etcd revision decreased from {record.revision} to {revision}: an older disk or snapshot was "
+            "restored, and later writes are lost. If the newer disks still exist, stop the hosts and reattach them; "
+            "otherwise restart kubelet on every host, because it caches newer objects"
         )
         coordinator.events.record("", "EtcdRevisionRegressed", message, warning=True)
     coordinator.publisher.update_cluster(revision=revision, revision_time=now)
 
 
 def _may_try(coordinator: Coordinator, host: str) -> bool:
-    """Whether the host's agent would act now, it may keep another old copy, and the last rebuild is not too young."""
+    """Return whether the agent can act now, can keep another old data directory, and the retry interval has passed."""
     session = coordinator.sessions.session(host)
     if session.status is not None and any(each.name == LIMIT_REACHED for each in session.status.warnings):
         return False
-    there = session.connections > 0
-    return there and not coordinator.hosts.is_paused(host) and _rested(coordinator, "rebuild-etcd", host)
+    connected = session.connections > 0
+    return connected and not coordinator.hosts.is_paused(host) and _retry_due(coordinator, "rebuild-etcd", host)
 
 
-def _rested(coordinator: Coordinator, kind: str, host: str = "") -> bool:
-    """Whether the last operation of a kind (on a host) allows another one by now. What came before a restore was
-    about another etcd."""
+def _retry_due(coordinator: Coordinator, kind: str, host: str = "") -> bool:
+    """Return whether the retry interval has passed since the last operation of this kind (on `host`, if given).
+
+    Operations from before the last restore are ignored, because they concerned a different etcd cluster.
+    """
     newest_first = reversed(coordinator.records.operations())
     since = takewhile(lambda each: (each.state.kind, each.state.status) != ("etcd-restore", "succeeded"), newest_first)
     last = next((each.state for each in since if each.state.kind == kind and (not host or host in each.hosts)), None)

@@ -1,6 +1,7 @@
-"""What must be so of the whole cluster before the next host's turn. Each says what is waited for, "" where it is so.
+"""Cluster-wide health gates that must pass before a rollout continues with the next host.
 
-A condition is one function, a line in CONDITIONS, and its name in kubefort.model.operation.GateName.
+Each gate returns what it is waiting for, or "" if it passes. To add one, write a function, list it in CONDITIONS, and
+add its name to kubefort.model.operation.GateName.
 """
 
 from __future__ import annotations
@@ -19,26 +20,26 @@ from kubefort_coordinator.cluster.etcd_members import member_health
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.state.records import HealthBaseline, HostRecord
 
-MOST_FAILED = 0.01
-"""Part of the requests that may fail more than before."""
-COMMAND_S = 60.0
-ENOUGH = 3
-"""So many failed requests say something, however few there were."""
+ERROR_RATIO_MARGIN = 0.01
+"""Fraction of API requests that may fail in addition to the baseline error ratio."""
+COMMAND_TIMEOUT_S = 60.0
+TOLERATED_FAILURES = 3
+"""Number of failed requests that is always tolerated, so that a small sample does not fail the gate."""
 
 
 def participants(coordinator: Coordinator) -> list[HostRecord]:
-    """The members, but for those that the last upgrade left out: they may be off for long."""
+    """Return the members, except those that the last upgrade skipped: they may stay offline for a long time."""
     upgrade = coordinator.records.require_cluster().upgrade
     skipped = upgrade.skipped if upgrade else ()
     return [host for host in coordinator.hosts.members() if host.name not in skipped]
 
 
-async def nodes(coordinator: Coordinator, before: HealthBaseline) -> str:
-    """Every node is Ready, and every API server."""
+async def nodes(coordinator: Coordinator, baseline: HealthBaseline) -> str:
+    """Check that every node and every API server is ready."""
     found = {node["metadata"]["name"]: node for node in await coordinator.kubernetes().list("Node")}
     for host in participants(coordinator):
         if host.name not in found:
-            return f"the node {host.name} to register"
+            return f"node {host.name} to register"
         ready, why = readiness(found[host.name])
         if not ready:
             return f"node {host.name} to be Ready ({why})"
@@ -48,17 +49,17 @@ async def nodes(coordinator: Coordinator, before: HealthBaseline) -> str:
     return next((f"all API servers to be ready ({why})" for ready, why in servers if not ready), "")
 
 
-async def etcd(coordinator: Coordinator, before: HealthBaseline) -> str:
-    """Every member answers, knows a leader, and votes."""
+async def etcd(coordinator: Coordinator, baseline: HealthBaseline) -> str:
+    """Check that every etcd member responds, has a leader, and is a voting member."""
     async with coordinator.etcd() as client:
-        seen = await member_health(client, await client.members())
-    sick = [view.name for view in seen if view.learner or not view.healthy]
-    return f"etcd on {', '.join(sick)} to be well" if sick else ""
+        health = await member_health(client, await client.members())
+    unhealthy = [view.name for view in health if view.learner or not view.healthy]
+    return f"etcd on {', '.join(unhealthy)} to be healthy" if unhealthy else ""
 
 
-async def pods(coordinator: Coordinator, before: HealthBaseline) -> str:
-    """No workload has fewer ready pods than it shall have, or than it had before."""
-    return workloads.missing(await workloads.underreplicated(coordinator.kubernetes()), before.ready_pods)
+async def pods(coordinator: Coordinator, baseline: HealthBaseline) -> str:
+    """Check that each workload has its desired number of ready pods, or at least as many as in the baseline."""
+    return workloads.missing(await workloads.underreplicated(coordinator.kubernetes()), baseline.ready_pods)
 
 
 CONDITIONS: Mapping[GateName, Callable[[Coordinator, HealthBaseline], Awaitable[str]]] = {
@@ -69,33 +70,33 @@ CONDITIONS: Mapping[GateName, Callable[[Coordinator, HealthBaseline], Awaitable[
 
 
 async def command(argv: Sequence[str], hosts: Sequence[str]) -> str:
-    """An operator's own program ends with 0. KUBEFORT_HOSTS tells it whose turn is next, with commas between."""
+    """Check that the operator's command exits with 0. KUBEFORT_HOSTS lists the next hosts, separated by commas."""
     environment = {"KUBECONFIG": str(KUBERNETES / "admin.conf"), "KUBEFORT_HOSTS": ",".join(hosts)}
     try:
-        await run(*argv, timeout=COMMAND_S, env=environment)
+        await run(*argv, timeout=COMMAND_TIMEOUT_S, env=environment)
     except CommandFailed as error:
-        return f"the gate's command to succeed ({' '.join(error.message.split())[:300]})"
+        return f"the health gate command to succeed ({' '.join(error.message.split())[:300]})"
     return ""
 
 
 async def requests(coordinator: Coordinator) -> dict[str, Requests]:
-    """What each API server has answered until now."""
+    """Return the current request counters of each API server, by host."""
     names = [host.name for host in coordinator.hosts.control_planes()]
     texts = await asyncio.gather(*(coordinator.kubernetes(name).metrics() for name in names))
     return dict(zip(names, map(metrics.requests, texts), strict=True))
 
 
-def errors(now: Mapping[str, Requests], then: Mapping[str, Requests], before: HealthBaseline) -> str:
-    """The API fails no more often than before, judged by what came in between."""
-    passed = sum((now[name].since(then.get(name, Requests())) for name in now), Requests())
-    allowed = max(ENOUGH, passed.answered * (MOST_FAILED + before.error_ratio))
-    if passed.failed <= allowed:
+def errors(now: Mapping[str, Requests], then: Mapping[str, Requests], baseline: HealthBaseline) -> str:
+    """Check that the API error ratio between two samples does not exceed the baseline."""
+    interval = sum((now[name].since(then.get(name, Requests())) for name in now), Requests())
+    allowed = max(TOLERATED_FAILURES, interval.answered * (ERROR_RATIO_MARGIN + baseline.error_ratio))
+    if interval.failed <= allowed:
         return ""
-    return f"the API to fail less ({passed.failed} of {passed.answered} requests had a server error)"
+    return f"the API error rate to drop ({interval.failed} of {interval.answered} requests had a server error)"
 
 
-async def as_it_is(coordinator: Coordinator) -> HealthBaseline:
-    """What is wrong with the cluster already, and so cannot be an operation's fault."""
+async def measure_baseline(coordinator: Coordinator) -> HealthBaseline:
+    """Record the problems that the cluster already has, so that the gates do not blame the operation for them."""
     short = await workloads.underreplicated(coordinator.kubernetes())
     total = sum((await requests(coordinator)).values(), Requests())
     return HealthBaseline({name: ready for name, (ready, _) in short.items()}, total.failed / max(1, total.answered))

@@ -1,4 +1,4 @@
-"""Gates: what of a host must be so before the next one's turn. Each returns what is waited for, "" where it is so."""
+"""Per-host health checks for rollouts. Each returns what it is waiting for, or "" if the check passes."""
 
 from __future__ import annotations
 
@@ -43,23 +43,23 @@ def not_converged(coordinator: Coordinator, host: str) -> str:
 
 
 def healthy(coordinator: Coordinator, host: str) -> str:
-    """The host is connected, as its spec wants it, and its components are healthy."""
-    absent = "" if coordinator.sessions.session(host).connections else f"the agent of {host} to connect"
+    """Check that the host is connected, has converged, and has healthy components."""
+    absent = "" if coordinator.sessions.session(host).connections else f"the agent on {host} to connect"
     return absent or settled(coordinator, host)
 
 
 def settled(coordinator: Coordinator, host: str) -> str:
-    """The host is as its spec wants it, and its components are healthy by its agent's last look."""
+    """Check that the host has converged and that its agent last reported all components as healthy."""
     status = coordinator.sessions.session(host).status
     bad = [each for each in status.conditions if not each.ok] if status else []
-    unhealthy = f"{bad[0].name} of {host} to be healthy ({bad[0].message})" if bad else ""
+    unhealthy = f"{bad[0].name} on {host} to be healthy ({bad[0].message})" if bad else ""
     return not_converged(coordinator, host) or unhealthy
 
 
 def certificates(coordinator: Coordinator, host: str) -> str:
-    """All certificates of the host are of the authorities in use, young enough, and those that are served."""
+    """Check that the host's certificates are signed by the current CAs, are recent enough, and are being served."""
     record, status = coordinator.records.require_host(host), coordinator.sessions.session(host).status
-    # An external CA need not name its key in what it signs.
+    # An external CA may omit the key identifier from the certificates that it signs.
     signers = {"", *(key_id(coordinator.credentials.ca(name, host).certificate) for name in CA_FILES)}
     reported = status.certificates if status else ()
     found = [each for each in reported if each.name.partition(" ")[0] not in CA_NAMES]
@@ -72,8 +72,8 @@ def certificates(coordinator: Coordinator, host: str) -> str:
     return "" if found else f"{host} to report its certificates"
 
 
-def well_elsewhere(coordinator: Coordinator, host: str) -> str:
-    """Another control-plane host can carry the cluster for a moment, or there is no other."""
+def other_control_plane_healthy(coordinator: Coordinator, host: str) -> str:
+    """Check that at least one other control-plane host is healthy, or that there is no other."""
     others = [each.name for each in coordinator.hosts.control_planes() if each.name != host]
     waits = [
         f"{name}, which is paused" if coordinator.hosts.is_paused(name) else healthy(coordinator, name)
@@ -83,20 +83,21 @@ def well_elsewhere(coordinator: Coordinator, host: str) -> str:
 
 
 async def may_stop(coordinator: Coordinator, host: str, component: str) -> str:
-    """The others can do without a component of the host for a moment; of etcd, its member leads no more. Raises Refused
-    where the host is paused."""
+    """Check that the cluster tolerates a brief stop of a component, and move etcd leadership away if necessary.
+
+    Raises Refused if the host is paused.
+    """
     coordinator.hosts.require_unpaused(host)
     if component not in CONTROL_PLANE_COMPONENTS:
         return ""
-    wait = well_elsewhere(coordinator, host)
+    wait = other_control_plane_healthy(coordinator, host)
     return wait or (
         await prepare_stop(coordinator, coordinator.records.require_host(host)) if component == "etcd" else ""
     )
 
 
 async def started(coordinator: Coordinator, host: str, component: str) -> str:
-    """The host is as its spec wants it, and well, with a component that has just been started: etcd's member and the
-    API server answer."""
+    """Check that the host is healthy after a component has started, and that its etcd member and API server respond."""
     wait = settled(coordinator, host)
     record = coordinator.records.require_host(host)
     if wait or record.role != CONTROL_PLANE:
@@ -105,35 +106,35 @@ async def started(coordinator: Coordinator, host: str, component: str) -> str:
         async with coordinator.etcd() as client:
             own = member_of(await client.members(), record)
             if own is None or not all(view.healthy for view in await member_health(client, [own])):
-                return f"the etcd member of {host} to be healthy"
+                return f"the etcd member on {host} to be healthy"
     ready, why = await coordinator.kubernetes(host).ready()
-    return "" if ready else f"the API server of {host} to be ready ({why})"
+    return "" if ready else f"the API server on {host} to be ready ({why})"
 
 
 async def api_server(coordinator: Coordinator, host: str, version: str) -> str:
-    """The host's own API server is ready, in this version."""
+    """Check that the host's API server is ready and runs `version`."""
     kubernetes = coordinator.kubernetes(host)
     ready, why = await kubernetes.ready()
     if not ready:
-        return f"the API server of {host} to be ready ({why})"
+        return f"the API server on {host} to be ready ({why})"
     found = await kubernetes.version()
     if found != version:
-        return f"the API server of {host} to be {version} (it is {found})"
+        return f"the API server on {host} to report {version} (it reports {found})"
     return ""
 
 
 async def etcd(coordinator: Coordinator, host: str) -> str:
-    """The host's member is healthy and no more than a moment behind its leader, and so are all others."""
+    """Check that all etcd members are healthy, and that the host's member has caught up with the leader."""
     record = coordinator.records.require_host(host)
     async with coordinator.etcd() as client:
         members = await client.members()
-        sick = [view.name for view in await member_health(client, members) if not view.healthy or view.learner]
-        if sick:
-            return f"etcd on {', '.join(sick)} to be well"
+        unhealthy = [view.name for view in await member_health(client, members) if not view.healthy or view.learner]
+        if unhealthy:
+            return f"etcd on {', '.join(unhealthy)} to be healthy"
         own = member_of(members, record)
         if own is None:
             external = coordinator.records.require_cluster().cluster.external_etcd
-            return "" if external else f"etcd to list the member of {host}"
+            return "" if external else f"{host} to appear in the etcd member list"
         status = await client.status(own.client_urls[0])
         leader = next((member for member in members if member.id == status.leader), own)
         ahead = (await client.status(leader.client_urls[0])).raft_index
@@ -143,7 +144,7 @@ async def etcd(coordinator: Coordinator, host: str) -> str:
 
 
 async def kubelet(coordinator: Coordinator, host: str, version: str) -> str:
-    """The node is Ready with the kubelet that it has at `version`, the host as its spec wants it."""
+    """Check that the host has converged, and that its node is Ready with the kubelet expected for `version`."""
     wait = not_converged(coordinator, host)
     if wait:
         return wait
@@ -153,12 +154,12 @@ async def kubelet(coordinator: Coordinator, host: str, version: str) -> str:
     found = await coordinator.kubernetes().get("Node", host)
     reported = ((found or {}).get("status") or {}).get("nodeInfo", {}).get("kubeletVersion", "none")
     if found is None or reported != version:
-        return f"the kubelet of {host} to report {version} (it reports {reported})"
+        return f"the kubelet on {host} to report {version} (it reports {reported})"
     return readiness(found)[1]
 
 
 async def node(coordinator: Coordinator, host: str, version: str) -> str:
-    """The same, all of the host is healthy, and a control plane works."""
+    """Check the host's components and kubelet, and on a control-plane host also its API server and etcd."""
     wait = settled(coordinator, host)
     if not wait and coordinator.records.require_host(host).role == CONTROL_PLANE:
         wait = await api_server(coordinator, host, version) or await etcd(coordinator, host)
@@ -166,7 +167,7 @@ async def node(coordinator: Coordinator, host: str, version: str) -> str:
 
 
 async def keys_applied(coordinator: Coordinator, host: str) -> str:
-    """The host is well, and all of it runs with the keys and certificates that count there."""
+    """Check that the host is healthy and that all its components use the current keys and certificates."""
     version = running_version(coordinator.records.require_cluster(), coordinator.records.require_host(host))
     return await node(coordinator, host, version) or certificates(coordinator, host)
 
@@ -177,10 +178,10 @@ def pod_ready(pod: Object) -> bool:
 
 
 async def stable(coordinator: Coordinator, name: str, version: str) -> str:
-    """What is waited for until a host runs `version`, is well, and has stayed so for a moment."""
+    """Check that the host runs `version` and has been healthy for SETTLED_S."""
     try:
         wait = await node(coordinator, name, version)
     except Unavailable as error:
         wait = error.message
     lasted = coordinator.timers.elapsed("healthy", name, active=not wait)
-    return wait or (f"{name} to stay well" if lasted < SETTLED_S else "")
+    return wait or (f"{name} to stay healthy" if lasted < SETTLED_S else "")

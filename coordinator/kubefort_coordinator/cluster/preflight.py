@@ -1,4 +1,4 @@
-"""What preflight found on several hosts as one report, with what only shows when hosts are compared."""
+"""Combine the preflight results of several hosts into one report, and add the checks that compare hosts."""
 
 from __future__ import annotations
 
@@ -16,24 +16,24 @@ from kubefort_coordinator.state.records import HostRecord
 
 MAX_SKEW_S = 30.0
 RESPONSE_TIMEOUT_S = 15.0
-"""How long a member has for its checks; the slowest of them ends after 10 s."""
+"""Seconds that a node has to run its checks. The slowest check times out after 10 s."""
 
 Found = tuple[str, Check]
 """A host's name, and a check that it did not pass."""
 
 
-def check_clock(host: str, theirs: float, ours: float) -> None:
-    """Raises Refused where a host's clock is off, and says by how much."""
-    offset = theirs - ours
+def check_clock(host: str, host_time: float, coordinator_time: float) -> None:
+    """Raise Refused if a host's clock differs from the coordinator's by more than MAX_SKEW_S."""
+    offset = host_time - coordinator_time
     if abs(offset) > MAX_SKEW_S:
         raise Refused(
             f"the clock of {host} is {abs(offset):.0f} s {'ahead of' if offset > 0 else 'behind'} the coordinator's",
-            "set it right, for instance with `systemctl restart systemd-timesyncd` or chrony",
+            "synchronize the clock, for example with `systemctl restart systemd-timesyncd` or chrony",
         )
 
 
 def clock(coordinator: Coordinator, host: str) -> list[Check]:
-    """ClockSkew: certificates and leases need one time; enrolment looked too, but that may be long ago."""
+    """Check for clock skew, which breaks certificates and leases. The check at enrolment may be long past."""
     session = coordinator.sessions.session(host)
     if session.status is None or not session.status.facts.time:
         return []
@@ -45,29 +45,29 @@ def clock(coordinator: Coordinator, host: str) -> list[Check]:
 
 
 def product_uuid(coordinator: Coordinator, host: str) -> list[Check]:
-    """ProductUUID: clones of one virtual machine, which some storage and network plugins take for one host."""
+    """Check for cloned virtual machines, which some storage and network plugins mistake for a single host."""
     own = coordinator.records.require_host(host).facts.product_uuid.lower()
     others = (each for each in coordinator.records.hosts() if each.name != host)
-    twins = [each.name for each in others if own and each.facts.product_uuid.lower() == own]
-    if not twins:
+    duplicates = [each.name for each in others if own and each.facts.product_uuid.lower() == own]
+    if not duplicates:
         return []
-    hint = "give each virtual machine a UUID of its own; with libvirt: virsh edit MACHINE"
-    return [Check("ProductUUID", "warning", f"its product_uuid {own} is that of {', '.join(twins)} too", hint)]
+    hint = "give each virtual machine a unique UUID; with libvirt, run `virsh edit MACHINE`"
+    return [Check("ProductUUID", "warning", f"product_uuid {own} is also used by {', '.join(duplicates)}", hint)]
 
 
 COMPARISONS: dict[str, Callable[[Coordinator, str], list[Check]]] = {"ClockSkew": clock, "ProductUUID": product_uuid}
 
 
 def checks(coordinator: Coordinator, host: str) -> list[Check] | None:
-    """What was found for the host's newest spec, ignored errors as warnings; None while its agent has not looked."""
+    """Return the findings for a host's latest spec, with ignored errors as warnings; None if not yet reported."""
     spec, status = coordinator.publisher.spec(host), coordinator.sessions.session(host).status
     if status is None or status.observed_generation < spec.generation or status.preflight is None:
         return None
     compared = [check for compare in COMPARISONS.values() for check in compare(coordinator, host)]
-    return _weighed((*status.preflight, *compared), spec.ignored_checks)
+    return _downgrade_ignored((*status.preflight, *compared), spec.ignored_checks)
 
 
-def _weighed(found: Iterable[Check], ignored: Iterable[str]) -> list[Check]:
+def _downgrade_ignored(found: Iterable[Check], ignored: Iterable[str]) -> list[Check]:
     names = {each.lower() for each in ignored}
     return [
         msgspec.structs.replace(check, severity="warning") if {check.name.lower(), "all"} & names else check
@@ -76,35 +76,36 @@ def _weighed(found: Iterable[Check], ignored: Iterable[str]) -> list[Check]:
 
 
 async def of_members(coordinator: Coordinator, version: str, ignored: tuple[str, ...] = ()) -> list[Found]:
-    """What the connected members that lack `version` find now, all at once; ignored errors as warnings."""
+    """Check all connected nodes that do not run `version` yet, concurrently. Ignored errors become warnings."""
     hosts = [host for host in coordinator.hosts.members() if coordinator.sessions.session(host.name).connections]
     hosts = [host for host in hosts if not coordinator.hosts.has_version(host.name, version)]
     answers = await asyncio.gather(*(_of_member(coordinator, host, version) for host in hosts))
     return [
         (host.name, check)
         for host, found in zip(hosts, answers, strict=True)
-        for check in _weighed(found, (*coordinator.publisher.spec(host.name).ignored_checks, *ignored))
+        for check in _downgrade_ignored(found, (*coordinator.publisher.spec(host.name).ignored_checks, *ignored))
     ]
 
 
 async def _of_member(coordinator: Coordinator, host: HostRecord, version: str) -> list[Check]:
-    """An agent of before these questions is not asked."""
+    """Run the checks on one node. An agent that is too old to run them gets a warning instead."""
     session, cluster = coordinator.sessions.session(host.name), coordinator.records.require_cluster().cluster
     found = [*(session.status.warnings if session.status else ()), *clock(coordinator, host.name)]
     if not session.checks:
-        return [*found, Check("Preflight", "warning", "its agent is too old to run the checks", "kfctl self-upgrade")]
+        outdated = Check("Preflight", "warning", "the agent is too old to run the checks", "run `kfctl self-upgrade`")
+        return [*found, outdated]
     upgrade = Upgrade(
         version, artifacts_for(cluster, host, coordinator.publisher.artifacts(version, host)), "artifacts"
     )
     try:
         return [*found, *await coordinator.remote_checks.ask(host.name, upgrade, RESPONSE_TIMEOUT_S)]
     except TimeoutError:
-        late = f"its agent did not end the checks within {RESPONSE_TIMEOUT_S:.0f} s"
-        return [*found, Check("Preflight", "error", late, "journalctl -u kubefort-agent")]
+        message = f"the agent did not finish the checks within {RESPONSE_TIMEOUT_S:.0f} s"
+        return [*found, Check("Preflight", "error", message, "run `journalctl -u kubefort-agent` on the host")]
 
 
 def by_check(found: Iterable[Found]) -> dict[Check, list[str]]:
-    """The hosts on which each was found."""
+    """Group the hosts by finding."""
     hosts: dict[Check, list[str]] = {}
     for host, check in found:
         hosts.setdefault(check, []).append(host)
@@ -112,18 +113,18 @@ def by_check(found: Iterable[Found]) -> dict[Check, list[str]]:
 
 
 def report(found: Iterable[Found]) -> str:
-    """Errors, then warnings; the same one on several hosts once, and below each what to type."""
+    """Format errors, then warnings. Each finding appears once, with its hosts and with its hint below it."""
     hosts, lines = by_check(found), []
     for severity in ("error", "warning"):
-        some = {check: names for check, names in hosts.items() if check.severity == severity}
-        if some:
-            lines.append(f"{len(some)} {severity}{'s' if len(some) > 1 else ''}:")
-        for check, names in some.items():
+        matching = {check: names for check, names in hosts.items() if check.severity == severity}
+        if matching:
+            lines.append(f"{len(matching)} {severity}{'s' if len(matching) > 1 else ''}:")
+        for check, names in matching.items():
             lines.append(f"  {', '.join(names)}: [{check.name}] {check.message}")
             lines += [f"    {check.hint}"] if check.hint else []
     return "\n".join(lines)
 
 
 def describe(check: Check) -> str:
-    """A check in one line."""
+    """Format a finding as one line."""
     return f"[{check.name}] {check.message}" + (f"; {check.hint}" if check.hint else "")

@@ -1,4 +1,4 @@
-"""The end of a host's trial of another version of Kubefort; it comes also where the operation was aborted."""
+"""Record the result of a host's self-upgrade. This also happens if the operation was aborted."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ from kubefort_coordinator.context import Coordinator
 
 
 def version_of(coordinator: Coordinator, name: str) -> str:
-    """Of a host's agent, as it said last; "" where it said nothing."""
+    """Return the version that a host's agent last reported, or "" if it has not reported."""
     status = coordinator.sessions.session(name).status
     return status.version if status else ""
 
 
 def evaluate(coordinator: Coordinator, name: str, status: NodeStatus) -> None:
-    """End the trial where the host is well with the new version, or has gone back by itself."""
+    """Finish the self-upgrade if the host is healthy on the new version, or has rolled back automatically."""
     host = coordinator.records.host(name)
     if (
         host is None
@@ -24,11 +24,11 @@ def evaluate(coordinator: Coordinator, name: str, status: NodeStatus) -> None:
         or status.observed_generation < coordinator.publisher.spec(name).generation
     ):
         return
-    silent = host in vip.candidates(coordinator) and vip.reported(coordinator, name) is None
+    vip_unresponsive = host in vip.candidates(coordinator) and vip.reported(coordinator, name) is None
     if rolled_back := status.pending_with(SELF_UPGRADE_ROLLED_BACK):
         failure = rolled_back[0].message
         coordinator.publisher.update_host(name, self_upgrade=None, self_upgrade_error=failure)
         coordinator.events.record(name, "SelfUpgradeFailed", f"{name} {failure}", warning=True)
-    elif status.version == host.self_upgrade.version and status.healthy and not silent:
+    elif status.version == host.self_upgrade.version and status.healthy and not vip_unresponsive:
         coordinator.publisher.update_host(name, self_upgrade=None)
-        coordinator.events.record(name, "SelfUpgraded", f"{name} has Kubefort {status.version}")
+        coordinator.events.record(name, "SelfUpgraded", f"{name} was upgraded to Kubefort {status.version}")

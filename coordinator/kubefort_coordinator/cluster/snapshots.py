@@ -1,4 +1,4 @@
-"""Copies of etcd's data as the coordinator keeps them: restored in a test, then packed, encrypted and recorded."""
+"""The coordinator's etcd snapshots. Each is verified by a test restore, then compressed, encrypted and recorded."""
 
 from __future__ import annotations
 
@@ -29,10 +29,10 @@ from kubefort_coordinator.util import encryption
 from kubefort_coordinator.util.disk_space import require_disk_space
 
 WORK = ".work"
-PACKED = 5
-"""How much smaller etcd's data of a Kubernetes cluster are when they are packed, roughly."""
+COMPRESSION_RATIO = 5
+"""Approximate compression ratio of a Kubernetes cluster's etcd data."""
 TEST_SIZE = 64 << 20
-"""Bytes of the log that every restored member begins with."""
+"""Size in bytes of the write-ahead log that etcd preallocates for a restored member."""
 
 
 def restore_tool(coordinator: Coordinator) -> Path:
@@ -47,7 +47,7 @@ def directory(coordinator: Coordinator) -> Path:
 
 
 def path(coordinator: Coordinator, record: SnapshotRecord) -> Path:
-    """The file of a copy, packed and encrypted; of one that another coordinator made, that of this host's agent."""
+    """Return the path of a snapshot's encrypted file: the local agent's copy if another coordinator saved it."""
     own, agents = directory(coordinator) / record.artifact.name, SNAPSHOTS / record.artifact.name
     return agents if not own.exists() and agents.exists() else own
 
@@ -55,16 +55,16 @@ def path(coordinator: Coordinator, record: SnapshotRecord) -> Path:
 def check_syntax(name: str) -> None:
     """Raise InvalidInput if no snapshot can have this name."""
     if not re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}", name):
-        raise InvalidInput(f"{name!r} cannot be a snapshot's name", "use letters, digits, dots and dashes, at most 63")
+        raise InvalidInput(f"invalid snapshot name {name!r}", "use at most 63 letters, digits, dots and dashes")
 
 
 def check_name(name: str, coordinator: Coordinator) -> None:
-    """Raises InvalidInput where a copy cannot have that name, Refused where one has it."""
+    """Raise InvalidInput if a new snapshot cannot have this name, or Refused if the name is taken."""
     check_syntax(name)
     if retention.is_automatic(name):
-        raise InvalidInput(f"{name} is a name for automatic snapshots, which expire", "choose another name, or none")
+        raise InvalidInput(f"the name {name} is reserved for automatic snapshots", "choose another name, or omit it")
     if any(record.name == name for record in coordinator.records.snapshots()):
-        raise Refused(f"there is a snapshot {name} already", "choose another name; see `kfctl etcd snapshot list`")
+        raise Refused(f"snapshot {name} already exists", "choose another name; see `kfctl etcd snapshot list`")
 
 
 def ensure_key(coordinator: Coordinator) -> bool:
@@ -76,9 +76,9 @@ def ensure_key(coordinator: Coordinator) -> bool:
 
 
 async def create(coordinator: Coordinator, name: str = "") -> SnapshotRecord:
-    """Copy the data of a healthy member, and drop the oldest copies; raises Unavailable where no member is healthy."""
+    """Save a snapshot from a healthy member and delete expired ones. Raises Unavailable if no member is healthy."""
     async with coordinator.etcd() as etcd:
-        source = await _healthy(etcd)
+        source = await _healthy_endpoint(etcd)
         require_space_for(coordinator, (await etcd.status(source)).db_size)
         async with workspace(coordinator) as work:
             plain = work / "snapshot.db"
@@ -88,62 +88,63 @@ async def create(coordinator: Coordinator, name: str = "") -> SnapshotRecord:
     return record
 
 
-async def add(coordinator: Coordinator, file: Path, name: str = "", *, sealed_only: bool = False) -> SnapshotRecord:
-    """Take a snapshot from this host's disk: one of ours, or one that `etcdctl snapshot save` made.
+async def add(coordinator: Coordinator, file: Path, name: str = "", *, encrypted_only: bool = False) -> SnapshotRecord:
+    """Import a snapshot file from this host: one that Kubefort encrypted, or one from `etcdctl snapshot save`.
 
-    sealed_only   not the latter: whoever can write to where it came from could have made that up
+    Args:
+        encrypted_only: Reject unencrypted files, which anyone with write access to their source could have forged.
     """
     try:
-        size, taken = file.stat().st_size, file.stat().st_mtime
+        size, created = file.stat().st_size, file.stat().st_mtime
         with file.open("rb") as reader:
-            ours = sealed_only or reader.read(len(encryption.MAGIC)) == encryption.MAGIC
+            is_encrypted = encrypted_only or reader.read(len(encryption.MAGIC)) == encryption.MAGIC
     except OSError as error:
-        raise InvalidInput(f"{file}: {error.strerror}", "name a file on the coordinator's host") from error
-    require_space_for(coordinator, size * (PACKED if ours else 1))
+        raise InvalidInput(f"{file}: {error.strerror}", "specify a file on the coordinator's host") from error
+    require_space_for(coordinator, size * (COMPRESSION_RATIO if is_encrypted else 1))
     async with workspace(coordinator) as work:
-        plain, sealed = work / "snapshot.db", work / "snapshot.sealed"
-        if ours:  # kept byte for byte, so that the copies on the hosts and in S3 still match
-            await asyncio.to_thread(_copy, file, sealed)
+        plain, encrypted = work / "snapshot.db", work / "snapshot.encrypted"
+        if is_encrypted:  # kept byte for byte, so that the copies on the hosts and in S3 still match
+            await asyncio.to_thread(_copy, file, encrypted)
             key = coordinator.pki.snapshot_key
-            try:  # the copy, because the original may still be growing
-                await asyncio.to_thread(encryption.decrypt_file, sealed, plain, key)
+            try:  # decrypt the copy, because the original may still be growing
+                await asyncio.to_thread(encryption.decrypt_file, encrypted, plain, key)
             except KubefortError as error:
                 raise KubefortError(f"{file} cannot be decrypted: {error.__cause__}", error.hint) from error
         else:
             await asyncio.to_thread(shutil.copyfile, file, plain)
-        return await store(coordinator, plain, name or _free_name(coordinator, "added"), taken)
+        return await store(coordinator, plain, name or _free_name(coordinator, "added"), created)
 
 
-async def store(coordinator: Coordinator, plain: Path, name: str, taken: float = 0.0) -> SnapshotRecord:
-    """Verify a snapshot in the workspace, encrypt it unless an encrypted copy is beside it, and record it.
+async def store(coordinator: Coordinator, plain: Path, name: str, created: float = 0.0) -> SnapshotRecord:
+    """Verify a snapshot in the workspace, encrypt it unless an encrypted copy is next to it, and record it.
 
-    `taken` is in seconds since 1970 (0: now). Raises Refused if a different snapshot has that name.
+    `created` is in seconds since 1970 (0: now). Raises Refused if a different snapshot has that name.
     """
     cluster, now = coordinator.records.require_cluster().cluster, coordinator.clock()
     found = await check(restore_tool(coordinator), plain)
     ensure_key(coordinator)
-    sealed = plain.with_suffix(".sealed")
-    if not sealed.exists():
-        await asyncio.to_thread(encryption.encrypt_file, plain, sealed, coordinator.pki.snapshot_key)
+    encrypted = plain.with_suffix(".encrypted")
+    if not encrypted.exists():
+        await asyncio.to_thread(encryption.encrypt_file, plain, encrypted, coordinator.pki.snapshot_key)
     record = SnapshotRecord(
         name=name,
-        created=taken or now,
+        created=created or now,
         verified=now,
-        size=sealed.stat().st_size,
+        size=encrypted.stat().st_size,
         revision=found.revision,
         keys=found.keys,
         kubernetes_version=cluster.kubernetes_version,
         data_size=plain.stat().st_size,
         data_sha256=await asyncio.to_thread(files.sha256, plain),
-        sha256=await asyncio.to_thread(files.sha256, sealed),
+        sha256=await asyncio.to_thread(files.sha256, encrypted),
         encryption=versions(coordinator.records.require_cluster(), "encryption")[0],
     )
     await _protect_existing(coordinator, record)
-    os.replace(sealed, directory(coordinator) / record.artifact.name)
+    os.replace(encrypted, directory(coordinator) / record.artifact.name)
     files.sync_directory(directory(coordinator))
     coordinator.records.put_snapshot(record)
     coordinator.events.record(
-        "", "SnapshotSaved", f"etcd's data are saved and checked: {record.name} ({record.size >> 10} KiB)"
+        "", "SnapshotSaved", f"saved and verified etcd snapshot {record.name} ({record.size >> 10} KiB)"
     )
     return record
 
@@ -159,7 +160,7 @@ async def verify(coordinator: Coordinator, record: SnapshotRecord) -> None:
         coordinator.records.put_snapshot(msgspec.structs.replace(record, verified=0.0))
         raise KubefortError(
             f"{source} is {'damaged: its checksum has changed' if source.exists() else 'missing'}",
-            f"copy {SNAPSHOTS / source.name} from a control-plane host to {directory(coordinator)}, then verify it again",
+            f"copy {SNAPSHOTS / source.name} from a control-plane host to {directory(coordinator)}, then retry",
         )
     require_space_for(coordinator, record.data_size)
     try:
@@ -223,12 +224,12 @@ def for_host(coordinator: Coordinator, host: HostRecord) -> tuple[Artifact, ...]
 
 @contextlib.asynccontextmanager
 async def decrypted(coordinator: Coordinator, record: SnapshotRecord) -> AsyncIterator[Path]:
-    """The copy as etcd gave it, for as long as it is needed."""
+    """Yield the path of a temporary, decrypted copy of a snapshot."""
     source = path(coordinator, record)
     if not source.exists():
         raise KubefortError(
             f"{source} is missing",
-            f"put it back from /var/lib/kubefort/snapshots/{source.name} of a control-plane host, or take another copy",
+            f"copy /var/lib/kubefort/snapshots/{source.name} from a control-plane host, or use another snapshot",
         )
     async with workspace(coordinator) as work:
         await asyncio.to_thread(encryption.decrypt_file, source, work / "snapshot.db", coordinator.pki.snapshot_key)
@@ -236,13 +237,13 @@ async def decrypted(coordinator: Coordinator, record: SnapshotRecord) -> AsyncIt
 
 
 def require_space_for(coordinator: Coordinator, size: int) -> None:
-    """Raises KubefortError where so many bytes of data, and a restore of them, would fill the disk."""
-    require_disk_space(directory(coordinator), 3 * size + TEST_SIZE, "a copy of etcd's data, restored in a test,")
+    """Raise KubefortError if there is not enough disk space for a snapshot of `size` bytes and its test restore."""
+    require_disk_space(directory(coordinator), 3 * size + TEST_SIZE, "verifying an etcd snapshot")
 
 
 @contextlib.asynccontextmanager
 async def workspace(coordinator: Coordinator) -> AsyncIterator[Path]:
-    """A folder for what is not encrypted, gone after its use; see `clear`."""
+    """Yield a temporary directory for unencrypted data. See also `clear`."""
     files.make_directory(directory(coordinator) / WORK, 0o700)
     work = Path(tempfile.mkdtemp(dir=directory(coordinator) / WORK))
     try:
@@ -252,16 +253,16 @@ async def workspace(coordinator: Coordinator) -> AsyncIterator[Path]:
 
 
 def clear(coordinator: Coordinator) -> None:
-    """Remove what a coordinator that was killed left unencrypted."""
+    """Delete the unencrypted data that a killed coordinator left behind."""
     shutil.rmtree(directory(coordinator) / WORK, ignore_errors=True)
 
 
-async def _healthy(etcd: EtcdClient) -> str:
+async def _healthy_endpoint(etcd: EtcdClient) -> str:
     members = await etcd.members()
-    well = {view.id for view in await member_health(etcd, members) if view.healthy and not view.learner}
-    source = next((member for member in members if member.id in well and member.client_urls), None)
+    voters = {view.id for view in await member_health(etcd, members) if view.healthy and not view.learner}
+    source = next((member for member in members if member.id in voters and member.client_urls), None)
     if source is None:
-        raise Unavailable("no etcd member is healthy enough to copy its data")
+        raise Unavailable("cannot save a snapshot: no etcd member is healthy")
     return source.client_urls[0]
 
 

@@ -1,4 +1,4 @@
-"""Copies of etcd's data in an S3-compatible store, encrypted as they are: for the day on which all hosts are lost."""
+"""Encrypted etcd snapshots in an S3-compatible store, for recovery after all hosts are lost."""
 
 from __future__ import annotations
 
@@ -17,17 +17,20 @@ from kubefort_coordinator.state.records import SNAPSHOT_SUFFIX, SnapshotRecord
 
 
 def bucket(coordinator: Coordinator) -> Bucket:
-    """The cluster's own folder: clusters that share a bucket, and a name, remove nothing of each other's. Raises
-    Refused where there is no store."""
+    """Return this cluster's directory in the bucket. Raises Refused if no S3 store is configured.
+
+    The directory includes part of the CA certificate hash, so clusters with the same name can share a bucket without
+    deleting each other's snapshots.
+    """
     cluster = coordinator.records.require_cluster().cluster
     if cluster.etcd_snapshots.s3 is None:
-        raise Refused("this cluster has no S3 store", "name one as etcdSnapshots.s3: `kfctl apply -f cluster.yaml`")
+        raise Refused("this cluster has no S3 store", "set etcdSnapshots.s3 and run `kfctl apply -f cluster.yaml`")
     directory = f"{cluster.name}-{coordinator.pki.ca_cert_hash[-12:]}"
     return Bucket(cluster.etcd_snapshots.s3, directory, coordinator.directory / "s3-credentials")
 
 
 async def stored(coordinator: Coordinator) -> dict[str, Stored]:
-    """The copies that the store has, by name, the oldest first."""
+    """Return the snapshots in the store by name, oldest first."""
     found = (each for each in await bucket(coordinator).contents() if each.name.endswith(SNAPSHOT_SUFFIX))
     return {each.name.removesuffix(SNAPSHOT_SUFFIX): each for each in found}
 
@@ -37,22 +40,22 @@ async def upload(coordinator: Coordinator) -> None:
 
     No object is overwritten. Raises Refused, after the rest is done, if a different snapshot there has a local name.
     """
-    store, there, conflicts = bucket(coordinator), await stored(coordinator), []
+    store, remote, conflicts = bucket(coordinator), await stored(coordinator), []
     for record in coordinator.records.snapshots():
         file = snapshots.path(coordinator, record)
-        if not record.verified or not file.exists() or (record.uploaded and record.name in there):
+        if not record.verified or not file.exists() or (record.uploaded and record.name in remote):
             continue
-        if record.name not in there:
+        if record.name not in remote:
             await store.put(file)
-        elif not await _is_same(coordinator, record, there[record.name]):
+        elif not await _is_same(coordinator, record, remote[record.name]):
             conflicts.append(record.name)
             continue
-        _note(coordinator, record)
+        _mark_uploaded(coordinator, record)
     count = coordinator.records.require_cluster().cluster.etcd_snapshots.retention
-    records, there = coordinator.records.snapshots(), await stored(coordinator)
-    safe = (record.name for record in records if record.verified and record.name in there)
-    for name in sorted(retention.expired(there, safe, count) - {record.name for record in records}):
-        await store.remove(there[name].name)
+    records, remote = coordinator.records.snapshots(), await stored(coordinator)
+    safe = (record.name for record in records if record.verified and record.name in remote)
+    for name in sorted(retention.expired(remote, safe, count) - {record.name for record in records}):
+        await store.remove(remote[name].name)
     if conflicts:
         raise Refused(
             f"{store} already has a different snapshot named {', '.join(conflicts)}",
@@ -78,21 +81,21 @@ async def _is_same(coordinator: Coordinator, record: SnapshotRecord, found: Stor
 
 
 async def fetch(coordinator: Coordinator, name: str = "") -> SnapshotRecord:
-    """Take a copy ("": the newest) back, restored in a test like any other. Raises Refused where there is none."""
-    store, there = bucket(coordinator), await stored(coordinator)
-    name = name or next(reversed(there), "")
-    if name not in there:
-        raise Refused(f"{store} has no snapshot {name}".strip(), f"it has {', '.join(there) or 'none'}")
-    snapshots.require_space_for(coordinator, there[name].size)
+    """Download and verify a snapshot, the latest if `name` is "". Raises Refused if it does not exist."""
+    store, remote = bucket(coordinator), await stored(coordinator)
+    name = name or next(reversed(remote), "")
+    if name not in remote:
+        raise Refused(f"{store} has no snapshot {name}".strip(), f"available snapshots: {', '.join(remote) or 'none'}")
+    snapshots.require_space_for(coordinator, remote[name].size)
     async with snapshots.workspace(coordinator) as work:
         file = work / "fetched"
-        await store.get(there[name].name, file)
-        os.utime(file, (there[name].time, there[name].time))
-        record = await snapshots.add(coordinator, file, name, sealed_only=True)
-    _note(coordinator, record)
+        await store.get(remote[name].name, file)
+        os.utime(file, (remote[name].time, remote[name].time))
+        record = await snapshots.add(coordinator, file, name, encrypted_only=True)
+    _mark_uploaded(coordinator, record)
     return record
 
 
-def _note(coordinator: Coordinator, record: SnapshotRecord) -> None:
-    if record in coordinator.records.snapshots():  # and was not dropped, or found damaged, meanwhile
+def _mark_uploaded(coordinator: Coordinator, record: SnapshotRecord) -> None:
+    if record in coordinator.records.snapshots():  # it may have been deleted or found corrupt in the meantime
         coordinator.records.put_snapshot(msgspec.structs.replace(record, uploaded=True))

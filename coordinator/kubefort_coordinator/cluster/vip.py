@@ -1,4 +1,4 @@
-"""The virtual IP as the control-plane hosts report it, and what of the record steers it."""
+"""The state of the virtual IP as control-plane hosts report it, and the coordinator state that controls it."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ KEY_IDS = 255
 
 
 def candidates(coordinator: Coordinator) -> list[HostRecord]:
-    """The hosts that run kubefort-vip, by name: the order of its priorities. None without a virtual IP."""
+    """Return the hosts that run kubefort-vip in priority order (by name); empty if the cluster has no virtual IP."""
     record = coordinator.records.cluster()
     if record is None or record.cluster.vip is None:
         return []
@@ -21,52 +21,52 @@ def candidates(coordinator: Coordinator) -> list[HostRecord]:
 
 
 def reported(coordinator: Coordinator, name: str) -> VipStatus | None:
-    """What kubefort-vip on a host said last; None where the host is not connected or kubefort-vip does not answer."""
+    """Return the last status of kubefort-vip on a host; None if the host is disconnected or it does not respond."""
     session = coordinator.sessions.session(name)
     return status_of(session.status.vip) if session.connections > 0 and session.status is not None else None
 
 
 def holders(coordinator: Coordinator) -> list[str]:
-    """The hosts that say they hold the address."""
+    """Return the hosts that report holding the virtual IP."""
     return [each.name for each in candidates(coordinator) if (s := reported(coordinator, each.name)) and s.holder]
 
 
 def blocker(coordinator: Coordinator, name: str) -> str:
-    """Why a host cannot take the address now, "" where it can."""
+    """Return why a host cannot take over the virtual IP now, or "" if it can."""
     if coordinator.sessions.session(name).connections <= 0:
-        return f"the agent of {name} is not connected"
+        return f"the agent on {name} is not connected"
     if coordinator.hosts.is_paused(name):
         return f"{name} is paused"
     status = reported(coordinator, name)
     if status is None:
-        return f"kubefort-vip on {name} does not answer"
+        return f"kubefort-vip on {name} does not respond"
     if status.state == "initialize":
-        return f"kubefort-vip on {name} is not in the group: {status.reason}"
+        return f"kubefort-vip on {name} has not joined the VRRP group: {status.reason}"
     if not status.health.healthy:
-        return f"the API server of {name} is not well: {status.health.reason}"
+        return f"the API server on {name} is unhealthy: {status.health.reason}"
     return ""
 
 
 def successor(coordinator: Coordinator) -> str:
-    """The first host that does not hold the address and could; "" where there is none."""
+    """Return the first host that could take over the virtual IP, or "" if there is none."""
     held = holders(coordinator)
     others = [each.name for each in candidates(coordinator) if each.name not in held]
     return next((name for name in others if not blocker(coordinator, name)), "")
 
 
 def clear_preferences(coordinator: Coordinator) -> None:
-    """At the end of what led clients: whoever has the address keeps it, and every API server gets connections."""
+    """Stop shifting traffic: the virtual IP stays with its holder, and all API servers get connections again."""
     if coordinator.records.cluster() is not None:
         coordinator.publisher.update_cluster(vip_holder="", drained_api_server="")
 
 
 def send_key(keys: tuple[VipKey, ...], chosen: int) -> int:
-    """The id of the key that adverts are signed with; 0 where there is none."""
+    """Return the ID of the key that signs advertisements, or 0 if there is none."""
     return chosen or (keys[-1].id if keys else 0)
 
 
 def free_key_id(keys: tuple[VipKey, ...]) -> int:
-    """The id of the next key: one more than the newest, 1 after 255, none that is in use."""
+    """Return the first unused key ID after the newest key's, wrapping from 255 to 1."""
     used = {key.id for key in keys}
     start = keys[-1].id if keys else 0
     return next(id for id in ((start + n) % KEY_IDS + 1 for n in range(KEY_IDS)) if id not in used)

@@ -1,7 +1,7 @@
-"""kube-proxy's pods that have ended in an upgrade make room for their successors at once.
+"""Force-delete kube-proxy pods that are stuck terminating during an upgrade, so that their replacements can start.
 
-An old kubelet lets such a pod linger for ten seconds to a minute. Until it has gone its node has no kube-proxy, and
-sends to pods that a drain has moved meanwhile.
+An old kubelet takes ten seconds to a minute to remove such a pod. Until then the node has no kube-proxy, and keeps
+sending traffic to pods that a drain has evicted in the meantime.
 """
 
 from __future__ import annotations
@@ -16,14 +16,14 @@ from kubefort_coordinator.clients.kubernetes.client import KubernetesClient
 from kubefort_coordinator.clients.kubernetes.drain import LAST_PHASE, is_stuck_terminating
 from kubefort_coordinator.context import Coordinator
 
-LOG = log.get("lingering")
+LOG = log.get("kube-proxy-gc")
 POLL_INTERVAL_S = 0.5
 BACKOFF_FACTOR = 5
-"""Times as long as a look took: the list has a pod for each node."""
+"""Sleep this multiple of the last poll's duration, to limit API load: the list has one pod per node."""
 
 
 def is_due(coordinator: Coordinator) -> bool:
-    """Whether an upgrade is replacing kube-proxy on such kubelets."""
+    """Return whether an upgrade is replacing kube-proxy on kubelets that have this delay."""
     record = coordinator.records.cluster()
     plan = record.upgrade if record else None
     if plan is None or plan.done or not plan.adopted or parse(plan.old).minor >= LAST_PHASE:
@@ -32,14 +32,14 @@ def is_due(coordinator: Coordinator) -> bool:
 
 
 async def remove(kubernetes: KubernetesClient) -> None:
-    """Raises what the client raises."""
+    """Force-delete the kube-proxy pods that are stuck terminating. Raises the API client's errors."""
     for pod in await kubernetes.list("Pod", "kube-system", labels="k8s-app=kube-proxy"):
         if is_stuck_terminating(pod):
             await kubernetes.delete("Pod", pod["metadata"]["name"], "kube-system", force=True)
 
 
 async def run(coordinator: Coordinator) -> None:
-    """For ever."""
+    """Delete stuck pods whenever an upgrade needs it. Runs until cancelled."""
     while True:
         seen, begun = coordinator.changed.count, coordinator.monotonic()
         if not is_due(coordinator):
@@ -49,5 +49,5 @@ async def run(coordinator: Coordinator) -> None:
         try:
             await remove(coordinator.kubernetes())
         except KubefortError as error:
-            LOG.info("left to kubelet", why=error.message)
+            LOG.info("cannot delete terminating kube-proxy pods, leaving them to kubelet", error=error.message)
         await asyncio.sleep(max(POLL_INTERVAL_S, BACKOFF_FACTOR * (coordinator.monotonic() - begun)))

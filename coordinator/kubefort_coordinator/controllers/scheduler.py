@@ -1,4 +1,4 @@
-"""What the coordinator begins by itself, when its time has come."""
+"""Start scheduled operations: etcd snapshots, etcd repairs and virtual IP key rotation."""
 
 from __future__ import annotations
 
@@ -22,14 +22,13 @@ LOG = log.get("schedule")
 ROTATE_AFTER_S = 30 * 86400.0
 POLL_INTERVAL_S = 15.0
 FIRST_AFTER_S = 600.0
-"""So long a new cluster has peace before its etcd is copied for the first time."""
+"""Seconds between the end of the bootstrap and the first scheduled snapshot."""
 RETRY_AFTER_S = 3600.0
-"""A copy of etcd's data that failed is tried again no sooner."""
+"""Seconds before a failed snapshot is retried."""
 
 
 def rotation_due(coordinator: Coordinator) -> bool:
-    """Whether the virtual IP's key is old enough (or there is none), nothing else is going on, and every host is there
-    to take another."""
+    """Return whether the virtual IP key is old or missing, no operation is running, and all its hosts are ready."""
     record = coordinator.records.cluster()
     if record is None or record.cluster.vip is None or not record.bootstrapped:
         return False
@@ -45,7 +44,7 @@ def rotation_due(coordinator: Coordinator) -> bool:
 
 
 def snapshot_due(coordinator: Coordinator) -> bool:
-    """Whether the newest copy of etcd's data that counts is old enough, or there is none whose Secrets can be read."""
+    """Return whether the latest verified snapshot is too old, or there is none whose Secrets can be decrypted."""
     record, now = coordinator.records.cluster(), coordinator.clock()
     if record is None or not record.bootstrapped or not record.cluster.etcd_snapshots.interval_hours:
         return False
@@ -79,21 +78,21 @@ JOBS: tuple[tuple[str, Callable[[Coordinator], Awaitable[Document | None]]], ...
     ("etcd-snapshot", _snapshot),
     ("vip-rotate-key", _rotate),
 )
-"""Kind of operation, and what gives the arguments with which it is due now; None: it is not."""
+"""Each kind of operation, with a function that returns its arguments if it is due and None otherwise."""
 
 
 async def run(coordinator: Coordinator, runner: Runner, every: float = POLL_INTERVAL_S) -> None:
-    """For ever."""
+    """Start the operations that are due, checking at intervals of `every` seconds. Runs until cancelled."""
     while True:
         await asyncio.sleep(every)
-        with contextlib.suppress(KubefortError):  # etcd does not answer, which others tell
+        with contextlib.suppress(KubefortError):  # the health checks report an unreachable etcd
             await etcd_repair.compare_revision(coordinator)
         for kind, due in JOBS:
             try:
                 if (arguments := await due(coordinator)) is not None:
                     state = runner.begin(kind, arguments, requested_by="scheduler")
-                    LOG.info("an operation is due", operation=state.id)
+                    LOG.info("started scheduled operation", operation=state.id)
             except Unavailable as error:
-                LOG.debug("whether an operation is due is not known", operation=kind, why=error.message)
+                LOG.debug("cannot determine whether an operation is due", operation=kind, error=error.message)
             except KubefortError as error:
-                LOG.warning("an operation that is due was not begun", operation=kind, why=error.message)
+                LOG.warning("cannot start scheduled operation", operation=kind, error=error.message)

@@ -1,1 +1,1 @@
-"""The engine that runs and journals operations. It knows no feature."""
+"""The engine that runs and journals operations. It does not depend on any particular kind of operation."""

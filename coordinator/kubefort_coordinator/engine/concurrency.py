@@ -6,11 +6,11 @@ from collections.abc import Mapping
 from typing import Literal, Protocol, cast, get_args
 
 Interruption = Literal["concurrent", "queue", "refuse", "interrupt"]
-"""concurrent: both run (what must not overlap says so itself, Phase.alone); queue: the new one waits; refuse: it does not
-begin; interrupt: the running one is aborted."""
+"""concurrent: both run (steps that must not overlap set Phase.exclusive); queue: the new operation waits; refuse: the
+new operation does not start; interrupt: the running operation is aborted."""
 
 TABLE = """\
-| runs \\\\ new | bootstrap | join | reset | upgrade | rolling | vip | drain | cordon | mark | snapshot | restore |
+| running / new | bootstrap | join | reset | upgrade | rolling | vip | drain | cordon | mark | snapshot | restore |
 |---|---|---|---|---|---|---|---|---|---|---|---|
 | bootstrap | refuse | queue | refuse | refuse | refuse | refuse | queue | queue | queue | concurrent | refuse |
 | join | refuse, concurrent | queue, concurrent | interrupt, concurrent | refuse | refuse | concurrent | queue, concurrent | queue, concurrent | queue, concurrent | concurrent | interrupt |
@@ -24,7 +24,7 @@ TABLE = """\
 | snapshot | concurrent | concurrent | concurrent | concurrent | concurrent | concurrent | concurrent | concurrent | concurrent | concurrent | concurrent |
 | restore | refuse | queue | queue | refuse | refuse | queue | queue | queue | queue | concurrent | refuse |
 """  # noqa: E501
-"""Two words: where both are about the same host, and where they are not."""
+"""If a cell has two values, the first applies if both operations affect the same host, and the second otherwise."""
 
 
 class Policy(Protocol):
@@ -34,7 +34,7 @@ class Policy(Protocol):
 
 
 def _read(table: str) -> Mapping[tuple[str, str], tuple[Interruption, Interruption]]:
-    """(running, new) → what becomes of the new one on the same host, and on others."""
+    """Parse the table into (running, new) → (result on the same host, result on different hosts)."""
     heading, _, *lines = ([cell.strip() for cell in line.split("|")[1:-1]] for line in table.splitlines())
     found = {}
     for running, *cells in lines:

@@ -38,14 +38,14 @@ def find_same(records: Records, kind: str, arguments: Document) -> OperationReco
 def outdated(records: Records, record: OperationRecord) -> str:
     """Return why an operation cannot be resumed, or "": nothing is left, or a later operation replaced it."""
     if not record.deferred and all(phase.status == "done" for phase in record.state.phases):
-        return f"it has {record.state.status}"
+        return f"it has no phases left to run (status: {record.state.status})"
     for later in records.operations():
         if later.deferred or _number(later) <= _number(record):  # by number, because a clock may be set back
             continue
         same_kind = later.state.kind == record.state.kind
         common = later.hosts == record.hosts or {*later.hosts} & {*record.hosts}
         if (same_kind and record.deferred) or (common and (same_kind or later.state.kind == "reset")):
-            return f"{later.state.title} ({later.state.id}) came after it"
+            return f"it was superseded by {later.state.id} ({later.state.title})"
     return ""
 
 
@@ -69,7 +69,7 @@ def update(records: Records, record: OperationRecord, **changes: object) -> None
 
 def resume_hint(id: str) -> str:
     """Return the hint for an operation that was paused or aborted."""
-    return f"go on with `kfctl operation resume {id}`"
+    return f"run `kfctl operation resume {id}` to continue"
 
 
 def _number(record: OperationRecord) -> int:

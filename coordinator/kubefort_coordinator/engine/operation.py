@@ -1,4 +1,4 @@
-"""What a kind of operation is."""
+"""The definition of a kind of operation."""
 
 from __future__ import annotations
 
@@ -22,16 +22,20 @@ async def _ready(coordinator: Coordinator) -> None:
 class Kind:
     """A kind of operation.
 
-    arguments   the document that begins it
-    precheck    waits until the coordinator knows enough about the hosts to accept an operator's request
-    resolve     returns the arguments to journal, with the hosts and their order filled in; changes nothing
-    satisfied   whether the cluster already is as requested, so that no operation is needed
-    phases      its steps, in order
-    check       raises where it must not begin; changes nothing
-    begin       what is recorded in the transaction that begins it
-    ended       what is recorded when it ends, well or not
-    warnings    what an operator should know before it begins
-    survey      more of that, which only a look at the cluster tells: for a dry run
+    Attributes:
+        name: The name of the kind, which is also the prefix of its operation IDs.
+        arguments: The document type of the request.
+        title: Returns the description that operators see.
+        hosts: Returns the hosts that the operation affects.
+        phases: Returns the phases, in order.
+        precheck: Waits until the coordinator knows enough about the hosts to accept an operator's request.
+        resolve: Returns the arguments to journal, with the hosts and their order filled in. Changes nothing.
+        satisfied: Returns whether the cluster is already in the requested state, so that no operation is needed.
+        check: Raises if the operation must not start. Changes nothing.
+        begin: Updates the coordinator state in the transaction that starts the operation.
+        ended: Updates the coordinator state when the operation ends, whether or not it succeeded.
+        warnings: Returns what an operator should know before the operation starts.
+        live_warnings: Returns additional warnings for a dry run, which require querying the cluster.
     """
 
     name: str

@@ -1,4 +1,4 @@
-"""What an operation is made of: phases, each one step with a title and a `run` that returns and never loops."""
+"""Phases, the steps of an operation. Each has a title and a `run` method that returns instead of looping."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ from kubefort_coordinator.context import Coordinator
 
 @dataclass(frozen=True)
 class Done:
-    """The phase's goal is reached; `warnings` are lines for the operator, "" where there is nothing to say."""
+    """The phase has finished. `warnings` holds lines to show to the operator, or is empty."""
 
     warnings: str = ""
 
 
 @dataclass(frozen=True)
 class Wait:
-    """Run again when something changed, or after `retry_after` seconds. `what` completes the words "waiting for"."""
+    """Run the phase again after the next change or `retry_after` seconds. `what` completes "waiting for ..."."""
 
     what: str
     retry_after: float = 5.0
@@ -30,8 +30,10 @@ class Wait:
 
 @dataclass(frozen=True)
 class Pause:
-    """Somebody should look before the operation goes on: `why`, and in `hint` what he may type. Taken up again, it runs
-    the phase again."""
+    """Pause the operation until an operator resumes it, which runs the phase again.
+
+    `why` is the reason, and `hint` says which command to run.
+    """
 
     why: str
     hint: str = ""
@@ -43,11 +45,16 @@ DONE = Done()
 
 @dataclass(frozen=True)
 class Phase(ABC):
-    """One step. `host`: the one it is about, "" for several. `deadline`: seconds it may take in one go. `alone`: never
-    run at the same moment as another such phase.
+    """One step of an operation.
 
-    `run` may be called any number of times, also after a crash in its middle: it looks what is so already. It raises
-    KubefortError where going on makes no sense; Unavailable only means: try again.
+    `run` must be idempotent: it may be called any number of times, including after a crash halfway through. It raises
+    KubefortError to fail the operation, or Unavailable to be retried.
+
+    Attributes:
+        host: The host that the phase acts on; "" if it acts on several.
+        name: The stable identifier of the phase in the journal and in JSON output.
+        deadline: Seconds that the phase may take, counted again from zero after a resume.
+        exclusive: Whether `run` must not overlap with that of another exclusive phase.
     """
 
     host: str = ""
@@ -58,24 +65,24 @@ class Phase(ABC):
     @property
     @abstractmethod
     def title(self) -> str:
-        """What happens, as a line of a list."""
+        """Return the line that describes the phase in progress output, in the imperative."""
 
     @abstractmethod
     async def run(self, coordinator: Coordinator) -> Outcome:
-        """Do what can be done now."""
+        """Make as much progress as is possible without waiting."""
 
 
-def wait_for_all(sentences: list[str], retry_after: float = 5.0) -> Outcome:
-    """Done when no sentence is left of those that say what is waited for."""
-    left = [sentence for sentence in sentences if sentence]
-    if not left:
+def wait_for_all(waits: list[str], retry_after: float = 5.0) -> Outcome:
+    """Return DONE if all "waiting for" texts are empty; otherwise a Wait with the first and a count of the rest."""
+    pending = [wait for wait in waits if wait]
+    if not pending:
         return DONE
-    more = f" (and {len(left) - 1} more)" if len(left) > 1 else ""
-    return Wait(left[0] + more, retry_after)
+    more = f" (and {len(pending) - 1} more)" if len(pending) > 1 else ""
+    return Wait(pending[0] + more, retry_after)
 
 
 async def wait_concurrently(work: Iterable[Awaitable[str]], retry_after: float = 0.5) -> Outcome:
-    """Hosts that have their turn at the same time; one whose API does not answer keeps no other up."""
+    """Run one step for each host of a batch concurrently. A host that raises Unavailable does not block the others."""
     waits = []
     for result in await asyncio.gather(*work, return_exceptions=True):
         if isinstance(result, BaseException) and not isinstance(result, Unavailable):

@@ -34,9 +34,10 @@ class Steps:
 class Planner:
     """A kind of request that needs several operations.
 
-    plan          returns the steps and changes nothing; raises if it can tell that a later step would be refused
-    identity      the bytes by which a repeated request is recognized
-    predictable   whether a dry run can list the phases of later operations before the earlier ones have run
+    Attributes:
+        plan: Returns the steps and changes nothing. Raises if it can tell that a later step would be refused.
+        identity: Returns the bytes by which a repeated request is recognized.
+        predictable: Whether a dry run can list the phases of later operations before the earlier ones have run.
     """
 
     name: str
@@ -78,7 +79,7 @@ def start(
         id = running.state.id
         if running.request != request:
             raise Refused(
-                f"{running.state.title} is running ({id}) for a different request",
+                f"another operation is running for a different request: {running.state.title} ({id})",
                 f"wait for it with `kfctl operation watch {id}`, or run `kfctl operation abort {id}`",
             )
         return Plan(_states(runner, coordinator, id))

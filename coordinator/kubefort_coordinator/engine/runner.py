@@ -1,4 +1,4 @@
-"""The one runner: begins operations, executes their phases one after another, journals, resumes, aborts."""
+"""The runner, which starts, journals, resumes and aborts operations and executes their phases in order."""
 
 from __future__ import annotations
 
@@ -28,11 +28,10 @@ _RESUMABLE = ("failed", "aborted", "paused")
 
 
 class Runner:
-    """Operations run in the order in which they were begun or resumed, beside each other where INTERRUPTIONS says so; a
-    queued one says whom it waits for.
+    """Runs operations in the order in which they were started or resumed, concurrently if the policy allows it.
 
-    Journalled is each phase's beginning and end. What a phase waits for is kept in memory only. For operations that
-    were requested together, see engine.queue.
+    A queued operation reports which one it waits for. The start and end of each phase are journalled; what a phase
+    waits for is kept only in memory. For operations that were requested together, see engine.queue.
     """
 
     def __init__(self, coordinator: Coordinator, kinds: Mapping[str, Kind], policy: Policy) -> None:
@@ -42,14 +41,14 @@ class Runner:
         self._policy = policy
         self._waiting: dict[str, str] = {}
         self._tasks: dict[str, asyncio.Task[None]] = {}
-        self._alone = asyncio.Lock()
+        self._exclusive_lock = asyncio.Lock()
 
-    # What operators ask for
+    # Operator requests
 
     def kind(self, name: str) -> Kind:
-        """Raises InvalidInput where there is none of that name."""
+        """Return the kind of operation with this name. Raises InvalidInput if there is none."""
         if name not in self._kinds:
-            raise InvalidInput(f"there is no operation {name!r}", f"there are {', '.join(sorted(self._kinds))}")
+            raise InvalidInput(f"unknown kind of operation {name!r}", f"choose from {', '.join(sorted(self._kinds))}")
         return self._kinds[name]
 
     def begin(
@@ -61,10 +60,10 @@ class Runner:
         replace_failed: bool = False,
         requested_by: str = "",
     ) -> OperationState:
-        """Journal a new operation; it runs when its turn comes. With `dry_run`, nothing is changed.
+        """Journal a new operation, which runs as soon as no other one blocks it. With `dry_run`, change nothing.
 
-        Where the same one is there already and did not succeed, that one is taken up again, or ended in favour of the
-        new one where it shall begin `anew`. Raises Refused.
+        If an identical operation exists and has not succeeded, resume it. With `replace_failed`, abort it and start a
+        new one instead. Raises Refused if the operation cannot start.
         """
         kind = self.kind(kind_name)
         arguments = kind.resolve(arguments, self._coordinator)
@@ -81,7 +80,7 @@ class Runner:
         kind.check(arguments, self._coordinator)
         if kind.satisfied(arguments, self._coordinator):
             return OperationState("", kind_name, kind.title(arguments), "succeeded", ())
-        interrupted = self._make_way(kind_name, kind.hosts(arguments))
+        interrupted = self._check_conflicts(kind_name, kind.hosts(arguments))
         state = OperationState(
             id=journal.new_id(self._records, kind_name),
             kind=kind_name,
@@ -103,22 +102,22 @@ class Runner:
         return self.state(state.id)
 
     def resume(self, id: str, ignored_checks: tuple[str, ...] = ()) -> OperationState:
-        """Take a failed or aborted operation up where it stopped, with other checks ignored if any are named.
+        """Resume a failed, aborted or paused operation. If given, `ignored_checks` replaces the hosts' ignored checks.
 
         If it waits for an earlier operation of its queue, resume that one and return its state.
-        Raises Refused where it has nothing left to do, or where one that runs keeps it out.
+        Raises Refused if it has nothing left to do, or if a running operation conflicts with it.
         """
         record = self._records.require_operation(id)
         if record.state.status == "running":
             return self.state(id)
         if why := journal.outdated(self._records, record):
-            raise Refused(f"{id} does not go on: {why}", "see `kfctl operation list`")
+            raise Refused(f"cannot resume {id}: {why}", "run `kfctl operation list` to see all operations")
         if queue.is_blocked(self._records, record):
             with self._records.transaction():
                 journal.update(self._records, record, status="queued", hint="", ended=0.0)
                 return self.resume(record.state.after, ignored_checks)
-        # Who has the virtual IP, and who gets connections, was free to change since: for the host at which it stopped,
-        # all begins anew.
+        # The virtual IP and the load balancer backends may have changed since the operation stopped, so repeat all
+        # phases of the host at which it stopped.
         stopped = next((phase.host for phase in record.state.phases if phase.status != "done"), "")
         phases = tuple(
             phase
@@ -126,22 +125,22 @@ class Runner:
             else msgspec.structs.replace(phase, status="pending", ended=0.0)
             for phase in record.state.phases
         )
-        for other in self._make_way(record.state.kind, record.hosts):
+        for other in self._check_conflicts(record.state.kind, record.hosts):
             self.abort(other)
         with self._coordinator.publisher.transaction():
-            # Written anew it is the last in order: what runs meanwhile was there before it.
+            # Reinsert the record so that it sorts last, after the operations that are already running.
             self._records.delete_operation(id)
             record = msgspec.structs.replace(record, pausing=False)
             journal.update(self._records, record, status="running", error="", hint="", ended=0.0, phases=phases)
             for host in record.hosts if ignored_checks else ():
                 if self._records.host(host) is not None:
                     self._coordinator.publisher.update_host(host, ignored_checks=ignored_checks)
-            # A new generation makes agents look (and check) again.
+            # A new generation makes the agents reconcile and run their checks again.
             self._coordinator.publisher.publish(force=record.hosts)
         return self.state(id)
 
     def abort(self, id: str) -> OperationState:
-        """End a running operation between two steps of it; everything it did stays, and it may be resumed."""
+        """Abort an operation between two steps. Its changes are not rolled back, and it can be resumed."""
         record = self._records.require_operation(id)
         if record.state.status in ("running", "queued"):
             self._end(record, status="aborted", hint=journal.resume_hint(id))
@@ -150,10 +149,13 @@ class Runner:
         return self.state(id)
 
     def pause(self, id: str) -> OperationState:
-        """End a running operation when the phase that runs now has ended, and no sooner; it may be resumed."""
+        """Pause an operation after its current phase has finished. It can be resumed."""
         record = self._records.require_operation(id)
         if record.state.status not in ("running", "queued"):
-            raise Refused(f"{id} does not run: it has {record.state.status}", "see `kfctl operation list`")
+            raise Refused(
+                f"cannot pause {id}: it is not running (status: {record.state.status})",
+                "run `kfctl operation list` to see all operations",
+            )
         if not any(phase.status == "running" for phase in record.state.phases):
             self._end(record, status="paused", hint=journal.resume_hint(id))
         elif not record.pausing:
@@ -161,14 +163,14 @@ class Runner:
         return self.state(id)
 
     def state(self, id: str) -> OperationState:
-        """The journalled state with what it waits for."""
+        """Return the journalled state of an operation, including what it is waiting for."""
         return self._with_waiting(self._records.require_operation(id).state)
 
     def states(self) -> list[OperationState]:
         return [self._with_waiting(record.state) for record in self._records.operations()]
 
     async def watch(self, id: str) -> AsyncIterator[OperationState]:
-        """States as they change, the last one when the operation has ended.
+        """Yield the state of an operation whenever it changes, until the operation ends.
 
         For a queued operation, these are the states of the operation that it waits for.
         """
@@ -184,10 +186,10 @@ class Runner:
                 return
             await self._coordinator.changed.wait(seen)
 
-    # The loop
+    # The main loop
 
     async def run(self) -> None:
-        """Execute operations until cancelled; those that a crash left running first, because they are the oldest."""
+        """Execute operations until cancelled. Those interrupted by a crash are the oldest, so they run first."""
         changed = self._coordinator.changed
         try:
             while True:
@@ -206,7 +208,7 @@ class Runner:
                 await asyncio.wait(self._tasks.values())
 
     def _collect(self) -> None:
-        """Forget tasks that ended; raises what ended one that could not even journal its failure."""
+        """Drop finished tasks. Re-raises the exception of a task that could not even journal its failure."""
         for id, task in list(self._tasks.items()):
             if task.done():
                 del self._tasks[id]
@@ -216,7 +218,7 @@ class Runner:
                 memory.trim()
 
     def _ahead(self, record: OperationRecord) -> OperationState | None:
-        """The operation that must end before this one may begin."""
+        """Return the operation that must finish before this one can start, if any."""
         for other in self._running():
             if other.state.id == record.state.id:
                 return None
@@ -225,16 +227,16 @@ class Runner:
                 return other.state
         return None
 
-    def _make_way(self, kind_name: str, hosts: tuple[str, ...]) -> list[str]:
-        """The running operations that a new one interrupts; raises Refused where one keeps it out."""
+    def _check_conflicts(self, kind_name: str, hosts: tuple[str, ...]) -> list[str]:
+        """Return the IDs of the running operations that a new one interrupts. Raises Refused if one forbids it."""
         interrupted = []
         for running in self._running():
             same_host = bool(set(running.hosts) & set(hosts))
             what = self._policy(running.state.kind, kind_name, same_host=same_host)
             if what == "refuse":
                 raise Refused(
-                    f"{running.state.title} is running ({running.state.id})",
-                    f"wait for it, or end it with `kfctl operation abort {running.state.id}`",
+                    f"another operation is running: {running.state.title} ({running.state.id})",
+                    f"wait for it to finish, or run `kfctl operation abort {running.state.id}`",
                 )
             if what == "interrupt":
                 interrupted.append(running.state.id)
@@ -266,7 +268,7 @@ class Runner:
                 record = self._records.require_operation(id)
             phases = kind.phases(msgspec.convert(record.arguments, kind.arguments), self._coordinator)
             if [(each.name, each.host) for each in phases] != [(each.name, each.host) for each in record.state.phases]:
-                # The cluster or Kubefort changed since. From the beginning, then: each phase sees what is done already.
+                # The cluster or Kubefort has changed. Starting over is safe, because phases are idempotent.
                 journal.update(self._records, record, phases=self._journal(phases))
             for index, phase in enumerate(phases):
                 if self._records.require_operation(id).pausing:
@@ -284,10 +286,9 @@ class Runner:
             self._stop(id, error, "failed")
             return
         except Exception as error:
-            LOG.exception("a phase raised what it should not", operation=id)
-            self._stop(
-                id, KubefortError(f"internal error: {error!r}", "see `journalctl -u kubefort-coordinator`"), "failed"
-            )
+            LOG.exception("unexpected exception in a phase", operation=id)
+            hint = "run `journalctl -u kubefort-coordinator` to see the traceback"
+            self._stop(id, KubefortError(f"internal error: {error!r}", hint), "failed")
             return
         self._end(self._records.require_operation(id), status="succeeded")
 
@@ -304,21 +305,19 @@ class Runner:
                 self._waiting[id] = outcome.what
                 changed.notify()
                 seen += 1
-            left = end - self._coordinator.monotonic()
-            if left <= 0:
-                raise KubefortError(
-                    f"{phase.title}: not done after {phase.deadline:.0f} s, still waiting for {outcome.what}"
-                )
-            await changed.wait(seen, min(left, outcome.retry_after))
+            remaining = end - self._coordinator.monotonic()
+            if remaining <= 0:
+                raise KubefortError(f"{phase.title}: timed out after {phase.deadline:.0f} s waiting for {outcome.what}")
+            await changed.wait(seen, min(remaining, outcome.retry_after))
 
     async def _once(self, phase: Phase, end: float) -> Outcome:
         try:
-            async with self._alone if phase.exclusive else contextlib.nullcontext():
+            async with self._exclusive_lock if phase.exclusive else contextlib.nullcontext():
                 return await within(max(1.0, end - self._coordinator.monotonic()), phase.run(self._coordinator))
         except Unavailable as error:
             return Wait(error.message, 0.5)
         except TimeoutError:
-            return Wait("an answer", 0.5)
+            return Wait("a response", 0.5)
 
     # The journal
 
@@ -364,7 +363,7 @@ class Runner:
             return state
         waiting = self._waiting.get(state.id, "")
         if not waiting and (ahead := self._ahead(self._records.require_operation(state.id))):
-            waiting = f"{ahead.title} ({ahead.id}) to end"
+            waiting = f"operation {ahead.id} ({ahead.title}) to finish"
         phases = list(state.phases)
         phases[index] = msgspec.structs.replace(phases[index], waiting_for=waiting)
         return msgspec.structs.replace(state, phases=tuple(phases))

@@ -1,1 +1,1 @@
-"""Phases that several features use."""
+"""Phases that several operations share."""

@@ -1,4 +1,4 @@
-"""Phases that start control planes: those that a cluster begins with, and each further one through an etcd learner."""
+"""Phases that start the initial control plane, and add control-plane hosts to it as etcd learners."""
 
 from __future__ import annotations
 
@@ -25,10 +25,10 @@ POLL_INTERVAL_S = 0.3
 
 @dataclass(frozen=True)
 class StartFirstControlPlane(Phase):
-    """etcd's members, here and on `others`, and the first API server: they find each other, so they start together.
+    """Start the first API server, and etcd on this host and on `others`. The initial members must start together.
 
-    Done when etcd answers, for which it needs a majority; the API server starts meanwhile. Others may still fetch their
-    images, so it is as patient as PrepareHosts.
+    The phase is done when etcd responds, which takes a quorum; the API server starts in the meantime. The other hosts
+    may still be pulling images, so the deadline is the same as that of PrepareHosts.
     """
 
     others: tuple[str, ...] = ()
@@ -38,7 +38,7 @@ class StartFirstControlPlane(Phase):
 
     @property
     def title(self) -> str:
-        more = f", and etcd on {format_names(self.others)}" if self.others else ""
+        more = f" and etcd on {format_names(self.others)}" if self.others else ""
         return f"Start the control plane on {self.host}{more}"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
@@ -58,41 +58,39 @@ class StartFirstControlPlane(Phase):
             try:
                 await etcd.members()
             except Unavailable as error:
-                return Wait(f"etcd of {first.name} ({error.message})", POLL_INTERVAL_S)
+                return Wait(f"etcd on {first.name} to respond ({error.message})", POLL_INTERVAL_S)
         return DONE
 
 
 @dataclass(frozen=True)
 class JoinEtcd(Phase):
-    """A new etcd member: added as a learner, started, promoted when in sync."""
+    """Add an etcd member as a learner, start it, and promote it when it is in sync."""
 
     name: ClassVar[str] = "join-etcd"
     exclusive: ClassVar[bool] = True
 
     @property
     def title(self) -> str:
-        return f"Add {self.host} to etcd"
+        return f"Add {self.host} to the etcd cluster"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         host = coordinator.records.require_host(self.host)
         others = [each for each in coordinator.hosts.control_planes("etcd") if each.name != host.name]
         if not others and coordinator.records.require_cluster().bootstrapped:
-            return Wait("the data of etcd, which are lost, to be brought back: `kfctl etcd restore`")
+            return Wait("the lost etcd data to be restored (run `kfctl etcd restore`)")
         if not others:
-            raise KubefortError("no control plane has etcd yet", "run `kfctl init` again, so that it is finished first")
+            raise KubefortError("no control-plane host runs etcd yet", "re-run `kfctl init` to finish the bootstrap")
         async with coordinator.etcd(*others) as etcd:
             members = await etcd.members()
             own = member_of(members, host)
             if own is not None and host.etcd is None and await _is_stale(etcd, members, own):
                 await etcd.remove(own.id)
-                coordinator.events.record(
-                    host.name, "EtcdMemberRemoved", f"the member that {host.name} had before is removed"
-                )
+                coordinator.events.record(host.name, "EtcdMemberRemoved", f"removed the stale etcd member {host.name}")
                 members, own = await etcd.members(), None
             if own is None:
                 blocker = add_blocker(await member_health(etcd, members))
                 if blocker:
-                    return Wait(f"etcd to take another member ({blocker})", 1.0)
+                    return Wait(f"etcd to be ready for a new member ({blocker})", 1.0)
                 own = await etcd.add_learner([peer_url(host)])
                 members = await etcd.members()
             if host.etcd is None:
@@ -115,26 +113,27 @@ class JoinEtcd(Phase):
 
 
 async def _is_stale(etcd: EtcdClient, members: Sequence[Member], own: Member) -> bool:
-    """Whether a member is of a host's earlier life: its data are lost, so it neither answers nor may start again.
+    """Return whether a member is left over from an earlier installation of its host.
 
-    Raises Refused where it may not be removed.
+    Such a member has lost its data, so it does not respond and must not start again. Raises Refused if it is stale but
+    cannot be removed safely.
     """
-    seen = await member_health(etcd, members)
-    view = next(each for each in seen if each.id == own.id)
+    health = await member_health(etcd, members)
+    view = next(each for each in health if each.id == own.id)
     if view.healthy or not view.started:
         return False
-    blocker = remove_blocker(seen, own.id)
+    blocker = remove_blocker(health, own.id)
     if blocker:
         raise Refused(
-            f"etcd still has the member that {view.name} had before, and it may not be removed now: {blocker}",
-            "mend the other members first: `kfctl doctor`",
+            f"cannot remove the stale etcd member {view.name}: {blocker}",
+            "run `kfctl doctor` and repair the other members first",
         )
     return True
 
 
 @dataclass(frozen=True)
 class StartControlPlane(Phase):
-    """The API server, controller manager and scheduler of a further control plane; others may go on meanwhile."""
+    """Start the API server, controller manager and scheduler on an additional host, without waiting for them."""
 
     name: ClassVar[str] = "start-control-plane"
 
@@ -149,19 +148,19 @@ class StartControlPlane(Phase):
 
 @dataclass(frozen=True)
 class WaitForApiServer(Phase):
-    """Until the API server of a host says it is ready."""
+    """Wait until the API server on a host is ready."""
 
     name: ClassVar[str] = "wait-for-api-server"
 
     @property
     def title(self) -> str:
-        return f"Wait for the API server of {self.host}"
+        return f"Wait for the API server on {self.host}"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         ready, why = await coordinator.kubernetes(self.host).ready()
         if ready:
             return DONE
         return Wait(
-            f"the API server of {self.host} to be ready ({why or not_converged(coordinator, self.host)})",
+            f"the API server on {self.host} to be ready ({why or not_converged(coordinator, self.host)})",
             POLL_INTERVAL_S,
         )

@@ -1,4 +1,4 @@
-"""Phases that say whether a node takes pods, and make those leave that it has."""
+"""Phases that cordon, uncordon and drain a node."""
 
 from __future__ import annotations
 
@@ -18,47 +18,47 @@ POLL_INTERVAL_S = 0.5
 
 @dataclass(frozen=True)
 class CordonNode(Phase):
-    """The node takes no new pods, until an operator says otherwise."""
+    """Mark a node as unschedulable until an operator uncordons it."""
 
     name: ClassVar[str] = "cordon-node"
 
     @property
     def title(self) -> str:
-        return f"Keep new pods from {self.host}"
+        return f"Cordon node {self.host}"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        return await _mark(coordinator, self.host, True)
+        return await _set_cordoned(coordinator, self.host, True)
 
 
 @dataclass(frozen=True)
 class UncordonNode(Phase):
-    """The node takes pods again."""
+    """Mark a node as schedulable."""
 
     name: ClassVar[str] = "uncordon-node"
 
     @property
     def title(self) -> str:
-        return f"Let pods onto {self.host}"
+        return f"Uncordon node {self.host}"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        return await _mark(coordinator, self.host, False)
+        return await _set_cordoned(coordinator, self.host, False)
 
 
-async def _mark(coordinator: Coordinator, name: str, unschedulable: bool) -> Outcome:
-    """What an operator says now counts, not what was before some operation."""
+async def _set_cordoned(coordinator: Coordinator, name: str, unschedulable: bool) -> Outcome:
+    """Cordon or uncordon a node. The request overrides the earlier state that a running operation would restore."""
     cordon = coordinator.records.require_host(name).cordon
     if cordon is not None:
         coordinator.publisher.update_host(
             name, cordon=msgspec.structs.replace(cordon, was_cordoned=unschedulable, keep=False)
         )
     if not await cordons.set_unschedulable(coordinator, name, unschedulable):
-        raise Refused(f"there is no node {name}", "see `kubectl get nodes`")
+        raise Refused(f"node {name} not found", "run `kubectl get nodes` to list the nodes")
     return DONE
 
 
 @dataclass(frozen=True)
 class DrainNode(Phase):
-    """Cordon, and move the pods by the Eviction API; the node stays cordoned."""
+    """Cordon a node and evict its pods through the Eviction API. The node stays cordoned."""
 
     settings: DrainSettings = field(default_factory=DrainSettings)
     name: ClassVar[str] = "drain-node"
@@ -66,7 +66,7 @@ class DrainNode(Phase):
 
     @property
     def title(self) -> str:
-        return f"Move the pods of {self.host} to other nodes"
+        return f"Drain node {self.host}"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         await cordons.hold(coordinator, self.host, keep=True)

@@ -1,4 +1,4 @@
-"""Phases that wait for hosts, check them and prepare them: many at once, because nothing is shared yet."""
+"""Phases that wait for, check and prepare hosts. They handle hosts concurrently, because these share nothing yet."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from kubefort_coordinator.engine.phase import DONE, Done, Outcome, Phase, Wait, 
 
 @dataclass(frozen=True)
 class WaitForHosts(Phase):
-    """Until every expected host has enrolled."""
+    """Wait until every expected host has enrolled."""
 
     hosts: tuple[str, ...] = ()
     name: ClassVar[str] = "wait-for-hosts"
@@ -23,16 +23,16 @@ class WaitForHosts(Phase):
 
     @property
     def title(self) -> str:
-        return f"Wait for {len(self.hosts)} host(s) to join"
+        return f"Wait for {len(self.hosts)} host{'' if len(self.hosts) == 1 else 's'} to join"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         missing = [name for name in self.hosts if coordinator.records.host(name) is None]
-        return Wait(f"{', '.join(missing)} to join: run `kfctl join` there") if missing else DONE
+        return Wait(f"{', '.join(missing)} to join (run `kfctl join` on each host)") if missing else DONE
 
 
 @dataclass(frozen=True)
 class Preflight(Phase):
-    """Every host's checks in one report, before anything is changed anywhere."""
+    """Collect the preflight checks of all hosts into one report, before any host is changed."""
 
     hosts: tuple[str, ...] = ()
     name: ClassVar[str] = "preflight"
@@ -40,16 +40,16 @@ class Preflight(Phase):
 
     @property
     def title(self) -> str:
-        return f"Check {_names(self.hosts)}"
+        return f"Run preflight checks on {_names(self.hosts)}"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         unchanged = [name for name in self.hosts if not reaches(coordinator.records.require_host(name), "prepared")]
         checks = {name: preflight.checks(coordinator, name) for name in unchanged}
-        waits = [f"{name} to report its checks" for name, some in checks.items() if some is None]
+        waits = [f"{name} to report its preflight checks" for name, results in checks.items() if results is None]
         if waits:
             return wait_for_all(waits)
-        found = [(name, check) for name, some in checks.items() for check in some or ()]
-        done = _judged(found)
+        found = [(name, check) for name, results in checks.items() for check in results or ()]
+        done = _require_no_errors(found)
         for name, check in found:
             coordinator.events.record(name, "PreflightWarning", preflight.describe(check), warning=True)
         return done
@@ -57,7 +57,7 @@ class Preflight(Phase):
 
 @dataclass(frozen=True)
 class PreflightMembers(Phase):
-    """The same of hosts that are nodes already, for the version that they shall get."""
+    """Run preflight checks on existing nodes for an upgrade to `version`."""
 
     version: str = ""
     ignored: tuple[str, ...] = ()
@@ -66,28 +66,31 @@ class PreflightMembers(Phase):
 
     @property
     def title(self) -> str:
-        return f"Check every host for {self.version}"
+        return f"Run preflight checks for {self.version} on all hosts"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         waits = [host_health.healthy(coordinator, host.name) for host in health_gates.participants(coordinator)]
-        if any(waits):  # after a restart of the coordinator nobody is there to be asked
+        if any(waits):  # right after a coordinator restart, no agent is connected to run the checks
             return wait_for_all(waits)
-        return _judged(await preflight.of_members(coordinator, self.version, self.ignored))
+        return _require_no_errors(await preflight.of_members(coordinator, self.version, self.ignored))
 
 
-def _judged(found: list[preflight.Found]) -> Done:
-    """Raises KubefortError where there are errors among them."""
+def _require_no_errors(found: list[preflight.Found]) -> Done:
+    """Return Done with the warnings. Raises KubefortError if any check found an error."""
     if any(check.severity == "error" for _, check in found):
         raise KubefortError(
             f"preflight found {preflight.report(found)}",
-            "mend the errors, or ignore them with --ignore-preflight-errors=NAME,...; then run the command again",
+            "fix the errors or skip them with --ignore-preflight-errors=NAME,..., then re-run the command",
         )
     return Done(warnings=preflight.report(found))
 
 
 @dataclass(frozen=True)
 class PrepareHosts(Phase):
-    """Swap, modules, sysctls, runtime, binaries and images on all hosts at once; done when `needed` (all) are."""
+    """Set up swap, kernel modules, sysctls, the container runtime, binaries and images on all hosts concurrently.
+
+    The phase waits only for the hosts in `needed`, or for all hosts if that is empty.
+    """
 
     hosts: tuple[str, ...] = ()
     needed: tuple[str, ...] = ()
@@ -96,7 +99,7 @@ class PrepareHosts(Phase):
 
     @property
     def title(self) -> str:
-        return f"Prepare {_names(self.hosts)}" + (f", first {_names(self.needed)}" if self.needed else "")
+        return f"Prepare {_names(self.hosts)}" + (f", starting with {_names(self.needed)}" if self.needed else "")
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         version = coordinator.records.require_cluster().cluster.kubernetes_version

@@ -1,4 +1,4 @@
-"""Phases that make hosts nodes, and wait until they are what they shall be."""
+"""Phases that register hosts as nodes and wait for them to become Ready."""
 
 from __future__ import annotations
 
@@ -19,37 +19,37 @@ from kubefort_coordinator.state.records import HostRecord
 
 @dataclass(frozen=True)
 class RegisterNode(Phase):
-    """A further control plane becomes a node through the others' API servers, before anything of it runs.
+    """Register an additional control-plane host through the existing API servers, before its components start.
 
-    kubelet shows a static pod only as the pod of a registered node, and looks again a minute later where it was not.
+    kubelet creates mirror pods only for a registered node, and otherwise waits a minute before it tries again.
     """
 
     name: ClassVar[str] = "register-node"
 
     @property
     def title(self) -> str:
-        return f"Register {self.host} as a node"
+        return f"Register node {self.host}"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         coordinator.publisher.advance_stage(self.host, "etcd")
         node = await coordinator.kubernetes().get("Node", self.host)
         if node is None:
             return Wait(
-                not_converged(coordinator, self.host) or f"the kubelet of {self.host} to register", POLL_INTERVAL_S
+                not_converged(coordinator, self.host) or f"the kubelet on {self.host} to register", POLL_INTERVAL_S
             )
         return DONE
 
 
 @dataclass(frozen=True)
 class StartNodes(Phase):
-    """Make hosts nodes, those with a control plane when their API server serves: their kubelet talks to that one."""
+    """Start kubelet on hosts. A control-plane host waits for its own API server, which its kubelet connects to."""
 
     hosts: tuple[str, ...] = ()
     name: ClassVar[str] = "start-nodes"
 
     @property
     def title(self) -> str:
-        return f"Start the kubelet of {', '.join(self.hosts)}"
+        return f"Start kubelet on {', '.join(self.hosts)}"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         waits = []
@@ -58,7 +58,7 @@ class StartNodes(Phase):
             if host.role == CONTROL_PLANE and reaches(host, "control-plane"):
                 ready, why = await coordinator.kubernetes(name).ready()
                 if not ready:
-                    waits.append(f"the API server of {name} to be ready ({why or not_converged(coordinator, name)})")
+                    waits.append(f"the API server on {name} to be ready ({why or not_converged(coordinator, name)})")
                     continue
             coordinator.publisher.advance_stage(name, "node")
         return wait_for_all(waits, POLL_INTERVAL_S)
@@ -66,7 +66,7 @@ class StartNodes(Phase):
 
 @dataclass(frozen=True)
 class RegisterNodes(Phase):
-    """Labels, taints and pod networks of nodes; done when each is Ready and its host as its spec wants it."""
+    """Set the labels, taints and pod CIDRs of nodes, then wait until each is Ready and its host has converged."""
 
     hosts: tuple[str, ...] = ()
     name: ClassVar[str] = "register-nodes"
@@ -85,14 +85,14 @@ class RegisterNodes(Phase):
                 waits.append(wait)
             elif not host.joined:
                 coordinator.publisher.update_host(name, joined=True)
-                coordinator.events.record(name, "NodeReady", f"{name} is a Ready node of the cluster")
+                coordinator.events.record(name, "NodeReady", f"node {name} joined the cluster and is Ready")
         return wait_for_all(waits, POLL_INTERVAL_S * 2)
 
     async def _register(self, coordinator: Coordinator, kubernetes: KubernetesClient, host: HostRecord) -> str:
         cluster = coordinator.records.require_cluster().cluster
         current = await kubernetes.get("Node", host.name)
         if current is None:
-            return not_converged(coordinator, host.name) or f"the kubelet of {host.name} to register"
+            return not_converged(coordinator, host.name) or f"the kubelet on {host.name} to register"
         patch = node_patch(current, labelled_node_of(cluster, host), cluster)
         if patch:
             await kubernetes.patch_node(host.name, patch)
@@ -102,19 +102,19 @@ class RegisterNodes(Phase):
         if host.role == CONTROL_PLANE and reaches(host, "control-plane"):
             serving, why = await coordinator.kubernetes(host.name).ready()
             if not serving:
-                return f"the API server of {host.name} to be ready ({why})"
+                return f"the API server on {host.name} to be ready ({why})"
         return not_converged(coordinator, host.name)
 
 
 @dataclass(frozen=True)
 class CompleteBootstrap(Phase):
-    """From here on, hosts join one by one."""
+    """Mark the cluster as bootstrapped. Each host that enrols later gets its own join operation."""
 
     name: ClassVar[str] = "complete-bootstrap"
 
     @property
     def title(self) -> str:
-        return "Record that the cluster is complete"
+        return "Mark the cluster as initialized"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         coordinator.publisher.update_cluster(bootstrapped=True)

@@ -17,13 +17,13 @@ from kubefort_coordinator.engine.phase import DONE, Outcome, Phase
 
 @dataclass(frozen=True)
 class ApplyObjects(Phase):
-    """Roles, bindings and ConfigMaps as kubeadm's upload phases make them."""
+    """Apply the roles, bindings and ConfigMaps that kubeadm's upload phases create."""
 
     name: ClassVar[str] = "apply-objects"
 
     @property
     def title(self) -> str:
-        return "Write roles and settings into the cluster"
+        return "Upload cluster configuration and RBAC rules"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         cluster = coordinator.records.require_cluster().cluster
@@ -44,14 +44,14 @@ class ApplyObjects(Phase):
 
 @dataclass(frozen=True)
 class ApplyPodNetwork(Phase):
-    """A pod network that others made, applied in the order of its files."""
+    """Apply the manifests of a third-party pod network, in the order given."""
 
     manifests: tuple[str, ...] = ()
     name: ClassVar[str] = "apply-pod-network"
 
     @property
     def title(self) -> str:
-        return "Install the pod network of podNetworkManifests"
+        return "Install the pod network from podNetworkManifests"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         for number, content in enumerate(self.manifests):
@@ -61,7 +61,7 @@ class ApplyPodNetwork(Phase):
 
 @dataclass(frozen=True)
 class ApplyAddons(Phase):
-    """kube-proxy and CoreDNS."""
+    """Install kube-proxy and CoreDNS."""
 
     name: ClassVar[str] = "apply-addons"
 

@@ -1,4 +1,4 @@
-"""The phase that starts a component anew."""
+"""The phase that restarts a component."""
 
 from __future__ import annotations
 
@@ -19,15 +19,15 @@ POLL_INTERVAL_S = 1.0
 
 
 def now(coordinator: Coordinator) -> str:
-    """What a restart that is asked for at this moment is known by."""
+    """Return the current time in RFC 3339 format, which identifies a restart request."""
     return datetime.fromtimestamp(coordinator.clock(), timezone.utc).strftime("%Y-%m-%dT%H:%M:%SZ")
 
 
 @dataclass(frozen=True)
 class Restart(Phase):
-    """A component of a host was started for the restart that was asked for at the time `asked`, and is well.
+    """Restart a component on a host, once per `requested_at`, and wait until it is healthy.
 
-    Where there are `settings`, it has these; one that had them before is not started anew.
+    If `settings` is given, apply it with the restart. A component that already has those settings is not restarted.
     """
 
     component: str = ""
@@ -39,7 +39,7 @@ class Restart(Phase):
 
     @property
     def title(self) -> str:
-        return f"Restart {self.component} of {self.host}" + (" with its new settings" if self.settings else "")
+        return f"Restart {self.component} on {self.host}" + (" with new settings" if self.settings else "")
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         host = coordinator.records.require_host(self.host)
@@ -54,7 +54,7 @@ class Restart(Phase):
         return wait_for_all([await host_health.started(coordinator, self.host, self.component)], POLL_INTERVAL_S)
 
     def _has_settings(self, coordinator: Coordinator, host: HostRecord) -> bool:
-        """Whether the component has the new settings already: then it is left alone."""
+        """Return whether the component already has the new settings, and so needs no restart."""
         if self.settings is None:
             return False
         cluster = coordinator.records.require_cluster().cluster

@@ -1,4 +1,4 @@
-"""Phases that come before a host's API server stops: whoever uses it goes elsewhere, until the operation ends."""
+"""Phases that shift traffic away from a host's API server before it stops, until the operation ends."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from kubefort_coordinator.engine.phase import DONE, Outcome, Phase, Wait, wait_f
 
 
 def shift_traffic_phases(coordinator: Coordinator, host: str, version: str = "") -> tuple[Phase, ...]:
-    """What is to be done before; nothing where the host has `version` already."""
+    """Return the phases that shift traffic away from `host`. They do nothing if it already runs `version`."""
     record = coordinator.records.require_cluster()
     moves = record.cluster.vip is not None and len(coordinator.hosts.control_planes()) > 1
     return (
@@ -23,21 +23,22 @@ def shift_traffic_phases(coordinator: Coordinator, host: str, version: str = "")
 
 
 def downtime_warning(coordinator: Coordinator) -> list[str]:
-    """Who is not served when the control planes restart one after the other, in sentences."""
+    """Return warnings about the downtime that a rolling restart of the control plane will cause."""
     record, planes = coordinator.records.require_cluster(), coordinator.hosts.control_planes()
     if len(planes) == 1:
-        return [f"{planes[0].name} is the only control plane: the API is away while it restarts, up to a minute"]
+        return [f"{planes[0].name} is the only control-plane host: the API will be unavailable for up to a minute"]
     found = []
     if len(planes) == 2 and not record.cluster.external_etcd:
-        found.append("etcd has two members: no write is answered while one of them restarts, some seconds each")
+        found.append("etcd has only two members: writes will stall for a few seconds while each member restarts")
     if record.cluster.vip is None:
-        found.append(f"there is no virtual IP: who uses {record.cluster.endpoint} notices when its host restarts")
+        endpoint = record.cluster.endpoint
+        found.append(f"the cluster has no virtual IP: {endpoint} will be unavailable while its host restarts")
     return found
 
 
 @dataclass(frozen=True)
 class HandOverVirtualIP(Phase):
-    """Another fit host has the address, or takes it, and is to keep it. Without another host, it stays."""
+    """Move the virtual IP to another eligible host and keep it there. Does nothing if there is no other host."""
 
     version: str = ""
     name: ClassVar[str] = "hand-over-vip"
@@ -45,25 +46,25 @@ class HandOverVirtualIP(Phase):
 
     @property
     def title(self) -> str:
-        return f"Take the virtual IP away from {self.host}"
+        return f"Move the virtual IP off {self.host}"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         others = [each.name for each in vip.candidates(coordinator) if each.name != self.host]
         if not others or coordinator.hosts.has_version(self.host, self.version):
             return DONE
         held, chosen = vip.holders(coordinator), coordinator.records.require_cluster().vip_holder
-        obstacles = {name: vip.blocker(coordinator, name) for name in others}
-        fit = [name for name in others if not obstacles[name]]
-        keeper = next((name for name in (*held, chosen, *fit) if name in fit), "")
-        if not keeper:
-            return Wait(f"another host to be fit for the virtual IP ({next(iter(obstacles.values()))})", 1.0)
-        coordinator.publisher.update_cluster(vip_holder=keeper)
-        return DONE if held == [keeper] else Wait(f"{keeper} to take the virtual IP from {self.host}", 0.5)
+        blockers = {name: vip.blocker(coordinator, name) for name in others}
+        eligible = [name for name in others if not blockers[name]]
+        target = next((name for name in (*held, chosen, *eligible) if name in eligible), "")
+        if not target:
+            return Wait(f"another host to be eligible for the virtual IP ({next(iter(blockers.values()))})", 1.0)
+        coordinator.publisher.update_cluster(vip_holder=target)
+        return DONE if held == [target] else Wait(f"{target} to take over the virtual IP from {self.host}", 0.5)
 
 
 @dataclass(frozen=True)
 class DrainApiServer(Phase):
-    """New connections go to the other API servers; those that are open go on."""
+    """Make the load balancers send new connections to the other API servers. Open connections are not closed."""
 
     version: str = ""
     name: ClassVar[str] = "drain-api-server"
@@ -71,7 +72,7 @@ class DrainApiServer(Phase):
 
     @property
     def title(self) -> str:
-        return f"Let load balancers send nobody new to {self.host}"
+        return f"Take {self.host} out of load balancer rotation"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         if coordinator.hosts.has_version(self.host, self.version):
@@ -79,5 +80,5 @@ class DrainApiServer(Phase):
         coordinator.publisher.update_cluster(drained_api_server=self.host)
         specs = {host.name: coordinator.publisher.spec(host.name) for host in coordinator.records.hosts()}
         used = [name for name, spec in specs.items() if spec.balancer and name != self.host]
-        there = [name for name in used if coordinator.sessions.session(name).connections > 0]
-        return wait_for_all([not_converged(coordinator, name) for name in there], 1.0)
+        connected = [name for name in used if coordinator.sessions.session(name).connections > 0]
+        return wait_for_all([not_converged(coordinator, name) for name in connected], 1.0)

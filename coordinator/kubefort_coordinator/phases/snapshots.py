@@ -1,4 +1,4 @@
-"""Phases that copy etcd's data, and see whether a copy is good."""
+"""Phases that save, verify, replicate and delete etcd snapshots."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.engine.phase import DONE, Done, Outcome, Phase, Wait
 
 TIMEOUT_S = 60.0
-"""How long the next host waits for its copy while one has not got it."""
+"""Seconds to wait for one host to fetch its snapshots before moving on to the next host."""
 
 
 @dataclass(frozen=True)
 class SaveSnapshot(Phase):
-    """Copy etcd's data, and restore the copy in a test: only then it counts."""
+    """Save an etcd snapshot, or import `file`. The snapshot is recorded only after a successful test restore."""
 
     snapshot: str = ""
     file: str = ""
@@ -29,7 +29,7 @@ class SaveSnapshot(Phase):
 
     @property
     def title(self) -> str:
-        return f"Copy {self.file or 'the data of etcd'}, and restore the copy in a test"
+        return f"Import and verify snapshot file {self.file}" if self.file else "Save and verify an etcd snapshot"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         if not self.snapshot or all(each.name != self.snapshot for each in coordinator.records.snapshots()):
@@ -42,48 +42,48 @@ class SaveSnapshot(Phase):
 
 @dataclass(frozen=True)
 class CopySnapshots(Phase):
-    """Every control-plane host keeps the copies as well, encrypted.
+    """Copy the encrypted snapshots to every control-plane host.
 
-    One host after another: a host that writes much delays its etcd, and a majority must never be slow.
+    Hosts go one at a time, because heavy disk writes slow down a host's etcd member and a quorum must stay fast.
     """
 
     name: ClassVar[str] = "copy-snapshots"
 
     @property
     def title(self) -> str:
-        return "Bring the copies to the control-plane hosts"
+        return "Copy snapshots to the control-plane hosts"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        late = []
+        warnings = []
         for host in coordinator.hosts.control_planes():
             wanted = snapshots.for_host(coordinator, host)
             if host.snapshots != wanted:
                 coordinator.timers.reset("snapshot-copy", host.name)
                 coordinator.publisher.update_host(host.name, snapshots=wanted)
             wait = not_converged(coordinator, host.name)
-            there = coordinator.sessions.disconnected_for(host.name) <= OFFLINE_AFTER_S
-            if wait and there and coordinator.timers.elapsed("snapshot-copy", host.name) < TIMEOUT_S:
+            online = coordinator.sessions.disconnected_for(host.name) <= OFFLINE_AFTER_S
+            if wait and online and coordinator.timers.elapsed("snapshot-copy", host.name) < TIMEOUT_S:
                 return Wait(wait, 1.0)
-            late += [f"{host.name} may not have them yet: {wait}"] if wait else []
-        return Done("\n".join(late))
+            warnings += [f"{host.name} may not have all snapshots yet: still waiting for {wait}"] if wait else []
+        return Done("\n".join(warnings))
 
 
 def replication_phases(coordinator: Coordinator) -> tuple[Phase, ...]:
-    """The phases that bring copies to wherever else they are kept."""
+    """Return the phases that copy snapshots to the control-plane hosts and, if configured, to S3."""
     s3 = coordinator.records.require_cluster().cluster.etcd_snapshots.s3
     return (CopySnapshots(), *((UploadSnapshots(),) if s3 else ()))
 
 
 @dataclass(frozen=True)
 class UploadSnapshots(Phase):
-    """A store that fails is told of, and stops neither further copies nor an upgrade; the next time makes up for it."""
+    """Upload snapshots to S3. A failure only warns, so it blocks no snapshot or upgrade. The next run retries."""
 
     name: ClassVar[str] = "upload-snapshots"
     deadline: ClassVar[float] = 3600.0
 
     @property
     def title(self) -> str:
-        return "Bring the copies to the S3 store"
+        return "Upload snapshots to S3"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         try:
@@ -91,7 +91,7 @@ class UploadSnapshots(Phase):
         except KubefortError as error:
             why = f"{error.message}; {error.hint}"
         except TimeoutError:
-            why = f"it took longer than {self.deadline / 2:.0f} s"
+            why = f"timed out after {self.deadline / 2:.0f} s"
         else:
             return DONE
         message = f"the S3 store is not up to date: {why}"
@@ -101,7 +101,7 @@ class UploadSnapshots(Phase):
 
 @dataclass(frozen=True)
 class FetchSnapshot(Phase):
-    """A copy comes back from the S3 store."""
+    """Download a snapshot from S3 and verify it."""
 
     snapshot: str = ""
     name: ClassVar[str] = "fetch-snapshot"
@@ -110,11 +110,11 @@ class FetchSnapshot(Phase):
 
     @property
     def title(self) -> str:
-        return f"Fetch {self.snapshot or 'the newest copy'} from the S3 store, and restore it in a test"
+        return f"Download {self.snapshot or 'the latest snapshot'} from S3 and verify it"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         record = await snapshots_s3.fetch(coordinator, self.snapshot)
-        return DONE if self.snapshot else Done(f"the newest copy is {record.name}")
+        return DONE if self.snapshot else Done(f"the latest snapshot is {record.name}")
 
 
 @dataclass(frozen=True)
@@ -127,7 +127,7 @@ class DeleteSnapshot(Phase):
 
     @property
     def title(self) -> str:
-        return f"Delete {self.snapshot} from the coordinator, the control-plane hosts and the S3 store"
+        return f"Delete snapshot {self.snapshot} from the coordinator, the control-plane hosts and S3"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         found = snapshots.delete(coordinator, self.snapshot)
@@ -141,7 +141,7 @@ class DeleteSnapshot(Phase):
 
 @dataclass(frozen=True)
 class VerifySnapshot(Phase):
-    """Restore a copy in a test."""
+    """Verify a snapshot with a test restore."""
 
     snapshot: str = ""
     name: ClassVar[str] = "verify-snapshot"
@@ -149,7 +149,7 @@ class VerifySnapshot(Phase):
 
     @property
     def title(self) -> str:
-        return f"Restore {self.snapshot} in a test"
+        return f"Verify snapshot {self.snapshot}"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         await snapshots.verify(coordinator, coordinator.records.require_snapshot(self.snapshot))

@@ -174,7 +174,9 @@ def test_join_rejects_wrong_ca_cert_hash(two: Host, operator: Operator) -> None:
 def test_join_rejects_clock_skew(two: Host, operator: Operator, offset: int) -> None:
     command = operator.token()
     direction = "ahead of" if offset > 0 else "behind"
-    fails(two, *two.with_clock(offset, *command), says=(rf"clock of two is (39|40|41) s {direction}", "set it right"))
+    fails(
+        two, *two.with_clock(offset, *command), says=(rf"clock of two is (39|40|41) s {direction}", "systemd-timesyncd")
+    )
 
 
 @pytest.mark.parametrize("years", [1, -1, 11])
@@ -208,7 +210,7 @@ def test_join_rejects_duplicate_machine_id(one: Host, two: Host, operator: Opera
     original = two.read("/etc/machine-id")
     two.write("/etc/machine-id", one.read("/etc/machine-id"))
     try:
-        fails(two, *operator.token(), says=("machine-id of one", "systemd-machine-id-setup"))
+        fails(two, *operator.token(), says=("same machine-id as one", "systemd-machine-id-setup"))
     finally:
         two.write("/etc/machine-id", original)
 

@@ -54,7 +54,7 @@ def test_new_leader_resumes_operation(operator: Operator, lab: Lab, fault: str) 
     shell = next(host for host in operator.hosts if host != leader)
     before = [host.run("pgrep", "kube-scheduler") for host in operator.hosts]
     with BackgroundCommand(shell, "kfctl", "restart", "kube-scheduler") as background:
-        background.wait_for("Restart kube-scheduler of", 60)
+        background.wait_for("Restart kube-scheduler on", 60)
         if fault == "power":
             lab.cut_power(leader)
         else:

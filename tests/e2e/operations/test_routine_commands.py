@@ -141,7 +141,7 @@ def test_bad_setting_stops_at_first_host_and_previous_file_reverts_it(operator: 
     bad = {"kube-controller-manager": {"extraArgs": {"no-such-flag": "1"}}}
     operator.first.write("/root/bad.yaml", json.dumps({**HEAD, "components": bad}))
     with BackgroundCommand(operator.first, "kfctl", "apply", "-f", "/root/bad.yaml") as applying:
-        applying.wait_for("kube-controller-manager of cp[123] to be healthy", 300)
+        applying.wait_for("kube-controller-manager on cp[123] to be healthy", 300)
         applying.signal()
     (running,) = [
         each["id"]

@@ -34,7 +34,7 @@ def test_upgrade_with_broken_api_server_can_be_rolled_back(operator: Operator) -
     operator.first.put(bundle.ensure(NEW), BROKEN)
     operator.first.write(f"{BROKEN}/manifest.json", json.dumps(manifest))
     with BackgroundCommand(operator.first, "kfctl", "upgrade", "apply", NEW, f"--bundle={BROKEN}") as background:
-        background.wait_for("kube-apiserver of cp1 to be healthy", 300)
+        background.wait_for("kube-apiserver on cp1 to be healthy", 300)
         operator.kfctl("upgrade", "abort")
     operator.kfctl("upgrade", "rollback", timeout=400)
     assert checks.kubelets(operator) == {OLD}

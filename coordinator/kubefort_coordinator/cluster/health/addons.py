@@ -158,8 +158,8 @@ def pod_fault(pod: Object) -> PodFault | None:
         if waiting.get("reason") == "CrashLoopBackOff" or (restarts and current.get("terminated", {}).get("exitCode")):
             last = current.get("terminated") or (container.get("lastState") or {}).get("terminated") or {}
             cause = f"{last.get('reason', 'Error')}, exit code {last.get('exitCode')}"
-            said = f": {last['message']}" if last.get("message") else ""
-            text = f"CrashLoopBackOff{where} ({cause}, restarts: {restarts}){said}"
+            suffix = f": {last['message']}" if last.get("message") else ""
+            text = f"CrashLoopBackOff{where} ({cause}, restarts: {restarts}){suffix}"
             return PodFault(health.ADDON_CRASH_LOOP, name, one_line(text), container["name"])
         if waiting.get("reason") in _CANNOT_START:
             text = f"{waiting['reason']}{where}: {waiting.get('message', '')}"

@@ -54,7 +54,7 @@ def with_health(overview: Overview, answered: dict[str, HostHealth], found: Clus
 
 
 def _reconnected(overview: Overview, answered: Collection[str], found: ClusterHealth) -> list[Problem]:
-    """Report the nodes that are connected now, but were not when it was their turn to be asked."""
+    """Report the nodes that are connected now, but were disconnected when the check reached them."""
     unchecked = (each for each in found.problems if each.reason in (health.AGENT_TIMEOUT, health.NOT_SUPPORTED))
     asked = {*answered, *(name for each in unchecked for name in each.hosts)}
     nodes = (host.name for host in overview.hosts if host.connected and host.stage == "node")
@@ -91,7 +91,7 @@ async def _check_api(
 async def downgrade_dns_failures(
     coordinator: Coordinator, states: Sequence[AddonState], problems: Sequence[Problem]
 ) -> list[Problem]:
-    """Turn DNS failures into warnings where a failed query from a host does not show that anything is broken."""
+    """Turn DNS failures into warnings if a failed query from a host does not show that anything is broken."""
     coredns = next((state for state in states if state.addon == COREDNS), None)
     found = []
     for problem in problems:

@@ -47,7 +47,7 @@ class CheckCluster(Phase):
         if any(waits):
             return wait_for_all(waits, 2.0)
         if coordinator.records.require_cluster().health_baseline is None:
-            coordinator.publisher.update_cluster(health_baseline=await health_gates.as_it_is(coordinator))
+            coordinator.publisher.update_cluster(health_baseline=await health_gates.measure_baseline(coordinator))
         return Done("\n".join(await check_compatibility(coordinator, self.version))) if self.version else DONE
 
 

@@ -161,7 +161,7 @@ async def test_agent_disconnect_during_log_is_reported(world: World) -> None:
     [
         ("etcd", "cp-9", "there is no host cp-9"),
         ("coredns", "cp-1", "coredns is no component of cp-1"),
-        ("kubelet", "cp-1", "the agent of cp-1 is not connected"),
+        ("kubelet", "cp-1", "cp-1 is not connected"),
     ],
 )
 async def test_invalid_log_request_is_refused_immediately(world: World, component: str, host: str, words: str) -> None:

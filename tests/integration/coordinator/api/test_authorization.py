@@ -1,4 +1,4 @@
-"""Every call of every service, made by every kind of caller over real TLS, beside the table of who is let in."""
+"""Every RPC is called by every kind of caller over real TLS, and the result is compared with the expected access."""
 
 from __future__ import annotations
 
@@ -24,26 +24,26 @@ from tests.support.coordinator.running import Running, events
 from tests.support.coordinator.world import LONG, World
 
 AGENTS, OPERATOR = {"worker", "control plane"}, {"operator"}
-EVERYBODY = {
+ALL_CALLERS = {
     *AGENTS,
     *OPERATOR,
-    "nobody",
+    "anonymous",
     "revoked agent",
-    "ended agent",
+    "expired agent",
     "revoked operator",
-    "ended operator",
-    "operator of another authority",
+    "expired operator",
+    "operator of another CA",
 }
 OUT = (grpc.StatusCode.PERMISSION_DENIED, grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.UNIMPLEMENTED)
 
 
 def table(joining: str, artifact: str) -> list[tuple[str, Any, set[str]]]:
-    """Method, a request that makes sense to whoever may make it, and who that is. `joining`: id of an operation."""
+    """Return rows of method, valid request and allowed callers. `joining` is the ID of a join operation."""
     request = identity.new_csr(identity.new_key(), "")
     secret, sign = fleet_pb2.FetchSecretRequest, fleet_pb2.SignCertificateRequest
     enrol = fleet_pb2.EnrolRequest(token="?", facts=FACTS, csr=request)
     return [
-        ("EnrolmentService/Enrol", enrol, EVERYBODY),
+        ("EnrolmentService/Enrol", enrol, ALL_CALLERS),
         ("FleetService/Connect", fleet_pb2.ConnectRequest(hello=fleet_pb2.Hello(protocol=1, time=time.time())), AGENTS),
         ("FleetService/SignCertificate", sign(name="kubelet", csr=request), AGENTS),
         ("FleetService/SignCertificate", sign(name="apiserver", csr=request), {"control plane"}),
@@ -88,7 +88,7 @@ def methods() -> set[str]:
 
 
 def callers(world: World) -> dict[str, Identity | None]:
-    """An identity of each kind; those of the fleet's authority that are no good any more were good once."""
+    """Return a client certificate for each kind of caller. The invalid ones from the fleet CA were valid once."""
     fleet, foreign = world.coordinator.pki.fleet_ca, CertificateAuthority.from_key(identity.new_key(), "foreign")
     ended = datetime.timedelta(minutes=-1)
 
@@ -98,19 +98,19 @@ def callers(world: World) -> dict[str, Identity | None]:
         return Identity(key, certificate, fleet.certificate)
 
     return {
-        "nobody": None,
+        "anonymous": None,
         "worker": world.hosts[1].identity,
         "control plane": world.hosts[0].identity,
         "operator": world.operator,
         "revoked agent": signed(fleet, "w-1", identity.AGENTS),
-        "ended agent": signed(fleet, "w-1", identity.AGENTS, lifetime=ended),
+        "expired agent": signed(fleet, "w-1", identity.AGENTS, lifetime=ended),
         "revoked operator": signed(fleet, "admin", identity.OPERATORS),
-        "ended operator": signed(fleet, "admin", identity.OPERATORS, lifetime=ended),
-        "operator of another authority": signed(foreign, "admin", identity.OPERATORS),
+        "expired operator": signed(fleet, "admin", identity.OPERATORS, lifetime=ended),
+        "operator of another CA": signed(foreign, "admin", identity.OPERATORS),
     }
 
 
-async def let_in(stubs: dict[str, Any], method: str, request: Any) -> bool:
+async def is_allowed(stubs: dict[str, Any], method: str, request: Any) -> bool:
     service, _, name = method.partition("/")
     call = getattr(stubs[service], name)
     try:
@@ -132,7 +132,7 @@ async def let_in(stubs: dict[str, Any], method: str, request: Any) -> bool:
 
 
 async def calls(world: World, who: Identity | None, rows: Iterable[tuple[str, Any, set[str]]]) -> list[bool]:
-    """For each row whether the caller is let in."""
+    """Return, for each row, whether the caller is allowed."""
     ca = world.operator.ca
     fleet = identity.channel(world.fleet_address, who) if who else None
     async with identity.enrolment_channel(world.enrolment_address, ca) as open_to_all:
@@ -143,10 +143,10 @@ async def calls(world: World, who: Identity | None, rows: Iterable[tuple[str, An
             "ControlService": ControlServiceStub(other),
         }
         async with other:
-            return [await let_in(stubs, method, request) for method, request, _ in rows]
+            return [await is_allowed(stubs, method, request) for method, request, _ in rows]
 
 
-async def test_every_call_lets_in_whom_the_table_names_and_nobody_else(running: Running) -> None:
+async def test_every_rpc_allows_exactly_the_expected_callers(running: Running) -> None:
     world = running.world
     await running.bootstrap((HostEntry("cp-1", "control-plane"), HostEntry("w-1", "worker")))
     joining = (await world.host("spare").enrol(await world.token("worker"))).operation_id
@@ -156,13 +156,13 @@ async def test_every_call_lets_in_whom_the_table_names_and_nobody_else(running: 
     rows = table(joining, world.coordinator.publisher.artifacts()[0].sha256)
     assert {method for method, _, _ in rows} == methods()
     who = callers(world)
-    assert set(who) == EVERYBODY
+    assert set(who) == ALL_CALLERS
     found = {name: await calls(world, caller, rows) for name, caller in who.items()}
     for number, (method, request, expected) in enumerate(rows):
         assert {name for name in found if found[name][number]} == expected, f"{method} {request}"
 
 
-async def test_an_agent_speaks_and_is_answered_for_its_own_host_only(running: Running) -> None:
+async def test_agent_can_act_only_for_its_own_host(running: Running) -> None:
     await running.bootstrap((HostEntry("cp-1", "control-plane"), HostEntry("w-1", "worker")))
     request = identity.new_csr(identity.new_key(), "system:node:cp-1")
     async with running.world.hosts[1].stub() as stub:

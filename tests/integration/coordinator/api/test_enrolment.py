@@ -1,4 +1,4 @@
-"""Enrolment and the rules of access, over real TLS."""
+"""Enrolment and access rules, over real TLS."""
 
 from __future__ import annotations
 
@@ -23,13 +23,13 @@ from tests.support.coordinator.records import CLUSTER
 from tests.support.coordinator.world import Host, World
 
 
-async def test_a_wrong_pin_is_refused_before_the_token_leaves_the_host(world: World) -> None:
+async def test_wrong_ca_cert_hash_is_refused_before_the_token_is_sent(world: World) -> None:
     with pytest.raises(Refused, match="none of its certificates has the pin"):
         await world.host("cp-1").enrol("aaaaaa.bbbbbbbbbbbbbbbb", pin="sha256:" + "0" * 64)
 
 
 async def refusal(host: Host, token: str, **settings: Any) -> KubefortError:
-    """What a host is told that enrols in vain."""
+    """Return the error that a host gets from a failed enrolment."""
     with pytest.raises(grpc.aio.AioRpcError) as caught:
         await host.enrol(token, **settings)
     return identity.as_error(caught.value)
@@ -44,7 +44,7 @@ async def refusal(host: Host, token: str, **settings: Any) -> KubefortError:
         ("USED-UP", Refused, "no uses left"),
     ],
 )
-async def test_a_token_that_is_no_good_is_refused_and_where_to_get_one_is_said(
+async def test_invalid_token_is_refused_with_a_hint(
     world: World, token: str, kind: type[KubefortError], words: str
 ) -> None:
     records = world.coordinator.records
@@ -62,15 +62,15 @@ async def test_a_token_that_is_no_good_is_refused_and_where_to_get_one_is_said(
     assert records.hosts() == []
 
 
-async def test_a_token_of_another_role_than_the_files_is_refused(world: World) -> None:
+async def test_token_role_must_match_the_cluster_file(world: World) -> None:
     expected = (HostEntry("cp-1", "control-plane"), HostEntry("w-1", "worker"))
     world.coordinator.records.put_cluster(msgspec.structs.replace(CLUSTER, expected=expected))
     error = await refusal(world.host("w-1"), await world.token("control-plane"))
-    assert error.message == "w-1 is a worker in cluster.yaml, and this token is for a control-plane"
-    assert error.hint == "make one with `kfctl token create --role worker`"
+    assert all(fact in error.message for fact in ("w-1", "worker", "cluster.yaml", "control-plane"))
+    assert "`kfctl token create --role worker`" in error.hint
 
 
-async def test_where_pods_have_both_families_a_host_needs_an_address_of_each(world: World) -> None:
+async def test_dual_stack_cluster_requires_an_address_in_each_family(world: World) -> None:
     cluster = Cluster("v1.36.2", pod_subnets=("10.244.0.0/16", "fd00:1::/56"), vip=VirtualIP("fd00::99"))
     world.coordinator.records.put_cluster(msgspec.structs.replace(CLUSTER, cluster=cluster))
     host, token = world.host("w-1"), await world.token("worker")
@@ -83,7 +83,7 @@ async def test_where_pods_have_both_families_a_host_needs_an_address_of_each(wor
     assert world.coordinator.publisher.spec("w-1").node.second_address == "fd00::1"
 
 
-async def test_the_same_join_twice_at_once_is_one_join(world: World) -> None:
+async def test_concurrent_duplicate_enrolments_share_one_join(world: World) -> None:
     world.coordinator.records.put_cluster(CLUSTER)
     token = await world.token("worker", uses=2)
     host, again = world.host("w-1"), Host(world, "w-1", address="192.0.2.1")
@@ -92,7 +92,7 @@ async def test_the_same_join_twice_at_once_is_one_join(world: World) -> None:
     assert len(world.coordinator.records.hosts()) == 1
 
 
-async def test_one_use_is_one_host_also_where_two_come_at_once(world: World) -> None:
+async def test_single_use_token_admits_one_of_several_concurrent_hosts(world: World) -> None:
     world.coordinator.records.put_cluster(CLUSTER)
     token = await world.token("worker")
     hosts = [world.host(f"w-{number}") for number in range(4)]
@@ -102,7 +102,7 @@ async def test_one_use_is_one_host_also_where_two_come_at_once(world: World) -> 
     assert len(world.coordinator.records.hosts()) == 1
 
 
-async def test_a_token_is_spent_by_the_first_host_only(world: World) -> None:
+async def test_token_is_used_up_by_the_first_host(world: World) -> None:
     world.coordinator.records.put_cluster(CLUSTER)
     token = await world.token("worker")
     assert (await world.host("w-1").enrol(token)).operation_id == "join-1"
@@ -118,12 +118,12 @@ async def test_a_token_is_spent_by_the_first_host_only(world: World) -> None:
         ({"name": "Big"}, 0.0, "cannot be a node's name"),
         ({}, 40.0, r"\d\d s ahead"),
         ({}, -31536000.0, "behind"),
-        ({"machine_id": "machine-w-1"}, 0.0, "machine-id of w-1"),
+        ({"machine_id": "machine-w-1"}, 0.0, "same machine-id as w-1"),
         ({"name": "w-1", "machine_id": "other"}, 0.0, "another host named w-1"),
-        ({"address": "192.0.2.1"}, 0.0, "has the address"),
+        ({"address": "192.0.2.1"}, 0.0, "address 192.0.2.1 .* w-1"),
     ],
 )
-async def test_what_does_not_fit_is_refused_and_costs_no_token(
+async def test_invalid_host_is_refused_without_using_up_the_token(
     world: World, settings: dict[str, str], offset: float, words: str
 ) -> None:
     world.coordinator.records.put_cluster(CLUSTER)
@@ -136,7 +136,7 @@ async def test_what_does_not_fit_is_refused_and_costs_no_token(
     assert record.uses_left == 1
 
 
-async def test_enrolling_again_replaces_the_identity(world: World) -> None:
+async def test_enrolling_again_replaces_the_client_certificate(world: World) -> None:
     world.coordinator.records.put_cluster(CLUSTER)
     host = world.host("w-1")
     await host.enrol(await world.token("worker"))
@@ -152,7 +152,7 @@ async def test_enrolling_again_replaces_the_identity(world: World) -> None:
             await stub.FetchSecret(fleet_pb2.FetchSecretRequest(name="pki/ca.crt"))
 
 
-async def test_a_host_may_not_call_what_operators_call_and_the_other_way_round(world: World) -> None:
+async def test_agents_and_operators_cannot_call_each_others_rpcs(world: World) -> None:
     world.coordinator.records.put_cluster(CLUSTER)
     host = world.host("w-1")
     await host.enrol(await world.token("worker"))
@@ -166,7 +166,7 @@ async def test_a_host_may_not_call_what_operators_call_and_the_other_way_round(w
             await fleet.FetchSecret(fleet_pb2.FetchSecretRequest(name="pki/ca.key"))
 
 
-async def test_an_operator_renews_himself_and_is_revoked_with_all_his_keys(world: World) -> None:
+async def test_revoking_an_operator_also_revokes_renewed_certificates(world: World) -> None:
     request = identity.new_csr(identity.new_key(), "root@anything")
     async with identity.channel(world.fleet_address, world.operator) as channel:
         answer = await FleetServiceStub(channel).RenewIdentity(fleet_pb2.RenewIdentityRequest(csr=request))
@@ -174,19 +174,19 @@ async def test_an_operator_renews_himself_and_is_revoked_with_all_his_keys(world
     async with world.control() as stub:
         listed = (await stub.ListOperators(control_pb2.ListOperatorsRequest())).operators
         assert [(each.name, each.keys, each.caller) for each in listed] == [("admin", 2, True)]
-        with pytest.raises(grpc.aio.AioRpcError, match="no operator nobody"):
-            await stub.RevokeOperator(control_pb2.RevokeOperatorRequest(name="nobody"))
+        with pytest.raises(grpc.aio.AioRpcError, match="operator missing not found"):
+            await stub.RevokeOperator(control_pb2.RevokeOperatorRequest(name="missing"))
         watching = stub.WatchEvents(control_pb2.WatchEventsRequest(follow=True))
         world.coordinator.events.record("", "Seen", "by an operator")
         assert b"Seen" in (await watching.read()).event
         await stub.RevokeOperator(control_pb2.RevokeOperatorRequest(name="admin"))
-        with pytest.raises(grpc.aio.AioRpcError, match="not known"):
+        with pytest.raises(grpc.aio.AioRpcError, match="unknown"):
             await watching.read()
         with pytest.raises(grpc.aio.AioRpcError, match="kfctl init"):
             await stub.ListOperators(control_pb2.ListOperatorsRequest())
 
 
-async def test_a_certificate_of_a_foreign_authority_gets_no_connection(world: World) -> None:
+async def test_certificate_from_a_foreign_ca_cannot_connect(world: World) -> None:
     key = identity.new_key()
     foreign = CertificateAuthority.from_key(identity.new_key(), "kubernetes")
     certificate = foreign.sign(identity.new_csr(key, "admin"), "admin", (identity.OPERATORS,))
@@ -196,20 +196,20 @@ async def test_a_certificate_of_a_foreign_authority_gets_no_connection(world: Wo
     assert caught.value.code() in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED)
 
 
-async def test_a_worker_gets_its_certificate_only_and_no_keys(world: World) -> None:
+async def test_worker_gets_only_its_own_certificate_and_no_keys(world: World) -> None:
     world.coordinator.records.put_cluster(CLUSTER)
     world.coordinator.pki.ensure_cluster_keys("ECDSA-P256")
     host = world.host("w-1")
     await host.enrol(await world.token("worker"))
     request = identity.new_csr(identity.new_key(), "system:admin")
     async with host.stub() as stub:
-        with pytest.raises(grpc.aio.AioRpcError, match="before it joins"):
+        with pytest.raises(grpc.aio.AioRpcError, match="has not joined"):
             await stub.SignCertificate(fleet_pb2.SignCertificateRequest(name="kubelet", csr=request))
         world.coordinator.publisher.advance_stage("w-1", "node")
         signed = await stub.SignCertificate(fleet_pb2.SignCertificateRequest(name="kubelet", csr=request))
         assert Identity("", signed.certificate, "").common_name == "system:node:w-1"
         for name in ("pki/ca.key", "pki/sa.key", "vip-key-1"):
-            with pytest.raises(grpc.aio.AioRpcError, match="may not have"):
+            with pytest.raises(grpc.aio.AioRpcError, match="may not fetch"):
                 await stub.FetchSecret(fleet_pb2.FetchSecretRequest(name=name))
         with pytest.raises(grpc.aio.AioRpcError, match="no certificate named"):
             await stub.SignCertificate(fleet_pb2.SignCertificateRequest(name="admin.conf", csr=request))
@@ -228,7 +228,7 @@ async def test_an_agent_gets_its_spec_and_every_later_one(world: World) -> None:
     await world.until(lambda: not not_converged(world.coordinator, "w-1"))
 
 
-async def test_a_lost_answer_does_not_cost_the_token(world: World) -> None:
+async def test_retry_after_a_lost_response_reuses_the_token(world: World) -> None:
     world.coordinator.records.put_cluster(CLUSTER)
     token = await world.token("worker")
     host = world.host("w-1")

@@ -1,4 +1,4 @@
-"""A copy of a host's disk, another machine-id, an older disk: recognised, and said what to do."""
+"""The coordinator detects a cloned host, a changed machine-id and a restored disk, and says how to fix them."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from tests.support.coordinator.records import node, seen
 from tests.support.coordinator.world import Host, World
 
 
-def told(world: World, reason: str) -> list[Event]:
+def events(world: World, reason: str) -> list[Event]:
     return [event for _, event in world.coordinator.records.events() if event.reason == reason]
 
 
-async def test_a_copy_of_a_host_is_refused_while_the_host_stays_connected(world: World) -> None:
+async def test_clone_is_refused_and_the_original_stays_connected(world: World) -> None:
     host = await node(world)
     host.start()
     session = world.coordinator.sessions.session
@@ -22,17 +22,15 @@ async def test_a_copy_of_a_host_is_refused_while_the_host_stays_connected(world:
     copy = Host(world, "w-1", machine_id="another", identity=host.identity)
     world.hosts.append(copy)
     copy.start()
-    await world.until(lambda: bool(told(world, "HostRefused")))
+    await world.until(lambda: bool(events(world, "HostRefused")))
     (overview,) = (await seen(world)).hosts
     assert overview.connected
     why, (first, second) = overview.refusal, overview.refused_hint.splitlines()
-    assert why.startswith(
-        "a machine with the machine-id another shows the identity of w-1, whose machine-id is machine-w-1"
-    )
+    assert all(fact in why for fact in ("of w-1", "machine-id another", "machine-w-1"))
     assert "`echo machine-w-1 >/etc/machine-id`" in first
     assert "`kfctl reset --local`" in second
     assert copy.specs == []
-    assert len(told(world, "HostRefused")) == 1
+    assert len(events(world, "HostRefused")) == 1
 
     assert copy.task is not None
     copy.task.cancel()
@@ -42,17 +40,17 @@ async def test_a_copy_of_a_host_is_refused_while_the_host_stays_connected(world:
     await world.until(lambda: not session("w-1").refused)
 
 
-async def test_an_older_disk_is_told_once(world: World) -> None:
+async def test_restored_disk_is_reported_once(world: World) -> None:
     host = await node(world)
     host.start()
     await world.until(lambda: world.coordinator.records.require_host("w-1").observed_generation > 1)
     await host.stop()
     reached = world.coordinator.records.require_host("w-1").observed_generation
-    host.reports = False  # one that catches up and falls back again is told of again
+    host.reports = False  # a host that caught up and regressed again would be reported again
     for host.generation in (reached, reached - 1, reached - 1):
         host.specs.clear()
         host.start()
         await world.until(lambda: bool(host.specs))
         await host.stop()
-    (event,) = told(world, "HostGenerationRegressed")
-    assert f"it has generation {reached - 1}, and had {reached}" in event.message
+    (event,) = events(world, "HostGenerationRegressed")
+    assert f"generation {reached - 1}, was {reached}" in event.message

@@ -1,4 +1,4 @@
-"""A host whose identity ended (a year switched off) or was revoked comes back with a token, and nobody else as it."""
+"""A host whose client certificate expired or was revoked can re-enrol with a token. No other host can replace it."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ from tests.support.coordinator.world import Host, World
 SECRET = fleet_pb2.FetchSecretRequest(name="pki/ca.crt")
 
 
-def a_year_later(world: World, host: Host) -> None:
-    """The host's certificate is over, and the coordinator knows."""
+def expire_certificate(world: World, host: Host) -> None:
+    """Expire the host's client certificate, also in the coordinator state."""
     assert host.identity is not None
     request = identity.new_csr(host.identity.key, "")
     minute = datetime.timedelta(minutes=-1)
@@ -39,14 +39,14 @@ async def refusal(host: Host) -> Refused:
     return error
 
 
-def lasting(record: HostRecord) -> HostRecord:
+def persistent_fields(record: HostRecord) -> HostRecord:
     facts = msgspec.structs.replace(record.facts, time=0.0)
     return msgspec.structs.replace(record, facts=facts, key_hashes=(), certificate_not_after=0.0)
 
 
-async def test_after_a_year_switched_off_a_token_admits_the_same_host_with_another_key(world: World) -> None:
+async def test_host_with_an_expired_certificate_reenrols_with_a_new_key(world: World) -> None:
     host = await node(world)
-    a_year_later(world, host)
+    expire_certificate(world, host)
     async with host.stub() as stub:
         with pytest.raises(grpc.aio.AioRpcError) as caught:
             await stub.FetchSecret(SECRET, timeout=5)
@@ -56,7 +56,7 @@ async def test_after_a_year_switched_off_a_token_admits_the_same_host_with_anoth
     answer = await host.enrol(await world.token("worker"))
     assert (answer.member, answer.operation_id) == (True, "")
     after = world.coordinator.records.require_host("w-1")
-    assert lasting(after) == lasting(before)
+    assert persistent_fields(after) == persistent_fields(before)
     assert not set(after.key_hashes) & set(before.key_hashes)
     assert (await seen(world)).hosts[0].identity == "valid"
     async with host.stub() as stub:
@@ -66,29 +66,27 @@ async def test_after_a_year_switched_off_a_token_admits_the_same_host_with_anoth
     assert "127.0.0.1" in event.message
 
 
-async def test_a_token_of_another_role_does_not_admit_it(world: World) -> None:
+async def test_reenrolment_is_refused_with_a_token_for_another_role(world: World) -> None:
     host = await node(world)
-    with pytest.raises(grpc.aio.AioRpcError, match="w-1 is a worker already") as caught:
+    with pytest.raises(grpc.aio.AioRpcError, match="w-1 is already enrolled as a worker") as caught:
         await host.enrol(await world.token("control-plane"))
     assert "`kfctl token create --role worker`" in identity.as_error(caught.value).hint
 
 
-async def test_a_token_does_not_take_the_place_of_a_host_that_is_there(
-    world: World, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(enrolment, "GONE_S", 0.2)
+async def test_token_cannot_replace_a_connected_host(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(enrolment, "DISCONNECT_TIMEOUT_S", 0.2)
     host = await node(world)
     host.start()
     await world.until(lambda: bool(host.specs))
     thief, token = Host(world, "w-1", address=host.address), await world.token("worker")
-    with pytest.raises(grpc.aio.AioRpcError, match="w-1 is connected") as caught:
+    with pytest.raises(grpc.aio.AioRpcError, match="w-1.* still connected") as caught:
         await thief.enrol(token)
     assert "kfctl node revoke w-1" in identity.as_error(caught.value).hint
     async with host.stub() as stub:
         assert (await stub.FetchSecret(SECRET)).content
 
 
-async def test_a_host_that_stops_its_agent_just_now_is_waited_for(world: World) -> None:
+async def test_reenrolment_waits_for_the_old_connection_to_close(world: World) -> None:
     host = await node(world)
     host.start()
     await world.until(lambda: bool(host.specs))
@@ -99,13 +97,13 @@ async def test_a_host_that_stops_its_agent_just_now_is_waited_for(world: World) 
     assert (await again.enrol(token)).member
 
 
-async def test_a_revoked_host_loses_its_stream_at_once_and_comes_back_with_a_token(world: World) -> None:
+async def test_revoked_host_is_disconnected_immediately_and_can_reenrol(world: World) -> None:
     host = await node(world)
     host.start()
     await world.until(lambda: world.coordinator.sessions.session("w-1").connections == 1)
     async with world.control() as stub:
-        with pytest.raises(grpc.aio.AioRpcError, match="there is no host nobody"):
-            await stub.RevokeHost(control_pb2.RevokeHostRequest(name="nobody"))
+        with pytest.raises(grpc.aio.AioRpcError, match="w-9"):
+            await stub.RevokeHost(control_pb2.RevokeHostRequest(name="w-9"))
         await stub.RevokeHost(control_pb2.RevokeHostRequest(name="w-1"))
     await world.until(lambda: world.coordinator.sessions.session("w-1").connections == 0)
     error = await refusal(host)

@@ -1,4 +1,4 @@
-"""A host that is paused: its agent hears it, and operations that need it say so instead of waiting."""
+"""Pausing a host: its agent acknowledges the pause, and operations that need the host fail instead of waiting."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ async def pause(running: Running, name: str, seconds: float) -> None:
         await stub.PauseHost(control_pb2.PauseHostRequest(name=name, seconds=seconds), timeout=LONG)
 
 
-async def test_it_answers_when_the_agent_has_heard_and_ends_by_itself(running: Running) -> None:
+async def test_pause_returns_once_acknowledged_and_expires_automatically(running: Running) -> None:
     await running.bootstrap()
     coordinator = running.world.coordinator
     await pause(running, "cp-1", 600.0)
@@ -46,7 +46,7 @@ async def test_it_answers_when_the_agent_has_heard_and_ends_by_itself(running: R
     assert told == ["Paused", "Unpaused", "Paused"]
 
 
-async def test_an_agent_that_is_away_is_paused_later_and_nobody_is_told_otherwise(
+async def test_pause_of_a_disconnected_agent_is_saved_and_reported_as_unacknowledged(
     running: Running, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await running.bootstrap()
@@ -55,7 +55,7 @@ async def test_an_agent_that_is_away_is_paused_later_and_nobody_is_told_otherwis
     assert host.task is not None
     host.task.cancel()
     await running.world.until(lambda: running.world.coordinator.sessions.session("cp-2").connections == 0)
-    with pytest.raises(grpc.aio.AioRpcError, match="the agent of cp-2 has not heard it yet"):
+    with pytest.raises(grpc.aio.AioRpcError, match="cp-2 has not acknowledged"):
         await pause(running, "cp-2", 600.0)
     host.start()
     await running.world.until(lambda: host.specs[-1].paused_until > 0)
@@ -72,7 +72,7 @@ PAUSED = r"cp-2: paused until .* UTC\n.*`kfctl node unpause cp-2`"
         ("load-balancer", LoadBalancerArguments("local", "none")),
     ],
 )
-async def test_what_needs_the_host_is_refused(running: Running, kind: str, arguments: Document) -> None:
+async def test_operation_that_needs_a_paused_host_is_refused(running: Running, kind: str, arguments: Document) -> None:
     await running.bootstrap()
     await pause(running, "cp-2", 600.0)
     with pytest.raises(grpc.aio.AioRpcError, match=PAUSED):
@@ -81,7 +81,7 @@ async def test_what_needs_the_host_is_refused(running: Running, kind: str, argum
     assert (await running.end((await running.start("restart", others)).id)).status == "succeeded"
 
 
-async def test_an_operation_under_way_ends_with_a_word_before_it_changes_the_host(running: Running) -> None:
+async def test_running_operation_fails_before_it_changes_a_paused_host(running: Running) -> None:
     await running.bootstrap()
     coordinator = running.world.coordinator
     update, paused = coordinator.publisher.update_host, False
@@ -103,12 +103,12 @@ async def test_an_operation_under_way_ends_with_a_word_before_it_changes_the_hos
     assert (await running.end(runner.resume(ended.id).id)).status == "succeeded"
 
 
-async def test_what_does_not_need_its_agent_goes_on(running: Running) -> None:
+async def test_operations_that_do_not_need_the_paused_agent_succeed(running: Running) -> None:
     await running.bootstrap()
     for name in ("cp-2", "w-1"):
         await pause(running, name, 600.0)
     coordinator = running.world.coordinator
-    assert host_health.well_elsewhere(coordinator, "cp-1") == ""
+    assert host_health.other_control_plane_healthy(coordinator, "cp-1") == ""
     assert (await running.end((await running.start("drain", NodeArguments("w-1"))).id)).status == "succeeded"
     assert (await running.end((await running.start("reset", ResetArguments("w-1"))).id)).status == "succeeded"
     assert coordinator.records.host("w-1") is None

@@ -1,4 +1,4 @@
-"""Copies of etcd's data go to an S3 server on loopback (moto's), and come back."""
+"""Uploading etcd snapshots to an S3 server on loopback (moto), and downloading them."""
 
 from __future__ import annotations
 
@@ -39,13 +39,13 @@ async def use(running: Running, store: S3, keys: str = KEYS) -> None:
 
 
 async def save(running: Running, name: str) -> str:
-    """What it warns of."""
+    """Save a snapshot and return the operation's warnings."""
     state = await do(running, "etcd-snapshot", SnapshotArguments(name))
     assert state.status == "succeeded"
     return state.phases[-1].warnings
 
 
-async def test_the_newest_are_kept_and_come_back_to_a_coordinator_that_knows_none(running: Running, store: S3) -> None:
+async def test_latest_snapshots_are_kept_and_can_be_fetched_without_a_record(running: Running, store: S3) -> None:
     await running.bootstrap()
     await use(running, store)
     coordinator = running.world.coordinator
@@ -63,15 +63,15 @@ async def test_the_newest_are_kept_and_come_back_to_a_coordinator_that_knows_non
     assert (await do(running, "etcd-snapshot-fetch", FetchSnapshotArguments("a"))).status == "failed"
 
 
-async def test_a_store_that_fails_stops_nothing_and_is_made_up_for(running: Running, store: S3) -> None:
+async def test_failed_upload_only_warns_and_is_retried(running: Running, store: S3) -> None:
     await running.bootstrap()
     await use(running, S3("backups", "http://127.0.0.1:1"))
     assert "Connection refused" in await save(running, "a")
     await use(running, S3("nothing", store.endpoint))
     assert "NoSuchBucket" in await save(running, "b")
     await use(running, store, keys="very-secret")
-    said = await save(running, "c")
-    assert ("has no keys" in said, "very-secret" in said) == (True, False)
+    warnings = await save(running, "c")
+    assert ("has no keys" in warnings, "very-secret" in warnings) == (True, False)
     await use(running, store)
     assert await save(running, "d") == ""
     assert [*await snapshots_s3.stored(running.world.coordinator)] == ["a", "b", "c", "d"]
@@ -125,7 +125,7 @@ async def test_delete_removes_one_snapshot_everywhere(running: Running, store: S
     }
 
 
-async def test_what_somebody_else_put_there_is_not_taken(running: Running, store: S3, tmp_path: Path) -> None:
+async def test_foreign_object_in_the_store_is_rejected(running: Running, store: S3, tmp_path: Path) -> None:
     await running.bootstrap()
     await use(running, store)
     await save(running, "a")

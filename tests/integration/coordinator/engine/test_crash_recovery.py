@@ -18,7 +18,7 @@ from tests.support.coordinator.world import LONG, World
 
 
 @pytest.mark.parametrize("kind", ["bootstrap", "join", "reset"])
-async def test_killed_at_every_journal_entry_it_ends_with_the_same_cluster(running: Running, kind: str) -> None:
+async def test_crash_at_any_journal_entry_results_in_the_same_cluster(running: Running, kind: str) -> None:
     world, fakes, killer = running.world, running.fakes, Killer()
     if kind != "bootstrap":
         await running.bootstrap(ENTRIES[:1] if kind == "join" else ENTRIES)
@@ -47,11 +47,11 @@ async def test_killed_at_every_journal_entry_it_ends_with_the_same_cluster(runni
 
 
 @pytest.mark.parametrize("module", [cordon, scheduler])
-async def test_whatever_loop_dies_the_coordinator_ends_and_is_started_again(
+async def test_coordinator_exits_if_any_background_loop_fails(
     directory: Path, monkeypatch: pytest.MonkeyPatch, module: ModuleType
 ) -> None:
     async def die(*_: object) -> None:
-        raise KubefortError("the record cannot be read")
+        raise KubefortError("the state cannot be read")
 
     monkeypatch.setattr(module, "run", die)
     world = World(directory)

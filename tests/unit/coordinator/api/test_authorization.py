@@ -1,4 +1,4 @@
-"""The table of who may call what, and the authorities behind it."""
+"""The access table, and the CAs that issue client certificates."""
 
 from __future__ import annotations
 
@@ -45,7 +45,9 @@ def test_every_method_has_a_row_and_only_enrolment_needs_no_certificate() -> Non
 
 
 @pytest.mark.parametrize("method", sorted(ACCESS))
-def test_each_method_lets_in_whom_the_table_names(records: Records, ca: CertificateAuthority, method: str) -> None:
+def test_each_method_allows_exactly_the_organizations_in_the_table(
+    records: Records, ca: CertificateAuthority, method: str
+) -> None:
     agent, operator = (certificate(ca, "x", each) for each in (identity.AGENTS, identity.OPERATORS))
     facts = Facts("x", "m", "192.0.2.1")
     records.put_host(HostRecord("x", "worker", "192.0.2.1", facts, 0, key_hashes=(identity.certificate_hash(agent),)))
@@ -60,22 +62,22 @@ def test_each_method_lets_in_whom_the_table_names(records: Records, ca: Certific
 
 def test_unknown_methods_callers_and_keys_are_refused(records: Records, ca: CertificateAuthority) -> None:
     pem = certificate(ca, "x", identity.AGENTS)
-    with pytest.raises(Refused, match="nobody may call"):
+    with pytest.raises(Refused, match="access denied"):
         authorise("/kubefort.v1.Other/Call", pem, "a", records)
-    with pytest.raises(Refused, match="not known"):
+    with pytest.raises(Refused, match="unknown"):
         authorise("/kubefort.v1.FleetService/Connect", pem, "a", records)
     facts = Facts("x", "m", "192.0.2.1")
     records.put_host(HostRecord("x", "worker", "192.0.2.1", facts, 0, key_hashes=("sha256:another",)))
     with pytest.raises(Refused, match="replaced or revoked"):
         authorise("/kubefort.v1.FleetService/Connect", pem, "a", records)
-    with pytest.raises(Refused, match="certificate is needed"):
+    with pytest.raises(Refused, match="certificate is required"):
         authorise("/kubefort.v1.FleetService/Connect", "", "a", records)
 
 
 @pytest.mark.parametrize(
     ("peer", "address"), [("ipv4:192.0.2.1:4711", "192.0.2.1"), ("ipv6:%5B2001:db8::1%5D:4711", "2001:db8::1")]
 )
-def test_the_address_of_a_peer(peer: str, address: str) -> None:
+def test_address_is_parsed_from_a_grpc_peer(peer: str, address: str) -> None:
     assert address_of(peer) == address
 
 
@@ -88,11 +90,11 @@ def test_the_address_of_a_peer(peer: str, address: str) -> None:
         (KubefortError("m", "h"), grpc.StatusCode.INTERNAL),
     ],
 )
-def test_errors_travel_with_their_hint(error: KubefortError, code: grpc.StatusCode) -> None:
+def test_error_status_includes_the_hint(error: KubefortError, code: grpc.StatusCode) -> None:
     assert status_of(error) == (code, "m\nh")
 
 
-def test_a_worker_needs_one_secret_only() -> None:
+def test_worker_may_fetch_only_one_secret() -> None:
     assert may_fetch("worker", "pki/ca.crt")
     keys = ("pki/ca.key", "pki/etcd/ca.key", "pki/front-proxy-ca.key", "pki/sa.key")
     secrets = (*keys, "vip-key-1", "encryption-config")
@@ -103,7 +105,7 @@ def test_a_worker_needs_one_secret_only() -> None:
     )
 
 
-def test_authorities_survive_and_a_key_without_certificate_is_kept(tmp_path: Path) -> None:
+def test_cas_persist_and_a_key_without_a_certificate_is_kept(tmp_path: Path) -> None:
     pki, directory = Pki(tmp_path), tmp_path / "pki/cluster/etcd"
     pki.ensure_cluster_keys("ECDSA-P256")
     first = pki.cluster_ca("etcd")
@@ -117,7 +119,7 @@ def test_authorities_survive_and_a_key_without_certificate_is_kept(tmp_path: Pat
     assert (directory / "ca.key").stat().st_mode & 0o777 == 0o600
 
 
-def test_nothing_of_a_request_is_taken_but_its_key(ca: CertificateAuthority) -> None:
+def test_only_the_public_key_is_taken_from_a_csr(ca: CertificateAuthority) -> None:
     from cryptography import x509
 
     key = identity.new_key("RSA-2048")
@@ -131,11 +133,11 @@ def test_nothing_of_a_request_is_taken_but_its_key(ca: CertificateAuthority) -> 
     loaded.verify_directly_issued_by(x509.load_pem_x509_certificate(ca.certificate.encode()))
 
 
-def test_a_node_name_may_be_longer_than_x509_likes(ca: CertificateAuthority) -> None:
+def test_node_name_may_exceed_the_x509_common_name_limit(ca: CertificateAuthority) -> None:
     name = f"system:node:{'a' * 63}"
     assert ca.sign(identity.new_csr(identity.new_key(), name), name)
 
 
-def test_a_damaged_request_is_refused(ca: CertificateAuthority) -> None:
+def test_malformed_csr_is_rejected(ca: CertificateAuthority) -> None:
     with pytest.raises(InvalidInput, match="not a certificate request"):
         ca.sign("nonsense", "x")

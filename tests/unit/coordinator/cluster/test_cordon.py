@@ -1,4 +1,4 @@
-"""How long a drain may take."""
+"""The drain timeout."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ WEB: dict[str, Any] = {
 }
 
 
-async def test_a_drain_is_late_by_the_time_that_passed_and_not_by_a_clock_that_was_set(tmp_path: Path) -> None:
+async def test_drain_timeout_uses_monotonic_time(tmp_path: Path) -> None:
     fleet, kubernetes = Fleet(tmp_path), FakeKubernetes()
     coordinator: Any = fleet.coordinator
     coordinator.kubernetes = kubernetes.of
@@ -34,17 +34,17 @@ async def test_a_drain_is_late_by_the_time_that_passed_and_not_by_a_clock_that_w
         fleet.now += change
         assert await cordon.evict_pods(coordinator, "w1", settings) == "pod shop/web to be evicted (no)"
     fleet.passed += 601
-    with pytest.raises(KubefortError, match="not empty after 600 s"):
+    with pytest.raises(KubefortError, match="timed out after 600 s"):
         await cordon.evict_pods(coordinator, "w1", DrainSettings(600.0))
     await cordon.evict_pods(coordinator, "w1", settings)
-    assert "delete web" not in kubernetes.log, "who goes on after that has as long again"
+    assert "delete web" not in kubernetes.log, "a resumed drain gets the full timeout again"
     fleet.passed += 601
     await cordon.evict_pods(coordinator, "w1", settings)
     assert kubernetes.log[-1] == "delete web"
     await fleet.close()
 
 
-def test_a_record_from_before_is_read() -> None:
+def test_older_record_can_be_decoded() -> None:
     assert decode(b'{"since": 1.5, "keep": true}', Cordon, "cordon") == Cordon(keep=True)
     assert decode(b'{"version": "v1.36.2", "wellSince": 1.5}', NodeUpgradeState, "moving") == NodeUpgradeState(
         "v1.36.2"

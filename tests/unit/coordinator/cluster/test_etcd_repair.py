@@ -1,4 +1,4 @@
-"""etcd members whose data are lost: which is rebuilt, when, and when nothing is touched."""
+"""Automatic rebuilds of etcd members that lost their data: which member, when, and when not."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ LOST = "panic: tocommit(271) is out of range [lastIndex(0)]. Was the raft log co
 
 
 class Cluster(Fleet):
-    """Three members. `ended`: host → its etcd's last words; `refused`: hosts whose etcd hangs."""
+    """Three members. `ended` maps hosts to etcd's termination log; `refused` lists hosts whose etcd hangs."""
 
     def __init__(self, directory: Path) -> None:
         self.ended: dict[str, str] = {}
@@ -48,7 +48,7 @@ class Cluster(Fleet):
         )
 
     def due(self, after: float = etcd_repair.CONFIRM_S) -> str:
-        """The host whose member is rebuilt once everything has stayed so for some seconds."""
+        """Return the host whose member is due for a rebuild after `after` seconds without a change."""
         for name in HOSTS:
             self.report(name)
         etcd_repair.member_to_rebuild(self.coordinator)
@@ -65,7 +65,7 @@ async def cluster(tmp_path: Path) -> AsyncIterator[Cluster]:
     await result.close()
 
 
-async def test_a_member_is_rebuilt_when_its_data_are_lost_for_sure(cluster: Cluster) -> None:
+async def test_member_is_rebuilt_once_data_loss_is_confirmed(cluster: Cluster) -> None:
     assert cluster.due() == ""
     cluster.ended["cp2"] = LOST
     assert cluster.due(after=etcd_repair.CONFIRM_S - 1) == ""
@@ -79,14 +79,14 @@ async def test_automatic_rebuilds_stop_at_the_limit_of_old_copies(cluster: Clust
     assert cluster.due() == rebuilt
 
 
-async def test_one_that_is_only_slow_or_ended_for_another_reason_is_left_alone(cluster: Cluster) -> None:
+async def test_member_that_is_slow_or_exited_for_another_reason_is_not_rebuilt(cluster: Cluster) -> None:
     cluster.hanging.add("cp2")
     assert cluster.due(3600) == ""
     cluster.ended["cp2"] = "write: no space left on device"
     assert cluster.due(3600) == ""
 
 
-async def test_nothing_is_touched_without_a_quorum_or_where_another_may_be_missing(cluster: Cluster) -> None:
+async def test_no_rebuild_without_quorum_or_if_another_member_may_be_down(cluster: Cluster) -> None:
     cluster.ended = dict.fromkeys(("cp1", "cp2"), LOST)
     assert cluster.due(3600) == ""
     del cluster.ended["cp1"]
@@ -111,7 +111,7 @@ async def test_the_only_member_is_never_rebuilt(cluster: Cluster) -> None:
         cluster.runner.begin("rebuild-etcd", RebuildEtcdArguments("cp1", force=True))
 
 
-async def test_an_operators_operation_comes_first(cluster: Cluster) -> None:
+async def test_no_rebuild_while_another_operation_runs(cluster: Cluster) -> None:
     cluster.deaf.add("cp3")
     cluster.ended["cp2"] = LOST
     id = cluster.runner.begin("vip-move", VipMoveArguments("cp3")).id
@@ -120,8 +120,8 @@ async def test_an_operators_operation_comes_first(cluster: Cluster) -> None:
     assert cluster.due() == "cp2"
 
 
-class Living(Etcd):
-    """etcd whose members come and go; cp2's answers once it was added anew."""
+class MutableEtcd(Etcd):
+    """An etcd cluster whose membership can change. The member on cp2 responds once it has been added again."""
 
     def __init__(self) -> None:
         super().__init__(leader=1)
@@ -161,8 +161,8 @@ class Living(Etcd):
         self.learner = 0
 
 
-async def test_data_are_put_aside_then_the_member_is_replaced_and_promoted(cluster: Cluster) -> None:
-    etcd, coordinator = Living(), cluster.coordinator
+async def test_rebuild_sets_data_aside_then_replaces_and_promotes_the_member(cluster: Cluster) -> None:
+    etcd, coordinator = MutableEtcd(), cluster.coordinator
     coordinator.etcd = lambda *_: etcd  # type: ignore[method-assign,assignment]
     api = FakeKubernetes()
     api.coordinators.append(coordinator)
@@ -190,7 +190,7 @@ async def test_data_are_put_aside_then_the_member_is_replaced_and_promoted(clust
     assert reasons.count("EtcdMemberRetired") == 1
 
     cluster.ended["cp2"] = LOST
-    assert cluster.due() == "", "data that are damaged again at once lie on a bad disk"
+    assert cluster.due() == "", "repeated corruption points to a bad disk"
     cluster.now += etcd_repair.RETRY_INTERVAL_S["succeeded"] + 1
     assert cluster.due() == "cp2"
 
@@ -199,11 +199,11 @@ async def test_data_are_put_aside_then_the_member_is_replaced_and_promoted(clust
     rebuilt = coordinator.records.require_operation(id)
     restored = msgspec.structs.replace(rebuilt.state, id="etcd-restore-99", kind="etcd-restore", created=cluster.now)
     coordinator.records.put_operation(msgspec.structs.replace(rebuilt, state=restored))
-    assert cluster.due() == "cp2", "a restore takes every member away, however new"
+    assert cluster.due() == "cp2", "a restore removes every member, however new"
 
 
-async def test_a_rebuild_waits_while_the_others_cannot_do_without_the_member(cluster: Cluster) -> None:
-    etcd, coordinator = Living(), cluster.coordinator
+async def test_rebuild_waits_until_the_member_can_be_removed_safely(cluster: Cluster) -> None:
+    etcd, coordinator = MutableEtcd(), cluster.coordinator
     etcd.sick = (2, 3)
     coordinator.etcd = lambda *_: etcd  # type: ignore[method-assign,assignment]
     cluster.ended["cp2"] = LOST
@@ -212,35 +212,33 @@ async def test_a_rebuild_waits_while_the_others_cannot_do_without_the_member(clu
     await cluster.waits(id, "the other etcd members (etcd has no quorum: 1 of 3 members are healthy, 2 are needed)")
     assert coordinator.publisher.spec("cp2").etcd is not None
     cluster.runner.abort(id)
-    assert cluster.due(3600) == "", "what an operator aborts stays so"
+    assert cluster.due(3600) == "", "an aborted rebuild is not repeated"
 
 
-async def test_data_that_are_older_than_before_are_told_once(cluster: Cluster) -> None:
-    etcd, coordinator = Living(), cluster.coordinator
+async def test_revision_regression_is_reported_once(cluster: Cluster) -> None:
+    etcd, coordinator = MutableEtcd(), cluster.coordinator
     coordinator.etcd = lambda *_: etcd  # type: ignore[method-assign,assignment]
     for etcd.newest in (1000, 1000, 400, 500):
         cluster.now += etcd_repair.REVISION_INTERVAL_S
         await etcd_repair.compare_revision(coordinator)
     etcd.newest = 1
     await etcd_repair.compare_revision(coordinator)
-    told = [event.message for _, event in coordinator.records.events() if event.reason == "EtcdRevisionRegressed"]
-    assert [message.partition(".")[0] for message in told] == [
-        "etcd's data are older than they were: revision 400, and it was 1000"
-    ]
+    (message,) = [event.message for _, event in coordinator.records.events() if event.reason == "EtcdRevisionRegressed"]
+    assert "from 1000 to 400" in message
 
 
-async def test_a_healthy_member_is_rebuilt_only_by_force(cluster: Cluster) -> None:
+async def test_healthy_member_is_rebuilt_only_with_force(cluster: Cluster) -> None:
     cluster.report("cp2")
-    with pytest.raises(Refused, match="the etcd member of cp2 is well"):
+    with pytest.raises(Refused, match="cp2.* healthy"):
         cluster.runner.begin("rebuild-etcd", RebuildEtcdArguments("cp2"))
     with pytest.raises(Refused, match="w1 has no etcd member"):
         cluster.runner.begin("rebuild-etcd", RebuildEtcdArguments("w1"))
     cluster.runner.begin("rebuild-etcd", RebuildEtcdArguments("cp2", force=True), dry_run=True)
 
 
-async def test_a_member_that_cannot_be_spared_gets_no_other_agent(cluster: Cluster) -> None:
+async def test_self_upgrade_waits_if_etcd_cannot_tolerate_stopping_the_member(cluster: Cluster) -> None:
     cluster.hanging.add("cp3")
     cluster.report("cp3")
     outcome = await InstallPackages("cp1", ("cp1",), "2.0", 60).run(cluster.coordinator)
     assert isinstance(outcome, Wait)
-    assert outcome.what.startswith("etcd to spare a member")
+    assert "tolerate stopping a member" in outcome.what

@@ -1,4 +1,4 @@
-"""Who waits for a host that is paused, and for how long."""
+"""Waiting for a paused host."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from kubefort_coordinator.controllers import scheduler
 from tests.support.coordinator.simulated_hosts import Fleet
 
 
-async def test_nobody_waits_long_for_what_a_paused_host_leaves_as_it_is(fleet: Fleet) -> None:
+async def test_waiting_for_a_paused_host_fails_after_the_grace_period(fleet: Fleet) -> None:
     coordinator = fleet.coordinator
     fleet.deaf.add("cp2")
     coordinator.publisher.update_host("cp2", paused_until=fleet.now + 600)
@@ -23,7 +23,7 @@ async def test_nobody_waits_long_for_what_a_paused_host_leaves_as_it_is(fleet: F
     assert "cp2 to apply generation" in not_converged(coordinator, "cp2")
 
 
-async def test_a_paused_host_is_not_given_the_virtual_ip_and_no_key_is_changed_without_it(fleet: Fleet) -> None:
+async def test_paused_host_does_not_get_the_vip_and_blocks_key_rotation(fleet: Fleet) -> None:
     coordinator = fleet.coordinator
     assert vip.successor(coordinator) == "cp2"
     coordinator.publisher.update_host("cp2", paused_until=fleet.now + 40 * 86400)

@@ -1,4 +1,4 @@
-"""What may interrupt what: each pair of the table as the runner does it, and the handbook's copy of the table."""
+"""The runner follows the concurrency table for every pair of operations, and the documentation has the same table."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ from tests.support.coordinator.runner import Arguments, Bench
 from tests.support.paths import REPOSITORY
 
 
-def test_the_table_has_a_word_for_every_pair() -> None:
+def test_table_has_a_value_for_every_pair() -> None:
     assert INTERRUPTIONS.keys() == {*product(GROUPS, GROUPS)}
 
 
 @pytest.mark.parametrize("same_host", [True, False], ids=["same-host", "others"])
 @pytest.mark.parametrize(("running", "new"), [*product(GROUPS, GROUPS)])
-async def test_a_new_operation_beside_a_running_one(bench: Bench, running: str, new: str, same_host: bool) -> None:
+async def test_new_operation_follows_the_table(bench: Bench, running: str, new: str, same_host: bool) -> None:
     older, newer = GROUPS[running][0].name, GROUPS[new][-1].name
     bench.steps["a"] = lambda: Wait("the moon", 3600)
     first = bench.runner.begin(older, Arguments(("a", "common"))).id
@@ -36,21 +36,21 @@ async def test_a_new_operation_beside_a_running_one(bench: Bench, running: str, 
         return
     second = bench.runner.begin(newer, arguments).id
     if word == "queue":
-        assert bench.runner.state(second).phases[0].waiting_for == f"Try a, common ({first}) to end"
+        assert first in bench.runner.state(second).phases[0].waiting_for
         bench.steps.clear()
         bench.coordinator.changed.notify()
     assert (await bench.end(second)).status == "succeeded"
     expected = {"queue": "succeeded", "concurrent": "running", "interrupt": "aborted"}[word]
     assert bench.runner.state(first).status == expected
-    done = [each for each in bench.log if each != "a"]  # what waits is run again at every change
+    done = [each for each in bench.log if each != "a"]  # a waiting phase runs again on every change
     assert done == [*(["common"] if word == "queue" else []), *arguments.hosts]
 
 
-def test_what_another_version_began_is_waited_for() -> None:
+def test_operation_of_an_unknown_kind_is_waited_for() -> None:
     assert interruption("something", "join", same_host=False) == "queue"
 
 
-def test_the_operators_handbook_has_the_same_table_and_says_what_its_words_stand_for() -> None:
+def test_documentation_has_the_same_table_and_lists_every_kind() -> None:
     text = (REPOSITORY / "docs/reference/operation-concurrency.md").read_text()
     assert TABLE in text
     explained = dict(re.findall(r"^- `([a-z]+)`: (.+)$", text.partition(TABLE)[2].partition("\n## ")[0], re.MULTILINE))

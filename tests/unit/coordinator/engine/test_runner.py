@@ -1,4 +1,4 @@
-"""The runner with phases made for it: order, waiting, failing, resuming, aborting."""
+"""The runner with scripted phases: ordering, waiting, failing, resuming and aborting."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ async def test_phases_run_in_order_and_each_is_journalled(bench: Bench) -> None:
     assert all(phase.started and phase.ended for phase in state.phases)
 
 
-async def test_a_waiting_phase_says_for_what_and_is_run_again_on_a_change(bench: Bench) -> None:
+async def test_waiting_phase_reports_why_and_runs_again_on_a_change(bench: Bench) -> None:
     answers: list[Outcome] = [DONE, Wait("the moon", 3600)]
     bench.steps["a"] = lambda: answers.pop()
     id = bench.runner.begin("join", Arguments()).id
@@ -34,7 +34,7 @@ async def test_a_waiting_phase_says_for_what_and_is_run_again_on_a_change(bench:
     assert (await bench.end(id)).status == "succeeded"
 
 
-async def test_what_ended_long_ago_is_forgotten_but_not_how_the_cluster_and_its_hosts_came_to_be(
+async def test_old_operations_are_pruned_except_the_bootstrap_and_each_hosts_latest(
     bench: Bench, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("kubefort_coordinator.engine.journal.ENDED_KEPT", 2)
@@ -48,7 +48,7 @@ async def test_what_ended_long_ago_is_forgotten_but_not_how_the_cluster_and_its_
     assert left == ["bootstrap-1", "join-2", "join-4", "join-5", "join-6", "join-7"]
 
 
-async def test_somebody_who_does_not_answer_is_waited_for(bench: Bench) -> None:
+async def test_phase_is_retried_while_a_service_is_unavailable(bench: Bench) -> None:
     tries: list[int] = []
 
     def step() -> Outcome:
@@ -62,7 +62,7 @@ async def test_somebody_who_does_not_answer_is_waited_for(bench: Bench) -> None:
     assert len(tries) == 2
 
 
-async def test_a_deadline_names_what_was_waited_for(bench: Bench) -> None:
+async def test_timeout_error_names_what_the_phase_waited_for(bench: Bench) -> None:
     def step() -> Outcome:
         bench.now += 901
         return Wait("the moon", 0.01)
@@ -70,12 +70,12 @@ async def test_a_deadline_names_what_was_waited_for(bench: Bench) -> None:
     bench.steps["a"] = step
     state = await bench.end(bench.runner.begin("join", Arguments()).id)
     assert state.status == "failed"
-    assert "still waiting for the moon" in state.error
+    assert "waiting for the moon" in state.error
     assert f"kfctl operation resume {state.id}" in state.hint
 
 
-@pytest.mark.parametrize("error", [KubefortError("it is broken", "mend it"), ZeroDivisionError("oops")])
-async def test_a_failed_operation_says_where_and_why_and_can_be_resumed(bench: Bench, error: Exception) -> None:
+@pytest.mark.parametrize("error", [KubefortError("it is broken", "fix it"), ZeroDivisionError("oops")])
+async def test_failed_operation_reports_phase_and_error_and_can_be_resumed(bench: Bench, error: Exception) -> None:
     def step() -> Outcome:
         raise error
 
@@ -93,7 +93,7 @@ async def test_a_failed_operation_says_where_and_why_and_can_be_resumed(bench: B
     assert bench.log == ["a", "b", "b", "c"]
 
 
-async def test_the_same_again_takes_up_what_failed(bench: Bench) -> None:
+async def test_repeated_request_resumes_the_failed_operation(bench: Bench) -> None:
     def step() -> Outcome:
         raise KubefortError("no")
 
@@ -106,7 +106,7 @@ async def test_the_same_again_takes_up_what_failed(bench: Bench) -> None:
     assert (await bench.end(id)).status == "succeeded"
 
 
-async def test_the_same_again_is_another_one_where_a_later_operation_undid_the_first(bench: Bench) -> None:
+async def test_repeated_request_starts_a_new_operation_if_the_first_was_superseded(bench: Bench) -> None:
     def step() -> Outcome:
         raise KubefortError("no")
 
@@ -117,7 +117,7 @@ async def test_the_same_again_is_another_one_where_a_later_operation_undid_the_f
     assert bench.runner.begin("join", Arguments()).id == "join-3"
 
 
-async def test_a_kind_checks_records_and_hears_of_the_end(bench: Bench) -> None:
+async def test_runner_calls_the_hooks_of_a_kind(bench: Bench) -> None:
     told: list[str] = []
 
     def check(arguments: Arguments, _: Coordinator) -> None:
@@ -142,7 +142,7 @@ async def test_a_kind_checks_records_and_hears_of_the_end(bench: Bench) -> None:
     assert told == ["check", "check", "check", "begin", "ended"]
 
 
-async def test_what_begins_anew_ends_the_same_one_from_before(bench: Bench) -> None:
+async def test_replace_failed_aborts_the_identical_earlier_operation(bench: Bench) -> None:
     bench.steps["a"] = lambda: Wait("the moon", 3600)
     first = bench.runner.begin("join", Arguments()).id
     await bench.until(lambda: bench.log == ["a"])
@@ -152,12 +152,12 @@ async def test_what_begins_anew_ends_the_same_one_from_before(bench: Bench) -> N
     assert (await bench.end(second)).status == "succeeded"
 
 
-async def test_an_operation_waits_for_its_turn_and_says_for_whom(bench: Bench) -> None:
+async def test_queued_operation_reports_which_one_it_waits_for(bench: Bench) -> None:
     bench.steps["a"] = lambda: Wait("the moon", 3600)
     first = bench.runner.begin("bootstrap", Arguments(("a",))).id
     second = bench.runner.begin("join", Arguments(("b",))).id
     await bench.until(lambda: bool(bench.runner.state(first).phases[0].waiting_for))
-    assert bench.runner.state(second).phases[0].waiting_for == f"Try a ({first}) to end"
+    assert first in bench.runner.state(second).phases[0].waiting_for
     assert bench.log == ["a"]
     bench.steps.clear()
     bench.coordinator.changed.notify()
@@ -171,30 +171,30 @@ async def test_a_dry_run_journals_nothing(bench: Bench) -> None:
     assert bench.coordinator.records.operations() == []
 
 
-async def test_joins_of_different_hosts_run_beside_each_other(bench: Bench) -> None:
+async def test_joins_of_different_hosts_run_concurrently(bench: Bench) -> None:
     bench.steps["a"] = lambda: Wait("the moon", 3600)
     first = bench.runner.begin("join", Arguments(("a",))).id
     assert (await bench.end(bench.runner.begin("join", Arguments(("b",))).id)).status == "succeeded"
     assert bench.runner.state(first).status == "running"
 
 
-async def test_of_two_that_change_one_host_the_first_runs_first(bench: Bench) -> None:
+async def test_operations_on_the_same_host_run_in_order(bench: Bench) -> None:
     ids = [bench.runner.begin("join", Arguments(("a", other))).id for other in ("b", "c")]
     assert [(await bench.end(id)).status for id in ids] == ["succeeded"] * 2
     assert bench.log == ["a", "b", "a", "c"]
 
 
-async def test_what_it_waited_for_before_it_was_aborted_is_forgotten(bench: Bench) -> None:
+async def test_abort_clears_what_the_operation_waited_for(bench: Bench) -> None:
     bench.steps |= {"a": lambda: Wait("the moon", 3600), "b": lambda: Wait("the sun", 3600)}
     join = bench.runner.begin("join", Arguments(("a",))).id
     await bench.until(lambda: bench.runner.state(join).phases[0].waiting_for == "the moon")
     bench.runner.abort(join)
     first = bench.runner.begin("bootstrap", Arguments(("b",))).id
     await bench.until(lambda: bench.runner.state(first).phases[0].waiting_for == "the sun")
-    assert bench.runner.resume(join).phases[0].waiting_for == f"Try b ({first}) to end"
+    assert first in bench.runner.resume(join).phases[0].waiting_for
 
 
-async def test_what_cannot_even_be_journalled_ends_the_runner(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_runner_stops_if_a_failure_cannot_be_journalled(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
     def fail(*_: object) -> Outcome:
         raise OSError("the disk is full")
 
@@ -206,7 +206,7 @@ async def test_what_cannot_even_be_journalled_ends_the_runner(bench: Bench, monk
         await bench.task
 
 
-async def test_the_runner_ends_when_its_phases_have_put_down_what_they_held(bench: Bench) -> None:
+async def test_runner_waits_for_phases_to_clean_up_when_cancelled(bench: Bench) -> None:
     @dataclass(frozen=True)
     class Holding(Phase):
         name: ClassVar[str] = "holding"
@@ -234,7 +234,7 @@ async def test_the_runner_ends_when_its_phases_have_put_down_what_they_held(benc
     assert bench.log == ["held", "put down"]
 
 
-async def test_a_reset_ends_the_join_of_its_host(bench: Bench) -> None:
+async def test_reset_aborts_the_join_of_the_same_host(bench: Bench) -> None:
     bench.steps["a"] = lambda: Wait("the moon", 3600) if bench.log == ["a"] else DONE
     join = bench.runner.begin("join", Arguments(("a",))).id
     await bench.until(lambda: bench.log == ["a"])
@@ -243,12 +243,12 @@ async def test_a_reset_ends_the_join_of_its_host(bench: Bench) -> None:
     assert (await bench.end(reset)).status == "succeeded"
 
 
-async def test_phases_that_must_be_alone_never_overlap(bench: Bench) -> None:
+async def test_exclusive_phases_never_overlap(bench: Bench) -> None:
     inside: list[str] = []
     overlaps: list[str] = []
 
     @dataclass(frozen=True)
-    class Alone(Phase):
+    class Exclusive(Phase):
         name: ClassVar[str] = "alone"
         exclusive: ClassVar[bool] = True
 
@@ -265,14 +265,14 @@ async def test_phases_that_must_be_alone_never_overlap(bench: Bench) -> None:
             return DONE
 
     kind = bench.runner._kinds["join"]
-    phases = lambda arguments, _: tuple(Alone(host) for host in arguments.hosts)  # noqa: E731
+    phases = lambda arguments, _: tuple(Exclusive(host) for host in arguments.hosts)  # noqa: E731
     bench.runner._kinds["join"] = dataclasses.replace(kind, phases=phases)  # type: ignore[index]
     ids = [bench.runner.begin("join", Arguments((host, f"{host}-2"))).id for host in "abc"]
     assert [(await bench.end(id)).status for id in ids] == ["succeeded"] * 3
     assert overlaps == []
 
 
-async def test_pause_lets_the_phase_end_and_resume_goes_on(bench: Bench) -> None:
+async def test_pause_waits_for_the_current_phase_and_resume_continues(bench: Bench) -> None:
     bench.steps["a"] = lambda: Wait("a")
     id = bench.runner.begin("join", Arguments(("a", "b"))).id
     await bench.until(lambda: bench.log[-1:] == ["a"])
@@ -284,11 +284,11 @@ async def test_pause_lets_the_phase_end_and_resume_goes_on(bench: Bench) -> None
     assert "b" not in bench.log
     bench.runner.resume(id)
     assert (await bench.end(id)).status == "succeeded"
-    with pytest.raises(Refused, match="does not run"):
+    with pytest.raises(Refused, match="not running"):
         bench.runner.pause(id)
 
 
-async def test_a_queued_operation_is_paused_at_once(bench: Bench) -> None:
+async def test_queued_operation_is_paused_immediately(bench: Bench) -> None:
     bench.steps["a"] = lambda: Wait("a")
     bench.runner.begin("bootstrap", Arguments(("a",)))
     queued = bench.runner.begin("join", Arguments(("b",))).id

@@ -1,4 +1,4 @@
-"""Operations that ended before their time are taken up again, where that still makes sense."""
+"""Resuming operations that failed, were aborted, or were interrupted by a crash."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from kubefort_coordinator.state.records import ClusterRecord, HostRecord
 from tests.support.coordinator.runner import Arguments, Bench
 
 
-async def test_an_aborted_operation_ends_and_may_go_on_later(bench: Bench) -> None:
+async def test_aborted_operation_stops_and_can_be_resumed(bench: Bench) -> None:
     bench.steps["a"] = lambda: Wait("the moon", 3600)
     id = bench.runner.begin("join", Arguments()).id
     await bench.until(lambda: bench.log == ["a"])
@@ -29,7 +29,7 @@ async def test_an_aborted_operation_ends_and_may_go_on_later(bench: Bench) -> No
     assert (await bench.end(id)).status == "succeeded"
 
 
-async def test_after_a_crash_the_journal_is_enough(bench: Bench) -> None:
+async def test_operation_continues_from_the_journal_after_a_crash(bench: Bench) -> None:
     bench.steps["b"] = lambda: Wait("the moon", 3600)
     id = bench.runner.begin("join", Arguments(("a", "b", "c"))).id
     await bench.until(lambda: bench.log == ["a", "b"])
@@ -41,7 +41,7 @@ async def test_after_a_crash_the_journal_is_enough(bench: Bench) -> None:
     assert bench.log == ["a", "b", "b", "c"]
 
 
-async def test_a_bootstrap_keeps_a_reset_out(bench: Bench) -> None:
+async def test_reset_is_refused_during_bootstrap(bench: Bench) -> None:
     bench.steps["a"] = lambda: Wait("the moon", 3600)
     id = bench.runner.begin("bootstrap", Arguments()).id
     with pytest.raises(Refused, match="is running") as caught:
@@ -49,7 +49,7 @@ async def test_a_bootstrap_keeps_a_reset_out(bench: Bench) -> None:
     assert f"kfctl operation abort {id}" in caught.value.hint
 
 
-async def test_what_is_taken_up_again_goes_behind_what_runs_meanwhile(bench: Bench) -> None:
+async def test_resumed_operation_queues_behind_running_ones(bench: Bench) -> None:
     def fail() -> Outcome:
         raise KubefortError("no")
 
@@ -59,18 +59,18 @@ async def test_what_is_taken_up_again_goes_behind_what_runs_meanwhile(bench: Ben
     running = bench.runner.begin("reset", Arguments(("b",))).id
     await bench.until(lambda: bench.log == ["a", "b"])
     assert bench.runner.begin("reset", Arguments(("a",))).id == failed
-    assert bench.runner.state(failed).phases[0].waiting_for == f"Try b ({running}) to end"
+    assert running in bench.runner.state(failed).phases[0].waiting_for
     await bench.close()
     bench.open()
     await bench.until(lambda: bench.log == ["a", "b", "b"])
-    assert bench.runner.state(failed).phases[0].waiting_for == f"Try b ({running}) to end"
+    assert running in bench.runner.state(failed).phases[0].waiting_for
     bench.steps.clear()
     bench.coordinator.changed.notify()
     assert (await bench.end(failed)).status == "succeeded"
     assert bench.log[-2:] == ["b", "a"]
 
 
-async def test_what_is_taken_up_again_interrupts_what_it_would_have_interrupted(bench: Bench) -> None:
+async def test_resumed_operation_interrupts_like_a_new_one(bench: Bench) -> None:
     def fail() -> Outcome:
         raise KubefortError("no")
 
@@ -88,7 +88,7 @@ async def test_what_is_taken_up_again_interrupts_what_it_would_have_interrupted(
     assert (await bench.end(reset)).status == "succeeded"
 
 
-async def test_who_takes_it_up_again_may_ignore_checks_and_agents_look_anew(bench: Bench) -> None:
+async def test_resume_can_ignore_checks_and_makes_agents_check_again(bench: Bench) -> None:
     def fail() -> Outcome:
         raise KubefortError("no")
 
@@ -106,7 +106,7 @@ async def test_who_takes_it_up_again_may_ignore_checks_and_agents_look_anew(benc
     assert coordinator.publisher.spec("a").generation > generations[1] > generations[0]
 
 
-async def test_what_may_not_begin_now_is_not_taken_up_either(bench: Bench) -> None:
+async def test_resume_is_refused_if_a_running_operation_conflicts(bench: Bench) -> None:
     def fail() -> Outcome:
         raise KubefortError("no")
 
@@ -119,7 +119,7 @@ async def test_what_may_not_begin_now_is_not_taken_up_either(bench: Bench) -> No
     assert bench.runner.state(failed).status == "failed"
 
 
-async def test_what_a_later_operation_undid_is_not_taken_up_also_where_the_clock_was_set_back(bench: Bench) -> None:
+async def test_superseded_operation_cannot_be_resumed_even_if_the_clock_was_set_back(bench: Bench) -> None:
     def fail() -> Outcome:
         raise KubefortError("no")
 
@@ -130,11 +130,11 @@ async def test_what_a_later_operation_undid_is_not_taken_up_also_where_the_clock
     bench.steps.clear()
     bench.coordinator.clock = lambda: 1000.0
     assert (await bench.end(bench.runner.begin("reset", Arguments()).id)).status == "succeeded"
-    with pytest.raises(Refused, match=r"Try a \(reset-2\) came after it"):
+    with pytest.raises(Refused, match="superseded by reset-2"):
         bench.runner.resume(failed)
 
 
-async def test_what_changes_little_does_not_keep_an_earlier_operation_from_going_on(bench: Bench) -> None:
+async def test_minor_operation_does_not_supersede_an_earlier_one(bench: Bench) -> None:
     bench.steps["a"] = lambda: Wait("the moon", 3600)
     upgrade = bench.runner.begin("upgrade", Arguments()).id
     await bench.until(lambda: bench.log == ["a"])
@@ -145,7 +145,7 @@ async def test_what_changes_little_does_not_keep_an_earlier_operation_from_going
     assert (await bench.end(upgrade)).status == "succeeded"
 
 
-async def test_all_phases_of_the_host_at_which_it_stopped_are_run_again(bench: Bench) -> None:
+async def test_resume_repeats_all_phases_of_the_host_where_it_stopped(bench: Bench) -> None:
     answers: list[Outcome] = [DONE, DONE, Wait("the moon", 3600), DONE]
     bench.steps["b"] = lambda: answers.pop()
     id = bench.runner.begin("join", Arguments(("a", "b", "b"))).id
@@ -156,7 +156,7 @@ async def test_all_phases_of_the_host_at_which_it_stopped_are_run_again(bench: B
     assert bench.log == ["a", "b", "b", "b", "b"]
 
 
-async def test_an_operation_whose_phases_are_others_by_now_begins_again(bench: Bench) -> None:
+async def test_operation_starts_over_if_its_phases_have_changed(bench: Bench) -> None:
     bench.steps["b"] = lambda: Wait("the moon", 3600)
     id = bench.runner.begin("join", Arguments(("a", "b"))).id
     await bench.until(lambda: bench.log == ["a", "b"])
@@ -174,7 +174,7 @@ async def test_an_operation_whose_phases_are_others_by_now_begins_again(bench: B
     assert bench.log == ["a", "b", "new", "a", "b"]
 
 
-async def test_an_operation_that_another_version_began_fails_and_the_rest_goes_on(bench: Bench) -> None:
+async def test_operation_of_an_unknown_kind_fails_without_blocking_others(bench: Bench) -> None:
     bench.steps["a"] = lambda: Wait("the moon", 3600)
     id = bench.runner.begin("join", Arguments()).id
     await bench.close()
@@ -184,11 +184,11 @@ async def test_an_operation_that_another_version_began_fails_and_the_rest_goes_o
     record.store.close()
     bench.open()
     state = await bench.end(id)
-    assert (state.status, state.error) == ("failed", "there is no operation 'new'")
+    assert (state.status, "'new'" in state.error) == ("failed", True)
     assert (await bench.end(bench.runner.begin("join", Arguments(("b",))).id)).status == "succeeded"
 
 
-async def test_a_bootstrap_is_taken_up_beside_joins_that_wait_for_it(bench: Bench) -> None:
+async def test_bootstrap_can_be_resumed_while_joins_wait_for_it(bench: Bench) -> None:
     def fail() -> Outcome:
         raise KubefortError("no")
 

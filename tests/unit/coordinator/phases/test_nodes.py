@@ -1,4 +1,4 @@
-"""Hosts become nodes, in a bootstrap that is taken up again too."""
+"""Starting nodes, including in a resumed bootstrap."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from kubefort_coordinator.phases.nodes import StartNodes
 from kubefort_coordinator.state.records import ClusterRecord, HostRecord
 
 
-async def test_a_worker_that_is_a_node_already_has_no_api_server_to_wait_for(tmp_path: Path) -> None:
+async def test_existing_worker_node_does_not_wait_for_a_local_api_server(tmp_path: Path) -> None:
     coordinator = Coordinator(tmp_path)
     coordinator.records.put_cluster(ClusterRecord(Cluster("v1.36.2"), "cp1"))
     facts = Facts(hostname="w1", machine_id="w1", address="192.0.2.9")

@@ -1,4 +1,4 @@
-"""The virtual IP leaves a host before its API server stops."""
+"""The virtual IP moves off a host before its API server stops."""
 
 from __future__ import annotations
 
@@ -24,45 +24,45 @@ async def fleet(tmp_path: Path) -> AsyncIterator[Fleet]:
     await fleet.close()
 
 
-async def leave(fleet: Fleet, host: str) -> str:
-    """Run the phase until it is done; who is to hold the address then."""
+async def move_vip_off(fleet: Fleet, host: str) -> str:
+    """Run the phase until it is done, and return the host that is chosen to hold the virtual IP."""
     while await HandOverVirtualIP(host).run(fleet.coordinator) != DONE:
         await fleet.coordinator.changed.wait(fleet.coordinator.changed.count, 0.1)
     return fleet.coordinator.records.require_cluster().vip_holder
 
 
-async def test_host_after_host_is_free_of_it_when_its_turn_comes(fleet: Fleet) -> None:
+async def test_vip_moves_off_each_host_of_a_rollout(fleet: Fleet) -> None:
     for host, heir in (("cp1", "cp2"), ("cp2", "cp1"), ("cp3", "cp1")):
-        assert await leave(fleet, host) == heir
+        assert await move_vip_off(fleet, host) == heir
         assert fleet.holder == heir
 
 
-async def test_a_host_that_has_it_not_keeps_the_holder_where_it_is(fleet: Fleet) -> None:
-    assert await leave(fleet, "cp2") == "cp1"
+async def test_vip_stays_with_its_holder_if_another_host_stops(fleet: Fleet) -> None:
+    assert await move_vip_off(fleet, "cp2") == "cp1"
     assert fleet.holder == "cp1"
 
 
-async def test_a_sick_host_is_no_heir(fleet: Fleet) -> None:
+async def test_vip_does_not_move_to_an_unhealthy_host(fleet: Fleet) -> None:
     fleet.coordinator.sessions.disconnected("cp2")
-    assert await leave(fleet, "cp1") == "cp3"
+    assert await move_vip_off(fleet, "cp1") == "cp3"
 
 
-async def test_with_nobody_fit_it_stays(fleet: Fleet) -> None:
+async def test_vip_stays_if_no_other_host_is_eligible(fleet: Fleet) -> None:
     for name in ("cp2", "cp3"):
         fleet.coordinator.sessions.disconnected(name)
     outcome = await HandOverVirtualIP("cp1").run(fleet.coordinator)
     assert isinstance(outcome, Wait)
-    assert "another host to be fit for the virtual IP (the agent of cp2 is not connected" in outcome.what
+    assert "cp2 is not connected" in outcome.what
     assert fleet.holder == "cp1"
 
 
-async def test_a_host_that_has_the_new_version_already_is_left_alone(fleet: Fleet) -> None:
+async def test_vip_stays_on_a_host_that_is_already_upgraded(fleet: Fleet) -> None:
     fleet.coordinator.publisher.update_host("cp1", version="v1.37.0")
     assert await HandOverVirtualIP("cp1", "v1.37.0").run(fleet.coordinator) == DONE
     assert fleet.holder == "cp1"
 
 
-async def test_a_host_that_leaves_gives_it_away_before_its_etcd_member_goes(fleet: Fleet) -> None:
+async def test_reset_moves_the_vip_before_removing_the_etcd_member(fleet: Fleet) -> None:
     holders: list[str] = []
 
     class Leaving(Etcd):

@@ -42,7 +42,7 @@ async def test_reset_takes_a_host_out_and_revokes_it(running: Running) -> None:
     host = world.hosts[2]
     assert host.specs[-1].stage == "absent"
     async with host.stub() as stub:
-        with pytest.raises(grpc.aio.AioRpcError, match="not known"):
+        with pytest.raises(grpc.aio.AioRpcError, match="unknown"):
             await stub.FetchSecret(fleet_pb2.FetchSecretRequest(name="pki/ca.crt"))
     assert {peer.name for peer in world.coordinator.publisher.spec("cp-1").peers} == {"cp-2", "w-1"}
     await world.hosts[2].enrol(await world.token("control-plane"))
@@ -106,7 +106,7 @@ async def test_a_stale_member_stays_where_its_going_would_cost_the_quorum(runnin
     answer = await running.world.hosts[2].enrol(await running.world.token("control-plane"), bare=True)
     ended = await running.end(answer.operation_id)
     assert ended.status == "failed"
-    assert "still has the member that" in ended.error
+    assert "stale etcd member" in ended.error
     assert "etcd has no quorum: 1 of 3" in ended.error
     assert running.fakes.etcd.log == []
 

@@ -74,7 +74,7 @@ async def test_a_worker_s_kubelet_needs_no_quorum(running: Running) -> None:
     await running.bootstrap()
     running.fakes.etcd.sick.add("https://192.0.2.2:2379")
     ended = await running.end((await running.start("restart", RestartArguments("kubelet", ("w-1",)))).id)
-    assert (ended.status, [phase.title for phase in ended.phases]) == ("succeeded", ["Restart kubelet of w-1"])
+    assert (ended.status, [phase.title for phase in ended.phases]) == ("succeeded", ["Restart kubelet on w-1"])
 
 
 async def test_killed_at_every_journal_entry_each_host_restarts_once(running: Running) -> None:

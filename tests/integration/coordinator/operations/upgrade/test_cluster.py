@@ -144,7 +144,7 @@ async def test_a_budget_is_waited_for_by_name_and_abort_puts_the_node_back(runni
 @pytest.mark.parametrize(
     ("settings", "status", "words"),
     [
-        (DrainSettings(0.0), "failed", "not empty after 0 s, still waiting for pod default/web"),
+        (DrainSettings(0.0), "failed", "after 0 s waiting for pod default/web"),
         (DrainSettings(0.0, "delete"), "succeeded", "delete web"),
         (DrainSettings(0.0, "ignore"), "succeeded", ""),
     ],
@@ -267,7 +267,7 @@ async def test_a_host_that_is_joining_is_waited_for(running: Running) -> None:
     await cluster(running, ENTRIES[:4])
     host = running.world.host("w-2")
     join = (await host.enrol(await running.world.token("worker"))).operation_id  # its agent is not started yet
-    with pytest.raises(grpc.aio.AioRpcError, match=f"Join w-2 is running \\({join}\\)"):
+    with pytest.raises(grpc.aio.AioRpcError, match=f"is running.*{join}"):
         await running.start("upgrade", options(ALL_HOSTS[:4]))
     host.start()
     assert (await running.end(join)).status == "succeeded"

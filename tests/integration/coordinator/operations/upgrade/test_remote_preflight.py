@@ -63,7 +63,7 @@ async def test_an_error_stops_the_upgrade_before_any_host_changes_unless_it_is_i
 async def test_a_host_that_is_away_does_not_pass_unchecked(running: Running) -> None:
     await troubled(running)
     await next(host for host in running.world.hosts if host.name == "w-2").stop()
-    assert await PreflightMembers(version=NEW).run(running.world.coordinator) == Wait("the agent of w-2 to connect")
+    assert await PreflightMembers(version=NEW).run(running.world.coordinator) == Wait("the agent on w-2 to connect")
 
 
 async def test_an_older_agent_is_not_asked_and_one_that_is_late_is_an_error(
@@ -76,7 +76,7 @@ async def test_an_older_agent_is_not_asked_and_one_that_is_late_is_an_error(
     monkeypatch.setattr(coordinator.remote_checks, "pending", lambda _: {})
     found = dict(await preflight.of_members(coordinator, NEW))
     assert (found["w-1"].severity, "too old" in found["w-1"].message) == ("warning", True)
-    assert (found["w-2"].severity, "did not end the checks" in found["w-2"].message) == ("error", True)
+    assert (found["w-2"].severity, "did not finish" in found["w-2"].message) == ("error", True)
     with pytest.raises(InvalidInput, match="no longer pending"):
         coordinator.remote_checks.answer("w-2", "any", ())
 

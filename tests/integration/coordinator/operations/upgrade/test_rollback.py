@@ -62,7 +62,7 @@ async def test_an_upgrade_that_stopped_goes_back_from_where_it_is(running: Runni
     assert not any(
         host.node_upgrade or host.version or host.cordon for host in running.world.coordinator.records.hosts()
     )
-    with pytest.raises(Refused, match="came after it"):
+    with pytest.raises(Refused, match="superseded"):
         runner.resume(id)
 
 

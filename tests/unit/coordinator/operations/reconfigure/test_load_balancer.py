@@ -127,7 +127,7 @@ async def test_the_way_reads_aloud(fleet: Fleet) -> None:
 
     after = [
         "Lead every host's kubelet to the API by the new way",
-        "Write roles and settings into the cluster",
+        "Upload cluster configuration and RBAC rules",
         "Install kube-proxy and CoreDNS",
         "Wait for kube-proxy to use the new way",
         "Take away what stood before the API servers",
@@ -136,7 +136,7 @@ async def test_the_way_reads_aloud(fleet: Fleet) -> None:
     assert titles("none", "haproxy") == [names, "Run haproxy as static-pod on cp1, cp2, cp3", *after]
     assert titles("none", "local") == [names, "Run haproxy as static-pod on w1", *after]
     assert titles("haproxy", "none") == [names, *after]
-    in_turn = [(f"Take the virtual IP away from {name}", f"Run nginx as static-pod on {name}") for name in HOSTS]
+    in_turn = [(f"Move the virtual IP off {name}", f"Run nginx as static-pod on {name}") for name in HOSTS]
     assert titles("haproxy", "nginx") == [names, *(line for both in in_turn for line in both), *after]
 
 

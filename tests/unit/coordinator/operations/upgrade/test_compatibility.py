@@ -66,6 +66,6 @@ async def test_a_host_that_is_not_well_is_named(tmp_path: Path) -> None:
         sick = (Condition("etcd", ok=False, message="no leader"),)
         coordinator.sessions.status("cp2", NodeStatus(generation, True, facts, sick))
         (said,) = await check_compatibility(coordinator, "v1.37.0")
-        assert said == "nothing is changed before this is so: etcd of cp2 to be healthy (no leader)"
+        assert said == "nothing is changed before this is so: etcd on cp2 to be healthy (no leader)"
     finally:
         await fleet.close()

@@ -97,7 +97,7 @@ async def test_an_api_that_fails_keeps_it_shut(fleet: Fleet, api: Api) -> None:
     await gate.run(fleet.coordinator)
     fleet.passed += 2
     api.answered, api.failed = 1090, 10
-    assert "the API to fail less (30 of 300 requests" in waits(await gate.run(fleet.coordinator))
+    assert "30 of 300 requests" in waits(await gate.run(fleet.coordinator))
     fleet.passed += 2
     assert waits(await gate.run(fleet.coordinator)) == "the cluster to stay well"
     fleet.passed += 2

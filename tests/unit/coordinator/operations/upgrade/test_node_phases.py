@@ -65,7 +65,7 @@ async def test_a_host_stays_well_for_a_moment_whatever_its_clock_is_set_to(
     monkeypatch.setattr("kubefort_coordinator.cluster.host_health.node", well)
     for change in (0, 3600, -7200):
         fleet.now += change
-        assert await stable(fleet.coordinator, "w1", NEW) == "w1 to stay well"
+        assert await stable(fleet.coordinator, "w1", NEW) == "w1 to stay healthy"
     fleet.passed += 3
     assert await stable(fleet.coordinator, "w1", NEW) == ""
 

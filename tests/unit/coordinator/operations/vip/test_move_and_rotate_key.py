@@ -71,8 +71,8 @@ async def test_a_move_is_refused_where_it_cannot_end_well(fleet: Fleet) -> None:
     fleet.report("cp2")
     fleet.coordinator.sessions.disconnected("cp3")
     for host, why in (
-        ("cp2", "the API server of cp2 is not well"),
-        ("cp3", "the agent of cp3 is not connected"),
+        ("cp2", "cp2 is unhealthy"),
+        ("cp3", "cp3 is not connected"),
         ("w1", "w1 is not a control-plane host"),
         ("", "no other host is fit"),
         ("cp9", "there is no host cp9"),
