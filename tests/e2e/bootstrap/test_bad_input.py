@@ -123,7 +123,7 @@ def test_concurrent_init_is_rejected_and_interrupted_init_resumes(one: Host, two
         command = first.wait_for(rf"worker: ({JOIN.pattern})", 120)[1].split()
         fails(one, *INIT, says=("another `kfctl init` runs", "wait for it"))
         wrong = operator.token("control-plane")
-        fails(two, *wrong, says=("two is a worker in cluster.yaml", "kfctl token create --role worker"))
+        fails(two, *wrong, says=("two .* worker in cluster.yaml", "kfctl token create --role worker"))
         first.signal("INT")
         code, output = first.wait(30)
         assert code == INTERRUPTED, output

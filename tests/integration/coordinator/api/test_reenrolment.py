@@ -79,7 +79,7 @@ async def test_token_cannot_replace_a_connected_host(world: World, monkeypatch: 
     host.start()
     await world.until(lambda: bool(host.specs))
     thief, token = Host(world, "w-1", address=host.address), await world.token("worker")
-    with pytest.raises(grpc.aio.AioRpcError, match="w-1.* still connected") as caught:
+    with pytest.raises(grpc.aio.AioRpcError, match=r"w-1.* still connected") as caught:
         await thief.enrol(token)
     assert "kfctl node revoke w-1" in identity.as_error(caught.value).hint
     async with host.stub() as stub:

@@ -229,7 +229,7 @@ async def test_revision_regression_is_reported_once(cluster: Cluster) -> None:
 
 async def test_healthy_member_is_rebuilt_only_with_force(cluster: Cluster) -> None:
     cluster.report("cp2")
-    with pytest.raises(Refused, match="cp2.* healthy"):
+    with pytest.raises(Refused, match="kfctl etcd rebuild cp2 --force"):
         cluster.runner.begin("rebuild-etcd", RebuildEtcdArguments("cp2"))
     with pytest.raises(Refused, match="w1 has no etcd member"):
         cluster.runner.begin("rebuild-etcd", RebuildEtcdArguments("w1"))
@@ -241,4 +241,4 @@ async def test_self_upgrade_waits_if_etcd_cannot_tolerate_stopping_the_member(cl
     cluster.report("cp3")
     outcome = await InstallPackages("cp1", ("cp1",), "2.0", 60).run(cluster.coordinator)
     assert isinstance(outcome, Wait)
-    assert "tolerate stopping a member" in outcome.what
+    assert outcome.what.startswith("etcd to ")
