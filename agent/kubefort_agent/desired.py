@@ -1,4 +1,4 @@
-"""A host's desired state: everything that shall be so, in the order in which it can become so. Pure."""
+"""Compute a host's desired state: all of its resources, in dependency order. The functions do no I/O."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ __all__ = ["Probe", "probes", "resources"]
 MODULES = ("overlay", "br_netfilter")
 VIP_UNIT = "kubefort-vip.service"
 
-# With the authorities' keys, as kubeadm has it: a host that was off for a year signs its certificates anew by itself.
+# Includes the CA keys, as with kubeadm, so that a host that was off for a year can reissue its own certificates.
 CONTROL_PLANE_SECRETS = (
     ("pki/ca.crt", 0o644),
     ("pki/ca.key", 0o600),
@@ -70,9 +70,9 @@ CONTROL_PLANE_SECRETS = (
 
 
 def resources(spec: NodeSpec, facts: HostFacts) -> tuple[Resource, ...]:
-    """All resources of the host at the spec's stage. Raises InvalidInput where the spec is not complete."""
+    """Return all resources of the host at the spec's stage. Raises InvalidInput if the spec is incomplete."""
     context = Context(spec.running, facts)
-    # Also the version that is to come, so that nothing is waited for when its turn comes; and the one to go back to.
+    # During an upgrade keep both versions: the target, so that the rollout need not wait, and the old one for rollback.
     versions = [Context(each, facts) for each in ((spec, spec.upgraded) if spec.upgrade else (spec,))]
     stages: tuple[tuple[Stage, Callable[[Context], Iterator[Resource]]], ...] = (
         ("prepared", lambda context: _prepared(context, versions)),
@@ -81,18 +81,18 @@ def resources(spec: NodeSpec, facts: HostFacts) -> tuple[Resource, ...]:
         ("node", _node),
         ("node", lambda _: _docker_images(versions)),
     )
-    made = (resource for stage, make in stages if spec.reaches(stage) for resource in make(context))
-    once = {resource.key: resource for resource in made}.values()  # Docker and images may be needed twice
+    staged = (resource for stage, make in stages if spec.reaches(stage) for resource in make(context))
+    unique = {resource.key: resource for resource in staged}.values()  # Docker and images may be needed twice
     old, new = spec.cluster.kubernetes_version, context.spec.cluster.kubernetes_version
     patched = spec.serves_api and old != new and minor_of(old) == minor_of(new)
-    return tuple(_within_minor(once, context) if patched else once)
+    return tuple(_within_minor(unique, context) if patched else unique)
 
 
 def _within_minor(found: Iterable[Resource], context: Context) -> Iterator[Resource]:
-    """A control plane's changeover where any order is allowed, and the next kubelet takes pods over as they run.
+    """Reorder a control-plane host's resources for a patch upgrade.
 
-    Controller manager and scheduler start while the old API server lets its clients go, and kubelet while the new one
-    starts, which so waits for nobody.
+    Within a minor version any order is allowed, and the new kubelet takes over running pods. So the controller manager
+    and scheduler start while the old API server drains its clients, and kubelet restarts while the new one starts.
     """
     server, scheduler = (_run(name, context)[-1] for name in ("kube-apiserver", "kube-scheduler"))
     late = (server, kubelet(context)[-1])
@@ -133,7 +133,7 @@ def _sysctls(spec: NodeSpec) -> Iterator[Sysctl]:
     yield Sysctl("net.bridge.bridge-nf-call-ip6tables", "1")
     if any(":" in subnet for subnet in spec.cluster.pod_subnets):
         yield Sysctl("net.ipv6.conf.all.forwarding", "1")
-        # The pods' bridge takes no IPv6 address where the host has IPv6 switched off for every new device.
+        # The pod bridge cannot get an IPv6 address if the host disables IPv6 on new devices.
         yield Sysctl("net.ipv6.conf.default.disable_ipv6", "0")
 
 
@@ -142,15 +142,15 @@ def _etcd(context: Context) -> Iterator[Resource]:
         return
     yield Directory(PKI, 0o755)
     replaced = context.spec.secrets
-    outside = [CA_FILES[name].with_suffix(".key") for name in context.spec.cluster.external_cas]
+    external_keys = [CA_FILES[name].with_suffix(".key") for name in context.spec.cluster.external_cas]
     secrets = (Secret(KUBERNETES / name, name, mode, replaced.get(name, "")) for name, mode in CONTROL_PLANE_SECRETS)
-    yield from (secret for secret in secrets if secret.path not in outside)
+    yield from (secret for secret in secrets if secret.path not in external_keys)
     if "kubernetes" in context.spec.rotating_keys:
         yield Secret(KUBERNETES / SIGNING, SIGNING, 0o644, replaced.get(SIGNING, ""))
     if context.spec.cluster.encryption_at_rest:
         yield Secret(ENCRYPTION_CONFIG, "encryption-config", 0o600, replaced.get("encryption-config", ""))
-    yield from _identities(context)
-    if outside:  # asked for beside the others, so that all are signed in one go
+    yield from _credentials(context)
+    if external_keys:  # request kubelet's CSR with the others, so that the external CA can sign all of them at once
         yield from (each for each in kubelet(context) if isinstance(each, CertificateFiles))
     if not context.spec.cluster.external_etcd:
         yield from (Directory(ETCD_DATA, 0o700), *_origin(context), EtcdData())
@@ -161,10 +161,10 @@ def _etcd(context: Context) -> Iterator[Resource]:
 
 
 def _changeover(context: Context) -> Iterator[Resource]:
-    """The control plane stops before the kubelet of another minor starts, and starts after it, as at a boot.
+    """Stop the control plane before the kubelet of another minor version starts, and start it afterwards, as at boot.
 
-    So no kubelet talks to an older API server, and nothing starts twice: such a one may start all its pods
-    anew. Only for that does etcd stop here.
+    As a result kubelet never talks to an older API server, and no pod starts twice: a kubelet of another minor version
+    may restart all of its pods. That is the only reason to stop etcd here.
     """
     if context.spec.serves_api:
         version = context.spec.cluster.kubernetes_version
@@ -174,23 +174,23 @@ def _changeover(context: Context) -> Iterator[Resource]:
 
 
 def _member(context: Context) -> Iterator[Resource]:
-    """The API server stops before its etcd does, and starts after it; also one that changes its run mode as well.
+    """Stop the API server before its etcd member and start it afterwards, even if its run mode also changes.
 
-    One that ran meanwhile would let its clients hang, kubelet among them, which then starts no new etcd for half a
-    minute (kubernetes#139502); and its connections would keep the old etcd from ending.
+    An API server that kept running would hang its clients, including kubelet, which then would not start the new etcd
+    for half a minute (kubernetes#139502). Its connections would also keep the old etcd from exiting.
     """
     if not context.spec.reaches("control-plane"):
         yield from _run("etcd", context)
         return
-    *needed, api_server = _run("kube-apiserver", context)
-    *needed_too, member = _run("etcd", context, api_server.replaces)
+    *server_needs, api_server = _run("kube-apiserver", context)
+    *member_needs, member = _run("etcd", context, api_server.replaces)
     etcd = component("etcd", context)
     settings = encode((etcd.image, etcd.command, etcd.restarted, context.spec.cluster.component("etcd")))
-    yield from (*needed, *needed_too, StopBarrier("etcd", digest(settings)[:12], (api_server,)), member)
+    yield from (*server_needs, *member_needs, StopBarrier("etcd", digest(settings)[:12], (api_server,)), member)
 
 
 def _origin(context: Context) -> Iterator[Resource]:
-    """What tells the data of this membership from those of another one that the host had before."""
+    """Yield the marker that distinguishes this etcd membership's data from that of an earlier membership."""
     spec, membership = context.spec, context.spec.etcd
     if membership is not None and membership.token:
         tool = _restore_tool(context) if membership.restore is not None else None
@@ -203,8 +203,8 @@ def _restore_tool(context: Context) -> Path:
     return Binary(tool, context.spec.cluster.kubernetes_version).path
 
 
-def _identities(context: Context) -> Iterator[Resource]:
-    """Certificates and kubeconfigs but kubelet's. super-admin.conf, the way past RBAC, is the first host's only."""
+def _credentials(context: Context) -> Iterator[Resource]:
+    """Yield all certificates and kubeconfigs but kubelet's. Only the first host gets super-admin.conf (no RBAC)."""
     spec, algorithm = context.spec, context.spec.cluster.key_algorithm
     for certificate in certificates(spec.cluster, spec.node, spec.peers):
         if certificate.name == "kubelet" or (certificate.name == "super-admin.conf" and not spec.is_first):
@@ -237,7 +237,7 @@ def _node(context: Context) -> Iterator[Resource]:
     if not spec.is_control_plane:
         yield Secret(PKI / "ca.crt", "pki/ca.crt", 0o644, spec.secrets.get("pki/ca.crt", ""))
         yield from kubelet(context)
-        yield from _identities(context)
+        yield from _credentials(context)
         yield from _balancer(context)
     if runs_proxy(spec):
         yield from _run(PROXY, context)

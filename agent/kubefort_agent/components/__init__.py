@@ -1,22 +1,22 @@
-"""What runs on a host, each described once, as data: a component by `component` in the module of its name."""
+"""Descriptions of the components that run on a host. Each module's `component` function builds one as data."""
 
 from __future__ import annotations
 
 from dataclasses import replace
 from importlib import import_module
 
-from kubefort_agent.components.component import NOBODY, SCORE, Component, Context, HttpCheck, Mount, customise
+from kubefort_agent.components.component import SCORE, UNPRIVILEGED_ID, Component, Context, HttpCheck, Mount, customise
 
 
 def component(name: str, context: Context) -> Component:
-    """A component with the operator's settings applied."""
-    made: Component = import_module(f"{__name__}.{name.replace('-', '_')}").component(context)
-    return replace(customise(made, context.spec.cluster.component(name)), restarted=context.spec.restarts.get(name, ""))
+    """Return the named component with the operator's settings applied."""
+    base: Component = import_module(f"{__name__}.{name.replace('-', '_')}").component(context)
+    return replace(customise(base, context.spec.cluster.component(name)), restarted=context.spec.restarts.get(name, ""))
 
 
 __all__ = [
-    "NOBODY",
     "SCORE",
+    "UNPRIVILEGED_ID",
     "Component",
     "Context",
     "HttpCheck",

@@ -1,4 +1,4 @@
-"""What the load balancers have in common as components: settings in a file that they read again when told to."""
+"""The component description shared by the load balancers, which reload a configuration file on a signal."""
 
 from __future__ import annotations
 
@@ -11,21 +11,21 @@ from kubefort_agent.components.component import Component, Context, HttpCheck, M
 from kubefort_agent.resources import LiveFile
 
 STATUS_PORT = 8404
-"""On loopback: health and statistics."""
+"""Loopback port for health checks and statistics."""
 
 
 def balancer(
-    name: BalancerKind, context: Context, settings: LiveFile, words: tuple[str, ...], stop_signal: str
+    name: BalancerKind, context: Context, settings: LiveFile, subcommand: tuple[str, ...], stop_signal: str
 ) -> Component:
-    """The component. As a unit it is the program of the host's own package, otherwise the bundle's image."""
+    """Build the component. Run mode systemd uses the host package's binary; the others use the bundle's image."""
     directory, ca = str(settings.path.parent), str(PKI / "ca.crt")
     packaged = context.spec.cluster.component(name).run_mode == "systemd"
     return Component(
         name=name,
-        title=f"{name}, before the Kubernetes API servers",
+        title=f"{name} load balancer for the Kubernetes API servers",
         image="" if packaged else _image(name, context),
         args=(),
-        subcommand=words,
+        subcommand=subcommand,
         port=STATUS_PORT,
         liveness=HttpCheck("/healthz", scheme="HTTP"),
         mounts=(Mount("config", directory, directory), Mount("ca", ca, ca, kind="")),
@@ -40,14 +40,14 @@ def balancer(
 
 
 def balancer_spec(context: Context) -> Balancer:
-    """What the host's balancer shall do. Raises InvalidInput where it shall have none."""
+    """Return the host's load balancer settings. Raises InvalidInput if the spec has none."""
     if context.spec.balancer is None:
-        raise InvalidInput(f"the spec of {context.spec.node.name} says nothing about a load balancer")
+        raise InvalidInput(f"the spec of {context.spec.node.name} has no load balancer settings")
     return context.spec.balancer
 
 
 def address(balancer: Balancer) -> str:
-    """What it listens on: everything, but IPv6 only in a cluster that has it, for a host without it refuses that."""
+    """Return the listen address. The default includes IPv6 only in IPv6 clusters: other hosts may reject it."""
     return balancer.address or ("::" if any(":" in server for server in balancer.servers) else "0.0.0.0")  # noqa: S104
 
 
@@ -56,6 +56,6 @@ def _image(name: BalancerKind, context: Context) -> str:
         version = context.spec.cluster.kubernetes_version
         raise InvalidInput(
             f"the bundle of {version} has no image {name}",
-            f"make it again: `kfctl bundle create {version} --image {BALANCER_IMAGES[name]}`",
+            f"recreate the bundle: run `kfctl bundle create {version} --image {BALANCER_IMAGES[name]}`",
         )
     return context.image(name)

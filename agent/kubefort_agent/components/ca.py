@@ -1,7 +1,7 @@
-"""The host's own certificate authorities, which components need to trust what the host trusts.
+"""Mounts of the host's CA trust store, so that components trust the same CAs as the host.
 
-kubeadm (cmd/kubeadm/app/phases/controlplane/volumes.go) mounts those of a list of folders that exist; which ones do
-depends on the distribution.
+kubeadm (cmd/kubeadm/app/phases/controlplane/volumes.go) mounts each directory of a fixed list that exists. Which ones
+exist depends on the distribution.
 """
 
 from __future__ import annotations
@@ -20,6 +20,6 @@ DIRECTORIES: dict[str, tuple[tuple[str, str], ...]] = {"debian": _DEBIAN, "el": 
 
 
 def ca_mounts(context: Context) -> tuple[Mount, ...]:
-    """Mounts of the host's family of distributions."""
+    """Return the trust store mounts for the host's distribution family."""
     directories = _COMMON + DIRECTORIES.get(context.facts.os_family, ())
     return tuple(Mount(name, directory, directory) for name, directory in directories)

@@ -1,4 +1,4 @@
-"""What a component is: everything a run mode must know to run it, and nothing about how it is run."""
+"""The description of a component: everything that a run mode needs to run it, independent of the run mode."""
 
 from __future__ import annotations
 
@@ -15,18 +15,18 @@ from kubefort.model.versions import Rules, parse, rules
 from kubefort_agent.host.facts import HostFacts
 from kubefort_agent.resources import Resource
 
-NOBODY = 65534
-"""Who runs what needs no privilege, in containers."""
+UNPRIVILEGED_ID = 65534
+"""User and group ID of unprivileged containers."""
 
 SCORE = -997
-"""oom_score_adj, as kubelet gives to system-node-critical pods."""
+"""The oom_score_adj that kubelet gives to system-node-critical pods."""
 
 MountKind = Literal["", "DirectoryOrCreate", "FileOrCreate"]
 
 
 @dataclass(frozen=True)
 class Mount:
-    """A folder or file of the host, seen by the component. Names are unique in a component."""
+    """A host directory or file that the component can access. Names are unique within a component."""
 
     name: str
     host_path: str
@@ -46,20 +46,23 @@ class HttpCheck:
 
 @dataclass(frozen=True)
 class Component:
-    """A component of one host. `args` are flags without dashes, in kubeadm's order (by name); `port` is the checks'.
+    """A component of one host.
 
-    read_at_start  files whose change it does not notice: it is to be restarted
-    other_ports    what it listens on beside `port`
-    data           the argument that names its data, where two processes with the same would spoil them
-    startup        None: as liveness
-    words          arguments that are no flags of that form
-    program        where a package of the distribution has it, from which a unit runs it; "": the bundle's
-    stop_signal    by which it ends in good order, "" for the usual one
-    privileged     it runs as root
-    settings       what is to be so before it runs, such as files that it reads again when told to
-    filters_packets  it sets up the host's packet filter
-    in_place_of    components of which a host runs only one
-    restarted      when its restart was asked for, "" where it never was
+    Attributes:
+        args: Flags without dashes, sorted by name as kubeadm does.
+        port: The port of the health checks.
+        startup: The startup check; None means the same as `liveness`.
+        read_at_start: Files that the component reads only at startup, so a change requires a restart.
+        other_ports: The ports that it listens on in addition to `port`.
+        data: The argument that names its data directory, if two processes that share it would corrupt the data.
+        subcommand: Arguments that do not have the form `--flag=value`.
+        binary: Path of the distribution package's binary, which a unit runs; "" means the bundle's binary.
+        stop_signal: The signal for a graceful shutdown; "" means the default.
+        privileged: Whether it runs as root.
+        settings: Resources that must be applied before it runs, such as configuration files that it can reload.
+        filters_packets: Whether it configures the host's packet filter.
+        replaces_unit: Alternative components; a host runs only this component or one of them.
+        restarted: When a restart was last requested; "" if never.
     """
 
     name: str
@@ -93,19 +96,19 @@ class Component:
 
     @property
     def command(self) -> tuple[str, ...]:
-        """The program and its arguments."""
+        """The binary's name and its arguments."""
         return (self.name, *self.subcommand, *(f"--{flag}={value}" for flag, value in self.args))
 
 
 @dataclass(frozen=True)
 class Context:
-    """What components are made from."""
+    """The inputs from which components are built."""
 
     spec: NodeSpec
     facts: HostFacts
 
     def restarted(self, service: str) -> tuple[str, ...]:
-        """For Unit.restart_on: when a service's restart was asked for; nothing where it never was."""
+        """Return the time of a service's last restart request for Unit.restart_on; empty if there was none."""
         return tuple(time for name, time in self.spec.restarts.items() if name == service)
 
     @property
@@ -113,27 +116,27 @@ class Context:
         return rules(parse(self.spec.cluster.kubernetes_version))
 
     def image(self, name: str) -> str:
-        """The reference of an image of the host's bundle. Raises InvalidInput when the bundle has no such image."""
+        """Return the reference of an image in the host's bundle. Raises InvalidInput if the image is missing."""
         return self.artifact("image", name).ref
 
     def artifact(self, kind: Literal["binary", "image"], name: str) -> Artifact:
-        """A file of the host's bundle. Raises InvalidInput when the bundle has no such one."""
+        """Return an artifact of the host's bundle. Raises InvalidInput if the artifact is missing."""
         for artifact in self.spec.artifacts:
             if artifact.kind == kind and artifact.name == name:
                 return artifact
         raise InvalidInput(
             f"the bundle of {self.spec.cluster.kubernetes_version} has no {kind} {name}",
-            "make it again with `kfctl bundle create`",
+            "recreate the bundle with `kfctl bundle create`",
         )
 
 
 def arguments(flags: Mapping[str, str]) -> tuple[tuple[str, str], ...]:
-    """Flags in kubeadm's order."""
+    """Return the flags sorted by name, as kubeadm does."""
     return tuple(sorted(flags.items()))
 
 
 def customise(component: Component, settings: ComponentSettings) -> Component:
-    """The component with what the operator changes about it."""
+    """Return the component with the operator's extra arguments, extra volumes and patch."""
     volumes = tuple(
         Mount(volume.name, volume.host_path, volume.mount_path, volume.read_only, "")
         for volume in settings.extra_volumes

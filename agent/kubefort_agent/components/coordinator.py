@@ -1,4 +1,4 @@
-"""One of several coordinators, on a control-plane host. It reaches etcd as the host's API server does."""
+"""A coordinator replica on a control-plane host. It connects to etcd with the API server's client certificate."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ from kubefort_agent.resources.secret import CACHE_DIRECTORY
 
 
 def coordinator(spec: NodeSpec) -> tuple[Resource, ...]:
-    """The bundles first: it may lead as soon as it runs."""
+    """Return the replica's resources. Bundles come first, because it may become the leader as soon as it runs."""
     key, addresses = f"store-key-{spec.store_epoch}", tuple(node.address for node in spec.control_planes())
     own_first = sorted(addresses, key=lambda address: address != spec.node.address)
-    told = Coordinators(
+    config = Coordinators(
         epoch=spec.store_epoch,
         address=spec.node.address,
         addresses=addresses,
@@ -28,6 +28,6 @@ def coordinator(spec: NodeSpec) -> tuple[Resource, ...]:
     return (
         *(BundleCopy(version, parts) for version, parts in spec.bundles.items()),
         Secret(CACHE_DIRECTORY / key, key),
-        File(COORDINATORS, encode(told)),
+        File(COORDINATORS, encode(config)),
         CoordinatorUnit("kubefort-coordinator.service", ""),
     )

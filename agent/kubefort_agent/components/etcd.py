@@ -15,17 +15,17 @@ CLIENT_PORT, PEER_PORT, METRICS_PORT = PORTS["etcd"]
 
 
 def loopback_of(node: Node) -> str:
-    """Loopback in the family of the node's address."""
+    """Return the loopback address in the IP family of the node's address."""
     return "::1" if ":" in node.address else "127.0.0.1"
 
 
 def peer_url(node: Node) -> str:
-    """Where the other members reach a host's."""
+    """Return the URL at which other members reach the node's etcd member."""
     return f"https://{host_port(node.address, PEER_PORT)}"
 
 
 def component(context: Context) -> Component:
-    """The host's member."""
+    """Build the host's etcd member."""
     spec, table = context.spec, etcd_rules(context.rules, context.image("etcd"))
     node, pki = spec.node, PKI / "etcd"
     loopback = loopback_of(node)
@@ -55,7 +55,7 @@ def component(context: Context) -> Component:
 
     return Component(
         name="etcd",
-        title="etcd, the cluster's store",
+        title="etcd key-value store",
         image=context.image("etcd"),
         args=arguments(flags),
         port=METRICS_PORT,
@@ -66,8 +66,8 @@ def component(context: Context) -> Component:
             Mount("etcd-data", str(ETCD_DATA), str(ETCD_DATA), read_only=False),
             Mount("etcd-certs", str(pki), str(pki), read_only=False),
         ),
-        # No ephemeral-storage, which kubeadm asks for before 1.20.8: a kubelet that starts may not know its disk yet,
-        # and then rejects the pod for good (kubernetes#99305).
+        # No ephemeral-storage request, which kubeadm sets before 1.20.8: a starting kubelet may not know its disk
+        # capacity yet, and then rejects the pod permanently (kubernetes#99305).
         requests=(("cpu", "100m"), ("memory", "100Mi")),
         other_ports=(CLIENT_PORT, PEER_PORT),
         data=f"--data-dir={ETCD_DATA}",
@@ -78,7 +78,7 @@ def component(context: Context) -> Component:
 def _membership(context: Context) -> dict[str, str]:
     membership = context.spec.etcd
     if membership is None:
-        raise InvalidInput(f"the spec of {context.spec.node.name} says nothing about its etcd member")
+        raise InvalidInput(f"the spec of {context.spec.node.name} has no etcd member settings")
     members = ",".join(f"{name}={url}" for name, url in membership.initial_cluster)
     if membership.initial_cluster_state == "existing":
         return {"initial-cluster": members, "initial-cluster-state": "existing"}

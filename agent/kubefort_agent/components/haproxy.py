@@ -1,4 +1,4 @@
-"""haproxy before the API servers: it asks each for /readyz, and passes TCP connections on untouched."""
+"""haproxy as the load balancer of the API servers: it checks /readyz on each and passes TCP connections through."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ from kubefort_agent.resources import LiveFile
 
 CONFIG: Path = KUBERNETES / "haproxy/haproxy.cfg"
 
-# A new connection is never refused for a server that has just gone: it is tried at the next one at once. Each answer of
-# /readyz other than 200 makes the next look come soon, so that a server that stops is left while it still answers.
-# If none is ready, as for the moment in which etcd elects a leader, all are asked: most requests are answered then.
+# If a server has just stopped, a new connection is retried on the next one at once. A /readyz status other than 200
+# shortens the check interval, so a server that is shutting down is taken out while it still responds. If no server is
+# ready, as during an etcd leader election, all servers are used, because most requests still succeed.
 _CONFIG = """\
 # Written by Kubefort.
 global
@@ -65,12 +65,12 @@ frontend status
 
 
 def component(context: Context) -> Component:
-    """The host's haproxy; its master process stays when it reads its settings again."""
+    """Build the host's haproxy. Its master process keeps running across reloads."""
     return balancer("haproxy", context, settings(balancer_spec(context)), ("-W", "-db", "-f", str(CONFIG)), "SIGUSR1")
 
 
 def settings(spec: Balancer) -> LiveFile:
-    """haproxy.cfg; names of servers are what its statistics show."""
+    """Return haproxy.cfg. The server names appear in haproxy's statistics."""
     text = _CONFIG.format(
         listen=f"{address(spec)}:{spec.port}" + (" v4v6" if address(spec) == "::" else ""),
         ca=PKI / "ca.crt",

@@ -12,11 +12,11 @@ from kubefort_agent.components.component import Component, Context, HttpCheck, M
 from kubefort_agent.components.etcd import CLIENT_PORT, loopback_of
 
 ENCRYPTION_CONFIG: Path = KUBERNETES / "encryption/config.yaml"
-"""In a folder of its own, so that the mount sees the file that replaces it."""
+"""Has its own directory, so that the mount shows the new file after an atomic replacement."""
 
 
 def component(context: Context) -> Component:
-    """The host's API server."""
+    """Build the host's API server."""
     cluster, node, table = context.spec.cluster, context.spec.node, context.rules
     flags = {
         "advertise-address": node.address,

@@ -17,7 +17,7 @@ _FLEXVOLUMES = "/usr/libexec/kubernetes/kubelet-plugins/volume/exec"
 
 
 def component(context: Context) -> Component:
-    """The host's controller manager. With routed pods the coordinator gives nodes their pod CIDRs, so this does not."""
+    """Build the host's controller manager. With a routed pod network, the coordinator allocates pod CIDRs instead."""
     cluster, table = context.spec.cluster, context.rules
     signing = KUBERNETES / SIGNING if "kubernetes" in context.spec.rotating_keys else PKI / "ca.crt"
     flags = {

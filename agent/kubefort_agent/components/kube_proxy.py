@@ -1,4 +1,4 @@
-"""kube-proxy where the host runs it itself (cmd/kubeadm/app/phases/addons/proxy has it as a DaemonSet)."""
+"""kube-proxy run by the host instead of as kubeadm's DaemonSet (cmd/kubeadm/app/phases/addons/proxy)."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ CONFIG: Path = KUBERNETES / PROXY / "config.yaml"
 
 
 def component(context: Context) -> Component:
-    """The host's kube-proxy. What it would write into /proc/sys is so before it starts: a container cannot."""
+    """Build the host's kube-proxy. Its sysctl is set beforehand, because a container cannot write to /proc/sys."""
     directory = str(CONFIG.parent)
     return Component(
         name=PROXY,

@@ -14,7 +14,7 @@ KUBECONFIG = f"{KUBERNETES}/scheduler.conf"
 
 
 def component(context: Context) -> Component:
-    """The host's scheduler."""
+    """Build the host's scheduler."""
     table = context.rules
     flags = {
         "authentication-kubeconfig": KUBECONFIG,

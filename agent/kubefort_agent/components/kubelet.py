@@ -1,6 +1,6 @@
 """kubelet: its configuration, flags and unit (cmd/kubeadm/app/phases/kubelet, componentconfigs/kubelet.go).
 
-Always a systemd service: something must start the starter.
+kubelet always runs as a systemd service, because it starts the static pods.
 """
 
 from __future__ import annotations
@@ -27,13 +27,13 @@ FLAGS_FILE = KUBELET / "kubeadm-flags.env"
 RESOLV_CONF = CONFIG / "resolv.conf"
 UNIT = "kubelet.service"
 KUBEADM_DROP_IN = Path("/etc/systemd/system/kubelet.service.d/10-kubeadm.conf")
-"""An empty file of the name that the packages of pkgs.k8s.io have in /usr/lib hides theirs: it starts their kubelet."""
+"""An empty file here masks the drop-in in /usr/lib from the pkgs.k8s.io packages, which starts their kubelet binary."""
 
 RUNTIME_ENDPOINT = "unix:///run/containerd/containerd.sock"
 
 DEFAULTS = {"el": "/etc/sysconfig/kubelet", "suse": "/etc/sysconfig/kubelet"}
 
-# kubeadm's waits for network-online.target: minutes without any static pod, where the switch or DHCP is dead as well.
+# kubeadm's unit waits for network-online.target, which delays static pods by minutes if the switch or DHCP is down.
 _UNIT = """\
 [Unit]
 Description=kubelet: The Kubernetes Node Agent
@@ -56,7 +56,7 @@ WantedBy=multi-user.target
 
 
 def configuration(context: Context) -> dict[str, object]:
-    """KubeletConfiguration, without the zero values that kubeadm's marshaller writes."""
+    """Return the KubeletConfiguration, without the zero values that kubeadm's marshaller writes."""
     cluster, facts, table = context.spec.cluster, context.facts, context.rules
     config: dict[str, object] = {
         "apiVersion": "kubelet.config.k8s.io/v1beta1",
@@ -84,7 +84,7 @@ def configuration(context: Context) -> dict[str, object]:
 
 
 def flags(context: Context) -> dict[str, str]:
-    """kubelet's flags: what its configuration file cannot hold, or not in this version."""
+    """Return kubelet's flags: the settings that this version's configuration file cannot hold."""
     node, table = context.spec.node, context.rules
     result = {"hostname-override": node.name, "node-ip": ",".join(filter(None, (node.address, node.second_address)))}
     if not table.runtime_endpoint_in_config:
@@ -100,29 +100,29 @@ def flags(context: Context) -> dict[str, str]:
 
 
 def _taints(context: Context) -> tuple[Taint, ...]:
-    """Taints that the node has from its first moment on, so that no pod slips in before the coordinator sets them."""
+    """Return the taints to register with, so that no pod is scheduled before the coordinator sets them."""
     roles = context.rules.control_plane_taints if context.spec.is_control_plane else ()
     return (*(Taint(key, "NoSchedule") for key in roles), *context.spec.node.taints)
 
 
 def api_server(context: Context) -> str:
-    """URL of the API server that this host's kubelet talks to: its own, or the endpoint.
+    """Return the URL of the API server that this host's kubelet uses: the local one or the cluster endpoint.
 
-    That of a control plane which joins registers through the endpoint, before there is an API server of its own.
+    A joining control-plane host registers through the endpoint, because its own API server does not run yet.
     """
     spec = context.spec
-    founder = spec.etcd.initial_cluster_state == "new" if spec.etcd is not None else spec.serves_api
-    if spec.is_control_plane and (founder or spec.reaches("node")):
+    bootstraps = spec.etcd.initial_cluster_state == "new" if spec.etcd is not None else spec.serves_api
+    if spec.is_control_plane and (bootstraps or spec.reaches("node")):
         return local_api(spec.node)
     public = endpoint(spec.cluster, spec.node, spec.peers)
     return f"https://{public}" if spec.is_control_plane else node_api(spec.cluster, public)
 
 
 def kubelet(context: Context) -> tuple[Resource, ...]:
-    """kubelet's certificate, kubeconfig, configuration and unit, in this order."""
+    """Return kubelet's certificate, kubeconfig, configuration and unit, in this order."""
     spec = context.spec
-    identity = certificate("kubelet", spec.cluster, spec.node, spec.peers)
-    if identity is None:
+    client_cert = certificate("kubelet", spec.cluster, spec.node, spec.peers)
+    if client_cert is None:
         raise AssertionError("every host has a certificate for kubelet")
     algorithm, server = spec.cluster.key_algorithm, api_server(context)
     config = document(configuration(context))
@@ -131,26 +131,28 @@ def kubelet(context: Context) -> tuple[Resource, ...]:
     instance = document({"containerRuntimeEndpoint": RUNTIME_ENDPOINT})
     resolv = _resolv_conf(context)
     settings = digest(config, environment, resolv, server.encode())
-    program = next((a.sha256 for a in spec.artifacts if a.kind == "binary" and a.name == "kubelet"), "")
-    # It tries to show its static pods as soon as an API server answers. The very first one refuses them until its
-    # priority classes are made, and kubelet would try again a minute later: so it starts once more.
+    binary_digest = next((a.sha256 for a in spec.artifacts if a.kind == "binary" and a.name == "kubelet"), "")
+    # kubelet creates mirror pods as soon as an API server responds. The cluster's first API server rejects them until
+    # its priority classes exist, and kubelet would retry only a minute later, so restart kubelet once more.
     complete = ("node",) if spec.reaches("node") else ()
     return (
         Directory(MANIFESTS, 0o755),
-        CertificateFiles(identity, algorithm),
-        Kubeconfig(identity, algorithm, server, spec.cluster.name, PKI / "ca.crt"),
+        CertificateFiles(client_cert, algorithm),
+        Kubeconfig(client_cert, algorithm, server, spec.cluster.name, PKI / "ca.crt"),
         *((File(RESOLV_CONF, resolv),) if resolv else ()),
         File(KUBELET_CONFIG, config, unit=UNIT),
         *((File(INSTANCE_CONFIG, instance),) if context.rules.runtime_endpoint_in_config else ()),
         File(FLAGS_FILE, environment, unit=UNIT),
         File(KUBEADM_DROP_IN, b"", unit=UNIT),
         KubeletFiles(),
-        KubeletUnit(UNIT, unit(context), restart_on=(settings, program, *complete, *context.restarted("kubelet"))),
+        KubeletUnit(
+            UNIT, unit(context), restart_on=(settings, binary_digest, *complete, *context.restarted("kubelet"))
+        ),
     )
 
 
 def unit(context: Context) -> str:
-    """The unit: kubeadm's drop-in 10-kubeadm.conf, and what it drops into."""
+    """Return the unit file: kubelet.service merged with kubeadm's drop-in 10-kubeadm.conf."""
     return _UNIT.format(
         kubeconfig=shlex.quote(str(KUBERNETES / "kubelet.conf")),
         config=KUBELET_CONFIG,
@@ -160,14 +162,14 @@ def unit(context: Context) -> str:
 
 
 def _resolv_conf(context: Context) -> bytes:
-    """Where the host itself asks only loopback: its own address, at which nobody answers, and says so at once."""
+    """Return a resolv.conf if the host has only loopback resolvers. It names the host's address, which fails fast."""
     if context.facts.resolv_conf:
         return b""
     return f"nameserver {context.spec.node.address}\noptions timeout:1 attempts:1\n".encode()
 
 
 def document(content: Mapping[str, object]) -> bytes:
-    """YAML with sorted keys, as kubeadm writes it."""
+    """Serialize to YAML with sorted keys, as kubeadm does."""
     return yaml.safe_dump(dict(content), default_flow_style=False, sort_keys=True).encode()
 
 

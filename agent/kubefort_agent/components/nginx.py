@@ -1,4 +1,4 @@
-"""nginx before the API servers: it passes TCP connections on untouched, and leaves a server that refuses them."""
+"""nginx as the load balancer of the API servers: it passes TCP connections through and skips failing servers."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from kubefort_agent.resources import LiveFile
 
 CONFIG: Path = KUBERNETES / "nginx/nginx.conf"
 
-# The module for TCP is built into the makers' image, and a file of modules-enabled in distributions' packages.
+# The stream module is built into the official image; distribution packages load it from modules-enabled.
 _CONFIG = """\
 # Written by Kubefort.
 include /etc/nginx/modules-enabled/*.conf;
@@ -62,13 +62,13 @@ http {{
 
 
 def component(context: Context) -> Component:
-    """The host's nginx; its master process stays when it reads its settings again."""
+    """Build the host's nginx. Its master process keeps running across reloads."""
     arguments = ("-e", "stderr", "-c", str(CONFIG), "-g", "daemon off;")
     return balancer("nginx", context, settings(balancer_spec(context)), arguments, "SIGQUIT")
 
 
 def settings(spec: Balancer) -> LiveFile:
-    """nginx.conf."""
+    """Return nginx.conf."""
     text = _CONFIG.format(
         listen=host_port(address(spec), spec.port),
         servers="\n".join(f"        server {host_port(each)} max_fails=2 fail_timeout=3s;" for each in spec.servers),

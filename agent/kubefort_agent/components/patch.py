@@ -1,4 +1,4 @@
-"""Changes that an operator lays over a document of ours."""
+"""Apply an operator's patch to a generated document."""
 
 from __future__ import annotations
 
@@ -6,9 +6,9 @@ from collections.abc import Mapping
 
 
 def merge(document: Mapping[str, object], patch: Mapping[str, object]) -> dict[str, object]:
-    """The document with the patch over it, much like Kubernetes' strategic merge.
+    """Return the patched document, much like a Kubernetes strategic merge patch.
 
-    Maps are merged, None deletes, lists of things with names are merged by name, everything else is replaced.
+    Maps are merged, None deletes a key, lists of named items are merged by name, and all other values are replaced.
     """
     result = dict(document)
     for key, value in patch.items():

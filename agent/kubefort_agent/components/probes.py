@@ -1,4 +1,4 @@
-"""What says whether a host's components are healthy."""
+"""The health probes of a host's components."""
 
 from __future__ import annotations
 
@@ -17,9 +17,10 @@ from kubefort_agent.components.etcd import METRICS_PORT, loopback_of
 
 @dataclass(frozen=True)
 class Probe:
-    """An HTTP GET that answers 200 when the component is healthy.
+    """An HTTP GET that returns 200 if the component is healthy.
 
-    authority  what the server's certificate is checked against; None: not at all (loopback only)
+    Attributes:
+        ca: The CA file that verifies the server's certificate; None skips verification (loopback only).
     """
 
     component: str
@@ -28,7 +29,7 @@ class Probe:
 
 
 def probes(spec: NodeSpec) -> tuple[Probe, ...]:
-    """Probes of everything that shall run at the spec's stage."""
+    """Return the probes of all components that should run at the spec's stage."""
     result: list[Probe] = []
     if spec.reaches("node") or (spec.is_control_plane and spec.reaches("etcd")):
         result.append(Probe("kubelet", "http://127.0.0.1:10248/healthz"))

@@ -14,12 +14,12 @@ CONTAINERD_CONFIG = Path("/etc/containerd/config.toml")
 CRICTL_CONFIG = Path("/etc/crictl.yaml")
 CNI_CONFIG = Path("/etc/cni/net.d/10-kubefort.conflist")
 CNI_PLUGINS = Path("/opt/cni/bin")
-"""Where the manifests of flannel, Calico and others put their plugins, wherever the packages have theirs."""
+"""Where flannel, Calico and others install their plugins, regardless of the distribution's plugin directory."""
 
 _CONFIG = """\
-# Written by Kubefort. Mirrors and keys of registries belong into /etc/containerd/certs.d/HOST/hosts.toml.
-# Other settings of your own belong into /etc/containerd/conf.d; but before containerd 2.0, what a file there says of a
-# plugin takes the place of all that is said of it here.
+# Written by Kubefort. Configure registry mirrors and credentials in /etc/containerd/certs.d/HOST/hosts.toml.
+# Put other settings in /etc/containerd/conf.d. Before containerd 2.0, a plugin section in a file there replaces
+# all settings of that plugin in this file.
 version = {version}
 imports = ["/etc/containerd/conf.d/*.toml"]
 
@@ -43,7 +43,7 @@ imports = ["/etc/containerd/conf.d/*.toml"]
   config_path = "/etc/containerd/certs.d"
 """
 
-# Debian keeps containerd out of /opt (its own config.toml says so).
+# Debian keeps containerd out of /opt (see the package's config.toml).
 _DEBIAN = """
 [plugins."io.containerd.internal.v1.opt"]
   path = "/var/lib/containerd"
@@ -51,7 +51,7 @@ _DEBIAN = """
 
 
 def containerd_config(context: Context) -> bytes:
-    """config.toml: version 2 for containerd 1.x, version 3 from 2.0 on (containerd, docs/cri/config.md)."""
+    """Return config.toml: version 2 for containerd 1.x, version 3 since 2.0 (containerd, docs/cri/config.md)."""
     facts, pause = context.facts, context.image("pause")
     found = re.match(r"(\d+)\.(\d+)", facts.containerd_version)
     version = (int(found[1]), int(found[2])) if found else (1, 0)
@@ -74,7 +74,7 @@ def containerd_config(context: Context) -> bytes:
 
 
 def cni_config(context: Context) -> bytes:
-    """A bridge per host; addresses from the host's pod CIDRs; other hosts' are reached by routes, so no masquerade."""
+    """Return the CNI configuration: a bridge with the host's pod CIDRs. Pod traffic is routed, not masqueraded."""
     cidrs = context.spec.node.pod_cidrs
     ipam = {
         "type": "host-local",
@@ -88,7 +88,7 @@ def cni_config(context: Context) -> bytes:
 
 
 def runtime(context: Context) -> tuple[Resource, ...]:
-    """containerd as kubelet needs it, running."""
+    """Return the resources that configure containerd for kubelet and run it."""
     config = containerd_config(context)
     crictl = {"runtime-endpoint": RUNTIME_ENDPOINT, "image-endpoint": RUNTIME_ENDPOINT, "timeout": 10}
     return (
@@ -99,7 +99,7 @@ def runtime(context: Context) -> tuple[Resource, ...]:
 
 
 def pod_network(context: Context) -> tuple[Resource, ...]:
-    """The CNI configuration, where pods' addresses are ours to give; else the one folder for everybody's plugins."""
+    """Return the CNI configuration for a routed pod network, or a link to the plugin directory for a manifest."""
     directory = context.facts.cni_bin_dir
     if context.spec.cluster.pod_network == "manifest":
         return () if directory == str(CNI_PLUGINS) else (Link(CNI_PLUGINS, directory),)

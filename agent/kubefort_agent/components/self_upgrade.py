@@ -1,6 +1,7 @@
-"""Another version of Kubefort on trial: both versions' packages, and a unit that installs one, then the other.
+"""Self-upgrade with automatic rollback: the packages of both versions, and a unit that installs them.
 
-It is a dead man's switch. A new agent that hears from its coordinator that all is well removes the unit in between.
+The unit is a dead man's switch: it installs the new version and rolls back after a timeout. The new agent removes the
+unit before the timeout if the coordinator confirms that the host is healthy.
 """
 
 from __future__ import annotations
@@ -10,11 +11,11 @@ from kubefort.system.paths import STATE
 
 from kubefort_agent.resources import File, Installed, Packages, Resource, Unit
 
-# A shell's, for it must work while our Python modules are half replaced. After a power cut it goes on from `state`.
+# A shell script, because it must work while the Python modules are half replaced. It resumes from the file `state`.
 INSTALLER = """\
 set -eu
-kind=$1 patience=$2
-trap 'exit 0' TERM  # a trap waits until the package manager has ended
+kind=$1 timeout=$2
+trap 'exit 0' TERM  # the trap runs only after the package manager has exited
 
 note() { echo "$*" >.state; sync .state; mv .state state; sync .; }
 
@@ -25,7 +26,7 @@ has() {
     esac
 }
 
-# Sets $chosen to the files in a folder of those packages that this host has; fails where one is missing.
+# Set $chosen to the files in directory $1 for the packages installed on this host. Fail if one is missing.
 choose() {
     chosen=
     for name in kubefort-common kubefort-coordinator kfctl kubefort-agent; do
@@ -45,15 +46,15 @@ is() { [ "$(cut -d ' ' -f 1 state)" = "$1" ]; }
 
 if [ ! -s state ]; then
     sync -f /etc/systemd/system
-    if choose new && choose former; then note installing; else note returned a .$kind that it needs was not given; fi
+    if choose new && choose former; then note installing; else note returned a required .$kind was not provided; fi
 fi
 if is installing; then
-    if put new; then note installed; else note returning the new ones could not be installed; fi
+    if put new; then note installed; else note returning the new packages could not be installed; fi
 fi
 if is installed; then
-    sleep "$patience" &
+    sleep "$timeout" &
     wait $!
-    note returning agent and coordinator did not agree within "$patience" s that it is well
+    note returning the coordinator did not confirm within "$timeout" s that the new version is healthy
 fi
 if is returning; then
     put former
@@ -63,7 +64,7 @@ fi
 
 _UNIT = """\
 [Unit]
-Description=Kubefort {version} on trial
+Description=Kubefort self-upgrade to {version} with automatic rollback
 StartLimitIntervalSec=0
 
 [Service]
@@ -82,7 +83,7 @@ WantedBy=multi-user.target
 
 
 def self_upgrade_resources(self_upgrade: SelfUpgradeSpec, os_family: str) -> tuple[Resource, ...]:
-    """Nothing is installed before the way back lies on this host's disk."""
+    """Return the self-upgrade's resources. The rollback packages are on disk before anything is installed."""
     directory, kind = STATE / f"self-upgrade-{self_upgrade.id}", "deb" if os_family == "debian" else "rpm"
     unit = _UNIT.format(
         version=self_upgrade.version, directory=directory, kind=kind, timeout=self_upgrade.rollback_timeout_s

@@ -1,8 +1,8 @@
-"""Control-plane hosts that get their power back together start etcd a moment apart.
+"""Stagger the start of etcd on control-plane hosts that boot at the same time, for example after a power failure.
 
-A member binds its ports, asks the others for a hash of their data (InitialCorruptCheck), and answers only after that.
-Those that start within the same second wait for each other, 7 s for each peer, and compare nothing. One that finds the
-others' ports closed, or served, goes on at once (etcd 3.6: "failed hash kv request" in its log).
+A member binds its ports, asks its peers for a hash of their data (InitialCorruptCheck), and only then responds. Members
+that start within the same second wait 7 s for each peer and compare nothing. A member that finds its peers' ports
+closed or serving continues at once (etcd 3.6 logs "failed hash kv request").
 """
 
 from __future__ import annotations
@@ -28,14 +28,14 @@ ExecStart=/bin/sleep {seconds}
 
 
 def stagger(spec: NodeSpec) -> tuple[Resource, ...]:
-    """A pause before whatever starts etcd on a control-plane host, at boot only.
+    """Return a unit that delays the start of etcd on a control-plane host, at boot only.
 
-    The first by name has the longest: it is mostly the coordinator's host, and late already with more to start.
+    The first host by name waits longest: it usually runs the coordinator, so it has more to start and is late anyway.
     """
     rank = spec.control_planes()[::-1].index(spec.node)
     if rank == 0 or spec.cluster.external_etcd:
         return ()
-    # A pause that passes while containerd starts would be none.
+    # A delay that elapses while containerd is starting would have no effect.
     after = "network.target" if spec.cluster.component("etcd").run_mode == "systemd" else "containerd.service"
     return (
         File(UNITS / NAME, _UNIT.format(after=after, seconds=rank * STAGGER_S).encode()),

@@ -1,4 +1,4 @@
-"""The virtual IP's input file on a control-plane host: its content, and the resource."""
+"""The configuration file of kubefort-vip on a control-plane host, and the resource that writes it."""
 
 from __future__ import annotations
 
@@ -23,14 +23,14 @@ from kubefort_agent.resources.undo import RestoreFile, Undo
 HIGHEST_PRIORITY = 254
 
 BALANCED_FALL = 4
-"""Bad answers in a row, each by another connection, that speak against the load balancer and not one API server."""
+"""Consecutive failed checks, each on a new connection, that point to the load balancer rather than one API server."""
 
 
 def vip_file(spec: NodeSpec, vip: VirtualIP, interface: str, secrets: dict[int, str]) -> vipfile.VipFile:
-    """vip.json. `secrets`: key id → hexadecimal; priorities are close together, so that planned moves are fast.
+    """Build vip.json. `secrets` maps key ID → hexadecimal secret. Close priorities make planned moves fast.
 
-    The host that shall hold the address is the first, and the only one that preempts: it takes the address from a
-    living holder, who lets go when he hears it.
+    The preferred holder has the highest priority and is the only host that preempts: it takes the address from a
+    running holder, which releases it on receiving the advertisement.
     """
     control_planes = spec.control_planes()
     order = sorted((node.name for node in control_planes), key=lambda name: (name != spec.vip_holder, name))
@@ -52,7 +52,7 @@ def vip_file(spec: NodeSpec, vip: VirtualIP, interface: str, secrets: dict[int, 
 
 
 def vip_health(spec: NodeSpec) -> vipfile.VipHealth:
-    """As clients reach an API server through the address: by the load balancer, once clients use that."""
+    """Return a health check that follows the clients' path: through the load balancer, once clients use it."""
     ca, digest = f"{PKI}/ca.crt", spec.secrets.get("pki/ca.crt", "")
     if spec.balancer is None or spec.cluster.load_balancer not in BALANCERS:
         return vipfile.VipHealth(url=f"{local_api(spec.node)}/readyz", ca_file=ca, ca_digest=digest)
@@ -61,7 +61,7 @@ def vip_health(spec: NodeSpec) -> vipfile.VipHealth:
 
 
 def vip_auth(spec: NodeSpec, secrets: dict[int, str]) -> vipfile.VipAuth:
-    """How adverts are authenticated; not at all where there are no keys."""
+    """Return the authentication settings for advertisements; authentication is off if there are no keys."""
     if not secrets:
         return vipfile.VipAuth()
     keys = tuple(vipfile.VipKey(id=number, secret=secret) for number, secret in sorted(secrets.items()))
@@ -71,7 +71,7 @@ def vip_auth(spec: NodeSpec, secrets: dict[int, str]) -> vipfile.VipAuth:
 
 @dataclass(frozen=True)
 class VipConfig(Resource):
-    """/etc/kubefort/vip.json. The secrets come from their kept copies, which Secret resources before this one make."""
+    """/etc/kubefort/vip.json. The keys are read from the cached files that earlier Secret resources write."""
 
     spec: NodeSpec
     vip: VirtualIP

@@ -1,1 +1,1 @@
-"""The loop that makes a host match its NodeSpec."""
+"""The reconcile loop, which makes a host match its NodeSpec, and the health checks."""

@@ -1,4 +1,4 @@
-"""Looks at the host's certificates again and again: those in its files, and those that its programs really serve."""
+"""Periodically report the host's certificates: those on disk and those that its components actually serve."""
 
 from __future__ import annotations
 
@@ -25,16 +25,16 @@ from kubefort_agent.reconcile.report import Report
 from kubefort_agent.resources.kubeconfig import parsed
 
 INTERVAL_S = 60.0
-SOON = 5.0
-"""While a program serves another one than its file has: API server and etcd read the file again by themselves."""
+STALE_INTERVAL_S = 5.0
+"""Poll interval while a served certificate differs from its file. The API server and etcd reload it automatically."""
 
 TIMEOUT = 3.0
 
 PORTS = {"apiserver": API_PORT, "etcd/server": CLIENT_PORT, "etcd/peer": PEER_PORT}
-"""Certificate → the port of the host's address at which it is served."""
+"""Certificate name → the port on the host's address that serves it."""
 
 CLIENT = PKI / "etcd/healthcheck-client.crt"
-"""What is shown to etcd, which talks to nobody without one."""
+"""The client certificate for etcd, which rejects connections without one."""
 
 _PEM = re.compile(rb"-----BEGIN CERTIFICATE-----.+?-----END CERTIFICATE-----\n?", re.DOTALL)
 
@@ -47,21 +47,21 @@ class CertificateWatch:
         self._wake = asyncio.Event()
 
     def check_soon(self) -> None:
-        """Something was changed on the host."""
+        """Trigger a check now, because the host has changed."""
         self._wake.set()
 
     async def run(self) -> None:
-        """For ever."""
+        """Check periodically until cancelled."""
         while True:
             self._wake.clear()
             with contextlib.suppress(KubefortError, OSError):
                 await self.check(self._spec())
             stale = any(state.served == "another" for state in self._states)
             with contextlib.suppress(TimeoutError):
-                await within(SOON if stale else INTERVAL_S, self._wake.wait())
+                await within(STALE_INTERVAL_S if stale else INTERVAL_S, self._wake.wait())
 
     async def check(self, spec: NodeSpec | None) -> None:
-        """Once. Only certificates that are new are taken apart: that costs a process."""
+        """Check once. Only new certificates are parsed, because parsing starts a subprocess."""
         if spec is None or not spec.reaches("etcd"):
             self._states = ()
             self._report.certificates(())
@@ -70,24 +70,24 @@ class CertificateWatch:
         served = await asyncio.gather(
             *(asyncio.to_thread(self._served, spec.node.address, PORTS[name]) for name in PORTS if name in files)
         )
-        shown = dict(zip((name for name in PORTS if name in files), served, strict=True))
+        presented = dict(zip((name for name in PORTS if name in files), served, strict=True))
         pems = {*files.values(), *filter(None, served)}
         new = [*(pems - self._described.keys())]
         known = self._described | dict(zip(new, await asyncio.gather(*map(self._host.pki.describe, new)), strict=True))
         self._described = {pem: known[pem] for pem in pems}
         self._states = tuple(
-            self._state(name, pem, shown.get(name), bundled_with.get(name, "")) for name, pem in files.items()
+            self._state(name, pem, presented.get(name), bundled_with.get(name, "")) for name, pem in files.items()
         )
         self._report.certificates(self._states)
 
-    def _state(self, name: str, pem: bytes, shown: bytes | None, bundled_with: str) -> CertificateState:
-        ca, signer, begins, ends = self._described[pem]
+    def _state(self, name: str, pem: bytes, presented: bytes | None, bundled_with: str) -> CertificateState:
+        ca, signer, not_before, not_after = self._described[pem]
         served: Literal["", "this", "another", "nothing"] = ""
-        served_ends = 0.0
-        if shown is not None:
-            served = "nothing" if not shown else "this" if _same(shown, pem) else "another"
-            served_ends = self._described[shown][3] if shown else 0.0
-        return CertificateState(name, ca, signer, begins, ends, served, served_ends, bundled_with)
+        served_not_after = 0.0
+        if presented is not None:
+            served = "nothing" if not presented else "this" if _same(presented, pem) else "another"
+            served_not_after = self._described[presented][3] if presented else 0.0
+        return CertificateState(name, ca, signer, not_before, not_after, served, served_not_after, bundled_with)
 
     def _files(self, spec: NodeSpec) -> tuple[dict[str, bytes], dict[str, str]]:
         """Return name → PEM of every certificate on the host, and name → first CA for additional CAs in a bundle."""
@@ -111,7 +111,7 @@ class CertificateWatch:
         return self._host.resolve(certificate.path or Path()).read_bytes()
 
     def _served(self, address: str, port: int) -> bytes:
-        """The certificate (PEM) that somebody shows there, b"" where nobody does. Blocks."""
+        """Return the certificate (PEM) served at the address, or b"" if the connection fails. This call blocks."""
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
         client = self._host.path(CLIENT)

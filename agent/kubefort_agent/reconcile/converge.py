@@ -1,4 +1,4 @@
-"""One pass over a host's resources: remove what is no longer wanted, then look, apply and look again, in order."""
+"""One reconcile pass: remove unwanted resources, then diff, apply and verify the wanted ones in order."""
 
 from __future__ import annotations
 
@@ -27,17 +27,17 @@ from kubefort_agent.runmodes import RUN_MODES
 from kubefort_agent.vip.client import ask
 
 CONCURRENT_KINDS: tuple[tuple[type[object], ...], ...] = ((Image,), (Binary,), (Route,), (CertificateFiles, Kubeconfig))
-"""Neighbours of one of these groups do not depend on each other: they are looked at and applied at the same time."""
+"""Adjacent resources of the same group are independent, so they are diffed and applied concurrently."""
 
 HEAVY = (Image, Binary)
 MAX_CONCURRENT = 2
-"""How many heavy ones at a time."""
+"""How many HEAVY resources are applied at a time."""
 
 SERVING = frozenset(mode.key(name) for mode in RUN_MODES.values() for name in ("kube-apiserver", "etcd", *BALANCERS))
-"""What clients of the virtual IP are served by: to apply one of these may be to restart it."""
+"""Keys of the resources that serve clients of the virtual IP. Applying one of them may restart it."""
 
 CLUSTER = "cluster"
-"""The ledger's first entry, so undone last: what the cluster leaves on a host beside our resources."""
+"""The ledger's first entry, and so the last to be undone: what the cluster leaves on a host apart from resources."""
 
 _log = log.get("converge")
 
@@ -47,12 +47,14 @@ Progress = Callable[[str], contextlib.AbstractAsyncContextManager[None]]
 
 @dataclass
 class Outcome:
-    """What a pass did and found.
+    """The result of a pass.
 
-    looked    the resources that were looked at
-    applied   (resource's key, the diff that was put right)
-    pending   diffs that are left
-    error     why the pass ended early, or None
+    Attributes:
+        checked: The resources that were checked.
+        applied: (resource key, the diff that was fixed) for each applied resource.
+        removed: The keys of the removed resources.
+        pending: The remaining differences.
+        error: The first error of the pass, or None.
     """
 
     checked: list[Resource] = field(default_factory=list)
@@ -67,7 +69,7 @@ class Outcome:
 
 
 async def observe(host: Host, resources: Sequence[Resource], ledger: Ledger) -> Outcome:
-    """All diffs, without changing anything; what would be removed is a line with a minus."""
+    """Return all differences without changing anything. A resource to be removed is a line that starts with "-"."""
     outcome = Outcome()
     wanted = {resource.key for resource in resources}
     unwanted = [entry.key for entry in ledger.newest_first() if entry.key not in {*wanted, CLUSTER}]
@@ -84,37 +86,36 @@ async def converge(
     host: Host,
     resources: Iterable[Resource],
     ledger: Ledger,
-    doing: Progress,
+    progress: Progress,
     *,
     is_due: Callable[[Resource], bool],
     repair: bool,
 ) -> Outcome:
-    """Bring `resources` about, each `own`ed already: those that are due, and all that come after one that was applied,
-    for they may depend on it. Ends at the first that fails.
+    """Apply the resources that are due, and check all that follow an applied one, because they may depend on it.
 
-    Not so in a `repair`, where all of them were there once: a certificate that nobody can renew now does not keep a
-    route from coming back. What a resource replaces is undone right before it, when all that comes earlier is there:
-    the shortest gap.
+    Call `own` on the resources first. The pass stops at the first failure, except in a `repair`, when all resources
+    have been in sync before: a certificate that cannot be renewed must not keep a route from being restored.
+    A replaced resource is undone immediately before its replacement is applied, to keep the gap short.
     """
     outcome = Outcome()
     for _, group in itertools.groupby(resources, key=_group):
         due = [resource for resource in group if outcome.applied or is_due(resource)]
         outcome.checked += due
-        members = [resource for resource in due if await _make_room(host, resource, ledger, outcome)]
+        members = [resource for resource in due if await _undo_replaced(host, resource, ledger, outcome)]
         diffs: list[tuple[Resource, tuple[str, ...]]] = []
-        looks = await asyncio.gather(*(resource.diff(host) for resource in members), return_exceptions=True)
-        for resource, look in zip(members, looks, strict=True):
-            if isinstance(look, (KubefortError, OSError)):
-                _failed(outcome, resource, look)
-            elif isinstance(look, BaseException):
-                raise look
-            elif look:
-                diffs.append((resource, look))
+        observed = await asyncio.gather(*(resource.diff(host) for resource in members), return_exceptions=True)
+        for resource, diff in zip(members, observed, strict=True):
+            if isinstance(diff, (KubefortError, OSError)):
+                _failed(outcome, resource, diff)
+            elif isinstance(diff, BaseException):
+                raise diff
+            elif diff:
+                diffs.append((resource, diff))
         if outcome.error and not repair:
             return outcome
         gate = asyncio.Semaphore(MAX_CONCURRENT)
         results = await asyncio.gather(
-            *(_apply(host, resource, gate, doing) for resource, _ in diffs), return_exceptions=True
+            *(_apply(host, resource, gate, progress) for resource, _ in diffs), return_exceptions=True
         )
         for (resource, found), result in zip(diffs, results, strict=True):
             if isinstance(result, (KubefortError, OSError)):
@@ -132,25 +133,25 @@ async def converge(
 
 
 async def own(host: Host, resources: Sequence[Resource], ledger: Ledger, *, adopted: bool = False) -> None:
-    """Write down how to undo the resources that are new, before any of them is applied."""
+    """Record in the ledger how to undo each new resource, before any of them is applied."""
     entries = []
     if CLUSTER not in ledger:
-        directories = (*cleanup.unused_directories(host), *(_kubeadms(resources) if adopted else ()))
+        directories = (*cleanup.unused_directories(host), *(_kubeadm_directories(resources) if adopted else ()))
         entries.append(Entry(CLUSTER, (WipeCluster(tuple(dict.fromkeys(directories))),)))
     fresh = [resource for resource in resources if resource.key not in ledger]
     ledger.add([*entries, *[Entry(each.key, await each.undo(host), each.late) for each in fresh]])
 
 
-def _kubeadms(resources: Sequence[Resource]) -> tuple[str, ...]:
-    """The folders that `kubeadm reset` would empty."""
+def _kubeadm_directories(resources: Sequence[Resource]) -> tuple[str, ...]:
+    """Return the directories that `kubeadm reset` would empty."""
     return tuple(map(str, (KUBERNETES, KUBELET, *((ETCD_DATA,) if EtcdData() in resources else ()))))
 
 
 async def remove_unwanted(host: Host, wanted: set[str], ledger: Ledger, *, late: bool) -> list[str]:
-    """Undo what we made and nobody wants any more, the newest first; the keys.
+    """Undo the ledger's resources that are no longer wanted, newest first, and return their keys.
 
-    What is `late` (images, programs) only where that is said: while what shall replace it is not there yet, something
-    may start from it again.
+    Late entries (images, binaries) are undone only if `late` is set: until their replacements are in place, a
+    component may restart from them.
     """
     removed: list[str] = []
     for entry in ledger.newest_first():
@@ -176,8 +177,8 @@ async def remove_all(host: Host, ledger: Ledger, *, adopted: bool) -> list[str]:
     return removed + await remove_unwanted(host, set(), ledger, late=True)
 
 
-async def _make_room(host: Host, resource: Resource, ledger: Ledger, outcome: Outcome) -> bool:
-    """Undo what the resource replaces; whether that succeeded."""
+async def _undo_replaced(host: Host, resource: Resource, ledger: Ledger, outcome: Outcome) -> bool:
+    """Undo the resources that this one replaces, and return whether that succeeded."""
     try:
         for key in resource.replaces:
             entry = ledger.get(key)
@@ -202,12 +203,12 @@ def _group(resource: Resource) -> object:
     return next((kinds for kinds in CONCURRENT_KINDS if isinstance(resource, kinds)), resource.key)
 
 
-async def _apply(host: Host, resource: Resource, gate: asyncio.Semaphore, doing: Progress) -> list[Pending]:
-    """What still differs after the apply."""
-    async with gate if isinstance(resource, HEAVY) else contextlib.nullcontext(), doing(resource.key):
+async def _apply(host: Host, resource: Resource, gate: asyncio.Semaphore, progress: Progress) -> list[Pending]:
+    """Apply a resource and return the differences that remain."""
+    async with gate if isinstance(resource, HEAVY) else contextlib.nullcontext(), progress(resource.key):
         _log.info("applying", resource=resource.key)
         if resource.key in SERVING:
-            with contextlib.suppress(Unavailable):  # it does not run here, or not yet
+            with contextlib.suppress(Unavailable):  # kubefort-vip is not running on this host
                 await ask(VipRequest(command="move"), host.path(SOCKET_PATH), timeout=3.0)
         await resource.apply(host)
         host.check_cache.pop(resource.key, None)
@@ -228,10 +229,10 @@ def _failed(outcome: Outcome, resource: Resource, error: Exception) -> None:
 
 
 def describe_error(error: Exception) -> str:
-    """What a person is told of an error, with what to type."""
+    """Return the error's text for the operator, with a hint if the disk is full or read-only."""
     if isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT):
         directory = os.path.dirname(str(error.filename or "")) or "/var/lib"
-        return f"{error}\nMake room (`df -h {directory}`); it goes on by itself."
+        return f"{error}\nfree up disk space (see `df -h {directory}`); the agent retries automatically"
     if isinstance(error, OSError) and error.errno == errno.EROFS:
-        return f"{error}\nThe kernel made the disk read-only: `dmesg` says why; mend it, then `mount -o remount,rw`."
+        return f"{error}\nfind the disk error with `dmesg`, repair the file system, then run `mount -o remount,rw`"
     return str(error) or type(error).__name__

@@ -1,4 +1,4 @@
-"""Looks once a minute how much room kubelet and etcd have: a disk that fills up is told before pods or etcd end."""
+"""Check the disk space of kubelet and etcd every minute, to warn before pods are evicted or etcd fails."""
 
 from __future__ import annotations
 
@@ -21,13 +21,13 @@ INTERVAL_S = 60.0
 DIRECTORIES = (KUBELET, ETCD_DATA)
 
 MIN_FREE_BYTES, MIN_FREE_INODES = 0.12, 0.07
-"""Parts of a disk. kubelet removes images that nobody uses when 15 % are left, so below that it did not help; it evicts
-pods at 10 % (nodefs.available), and at 5 % of the inodes."""
+"""Fractions of a disk. kubelet removes unused images at 15 % free, so less means that this did not help. It evicts
+pods at 10 % free (nodefs.available) or 5 % free inodes."""
 
 
 @dataclass(frozen=True)
 class Disk:
-    """Bytes and inodes that are free, and all of them (inodes: 0 where the file system makes them as it needs)."""
+    """Free and total bytes and inodes. `inodes` is 0 if the file system allocates them dynamically."""
 
     free: int
     size: int
@@ -37,7 +37,7 @@ class Disk:
 
 
 def warnings(directories: Iterable[tuple[Path, Disk]]) -> Iterator[Check]:
-    """One for each disk that is nearly full, with all folders on it."""
+    """Yield one warning for each nearly full disk, naming all of the given directories on it."""
     disks: dict[int, Disk] = {}
     shared: dict[int, list[str]] = defaultdict(list)
     for directory, disk in directories:
@@ -46,19 +46,19 @@ def warnings(directories: Iterable[tuple[Path, Disk]]) -> Iterator[Check]:
     for device, disk in disks.items():
         names = shared[device]
         if disk.free < MIN_FREE_BYTES * disk.size:
-            left = f"{disk.free >> 20} of {disk.size >> 20} MiB are"
-            hint = f"du -xh --max-depth=3 {_mount(names[0])} | sort -h | tail    # what takes it?"
+            free = f"{disk.free >> 20} of {disk.size >> 20} MiB are"
+            hint = f"du -xh --max-depth=3 {_mount(names[0])} | sort -h | tail    # list the largest directories"
         elif disk.free_inodes < MIN_FREE_INODES * disk.inodes:
-            left = f"{disk.free_inodes} of {disk.inodes} inodes are"
-            hint = f"du -x --inodes --max-depth=3 {_mount(names[0])} | sort -n | tail    # where are the many files?"
+            free = f"{disk.free_inodes} of {disk.inodes} inodes are"
+            hint = f"du -x --inodes --max-depth=3 {_mount(names[0])} | sort -n | tail    # list directories by inodes"
         else:
             continue
-        message = f"{left} left for {' and '.join(names)}; kubelet evicts pods soon"
+        message = f"only {free} free for {' and '.join(names)}; kubelet will soon evict pods"
         yield Check("DiskSpace", "warning", message, hint)
 
 
 def old_data(sizes: Mapping[str, int]) -> tuple[Check, ...]:
-    """Return the warning that lists old copies of etcd's data, given as directory name → bytes; none without copies."""
+    """Return a warning that lists old etcd data directories (name → bytes), or nothing if there are none."""
     if not sizes:
         return ()
     listed = ", ".join(f"{name} ({size >> 20} MiB)" for name, size in sizes.items())
@@ -79,16 +79,21 @@ class DiskWatch:
         self._report, self._root = report, root
 
     async def run(self) -> None:
-        """For ever."""
+        """Check periodically until cancelled."""
         while True:
             self.check()
             await asyncio.sleep(INTERVAL_S)
 
     def check(self) -> None:
-        """Once."""
+        """Check once and report the warnings."""
         places = ((directory, self._root / str(directory).lstrip("/")) for directory in DIRECTORIES)
         self._report.warn(
-            "disks", tuple(warnings((directory, _disk(place)) for directory, place in places if place.is_dir()))
+            "disks",
+            tuple(
+                warnings(
+                    (directory, _disk(path_on_host)) for directory, path_on_host in places if path_on_host.is_dir()
+                )
+            ),
         )
         kept = etcdcopies.copies(self._root / ETCD_DATA.relative_to("/"))
         self._report.warn("old etcd data", old_data({path.name: _size(path) for path in kept}))
@@ -100,7 +105,7 @@ def _size(directory: Path) -> int:
     return 0
 
 
-def _disk(place: Path) -> Disk:
-    found, device = os.statvfs(place), place.stat().st_dev
-    room = found.f_bavail * found.f_frsize, found.f_blocks * found.f_frsize
-    return Disk(*room, found.f_favail, found.f_files, device)
+def _disk(path_on_host: Path) -> Disk:
+    found, device = os.statvfs(path_on_host), path_on_host.stat().st_dev
+    space = found.f_bavail * found.f_frsize, found.f_blocks * found.f_frsize
+    return Disk(*space, found.f_favail, found.f_files, device)

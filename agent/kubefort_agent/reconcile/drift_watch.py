@@ -1,4 +1,4 @@
-"""Signs of drift: the kernel says which resources somebody may have touched, and the next pass looks at these."""
+"""Drift watcher: kernel notifications show which resources may have changed, and the next pass checks those."""
 
 from __future__ import annotations
 
@@ -13,15 +13,16 @@ from kubefort_agent.host.routewatch import RouteWatch
 from kubefort_agent.resources import Resource, Route
 
 SETTLE = 1.0
-"""Seconds from a change to the look: a package replaces many files, and a unit that is restarted stops first."""
+"""Seconds from a change to the check: a package replaces many files, and a restarting unit stops first."""
 APART = 5.0
-"""Seconds between two such looks: a program may end again and again."""
+"""Minimum seconds between two such checks, because a process may be crash-looping."""
 
 
 class DriftWatcher:
-    """Calls `wake` soon after something was touched. What a pass changes itself is no sign.
+    """Calls `wake` soon after a resource was modified. Changes made by a pass itself are ignored.
 
-    since  resource's key → when it was touched, first, after it was last found right
+    Attributes:
+        since: Resource key → Unix time of the first modification since the resource was last in sync.
     """
 
     def __init__(self, root: Path, wake: Callable[[], None]) -> None:
@@ -29,20 +30,20 @@ class DriftWatcher:
         self.since: dict[str, float] = {}
         self._resources: Sequence[Resource] = ()
         self._keys: dict[Path, list[str]] = {}
-        self._passing = False
-        self._meanwhile: set[str] = set()
+        self._in_pass = False
+        self._changed_in_pass: set[str] = set()
         self._timer: asyncio.TimerHandle | None = None
         self._woke = -APART
         self._files: FileWatch | None = None
         self._routes: RouteWatch | None = None
 
     def listen(self) -> None:
-        """From now on; before that, and where the kernel does not tell, resources are only looked at in their turn."""
+        """Subscribe to kernel notifications. Without them, resources are checked only at their regular interval."""
         self._files = FileWatch(self._root, self._changed)
         self._routes = RouteWatch(self._routes_changed)
 
     def begin(self, resources: Sequence[Resource]) -> None:
-        """A pass over these begins: first listen, then look, so that nothing is missed in between."""
+        """Mark the start of a pass. Watches are set up before the resources are checked, so no change is missed."""
         if resources is not self._resources:
             self._resources, self._keys = resources, defaultdict(list)
             for resource in resources:
@@ -51,18 +52,18 @@ class DriftWatcher:
         if self._files is not None:
             self._files.expect(self._keys)
             self._files.read()
-        self._passing = True
-        self._meanwhile.clear()
+        self._in_pass = True
+        self._changed_in_pass.clear()
 
     def end(self, applied: Collection[str], *, in_sync: bool) -> None:
-        """The pass has ended. While the host is not as it should be, all is looked at again anyway."""
+        """Mark the end of a pass. If the host is not in sync, the next pass checks all resources anyway."""
         if self._files is not None:
             self._files.read()
-            if applied:  # which may have made a folder
+            if applied:  # applying may have created a watched directory
                 self._files.expect(self._keys)
-        self._passing = False
+        self._in_pass = False
         if in_sync:
-            again = self._meanwhile.difference(applied)
+            again = self._changed_in_pass.difference(applied)
             self.since = dict.fromkeys(again, time.time())
             if again:
                 self._soon()
@@ -74,8 +75,8 @@ class DriftWatcher:
         self._touch([resource.key for resource in self._resources if isinstance(resource, Route)])
 
     def _touch(self, keys: Collection[str]) -> None:
-        if self._passing:
-            self._meanwhile.update(keys)
+        if self._in_pass:
+            self._changed_in_pass.update(keys)
         elif keys:
             self.since = dict.fromkeys(keys, time.time()) | self.since
             self._soon()
@@ -87,7 +88,7 @@ class DriftWatcher:
 
     def _now(self) -> None:
         self._timer = None
-        if self.since and not self._passing:
+        if self.since and not self._in_pass:
             self._woke = asyncio.get_running_loop().time()
             self._wake()
 

@@ -1,4 +1,4 @@
-"""Reads etcd's metrics once a minute: a slow disk and a database that fills up are told before they hurt."""
+"""Read etcd's metrics every minute, to warn early about a slow disk or a database that is nearing its quota."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from kubefort_agent.reconcile.report import Report
 INTERVAL_S = 60.0
 SAMPLES = 10
 SLOW_S = 0.512
-"""A bucket of etcd's histogram. etcd wants 10 ms; its own alerts begin at half a second (etcdHighFsyncDurations)."""
+"""A bucket of etcd's fsync histogram. etcd recommends 10 ms; its alerts start at 0.5 s (etcdHighFsyncDurations)."""
 SLOW_PART, MIN_WRITES = 0.01, 100
 FULL_PART = 0.8
 
@@ -32,7 +32,7 @@ _LINE = re.compile(
 
 @dataclass(frozen=True)
 class Metrics:
-    """Writes to the log since etcd's start, those that were fast, and bytes of the database and its quota."""
+    """WAL writes since etcd started, how many of them were fast, and the database size and quota in bytes."""
 
     writes: float = 0.0
     fast: float = 0.0
@@ -41,7 +41,7 @@ class Metrics:
 
     @classmethod
     def of(cls, text: str) -> Metrics:
-        """From the text that etcd serves at /metrics."""
+        """Parse the text that etcd serves at /metrics."""
         found = {name: float(value) for name, value in _LINE.findall(text)}
         names = f"{_FSYNC}_count", f'{_FSYNC}_bucket{{le="{SLOW_S}"}}'
         sizes = "etcd_mvcc_db_total_size_in_bytes", "etcd_server_quota_backend_bytes"
@@ -49,39 +49,39 @@ class Metrics:
 
 
 def warnings(before: Metrics, now: Metrics) -> tuple[Check, ...]:
-    """What an operator should know, by two looks some minutes apart; etcd may have started anew in between."""
+    """Return warnings from two samples taken minutes apart. etcd may have restarted in between."""
     result = []
     since = before if before.writes <= now.writes else Metrics()
     writes, slow = now.writes - since.writes, (now.writes - now.fast) - (since.writes - since.fast)
     if writes >= MIN_WRITES and slow > SLOW_PART * writes:
-        message = f"the disk of etcd is slow: {slow:.0f} of the last {writes:.0f} writes took more than half a second"
-        hint = "iostat -x 5    # who keeps it busy? etcd wants a disk of its own, or an SSD"
+        message = f"etcd's disk is slow: {slow:.0f} of the last {writes:.0f} writes took more than half a second"
+        hint = "iostat -x 5    # check the disk's load; etcd needs a dedicated disk or an SSD"
         result.append(Check("EtcdDisk", "warning", message, hint))
     if now.quota and now.size > FULL_PART * now.quota:
-        message = f"etcd's database takes {now.size / 2**20:.0f} of at most {now.quota / 2**20:.0f} MiB"
+        message = f"etcd's database uses {now.size / 2**20:.0f} of its {now.quota / 2**20:.0f} MiB quota"
         hint = (
             "kfctl etcd defrag\n"
-            "where that does not help: delete what fills it, or set quota-backend-bytes in etcd's extraArgs"
+            "if that does not help, delete unneeded objects or raise quota-backend-bytes in etcd's extraArgs"
         )
         result.append(Check("EtcdSpace", "warning", message, hint))
     return tuple(result)
 
 
 class EtcdWatch:
-    """Compares with what was so some minutes ago."""
+    """Compares etcd's current metrics with the oldest of the last SAMPLES samples."""
 
     def __init__(self, report: Report, spec: Callable[[], NodeSpec | None]) -> None:
         self._report, self._spec = report, spec
         self._seen: deque[Metrics] = deque(maxlen=SAMPLES)
 
     async def run(self) -> None:
-        """For ever."""
+        """Check periodically until cancelled."""
         while True:
             await asyncio.sleep(INTERVAL_S)
             await self.check()
 
     async def check(self) -> None:
-        """Once."""
+        """Check once and report the warnings."""
         spec = self._spec()
         if spec is None or spec.etcd is None:
             self._seen.clear()
@@ -90,7 +90,7 @@ class EtcdWatch:
         try:
             text = await asyncio.to_thread(_fetch, loopback_of(spec.node))
         except (OSError, http.client.HTTPException):
-            return  # its condition says so
+            return  # etcd's condition already reports this
         self._seen.append(Metrics.of(text))
         self._report.warn("etcd", warnings(self._seen[0], self._seen[-1]))
 

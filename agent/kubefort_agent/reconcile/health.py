@@ -1,5 +1,4 @@
-"""Are the components of the host well? Looked at again and again: soon while one is not, every ten seconds when all
-are."""
+"""Periodic health checks of the host's components: frequent while one is unhealthy, otherwise every ten seconds."""
 
 from __future__ import annotations
 
@@ -20,38 +19,38 @@ HEALTHY_INTERVAL_S = 10.0
 
 
 class Health:
-    """Looks when asked to by the reconciler, and between that by itself."""
+    """Probes the components after each reconcile pass that changed something, and periodically in between."""
 
-    def __init__(self, report: Report, prober: Prober, last_words: TerminationLogs) -> None:
-        self._report, self._prober, self._last_words = report, prober, last_words
+    def __init__(self, report: Report, prober: Prober, termination_logs: TerminationLogs) -> None:
+        self._report, self._prober, self._termination_logs = report, prober, termination_logs
         self._spec: NodeSpec | None = None
         self._probes: Sequence[Probe] = ()
         self._wake = asyncio.Event()
 
     async def expect(self, spec: NodeSpec, probes: Sequence[Probe], outcome: Outcome) -> None:
-        """After a pass: where it changed anything, no answer from before it counts any more."""
+        """Set the probes after a pass. Probe again at once if the spec or the host changed, as old results are void."""
         if spec is self._spec and not (outcome.applied or outcome.removed):
             return
         self._spec, self._probes = spec, probes
-        await self._look()
+        await self._check()
         self._wake.set()
 
     async def run(self) -> None:
-        """For ever."""
+        """Probe periodically until cancelled."""
         pauses = backoff(0.5, 5.0, 1.02)
         while True:
             if self._wake.is_set():
                 pauses = backoff(0.5, 5.0, 1.02)
             self._wake.clear()
-            well = await self._look()
+            healthy = await self._check()
             with contextlib.suppress(TimeoutError):
-                await within(HEALTHY_INTERVAL_S if well else next(pauses), self._wake.wait())
+                await within(HEALTHY_INTERVAL_S if healthy else next(pauses), self._wake.wait())
 
-    async def _look(self) -> bool:
+    async def _check(self) -> bool:
         spec = self._spec
         conditions = await self._prober.check(self._probes)
         if spec is not None:
-            conditions = await self._last_words.add(spec, conditions)
+            conditions = await self._termination_logs.add(spec, conditions)
         if spec is self._spec:
             self._report.conditions(conditions)
         return all(condition.ok for condition in conditions)

@@ -1,4 +1,4 @@
-"""What the agent made on this host, and how to undo it: written down before it is made."""
+"""The ledger: what the agent created on this host and how to undo it, recorded before it is created."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from kubefort_agent.resources.undo import Undo
 
 
 class Entry(msgspec.Struct, frozen=True):
-    """A resource's key and what undoes it, to be run in this order; `late`: see Resource."""
+    """A resource's key and its undo steps, in the order to run them. For `late`, see Resource."""
 
     key: str
     undo: tuple[Undo, ...]
@@ -21,7 +21,7 @@ class Entry(msgspec.Struct, frozen=True):
 
 
 class Ledger:
-    """Entries in the order of creation, on disk before this returns."""
+    """Entries in creation order. Every change is on disk before the method returns."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -32,8 +32,8 @@ class Ledger:
             except InvalidInput as error:
                 raise InvalidInput(
                     error.message,
-                    "Another version of kubefort-agent wrote it, so install that one. Moved away, all that was made "
-                    "until now would stay on this host after a reset.",
+                    "install the kubefort-agent version that wrote this file; do not delete the file, or a reset "
+                    "will leave everything that the agent has created on this host",
                 ) from error
             self._entries = {entry.key: entry for entry in entries}
 
@@ -57,6 +57,6 @@ class Ledger:
         self._replace({other: entry for other, entry in self._entries.items() if other != key})
 
     def _replace(self, entries: dict[str, Entry]) -> None:
-        """On disk first: what could not be written (a full disk) must not count as written down."""
+        """Write to disk first, so that an entry that could not be written (full disk) does not count as recorded."""
         files.write(self._path, encode(tuple(entries.values())), 0o600)
         self._entries = entries

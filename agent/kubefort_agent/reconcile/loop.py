@@ -1,4 +1,4 @@
-"""The loop: spec in, host made to match, status out. Level-triggered: it needs no history to do the right thing."""
+"""The reconcile loop: take a spec, make the host match it, report the status. Level-triggered: it needs no history."""
 
 from __future__ import annotations
 
@@ -40,15 +40,15 @@ from kubefort_agent.reconcile.termination_log import TerminationLogs
 from kubefort_agent.resources import Resource
 
 TICK = 15.0
-"""Seconds between two looks for drift that nobody tells of, such as a kernel parameter's."""
+"""Seconds between checks for drift that causes no notification, such as a changed kernel parameter."""
 RETRY = 7.0
-"""At most so many seconds after a pass that failed comes the next."""
+"""Maximum seconds between a failed pass and the next one."""
 
 _log = log.get("reconcile")
 
 
 class Desired(Protocol):
-    """The pure core: what a spec asks of a host, and how one sees that it is well."""
+    """The pure functions that derive a host's resources and health probes from its spec."""
 
     def resources(self, spec: NodeSpec, facts: HostFacts) -> tuple[Resource, ...]: ...
 
@@ -59,7 +59,7 @@ Preflight = Callable[[Host, NodeSpec], Awaitable[tuple[Check, ...]]]
 
 
 class Reconciler:
-    """Owns the host. `report` is what it has to say; `accept` gives it a new spec."""
+    """Makes all changes to the host. It receives specs through `accept` and publishes results to `report`."""
 
     def __init__(
         self, host: Host, specs: SpecFile, ledger: Ledger, desired: Desired, preflight: Preflight, report: Report
@@ -67,7 +67,7 @@ class Reconciler:
         self._host, self._specs, self._ledger = host, specs, ledger
         self._desired, self._preflight, self.report = desired, preflight, report
         self._wake = asyncio.Event()
-        self._signs = DriftWatcher(host.root, self._wake.set)
+        self._drift = DriftWatcher(host.root, self._wake.set)
         self._synced: dict[str, tuple[Resource, float]] = {}
         self._checked: tuple[int, tuple[Check, ...]] | None = None
         self._built: tuple[NodeSpec, tuple[Resource, ...]] | None = None
@@ -76,15 +76,15 @@ class Reconciler:
         self.certificates = CertificateWatch(host, report, lambda: specs.spec)
 
     def accept(self, spec: NodeSpec, own_name: str) -> None:
-        """Take a spec, durably; raises Refused for one that is not for us."""
+        """Store a spec durably and trigger a pass. Raises Refused if the spec is outdated or for another host."""
         if self._specs.accept(spec, own_name, bare=len(self._ledger) == 0):
             _log.info("spec accepted", generation=spec.generation, stage=spec.stage)
             self._wake.set()
 
     async def run(self) -> None:
-        """For ever: a pass, then a pause of TICK, shorter after an error, or a sign of drift, none after a new spec."""
+        """Run a pass every TICK seconds until cancelled: sooner after an error or drift, at once for a new spec."""
         pauses, seen = backoff(0.5, RETRY), self._specs.spec
-        self._signs.listen()
+        self._drift.listen()
         try:
             while True:
                 before, seen = seen, self._specs.spec
@@ -95,10 +95,10 @@ class Reconciler:
                 with contextlib.suppress(TimeoutError):
                     await within(TICK if ok else next(pauses), self._wake.wait())
         finally:
-            self._signs.close()
+            self._drift.close()
 
     async def cycle(self) -> bool:
-        """One pass over the spec we have; whether the host matches it."""
+        """Run one pass over the current spec and return whether the host matches it."""
         spec = self._specs.spec
         if spec is None:
             return True
@@ -108,13 +108,13 @@ class Reconciler:
             outcome = await self._pass(spec)
         except (KubefortError, OSError) as error:
             outcome = Outcome(error=Pending("", RECONCILE_FAILED, describe_error(error)))
-        except Exception as error:  # noqa: BLE001 - reported, it is better than a restart for ever
-            _log.error("a fault of kubefort-agent itself", trace=traceback.format_exc())
+        except Exception as error:  # noqa: BLE001 - reporting a bug is better than a crash loop
+            _log.error("internal error in kubefort-agent", trace=traceback.format_exc())
             outcome = Outcome(error=Pending("", RECONCILE_FAILED, f"{type(error).__name__}: {error}"))
         if not outcome.in_sync and not is_paused(spec):
             self._built = None
-        self._signs.end([key for key, _ in outcome.applied], in_sync=outcome.in_sync)
-        self._rest(outcome)
+        self._drift.end([key for key, _ in outcome.applied], in_sync=outcome.in_sync)
+        self._release_memory_if_idle(outcome)
         if outcome.applied:
             self.certificates.check_soon()
         await self.health.expect(spec, self._desired.probes(spec), outcome)
@@ -122,8 +122,8 @@ class Reconciler:
             self.report.record_outcome(spec, outcome, self._checked[1] if self._checked else None)
         return outcome.in_sync
 
-    def _rest(self, outcome: Outcome) -> None:
-        """At the first pass that finds nothing to do after some that did, what work took is given back."""
+    def _release_memory_if_idle(self, outcome: Outcome) -> None:
+        """Release free memory at the first idle pass after a busy one."""
         idle = outcome.in_sync and not outcome.applied and not outcome.removed
         if idle and self._busy:
             memory.release_free_memory()
@@ -133,16 +133,16 @@ class Reconciler:
         if is_paused(spec):
             return await observe(self._host, await self._resources(spec), self._ledger)
         if spec.stage == "absent":
-            return await self._leave(spec)
+            return await self._reset(spec)
         if spec.stage == "enrolled":
             return await self._check(spec)
         self._checked = None
         resources = await self._resources(spec)
-        self._signs.begin(resources)
+        self._drift.begin(resources)
         await own(self._host, resources, self._ledger, adopted=spec.adopted)
         wanted = {CLUSTER, *(resource.key for resource in resources)}
-        in_place = {key for resource in resources for key in resource.replaces}
-        removed, stuck = await self._remove(wanted | in_place, late=False)
+        replaced = {key for resource in resources for key in resource.replaces}
+        removed, stuck = await self._remove(wanted | replaced, late=False)
         repair = self._specs.was_reached(spec)
         outcome = await converge(
             self._host, resources, self._ledger, self.report.in_progress, is_due=self._is_due, repair=repair
@@ -160,31 +160,31 @@ class Reconciler:
         return outcome
 
     async def _remove(self, wanted: set[str], *, late: bool) -> tuple[list[str], Pending | None]:
-        """What was removed, and what stood in the way: that hinders nobody from mending the rest."""
+        """Return the removed keys and the error, if any. A failed removal must not block repairing the rest."""
         try:
             return await remove_unwanted(self._host, wanted, self._ledger, late=late), None
         except (KubefortError, OSError) as error:
-            return [], Pending("", RECONCILE_FAILED, f"removing what is not wanted any more: {describe_error(error)}")
+            return [], Pending("", RECONCILE_FAILED, f"cannot remove unwanted resources: {describe_error(error)}")
 
     async def _resources(self, spec: NodeSpec) -> tuple[Resource, ...]:
-        """Built again for a new spec and after an error, for then the host's facts may be others."""
+        """Return the resources, rebuilt for a new spec and after an error, when the host's facts may have changed."""
         if self._built is None or self._built[0] is not spec:
             self._built = (spec, self._desired.resources(spec, await facts.gather(self._host.root)))
         return self._built[1]
 
     def _is_due(self, resource: Resource) -> bool:
         known = self._synced.get(resource.key)
-        touched = resource.key in self._signs.since
+        touched = resource.key in self._drift.since
         return touched or known is None or known[0] != resource or time.monotonic() >= known[1]
 
     def _remember(self, resources: Sequence[Resource], outcome: Outcome) -> None:
-        """When each is to be looked at again; what is not known to be in sync at the next pass."""
+        """Report what was applied and schedule each resource's next check: the next pass, unless all are in sync."""
         drift = True
         for key, diff in outcome.applied:
             resource, known = next(r for r in outcome.checked if r.key == key), self._synced.get(key)
-            # What follows from a change that was asked for is no drift.
+            # Changes that follow from a requested change are not drift.
             drift = drift and known is not None and known[0] == resource
-            self.report.applied(resource.key, diff, drift=drift, touched=self._signs.since.get(key, 0.0))
+            self.report.applied(resource.key, diff, drift=drift, touched=self._drift.since.get(key, 0.0))
         now = time.monotonic()
         if outcome.in_sync:
             keys = {resource.key for resource in resources}
@@ -193,11 +193,11 @@ class Reconciler:
                 {resource.key: (resource, now + resource.check_interval_s) for resource in outcome.checked}
             )
         else:
-            # Those before the failed one are fine, but a look costs little and an error is rare.
+            # Resources before the failed one are in sync, but checks are cheap and errors are rare.
             self._synced = {key: (known[0], now) for key, known in self._synced.items()}
 
-    async def _leave(self, spec: NodeSpec) -> Outcome:
-        """Stage absent: nothing of ours stays."""
+    async def _reset(self, spec: NodeSpec) -> Outcome:
+        """Handle stage absent: undo everything that the agent created."""
         self._synced.clear()
         self._checked = None
         self._specs.forget_reached()
@@ -209,7 +209,7 @@ class Reconciler:
         return Outcome(removed=removed)
 
     async def _check(self, spec: NodeSpec) -> Outcome:
-        """Stage enrolled: preflight, again at every tick while something is wrong, for the operator mends it now."""
+        """Handle stage enrolled: run preflight, and repeat it at every tick until the operator has fixed all errors."""
         done = self._checked
         if done is None or done[0] != spec.generation or any(check.severity == "error" for check in done[1]):
             self._checked = (spec.generation, await self._preflight(self._host, spec))

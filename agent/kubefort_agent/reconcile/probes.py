@@ -1,4 +1,4 @@
-"""Are the components well? HTTP GETs over connections that are kept, so that a look costs next to nothing."""
+"""Run HTTP health probes over persistent connections, which keeps each probe cheap."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ from kubefort_agent.components.probes import Probe
 TIMEOUT = 3.0
 WRITES_TO = {"etcd": ETCD_DATA, "kube-apiserver": ETCD_DATA, "kubelet": Path("/var/lib/kubelet")}
 MIN_FREE_BYTES = 64 * 2**20
-"""Bytes: etcd's log grows by so much at a time, and etcd ends where it cannot."""
+"""etcd's WAL grows by this many bytes at a time, and etcd exits if it cannot."""
 
 
 class Prober:
-    """Answers are conditions, by component."""
+    """Runs probes in a thread pool and returns one condition per component."""
 
     def __init__(self, root: Path = Path("/"), threads: int = 4) -> None:
         self._root = root
@@ -34,16 +34,16 @@ class Prober:
 
     async def check(self, probes: Iterable[Probe]) -> tuple[Condition, ...]:
         loop = asyncio.get_running_loop()
-        work = [loop.run_in_executor(self._threads, self._judge, probe) for probe in probes]
+        work = [loop.run_in_executor(self._threads, self._probe, probe) for probe in probes]
         return tuple(await asyncio.gather(*work))
 
-    def _judge(self, probe: Probe) -> Condition:
-        """A disk without room explains more than what came of it."""
+    def _probe(self, probe: Probe) -> Condition:
+        """Run one probe. If it fails and the component's disk is full, report the full disk as the cause."""
         found, directory = self._get(probe), WRITES_TO.get(probe.component)
         if found.ok or directory is None:
             return found
         try:
-            disk = os.statvfs(self._place(directory))
+            disk = os.statvfs(self._rooted(directory))
         except OSError:
             return found
         if disk.f_bfree * disk.f_frsize >= MIN_FREE_BYTES:
@@ -55,32 +55,32 @@ class Prober:
     def _get(self, probe: Probe) -> Condition:
         fresh = probe.url not in self._connections
         try:
-            return self._ask(probe)
+            return self._request(probe)
         except (OSError, http.client.HTTPException) as error:
             if fresh:
-                return Condition(probe.component, False, _words(probe.url, error))
+                return Condition(probe.component, False, _describe(probe.url, error))
         try:
-            return self._ask(probe)
+            return self._request(probe)
         except (OSError, http.client.HTTPException) as error:
-            return Condition(probe.component, False, _words(probe.url, error))
+            return Condition(probe.component, False, _describe(probe.url, error))
 
-    def _ask(self, probe: Probe) -> Condition:
-        """Ask over the connection that is open or a new one; one that failed is dropped."""
+    def _request(self, probe: Probe) -> Condition:
+        """Send the request over the open connection or a new one. A connection that fails is closed."""
         url = urlsplit(probe.url)
         connection = self._connections.pop(probe.url, None) or self._connect(probe)
         try:
             connection.request("GET", url.path + (f"?{url.query}" if url.query else ""))
-            answer = connection.getresponse()
-            body = answer.read(4096).decode(errors="replace").strip()
+            response = connection.getresponse()
+            body = response.read(4096).decode(errors="replace").strip()
         except BaseException:
             connection.close()
             raise
-        if answer.isclosed() and not answer.will_close:
+        if response.isclosed() and not response.will_close:
             self._connections[probe.url] = connection
         else:
             connection.close()
-        ok = answer.status == 200
-        return Condition(probe.component, ok, "" if ok else f"{probe.url}: HTTP {answer.status}: {_last_line(body)}")
+        ok = response.status == 200
+        return Condition(probe.component, ok, "" if ok else f"{probe.url}: HTTP {response.status}: {_last_line(body)}")
 
     def _connect(self, probe: Probe) -> http.client.HTTPConnection:
         url = urlsplit(probe.url)
@@ -88,15 +88,15 @@ class Prober:
         if url.scheme == "http":
             return http.client.HTTPConnection(host, url.port, timeout=TIMEOUT)
         if probe.ca:
-            context = ssl.create_default_context(cafile=str(self._place(probe.ca)))
-            context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # of Python 3.13: more than Kubernetes asks of a CA
+            context = ssl.create_default_context(cafile=str(self._rooted(probe.ca)))
+            context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # Python 3.13 requires more of a CA than Kubernetes does
         else:
             context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
             context.check_hostname = False
             context.verify_mode = ssl.CERT_NONE
         return http.client.HTTPSConnection(host, url.port, timeout=TIMEOUT, context=context)
 
-    def _place(self, path: Path) -> Path:
+    def _rooted(self, path: Path) -> Path:
         return self._root / str(path).lstrip("/")
 
     def close(self) -> None:
@@ -106,12 +106,12 @@ class Prober:
                 connection.close()
 
 
-def _words(url: str, error: Exception) -> str:
-    """Why there was no answer."""
+def _describe(url: str, error: Exception) -> str:
+    """Describe why a probe got no response."""
     if isinstance(error, ConnectionRefusedError):
-        return f"it does not run (nobody listens at {url})"
+        return f"not running (connection refused at {url})"
     if isinstance(error, TimeoutError):
-        return f"it hangs (no answer within {TIMEOUT:.0f} s from {url})"
+        return f"not responding (no response from {url} within {TIMEOUT:.0f} s)"
     return f"{url}: {error or type(error).__name__}"
 
 

@@ -1,4 +1,4 @@
-"""What the reconciler has to say: the status, always the newest, and events, in order."""
+"""What the agent reports to the coordinator: the latest status, and events in order."""
 
 from __future__ import annotations
 
@@ -25,18 +25,18 @@ MAX_EVENTS = 500
 MAX_LINES = 400
 SLOW_S = 60.0
 REPORT_INTERVAL_S = 3600.0
-"""The same reason is told again after so long."""
+"""Seconds after which a crash with the same cause is reported again."""
 
 _log = log.get("report")
 
 
 def is_paused(spec: NodeSpec) -> bool:
-    """Whether the operator wants hands off this host now."""
+    """Return whether the operator has paused reconciliation of this host."""
     return spec.paused_until > time.time()
 
 
 class Report:
-    """`changed` is set whenever there is something new to send. Events wait here while nobody listens."""
+    """Collects status and events. `changed` is set when there is news to send; events queue while disconnected."""
 
     def __init__(self, host_name: str, root: Path = Path("/")) -> None:
         self.host_name = host_name
@@ -50,48 +50,48 @@ class Report:
         self._vip: dict[str, object] = {}
         self._certificates: tuple[CertificateState, ...] = ()
         self._warnings: dict[str, tuple[Check, ...]] = {}
-        self._told: Pending | None = None
+        self._reported_error: Pending | None = None
         self._crashes: dict[str, tuple[str, float]] = {}
-        self._doing: dict[str, Pending] = {}
-        self._looking = Outcome()
+        self._applying: dict[str, Pending] = {}
+        self._comparing = Outcome()
 
     def begin(self, spec: NodeSpec) -> None:
-        """A pass for a spec that was not looked at before: nothing that was said for another one counts any more."""
+        """Start a pass. For a new generation, discard the results of the previous one."""
         if self._spec is not None and self._spec.generation == spec.generation:
             return
         self._spec, self._checks = spec, None
         comparing = Pending("", reasons.COMPARING, f"comparing the host with generation {spec.generation}")
-        self._outcome = self._looking = Outcome(pending=[comparing])
+        self._outcome = self._comparing = Outcome(pending=[comparing])
         self.changed.set()
 
     @contextlib.asynccontextmanager
     async def in_progress(self, resource: str, soon: float = 2.0) -> AsyncIterator[None]:
         """Report that a resource is being applied, if that takes longer than `soon` seconds."""
-        timer = asyncio.get_running_loop().call_later(soon, self._tell_doing, resource)
+        timer = asyncio.get_running_loop().call_later(soon, self._report_applying, resource)
         try:
             yield
         finally:
             timer.cancel()
-            if resource in self._doing:
-                del self._doing[resource]
+            if resource in self._applying:
+                del self._applying[resource]
                 self.changed.set()
 
-    def _tell_doing(self, resource: str) -> None:
-        self._doing[resource] = Pending(resource, reasons.APPLYING, f"applying {resource}")
+    def _report_applying(self, resource: str) -> None:
+        self._applying[resource] = Pending(resource, reasons.APPLYING, f"applying {resource}")
         self.changed.set()
 
     def record_outcome(self, spec: NodeSpec, outcome: Outcome, checks: tuple[Check, ...] | None) -> None:
-        """The outcome of a pass for a spec."""
+        """Record the outcome of a pass, and emit an event for a new error."""
         old = self._summary()
         self._spec, self._outcome, self._checks = spec, outcome, checks
         if self._summary() != old:
             self.changed.set()
-        if outcome.error and outcome.error != self._told:
+        if outcome.error and outcome.error != self._reported_error:
             self.event("Failed", outcome.error.message[:2000], kind="Warning")
-        self._told = outcome.error
+        self._reported_error = outcome.error
 
     def conditions(self, conditions: Sequence[Condition]) -> None:
-        """What the probes found; what is not ok is so since it was first found so."""
+        """Record probe results. An unhealthy condition keeps the time at which it first became unhealthy."""
         since = {condition.name: condition.since for condition in self._conditions if not condition.ok}
         found = tuple(
             each if each.ok else msgspec.structs.replace(each, since=since.get(each.name) or time.time())
@@ -104,43 +104,45 @@ class Report:
             self.changed.set()
 
     def _crashed(self, condition: Condition) -> None:
-        """An event for each new reason why a component ends; one that ends again and again gives the same one. Without
-        a reason that we know, it may only be slow to start."""
+        """Emit an event for each new cause of a component's exit, so that a crash loop produces only one.
+
+        If the cause is unknown, wait SLOW_S first: the component may just be slow to start.
+        """
         cause, now = explain(condition.name, condition.log), time.monotonic()
         if not condition.log or (cause is None and time.time() - condition.since < SLOW_S):
             return
         known = cause.summary if cause else ""
-        told = self._crashes.get(condition.name)
-        if told is None or told[0] != known or now - told[1] > REPORT_INTERVAL_S:
+        reported = self._crashes.get(condition.name)
+        if reported is None or reported[0] != known or now - reported[1] > REPORT_INTERVAL_S:
             self._crashes[condition.name] = (known, now)
             self.event(
                 "ComponentExited",
-                f"{condition.name} has ended: {known or condition.log[-1]}",
+                f"{condition.name} exited: {known or condition.log[-1]}",
                 diff=condition.log,
                 kind="Warning",
             )
 
     def vip(self, status: dict[str, object]) -> None:
-        """What kubefort-vip says of itself."""
+        """Record the status of kubefort-vip."""
         self._vip = status
 
     def certificates(self, certificates: tuple[CertificateState, ...]) -> None:
-        """What certificates there are, and what is served."""
+        """Record the certificates on disk and whether they are served."""
         if certificates != self._certificates:
             self._certificates = certificates
             self.changed.set()
 
-    def warn(self, about: str, warnings: tuple[Check, ...]) -> None:
-        """All that is not wrong yet about something; a new kind of it is news."""
-        if {each.name for each in warnings} != {each.name for each in self._warnings.get(about, ())}:
+    def warn(self, topic: str, warnings: tuple[Check, ...]) -> None:
+        """Replace the warnings on one topic. The status is sent at once only if the set of warning names changes."""
+        if {each.name for each in warnings} != {each.name for each in self._warnings.get(topic, ())}:
             self.changed.set()
-        self._warnings[about] = warnings
+        self._warnings[topic] = warnings
 
     def applied(self, key: str, diff: tuple[str, ...], *, drift: bool, touched: float = 0.0) -> None:
-        """What was put right; `touched`: when somebody changed it, where the kernel told."""
+        """Emit an event for an applied resource. `touched` is the Unix time of the drift, or 0 if unknown."""
         if drift:
             when = time.strftime(", changed at %H:%M:%S", time.localtime(touched)) if touched else ""
-            self.event("DriftRepaired", f"{key}: put back{when}", diff=diff, kind="Warning")
+            self.event("DriftRepaired", f"{key}: restored{when}", diff=diff, kind="Warning")
         else:
             self.event("Applied", f"{key}: applied", diff=diff)
 
@@ -153,14 +155,14 @@ class Report:
 
     @property
     def converged(self) -> bool:
-        return self._spec is not None and self._outcome.in_sync and not self._doing
+        return self._spec is not None and self._outcome.in_sync and not self._applying
 
     def status(self) -> NodeStatus:
-        """The status as of now."""
+        """Return the current status."""
         spec, outcome = self._spec, self._outcome
-        left = () if self._doing and outcome is self._looking else outcome.pending
-        # The error first: who waits is shown the first few lines, and "is missing" says less than why.
-        pending = (*((outcome.error,) if outcome.error else ()), *self._doing.values(), *left)
+        remaining = () if self._applying and outcome is self._comparing else outcome.pending
+        # The error comes first: a waiting operator sees only the first few lines, and the cause matters most.
+        pending = (*((outcome.error,) if outcome.error else ()), *self._applying.values(), *remaining)
         return NodeStatus(
             observed_generation=spec.generation if spec else 0,
             converged=self.converged,
@@ -175,19 +177,19 @@ class Report:
         )
 
     def summary(self) -> str:
-        """For people who look at the service."""
+        """Return the one-line status that `systemctl status` shows."""
         if self._spec is None:
-            return "waiting for a first spec"
-        what = f"generation {self._spec.generation}, stage {self._spec.stage}"
+            return "waiting for the first spec"
+        prefix = f"generation {self._spec.generation}, stage {self._spec.stage}"
         if is_paused(self._spec):
             until = time.strftime("%Y-%m-%d %H:%M", time.localtime(self._spec.paused_until))
-            return f"{what}: paused until {until}, differences that are left: {len(self._outcome.pending)}"
-        if self._doing:
-            return f"{what}: {', '.join(each.message for each in self._doing.values())}"[:200]
+            return f"{prefix}: paused until {until}, pending differences: {len(self._outcome.pending)}"
+        if self._applying:
+            return f"{prefix}: {', '.join(each.message for each in self._applying.values())}"[:200]
         if not self._outcome.in_sync:
-            return f"{what}: {(self._outcome.error or self._outcome.pending[0]).message.splitlines()[0]}"[:200]
+            return f"{prefix}: {(self._outcome.error or self._outcome.pending[0]).message.splitlines()[0]}"[:200]
         bad = [condition.name for condition in self._conditions if not condition.ok]
-        return f"{what}: not well: {', '.join(bad)}" if bad else f"{what}: in sync"
+        return f"{prefix}: unhealthy: {', '.join(bad)}" if bad else f"{prefix}: in sync"
 
     def _summary(self) -> object:
         generation = self._spec.generation if self._spec else 0

@@ -1,4 +1,4 @@
-"""What the reconciler keeps on disk: the NodeSpec that it was last given."""
+"""The reconciler's state on disk: the last NodeSpec that it received."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ _DIGEST = re.compile(r"[0-9a-f]{64}")
 
 
 class SpecFile:
-    """spec.json: read at the start, replaced durably before a new spec is acted on.
+    """spec.json, which is read at startup and replaced durably before a new spec is applied.
 
-    One that cannot be read (another version of us wrote it) is as good as none: the coordinator sends another.
+    An unreadable file (written by another agent version) is ignored, because the coordinator sends the spec again.
     """
 
     def __init__(self, path: Path) -> None:
@@ -32,14 +32,14 @@ class SpecFile:
         except FileNotFoundError:
             pass
         except InvalidInput as error:
-            _log.error("the spec on disk cannot be read", error=str(error))
+            _log.error("cannot read the stored spec", error=str(error))
 
     @property
     def generation(self) -> int:
         return self.spec.generation if self.spec else 0
 
     def was_reached(self, spec: NodeSpec) -> bool:
-        """Whether this host was in sync with this very spec before, maybe in an earlier life of ours."""
+        """Return whether this host has ever been in sync with exactly this spec, even before an agent restart."""
         if self._reached is None or self._reached[0] is not spec:
             try:
                 found = self._mark.read_text()
@@ -65,14 +65,14 @@ class SpecFile:
         host (one with no managed resources) accepts any term and generation, because it may be joining a new cluster.
         """
         if spec.node.name != own_name:
-            raise Refused(f"a spec for the host {spec.node.name} came to {own_name}")
+            raise Refused(f"received a spec for host {spec.node.name} (expected {own_name})")
         if self.spec is not None and spec.term < self.spec.term and not bare:
             raise Refused(
                 f"the spec has term {spec.term}, but {own_name} follows a coordinator with term {self.spec.term}",
                 "stop the superseded coordinator: run `systemctl disable --now kubefort-coordinator` on its host",
             )
         if spec.generation < self.generation and not bare:
-            raise Refused(f"generation {spec.generation} came after {self.generation}: an older spec is not taken")
+            raise Refused(f"the spec has generation {spec.generation}, older than the current {self.generation}")
         _refuse_paths(spec)
         if spec == self.spec:
             return False
@@ -82,7 +82,7 @@ class SpecFile:
 
 
 def _refuse_paths(spec: NodeSpec) -> None:
-    """What becomes part of a path of this host is a plain name, whoever sent it."""
+    """Raise Refused unless every value that becomes part of a path is a plain name, regardless of the sender."""
     artifacts = (*spec.artifacts, *(spec.upgrade.artifacts if spec.upgrade else ()), *spec.snapshots)
     parts = [part for bundle in spec.bundles.values() for part in bundle]
     names = [
@@ -96,10 +96,10 @@ def _refuse_paths(spec: NodeSpec) -> None:
     ]
     for what, name in names:
         if not _NAME.fullmatch(name):
-            raise Refused(f"the spec names the {what} {name!r}, which cannot be a file's name")
+            raise Refused(f"invalid {what} {name!r} in the spec (expected a plain file name)")
     for artifact in (*artifacts, *parts):
         if not _DIGEST.fullmatch(artifact.sha256):
-            raise Refused(f"the spec's artifact {artifact.name} has no SHA-256 but {artifact.sha256!r}")
+            raise Refused(f"artifact {artifact.name} in the spec has digest {artifact.sha256!r} (expected a SHA-256)")
 
 
 def _digest(spec: NodeSpec) -> str:

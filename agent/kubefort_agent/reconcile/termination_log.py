@@ -1,4 +1,4 @@
-"""What components that ended said last: it belongs to their condition, for the log of a crash is soon gone."""
+"""Attach the last log lines of exited components to their conditions, because a crash's log is soon gone."""
 
 from __future__ import annotations
 
@@ -20,50 +20,50 @@ from kubefort_agent import runmodes
 from kubefort_agent.host import processes
 
 LINES = 300
-"""Enough for a Go program's last words and the threads that it lists behind them."""
+"""Enough lines for a Go panic message and the goroutine dump that follows it."""
 ALIVE_S = 20.0
-"""A program that has run for so long is not the one that ended."""
+"""A process that has run for this many seconds is not crash-looping."""
 FIRST_S, RETRY_INTERVAL_S = 5.0, 10.0
-"""Until the first look into a log (what is restarted on purpose is back by then), and between two."""
+"""Seconds until the log is first read (a deliberate restart is over by then), and between reads."""
 
-POLL_INTERVAL_S = 10.0
+READ_TIMEOUT_S = 10.0
 
 
 class TerminationLogs:
-    """Remembers them between looks, because a component that ends again and again is there now and then."""
+    """Caches termination logs between checks, because a crash-looping component runs intermittently."""
 
     def __init__(self, root: Path = Path("/"), first: float = FIRST_S) -> None:
         self._root, self._first = root, first
         self._due: dict[str, float] = {}
-        self._words: dict[str, tuple[str, ...]] = {}
+        self._logs: dict[str, tuple[str, ...]] = {}
 
     async def add(self, spec: NodeSpec, conditions: Iterable[Condition]) -> tuple[Condition, ...]:
-        """The conditions, with the log of each component that ended; one more where containerd is why kubelet did."""
+        """Return the conditions with each exited component's log. Add containerd's if it caused kubelet to exit."""
         found = await asyncio.gather(*(self._one(spec, condition) for condition in conditions))
         checked = any(each.name == "containerd" for each in found)
         if checked or not any(each.name == "kubelet" and each.log for each in found):
             return tuple(found)
-        runtime = await self._one(spec, Condition("containerd", False, "it does not run"))
+        runtime = await self._one(spec, Condition("containerd", False, "not running"))
         return (*found, runtime) if explain(runtime.name, runtime.log) else tuple(found)
 
     async def _one(self, spec: NodeSpec, condition: Condition) -> Condition:
         name, now = condition.name, time.monotonic()
-        if condition.ok or name not in ALL or self._lives(name):
+        if condition.ok or name not in ALL or self._is_stable(name):
             self._due.pop(name, None)
-            self._words.pop(name, None)
+            self._logs.pop(name, None)
             return condition
         if now >= self._due.setdefault(name, now + self._first):
             self._due[name] = now + RETRY_INTERVAL_S
-            with contextlib.suppress(TimeoutError, KubefortError, OSError):  # a reader must not hold up repairs
-                self._words[name] = termination_log(name, await within(POLL_INTERVAL_S, self._said(spec, name)))
-        return msgspec.structs.replace(condition, log=self._words.get(name, ()))
+            with contextlib.suppress(TimeoutError, KubefortError, OSError):  # reading a log must not delay repairs
+                self._logs[name] = termination_log(name, await within(READ_TIMEOUT_S, self._tail(spec, name)))
+        return msgspec.structs.replace(condition, log=self._logs.get(name, ()))
 
-    async def _said(self, spec: NodeSpec, name: str) -> list[str]:
-        """The end of its log, in this start or the one before."""
-        portions = runmodes.log(spec, LogQuery(name, tail=LINES), self._root)
-        return [line.text for portion in [portion async for portion in portions] for line in portion]
+    async def _tail(self, spec: NodeSpec, name: str) -> list[str]:
+        """Return the last lines of a component's log, from the current or the previous run."""
+        batches = runmodes.log(spec, LogQuery(name, tail=LINES), self._root)
+        return [line.text for batch in [batch async for batch in batches] for line in batch]
 
-    def _lives(self, name: str) -> bool:
+    def _is_stable(self, name: str) -> bool:
         for pid in processes.named(name, self._root):
             with contextlib.suppress(OSError):
                 if processes.age(pid, self._root) > ALIVE_S:

@@ -1,4 +1,4 @@
-"""Looks at kubefort-vip again and again: its status goes into ours, and every change of the holder is an event."""
+"""Poll kubefort-vip, include its status in the NodeStatus, and emit an event whenever the holder changes."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ from kubefort_agent.vip import client
 T = TypeVar("T")
 
 INTERVAL_S = 2.0
-EVERY_WHILE_MOVING = 0.5
+MOVING_INTERVAL_S = 0.5
 
 _STATES = ("Initialize", "Backup", "Active")
-# What the coordinator waits for, and operators look at; counters may be as old as the status.
-_TELLING = (
+# A change in these fields is reported at once. Counters wait for the next periodic status.
+_SIGNIFICANT = (
     "state",
     "holder",
     "reason",
@@ -37,48 +37,48 @@ _TELLING = (
 
 class VipWatch:
     def __init__(self, report: Report, spec: Callable[[], NodeSpec | None]) -> None:
-        self._report, self._spec, self._began = report, spec, time.time()
-        self._told: tuple[object, ...] = ()
+        self._report, self._spec, self._started = report, spec, time.time()
+        self._reported: tuple[object, ...] = ()
         self._events: tuple[VipEvent, ...] | None = None
         self._held = False
 
     async def run(self) -> None:
-        """For ever."""
+        """Poll until cancelled."""
         while True:
             spec = self._spec()
             await self.check(spec)
-            await asyncio.sleep(EVERY_WHILE_MOVING if spec is not None and spec.vip_holder else INTERVAL_S)
+            await asyncio.sleep(MOVING_INTERVAL_S if spec is not None and spec.vip_holder else INTERVAL_S)
 
     async def check(self, spec: NodeSpec | None) -> None:
-        """Once."""
+        """Poll once and report the status and new events."""
         if spec is None or spec.cluster.vip is None or not spec.is_control_plane or not spec.reaches("node"):
             self._report.vip({})
-            self._told, self._events = (), None
+            self._reported, self._events = (), None
             return
         status = await client.status()
         self._report.vip(status)
-        self._tell_events(status, spec.cluster.vip.address.partition("/")[0])
-        telling = tuple(status.get(name) for name in _TELLING)
-        if telling != self._told:
-            self._told = telling
+        self._report_events(status, spec.cluster.vip.address.partition("/")[0])
+        significant = tuple(status.get(name) for name in _SIGNIFICANT)
+        if significant != self._reported:
+            self._reported = significant
             self._report.changed.set()
 
-    def _tell_events(self, status: Mapping[str, object], address: str) -> None:
+    def _report_events(self, status: Mapping[str, object], address: str) -> None:
         try:
             events = msgspec.convert(status.get("events"), tuple[VipEvent, ...])
         except msgspec.ValidationError:  # kubefort-vip does not respond, or runs another version
             return
         if self._events is None:
-            # What is from before our time was told by the agent before us.
-            old = tuple(event for event in events if event.time < self._began - 1)
+            # The previous agent process already reported the events from before this one started.
+            old = tuple(event for event in events if event.time < self._started - 1)
             states = [event.reason for event in old if event.reason in _STATES]
             self._held = states[-1] == "Active" if states else bool(status.get("holder")) and not events[len(old) :]
             self._events = old
         for event in new_events(self._events, events):
             if event.reason == "Active" and not self._held:
-                self._report.event("VipAcquired", f"took the virtual IP {address} ({event.message})")
+                self._report.event("VipAcquired", f"acquired the virtual IP {address} ({event.message})")
             elif event.reason in ("Backup", "Initialize") and self._held:
-                self._report.event("VipReleased", f"gave up the virtual IP {address} ({event.message})")
+                self._report.event("VipReleased", f"released the virtual IP {address} ({event.message})")
             elif event.reason in ("Healthy", "Unhealthy"):
                 kind: Literal["Normal", "Warning"] = "Warning" if event.reason == "Unhealthy" else "Normal"
                 self._report.event("VipHealth", f"virtual IP {address}: {event.message}", kind=kind)
@@ -88,7 +88,7 @@ class VipWatch:
 
 
 def new_events(before: Sequence[T], after: Sequence[T]) -> Sequence[T]:
-    """What `after` has behind the end of `before`; both are the newest of one list, or of two processes' lists."""
+    """Return the items of `after` that follow `before`. Both are tails of one list, unless the process restarted."""
     for size in range(min(len(before), len(after)), 0, -1):
         if list(before[-size:]) == list(after[:size]):
             return after[size:]

@@ -1,4 +1,4 @@
-"""Run modes: each is the module of its name, and turns any component into resources, the last of which runs it."""
+"""Run modes. Each module turns a component into resources, the last of which runs the component."""
 
 from __future__ import annotations
 
@@ -19,19 +19,19 @@ from kubefort_agent.resources import Resource
 
 
 class RunMode(Protocol):
-    """A module of this package."""
+    """The interface that each module of this package implements."""
 
     def resources(self, component: Component, context: Context, replaces: tuple[str, ...]) -> tuple[Resource, ...]:
-        """What runs the component comes last, in the place of the resources with the keys `replaces`.
+        """Return the component's resources. The last one runs it and replaces the resources with the keys `replaces`.
 
-        Raises InvalidInput where the bundle lacks something.
+        Raises InvalidInput if the bundle lacks a required artifact.
         """
 
     def key(self, component: str) -> str:
-        """The key of what runs the component of that name."""
+        """Return the key of the resource that runs the named component."""
 
     def log(self, component: str, query: LogQuery, root: Path) -> Log:
-        """What the component of that name says."""
+        """Return the log of the named component."""
 
 
 RUN_MODES: Mapping[Name, RunMode] = {
@@ -40,9 +40,10 @@ RUN_MODES: Mapping[Name, RunMode] = {
 
 
 def run(component: Component, mode: Name, context: Context, after: tuple[str, ...] = ()) -> tuple[Resource, ...]:
-    """The component in a run mode, in the place of what ran it, or one that it comes in the place of, in any other.
+    """Return the resources that run a component in a run mode, replacing it and its alternatives in all other modes.
 
-    after   keys of resources that are undone even before these
+    Args:
+        after: Keys of resources to undo before the replaced ones.
     """
     own = RUN_MODES[mode]
     names = (component.name, *component.replaces_unit)
@@ -52,7 +53,7 @@ def run(component: Component, mode: Name, context: Context, after: tuple[str, ..
 
 
 def log(spec: NodeSpec, query: LogQuery, root: Path) -> Log:
-    """The log of a component of the host, wherever its run mode has it. Raises InvalidInput where there is none."""
+    """Return a component's log from its run mode. Raises InvalidInput if the host does not run the component."""
     return RUN_MODES[require_run_mode(spec, query.component)].log(query.component, query, root)
 
 

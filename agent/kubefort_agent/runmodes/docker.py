@@ -6,14 +6,14 @@ from pathlib import Path
 
 from kubefort.model.log import LogQuery
 
-from kubefort_agent.components import NOBODY, SCORE, Component, Context
+from kubefort_agent.components import SCORE, UNPRIVILEGED_ID, Component, Context
 from kubefort_agent.host import docker
 from kubefort_agent.host.loglines import Log
 from kubefort_agent.resources import Container, DockerImage, Resource, Unit
 
 
 def name(component: str) -> str:
-    """The container's name: one that nobody else has taken."""
+    """Return the container's name, prefixed to avoid conflicts with other containers."""
     return f"kubefort-{component}"
 
 
@@ -26,7 +26,7 @@ def log(component: str, query: LogQuery, root: Path) -> Log:
 
 
 def resources(component: Component, context: Context, replaces: tuple[str, ...]) -> tuple[Resource, ...]:
-    """The component as a container, Docker and the image before it."""
+    """Return the Docker service, the image and the container, in this order."""
     return (
         Unit("docker.service", "", late=True),
         DockerImage(context.artifact("image", component.name)),
@@ -37,7 +37,7 @@ def resources(component: Component, context: Context, replaces: tuple[str, ...])
             environment=component.environment,
             mounts=tuple((each.host_path, each.mount_path, each.read_only) for each in component.mounts),
             read_at_start=component.read_at_start,
-            user="" if component.privileged else str(NOBODY),
+            user="" if component.privileged else str(UNPRIVILEGED_ID),
             score=None if context.facts.oom_restricted else SCORE,
             capabilities=("NET_ADMIN", "NET_RAW") if component.filters_packets else (),
             replaces=replaces,

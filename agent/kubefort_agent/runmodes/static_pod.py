@@ -9,7 +9,7 @@ import yaml
 from kubefort.kubeadm.names import READ_AT_START, RESTARTED_AT
 from kubefort.model.log import LogQuery
 
-from kubefort_agent.components import NOBODY, Component, Context, HttpCheck, Mount
+from kubefort_agent.components import UNPRIVILEGED_ID, Component, Context, HttpCheck, Mount
 from kubefort_agent.components.patch import merge
 from kubefort_agent.host import podlog
 from kubefort_agent.host.loglines import Log
@@ -20,7 +20,7 @@ PRIORITY = 2_000_001_000
 """The value of the priority class system-node-critical."""
 
 STARTUP_SECONDS = 240
-"""As patient as kubeadm (24 looks, 10 s apart), but looking each second: a pod is not ready before it has started."""
+"""The same total as kubeadm (24 probes, 10 s apart), but probing every second, so that the pod is ready sooner."""
 
 
 def key(component: str) -> str:
@@ -32,7 +32,7 @@ def log(component: str, query: LogQuery, root: Path) -> Log:
 
 
 def resources(component: Component, context: Context, replaces: tuple[str, ...]) -> tuple[Resource, ...]:
-    """The component as a static pod."""
+    """Return the static pod that runs the component."""
     content = yaml.safe_dump(manifest(component, context), default_flow_style=False, sort_keys=True, width=1_000_000)
     return (
         StaticPod(
@@ -48,7 +48,7 @@ def resources(component: Component, context: Context, replaces: tuple[str, ...])
 
 
 def manifest(component: Component, context: Context) -> dict[str, object]:
-    """The Pod, the operator's patch over it."""
+    """Return the Pod manifest with the operator's patch applied."""
     table = context.rules
     mounts = sorted(component.mounts, key=lambda mount: mount.name)
     metadata: dict[str, object] = {
@@ -95,7 +95,7 @@ def _container(component: Component, mounts: list[Mount], *, named_port: bool) -
     if named_port:
         container["ports"] = [{"containerPort": component.port, "name": PROBE_PORT, "protocol": "TCP"}]
     if not component.privileged:
-        container["securityContext"] = {"runAsUser": NOBODY, "runAsGroup": NOBODY}
+        container["securityContext"] = {"runAsUser": UNPRIVILEGED_ID, "runAsGroup": UNPRIVILEGED_ID}
     if component.environment:
         container["env"] = [{"name": name, "value": value} for name, value in component.environment]
     return container

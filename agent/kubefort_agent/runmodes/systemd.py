@@ -1,8 +1,8 @@
-"""Run mode systemd: a unit per component; its program comes from the bundle, below a path that names the version.
+"""Run mode systemd: one unit per component, with the bundle's binary in a directory named after the version.
 
-At boot nothing is waited for but the local network setup: an address that is not there yet only means another restart.
-One that ends again and again backs off (systemd 254 and newer; older ones pass over these settings), but to no more
-than kubelet's first pause: systemd never forgets a unit's restarts, however long it has run well since.
+At boot a unit waits only for the local network setup; an address that is not yet assigned just causes another restart.
+A crash-looping unit backs off (systemd 254 and newer; older versions ignore these settings), but only up to kubelet's
+initial backoff, because systemd never resets a unit's restart count, however long it has been running since.
 """
 
 from __future__ import annotations
@@ -55,11 +55,11 @@ UMask=0077
 
 
 PACKETS = ("CapabilityBoundingSet=CAP_NET_ADMIN CAP_NET_RAW", "ProtectKernelTunables=no")
-"""Beside SERVICE, for what sets up the host's packet filter: its capabilities come to the others."""
+"""Added to SERVICE for components that configure the packet filter. systemd merges the capability sets."""
 
 ACCOUNTING = ("CPUAccounting=yes", "IOAccounting=yes")
-"""With control groups of version 2 only. In version 1 the last unit that asks for a controller takes it along when it
-goes: systemd empties that controller's whole tree, kubelet's pods too, and nobody can `kubectl exec` into them."""
+"""For cgroup v2 only. With cgroup v1, when the last unit that uses a controller stops, systemd empties that
+controller's whole tree, including kubelet's pods, and `kubectl exec` into them fails."""
 
 
 def key(component: str) -> str:
@@ -71,7 +71,7 @@ def log(component: str, query: LogQuery, root: Path) -> Log:
 
 
 def resources(component: Component, context: Context, replaces: tuple[str, ...]) -> tuple[Resource, ...]:
-    """The component as a unit. Raises InvalidInput when the bundle has no program for it."""
+    """Return the unit that runs the component. Raises InvalidInput if the bundle lacks its binary."""
     content = unit(component, context)
     runner = Unit(
         f"{unit_name(component.name)}.service",
@@ -87,9 +87,9 @@ def resources(component: Component, context: Context, replaces: tuple[str, ...])
 
 
 def unit(component: Component, context: Context) -> str:
-    """The unit file's text."""
-    program = component.binary or str(DIRECTORY / context.spec.cluster.kubernetes_version / component.name)
-    command = " \\\n    ".join(quoted(word) for word in (program, *component.command[1:]))
+    """Return the text of the unit file."""
+    binary = component.binary or str(DIRECTORY / context.spec.cluster.kubernetes_version / component.name)
+    command = " \\\n    ".join(quoted(word) for word in (binary, *component.command[1:]))
     lines = [
         "[Unit]",
         f"Description={component.title} (Kubefort)",
@@ -114,7 +114,7 @@ def unit(component: Component, context: Context) -> str:
 
 
 def quoted(word: str, dollar: str = "$$") -> str:
-    """A word as systemd reads it back unchanged (systemd.service(5): quoting, specifiers, variables)."""
+    """Quote a word so that systemd reads it unchanged (systemd.service(5): quoting, specifiers, variables)."""
     word = word.replace("%", "%%").replace("$", dollar)
     if word and not set(word) & set(" \t\n\"'\\;"):
         return word
@@ -123,7 +123,7 @@ def quoted(word: str, dollar: str = "$$") -> str:
 
 
 def _mount(mount: Mount) -> tuple[str, ...]:
-    """The file system is the host's, read-only: said is only what may be written and what is seen elsewhere."""
+    """Return a mount's settings. The host is visible read-only, so only writable or remapped paths need any."""
     if mount.host_path != mount.mount_path:
         kind = "BindReadOnlyPaths" if mount.read_only else "BindPaths"
         return (f"{kind}={quoted(f'{mount.host_path}:{mount.mount_path}', dollar='$')}",)

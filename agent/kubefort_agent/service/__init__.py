@@ -1,1 +1,1 @@
-"""The agent as a service: its stream to the coordinator, its supplies, its identity, its place under systemd."""
+"""The agent as a systemd service: its connection to the coordinator, its client certificate and its main loop."""

@@ -1,4 +1,4 @@
-"""The agent put together."""
+"""Assemble the agent from its parts and run them."""
 
 from __future__ import annotations
 
@@ -39,20 +39,20 @@ _log = log.get("agent")
 
 
 def control_planes(spec: NodeSpec | None) -> tuple[str, ...]:
-    """Where a coordinator is restored from a backup: whoever answers there must show the fleet's authority."""
+    """Return the addresses at which a restored coordinator may run. It must present a certificate from the fleet CA."""
     nodes = spec.control_planes() if spec is not None else ()
     return tuple(host_port(node.address, paths.FLEET_PORT) for node in nodes)
 
 
 class Agent:
-    """Everything of one host; `root` stands before every path."""
+    """The agent of one host. `root` is prepended to every path."""
 
     def __init__(self, desired: Desired, preflight: Preflight, root: Path = Path("/")) -> None:
         host = Host(root)
         self._identity = host.path(paths.IDENTITY)
         certificate = self._identity / "tls.crt"
         if not certificate.exists():
-            raise Unavailable("this host has not joined a fleet", "Run `kfctl join` with a token of your coordinator.")
+            raise Unavailable("this host has not joined a fleet", "run `kfctl join` with a token from the coordinator")
         self.name = common_name(certificate)
         self._specs = SpecFile(host.path(paths.SPEC))
         self._report = Report(self.name, root)
@@ -70,27 +70,27 @@ class Agent:
             lambda: self._check_health(desired),
         )
         host.source = self._source = CoordinatorClient(self._link.stub, host.path(paths.ARTIFACTS))
-        self._root, self._ledger, self._over = root, Ledger(host.path(paths.LEDGER)), asyncio.Event()
+        self._root, self._ledger, self._stop = root, Ledger(host.path(paths.LEDGER)), asyncio.Event()
         self._reconciler = Reconciler(host, self._specs, self._ledger, desired, preflight, self._report)
 
     def _refused(self) -> None:
-        """The coordinator knows this host no more: after a reset, nothing of the membership stays."""
+        """Handle rejection by the coordinator: if the host has been reset, delete its enrolment and stop."""
         spec = self._specs.spec
         if spec is not None and spec.stage == "absent" and len(self._ledger) == 0:
             _log.info("this host was removed from its fleet; it may join again", host=self.name)
             enrolment_state.clear_enrolment(self._root)
-            self._over.set()
+            self._stop.set()
 
     def _require_spec(self) -> NodeSpec:
         if self._specs.spec is None:
-            raise Unavailable(f"{self.name} does not know yet what runs there", "Try again in a moment.")
+            raise Unavailable(f"{self.name} has not received its spec yet", "try again in a moment")
         return self._specs.spec
 
     def _read_log(self, query: LogQuery) -> Log:
         return runmodes.log(self._require_spec(), query, self._root)
 
     async def _check(self, preflight: Preflight, upgrade: Upgrade) -> tuple[Check, ...]:
-        """With a view of the host of its own: the reconciler's remembers what it saw, and may be in mid-pass."""
+        """Run preflight for an upgrade on a separate Host: the reconciler's has caches and may be in mid-pass."""
         return await preflight(
             Host(self._root), msgspec.structs.replace(self._require_spec(), upgrade=upgrade).upgraded
         )
@@ -101,15 +101,15 @@ class Agent:
             return HostHealth()
         return await check_host(spec, desired.probes(spec), self._report.status().conditions, self._root)
 
-    def _sentence(self) -> str:
-        """For people who look at the service."""
+    def _status_line(self) -> str:
+        """Return the one-line status that `systemctl status` shows."""
         return validity_error(self._identity / "tls.crt") or self._report.summary()
 
     async def run(self) -> None:
-        """Until SIGTERM or SIGINT, or until the host was removed from its fleet. Components go on running."""
+        """Run until SIGTERM or SIGINT, or until the host is removed from its fleet. Components keep running."""
         loop = asyncio.get_running_loop()
         for number in (signal.SIGTERM, signal.SIGINT):
-            loop.add_signal_handler(number, self._over.set)
+            loop.add_signal_handler(number, self._stop.set)
         tasks = [
             asyncio.ensure_future(work)
             for work in (
@@ -121,12 +121,12 @@ class Agent:
                 DiskWatch(self._report, self._root).run(),
                 self._link.run(),
                 keep_valid(self._identity, self._source),
-                watchdog(self._sentence),
+                watchdog(self._status_line),
             )
         ]
         notify("READY=1")
         _log.info("ready", host=self.name, generation=self._specs.generation)
-        stopped = asyncio.ensure_future(self._over.wait())
+        stopped = asyncio.ensure_future(self._stop.wait())
         await asyncio.wait([*tasks, stopped], return_when=asyncio.FIRST_COMPLETED)
         failed = [task for task in tasks if task.done()]
         notify("STOPPING=1")

@@ -9,13 +9,13 @@ from kubefort.model.document import Document, decode
 
 
 class AgentConfig(Document, frozen=True):
-    """`coordinator`: host:port of FleetService, tried in turn."""
+    """The agent's configuration. `coordinator` lists the host:port addresses of FleetService, tried in order."""
 
     coordinator: tuple[str, ...] = ()
 
 
 def load(path: Path) -> AgentConfig:
-    """Read the file; a missing or empty one has the defaults. Raises InvalidInput."""
+    """Read the file, or return the defaults if it is missing or empty. Raises InvalidInput if it is malformed."""
     import msgspec
     import yaml
 

@@ -1,4 +1,4 @@
-"""What the coordinator supplies: secrets, signatures, artifacts."""
+"""The client that fetches secrets, signed certificates and artifacts from the coordinator."""
 
 from __future__ import annotations
 
@@ -31,10 +31,11 @@ _log = log.get("coordinator-client")
 
 
 class CoordinatorClient(CoordinatorSource):
-    """Unary calls over the channel that the stream keeps open; Unavailable while there is none.
+    """Makes calls over the channel that the stream keeps open. Calls raise Unavailable while disconnected.
 
-    stub    the service while we are connected, else None
-    folder  where artifacts are kept, by sha256
+    Args:
+        stub: Returns the service stub while connected, otherwise None.
+        directory: Where artifacts are stored, named by SHA-256.
     """
 
     def __init__(self, stub: Callable[[], FleetServiceAsyncStub | None], directory: Path) -> None:
@@ -47,47 +48,47 @@ class CoordinatorClient(CoordinatorSource):
             raise not_reached(what)
         return stub
 
-    async def _ask(self, what: str, method: Callable[[FleetServiceAsyncStub], Method[T]], request: object) -> T:
+    async def _call(self, what: str, method: Callable[[FleetServiceAsyncStub], Method[T]], request: object) -> T:
         service = self._service(what)
         with translated():
-            return await _over(method(service)(request, timeout=CALL_TIMEOUT))
+            return await _await_call(method(service)(request, timeout=CALL_TIMEOUT))
 
     async def secret(self, name: str) -> bytes:
         request = fleet_pb2.FetchSecretRequest(name=name)
-        return (await self._ask(f"the secret {name}", lambda stub: stub.FetchSecret, request)).content
+        return (await self._call(f"the secret {name}", lambda stub: stub.FetchSecret, request)).content
 
     async def sign(self, name: str, request: str) -> str:
-        message = fleet_pb2.SignCertificateRequest(name=name, csr=request)
-        return (await self._ask(f"the certificate {name}", lambda stub: stub.SignCertificate, message)).certificate
+        message = fleet_pb2.SignCertificateRequest(name=name, csr=request)  # glossary: allow
+        return (await self._call(f"the certificate {name}", lambda stub: stub.SignCertificate, message)).certificate
 
     async def renew(self, request: str) -> str:
-        """A new certificate (PEM) of our own identity."""
+        """Send a CSR and return the agent's new client certificate (PEM)."""
         message = fleet_pb2.RenewIdentityRequest(csr=request)
-        return (await self._ask("a new identity", lambda stub: stub.RenewIdentity, message)).certificate
+        return (await self._call("a new client certificate", lambda stub: stub.RenewIdentity, message)).certificate
 
     async def artifact(self, artifact: Artifact) -> Path:
-        place = self._directory / artifact.sha256
+        target = self._directory / artifact.sha256
         async with self._fetching.setdefault(artifact.sha256, asyncio.Lock()):
-            if place.exists() and await asyncio.to_thread(sha256, place) != artifact.sha256:
-                _log.warning("an artifact on disk is damaged, and is fetched again", artifact=artifact.name)
-                files.remove(place)
-            if not place.exists():
-                await self._fetch(artifact, place)
-        return place
+            if target.exists() and await asyncio.to_thread(sha256, target) != artifact.sha256:
+                _log.warning("stored artifact is corrupt, downloading it again", artifact=artifact.name)
+                files.remove(target)
+            if not target.exists():
+                await self._fetch(artifact, target)
+        return target
 
     def forget(self, artifact: Artifact) -> None:
         files.remove(self._directory / artifact.sha256)
 
-    async def _fetch(self, artifact: Artifact, place: Path) -> None:
-        """Into a .part beside the place, going on where an earlier try ended; renamed once its digest is right."""
+    async def _fetch(self, artifact: Artifact, target: Path) -> None:
+        """Download into a .part file, resuming an earlier attempt, and rename it once its digest is verified."""
         service = self._service(f"the artifact {artifact.name}")
         files.make_directory(self._directory, 0o700)
-        part = place.with_name(place.name + ".part")
+        part = target.with_name(target.name + ".part")
         with part.open("ab") as file, translated():
             offset = file.tell()
             if offset < artifact.size:
                 _log.info("fetching", artifact=artifact.name, size=artifact.size, offset=offset)
-                await _over(_receive(service, artifact, file))
+                await _await_call(_receive(service, artifact, file))
             file.flush()
             await asyncio.to_thread(os.fsync, file.fileno())
         found = await asyncio.to_thread(sha256, part)
@@ -95,47 +96,47 @@ class CoordinatorClient(CoordinatorSource):
         if found != artifact.sha256:
             if size < artifact.size:
                 raise Unavailable(
-                    f"the artifact {artifact.name} ended after {size} of {artifact.size} bytes",
-                    "It goes on from there by itself; where it does not, try `kfctl bundle verify` on the coordinator.",
+                    f"the download of artifact {artifact.name} stopped after {size} of {artifact.size} bytes",
+                    "wait for the download to resume; if it does not, run `kfctl bundle verify` on the coordinator",
                 )
             files.remove(part)
             raise KubefortError(
-                f"the artifact {artifact.name} is not what the bundle promises: "
-                f"sha256 {found} ({size} bytes), wanted {artifact.sha256} ({artifact.size} bytes)",
-                "Check the bundle on the coordinator: `kfctl bundle verify`.",
+                f"artifact {artifact.name} does not match the bundle: "
+                f"found sha256 {found} ({size} bytes), expected {artifact.sha256} ({artifact.size} bytes)",
+                "run `kfctl bundle verify` on the coordinator",
             )
-        os.replace(part, place)
+        os.replace(part, target)
         files.sync_directory(self._directory)
 
 
 async def _receive(service: FleetServiceAsyncStub, artifact: Artifact, file: BinaryIO) -> None:
-    """Append what the coordinator sends from the file's end on."""
+    """Download the rest of the artifact and append it to the file."""
     request = fleet_pb2.FetchArtifactRequest(sha256=artifact.sha256, offset=file.tell())
     call = service.FetchArtifact(request)
     try:
         while isinstance(message := await within(CHUNK_TIMEOUT, call.read()), fleet_pb2.FetchArtifactResponse):
             file.write(message.chunk)
     except TimeoutError as error:
-        raise Unavailable(f"nothing of the artifact {artifact.name} came for {CHUNK_TIMEOUT:.0f} s") from error
+        raise Unavailable(f"received no data of artifact {artifact.name} for {CHUNK_TIMEOUT:.0f} s") from error
     finally:
         call.cancel()
 
 
-async def _over(call: Awaitable[T]) -> T:
-    """Await a call. Whoever closes its channel cancels it, and must not cancel us: that is Unavailable."""
+async def _await_call(call: Awaitable[T]) -> T:
+    """Await a call. Closing its channel cancels it; raise Unavailable then, instead of cancelling the caller."""
     task = asyncio.ensure_future(call)
     try:
         await asyncio.wait({task})
     finally:
         task.cancel()
     if task.cancelled():
-        raise Unavailable("the stream to the coordinator ended meanwhile", "It goes on by itself.")
+        raise Unavailable("the connection to the coordinator closed during the call", "wait for the agent to retry")
     return task.result()
 
 
 @contextlib.contextmanager
 def translated() -> Iterator[None]:
-    """Turns gRPC's errors into ours."""
+    """Convert gRPC errors to KubefortError."""
     from grpc.aio import AioRpcError
     from kubefort.pki.identity import as_error
 

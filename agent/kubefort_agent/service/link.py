@@ -1,4 +1,4 @@
-"""The stream to the coordinator: status and events up, specs and questions down. Dialled again for ever."""
+"""The stream to the coordinator: it sends status and events, receives specs and requests, and always reconnects."""
 
 from __future__ import annotations
 
@@ -33,9 +33,9 @@ if TYPE_CHECKING:
 PROTOCOL = 1
 STATUS_INTERVAL_S = 10.0
 STABLE_AFTER_S = 30.0
-"""A stream that lived this long (seconds) was a good one: the next pause is a short one again."""
+"""After a stream has lasted this many seconds, the reconnect backoff is reset."""
 TIMEOUT = 30.0
-"""After so many seconds without a coordinator it is looked for elsewhere: each address that is dead takes as long."""
+"""Seconds without a coordinator before the fallback addresses are tried. Each dead address takes as long to fail."""
 
 _log = log.get("link")
 
@@ -43,15 +43,16 @@ Request = fleet_pb2.ConnectRequest
 
 
 class Link:
-    """Keeps one stream open to the first coordinator that answers, the last one first. `stub`: the service while it is.
+    """Keeps one stream open to the first coordinator that responds, trying the most recent address first.
 
-    held        the spec that the host has
-    read_log    what answers the coordinator's questions
-    refused     is called where a coordinator does not want the identity that is on disk
-    elsewhere   where it may be when it was lost, and restored from a backup
-    hold        keeps the API server's requests to etcd waiting
-    check       runs the preflight checks for another version
-    health      checks the host's health now
+    Args:
+        held: Returns the host's current spec.
+        read_log: Reads a component's log for the coordinator.
+        refused: Called if a coordinator rejects the client certificate on disk.
+        elsewhere: Returns the fallback addresses, at which a coordinator restored from a backup may run.
+        hold: Holds back the API server's requests to etcd while the context is open.
+        check: Runs the preflight checks for another version.
+        health: Checks the host's health now.
     """
 
     def __init__(
@@ -73,109 +74,109 @@ class Link:
         self._refused, self._elsewhere, self._hold, self._check = refused, elsewhere, hold, check
         self._health = health
         self._stub: FleetServiceAsyncStub | None = None
-        self._last, self._heard = "", time.monotonic()
+        self._last, self._last_contact = "", time.monotonic()
 
     def stub(self) -> FleetServiceAsyncStub | None:
         return self._stub
 
     async def run(self) -> None:
-        """For ever."""
+        """Connect and reconnect until cancelled."""
         pauses = backoff(0.5, 10.0)
         while True:
-            began = time.monotonic()
-            await self._round()
-            if time.monotonic() - began > STABLE_AFTER_S:
+            started = time.monotonic()
+            await self._try_addresses()
+            if time.monotonic() - started > STABLE_AFTER_S:
                 pauses = backoff(0.5, 10.0)
-            soon = self._several() and time.monotonic() - self._heard < TIMEOUT
+            soon = self._replicas() and time.monotonic() - self._last_contact < TIMEOUT
             await asyncio.sleep(min(next(pauses), 1.0) if soon else next(pauses))
 
-    def _several(self) -> str:
-        """The addresses of all coordinators as one, where each control plane has one."""
+    def _replicas(self) -> str:
+        """Return the comma-separated addresses of all coordinator replicas, or "" if there is a single coordinator."""
         spec = self._held()
         return ",".join(self._elsewhere()) if spec is not None and spec.store_epoch else ""
 
-    async def _round(self) -> None:
-        """Every address in turn."""
+    async def _try_addresses(self) -> None:
+        """Try each address once."""
         try:
             known = dict.fromkeys(filter(None, (self._last, *self._addresses())))
-            if time.monotonic() - self._heard > TIMEOUT:
+            if time.monotonic() - self._last_contact > TIMEOUT:
                 known |= dict.fromkeys(self._elsewhere())
-            elif self._several():
+            elif self._replicas():
                 known = {}
-            known = dict.fromkeys(filter(None, (self._several(), *known)))
+            known = dict.fromkeys(filter(None, (self._replicas(), *known)))
         except (KubefortError, OSError) as error:
-            _log.error("no address of a coordinator", error=str(error))
+            _log.error("cannot determine the coordinator's address", error=str(error))
             return
         for address in known:
-            shown = fingerprint(self._identity / "tls.crt")
+            presented = fingerprint(self._identity / "tls.crt")
             try:
                 await self._stream(address)
-                _log.info("the stream to the coordinator ended", address=address)
+                _log.info("disconnected from the coordinator", address=address)
             except KubefortError as error:
                 why = validity_error(self._identity / "tls.crt") or ": ".join(filter(None, (error.message, error.hint)))
-                _log.warning("no stream to the coordinator", address=address, error=why)
-                if isinstance(error, Refused) and fingerprint(self._identity / "tls.crt") == shown:
+                _log.warning("cannot connect to the coordinator", address=address, error=why)
+                if isinstance(error, Refused) and fingerprint(self._identity / "tls.crt") == presented:
                     self._refused()
-            except Exception:  # noqa: BLE001 - the host must stay looked after
-                _log.error("a fault of kubefort-agent itself", trace=traceback.format_exc())
+            except Exception:  # noqa: BLE001 - the agent must keep managing the host
+                _log.error("internal error in kubefort-agent", trace=traceback.format_exc())
 
     async def _stream(self, address: str) -> None:
-        """One stream, until it ends, fails, or our identity on disk is another one."""
+        """Run one stream until it closes or fails, or the client certificate on disk changes."""
         from kubefort.pki.identity import Identity, channel
         from kubefort.v1.fleet_pb2_grpc import FleetServiceStub
 
-        print_ = fingerprint(self._identity / "tls.crt")
+        presented = fingerprint(self._identity / "tls.crt")
         async with channel(address, Identity.load(self._identity)) as open_channel:
             stub: FleetServiceAsyncStub = FleetServiceStub(open_channel)
             answers: set[asyncio.Task[None]] = set()
             with translated():
-                call = stub.Connect(self._requests(print_))
+                call = stub.Connect(self._requests(presented))
                 try:
                     async for answer in call:
                         if self._stub is None:
                             _log.info("connected", address=address)
                             self._stub, self._last = stub, address
                         if answer.HasField("spec"):
-                            self._take(answer.spec)
+                            self._receive_spec(answer.spec)
                         else:
                             task = asyncio.create_task(self._answer(stub, answer))
                             answers.add(task)
                             task.add_done_callback(answers.discard)
                 finally:
                     if self._stub is not None:
-                        self._heard = time.monotonic()
+                        self._last_contact = time.monotonic()
                     self._stub = None
                     call.cancel()
                     for task in answers:
                         task.cancel()
 
-    async def _answer(self, stub: FleetServiceAsyncStub, asked: fleet_pb2.ConnectResponse) -> None:
-        if asked.HasField("log"):
-            await logs.answer(stub, asked.log, self._read_log)
-        elif asked.HasField("hold") and self._hold is not None:
+    async def _answer(self, stub: FleetServiceAsyncStub, message: fleet_pb2.ConnectResponse) -> None:
+        if message.HasField("log"):
+            await logs.answer(stub, message.log, self._read_log)
+        elif message.HasField("hold") and self._hold is not None:
             try:
                 async with self._hold():
                     with translated():
-                        await stub.Holding(fleet_pb2.HoldingRequest(id=asked.hold.id), timeout=TIMEOUT)
+                        await stub.Holding(fleet_pb2.HoldingRequest(id=message.hold.id), timeout=TIMEOUT)
             except KubefortError as error:
-                _log.warning("requests to etcd were not held while its leader handed over", error=str(error))
-        elif asked.HasField("checks") and self._check is not None:
+                _log.warning("cannot hold requests to etcd during its leader transfer", error=str(error))
+        elif message.HasField("checks") and self._check is not None:
             try:
-                found = await self._check(decode(asked.checks.upgrade, Upgrade, "the question for checks"))
-                request = fleet_pb2.ReportChecksRequest(id=asked.checks.id, checks=encode(found))
+                found = await self._check(decode(message.checks.upgrade, Upgrade, "the preflight request"))
+                request = fleet_pb2.ReportChecksRequest(id=message.checks.id, checks=encode(found))
                 with translated():
                     await stub.ReportChecks(request, timeout=TIMEOUT)
             except KubefortError as error:
-                _log.warning("preflight checks were not reported", error=str(error))
-        elif asked.HasField("health") and self._health is not None:
+                _log.warning("cannot report the preflight results", error=str(error))
+        elif message.HasField("health") and self._health is not None:
             try:
-                result = fleet_pb2.ReportHealthRequest(id=asked.health.id, health=encode(await self._health()))
+                result = fleet_pb2.ReportHealthRequest(id=message.health.id, health=encode(await self._health()))
                 with translated():
                     await stub.ReportHealth(result, timeout=TIMEOUT)
             except KubefortError as error:
                 _log.warning("failed to report the result of a health check", error=str(error))
 
-    def _take(self, document: bytes) -> None:
+    def _receive_spec(self, document: bytes) -> None:
         try:
             self._accept(decode(document, NodeSpec, "the spec from the coordinator"))
         except (InvalidInput, Refused) as error:
@@ -183,7 +184,7 @@ class Link:
             self._report.event("SpecRefused", str(error), kind="Warning")
 
     async def _requests(self, identity: object) -> AsyncIterator[Request]:
-        """What we say: hello, then the status whenever it changes and every ten seconds, and events."""
+        """Yield the hello, then the status on every change and every ten seconds, and the events."""
         report, held = self._report, self._held()
         yield Request(
             hello=fleet_pb2.Hello(
@@ -199,8 +200,8 @@ class Link:
                 checks_health=self._health is not None,
             )
         )
-        alone = not self._several()
-        while fingerprint(self._identity / "tls.crt") == identity and not (alone and self._several()):
+        alone = not self._replicas()
+        while fingerprint(self._identity / "tls.crt") == identity and not (alone and self._replicas()):
             report.changed.clear()
             yield Request(status=encode(report.status()))
             while report.events:
@@ -210,4 +211,4 @@ class Link:
                     report.events.popleft()
             with contextlib.suppress(TimeoutError):
                 await within(STATUS_INTERVAL_S, report.changed.wait())
-        _log.info("another identity, or more coordinators: connecting anew")
+        _log.info("reconnecting: the client certificate changed or coordinator replicas were added")

@@ -1,6 +1,6 @@
-"""Logs that operators ask for, each sent in a call of its own.
+"""Send the logs that operators request, each in its own gRPC call.
 
-The next portion is read when the one before has left: what waits is never more than gRPC's window for that call.
+The next batch is read only after the previous one is sent, so buffering is limited to gRPC's window for that call.
 """
 
 from __future__ import annotations
@@ -29,10 +29,10 @@ Read = Callable[[LogQuery], Log]
 _log = log.get("logs")
 
 
-async def answer(stub: FleetServiceAsyncStub, asked: ReadLog, read: Read) -> None:
-    """Send what was asked for, until there is no more or the coordinator ends the call: nobody reads it any more."""
+async def answer(stub: FleetServiceAsyncStub, request: ReadLog, read: Read) -> None:
+    """Send the requested log until it ends or the coordinator closes the call because the reader has gone."""
     call = stub.SendLog()
-    sending = asyncio.ensure_future(_send(call, asked, read))
+    sending = asyncio.ensure_future(_send(call, request, read))
 
     def ended(_: object) -> None:
         sending.cancel()
@@ -45,28 +45,28 @@ async def answer(stub: FleetServiceAsyncStub, asked: ReadLog, read: Read) -> Non
         call.cancel()
 
 
-async def _send(call: StreamUnaryCall[SendLogRequest, SendLogResponse], asked: ReadLog, read: Read) -> None:
+async def _send(call: StreamUnaryCall[SendLogRequest, SendLogResponse], request: ReadLog, read: Read) -> None:
     from grpc.aio import AioRpcError
 
     try:
-        await call.write(SendLogRequest(id=asked.id))
-        await call.write(await _portions(call, asked, read))
+        await call.write(SendLogRequest(id=request.id))
+        await call.write(await _send_lines(call, request, read))
         await call.done_writing()
         await call
     except (AioRpcError, asyncio.InvalidStateError):
         pass  # the call has ended
-    except Exception:  # noqa: BLE001 - the host must stay looked after
-        _log.error("a fault of kubefort-agent itself", trace=traceback.format_exc())
+    except Exception:  # noqa: BLE001 - the agent must keep managing the host
+        _log.error("internal error in kubefort-agent", trace=traceback.format_exc())
 
 
-async def _portions(
-    call: StreamUnaryCall[SendLogRequest, SendLogResponse], asked: ReadLog, read: Read
+async def _send_lines(
+    call: StreamUnaryCall[SendLogRequest, SendLogResponse], request: ReadLog, read: Read
 ) -> SendLogRequest:
-    """Send all lines; what is to be said at the end."""
+    """Send all lines and return the final message, which carries the error, if any."""
     try:
-        async with contextlib.aclosing(read(decode(asked.query, LogQuery, "the question for a log"))) as portions:
-            async for portion in portions:
-                await call.write(SendLogRequest(lines=encode(portion)))
+        async with contextlib.aclosing(read(decode(request.query, LogQuery, "the log request"))) as batches:
+            async for batch in batches:
+                await call.write(SendLogRequest(lines=encode(batch)))
     except KubefortError as error:
         return SendLogRequest(done=True, error=error.message, hint=error.hint)
     except OSError as error:

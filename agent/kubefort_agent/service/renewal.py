@@ -1,4 +1,4 @@
-"""The identity's certificate is renewed by itself when less than a third of its life is left."""
+"""Renew the agent's client certificate automatically when less than a third of its lifetime remains."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ _log = log.get("identity")
 
 
 async def keep_valid(directory: Path, source: CoordinatorClient) -> None:
-    """For ever: look, renew; a renewal that failed (at the first look, nobody is connected yet) is soon tried again."""
+    """Check and renew until cancelled. Failures are retried soon: the first check runs before the agent connects."""
     pauses = backoff(2.0, POLL_INTERVAL_S)
     while True:
         try:
             if lifetime_remaining(directory / "tls.crt") < RENEW_BELOW:
                 await renew(directory, source)
         except (KubefortError, OSError) as error:
-            _log.warning("the identity cannot be renewed", error=str(error))
+            _log.warning("cannot renew the client certificate", error=str(error))
             await asyncio.sleep(next(pauses))
         else:
             pauses = backoff(2.0, POLL_INTERVAL_S)
@@ -33,11 +33,11 @@ async def keep_valid(directory: Path, source: CoordinatorClient) -> None:
 
 
 async def renew(directory: Path, source: CoordinatorClient) -> None:
-    """A new certificate for the key that we have: one file changes, so a crash leaves a whole identity."""
+    """Renew the certificate for the existing key. Only one file changes, so a crash leaves a matching pair."""
     from kubefort.pki.identity import Identity, new_csr
     from kubefort.system import files
 
     identity = Identity.load(directory)
     certificate = await source.renew(new_csr(identity.key, common_name(directory / "tls.crt")))
     files.write(directory / "tls.crt", certificate, 0o600)
-    _log.info("identity renewed", lifetime_remaining=lifetime_remaining(directory / "tls.crt"))
+    _log.info("client certificate renewed", lifetime_remaining=lifetime_remaining(directory / "tls.crt"))

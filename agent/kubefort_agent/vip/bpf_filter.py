@@ -21,7 +21,7 @@ _VERSION_TYPES = (0x21, 0x31)
 Instruction = tuple[int, int, int, int]
 
 
-def program(vrid: int, *, others: bool) -> list[Instruction]:
+def build_filter(vrid: int, *, others: bool) -> list[Instruction]:
     """Build a filter for a raw IPv4 socket that accepts advertisements with this VRID, TTL 255 and a valid length.
 
     With `others`, the filter is inverted and accepts every other packet.

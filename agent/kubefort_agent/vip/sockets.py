@@ -57,8 +57,8 @@ class VrrpSockets:
             if self._ipv6 or vrid is None:
                 self._rejected.close()
             else:
-                bpf_filter.attach(self._in, bpf_filter.program(vrid, others=False))
-                bpf_filter.attach(self._rejected, bpf_filter.program(vrid, others=True))
+                bpf_filter.attach(self._in, bpf_filter.build_filter(vrid, others=False))
+                bpf_filter.attach(self._rejected, bpf_filter.build_filter(vrid, others=True))
             if self._ipv6:
                 self._set_up_ipv6()
                 self._out.bind((socket.inet_ntop(family, source), 0, 0, index))

@@ -38,7 +38,7 @@ def test_coordinator_that_does_not_start_is_rolled_back(operator: Operator, tmp_
     command = ("kfctl", "self-upgrade", BAD, "--packages=/root/bad", "--rollback-timeout=10s")
     assert f"no packages for Kubefort {__version__}" in operator.first.run(*command, check=False)
     code, output = operator.first.run_coded(*command, "--packages=/root/former", check=False, timeout=400)
-    assert (code, "cp1 went back to its former packages: agent and" in output) == (1, True), output
+    assert (code, "cp1 rolled back" in output, "did not confirm" in output) == (1, True, True), output
     assert [installed(host) for host in operator.hosts] == [{f"ii {__version__}"}] * 2
     checks.nothing_to_change(operator)
 

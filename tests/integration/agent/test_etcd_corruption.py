@@ -1,4 +1,4 @@
-"""Members of real etcds, damaged: what they say last, and how they end, matches the crash signatures."""
+"""The logs and exit codes of real etcd members with corrupt data match the crash signatures."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def used(path: Path) -> int:
 
 
 def flip_value(path: Path) -> None:
-    """Change what a value in the middle holds: the frames around it stay whole."""
+    """Change a value in the middle of the file and leave the frames around it intact."""
     content = path.read_bytes()
     change(path, content.index(VALUE, len(content.rstrip(b"\0")) // 2), VALUE[::-1])
 
@@ -48,8 +48,8 @@ def change(path: Path, place: int, content: bytes) -> None:
 
 
 DAMAGE: dict[str, tuple[Callable[[Path], object], int, str]] = {
-    # what happened → (how, etcd's exit code, the cause)
-    "data folder gone": (shutil.rmtree, 2, "its data lack entries"),
+    # damage → (the function that causes it, etcd's exit code, the reported cause)
+    "data directory gone": (shutil.rmtree, 2, "its data lack entries"),
     "log truncated": (lambda data: os.truncate(log_of(data), used(log_of(data)) // 2), 2, "its data lack entries"),
     "log emptied": (lambda data: os.truncate(log_of(data), 0), 2, "its write-ahead log is empty"),
     "log damaged": (lambda data: flip_value(log_of(data)), 1, "its write-ahead log is damaged"),
@@ -69,10 +69,10 @@ DAMAGE: dict[str, tuple[Callable[[Path], object], int, str]] = {
 
 
 class Three:
-    """Members m0, m1 and m2 of a cluster. m2 never leads: a leader remembers what others acknowledged."""
+    """A cluster of m0, m1 and m2. m2 is never the leader, because a leader remembers what others acknowledged."""
 
     def __init__(self, version: str, directory: Path) -> None:
-        self.directory, self.program = directory, debian.etcd_binaries(SUITES[version])["etcd"]
+        self.directory, self.binary = directory, debian.etcd_binaries(SUITES[version])["etcd"]
         self.flag = "--experimental-initial-corrupt-check=true"
         ca = CertificateAuthority()
         (directory / "ca.crt").write_bytes(ca.certificate)
@@ -86,7 +86,7 @@ class Three:
     def start(self, index: int, state: str = "existing") -> Process:
         cluster = ",".join(f"m{i}=https://127.0.0.1:{port}" for i, port in enumerate(self.ports[3:]))
         ports = self.ports[index], self.ports[index + 3]
-        argv = etcd_argv(self.program, f"m{index}", self.directory, *ports, cluster, state)
+        argv = etcd_argv(self.binary, f"m{index}", self.directory, *ports, cluster, state)
         return Process(
             self.directory / f"m{index}.log", *argv, "--snapshot-count=50", "--election-timeout=5000", self.flag
         )
@@ -104,16 +104,16 @@ class Three:
             await eventually(lambda n=number: self.client.put(f"k{n}", VALUE), but=Unavailable)  # type: ignore[misc]
 
     async def caught_up(self) -> None:
-        """Every member has applied all, and m2 does not lead."""
+        """Wait until every member has applied all entries and m2 is not the leader."""
 
-        async def look() -> None:
+        async def check() -> None:
             found = [await self.client.status(endpoint) for endpoint in self.client.endpoints]
             assert len({status.raft_applied_index for status in found}) == 1
             if found[2].leader == found[2].member_id:
                 await self.client.move_leader(found[2].endpoint, found[0].member_id)
                 raise AssertionError("m2 leads")
 
-        await eventually(look, *self.processes.values(), but=Unavailable)
+        await eventually(check, *self.processes.values(), but=Unavailable)
 
     async def ends(self, process: Process) -> int:
         async def ended() -> int:
@@ -138,7 +138,7 @@ async def three(version: str, directory: Path) -> AsyncIterator[Three]:
 
 
 @pytest.mark.parametrize("version", SUITES)
-async def test_every_damage_is_known_by_its_last_words(version: str, tmp_path: Path) -> None:
+async def test_each_kind_of_corruption_is_recognised_from_the_termination_log(version: str, tmp_path: Path) -> None:
     async with three(version, tmp_path) as members:
         await members.write(60)
         await members.caught_up()

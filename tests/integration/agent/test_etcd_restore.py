@@ -1,4 +1,4 @@
-"""Real etcd members get their data back: from a snapshot, from their own, and from the member that was restored."""
+"""Restore real etcd members from a snapshot, from their own data, and from an already restored member."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ class Given(CoordinatorSource):
 
 
 def host(members: Members, index: int) -> Host:
-    """A host whose etcd is the member of that number."""
+    """Return a host whose etcd is the member with this index."""
     root = members.directory / f"host{index}"
     data = root / str(ETCD_DATA).lstrip("/")
     data.parent.mkdir(parents=True)
@@ -68,13 +68,15 @@ async def members(tmp_path: Path) -> AsyncIterator[Members]:
 
 
 async def serving(members: Members, client: EtcdClient, *indexes: int) -> int:
-    """Start a member; the revision of a first write."""
+    """Start a member and return the revision of its first write."""
     process = members.start(*indexes)
     return await eventually(lambda: client.put("/registry/new", b"after"), process, but=Unavailable)
 
 
 @pytest.mark.parametrize("source", ["snapshot", "own data"])
-async def test_a_member_gets_its_data_back_and_revisions_go_on(members: Members, source: str, tmp_path: Path) -> None:
+async def test_restored_member_has_its_data_and_revisions_keep_increasing(
+    members: Members, source: str, tmp_path: Path
+) -> None:
     here = host(members, 0)
     async with members.client(0) as client:
         file = tmp_path / "snapshot.db"
@@ -94,7 +96,7 @@ async def test_a_member_gets_its_data_back_and_revisions_go_on(members: Members,
         assert revision > (last + BUMP / 2 if await can_bump(here.path(TOOL)) else 0)
 
 
-async def test_a_member_of_the_former_cluster_joins_with_its_old_data_aside(members: Members) -> None:
+async def test_member_of_the_old_cluster_joins_after_its_data_is_renamed(members: Members) -> None:
     first, second = host(members, 0), host(members, 1)
     async with members.client(0) as client:
         url = members.peer_url(1)
@@ -147,7 +149,7 @@ async def test_a_member_is_recognised_by_its_id_and_another_one_is_renamed(membe
 
 
 def cut_after(patch: pytest.MonkeyPatch, steps: int) -> None:
-    """The power goes after so many changes of names on the disk."""
+    """Simulate a power failure after `steps` changes to directory entries."""
     left = iter(range(steps))
 
     def step(real: Callable[..., None]) -> Callable[..., None]:
@@ -162,7 +164,7 @@ def cut_after(patch: pytest.MonkeyPatch, steps: int) -> None:
     patch.setattr(files, "sync_directory", step(files.sync_directory))
 
 
-async def test_cut_off_anywhere_it_is_done_again_from_the_old_data(
+async def test_interrupted_restore_restarts_from_the_old_data(
     members: Members, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     here, wanted = host(members, 0), origin(members, 0, EtcdRestore())

@@ -1,4 +1,4 @@
-"""A real etcd whose log ends before its first entry, as a power cut leaves it."""
+"""A real etcd whose WAL is truncated before its first entry, as after a power failure."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ class Member:
         await asyncio.to_thread(ask)
 
 
-async def test_etcd_begins_anew_where_it_promised_nothing_and_only_there(tmp_path: Path) -> None:
+async def test_etcd_is_reinitialised_only_if_its_wal_has_no_entries(tmp_path: Path) -> None:
     host = Host(root=tmp_path / "root")
     for directory in ("proc", "var/lib/etcd"):
         host.path(directory).mkdir(parents=True)
@@ -76,7 +76,7 @@ async def ended(process: Process) -> None:
 
 
 def cut_off(log: Path) -> None:
-    """Leave the three records that etcd syncs before it makes the log known: checksum, metadata, no snapshot."""
+    """Keep only the three records that etcd syncs before it publishes the WAL: checksum, metadata, empty snapshot."""
     content = log.read_bytes()
     end = 0
     for _ in range(3):

@@ -1,4 +1,4 @@
-"""Routes and chains in a network namespace of their own, with the real kernel."""
+"""Routes and packet filter chains in a separate network namespace, with the real kernel."""
 
 from __future__ import annotations
 
@@ -23,15 +23,15 @@ for line in ("ip link set lo up", "ip link add e0 type veth peer name e1", "ip a
 
 
 def inside(script: str) -> str:
-    """What a script prints in a namespace with a device e0 at 192.0.2.1/24."""
+    """Run a script in a namespace with device e0 at 192.0.2.1/24 and return its output."""
     text = PREPARE + textwrap.dedent(script)
     ran = subprocess.run(["unshare", "-n", sys.executable, "-c", text], capture_output=True, text=True, timeout=100)
     assert ran.returncode == 0, ran.stderr
     return ran.stdout.strip()
 
 
-def test_routes_are_set_moved_and_removed_and_others_stay() -> None:
-    said = inside(
+def test_routes_are_added_changed_and_removed_without_touching_others() -> None:
+    output = inside(
         """
         async def main():
             routes = Routes()
@@ -50,15 +50,15 @@ def test_routes_are_set_moved_and_removed_and_others_stay() -> None:
         asyncio.run(main())
         """
     )
-    assert said.splitlines() == [
+    assert output.splitlines() == [
         "[('10.244.1.0/24', '192.0.2.12'), ('2001:db8:1::/64', '2001:db8::2')]",
         "[('10.9.0.0/24', '192.0.2.9')]",
         "False",
     ]
 
 
-def test_a_host_on_another_network_is_named_and_keeps_no_other_route_away() -> None:
-    said = inside(
+def test_unreachable_gateway_is_reported_and_does_not_block_other_routes() -> None:
+    output = inside(
         """
         async def main():
             routes = Routes()
@@ -69,12 +69,12 @@ def test_a_host_on_another_network_is_named_and_keeps_no_other_route_away() -> N
         asyncio.run(main())
         """
     )
-    assert "no route to 10.244.1.0/24 via 203.0.113.5" in said
-    assert said.splitlines()[-1] == "[('10.244.2.0/24', '192.0.2.12')]"
+    assert "no route to 10.244.1.0/24 via 203.0.113.5" in output
+    assert output.splitlines()[-1] == "[('10.244.2.0/24', '192.0.2.12')]"
 
 
-def test_chains_are_as_iptables_prints_them_and_go_again() -> None:
-    said = inside(
+def test_chains_match_the_iptables_output_and_are_removed() -> None:
+    output = inside(
         """
         async def main():
             services = ("10.96.0.0/12", "fd01::/108")
@@ -94,12 +94,12 @@ def test_chains_are_as_iptables_prints_them_and_go_again() -> None:
         asyncio.run(main())
         """
     )
-    assert said.splitlines() == ["True", "()", "True", "()", "False True"]
+    assert output.splitlines() == ["True", "()", "True", "()", "False True"]
 
 
-def test_a_pod_that_asks_a_service_before_kube_proxy_is_there_is_refused_and_soon_served() -> None:
-    """Nothing answers behind e2, and a connection once sent there stays there, whatever rules come later."""
-    said = inside(
+def test_service_connection_is_refused_before_kube_proxy_starts_and_succeeds_after() -> None:
+    """Nothing responds behind e2, and a connection once routed there stays there, even if rules change later."""
+    output = inside(
         """
         import socket, time
         for line in ("ip link add e2 type veth peer name e3", "ip link set e2 up", "ip link set e3 up",
@@ -136,12 +136,12 @@ def test_a_pod_that_asks_a_service_before_kube_proxy_is_there_is_refused_and_soo
         pod.wait()
         """
     )
-    assert said.splitlines() == ["ConnectionRefusedError", "served"]
+    assert output.splitlines() == ["ConnectionRefusedError", "served"]
 
 
 @pytest.mark.parametrize("address", ["127.0.0.1", "::1"])
-def test_what_is_held_arrives_later_even_where_nobody_lets_go(address: str) -> None:
-    said = inside(
+def test_held_packets_arrive_later_even_without_an_explicit_release(address: str) -> None:
+    output = inside(
         f"""
         import select, socket
         from kubefort_agent.host import hold
@@ -161,4 +161,4 @@ def test_what_is_held_arrives_later_even_where_nobody_lets_go(address: str) -> N
         asyncio.run(main())
         """
     )
-    assert said.splitlines() == ["b'answer' b'other' []", "b'request'", "''"]
+    assert output.splitlines() == ["b'answer' b'other' []", "b'request'", "''"]

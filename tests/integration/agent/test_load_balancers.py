@@ -1,4 +1,4 @@
-"""The real haproxy and nginx with our settings: they accept them, read them again, and lose nobody over it."""
+"""The real haproxy and nginx accept the generated configuration and reload it without dropping clients."""
 
 from __future__ import annotations
 
@@ -21,8 +21,9 @@ from tests.support.servers.fake_api import Crowd, Server, ca, connect, who
 
 ONE, TWO = "127.77.0.1", "127.77.0.2"
 PORT = 18443
+USER = "nobody"  # glossary: allow
 SHUTDOWN_DELAY = 3.0
-PROGRAMS: tuple[BalancerKind, ...] = ("haproxy", "nginx")
+KINDS: tuple[BalancerKind, ...] = ("haproxy", "nginx")
 SETTINGS = {"haproxy": haproxy_settings, "nginx": nginx_settings}
 SETTINGS_TESTED = (
     Balancer("haproxy", 8443, ("10.0.0.1", "10.0.0.2", "10.0.0.3")),
@@ -31,7 +32,7 @@ SETTINGS_TESTED = (
 )
 
 
-def program(name: str) -> str:
+def binary(name: str) -> str:
     found = shutil.which(name, path="/usr/sbin:/usr/local/sbin:/usr/bin")
     if found is None:
         pytest.fail(f"{name} is not installed: `make integration` installs it")
@@ -40,7 +41,7 @@ def program(name: str) -> str:
 
 @pytest.fixture
 def directory() -> Iterator[Path]:
-    """Where settings and authority lie, readable for the programs' user as on a host; pytest's own folders are not."""
+    """A directory for the configuration and CA that the balancer's user can read, unlike pytest's directories."""
     with tempfile.TemporaryDirectory(prefix="kubefort-balancers-") as name:
         Path(name).chmod(0o755)
         yield Path(name)
@@ -59,28 +60,28 @@ def text(name: BalancerKind, wanted: Balancer, directory: Path) -> bytes:
 
 
 def arguments(name: BalancerKind, path: Path) -> list[str]:
-    """As the components have them."""
+    """Return the same arguments that the components use."""
     if name == "haproxy":
-        return [program(name), "-W", "-db", "-f", str(path)]
-    return [program(name), "-e", "stderr", "-c", str(path), "-g", "daemon off;"]
+        return [binary(name), "-W", "-db", "-f", str(path)]
+    return [binary(name), "-e", "stderr", "-c", str(path), "-g", "daemon off;"]
 
 
 @pytest.mark.parametrize("wanted", SETTINGS_TESTED, ids=str)
-@pytest.mark.parametrize("name", PROGRAMS)
-def test_the_program_accepts_its_settings(name: BalancerKind, wanted: Balancer, directory: Path) -> None:
+@pytest.mark.parametrize("name", KINDS)
+def test_balancer_accepts_its_configuration(name: BalancerKind, wanted: Balancer, directory: Path) -> None:
     ca(directory)
     path = directory / "settings"
     path.write_bytes(text(name, wanted, directory))
-    look = {"haproxy": "-c", "nginx": "-t"}[name]
-    said = subprocess.run(
-        [*arguments(name, path), look], capture_output=True, text=True, user="nobody", cwd="/", timeout=60
+    check_flag = {"haproxy": "-c", "nginx": "-t"}[name]
+    result = subprocess.run(
+        [*arguments(name, path), check_flag], capture_output=True, text=True, user=USER, cwd="/", timeout=60
     )
-    assert said.returncode == 0, said.stderr
-    assert "warn" not in said.stderr.lower()
+    assert result.returncode == 0, result.stderr
+    assert "warn" not in result.stderr.lower()
 
 
-@pytest.mark.parametrize("name", PROGRAMS)
-async def test_nobody_is_lost_when_api_servers_come_and_go(
+@pytest.mark.parametrize("name", KINDS)
+async def test_no_request_fails_when_api_servers_are_added_and_removed(
     name: BalancerKind, directory: Path, servers: dict[str, Server]
 ) -> None:
     root = directory / "root"
@@ -98,7 +99,7 @@ async def test_nobody_is_lost_when_api_servers_come_and_go(
         assert await resource.diff(host) == ()
 
     await settle(ONE, TWO)
-    with subprocess.Popen(arguments(name, directory / f"{name}.conf"), user="nobody", cwd="/") as running:
+    with subprocess.Popen(arguments(name, directory / f"{name}.conf"), user=USER, cwd="/") as running:
         try:
             until(f"{name} serves", lambda: answers(directory), 20)
             lasting = connect(PORT, directory)
@@ -128,7 +129,7 @@ def haproxy(directory: Path, servers: dict[str, Server]) -> Iterator[Crowd]:
     """Clients of both API servers."""
     path = directory / "haproxy.cfg"
     path.write_bytes(text("haproxy", Balancer("haproxy", PORT, (ONE, TWO)), directory))
-    with subprocess.Popen(arguments("haproxy", path), user="nobody", cwd="/") as running:
+    with subprocess.Popen(arguments("haproxy", path), user=USER, cwd="/") as running:
         try:
             until("haproxy serves", lambda: answers(directory), 20)
             with Crowd(PORT, directory) as crowd:
@@ -138,8 +139,10 @@ def haproxy(directory: Path, servers: dict[str, Server]) -> Iterator[Crowd]:
             running.terminate()
 
 
-def test_nobody_notices_when_an_api_server_stops(haproxy: Crowd, servers: dict[str, Server], directory: Path) -> None:
-    """As it does: not ready, and when its --shutdown-delay-duration is over, it listens no more."""
+def test_no_request_fails_when_an_api_server_shuts_down(
+    haproxy: Crowd, servers: dict[str, Server], directory: Path
+) -> None:
+    """A stopping API server reports not ready, and stops listening after its --shutdown-delay-duration."""
     for _ in range(3):
         servers[ONE].ready = False
         time.sleep(SHUTDOWN_DELAY)
@@ -149,8 +152,8 @@ def test_nobody_notices_when_an_api_server_stops(haproxy: Crowd, servers: dict[s
         until("they come back", lambda: haproxy.only(ONE, TWO), 30)
 
 
-def test_where_none_is_ready_all_are_asked(haproxy: Crowd, servers: dict[str, Server]) -> None:
-    """Each says so while etcd elects a leader, and most requests are answered a moment later."""
+def test_all_servers_are_used_if_none_is_ready(haproxy: Crowd, servers: dict[str, Server]) -> None:
+    """All servers report not ready while etcd elects a leader, but most requests succeed a moment later."""
     for server in servers.values():
         server.ready = False
     time.sleep(5)

@@ -57,5 +57,5 @@ async def agent(world: World, tmp_path: Path, agent_checks: Checks) -> AsyncIter
     running = asyncio.create_task(agent.run())
     await world.until(lambda: not_converged(world.coordinator, "cp-1") == "")
     yield root
-    agent._over.set()
+    agent._stop.set()
     await within(LONG, asyncio.wait({running}))

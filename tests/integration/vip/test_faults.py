@@ -309,7 +309,7 @@ def test_clock_jump_of_a_year_does_not_move_the_vip(lab: Lab, shifted: int) -> N
 
     for number, host in enumerate(hosts):
         set_clock(number, 0)
-        host.program = (sys.executable, "-c", SHIFTED, str(lab.directory / f"clock{number}"))
+        host.command = (sys.executable, "-c", SHIFTED, str(lab.directory / f"clock{number}"))
         host.vip(auth=ENFORCE)
         lab.wait_holder(1)
     two = hosts[1]

@@ -31,7 +31,7 @@ def test_unit_capabilities_are_sufficient_and_real_time_is_optional(
     one, two = lab.host(), lab.host()
     for host in (one, two):
         limits = ("prlimit", "--memlock=65536", "--rtprio=0", "--")
-        host.program = (*limits, "setpriv", "--no-new-privs", f"--bounding-set=-all,{kept}", "--", *host.program)
+        host.command = (*limits, "setpriv", "--no-new-privs", f"--bounding-set=-all,{kept}", "--", *host.command)
         host.vip()
         lab.wait_holder(1)
     assert [warning.partition(" (")[0] for warning in one.status()["warnings"]] == warnings

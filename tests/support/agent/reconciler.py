@@ -32,7 +32,7 @@ class Broken(Resource):
         return ("broken: is broken",)
 
     async def apply(self, host: Host) -> None:
-        raise KubefortError("it cannot be mended")
+        raise KubefortError("it cannot be repaired")
 
 
 class Wanted:

@@ -53,7 +53,7 @@ class Host:
         self.log = directory / f"log{number}"
         self.config = directory / f"vip{number}.json"
         self.run_dir = directory / f"run{number}"
-        self.program: tuple[str, ...] = (sys.executable, "-m", "kubefort_agent.vip.main")
+        self.command: tuple[str, ...] = (sys.executable, "-m", "kubefort_agent.vip.main")
 
     def inside(self, *argv: str, check: bool = True) -> str:
         return sh("ip", "netns", "exec", self.namespace, *argv, check=check)
@@ -80,11 +80,11 @@ class Host:
         """Start kubefort-vip with the configuration from the last `write`."""
         (self.run_dir / "vip.sock").unlink(missing_ok=True)
         dirs = ("--run-dir", str(self.run_dir), "--state-dir", str(self.directory / f"state{self.number}"))
-        self.spawn(*self.program, "run", "--config", str(self.config), *dirs)
+        self.spawn(*self.command, "run", "--config", str(self.config), *dirs)
         wait_for(lambda: (self.run_dir / "vip.sock").exists(), f"status socket of {self.namespace}: {self.logs()}")
         return self
 
-    def keepalived(self, program: str = "keepalived", version: int = 3, extra: str = "", **settings: Any) -> Host:
+    def keepalived(self, binary: str = "keepalived", version: int = 3, extra: str = "", **settings: Any) -> Host:
         words = {"priority": 200, "advert_int": 0.1, **settings}
         lines = "\n".join(f"  {name} {value}" for name, value in words.items())
         address = "fe80::5e:1/64\n    fd99::100/128" if "IPV6" in extra else f"{VIP}/32"
@@ -96,7 +96,7 @@ class Host:
             f"  virtual_ipaddress {{\n    {address}\n  }}\n}}\n"
         )
         pids = (f"--pid={self.directory}/k{self.number}.pid", f"--vrrp_pid={self.directory}/kv{self.number}.pid")
-        self.spawn(program, "-n", "-l", "-P", "-f", str(path), *pids)
+        self.spawn(binary, "-n", "-l", "-P", "-f", str(path), *pids)
         return self
 
     def kill(self, number: int = signal.SIGKILL) -> None:

@@ -47,14 +47,14 @@ STAGES: list[tuple[Node, Stage, list[str], list[str]]] = [
 
 
 @pytest.mark.parametrize(("node", "stage", "units", "pods"), STAGES)
-def test_what_runs_at_each_stage(node: Node, stage: Stage, units: list[str], pods: list[str]) -> None:
+def test_units_and_pods_at_each_stage(node: Node, stage: Stage, units: list[str], pods: list[str]) -> None:
     found = resources(make_spec(make_cluster(vip=VIP), node, stage=stage), FACTS)
     assert names(found, Unit) == units
     assert names(found, StaticPod) == pods
 
 
 @pytest.mark.parametrize("node", [CP1, W1])
-def test_each_stage_keeps_all_of_the_one_before(node: Node) -> None:
+def test_each_stage_includes_the_previous_one(node: Node) -> None:
     before: set[str] = set()
     for stage in ("absent", "enrolled", "prepared", "etcd", "control-plane", "node"):
         now = set(keys(make_spec(make_cluster(vip=VIP), node, stage=stage, vip_keys=KEYS)))
@@ -64,14 +64,14 @@ def test_each_stage_keeps_all_of_the_one_before(node: Node) -> None:
 
 @pytest.mark.parametrize("node", [CP1, W1])
 @pytest.mark.parametrize("version", ["v1.20.2", "v1.30.0", "v1.36.2", "v1.40.0"])
-def test_keys_are_unique_and_the_list_is_the_same_each_time(node: Node, version: str) -> None:
+def test_resources_are_deterministic_with_unique_keys(node: Node, version: str) -> None:
     spec = make_spec(make_cluster(version, vip=VIP), node, vip_keys=KEYS)
     found = keys(spec)
     assert len(set(found)) == len(found)
     assert resources(spec, FACTS) == resources(spec, FACTS)
 
 
-def test_a_control_plane_stands_still_while_etcd_is_restored_and_the_rest_stays() -> None:
+def test_only_the_control_plane_stops_during_an_etcd_restore() -> None:
     cluster = make_cluster(vip=VIP)
     running, still = make_spec(cluster), make_spec(cluster, etcd=None)
     gone = set(keys(running)) - set(keys(still))
@@ -82,14 +82,14 @@ def test_a_control_plane_stands_still_while_etcd_is_restored_and_the_rest_stays(
     assert keys(make_spec(cluster, etcd=EXISTING)) == keys(running)  # the first host is it with another member, too
 
 
-def test_a_restored_member_s_data_come_before_it_starts() -> None:
+def test_restored_data_is_in_place_before_etcd_starts() -> None:
     restored = msgspec.structs.replace(EXISTING, token="restored-1")
     found = keys(make_spec(etcd=restored))
     assert found.index("etcd-origin") < found.index("etcd-data") < found.index("static-pod etcd")
     assert "etcd-origin" not in keys(make_spec())
 
 
-def test_what_others_need_comes_first() -> None:
+def test_resources_are_in_dependency_order() -> None:
     found = keys(make_spec(make_cluster(vip=VIP), vip_keys=KEYS))
     order = [
         "swap",
@@ -114,7 +114,7 @@ def test_what_others_need_comes_first() -> None:
     assert [key for key in found if key in order] == order
 
 
-def test_a_worker_gets_no_secret_but_the_public_authority() -> None:
+def test_worker_gets_only_the_ca_certificate() -> None:
     found = resources(make_spec(make_cluster(vip=VIP, encryption_at_rest=True), W1, vip_keys=KEYS), FACTS)
     assert names(found, Secret) == ["/etc/kubernetes/pki/ca.crt"]
     assert names(found, CertificateFiles) == names(found, Kubeconfig) == ["kubelet"]
@@ -143,7 +143,7 @@ def test_super_admin_is_on_the_first_host_only() -> None:
     assert ["kubeconfig super-admin.conf" in found for found in (first, later, old)] == [True, False, False]
 
 
-def test_routes_lead_to_every_other_hosts_pods() -> None:
+def test_routes_cover_the_pod_cidrs_of_all_peers() -> None:
     found = resources(make_spec(), FACTS)
     assert [r for r in found if isinstance(r, Route)] == [
         Route("10.244.1.0/24", "10.30.0.12"),
@@ -152,24 +152,24 @@ def test_routes_lead_to_every_other_hosts_pods() -> None:
     assert [r for r in found if isinstance(r, Masquerade)] == [Masquerade(("10.244.0.0/16",), ("10.96.0.0/12",))]
 
 
-def test_only_networks_of_the_addresss_family_are_routed_by_it() -> None:
+def test_pod_cidr_is_routed_only_via_an_address_of_its_family() -> None:
     peer = Node("w9", "10.30.0.29", "worker", ("10.244.9.0/24", "fd00:2:0:9::/64"))
     found = resources(make_spec(peers=(peer,)), FACTS)
     assert names(found, Route) == ["10.244.9.0/24"]
 
 
-def test_no_routes_where_the_pod_network_is_not_ours() -> None:
+def test_no_routes_without_a_routed_pod_network() -> None:
     found = resources(make_spec(make_cluster(pod_network="manifest")), FACTS)
     assert not [r for r in found if isinstance(r, Route | Masquerade)]
 
 
-def test_pods_of_ipv6_need_forwarding_of_ipv6_and_devices_that_have_it() -> None:
+def test_ipv6_pods_enable_ipv6_and_forwarding() -> None:
     needed = {"sysctl net.ipv6.conf.all.forwarding", "sysctl net.ipv6.conf.default.disable_ipv6"}
     assert needed <= set(keys(make_spec(make_cluster(pod_subnets=("10.244.0.0/16", "fd00:2::/56")))))
     assert not needed & set(keys(make_spec()))
 
 
-def test_no_virtual_ip_no_vip_unit() -> None:
+def test_no_vip_unit_without_a_virtual_ip() -> None:
     assert not [key for key in keys(make_spec()) if "vip" in key or "virtual" in key]
 
 
@@ -187,12 +187,12 @@ def test_probes_of_each_stage(node: Node, stage: Stage, components: list[str]) -
     assert [probe.component for probe in probes(make_spec(node=node, stage=stage))] == components
 
 
-def test_only_loopback_is_trusted_without_an_authority() -> None:
+def test_only_loopback_probes_skip_certificate_verification() -> None:
     for probe in probes(make_spec()):
         assert probe.ca is not None or probe.url.split("://")[1].startswith("127.0.0.1:")
 
 
-def test_pods_of_both_families_are_reached_by_an_address_of_each() -> None:
+def test_dual_stack_routes_use_an_address_of_each_family() -> None:
     cluster = make_cluster(pod_subnets=("10.244.0.0/16", "fd00:1::/56"))
     cidrs = ("10.244.1.0/24", "fd00:1:0:1::/64")
     both = Node("cp2", "10.30.0.12", "control-plane", cidrs, second_address="fd00::12")

@@ -1,4 +1,4 @@
-"""What a host makes of a spec that is on its way to another version, step by step."""
+"""The resources of a host at each step of an upgrade."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ FACTS = HostFacts(containerd_version="1.7.24")
 
 
 def node_upgrade(step: UpgradeStep | None, **changes: Any) -> NodeSpec:
-    """cp1 on its way."""
+    """Return the spec of cp1 at an upgrade step."""
     spec = make_spec(make_cluster(OLD), **changes)
     old = tuple(msgspec.structs.replace(a, ref=a.ref.replace("tag", "old"), sha256="a" * 64) for a in spec.artifacts)
     new = tuple(msgspec.structs.replace(a, ref=a.ref.replace("tag", "new"), sha256="b" * 64) for a in spec.artifacts)
@@ -30,7 +30,7 @@ def node_upgrade(step: UpgradeStep | None, **changes: Any) -> NodeSpec:
 
 
 def images(found: tuple[Resource, ...]) -> dict[str, str]:
-    """Static pod's name → its image's tag."""
+    """Return static pod name → image tag."""
     pods = [each for each in found if isinstance(each, StaticPod)]
     return {pod.name: container(pod)["image"].rpartition(":")[2] for pod in pods}
 
@@ -44,28 +44,28 @@ def container(pod: StaticPod) -> dict[str, Any]:
 @pytest.mark.parametrize(
     ("step", "tag", "version"), [(None, "old", OLD), ("artifacts", "old", OLD), ("node", "new", NEW)]
 )
-def test_all_of_a_host_changes_in_one_step(step: UpgradeStep | None, tag: str, version: str) -> None:
+def test_all_components_of_a_host_change_in_one_step(step: UpgradeStep | None, tag: str, version: str) -> None:
     found = resources(node_upgrade(step), FACTS)
     assert [*images(found).values()] == [tag] * 4
     (link,) = (each for each in found if isinstance(each, Link) and each.path.name == "kubelet")
     assert link.target == f"/opt/kubefort/bin/{version}/kubelet"
 
 
-def test_both_versions_lie_ready_while_one_is_on_its_way() -> None:
+def test_both_versions_are_installed_during_an_upgrade() -> None:
     found = resources(node_upgrade("artifacts"), FACTS)
     assert {each.version for each in found if isinstance(each, Binary)} == {OLD, NEW}
     assert {each.artifact.ref.rpartition(":")[2] for each in found if isinstance(each, Image)} == {"old", "new"}
     assert len({each.key for each in found}) == len(found)
 
 
-def test_artifacts_alone_change_nothing_that_runs() -> None:
+def test_artifacts_step_changes_no_running_component() -> None:
     before, after = resources(node_upgrade(None), FACTS), resources(node_upgrade("artifacts"), FACTS)
     assert [each for each in after if not isinstance(each, (Binary, Image))] == [
         each for each in before if not isinstance(each, (Binary, Image))
     ]
 
 
-def test_the_last_step_is_the_new_version_but_for_the_old_artifacts() -> None:
+def test_last_step_equals_the_new_version_plus_the_old_artifacts() -> None:
     spec = node_upgrade("node")
     assert spec.upgrade is not None
     cluster = msgspec.structs.replace(spec.cluster, kubernetes_version=NEW)
@@ -75,7 +75,7 @@ def test_the_last_step_is_the_new_version_but_for_the_old_artifacts() -> None:
     assert all(isinstance(each, (Binary, Image)) for each in last if each not in then)
 
 
-def test_a_workers_kubelet_changes_at_the_last_step_only() -> None:
+def test_worker_kubelet_changes_only_at_the_last_step() -> None:
     def kubelet(step: UpgradeStep) -> list[Resource]:
         found = resources(node_upgrade(step, node=W1, etcd=None), FACTS)
         return [each for each in found if isinstance(each, (Unit, File, Link))]
@@ -84,8 +84,8 @@ def test_a_workers_kubelet_changes_at_the_last_step_only() -> None:
     assert {each.key for each in changed} >= {"unit kubelet.service", "link /usr/local/bin/kubelet"}
 
 
-def happens(before: NodeSpec, after: NodeSpec) -> list[str]:
-    """What stops and what starts, in order."""
+def transitions(before: NodeSpec, after: NodeSpec) -> list[str]:
+    """Return the stops and starts between two specs, in order."""
     old = {each.key: each for each in resources(before, FACTS)}
     found: list[str] = []
     for each in resources(after, FACTS):
@@ -97,31 +97,31 @@ def happens(before: NodeSpec, after: NodeSpec) -> list[str]:
     return [line.replace("static-pod ", "") for line in dict.fromkeys(found) if "containerd" not in line]
 
 
-def test_the_control_plane_stands_still_while_kubelet_changes() -> None:
+def test_control_plane_is_stopped_while_kubelet_changes_minor_version() -> None:
     others = ("kube-apiserver", "kube-controller-manager", "kube-scheduler")
     stops, starts = ([f"{verb} {name}" for name in others] for verb in ("stop", "start"))
     order = [*stops, "stop etcd", "start unit kubelet.service", "start etcd", *starts]
-    assert happens(node_upgrade("artifacts"), node_upgrade("node")) == order
-    assert happens(node_upgrade("node"), node_upgrade("artifacts")) == order
+    assert transitions(node_upgrade("artifacts"), node_upgrade("node")) == order
+    assert transitions(node_upgrade("node"), node_upgrade("artifacts")) == order
 
 
-def test_within_a_minor_etcd_runs_on_and_kubelet_comes_last() -> None:
+def test_patch_upgrade_keeps_etcd_running_and_restarts_kubelet_last() -> None:
     before = node_upgrade(None)
     new = tuple(
         a if a.name in ("etcd", "pause") else msgspec.structs.replace(a, ref=f"{a.ref}2", sha256="b" * 64)
         for a in before.artifacts
     )
-    found = happens(before, msgspec.structs.replace(before, upgrade=Upgrade("v1.35.7", new, "node")))
+    found = transitions(before, msgspec.structs.replace(before, upgrade=Upgrade("v1.35.7", new, "node")))
     first = [f"{verb} kube-{name}" for verb in ("stop", "start") for name in ("controller-manager", "scheduler")]
     assert found == [*first, "start kube-apiserver", "start unit kubelet.service"]
 
 
 @pytest.mark.parametrize("mode", ["static-pod", "systemd", "docker"])
-def test_within_a_minor_only_the_order_is_another(mode: RunMode) -> None:
+def test_patch_upgrade_changes_only_the_order_of_resources(mode: RunMode) -> None:
     settings = dict.fromkeys(CONTROL_PLANE_COMPONENTS, ComponentSettings(mode))
     before = make_spec(make_cluster(OLD, components=settings))
-    programs = [Artifact(kind="binary", name=name, sha256="a" * 64, size=1) for name in CONTROL_PLANE_COMPONENTS]
-    before = msgspec.structs.replace(before, artifacts=(*before.artifacts, *programs))
+    binaries = [Artifact(kind="binary", name=name, sha256="a" * 64, size=1) for name in CONTROL_PLANE_COMPONENTS]
+    before = msgspec.structs.replace(before, artifacts=(*before.artifacts, *binaries))
     new = tuple(msgspec.structs.replace(a, ref=f"{a.ref}2", sha256="b" * 64) for a in before.artifacts)
     ready, changed = (
         resources(msgspec.structs.replace(before, upgrade=Upgrade("v1.35.7", new, step)), FACTS)
@@ -131,15 +131,15 @@ def test_within_a_minor_only_the_order_is_another(mode: RunMode) -> None:
     assert RUN_MODES[mode].key("kube-apiserver") in [each.key for each in changed if each not in ready]
 
 
-def test_an_api_server_never_runs_beside_an_etcd_that_restarts() -> None:
+def test_api_server_is_stopped_while_etcd_restarts() -> None:
     asked = node_upgrade(None, restarts={"etcd": "now"})
-    assert happens(node_upgrade(None), asked) == ["stop kube-apiserver", "start etcd", "start kube-apiserver"]
-    assert happens(node_upgrade(None), node_upgrade(None, restarts={"kubelet": "now"})) == [
+    assert transitions(node_upgrade(None), asked) == ["stop kube-apiserver", "start etcd", "start kube-apiserver"]
+    assert transitions(node_upgrade(None), node_upgrade(None, restarts={"kubelet": "now"})) == [
         "start unit kubelet.service"
     ]
 
 
-def test_docker_has_the_next_image_before_the_turn() -> None:
+def test_docker_image_of_the_new_version_is_loaded_in_advance() -> None:
     cluster = make_cluster(OLD, components={"etcd": ComponentSettings("docker")})
     found = resources(msgspec.structs.replace(node_upgrade("artifacts"), cluster=cluster), FACTS)
     assert [each.artifact.ref.rpartition(":")[2] for each in found if isinstance(each, DockerImage)] == ["old", "new"]

@@ -31,7 +31,7 @@ def test_version(capsys: pytest.CaptureFixture[str]) -> None:
     assert capsys.readouterr().out == f"kubefort-agent {kubefort.__version__}\n"
 
 
-def test_plan_without_a_spec_and_with_one_that_asks_for_nothing(host: Host, capsys: pytest.CaptureFixture[str]) -> None:
+def test_plan_without_a_spec_and_with_an_empty_spec(host: Host, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["--root", str(host.root), "plan"]) == 0
     assert capsys.readouterr().out.count("desired state") == 1
     files.write(host.path("/var/lib/kubefort/spec.json"), encode(SPEC))
@@ -39,28 +39,28 @@ def test_plan_without_a_spec_and_with_one_that_asks_for_nothing(host: Host, caps
     assert capsys.readouterr().out == "No changes.\n"
 
 
-def test_health_is_told_without_a_coordinator(host: Host, capsys: pytest.CaptureFixture[str]) -> None:
+def test_health_works_without_a_coordinator(host: Host, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["--root", str(host.root), "health"]) == 0
     assert capsys.readouterr().out == "[]\n"
     files.write(host.path("/var/lib/kubefort/spec.json"), encode(msgspec.structs.replace(SPEC, stage="node")))
     with socket.socket() as taken:
-        taken.bind(("127.0.0.1", 0))  # bound, but nobody listens
+        taken.bind(("127.0.0.1", 0))  # bound, but not listening
         probe = Probe("kubelet", f"http://127.0.0.1:{taken.getsockname()[1]}/healthz")
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr("kubefort_agent.desired.probes", lambda spec: (probe,) if spec.stage == "node" else ())
             assert main(["--root", str(host.root), "health"]) == 1
-    condition, runtime = decode(capsys.readouterr().out, tuple[Condition, ...], "what it says")
+    condition, runtime = decode(capsys.readouterr().out, tuple[Condition, ...], "the output")
     assert (condition.name, condition.ok) == ("kubelet", False)
-    assert "does not run" in condition.message
+    assert "connection refused" in condition.message
     assert (runtime.name, runtime.ok) == ("containerd", False)
 
 
-def test_a_host_that_has_not_joined_is_told_what_to_do(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_run_before_joining_suggests_kfctl_join(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["--root", str(tmp_path), "run"]) == 1
     assert "kfctl join" in capsys.readouterr().err
 
 
-def test_who_is_not_root_is_told_so(
+def test_permission_error_suggests_sudo(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     def closed(path: Path) -> bytes:
@@ -73,7 +73,7 @@ def test_who_is_not_root_is_told_so(
     assert "`sudo kubefort-agent plan`" in error
 
 
-def test_what_costs_much_memory_is_not_loaded_with_the_service() -> None:
+def test_service_does_not_import_heavy_modules() -> None:
     script = (
         "import sys, kubefort_agent.main, kubefort_agent.desired, kubefort_agent.preflight.registry, "
         "kubefort_agent.service.agent, kubefort.pki.identity\n"

@@ -64,8 +64,8 @@ def packet(kind: int = 0x31, vrid: int = 51, ttl: int = 255, count: int = 1, tai
     ],
 )
 def test_each_packet_reaches_exactly_one_of_the_two_sockets(data: bytes, accepted: bool) -> None:
-    assert run(bpf_filter.program(51, others=False), data) is accepted
-    assert run(bpf_filter.program(51, others=True), data) is not accepted
+    assert run(bpf_filter.build_filter(51, others=False), data) is accepted
+    assert run(bpf_filter.build_filter(51, others=True), data) is not accepted
 
 
 @pytest.mark.parametrize(("kind", "accepted"), [(20, False), (21, True), (16, True)])

@@ -65,7 +65,7 @@ async def test_agent_renews_its_certificate_before_expiry(world: World, tmp_path
     await world.until(lambda: lifetime_remaining(certificate) > 0.99)
     await world.until(lambda: not_converged(coordinator, "w-1") == "" and coordinator.sessions.connected_count == 1)
     assert coordinator.records.require_host("w-1").certificate_not_after > coordinator.clock() + 300 * 86400
-    agent._over.set()
+    agent._stop.set()
     await asyncio.wait_for(running, LONG)
 
 
@@ -77,13 +77,13 @@ async def test_agent_with_expired_certificate_shows_command_and_accepts_a_new_on
     files.write(tmp_path / "var/lib/kubefort/spec.json", document.encode(coordinator.publisher.spec("w-1")))
     agent = Agent(NOTHING, no_checks, tmp_path)
     running = asyncio.create_task(agent.run())
-    assert "this host's identity ended at " in agent._sentence()
-    assert "`kfctl node readmit " in agent._sentence()
+    assert "expired" in agent._status_line()
+    assert "`kfctl node readmit " in agent._status_line()
     await host.enrol(await world.token("worker"))
     host.identity.save(place)
     await world.until(lambda: not_converged(coordinator, "w-1") == "")
-    assert "ended" not in agent._sentence()
-    agent._over.set()
+    assert "expired" not in agent._status_line()
+    agent._stop.set()
     await asyncio.wait_for(running, LONG)
 
 
@@ -100,8 +100,8 @@ async def test_refused_agent_keeps_its_credentials_unless_host_was_reset(world: 
     agent._link._refused = refused
     coordinator.records.delete_host("w-1")
     await within(LONG, was_refused.wait())
-    assert not agent._over.is_set()
-    agent._over.set()
+    assert not agent._stop.is_set()
+    agent._stop.set()
     await asyncio.wait_for(running, LONG)
     assert (tmp_path / "var/lib/kubefort/identity/tls.crt").exists()
     assert (tmp_path / "var/lib/kubefort/spec.json").exists()

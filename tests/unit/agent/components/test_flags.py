@@ -1,4 +1,4 @@
-"""Essential flags by minor; kubeadm's complete output is compared in tests/conformance."""
+"""The essential flags of each minor version. tests/conformance compares the complete output with kubeadm's."""
 
 from __future__ import annotations
 
@@ -26,12 +26,12 @@ def mounts(made: Component) -> dict[str, str]:
     ("name", "flag", "last"),
     [(API, "insecure-port", 21), (MANAGER, "port", 22), (SCHEDULER, "port", 22)],
 )
-def test_flags_that_close_insecure_ports_end_with_the_ports(name: str, flag: str, last: int) -> None:
+def test_insecure_port_flags_are_dropped_with_the_ports(name: str, flag: str, last: int) -> None:
     having = [minor for minor in range(20, 38) if flags(name, make_context(f"v1.{minor}.0")).get(flag) == "0"]
     assert having == list(range(20, last + 1))
 
 
-# field notes of 1.36: each of these makes the program exit.
+# Observed with 1.36: each of these flags makes the binary exit.
 FATAL = {
     API: {"insecure-port", "insecure-bind-address", "kubelet-https", "cloud-provider", "cloud-config", "logtostderr"},
     MANAGER: {"port", "address", "pod-eviction-timeout", "enable-taint-manager"},
@@ -41,7 +41,7 @@ FATAL = {
 
 @pytest.mark.parametrize("name", FATAL)
 @pytest.mark.parametrize("version", ["v1.24.0", "v1.36.2", "v1.37.0", "v1.40.0"])
-def test_no_flag_that_newer_programs_refuse(name: str, version: str) -> None:
+def test_flags_rejected_by_newer_versions_are_not_set(name: str, version: str) -> None:
     assert not set(flags(name, make_context(version))) & FATAL[name]
 
 
@@ -68,31 +68,31 @@ def test_no_flag_that_newer_programs_refuse(name: str, version: str) -> None:
         ),
     ],
 )
-def test_etcds_flags_by_version(version: str, expected: dict[str, str]) -> None:
+def test_etcd_flags_by_version(version: str, expected: dict[str, str]) -> None:
     made = flags("etcd", make_context(version))
     several = ("snapshot-count", "feature-gates")
     assert {f: v for f, v in made.items() if f in several or "corrupt" in f or "progress" in f} == expected
 
 
-def test_the_first_member_begins_a_cluster() -> None:
+def test_first_etcd_member_bootstraps_a_cluster() -> None:
     made = flags("etcd", make_context())
     assert made["initial-cluster"] == "cp1=https://10.30.0.11:2380"
     assert "initial-cluster-state" not in made
 
 
-def test_a_later_member_joins_the_cluster_that_exists() -> None:
+def test_later_etcd_member_joins_the_existing_cluster() -> None:
     made = flags("etcd", Context(make_spec(node=CP2, etcd=EXISTING), HostFacts()))
     assert made["name"] == "cp2"
     assert made["initial-cluster"] == "cp1=https://10.30.0.11:2380,cp2=https://10.30.0.12:2380"
     assert made["initial-cluster-state"] == "existing"
 
 
-def test_a_control_plane_host_without_membership_is_refused() -> None:
-    with pytest.raises(InvalidInput, match="cp1 says nothing about its etcd member"):
+def test_control_plane_spec_without_etcd_membership_is_rejected() -> None:
+    with pytest.raises(InvalidInput, match=r"cp1 .* etcd member"):
         component("etcd", Context(make_spec(etcd=None), HostFacts()))
 
 
-def test_a_bundle_without_the_image_is_refused() -> None:
+def test_bundle_without_the_image_is_rejected() -> None:
     with pytest.raises(InvalidInput, match="no image kube-scheduler"):
         component(SCHEDULER, Context(make_spec(artifacts=()), HostFacts()))
 
@@ -107,7 +107,7 @@ def test_ipv6_addresses_are_in_brackets() -> None:
     assert flags(API, context)["advertise-address"] == "fd00::11"
 
 
-def test_two_families_of_subnets() -> None:
+def test_dual_stack_subnets() -> None:
     context = make_context(
         service_subnets=("10.96.0.0/12", "fd00:1::/108"), pod_subnets=("10.244.0.0/16", "fd00:2::/56")
     )
@@ -116,7 +116,7 @@ def test_two_families_of_subnets() -> None:
 
 
 @pytest.mark.parametrize(("network", "allocates"), [("routed", "false"), ("manifest", "true")])
-def test_who_gives_nodes_their_pod_cidrs(network: str, allocates: str) -> None:
+def test_pod_cidr_allocation_depends_on_the_pod_network(network: str, allocates: str) -> None:
     assert flags(MANAGER, make_context(pod_network=network))["allocate-node-cidrs"] == allocates
 
 
@@ -135,12 +135,12 @@ def test_encryption_at_rest() -> None:
         ("unknown", {"ca-certs"}),
     ],
 )
-def test_the_hosts_authorities_by_distribution(family: str, names: set[str]) -> None:
+def test_host_ca_mounts_by_distribution(family: str, names: set[str]) -> None:
     made = component(API, make_context(facts=HostFacts(os_family=family)))
     assert set(mounts(made)) == names | {"k8s-certs"}
 
 
-def test_what_the_operator_adds_and_overrides() -> None:
+def test_operator_settings_add_and_override() -> None:
     settings = ComponentSettings(
         extra_args={"event-ttl": "2h", "allow-privileged": "false"},
         extra_volumes=(Volume("audit", "/var/log/audit", "/audit", read_only=False),),
@@ -155,7 +155,7 @@ def test_what_the_operator_adds_and_overrides() -> None:
     assert made.patch == {"spec": {"dnsPolicy": "Default"}}
 
 
-def test_settings_of_one_component_leave_the_others_alone() -> None:
+def test_settings_of_one_component_do_not_affect_others() -> None:
     settings = {API: ComponentSettings(extra_args={"v": "4"})}
     assert "v" not in flags(SCHEDULER, make_context(components=settings))
     assert make_cluster(components=settings) != make_cluster()

@@ -46,7 +46,7 @@ def test_flags_by_version(version: str, runtime: set[str]) -> None:
 
 
 @pytest.mark.parametrize("version", ["v1.27.0", "v1.35.6", "v1.36.2", "v1.39.0"])
-def test_no_flag_that_newer_kubelets_refuse(version: str) -> None:
+def test_flags_rejected_by_newer_kubelets_are_not_set(version: str) -> None:
     gone = {"container-runtime", "network-plugin"}
     gone |= {"pod-infra-container-image"} if version > "v1.35" else set()
     assert not set(flags(make_context(version))) & gone
@@ -65,11 +65,11 @@ def test_no_flag_that_newer_kubelets_refuse(version: str) -> None:
         ),
     ],
 )
-def test_a_node_has_its_taints_from_its_first_moment(node: Node, version: str, taints: str | None) -> None:
+def test_node_registers_with_its_taints(node: Node, version: str, taints: str | None) -> None:
     assert flags(make_context(version, node)).get("register-with-taints") == taints
 
 
-def test_what_kubelet_believes_and_whom() -> None:
+def test_authentication_authorization_and_dns_settings() -> None:
     made: Any = configuration(make_context())
     assert made["authentication"]["anonymous"] == {"enabled": False}
     assert made["authentication"]["x509"] == {"clientCAFile": "/etc/kubernetes/pki/ca.crt"}
@@ -82,7 +82,7 @@ def test_what_kubelet_believes_and_whom() -> None:
 @pytest.mark.parametrize(
     ("version", "cgroup", "expected"), [("v1.30.0", 1, None), ("v1.31.0", 1, False), ("v1.36.2", 2, None)]
 )
-def test_cgroup_v1_is_not_refused_where_the_host_has_it(version: str, cgroup: int, expected: bool | None) -> None:
+def test_cgroup_v1_is_allowed_on_a_cgroup_v1_host(version: str, cgroup: int, expected: bool | None) -> None:
     facts = HostFacts(cgroup_version=cgroup, cgroup_driver="cgroupfs")
     made = configuration(make_context(version, facts=facts))
     assert made.get("failCgroupV1") is expected
@@ -90,20 +90,20 @@ def test_cgroup_v1_is_not_refused_where_the_host_has_it(version: str, cgroup: in
 
 
 @pytest.mark.parametrize(("version", "where"), [("v1.33.0", FLAGS), ("v1.34.0", CONFIG)])
-def test_where_the_runtimes_endpoint_stands(version: str, where: Path) -> None:
+def test_runtime_endpoint_is_a_flag_or_a_setting_by_version(version: str, where: Path) -> None:
     made = files(make_context(version))
     assert {path for path in (CONFIG, FLAGS) if "unix:///run/containerd/containerd.sock" in made[path]} == {where}
     assert (INSTANCE in made) == (where == CONFIG)
 
 
-def test_a_host_with_only_loopback_name_servers_gets_a_file_of_its_own() -> None:
+def test_host_with_only_loopback_resolvers_gets_a_generated_resolv_conf() -> None:
     made = files(make_context(node=W1, facts=HostFacts(resolv_conf="")))
     path = yaml.safe_load(made[CONFIG])["resolvConf"]
     servers = [line.split()[1] for line in made[Path(path)].splitlines() if line.startswith("nameserver")]
     assert servers == ["10.30.0.21"]
 
 
-def test_the_hosts_own_file_is_used_where_it_serves() -> None:
+def test_usable_host_resolv_conf_is_used() -> None:
     resolved = "/run/systemd/resolve/resolv.conf"
     made = files(make_context(facts=HostFacts(resolv_conf=resolved)))
     assert yaml.safe_load(made[CONFIG])["resolvConf"] == resolved
@@ -118,7 +118,7 @@ def test_the_hosts_own_file_is_used_where_it_serves() -> None:
         (W1, "", "https://10.30.0.11:6443"),
     ],
 )
-def test_whom_kubelet_talks_to(node: Node, endpoint: str, server: str) -> None:
+def test_kubeconfig_server_by_role_and_stage(node: Node, endpoint: str, server: str) -> None:
     (made,) = (r for r in kubelet(make_context(node=node, endpoint=endpoint)) if isinstance(r, Kubeconfig))
     assert made.server == server
     assert str(made.path) == "/etc/kubernetes/kubelet.conf"
@@ -134,21 +134,21 @@ def test_whom_kubelet_talks_to(node: Node, endpoint: str, server: str) -> None:
         Context(make_spec(artifacts=()), HostFacts()),
     ],
 )
-def test_kubelet_is_restarted_when_what_it_reads_changes(changed: Context) -> None:
+def test_kubelet_restarts_if_its_configuration_changes(changed: Context) -> None:
     assert unit(changed).restart_on != unit(make_context()).restart_on
     assert unit(make_context()) == unit(make_context())
 
 
-def test_a_worker_whose_endpoint_moves_restarts_kubelet() -> None:
+def test_worker_kubelet_restarts_if_the_endpoint_changes() -> None:
     before, after = (unit(make_context(node=W1, endpoint=e)) for e in ("10.30.0.100:6443", "10.30.0.101:6443"))
     assert before.restart_on != after.restart_on
 
 
-def test_the_unit_waits_for_no_network_at_boot() -> None:
+def test_unit_does_not_wait_for_network_online() -> None:
     assert "network-online" not in unit(make_context()).content
 
 
-def test_the_unit_reads_kubeadms_files_and_runs_our_kubelet() -> None:
+def test_unit_reads_kubeadm_files_and_runs_the_bundled_kubelet() -> None:
     text = unit(make_context()).content
     assert "EnvironmentFile=-/var/lib/kubelet/kubeadm-flags.env\n" in text
     assert "EnvironmentFile=-/etc/default/kubelet\n" in text
@@ -158,7 +158,7 @@ def test_the_unit_reads_kubeadms_files_and_runs_our_kubelet() -> None:
     assert "EnvironmentFile=-/etc/sysconfig/kubelet\n" in red
 
 
-def test_an_operators_settings() -> None:
+def test_operator_settings_are_applied() -> None:
     settings = ComponentSettings(extra_args={"v": "2"}, patch={"maxPods": 50, "authentication": {"webhook": None}})
     context = Context(make_spec(make_cluster(components={"kubelet": settings})), HostFacts())
     made: Any = configuration(context)
@@ -167,14 +167,14 @@ def test_an_operators_settings() -> None:
     assert "--v=2" in files(context)[FLAGS]
 
 
-def test_quotes_in_an_operators_flag_reach_kubelet() -> None:
+def test_quotes_in_extra_args_reach_kubelet() -> None:
     settings = ComponentSettings(extra_args={"node-labels": 'a="b"'})
     text = files(Context(make_spec(make_cluster(components={"kubelet": settings})), HostFacts()))[FLAGS]
     (variable,) = shlex.split(text)
     assert '--node-labels=a="b"' in variable.split()
 
 
-def test_kubeadms_drop_in_is_hidden_by_an_empty_file() -> None:
+def test_kubeadm_drop_in_is_masked_by_an_empty_file() -> None:
     made = {r.path: r for r in kubelet(make_context()) if isinstance(r, File)}
     drop_in = made[Path("/etc/systemd/system/kubelet.service.d/10-kubeadm.conf")]
     assert (drop_in.content, drop_in.unit) == (b"", "kubelet.service")

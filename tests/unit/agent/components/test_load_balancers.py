@@ -1,4 +1,4 @@
-"""What a spec with a load balancer makes of a host."""
+"""The resources of a host whose spec has a load balancer."""
 
 from __future__ import annotations
 
@@ -21,17 +21,23 @@ from tests.support.agent.specs import CP1, W1, make_cluster, make_spec
 
 FACTS = HostFacts(containerd_version="1.7.24")
 SERVERS = ("10.30.0.11", "10.30.0.12")
-PROGRAMS: tuple[BalancerKind, ...] = ("haproxy", "nginx")
+KINDS: tuple[BalancerKind, ...] = ("haproxy", "nginx")
 MODES: tuple[RunMode, ...] = ("static-pod", "systemd", "docker")
 
 
 def spec(
-    program: BalancerKind = "haproxy", mode: RunMode = "static-pod", node: Node = CP1, kind: str = "", **changes: Any
+    balancer_kind: BalancerKind = "haproxy",
+    mode: RunMode = "static-pod",
+    node: Node = CP1,
+    kind: str = "",
+    **changes: Any,
 ) -> NodeSpec:
-    settings = {program: ComponentSettings(run_mode=mode)}
-    made = make_spec(make_cluster(load_balancer=kind or program, components=settings), node, **changes)
-    images = tuple(Artifact("image", name, "4" * 64, 1, f"docker.io/library/{name}:1") for name in PROGRAMS)
-    balancer = Balancer(program, 8443, SERVERS) if node == CP1 else Balancer(program, 6443, SERVERS, "127.0.0.1")
+    settings = {balancer_kind: ComponentSettings(run_mode=mode)}
+    made = make_spec(make_cluster(load_balancer=kind or balancer_kind, components=settings), node, **changes)
+    images = tuple(Artifact("image", name, "4" * 64, 1, f"docker.io/library/{name}:1") for name in KINDS)
+    balancer = (
+        Balancer(balancer_kind, 8443, SERVERS) if node == CP1 else Balancer(balancer_kind, 6443, SERVERS, "127.0.0.1")
+    )
     return msgspec.structs.replace(made, artifacts=(*made.artifacts, *images), balancer=balancer)
 
 
@@ -43,14 +49,16 @@ def balancing(made: NodeSpec) -> tuple[Resource, ...]:
 
 @pytest.mark.parametrize("node", [CP1, W1], ids=lambda node: node.name)
 @pytest.mark.parametrize("mode", MODES)
-@pytest.mark.parametrize("program", PROGRAMS)
-def test_one_comes_in_the_place_of_every_other(program: BalancerKind, mode: RunMode, node: Node) -> None:
-    found = resources(spec(program, mode, node), FACTS)
+@pytest.mark.parametrize("balancer_kind", KINDS)
+def test_balancer_replaces_all_other_balancers_and_run_modes(
+    balancer_kind: BalancerKind, mode: RunMode, node: Node
+) -> None:
+    found = resources(spec(balancer_kind, mode, node), FACTS)
     keys = [resource.key for resource in found]
     assert len(set(keys)) == len(keys)
     forms = {"static-pod": "static-pod {}", "systemd": "unit kubefort-{}.service", "docker": "container kubefort-{}"}
-    ways = {(name, way): form.format(name) for name in PROGRAMS for way, form in forms.items()}
-    mine = ways.pop((program, mode))
+    ways = {(name, way): form.format(name) for name in KINDS for way, form in forms.items()}
+    mine = ways.pop((balancer_kind, mode))
     runner = next(resource for resource in found if resource.key == mine)
     assert isinstance(runner, StaticPod | Unit | Container)
     assert set(runner.replaces) == {*ways.values()}
@@ -61,22 +69,22 @@ def test_one_comes_in_the_place_of_every_other(program: BalancerKind, mode: RunM
     assert all(server.encode() in settings.content for server in SERVERS)
 
 
-@pytest.mark.parametrize("program", PROGRAMS)
-def test_it_runs_without_privileges(program: BalancerKind) -> None:
-    pod = balancing(spec(program))[-1]
-    container = balancing(spec(program, "docker"))[-1]
+@pytest.mark.parametrize("balancer_kind", KINDS)
+def test_balancer_runs_unprivileged(balancer_kind: BalancerKind) -> None:
+    pod = balancing(spec(balancer_kind))[-1]
+    container = balancing(spec(balancer_kind, "docker"))[-1]
     assert isinstance(pod, StaticPod)
     assert b"runAsUser: 65534" in pod.manifest
     assert isinstance(container, Container)
     assert container.user == "65534"
-    _, package, unit = balancing(spec(program, "systemd"))
-    assert package == RequiredBinary(f"/usr/sbin/{program}", program)
+    _, package, unit = balancing(spec(balancer_kind, "systemd"))
+    assert package == RequiredBinary(f"/usr/sbin/{balancer_kind}", balancer_kind)
     assert isinstance(unit, Unit)
     assert "DynamicUser=yes\n" in unit.content
-    assert f"ExecStart=/usr/sbin/{program} " in unit.content
+    assert f"ExecStart=/usr/sbin/{balancer_kind} " in unit.content
 
 
-def test_other_settings_do_not_make_another_process() -> None:
+def test_configuration_change_does_not_restart_the_balancer() -> None:
     before = spec()
     assert before.balancer is not None
     after = msgspec.structs.replace(before, balancer=msgspec.structs.replace(before.balancer, servers=SERVERS[:1]))
@@ -85,7 +93,7 @@ def test_other_settings_do_not_make_another_process() -> None:
     assert runs == still
 
 
-def test_a_bundle_without_its_image_is_named() -> None:
+def test_missing_balancer_image_is_reported_with_a_hint() -> None:
     made = spec()
     lacking = msgspec.structs.replace(made, artifacts=tuple(a for a in made.artifacts if a.name != "haproxy"))
     with pytest.raises(InvalidInput, match="has no image haproxy") as caught:
@@ -104,14 +112,14 @@ def test_a_bundle_without_its_image_is_named() -> None:
         ("local", "https://10.30.0.11:6443", "https://127.0.0.1:6443"),
     ],
 )
-def test_whom_kubelet_asks(kind: LoadBalancer, control_plane: str, worker: str) -> None:
+def test_kubelet_api_server_by_load_balancer(kind: LoadBalancer, control_plane: str, worker: str) -> None:
     port = 8443 if kind == "haproxy" else 6443
     cluster = make_cluster(load_balancer=kind, endpoint=f"10.30.0.100:{port}")
     assert api_server(Context(make_spec(cluster, CP1), FACTS)) == control_plane
     assert api_server(Context(make_spec(cluster, W1), FACTS)) == worker
 
 
-def test_the_virtual_ip_goes_by_what_clients_use() -> None:
+def test_vip_health_check_follows_the_client_path() -> None:
     used, starting = spec(), spec(kind="none")
     assert vip_health(used).url == "https://10.30.0.11:8443/readyz"
     assert vip_health(used).server_name == "kubernetes"
@@ -119,5 +127,5 @@ def test_the_virtual_ip_goes_by_what_clients_use() -> None:
 
 
 @pytest.mark.parametrize(("stage", "asked"), [("etcd", False), ("control-plane", True), ("node", True)])
-def test_its_health_is_asked_for_once_it_runs(stage: Any, asked: bool) -> None:
+def test_balancer_is_probed_from_the_stage_at_which_it_runs(stage: Any, asked: bool) -> None:
     assert ("haproxy" in [probe.component for probe in probes(spec(stage=stage))]) == asked

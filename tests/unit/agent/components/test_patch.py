@@ -40,7 +40,7 @@ DOCUMENTS = st.dictionaries(st.text(max_size=2), VALUES, max_size=4)
 
 
 @given(DOCUMENTS, DOCUMENTS)
-def test_a_patch_applied_twice_changes_nothing_more(document: dict[str, Any], patch: dict[str, Any]) -> None:
+def test_patch_is_idempotent(document: dict[str, Any], patch: dict[str, Any]) -> None:
     once = merge(document, patch)
     assert merge(once, patch) == once
 

@@ -48,14 +48,14 @@ def test_containerd_2(version: str, cni: dict[str, Any]) -> None:
 
 @pytest.mark.parametrize("version", ["1.7.24", "2.1.0"])
 @pytest.mark.parametrize("restricted", [True, False])
-def test_a_host_that_cannot_lower_oom_scores(version: str, restricted: bool) -> None:
+def test_oom_score_is_restricted_if_the_host_cannot_lower_it(version: str, restricted: bool) -> None:
     made = config(containerd_version=version, oom_restricted=restricted)
     plugins = made["plugins"]
     cri = plugins.get("io.containerd.grpc.v1.cri") or plugins["io.containerd.cri.v1.runtime"]
     assert cri["restrict_oom_score_adj"] is restricted
 
 
-def test_the_cri_plugin_is_never_disabled_and_settings_of_others_are_read() -> None:
+def test_cri_plugin_stays_enabled_and_drop_ins_are_imported() -> None:
     made = config(containerd_version="1.7.24")
     assert "disabled_plugins" not in made
     assert made["imports"] == ["/etc/containerd/conf.d/*.toml"]
@@ -64,7 +64,7 @@ def test_the_cri_plugin_is_never_disabled_and_settings_of_others_are_read() -> N
 @pytest.mark.parametrize(
     ("version", "plugin"), [("1.7.24", "io.containerd.grpc.v1.cri"), ("2.1.0", "io.containerd.cri.v1.images")]
 )
-def test_registries_are_an_operators_to_set_where_containerd_documents_it(version: str, plugin: str) -> None:
+def test_registry_configuration_uses_the_documented_directory(version: str, plugin: str) -> None:
     made = config(containerd_version=version)
     assert made["plugins"][plugin]["registry"] == {"config_path": "/etc/containerd/certs.d"}
 
@@ -84,12 +84,12 @@ def test_containerd_is_restarted_when_its_configuration_changes() -> None:
     assert units[0].restart_on != units[1].restart_on
 
 
-def test_a_bundle_without_pause_is_refused() -> None:
+def test_bundle_without_pause_image_is_rejected() -> None:
     with pytest.raises(InvalidInput, match="no image pause"):
         containerd_config(Context(make_spec(artifacts=()), HostFacts()))
 
 
-def test_pods_get_addresses_of_the_hosts_cidrs() -> None:
+def test_pod_addresses_come_from_the_host_cidrs() -> None:
     node = Node("cp1", "10.30.0.11", "control-plane", ("10.244.3.0/24", "fd00:2:0:3::/64"))
     made = json.loads(cni_config(make_context(node=node)))
     bridge, portmap = made["plugins"]
@@ -99,13 +99,13 @@ def test_pods_get_addresses_of_the_hosts_cidrs() -> None:
     assert portmap["capabilities"] == {"portMappings": True}
 
 
-def test_the_pod_network_is_left_alone_where_it_is_not_ours() -> None:
+def test_no_cni_configuration_without_a_routed_network_and_pod_cidrs() -> None:
     assert [r.path.name for r in pod_network(make_context()) if isinstance(r, File)] == ["10-kubefort.conflist"]
     assert pod_network(make_context(pod_network="manifest")) == ()
     assert pod_network(make_context(node=Node("cp1", "10.30.0.11", "control-plane"))) == ()
 
 
-def test_plugins_that_a_manifest_brings_are_found_where_the_distribution_has_its_own() -> None:
+def test_manifest_plugin_directory_links_to_the_distribution_directory() -> None:
     facts = HostFacts(cni_bin_dir="/usr/lib/cni")
     assert pod_network(make_context(facts=facts, pod_network="manifest")) == (
         Link(Path("/opt/cni/bin"), "/usr/lib/cni"),

@@ -1,4 +1,4 @@
-"""The installer of a trial, run by a real shell with package managers that only note what they are asked."""
+"""The self-upgrade installer, run by a real shell with fake package managers that record their arguments."""
 
 from __future__ import annotations
 
@@ -20,16 +20,16 @@ HAS = ("kubefort-common", "kubefort-agent")
 @pytest.mark.parametrize(
     ("state", "fault", "installs", "why"),
     [
-        ("", "", ["new", "former"], "did not agree within 0 s"),
+        ("", "", ["new", "former"], "confirm within 0 s"),
         ("", "fails", ["new", "former"], "could not be installed"),
-        ("", "missing", [], "was not given"),
-        ("installing", "", ["new", "former"], "did not agree"),
-        ("installed", "", ["former"], "did not agree"),
+        ("", "missing", [], "not provided"),
+        ("installing", "", ["new", "former"], "confirm"),
+        ("installed", "", ["former"], "confirm"),
         ("returning for a reason", "", ["former"], "for a reason"),
         ("returned for a reason", "", [], "for a reason"),
     ],
 )
-async def test_from_wherever_it_was_it_goes_back_when_nobody_stops_it(
+async def test_installer_rolls_back_from_every_state_unless_stopped(
     host: Host, binaries: FakeBinaries, kind: str, state: str, fault: str, installs: list[str], why: str
 ) -> None:
     result = f"sys.exit({fault == 'fails'} and argv[-1].startswith('new'))"
@@ -49,6 +49,6 @@ async def test_from_wherever_it_was_it_goes_back_when_nobody_stops_it(
     calls = [call for call in (*binaries.calls("dpkg"), *binaries.calls("rpm")) if "--query" not in call]
     found = [[word for word in call if not word.startswith("-")] for call in calls]
     assert found == [[f"{directory}/{name}{ending}" for name in HAS] for directory in installs]
-    (told,) = await Installed(Path("/state")).diff(host)
-    assert why in told
+    (line,) = await Installed(Path("/state")).diff(host)
+    assert why in line
     assert Installed(Path("/state")).diff_reason(host) == reasons.SELF_UPGRADE_ROLLED_BACK

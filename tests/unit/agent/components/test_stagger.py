@@ -1,4 +1,4 @@
-"""No two control-plane hosts start etcd at the same moment of their boot."""
+"""Control-plane hosts start etcd at different times after boot."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from kubefort_agent.resources import File
 from tests.support.agent.specs import make_cluster, make_spec
 
 
-def test_each_waits_longer_than_the_next_and_workers_do_not_count() -> None:
+def test_each_control_plane_host_waits_longer_than_the_next() -> None:
     nodes = [Node("a", "10.0.0.9", "worker"), *(Node(f"cp{n}", f"10.0.0.{n}", "control-plane") for n in (1, 2, 3))]
     pauses = []
     for node in nodes[1:]:

@@ -34,17 +34,17 @@ def root(tmp_path: Path) -> Path:
 @pytest.mark.parametrize(
     ("address", "interface"), [("10.30.0.11", "eth0"), ("10.9.9.9", "bond7"), ("fd00::11", "eth6")]
 )
-def test_the_interface_is_the_one_whose_network_holds_the_address(root: Path, address: str, interface: str) -> None:
+def test_interface_is_chosen_by_the_network_of_the_address(root: Path, address: str, interface: str) -> None:
     assert interface_of(address, root) == interface
 
 
 @pytest.mark.parametrize("address", ["192.0.2.1", "fd00::12"])
-def test_an_address_that_is_nowhere_has_no_interface(root: Path, address: str) -> None:
+def test_address_outside_all_networks_has_no_interface(root: Path, address: str) -> None:
     with pytest.raises(Unavailable, match="no interface of this host"):
         interface_of(address, root)
 
 
-def test_the_file_of_each_host() -> None:
+def test_configuration_of_each_host() -> None:
     cluster = make_cluster(vip=VirtualIP("10.30.0.100", vrid=7, interval_ms=200))
     made = [
         vip_file(make_spec(cluster, node), VirtualIP("10.30.0.100", vrid=7, interval_ms=200), "eth0", {})
@@ -65,13 +65,13 @@ def test_multicast_has_no_peers_and_a_prefix_is_kept() -> None:
     assert (made.peers, made.addresses) == ((), ("10.30.0.100/24",))
 
 
-def test_adverts_are_signed_with_the_last_key_and_all_are_accepted() -> None:
+def test_advertisements_are_signed_with_the_last_key_and_all_keys_are_accepted() -> None:
     made = vip_file(make_spec(vip_keys=KEYS), VIP, "eth0", {2: "bb" * 32, 1: "aa" * 32})
     assert (made.auth.mode, made.auth.send_key_id) == ("enforce", 2)
     assert [key.id for key in made.auth.keys] == [1, 2]
 
 
-def test_the_host_that_shall_hold_the_address_is_the_first_and_preempts() -> None:
+def test_preferred_holder_has_the_highest_priority_and_preempts() -> None:
     made = [vip_file(make_spec(node=node, vip_holder="cp2"), VIP, "eth0", {}) for node in (CP1, CP2)]
     assert [(file.priority, file.preempt) for file in made] == [(253, False), (254, True)]
     usual = [vip_file(make_spec(node=node), VIP, "eth0", {}) for node in (CP1, CP2)]
@@ -87,16 +87,16 @@ def test_the_host_that_shall_hold_the_address_is_the_first_and_preempts() -> Non
         ({"vip_send_key": 2}, "enforce", 2),
     ],
 )
-def test_authentication_is_what_the_spec_says(changes: dict[str, Any], mode: str, sent: int | None) -> None:
+def test_authentication_follows_the_spec(changes: dict[str, Any], mode: str, sent: int | None) -> None:
     made = vip_file(make_spec(vip_keys=KEYS, **changes), VIP, "eth0", {1: "aa" * 32, 2: "bb" * 32})
     assert (made.auth.mode, made.auth.send_key_id, len(made.auth.keys)) == (mode, sent, 2)
 
 
-def test_without_keys_adverts_are_not_signed() -> None:
+def test_advertisements_are_unsigned_without_keys() -> None:
     assert vip_file(make_spec(), VIP, "eth0", {}).auth.mode == "off"
 
 
-async def test_the_file_is_made_of_kept_secrets_and_then_in_sync(root: Path) -> None:
+async def test_file_is_written_from_cached_secrets(root: Path) -> None:
     secrets = root / "var/lib/kubefort/secrets"
     secrets.mkdir(parents=True)
     for number in (1, 2):
@@ -113,7 +113,7 @@ async def test_the_file_is_made_of_kept_secrets_and_then_in_sync(root: Path) -> 
     assert [key.secret for key in made.auth.keys] == ["01" * 32, "02" * 32]
 
 
-async def test_a_difference_never_shows_the_keys(root: Path) -> None:
+async def test_diff_never_shows_the_keys(root: Path) -> None:
     secrets = root / "var/lib/kubefort/secrets"
     secrets.mkdir(parents=True)
     (secrets / "vip-key-1").write_bytes(b"\x01" * 32)
@@ -124,7 +124,7 @@ async def test_a_difference_never_shows_the_keys(root: Path) -> None:
     assert await resource.diff(host) == ("/etc/kubefort/vip.json: content differs",)
 
 
-async def test_a_secret_that_is_not_there_yet_is_a_difference(root: Path) -> None:
+async def test_missing_secret_is_a_diff(root: Path) -> None:
     resource = VipConfig(make_spec(make_cluster(vip=VIP), vip_keys=KEYS[:1]), VIP)
     (line,) = await resource.diff(Host(root=root))
     assert "vip-key-1 is missing" in line

@@ -171,7 +171,7 @@ async def test_a_probe_of_nobody_says_so() -> None:
         (condition,) = await prober.check([Probe("thing", f"http://127.0.0.1:{taken.getsockname()[1]}/healthz")])
         prober.close()
     assert not condition.ok
-    assert condition.message.startswith("it does not run (nobody listens at http://127.0.0.1:")
+    assert "connection refused at http://127.0.0.1:" in condition.message
 
 
 async def test_a_full_disk_is_told_apart_from_other_reasons(

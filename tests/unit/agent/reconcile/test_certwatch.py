@@ -1,4 +1,4 @@
-"""What an agent says of its host's certificates: those in files, and those that are really served."""
+"""The agent's report of its host's certificates, both on disk and served."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def leaf(ca: CertificateAuthority) -> str:
 
 
 class Server:
-    """Serves one certificate after the other."""
+    """A TLS server whose certificate can be replaced."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
@@ -57,7 +57,7 @@ class Server:
                 continue
 
     def close(self) -> None:
-        self._listening.shutdown(socket.SHUT_RDWR)  # a thread that accepts would go on otherwise
+        self._listening.shutdown(socket.SHUT_RDWR)  # unblocks the thread in accept()
         self._listening.close()
 
 
@@ -89,7 +89,9 @@ def states(report: Report) -> dict[str, CertificateState]:
     return {state.name: state for state in report.status().certificates}
 
 
-async def test_a_new_file_is_told_apart_from_what_is_still_served(host: Host, report: Report, server: Server) -> None:
+async def test_new_file_is_distinguished_from_the_served_certificate(
+    host: Host, report: Report, server: Server
+) -> None:
     watch, old, new = CertificateWatch(host, report, lambda: SPEC), leaf(OLD), leaf(NEW)
     server.show(old)
     put(host, old)
@@ -110,7 +112,7 @@ async def test_a_new_file_is_told_apart_from_what_is_still_served(host: Host, re
     assert states(report)["apiserver"].served == "nothing"
 
 
-async def test_a_damaged_file_hides_no_other_and_a_host_that_left_has_none(host: Host, report: Report) -> None:
+async def test_corrupt_file_hides_no_other_and_a_reset_host_reports_none(host: Host, report: Report) -> None:
     watch = CertificateWatch(host, report, lambda: SPEC)
     host.path("/etc/kubernetes/admin.conf").write_text("users: [")
     put(host, "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n")

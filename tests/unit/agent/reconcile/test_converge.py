@@ -29,7 +29,7 @@ def pending_reasons(report: Report) -> list[tuple[str, str]]:
     return [(each.resource, each.reason) for each in report.status().pending]
 
 
-async def test_a_spec_is_brought_about_and_a_second_pass_changes_nothing(host: Host) -> None:
+async def test_spec_is_applied_and_a_second_pass_changes_nothing(host: Host) -> None:
     life = Life(host, Wanted(file("a"), file("b")))
     assert await life.cycle(SPEC)
     assert life.report.status().converged
@@ -40,7 +40,7 @@ async def test_a_spec_is_brought_about_and_a_second_pass_changes_nothing(host: H
     assert life.events() == []
 
 
-async def test_drift_is_put_back_and_told_with_the_diff(host: Host) -> None:
+async def test_drift_is_repaired_and_reported_with_its_diff(host: Host) -> None:
     life = Life(host, Wanted(file("a")))
     await life.cycle(SPEC)
     host.path("/etc/a").write_text("theirs")
@@ -53,7 +53,7 @@ async def test_drift_is_put_back_and_told_with_the_diff(host: Host) -> None:
 
 @dataclass(frozen=True)
 class Copy(Resource):
-    """Of /etc/a: looked at once an hour."""
+    """A copy of /etc/a that is checked once an hour."""
 
     check_interval_s: ClassVar[float] = 3600.0
 
@@ -73,7 +73,7 @@ class Copy(Resource):
         return ()
 
 
-async def test_what_depends_on_a_change_follows_at_once_and_is_no_drift(host: Host) -> None:
+async def test_dependent_resource_is_updated_at_once_and_is_not_drift(host: Host) -> None:
     life = Life(host, Wanted(file("a"), Copy()))
     await life.cycle(SPEC)
     life.report.events.clear()
@@ -83,7 +83,7 @@ async def test_what_depends_on_a_change_follows_at_once_and_is_no_drift(host: Ho
     assert life.events() == ["Applied", "Applied"]
 
 
-async def test_what_is_not_wanted_any_more_goes_and_what_others_made_stays(host: Host) -> None:
+async def test_unwanted_resources_are_removed_and_existing_files_restored(host: Host) -> None:
     host.path("/etc/theirs").write_text("theirs")
     life = Life(host, Wanted(file("a"), file("theirs")))
     await life.cycle(SPEC)
@@ -94,7 +94,7 @@ async def test_what_is_not_wanted_any_more_goes_and_what_others_made_stays(host:
     assert host.path("/etc/theirs").read_text() == "theirs"
 
 
-async def test_the_pass_ends_at_the_first_error(host: Host) -> None:
+async def test_pass_stops_at_the_first_error(host: Host) -> None:
     life = Life(host, Wanted(file("a"), Broken(), file("b")))
     assert not await life.cycle(SPEC)
     assert host.path("/etc/a").exists()
@@ -102,14 +102,14 @@ async def test_the_pass_ends_at_the_first_error(host: Host) -> None:
     status = life.report.status()
     assert not status.converged
     assert status.pending == (
-        Pending("broken", reasons.RECONCILE_FAILED, "broken: it cannot be mended"),
+        Pending("broken", reasons.RECONCILE_FAILED, "broken: it cannot be repaired"),
         Pending("broken", reasons.OUT_OF_SYNC, "broken: is broken"),
     )
     assert await life.cycle() is False
     assert life.events().count("Failed") == 1
 
 
-async def test_after_a_kill_the_spec_is_brought_about_from_disk_and_removal_still_works(host: Host) -> None:
+async def test_restarted_agent_applies_the_stored_spec_and_removes_old_resources(host: Host) -> None:
     life = Life(host, Wanted(file("a"), Broken()))
     await life.cycle(SPEC)
     life.wanted.list = (file("c"),)
@@ -127,7 +127,7 @@ async def test_undo_is_on_disk_before_anything_is_applied(host: Host) -> None:
     assert "file /etc/a" in again
 
 
-async def test_enrolled_runs_preflight_until_no_error_is_left_and_changes_nothing(host: Host) -> None:
+async def test_enrolled_stage_repeats_preflight_until_it_passes_and_changes_nothing(host: Host) -> None:
     life = Life(host, Wanted(file("a")))
     life.checks = (Check("NumCPU", "error", "1 processor"),)
     assert await life.cycle(stage(stage="enrolled"))
@@ -147,7 +147,7 @@ async def test_a_paused_host_is_observed_and_not_changed(host: Host) -> None:
     assert not host.path("/etc/a").exists()
 
 
-async def test_a_pause_outlives_the_agent_and_ends_by_itself(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_pause_survives_an_agent_restart_and_expires(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
     life = Life(host, Wanted(file("a")))
     await life.cycle(SPEC)
     host.path("/etc/a").unlink()
@@ -156,7 +156,7 @@ async def test_a_pause_outlives_the_agent_and_ends_by_itself(host: Host, monkeyp
     assert not await life.cycle()
     assert not host.path("/etc/a").exists()
     assert "paused until" in life.report.summary()
-    assert "differences that are left: 1" in life.report.summary()
+    assert life.report.summary().endswith("differences: 1")
     later = time.time() + 601
     monkeypatch.setattr(time, "time", lambda: later)
     assert await life.cycle()
@@ -164,7 +164,9 @@ async def test_a_pause_outlives_the_agent_and_ends_by_itself(host: Host, monkeyp
     assert "paused" not in life.report.summary()
 
 
-async def test_reset_leaves_nothing_of_ours_and_the_host_joinable(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_reset_removes_all_resources_and_allows_joining_again(
+    host: Host, monkeypatch: pytest.MonkeyPatch
+) -> None:
     host.path("/etc/theirs").write_text("theirs")
     life = Life(host, Wanted(file("a"), file("theirs"), File(Path("/var/lib/kubelet/config.yaml"), b"x")))
     await life.cycle(stage(generation=5))
@@ -178,7 +180,7 @@ async def test_reset_leaves_nothing_of_ours_and_the_host_joinable(host: Host, mo
     assert await life.cycle(stage(generation=1, stage="enrolled"))
 
 
-async def test_a_foreign_clusters_data_survives_our_reset(host: Host) -> None:
+async def test_reset_keeps_the_etcd_data_of_another_cluster(host: Host) -> None:
     host.path("/var/lib/etcd/member").mkdir(parents=True)
     host.path("/var/lib/etcd/member/db").write_text("theirs")
     life = Life(host, Wanted(file("a")))
@@ -187,13 +189,13 @@ async def test_a_foreign_clusters_data_survives_our_reset(host: Host) -> None:
     assert host.path("/var/lib/etcd/member/db").read_text() == "theirs"
 
 
-def test_specs_of_others_and_of_yesterday_are_refused(tmp_path: Path) -> None:
+def test_outdated_spec_and_spec_for_another_host_are_refused(tmp_path: Path) -> None:
     specs = SpecFile(tmp_path / "spec.json")
     assert specs.accept(stage(generation=3), "n1")
     assert not specs.accept(stage(generation=3), "n1")
-    with pytest.raises(Refused, match="generation 2 came after 3"):
+    with pytest.raises(Refused, match=r"generation 2.* 3"):
         specs.accept(stage(generation=2), "n1")
-    with pytest.raises(Refused, match="a spec for the host n1 came to n2"):
+    with pytest.raises(Refused, match=r"n1.*n2"):
         specs.accept(stage(generation=4), "n2")
     assert SpecFile(tmp_path / "spec.json").generation == 3
     assert specs.accept(stage(generation=1), "n1", bare=True)
@@ -209,7 +211,7 @@ def test_spec_with_a_lower_term_is_refused_unless_the_host_is_bare(tmp_path: Pat
     assert specs.accept(superseded, "n1", bare=True)
 
 
-async def test_images_go_only_when_what_replaces_them_is_there(host: Host, tmp_path: Path) -> None:
+async def test_images_are_removed_only_after_their_replacements_are_in_place(host: Host, tmp_path: Path) -> None:
     await host.containerd.images()
     new = File(Path("/etc/new"), b"")
 
@@ -230,7 +232,7 @@ async def test_images_go_only_when_what_replaces_them_is_there(host: Host, tmp_p
     assert "registry.k8s.io/etcd:1" not in await host.containerd.images()
 
 
-async def test_what_is_replaced_goes_right_before_what_comes_in_its_place(host: Host) -> None:
+async def test_replaced_resource_is_removed_just_before_its_replacement_is_applied(host: Host) -> None:
     seen: list[bool] = []
 
     @dataclass(frozen=True)
@@ -242,7 +244,7 @@ async def test_what_is_replaced_goes_right_before_what_comes_in_its_place(host: 
             await super().apply(host)
 
     @dataclass(frozen=True)
-    class HealthBaseline(Eager):
+    class Predecessor(Eager):
         async def apply(self, host: Host) -> None:
             seen.append(host.path("/etc/old").exists())
             await super().apply(host)
@@ -252,22 +254,22 @@ async def test_what_is_replaced_goes_right_before_what_comes_in_its_place(host: 
     new = Successor(Path("/etc/new"), b"")
     life.wanted.list = (Broken(), new)
     await life.cycle(stage(generation=2))
-    assert host.path("/etc/old").exists(), "what comes before is not there yet"
-    life.wanted.list = (HealthBaseline(Path("/etc/before"), b""), new)
+    assert host.path("/etc/old").exists(), "an earlier resource has not been applied yet"
+    life.wanted.list = (Predecessor(Path("/etc/before"), b""), new)
     assert await life.cycle(stage(generation=3))
     assert seen == [True, False]
     assert not host.path("/etc/old").exists()
     assert "file /etc/old" not in life.ledger
 
 
-async def test_the_virtual_ip_leaves_before_what_serves_its_clients_restarts(
+async def test_virtual_ip_moves_before_a_serving_component_restarts(
     host: Host, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     asked: list[tuple[str, bool]] = []
 
     async def ask(request: VipRequest, path: Path, timeout: float) -> VipReply:
         asked.append((request.command, host.path("/etc/a").exists()))
-        raise Unavailable("nobody")
+        raise Unavailable("not running")
 
     @dataclass(frozen=True)
     class Runner(File):
@@ -281,7 +283,7 @@ async def test_the_virtual_ip_leaves_before_what_serves_its_clients_restarts(
     assert len(asked) == 1
 
 
-async def test_a_fault_of_our_own_is_told_and_does_not_end_the_loop(host: Host) -> None:
+async def test_internal_error_is_reported_and_does_not_stop_the_loop(host: Host) -> None:
     life = Life(host, Wanted(file("a")))
     life.wanted.resources = lambda spec, facts: 1 / 0  # type: ignore[assignment,method-assign,return-value]
     assert not await life.cycle(SPEC)
@@ -290,14 +292,14 @@ async def test_a_fault_of_our_own_is_told_and_does_not_end_the_loop(host: Host) 
     )
 
 
-def test_a_spec_that_cannot_be_read_is_none(tmp_path: Path) -> None:
+def test_unreadable_spec_is_ignored(tmp_path: Path) -> None:
     (tmp_path / "spec.json").write_text('{"generation": 7, "novelty": true}')
     specs = SpecFile(tmp_path / "spec.json")
     assert specs.spec is None
     assert specs.accept(SPEC, "n1")
 
 
-async def test_what_takes_long_is_told_while_it_is_done(host: Host) -> None:
+async def test_slow_apply_is_reported_while_in_progress(host: Host) -> None:
     report = Report("n1", host.root)
     report.record_outcome(SPEC, Outcome(), None)
     async with report.in_progress("image etcd", soon=0):
@@ -310,14 +312,14 @@ async def test_what_takes_long_is_told_while_it_is_done(host: Host) -> None:
     assert (report.status().converged, report.status().pending) == (True, ())
 
 
-async def test_what_is_quick_is_not_told(host: Host) -> None:
+async def test_fast_apply_is_not_reported(host: Host) -> None:
     report = Report("n1", host.root)
     async with report.in_progress("file", soon=3600):
         assert not report.changed.is_set()
     assert not report.changed.is_set()
 
 
-async def test_a_new_spec_is_observed_at_once_and_nothing_older_counts_for_it(host: Host) -> None:
+async def test_new_generation_is_observed_at_once_and_discards_old_results(host: Host) -> None:
     report = Report("n1", host.root)
     report.record_outcome(SPEC, Outcome(), (Check("NumCPU", "error", "1 processor"),))
     report.begin(stage(generation=2))
@@ -333,7 +335,7 @@ async def test_a_new_spec_is_observed_at_once_and_nothing_older_counts_for_it(ho
     assert report.status().converged
 
 
-async def test_artifacts_of_what_is_not_wanted_any_more_go(host: Host) -> None:
+async def test_unused_artifacts_are_pruned(host: Host) -> None:
     directory = host.path("/var/lib/kubefort/artifacts")
     directory.mkdir()
     for name in ("a", "a.part", "b", "b.part"):

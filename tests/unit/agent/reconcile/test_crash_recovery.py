@@ -1,4 +1,4 @@
-"""The agent is killed again and again, before and after files that it puts in place: the host ends up the same."""
+"""The host converges to the same state if the agent is killed repeatedly, before and after it renames files."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ PAUSE = Artifact("image", "pause", "d" * 64, 1, "registry.k8s.io/pause:3.10")
 
 
 class Killed(BaseException):
-    """What nothing catches, as nothing catches SIGKILL."""
+    """Simulates SIGKILL: the agent does not catch it."""
 
 
 class Coordinator(Signer):
@@ -87,8 +87,8 @@ def files_of(host: Host) -> set[str]:
     return {name for name in found if "kubelet-client-2" not in name}
 
 
-async def lives_until_in_sync(host: Host, life: Life, monkeypatch: pytest.MonkeyPatch) -> int:
-    """Lives that end before, and lives that end after, the first to third file that they put in place; how many."""
+async def restart_until_in_sync(host: Host, life: Life, monkeypatch: pytest.MonkeyPatch) -> int:
+    """Kill the agent before or after its first to third rename until the host is in sync; return the run count."""
     real: Callable[..., None] = os.replace
     for number in range(400):
         left = 1 + number // 2 % 3
@@ -113,21 +113,21 @@ async def lives_until_in_sync(host: Host, life: Life, monkeypatch: pytest.Monkey
             continue
         finally:
             monkeypatch.setattr(os, "replace", real)
-    raise AssertionError("it never ends")
+    raise AssertionError("the host never converged")
 
 
-async def test_it_ends_the_same_and_all_of_it_can_be_taken_away(ready: Host, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_host_converges_despite_kills_and_can_be_reset(ready: Host, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kubefort_agent.host.cleanup.stop", _nothing)
     before = files_of(ready)
     life = Life(ready, Wanted(*wanted()))
     life.reconciler.accept(SPEC, "n1")
-    lives = await lives_until_in_sync(ready, life, monkeypatch)
-    assert lives >= 10
+    runs = await restart_until_in_sync(ready, life, monkeypatch)
+    assert runs >= 10
     for resource in wanted():
         assert await resource.diff(ready) == ()
     assert not [name for name in files_of(ready) if name.endswith(".tmp")]
     life.reconciler.accept(stage(generation=2, stage="absent"), "n1")
-    await lives_until_in_sync(ready, life, monkeypatch)
+    await restart_until_in_sync(ready, life, monkeypatch)
     left = files_of(ready) - before
     assert left <= {"var/lib/kubefort/spec.json", "var/lib/kubefort/owned.json"}, left
 

@@ -1,4 +1,4 @@
-"""A disk that fills up is told before kubelet evicts pods."""
+"""A nearly full disk is reported before kubelet evicts pods."""
 
 from __future__ import annotations
 
@@ -12,34 +12,33 @@ from kubefort_agent.reconcile.report import Report
 
 GIB = 2**30
 KUBELET, ETCD = Path("/var/lib/kubelet"), Path("/var/lib/etcd")
-ROOMY = Disk(50 * GIB, 100 * GIB, 900, 1000)
+HALF_FULL = Disk(50 * GIB, 100 * GIB, 900, 1000)
 
 
 @pytest.mark.parametrize(
-    ("disk", "said"),
+    ("disk", "expected"),
     [
-        (ROOMY, ""),
+        (HALF_FULL, ""),
         (Disk(13 * GIB, 100 * GIB, 900, 1000), ""),
-        (Disk(11 * GIB, 100 * GIB, 900, 1000), "11264 of 102400 MiB are left for /var/lib/kubelet"),
-        (Disk(50 * GIB, 100 * GIB, 69, 1000), "69 of 1000 inodes are left for /var/lib/kubelet"),
+        (Disk(11 * GIB, 100 * GIB, 900, 1000), "11264 of 102400 MiB"),
+        (Disk(50 * GIB, 100 * GIB, 69, 1000), "69 of 1000 inodes"),
         (Disk(50 * GIB, 100 * GIB, 0, 0), ""),  # btrfs counts no inodes
     ],
 )
-def test_a_disk_that_fills_up_is_told(disk: Disk, said: str) -> None:
-    assert [check.message.partition(";")[0] for check in warnings([(KUBELET, disk)])] == ([said] if said else [])
+def test_nearly_full_disk_is_reported(disk: Disk, expected: str) -> None:
+    messages = [check.message for check in warnings([(KUBELET, disk)])]
+    assert [expected in message and str(KUBELET) in message for message in messages] == ([True] if expected else [])
 
 
-def test_folders_on_one_disk_are_told_once() -> None:
+def test_directories_on_one_disk_share_a_warning() -> None:
     full = Disk(GIB, 100 * GIB, 900, 1000)
     (one,) = warnings([(KUBELET, full), (ETCD, full)])
     assert "/var/lib/kubelet and /var/lib/etcd" in one.message
-    (one,) = warnings([(KUBELET, ROOMY), (ETCD, replace(full, device=1))])
+    (one,) = warnings([(KUBELET, HALF_FULL), (ETCD, replace(full, device=1))])
     assert "/var/lib/kubelet" not in one.message
 
 
-def test_the_warning_ends_with_the_need_and_leaves_those_of_others(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_warning_clears_without_affecting_other_warnings(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "var/lib/kubelet").mkdir(parents=True)
     report = Report("n1", tmp_path)
     (other,) = warnings([(ETCD, Disk(0, GIB, 1, 1))])
@@ -47,6 +46,6 @@ def test_the_warning_ends_with_the_need_and_leaves_those_of_others(
     monkeypatch.setattr(diskwatch, "_disk", lambda place: Disk(0, 1, 1, 1))
     DiskWatch(report, tmp_path).check()
     assert len(report.status().warnings) == 2
-    monkeypatch.setattr(diskwatch, "_disk", lambda place: ROOMY)
+    monkeypatch.setattr(diskwatch, "_disk", lambda place: HALF_FULL)
     DiskWatch(report, tmp_path).check()
     assert report.status().warnings == (other,)

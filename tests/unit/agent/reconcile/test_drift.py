@@ -1,4 +1,4 @@
-"""Whatever somebody does to a host in sync: the real resources put it right within their time, and say what it was."""
+"""Real resources repair each kind of drift within their deadline and report the diff."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ from tests.support.agent.certificates import ADMIN, CA, CLIENT, Signer
 from tests.support.agent.reconciler import SPEC, Life, Wanted
 
 SOON, LATER = 10.0, 60.0
-"""Seconds: what files and systemd tell; what another program must be asked for, without a sign of a change."""
+"""Deadlines in seconds: for files and systemd, and for state that must be polled from another process."""
 
 CONFIG = Path("/var/lib/kubelet/config.yaml")
 UNIT = Unit("kubelet.service", "[Service]\n")
@@ -44,38 +44,38 @@ PAUSE = Artifact("image", "pause", "d", 1, "registry.k8s.io/pause:3.10")
 class Case:
     name: str
     resources: tuple[Resource, ...]
-    meddle: Callable[[Host, FakeBinaries], Awaitable[None] | None]
-    told: dict[str, str]
+    tamper: Callable[[Host, FakeBinaries], Awaitable[None] | None]
+    diffs: dict[str, str]
     seconds: float = SOON
 
 
 def systemd(change: Callable[[dict[str, dict[str, str]]], Any]) -> Callable[[Host, FakeBinaries], None]:
-    """Change the units that the fake systemctl knows."""
+    """Return a function that changes the units of the fake systemctl."""
 
-    def meddle(host: Host, binaries: FakeBinaries) -> None:
+    def tamper(host: Host, binaries: FakeBinaries) -> None:
         file = binaries.state / "units.json"
         units = json.loads(file.read_text())
         change(units)
         file.write_text(json.dumps(units))
 
-    return meddle
+    return tamper
 
 
 def edit(path: str | Path, text: str | None) -> Callable[[Host, FakeBinaries], None]:
-    """Write a file of the host, or (None) delete it."""
+    """Return a function that writes a file of the host, or deletes it if `text` is None."""
 
-    def meddle(host: Host, binaries: FakeBinaries) -> None:
+    def tamper(host: Host, binaries: FakeBinaries) -> None:
         place = host.path(path)
         place.unlink() if text is None else place.write_text(text)
 
-    return meddle
+    return tamper
 
 
 RECORDS = f"/{containerd.RECORDS}"
 
 
 async def removed_image(host: Host, binaries: FakeBinaries) -> None:
-    """As containerd does: its records are written to."""
+    """Remove the image and, like containerd, write to the metadata database."""
     await host.containerd.remove_image(PAUSE.ref)
     host.path(RECORDS).write_text("fewer images")
 
@@ -181,7 +181,7 @@ class Coordinator(Signer):
 
 
 class Kernel(Routes):
-    """Routes as netlink would set them."""
+    """A fake of netlink that writes routes to a file."""
 
     def __init__(self, table: Path) -> None:
         super().__init__()
@@ -207,7 +207,7 @@ def ready(host: Host, tmp_path: Path) -> Host:
 
 
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case.name)
-async def test_drift_is_put_right_in_time_and_told(
+async def test_drift_is_repaired_in_time_and_reported(
     ready: Host,
     binaries: FakeBinaries,
     place: Callable[[str, str], Path],
@@ -215,20 +215,20 @@ async def test_drift_is_put_right_in_time_and_told(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     real, passed = time.monotonic, 0.0
-    skew = -real() % 60  # a minute begins
+    skew = -real() % 60  # start at a full minute
     monkeypatch.setattr("kubefort_agent.reconcile.loop.time.monotonic", lambda: real() + skew + passed)
     if case.name == "removed image":
         place(RECORDS, "one image")
     life = Life(ready, Wanted(*case.resources))
     assert await life.cycle(SPEC)
     life.report.events.clear()
-    done = case.meddle(ready, binaries)
+    done = case.tamper(ready, binaries)
     if done is not None:
         await done
     passed = case.seconds
     assert await life.cycle()
-    told = {event.message.removesuffix(": put back"): "\n".join(event.diff) for event in life.report.events}
-    assert {key: diff.replace(str(ready.root), "") for key, diff in told.items()} == case.told
+    diffs = {event.message.removesuffix(": restored"): "\n".join(event.diff) for event in life.report.events}
+    assert {key: diff.replace(str(ready.root), "") for key, diff in diffs.items()} == case.diffs
     assert {event.reason for event in life.report.events} == {"DriftRepaired"}
     life.report.events.clear()
     passed = 2 * case.seconds

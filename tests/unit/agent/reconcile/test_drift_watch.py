@@ -1,4 +1,4 @@
-"""Drift that the kernel tells of is mended without waiting for the next look."""
+"""Drift that the kernel reports is repaired without waiting for the next periodic check."""
 
 from __future__ import annotations
 
@@ -27,41 +27,39 @@ async def until(true: Callable[[], bool], seconds: float = 30.0) -> None:
         if true():
             return
         await asyncio.sleep(0.01)
-    raise AssertionError("it did not come about")
+    raise AssertionError("timed out waiting for the condition")
 
 
 @pytest.fixture
 async def changes(tmp_path: Path) -> AsyncIterator[list[str]]:
-    """What is told of two files, and of everything in a folder."""
+    """Yield the changes reported for two files and for everything in a directory."""
     for directory in ("etc", "run/tasks"):
         (tmp_path / directory).mkdir(parents=True)
-    told: list[str] = []
-    watch = FileWatch(tmp_path, lambda path: told.append(str(path)))
+    reported: list[str] = []
+    watch = FileWatch(tmp_path, lambda path: reported.append(str(path)))
     watch.expect([Path("/etc/a"), Path("/etc/link"), Path("/run/tasks/*"), Path("/nowhere/b")])
-    yield told
+    yield reported
     watch.close()
 
 
 @pytest.mark.parametrize(
-    ("change", "told"),
+    ("change", "reported"),
     [
         (lambda root: (root / "etc/a").write_text("1"), "/etc/a"),
         (lambda root: (root / "etc/link").symlink_to("a"), "/etc/link"),
         (lambda root: (root / "run/tasks/0123").mkdir(), "/run/tasks/*"),
     ],
 )
-async def test_a_change_is_told(
-    tmp_path: Path, changes: list[str], change: Callable[[Path], object], told: str
+async def test_change_is_reported(
+    tmp_path: Path, changes: list[str], change: Callable[[Path], object], reported: str
 ) -> None:
-    (tmp_path / "etc/other").write_text("nobody's business")
+    (tmp_path / "etc/other").write_text("not watched")
     change(tmp_path)
     await until(lambda: bool(changes))
-    assert set(changes) == {told}
+    assert set(changes) == {reported}
 
 
-async def test_a_file_that_is_replaced_changed_and_deleted_is_told_each_time(
-    tmp_path: Path, changes: list[str]
-) -> None:
+async def test_replacing_changing_and_deleting_a_file_are_each_reported(tmp_path: Path, changes: list[str]) -> None:
     new = tmp_path / "etc/.a.tmp"
     new.write_text("2")
     for change in (lambda: new.rename(tmp_path / "etc/a"), lambda: (tmp_path / "etc/a").chmod(0o640)):
@@ -74,7 +72,7 @@ async def test_a_file_that_is_replaced_changed_and_deleted_is_told_each_time(
 
 @pytest.fixture
 async def life(host: Host, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Life]:
-    """A host at rest, whose next look by itself is an hour away."""
+    """An idle host whose next periodic check is an hour away."""
     monkeypatch.setattr(loop, "TICK", HOUR)
     monkeypatch.setattr(drift_watch, "SETTLE", 0.05)
     monkeypatch.setattr(drift_watch, "APART", 0.05)
@@ -90,22 +88,22 @@ async def life(host: Host, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Lif
         await running
 
 
-async def test_what_is_touched_is_put_back_at_once_and_it_is_told_when_that_was(host: Host, life: Life) -> None:
-    for path, meddle in (("/etc/a", Path.unlink), ("/etc/pki/b", lambda place: place.write_text("theirs"))):
-        meddle(host.path(path))
+async def test_modified_file_is_restored_at_once_with_the_time_of_the_change(host: Host, life: Life) -> None:
+    for path, tamper in (("/etc/a", Path.unlink), ("/etc/pki/b", lambda place: place.write_text("theirs"))):
+        tamper(host.path(path))
         await until(lambda: life.events() == ["DriftRepaired"])
         assert host.path(path).read_text() == "ours"
-        assert f"file {path}: put back, changed at " in life.report.events.popleft().message
+        assert f"file {path}: restored, changed at " in life.report.events.popleft().message
 
 
-async def test_a_folder_that_was_removed_is_watched_again(host: Host, life: Life) -> None:
+async def test_removed_directory_is_watched_again(host: Host, life: Life) -> None:
     for _ in range(2):
         shutil.rmtree(host.path("/etc/pki"))
         await until(lambda: life.events() == ["DriftRepaired"])
         life.report.events.clear()
 
 
-async def test_a_pass_is_no_sign_for_the_next(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_changes_made_by_a_pass_do_not_trigger_another(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(drift_watch, "SETTLE", 0.0)
     monkeypatch.setattr(drift_watch, "APART", 0.0)
     woken: list[None] = []
@@ -119,7 +117,7 @@ async def test_a_pass_is_no_sign_for_the_next(host: Host, monkeypatch: pytest.Mo
         await asyncio.sleep(0)
         assert (woken, found.since) == ([], {})
         found.begin(watched)
-        host.path("/etc/b").write_text("somebody else's")  # after it was looked at
+        host.path("/etc/b").write_text("external change")  # after the pass checked it
         found.end([], in_sync=True)
         assert list(found.since) == [watched[1].key]
         await until(lambda: bool(woken))
@@ -127,8 +125,8 @@ async def test_a_pass_is_no_sign_for_the_next(host: Host, monkeypatch: pytest.Mo
         found.close()
 
 
-def test_units_and_routes_have_signs_too(tmp_path: Path) -> None:
-    """In a network of its own: routes of this machine are nobody's to remove."""
+def test_units_and_routes_are_watched(tmp_path: Path) -> None:
+    """Runs in a network namespace, so that this machine's routes stay untouched."""
     assert Path("/run/systemd/units/invocation:etcd.service") in Unit("etcd.service", "").watched
     code = f"""
 import asyncio, pathlib, subprocess
@@ -148,5 +146,7 @@ async def main():
     print(*signs.since)
 asyncio.run(main())
 """
-    said = subprocess.run(["unshare", "--net", sys.executable, "-c", code], capture_output=True, text=True, check=False)
-    assert said.stdout.strip() == Route("10.244.1.0/24", "192.0.2.2").key, said.stderr
+    result = subprocess.run(
+        ["unshare", "--net", sys.executable, "-c", code], capture_output=True, text=True, check=False
+    )
+    assert result.stdout.strip() == Route("10.244.1.0/24", "192.0.2.2").key, result.stderr

@@ -1,4 +1,4 @@
-"""What etcd's metrics tell in advance."""
+"""Early warnings from etcd's metrics."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def names(found: tuple[Check, ...]) -> list[str]:
     return [check.name for check in found]
 
 
-def test_the_numbers_are_found_in_what_etcd_serves() -> None:
+def test_metrics_are_parsed() -> None:
     assert Metrics.of(SERVED.format(fast=9, writes=10)) == Metrics(10, 9, 2 * MIB, 2048 * MIB)
     assert Metrics.of("nothing of that") == Metrics()
 
@@ -42,22 +42,22 @@ def test_the_numbers_are_found_in_what_etcd_serves() -> None:
         (Metrics(), Metrics(1000, 990), []),
         (Metrics(), Metrics(1000, 989), ["EtcdDisk"]),
         (Metrics(1000, 100), Metrics(2000, 1100), []),  # it was slow long ago
-        (Metrics(1000, 1000), Metrics(1099, 1000), []),  # too few to say
-        (Metrics(5000, 5000), Metrics(500, 400), ["EtcdDisk"]),  # etcd has started anew
+        (Metrics(1000, 1000), Metrics(1099, 1000), []),  # too few writes
+        (Metrics(5000, 5000), Metrics(500, 400), ["EtcdDisk"]),  # etcd restarted
         (Metrics(), Metrics(size=80 * MIB, quota=100 * MIB), []),
         (Metrics(), Metrics(size=81 * MIB, quota=100 * MIB), ["EtcdSpace"]),
         (Metrics(), Metrics(size=81 * MIB), []),
     ],
 )
-def test_a_slow_disk_and_a_full_database_are_told(before: Metrics, now: Metrics, found: list[str]) -> None:
+def test_slow_disk_and_full_database_are_reported(before: Metrics, now: Metrics, found: list[str]) -> None:
     assert names(warnings(before, now)) == found
 
 
-async def test_a_disk_is_slow_only_while_it_is(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_slow_disk_warning_clears_after_recovery(monkeypatch: pytest.MonkeyPatch) -> None:
     def served() -> Iterator[str]:
         yield SERVED.format(fast=0, writes=0)
-        for look in range(1, SAMPLES * 2):
-            yield SERVED.format(fast=look * 1000 - 900, writes=look * 1000)
+        for sample in range(1, SAMPLES * 2):
+            yield SERVED.format(fast=sample * 1000 - 900, writes=sample * 1000)
 
     texts, report = served(), Report("cp1")
     monkeypatch.setattr(etcdwatch, "_fetch", lambda host: next(texts))

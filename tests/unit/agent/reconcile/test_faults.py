@@ -1,4 +1,4 @@
-"""What stands in the way of a pass: things that cannot be removed, renewed, read or written."""
+"""Reconcile passes when something cannot be removed, renewed, read or written."""
 
 from __future__ import annotations
 
@@ -26,27 +26,27 @@ class Stuck(File):
         return (RestoreFile("/proc/x/y", b""),)
 
 
-async def test_what_cannot_be_removed_hinders_no_repair(host: Host) -> None:
+async def test_failed_removal_does_not_block_repairs(host: Host) -> None:
     life = Life(host, Wanted(file("a"), Stuck(Path("/etc/b"), b"")))
     assert await life.cycle(SPEC)
-    host.path("/proc/x").write_text("a file, where a folder would be needed")
+    host.path("/proc/x").write_text("a file in place of a directory")
     life.wanted.list = (file("a"), file("c"))
     assert not await life.cycle(stage(generation=2))
     assert host.path("/etc/c").exists()
     (why,) = (each.message for each in life.report.status().pending)
-    assert why.startswith("removing what is not wanted any more: ")
+    assert why.startswith("cannot remove")
 
 
 @pytest.mark.parametrize(
     ("changes", "why"),
     [
-        ({"artifacts": (Artifact("binary", "../sh", "0" * 64, 1),)}, "names the artifact"),
-        ({"artifacts": (Artifact("binary", "kubelet", "../../etc/shadow", 1),)}, "has no SHA-256"),
-        ({"cluster": Cluster("../v1")}, "names the version"),
-        ({"vip_keys": (VipKey(1, "../../etc/shadow"),)}, "names the secret"),
+        ({"artifacts": (Artifact("binary", "../sh", "0" * 64, 1),)}, "artifact '../sh'"),
+        ({"artifacts": (Artifact("binary", "kubelet", "../../etc/shadow", 1),)}, "SHA-256"),
+        ({"cluster": Cluster("../v1")}, "version '../v1'"),
+        ({"vip_keys": (VipKey(1, "../../etc/shadow"),)}, "secret '../../etc/shadow'"),
     ],
 )
-def test_a_spec_does_not_lead_out_of_our_folders(tmp_path: Path, changes: dict[str, object], why: str) -> None:
+def test_spec_with_path_traversal_is_refused(tmp_path: Path, changes: dict[str, object], why: str) -> None:
     specs = SpecFile(tmp_path / "spec.json")
     with pytest.raises(Refused, match=why):
         specs.accept(stage(**changes), "n1")
@@ -55,7 +55,7 @@ def test_a_spec_does_not_lead_out_of_our_folders(tmp_path: Path, changes: dict[s
 
 @dataclass(frozen=True)
 class Renewal(Eager):
-    """Fails for as long as the coordinator is away."""
+    """Fails while the coordinator is unreachable."""
 
     async def diff(self, host: Host) -> tuple[str, ...]:
         return ("renewal: is due",) if host.path("/etc/away").exists() else ()
@@ -64,12 +64,12 @@ class Renewal(Eager):
         raise Unavailable("the coordinator is not reached")
 
 
-async def test_what_cannot_be_renewed_now_keeps_nothing_else_from_being_repaired(host: Host) -> None:
+async def test_failed_renewal_does_not_block_repairs(host: Host) -> None:
     life = Life(host, Wanted(Renewal(Path("/etc/renewal"), b""), file("route")))
     assert await life.cycle(SPEC)
     host.path("/etc/away").touch()
     host.path("/etc/route").unlink()
-    life.start()  # a power cut in between: the spec was reached in an earlier life
+    life.start()  # a power failure: the host was in sync before the restart
     assert not await life.cycle()
     assert host.path("/etc/route").exists()
     assert life.report.status().pending[0].message == "file /etc/renewal: the coordinator is not reached"
@@ -80,9 +80,9 @@ async def test_what_cannot_be_renewed_now_keeps_nothing_else_from_being_repaired
     assert not host.path("/var/lib/kubefort/reached").exists()
 
 
-def test_a_ledger_that_cannot_be_read_says_what_to_do(tmp_path: Path) -> None:
+def test_unreadable_ledger_is_reported_with_a_hint(tmp_path: Path) -> None:
     (tmp_path / "owned.json").write_text('[{"key": "x", "undo": [{"type": "Novelty"}]}]')
-    with pytest.raises(InvalidInput, match=r"owned\.json.*\n.*install that one"):
+    with pytest.raises(InvalidInput, match=r"owned\.json.*\n.*install .*version"):
         Ledger(tmp_path / "owned.json")
 
 
@@ -92,15 +92,15 @@ class FullDisk(Broken):
         raise OSError(28, "No space left on device", "/var/lib/kubelet/x")
 
 
-async def test_a_full_disk_is_named_with_what_to_type(host: Host) -> None:
+async def test_full_disk_is_reported_with_a_command(host: Host) -> None:
     life = Life(host, Wanted(FullDisk()))
     assert not await life.cycle(SPEC)
     assert "No space left on device" in life.report.status().pending[0].message
     assert "`df -h /var/lib/kubelet`" in life.report.status().pending[0].message
 
 
-async def test_an_error_without_a_word_is_one(host: Host) -> None:
-    """As a bare TimeoutError, which is an OSError."""
+async def test_error_without_a_message_is_reported_by_type(host: Host) -> None:
+    """The example is a bare TimeoutError, which is an OSError."""
     life = Life(host, Wanted(file("a")))
 
     def late(spec: NodeSpec, facts: HostFacts) -> tuple[Resource, ...]:
@@ -111,8 +111,8 @@ async def test_an_error_without_a_word_is_one(host: Host) -> None:
     assert [each.message for each in life.report.status().pending] == ["TimeoutError"]
 
 
-async def test_nothing_is_made_while_it_cannot_be_written_down(host: Host) -> None:
-    """A full disk, here a folder in the ledger's place: the second pass must not take the first one's word for it."""
+async def test_nothing_is_applied_while_the_ledger_cannot_be_written(host: Host) -> None:
+    """A directory at the ledger's path simulates a full disk. The second pass must not assume the entry exists."""
     life = Life(host, Wanted(file("a")))
     in_the_way = host.path("/var/lib/kubefort/owned.json")
     in_the_way.mkdir()
@@ -124,7 +124,7 @@ async def test_nothing_is_made_while_it_cannot_be_written_down(host: Host) -> No
     assert "file /etc/a" in Ledger(in_the_way)
 
 
-def test_what_is_not_well_says_since_when(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unhealthy_condition_keeps_its_start_time(monkeypatch: pytest.MonkeyPatch) -> None:
     report, clock = Report("n1"), iter((100.0, 200.0, 300.0))
     monkeypatch.setattr("kubefort_agent.reconcile.report.time.time", lambda: next(clock))
     seen = []

@@ -1,4 +1,4 @@
-"""What is kept of a component that ended, wherever it ran."""
+"""The termination logs of exited components, in each run mode."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from kubefort_agent.reconcile.termination_log import TerminationLogs
 from tests.support.agent.binaries import FakeBinaries
 from tests.support.agent.processes import process
 
-DEAD = Condition("etcd", False, "it does not run")
+DEAD = Condition("etcd", False, "not running")
 LOG = "/var/log/pods/kube-system_etcd-cp1_{}/etcd/{}.log"
 Place = Callable[[str, str], Path]
 
@@ -29,11 +29,11 @@ def spec(mode: RunMode = "static-pod") -> NodeSpec:
 
 
 def entry(message: str) -> str:
-    """As journalctl prints it."""
+    """Return a journal entry as journalctl prints it."""
     return json.dumps({"__CURSOR": "s=1", "__REALTIME_TIMESTAMP": "5000000", "MESSAGE": message})
 
 
-async def test_a_static_pods_last_starts_are_read_in_order(host: Host, place: Place) -> None:
+async def test_static_pod_logs_of_recent_runs_are_read_in_order(host: Host, place: Place) -> None:
     for age, (pod, start, said) in enumerate((("b", 1, "now"), ("b", 0, "before"), ("a", 7, "long ago"))):
         log = place(LOG.format(pod, start), f"2026-12-22T14:45:20.13Z stderr F {said} it ended\n")
         os.utime(log, (1000 - age, 1000 - age))
@@ -41,14 +41,14 @@ async def test_a_static_pods_last_starts_are_read_in_order(host: Host, place: Pl
     assert found.log == ("long ago it ended", "before it ended", "now it ended")
 
 
-async def test_a_units_log_is_the_journals(host: Host, binaries: FakeBinaries) -> None:
+async def test_unit_log_is_read_from_the_journal(host: Host, binaries: FakeBinaries) -> None:
     binaries.add("journalctl", f"print({entry('panic: cannot use none as id')!r})")
     (found,) = await TerminationLogs(host.root, first=0.0).add(spec("systemd"), (DEAD,))
     assert found.log == ("panic: cannot use none as id",)
     assert "--unit=etcd.service" in binaries.calls("journalctl")[0]
 
 
-async def test_containerd_is_named_where_kubelet_ended_for_its_sake(host: Host, binaries: FakeBinaries) -> None:
+async def test_containerd_is_reported_if_it_caused_kubelet_to_exit(host: Host, binaries: FakeBinaries) -> None:
     said = {
         "--unit=containerd.service": entry("containerd: failed to load TOML: /a"),
         "--unit=kubelet.service": entry("validate CRI v1 runtime API"),
@@ -60,25 +60,25 @@ async def test_containerd_is_named_where_kubelet_ended_for_its_sake(host: Host, 
     assert [(each.name, each.ok) for each in found] == [("kubelet", False), ("etcd", True), ("containerd", False)]
 
 
-async def test_who_is_well_or_only_hangs_has_no_last_words(host: Host, place: Place) -> None:
+async def test_healthy_or_hung_component_has_no_termination_log(host: Host, place: Place) -> None:
     place(LOG.format("a", 0), "2026-12-22T14:45:20.13Z stderr F old\n")
-    words = TerminationLogs(host.root, first=0.0)
-    assert (await words.add(spec(), (Condition("etcd", True),)))[0].log == ()
+    logs = TerminationLogs(host.root, first=0.0)
+    assert (await logs.add(spec(), (Condition("etcd", True),)))[0].log == ()
     process(host, "self", "1", "agent")
     directory = process(host, "7", "1", "etcd")
     ticks = os.sysconf("SC_CLK_TCK")
     (directory / "stat").write_text(f"7 (etcd) S 1 {'0 ' * 17}{100 * ticks} 0")
     for uptime, log in ((110, ("old",)), (130, ())):
         place("/proc/uptime", f"{uptime}.0 0")
-        assert (await words.add(spec(), (DEAD,)))[0].log == log
+        assert (await logs.add(spec(), (DEAD,)))[0].log == log
 
 
-async def test_what_is_back_within_seconds_is_not_asked(host: Host, place: Place) -> None:
+async def test_log_is_not_read_during_a_quick_restart(host: Host, place: Place) -> None:
     place(LOG.format("a", 0), "2026-12-22T14:45:20.13Z stderr F old\n")
     assert (await TerminationLogs(host.root).add(spec(), (DEAD,)))[0].log == ()
 
 
-def test_each_new_reason_is_an_event_once(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_each_new_cause_emits_one_event(monkeypatch: pytest.MonkeyPatch) -> None:
     report, now = Report("cp1"), [1000.0]
     monkeypatch.setattr("kubefort_agent.reconcile.report.time.time", lambda: now[0])
     monkeypatch.setattr("kubefort_agent.reconcile.report.time.monotonic", lambda: now[0])
@@ -94,8 +94,8 @@ def test_each_new_reason_is_an_event_once(monkeypatch: pytest.MonkeyPatch) -> No
         now[0] += after
         report.conditions((Condition("etcd", False, log=("before", line)),))
     assert [(event.reason, event.message) for event in report.events] == [
-        ("ComponentExited", "etcd has ended: its write-ahead log is empty"),
-        ("ComponentExited", "etcd has ended: who knows 17"),
-        ("ComponentExited", "etcd has ended: who knows 17"),
+        ("ComponentExited", "etcd exited: its write-ahead log is empty"),
+        ("ComponentExited", "etcd exited: who knows 17"),
+        ("ComponentExited", "etcd exited: who knows 17"),
     ]
     assert report.events[0].diff == ("before", empty)

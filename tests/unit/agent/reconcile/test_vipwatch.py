@@ -12,8 +12,8 @@ from kubefort_agent.reconcile.report import Report
 from kubefort_agent.reconcile.vipwatch import VipWatch, new_events
 from kubefort_agent.vip import client
 
-BEGAN = 1_800_000_000.0  # 2027-01-15T08:00:00Z
-OLD, NEW = BEGAN - 3600, BEGAN + 5
+STARTED = 1_800_000_000.0  # 2027-01-15T08:00:00Z
+OLD, NEW = STARTED - 3600, STARTED + 5
 
 
 def event(time: float, reason: str, message: str) -> dict[str, object]:
@@ -21,7 +21,7 @@ def event(time: float, reason: str, message: str) -> dict[str, object]:
 
 
 class Bench:
-    """A watch whose kubefort-vip says what a test puts into `status`."""
+    """A VipWatch whose fake kubefort-vip returns `status`."""
 
     def __init__(self) -> None:
         self.report = Report("cp1")
@@ -31,7 +31,7 @@ class Bench:
     async def ask(self) -> dict[str, object]:
         return dict(self.status)
 
-    async def look(self, *events: dict[str, object], **status: object) -> list[tuple[str, str]]:
+    async def poll(self, *events: dict[str, object], **status: object) -> list[tuple[str, str]]:
         self.status = {"events": list(events), **status} if events or status else {}
         self.report.events.clear()
         self.report.changed.clear()
@@ -44,7 +44,7 @@ class Bench:
 
 @pytest.fixture
 def bench(monkeypatch: pytest.MonkeyPatch) -> Bench:
-    monkeypatch.setattr("time.time", lambda: BEGAN)
+    monkeypatch.setattr("time.time", lambda: STARTED)
     made = Bench()
     monkeypatch.setattr(client, "status", made.ask)
     return made
@@ -57,8 +57,8 @@ def spec(role: Role = "control-plane", **changes: Any) -> NodeSpec:
 
 
 async def test_every_transition_is_an_event_with_its_reason(bench: Bench) -> None:
-    assert await bench.look(event(NEW, "Backup", "started"), state="backup") == []
-    assert await bench.look(event(NEW, "Backup", "started"), event(NEW, "Active", "no Active heard")) == [
+    assert await bench.poll(event(NEW, "Backup", "started"), state="backup") == []
+    assert await bench.poll(event(NEW, "Backup", "started"), event(NEW, "Active", "no Active heard")) == [
         ("VipAcquired", "no Active heard")
     ]
     quick = (
@@ -66,58 +66,58 @@ async def test_every_transition_is_an_event_with_its_reason(bench: Bench) -> Non
         event(NEW, "Backup", "priority 254 heard"),
         event(NEW, "Active", "handed over"),
     )
-    assert await bench.look(*quick) == [("VipReleased", "priority 254 heard"), ("VipAcquired", "handed over")]
-    assert await bench.look(*quick, event(NEW, "Active", "nobody took over: still Active")) == []
+    assert await bench.poll(*quick) == [("VipReleased", "priority 254 heard"), ("VipAcquired", "handed over")]
+    assert await bench.poll(*quick, event(NEW, "Active", "no takeover: still Active")) == []
 
 
-async def test_another_process_of_kubefort_vip_begins_a_new_list(bench: Bench) -> None:
-    await bench.look(event(NEW, "Backup", "started"), event(NEW, "Active", "no Active heard"))
-    assert await bench.look() == []
-    assert await bench.look(event(NEW, "Backup", "started anew")) == [("VipReleased", "started anew")]
+async def test_restarted_kubefort_vip_starts_a_new_event_list(bench: Bench) -> None:
+    await bench.poll(event(NEW, "Backup", "started"), event(NEW, "Active", "no Active heard"))
+    assert await bench.poll() == []
+    assert await bench.poll(event(NEW, "Backup", "restarted")) == [("VipReleased", "restarted")]
 
 
-async def test_what_was_told_before_the_agent_began_is_not_told_again(bench: Bench) -> None:
+async def test_events_from_before_the_agent_started_are_not_repeated(bench: Bench) -> None:
     assert (
-        await bench.look(event(OLD, "Active", "alone"), event(OLD, "Healthy", "good (answers 200)"), holder=True) == []
+        await bench.poll(event(OLD, "Active", "alone"), event(OLD, "Healthy", "good (answers 200)"), holder=True) == []
     )
     events = (
         event(OLD, "Active", "alone"),
         event(OLD, "Healthy", "good (answers 200)"),
         event(NEW, "Backup", "released"),
     )
-    assert await bench.look(*events) == [("VipReleased", "released")]
+    assert await bench.poll(*events) == [("VipReleased", "released")]
 
 
-async def test_what_happened_since_the_agent_began_is_told_at_the_first_look(bench: Bench) -> None:
-    told = await bench.look(event(OLD, "Backup", "started"), event(NEW, "Active", "no Active heard"), holder=True)
-    assert told == [("VipAcquired", "no Active heard")]
+async def test_events_since_the_agent_started_are_reported_at_the_first_poll(bench: Bench) -> None:
+    reported = await bench.poll(event(OLD, "Backup", "started"), event(NEW, "Active", "no Active heard"), holder=True)
+    assert reported == [("VipAcquired", "no Active heard")]
 
 
-async def test_health_is_an_event_too(bench: Bench) -> None:
-    await bench.look(event(NEW, "Backup", "started"))
-    await bench.look(event(NEW, "Backup", "started"), event(NEW, "Unhealthy", "bad (HTTP 500)"))
+async def test_health_change_is_an_event(bench: Bench) -> None:
+    await bench.poll(event(NEW, "Backup", "started"))
+    await bench.poll(event(NEW, "Backup", "started"), event(NEW, "Unhealthy", "bad (HTTP 500)"))
     (health,) = bench.report.events
     assert (health.reason, health.kind) == ("VipHealth", "Warning")
     assert "bad (HTTP 500)" in health.message
 
 
-async def test_the_status_is_sent_at_once_when_it_tells_something_new(bench: Bench) -> None:
-    await bench.look(state="backup", holder=False, received=5)
+async def test_significant_status_change_is_sent_at_once(bench: Bench) -> None:
+    await bench.poll(state="backup", holder=False, received=5)
     assert bench.report.changed.is_set()
     assert bench.report.status().vip["received"] == 5
-    await bench.look(state="backup", holder=False, received=50)
+    await bench.poll(state="backup", holder=False, received=50)
     assert not bench.report.changed.is_set()
     assert bench.report.status().vip["received"] == 50
-    await bench.look(state="active", holder=True, received=50)
+    await bench.poll(state="active", holder=True, received=50)
     assert bench.report.changed.is_set()
-    await bench.look()
+    await bench.poll()
     assert bench.report.changed.is_set()
     assert bench.report.status().vip == {}
 
 
 @pytest.mark.parametrize("changes", [{"role": "worker"}, {"stage": "etcd"}, {"cluster": Cluster("v1.36.2")}])
-async def test_a_host_without_kubefort_vip_is_not_asked(bench: Bench, changes: dict[str, Any]) -> None:
-    await bench.look(state="active", holder=True)
+async def test_host_without_kubefort_vip_is_not_polled(bench: Bench, changes: dict[str, Any]) -> None:
+    await bench.poll(state="active", holder=True)
     await bench.watch.check(spec(**changes))
     assert bench.report.status().vip == {}
 
@@ -134,13 +134,13 @@ async def test_a_host_without_kubefort_vip_is_not_asked(bench: Bench, changes: d
         ("ab", "", ""),
     ],
 )
-def test_news_are_what_came_after(before: str, after: str, expected: str) -> None:
+def test_new_events_returns_the_unseen_suffix(before: str, after: str, expected: str) -> None:
     assert "".join(new_events(list(before), list(after))) == expected
 
 
 @pytest.mark.parametrize("status", ["[" * 60_000, r'{"reason": "\ud800"}'])
-async def test_whatever_it_says_can_be_passed_on(tmp_path: Path, status: str) -> None:
-    """From a kubefort-vip that somebody took over: it must neither end the agent nor its stream."""
+async def test_any_status_from_kubefort_vip_can_be_encoded(tmp_path: Path, status: str) -> None:
+    """A compromised kubefort-vip must not be able to stop the agent or its stream."""
 
     async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.readline()

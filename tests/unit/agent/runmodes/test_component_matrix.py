@@ -1,4 +1,4 @@
-"""The product of components and run modes: what each makes of each."""
+"""Every component in every run mode."""
 
 from __future__ import annotations
 
@@ -27,12 +27,12 @@ COMPONENTS = components_of("control-plane")
 
 def context(version: str = "v1.36.2", facts: HostFacts = FACTS, **cluster: Any) -> Context:
     made = make_context(version, facts=facts, **cluster)
-    programs = tuple(Artifact("binary", name, "3" * 64, 1) for name in COMPONENTS)
-    return Context(msgspec.structs.replace(made.spec, artifacts=(*made.spec.artifacts, *programs)), facts)
+    binaries = tuple(Artifact("binary", name, "3" * 64, 1) for name in COMPONENTS)
+    return Context(msgspec.structs.replace(made.spec, artifacts=(*made.spec.artifacts, *binaries)), facts)
 
 
 def unit(name: str, facts: HostFacts = FACTS, **cluster: Any) -> dict[str, dict[str, list[str]]]:
-    """Section → key → values, lines joined as systemd joins them."""
+    """Return the unit as section → key → values, with continuation lines joined as systemd does."""
     made = context(facts=facts, **cluster)
     (only,) = systemd.resources(component(name, made), made, ())
     assert isinstance(only, Unit)
@@ -58,7 +58,7 @@ def container(name: str, facts: HostFacts = FACTS, **cluster: Any) -> Container:
 
 @pytest.mark.parametrize("mode", RUN_MODES)
 @pytest.mark.parametrize("name", COMPONENTS)
-def test_each_mode_comes_in_the_place_of_the_others(name: str, mode: RunMode) -> None:
+def test_each_run_mode_replaces_the_others(name: str, mode: RunMode) -> None:
     made = context()
     found = {other: run(component(name, made), other, made)[-1] for other in RUN_MODES}
     runner = found[mode]
@@ -68,7 +68,7 @@ def test_each_mode_comes_in_the_place_of_the_others(name: str, mode: RunMode) ->
 
 @pytest.mark.parametrize("name", COMPONENTS)
 @pytest.mark.parametrize("version", ["v1.20.2", "v1.36.2"])
-def test_a_unit_runs_the_bundles_program_with_the_pods_arguments(name: str, version: str) -> None:
+def test_unit_runs_the_bundled_binary_with_the_pod_arguments(name: str, version: str) -> None:
     made = context(version)
     wanted = component(name, made)
     (only,) = systemd.resources(wanted, made, ())
@@ -81,7 +81,7 @@ def test_a_unit_runs_the_bundles_program_with_the_pods_arguments(name: str, vers
 
 
 @pytest.mark.parametrize("name", COMPONENTS)
-def test_a_unit_never_gives_up_and_waits_for_no_network_to_be_online(name: str) -> None:
+def test_unit_always_restarts_and_does_not_wait_for_network_online(name: str) -> None:
     found = unit(name)
     assert found["Unit"]["StartLimitIntervalSec"] == ["0"]
     assert "online" not in " ".join(found["Unit"]["After"])
@@ -100,7 +100,7 @@ def test_a_unit_never_gives_up_and_waits_for_no_network_to_be_online(name: str) 
         ("kube-proxy", ["-/run"]),  # the lock of iptables
     ],
 )
-def test_a_unit_may_write_what_its_pod_may_write(name: str, writable: list[str]) -> None:
+def test_unit_has_the_same_writable_paths_as_the_pod(name: str, writable: list[str]) -> None:
     service = unit(name)["Service"]
     assert service.get("ReadWritePaths", []) == writable
     assert service["ProtectSystem"] == ["strict"]
@@ -138,12 +138,12 @@ def test_volumes_and_flags_of_the_operator_reach_units_and_containers() -> None:
         ("", '""'),
     ],
 )
-def test_words_are_read_back_unchanged_by_systemd(word: str, written: str) -> None:
+def test_arguments_are_quoted_for_systemd(word: str, written: str) -> None:
     assert systemd.quoted(word) == written
 
 
 @pytest.mark.parametrize("name", COMPONENTS)
-def test_a_container_is_the_pods_image_with_the_pods_arguments(name: str) -> None:
+def test_container_has_the_pod_image_and_arguments(name: str) -> None:
     made = context()
     wanted = component(name, made)
     found = container(name)
@@ -152,19 +152,19 @@ def test_a_container_is_the_pods_image_with_the_pods_arguments(name: str) -> Non
 
 
 @pytest.mark.parametrize("restricted", [False, True])
-def test_a_host_that_cannot_lower_the_score_is_not_asked_to(restricted: bool) -> None:
+def test_oom_score_is_not_set_if_the_host_cannot_lower_it(restricted: bool) -> None:
     facts = HostFacts(containerd_version="1.7.24", oom_restricted=restricted)
     assert container("etcd", facts).score == (None if restricted else -997)
     assert ("OOMScoreAdjust" in unit("etcd", facts)["Service"]) is not restricted
 
 
 @pytest.mark.parametrize(("version", "wanted"), [(1, False), (2, True)])
-def test_controllers_that_systemd_would_take_from_the_pods_are_not_asked_for(version: int, wanted: bool) -> None:
+def test_cpu_and_io_accounting_require_cgroup_v2(version: int, wanted: bool) -> None:
     found = unit("etcd", HostFacts(containerd_version="1.7.24", cgroup_version=version))["Service"]
     assert ("IOAccounting" in found, "CPUAccounting" in found) == (wanted, wanted)
 
 
-def test_who_sets_up_the_packet_filter_may() -> None:
+def test_only_kube_proxy_may_configure_the_packet_filter() -> None:
     service = unit("kube-proxy")["Service"]
     assert "CAP_NET_ADMIN" in " ".join(service["CapabilityBoundingSet"])
     assert service["ProtectKernelTunables"][-1] == "no"
@@ -190,19 +190,19 @@ def test_every_host_can_run_its_own_kube_proxy(node: Node, server: str) -> None:
     assert not {*order} & {*made("static-pod")}, "a pod of the DaemonSet"
 
 
-def test_a_bundle_without_programs_is_named() -> None:
+def test_bundle_without_binaries_is_reported_with_a_hint() -> None:
     made = make_context()
     with pytest.raises(InvalidInput, match=r"the bundle of v1\.36\.2 has no binary etcd") as caught:
         systemd.resources(component("etcd", made), made, ())
     assert "kfctl bundle create" in caught.value.hint
 
 
-def test_modes_are_mixed_at_will() -> None:
+def test_run_modes_can_be_mixed() -> None:
     modes: dict[str, RunMode] = {"etcd": "systemd", "kube-apiserver": "docker", "kube-scheduler": "docker"}
     components = {name: ComponentSettings(run_mode=mode) for name, mode in modes.items()}
     spec = make_spec(make_cluster(components=components))
-    programs = (*spec.artifacts, Artifact("binary", "etcd", "3" * 64, 1))
-    found = resources(msgspec.structs.replace(spec, artifacts=programs), FACTS)
+    binaries = (*spec.artifacts, Artifact("binary", "etcd", "3" * 64, 1))
+    found = resources(msgspec.structs.replace(spec, artifacts=binaries), FACTS)
     keys = [resource.key for resource in found]
     order = [
         "binary etcd v1.36.2",
@@ -223,11 +223,11 @@ def test_modes_are_mixed_at_will() -> None:
     assert "container kubefort-kube-apiserver" not in stopped
 
 
-def test_docker_is_started_only_where_something_needs_it() -> None:
+def test_docker_is_not_started_if_unused() -> None:
     assert "unit docker.service" not in [resource.key for resource in resources(make_spec(), FACTS)]
 
 
-def test_etcd_is_the_one_that_must_not_run_twice() -> None:
+def test_only_etcd_has_exclusive_data() -> None:
     made = context()
     found: list[Component] = [component(name, made) for name in COMPONENTS]
     assert [each.name for each in found if each.data] == ["etcd"]
@@ -242,7 +242,7 @@ def test_etcd_is_the_one_that_must_not_run_twice() -> None:
 
 @pytest.mark.parametrize("mode", RUN_MODES)
 @pytest.mark.parametrize("name", [*COMPONENTS, "containerd", "kubelet", "kubefort-vip"])
-def test_a_restart_that_was_asked_for_makes_another_of_that_component_and_of_no_other(name: str, mode: RunMode) -> None:
+def test_requested_restart_changes_only_that_component(name: str, mode: RunMode) -> None:
     components = {each: ComponentSettings(run_mode=mode) for each in COMPONENTS}
     spec = context(components=components, vip=VirtualIP("10.0.0.100")).spec
     asked = msgspec.structs.replace(spec, restarts={name: "2026-01-31T12:00:00Z"})

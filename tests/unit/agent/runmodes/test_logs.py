@@ -1,4 +1,4 @@
-"""A component's log, read where each run mode has it."""
+"""Reading a component's log in each run mode."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ class Pods:
         self.root, self._clock = root, NOON
 
     def write(self, name: str, text: str, pod: str = "0123") -> Path:
-        """A file that changed later than those before it."""
+        """Write a log file with a later modification time than the previous ones."""
         path = self.root / f"var/log/pods/kube-system_etcd-cp1_{pod}/etcd/{name}"
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_bytes(gzip.compress(text.encode()) if name.endswith(".gz") else text.encode())
@@ -60,7 +60,7 @@ class Pods:
 
 @pytest.fixture
 def pods(tmp_path: Path) -> Pods:
-    """Three starts: one of an earlier pod, one whose log was rotated twice, and the present one."""
+    """Three runs: one of an earlier pod, one whose log was rotated twice, and the current one."""
     pods = Pods(tmp_path)
     pods.write("0.log", cri(1, "a"), pod="zzzz")
     pods.write("0.log.20260131-120000.gz", cri(2, "b"))
@@ -86,29 +86,27 @@ def pods(tmp_path: Path) -> Pods:
         ({"since": NOON + 5.5, "tail": 3}, "fg"),
     ],
 )
-async def test_a_static_pod_s_log_goes_over_rotations_and_starts(
-    pods: Pods, query: dict[str, Any], expected: str
-) -> None:
+async def test_static_pod_log_spans_rotations_and_restarts(pods: Pods, query: dict[str, Any], expected: str) -> None:
     assert "".join(await texts(pods.read(**query))) == expected
 
 
-async def test_lines_that_the_runtime_cut_are_whole_again_and_an_unfinished_one_waits(tmp_path: Path) -> None:
+async def test_partial_lines_are_joined_and_an_unfinished_line_waits(tmp_path: Path) -> None:
     pods = Pods(tmp_path)
     file = pods.write("0.log", cri(1, "one ", "P") + cri(1, "line", "F") + cri(2, "not yet", "P"))
-    said = pods.read(follow=True)
+    output = pods.read(follow=True)
     try:
-        assert await within(20, anext(said)) == (LogLine(NOON + 1.000000001, "one line"),)
+        assert await within(20, anext(output)) == (LogLine(NOON + 1.000000001, "one line"),)
         with file.open("a") as more:
             more.write(cri(2, " done")[:-1])
             more.flush()
             await asyncio.sleep(0)
             more.write("\nwithout a time\n")
-        assert [line.text for line in await within(20, anext(said))] == ["not yet done", "without a time"]
+        assert [line.text for line in await within(20, anext(output))] == ["not yet done", "without a time"]
     finally:
-        await said.aclose()
+        await output.aclose()
 
 
-async def test_who_follows_misses_and_repeats_nothing_when_the_log_is_rotated(pods: Pods) -> None:
+async def test_follow_neither_skips_nor_repeats_lines_on_rotation(pods: Pods) -> None:
     log = podlog.PodLog("etcd", LogQuery("etcd", tail=1), pods.root)
     assert [line.text for line in log.read_initial()] == ["g"]
     assert list(log.read_new()) == []
@@ -127,7 +125,7 @@ async def test_who_follows_misses_and_repeats_nothing_when_the_log_is_rotated(po
 
 @settings(max_examples=30, deadline=None)
 @given(lengths=st.lists(st.integers(0, 300), max_size=60), tail=st.integers(0, 70), span=st.integers(4, 9))
-def test_a_tail_is_the_end_of_the_whole_however_far_one_looks_back(
+def test_tail_returns_the_last_lines_for_any_count(
     tmp_path_factory: pytest.TempPathFactory, lengths: list[int], tail: int, span: int
 ) -> None:
     pods = Pods(tmp_path_factory.mktemp("pods"))
@@ -149,11 +147,11 @@ def test_a_tail_is_the_end_of_the_whole_however_far_one_looks_back(
         ("", None),
     ],
 )
-def test_times_with_any_number_of_decimals(stamp: str, expected: float | None) -> None:
+def test_timestamps_with_any_number_of_decimals(stamp: str, expected: float | None) -> None:
     assert parse_timestamp(stamp) == expected
 
 
-def test_portions_are_bounded_by_what_lines_hold() -> None:
+def test_batches_are_bounded_by_text_size() -> None:
     lines = [LogLine(0.0, "x" * 1000)] * 200 + [LogLine(0.0, "x" * MAX_LINE_LENGTH)] * 3
     found = list(batches(lines))
     assert [line for portion in found for line in portion] == lines
@@ -188,12 +186,14 @@ def recorded(binaries: FakeBinaries) -> FakeBinaries:
         ({"since": 1703255650.5, "tail": 1}, ["line 4"]),
     ],
 )
-async def test_a_unit_s_log_is_its_journal(recorded: FakeBinaries, query: dict[str, Any], expected: list[str]) -> None:
+async def test_unit_log_is_read_from_the_journal(
+    recorded: FakeBinaries, query: dict[str, Any], expected: list[str]
+) -> None:
     assert await texts(journal.read("etcd.service", LogQuery("etcd", **query))) == expected
     assert await texts(journal.read("other.service", LogQuery("other", **query))) == []
 
 
-async def test_what_a_unit_said_before_its_newest_start(recorded: FakeBinaries) -> None:
+async def test_previous_unit_log_ends_at_the_latest_start(recorded: FakeBinaries) -> None:
     started = "time.monotonic() - (time.time() - 1703255649.6)"
     recorded.add("systemctl", f"import time; print(int(({started}) * 1e6))")
     assert await texts(journal.read("etcd.service", LogQuery("etcd", previous=True))) == ["line 0", "line 1"]
@@ -204,7 +204,7 @@ async def test_what_a_unit_said_before_its_newest_start(recorded: FakeBinaries) 
 OF_AN_ENTRY = "'__CURSOR': 's=1', '__REALTIME_TIMESTAMP': '5000000'"
 
 
-async def test_an_entry_that_is_no_text_or_too_long_harms_no_other(binaries: FakeBinaries) -> None:
+async def test_binary_or_oversized_entry_does_not_affect_others(binaries: FakeBinaries) -> None:
     binaries.add(
         "journalctl",
         f"def say(message): print(json.dumps({{{OF_AN_ENTRY}, 'MESSAGE': message}}))\n"
@@ -213,21 +213,21 @@ async def test_an_entry_that_is_no_text_or_too_long_harms_no_other(binaries: Fak
     assert await texts(journal.read("etcd.service", LogQuery("etcd"))) == ["h\N{REPLACEMENT CHARACTER}i", "after"]
 
 
-async def test_who_stops_following_ends_journalctl(binaries: FakeBinaries) -> None:
+async def test_closing_a_followed_log_stops_journalctl(binaries: FakeBinaries) -> None:
     binaries.add(
         "journalctl",
         "import os, time\n(state / 'pid').write_text(str(os.getpid()))\n"
         f"print(json.dumps({{{OF_AN_ENTRY}, 'MESSAGE': 'one'}}), flush=True)\ntime.sleep(3600)",
     )
-    said = journal.read("etcd.service", LogQuery("etcd", follow=True))
-    assert await within(60, anext(said)) == (LogLine(5.0, "one"),)
+    output = journal.read("etcd.service", LogQuery("etcd", follow=True))
+    assert await within(60, anext(output)) == (LogLine(5.0, "one"),)
     assert "--follow" in binaries.calls("journalctl")[0]
-    await said.aclose()
+    await output.aclose()
     assert not Path("/proc", (binaries.state / "pid").read_text()).exists()
 
 
 class Engine:
-    """Docker with containers of one name, one after the other; each has said some lines, seconds after noon."""
+    """A fake Docker with successive containers of one name. Each has log lines at given seconds after noon."""
 
     def __init__(self, *containers: tuple[int, list[int]]) -> None:
         self.left = list(containers)
@@ -247,7 +247,7 @@ class Engine:
         seconds = [second for second in self.left[0][1] if since <= NOON + second < until]
         chosen = seconds[len(seconds) - tail :] if tail >= 0 else seconds
         if follow:
-            self.left.pop(0)  # it ends, and the next one has its name
+            self.left.pop(0)  # the container exits and the next one takes its name
         return (f"2026-01-31T12:00:{second:02}.000000000Z line {second}\n".encode() for second in chosen)
 
     def close(self) -> None:
@@ -265,7 +265,7 @@ class Engine:
         ({"previous": True, "tail": 1}, [2]),
     ],
 )
-async def test_a_container_s_log_is_docker_s(
+async def test_container_log_is_read_from_docker(
     monkeypatch: pytest.MonkeyPatch, query: dict[str, Any], expected: list[int]
 ) -> None:
     monkeypatch.setattr(sdk, "from_env", lambda **_: Engine((4, [1, 2, 5, 6])))
@@ -273,21 +273,21 @@ async def test_a_container_s_log_is_docker_s(
     assert found == [f"line {second}" for second in expected]
 
 
-async def test_a_container_is_followed_by_the_one_that_takes_its_place(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_follow_continues_with_the_replacement_container(monkeypatch: pytest.MonkeyPatch) -> None:
     engine = Engine((1, [1, 2, 3]), (5, [5, 6]))
     monkeypatch.setattr(sdk, "from_env", lambda **_: engine)
     monkeypatch.setattr(edge, "RETRY_INTERVAL_S", 0.0)
-    said = edge.log("kubefort-etcd", LogQuery("etcd", follow=True, tail=1))
-    found = [await within(20, anext(said)) for _ in range(3)]
+    output = edge.log("kubefort-etcd", LogQuery("etcd", follow=True, tail=1))
+    found = [await within(20, anext(output)) for _ in range(3)]
     assert [line.text for portion in found for line in portion] == ["line 3", "line 5", "line 6"]
-    await said.aclose()
+    await output.aclose()
 
 
 def spec(role: Any = "control-plane", **cluster: Any) -> NodeSpec:
     return NodeSpec(1, Cluster("v1.36.2", **cluster), Node("cp1", "192.0.2.1", role), "node")
 
 
-def test_what_runs_on_a_host_and_how() -> None:
+def test_run_modes_by_role() -> None:
     components = {"etcd": ComponentSettings("docker"), "haproxy": ComponentSettings("systemd")}
     plane = spec(components=components, vip=VirtualIP("192.0.2.100"))
     assert run_modes(plane) == {
@@ -301,12 +301,14 @@ def test_what_runs_on_a_host_and_how() -> None:
     assert set(run_modes(worker)) == {"haproxy", "containerd", "kubelet", "kubefort-agent"}
 
 
-async def test_each_run_mode_reads_its_own(pods: Pods, recorded: FakeBinaries, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_log_source_depends_on_the_run_mode(
+    pods: Pods, recorded: FakeBinaries, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(sdk, "from_env", lambda **_: Engine((1, [1])))
     expected = {"static-pod": "a", "systemd": "line 0", "docker": "line 1"}
     for mode, first in expected.items():
         components = {"etcd": ComponentSettings(mode)}  # type: ignore[arg-type]
-        said = await texts(runmodes.log(spec(components=components), LogQuery("etcd"), pods.root))
-        assert said[0] == first, mode
+        output = await texts(runmodes.log(spec(components=components), LogQuery("etcd"), pods.root))
+        assert output[0] == first, mode
     with pytest.raises(InvalidInput, match="kube-proxy is no component of cp1"):
         runmodes.log(spec(), LogQuery("kube-proxy"), pods.root)

@@ -32,7 +32,7 @@ def container(name: str, version: str = "v1.36.2", **cluster: Any) -> dict[str, 
 
 @pytest.mark.parametrize("name", COMPONENTS)
 @pytest.mark.parametrize("version", ["v1.20.2", "v1.28.0", "v1.36.2", "v1.38.0"])
-def test_the_pod(name: str, version: str) -> None:
+def test_pod_manifest(name: str, version: str) -> None:
     document = pod(name, version)
     assert document["metadata"]["labels"] == {"component": name, "tier": "control-plane"}
     assert document["metadata"]["namespace"] == "kube-system"
@@ -46,7 +46,7 @@ def test_the_pod(name: str, version: str) -> None:
 
 
 @pytest.mark.parametrize("name", COMPONENTS)
-def test_the_same_input_makes_the_same_bytes(name: str) -> None:
+def test_manifest_is_deterministic(name: str) -> None:
     first, second = (resources(component(name, c), c, ()) for c in (make_context(), make_context()))
     assert first == second
 
@@ -88,7 +88,7 @@ def test_readiness(name: str, version: str, readiness: str | None) -> None:
     assert made.get("readinessProbe", {}).get("httpGet", {}).get("path") == readiness
 
 
-def test_times_of_the_probes() -> None:
+def test_probe_timing() -> None:
     made = container("kube-apiserver")
     live, ready, start = (made[f"{kind}Probe"] for kind in ("liveness", "readiness", "startup"))
     assert (live["failureThreshold"], live["initialDelaySeconds"], live["periodSeconds"]) == (8, 10, 10)
@@ -99,7 +99,7 @@ def test_times_of_the_probes() -> None:
     assert {probe["timeoutSeconds"] for probe in (live, ready, start)} == {15}
 
 
-def test_annotations_that_tools_read() -> None:
+def test_kubeadm_annotations() -> None:
     prefix = "kubeadm.kubernetes.io/"
     assert pod("etcd")["metadata"]["annotations"] == {f"{prefix}etcd.advertise-client-urls": "https://10.30.0.11:2379"}
     assert pod("kube-apiserver")["metadata"]["annotations"] == {
@@ -107,7 +107,7 @@ def test_annotations_that_tools_read() -> None:
     }
 
 
-def test_a_patch_reaches_into_the_container() -> None:
+def test_patch_applies_to_the_container() -> None:
     patch = {
         "metadata": {"labels": {"team": "ops"}},
         "spec": {"containers": [{"name": "kube-scheduler", "resources": {"requests": {"cpu": "1"}}}]},
@@ -119,6 +119,6 @@ def test_a_patch_reaches_into_the_container() -> None:
     assert made["command"][0] == "kube-scheduler"
 
 
-def test_who_does_not_read_its_kubeconfig_again_is_stamped_with_it() -> None:
+def test_components_that_read_their_kubeconfig_once_are_annotated_with_it() -> None:
     stamped = {name for name in COMPONENTS if READ_AT_START in pod(name)["metadata"].get("annotations", {})}
     assert stamped == {"kube-controller-manager", "kube-scheduler"}

@@ -31,7 +31,7 @@ HELD = msgspec.structs.replace(SPEC, generation=3, term=7)
 
 
 class Coordinator(fleet_pb2_grpc.FleetServiceServicer):
-    """Answers as tests wish."""
+    """A fake coordinator whose responses the tests control."""
 
     def __init__(self) -> None:
         self.content = b"0123456789" * 1000
@@ -39,17 +39,17 @@ class Coordinator(fleet_pb2_grpc.FleetServiceServicer):
         self.silent = False
         self.asked = asyncio.Event()
         self.offsets: list[int] = []
-        self.heard: asyncio.Queue[Any] = asyncio.Queue()
+        self.received: asyncio.Queue[Any] = asyncio.Queue()
 
     async def Connect(self, requests: Any, context: Any) -> AsyncIterator[fleet_pb2.ConnectResponse]:
         hello = await requests.__anext__()
-        self.heard.put_nowait((hello.hello.term, hello.hello.generation))
+        self.received.put_nowait((hello.hello.term, hello.hello.generation))
         yield fleet_pb2.ConnectResponse(spec=encode(SPEC))
         async for request in requests:
             if request.WhichOneof("message") == "status":
-                self.heard.put_nowait(decode(request.status, NodeStatus, "status"))
+                self.received.put_nowait(decode(request.status, NodeStatus, "status"))
             else:
-                self.heard.put_nowait(decode(request.event, Event, "event"))
+                self.received.put_nowait(decode(request.event, Event, "event"))
 
     async def FetchArtifact(self, request: Any, context: Any) -> AsyncIterator[fleet_pb2.FetchArtifactResponse]:
         self.offsets.append(request.offset)
@@ -68,7 +68,7 @@ class Coordinator(fleet_pb2_grpc.FleetServiceServicer):
         if self.silent:
             self.asked.set()
             await asyncio.sleep(3600)
-        await context.abort(grpc.StatusCode.PERMISSION_DENIED, f"{request.name} is not for you\nask somebody")
+        await context.abort(grpc.StatusCode.PERMISSION_DENIED, f"{request.name} is not for you\nask an administrator")
         raise AssertionError
 
     async def SignCertificate(self, request: Any, context: Any) -> fleet_pb2.SignCertificateResponse:
@@ -124,13 +124,13 @@ async def test_hello_spec_status_and_events(coordinator: tuple[Coordinator, str]
     task = asyncio.ensure_future(link.run())
     try:
         assert await within(20, specs.get()) == SPEC
-        assert await within(20, service.heard.get()) == (7, 3)
-        assert isinstance(await within(20, service.heard.get()), NodeStatus)
+        assert await within(20, service.received.get()) == (7, 3)
+        assert isinstance(await within(20, service.received.get()), NodeStatus)
         report.event("DriftRepaired", "a file")
-        heard = await within(20, service.heard.get())
-        while isinstance(heard, NodeStatus):
-            heard = await within(20, service.heard.get())
-        assert heard.message == "a file"
+        received = await within(20, service.received.get())
+        while isinstance(received, NodeStatus):
+            received = await within(20, service.received.get())
+        assert received.message == "a file"
         assert link.stub() is not None
     finally:
         task.cancel()
@@ -138,7 +138,7 @@ async def test_hello_spec_status_and_events(coordinator: tuple[Coordinator, str]
     assert link.stub() is None
 
 
-async def test_another_identity_on_disk_means_another_stream(
+async def test_changed_client_certificate_causes_a_reconnect(
     coordinator: tuple[Coordinator, str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     service, address = coordinator
@@ -146,10 +146,10 @@ async def test_another_identity_on_disk_means_another_stream(
     link = await running((address,), report, tmp_path, lambda spec: None)
     task = asyncio.ensure_future(link.run())
     try:
-        assert await within(20, service.heard.get()) == (7, 3)
+        assert await within(20, service.received.get()) == (7, 3)
         (tmp_path / "tls.crt").write_text("another")
         report.changed.set()
-        while await within(20, service.heard.get()) != (7, 3):
+        while await within(20, service.received.get()) != (7, 3):
             pass
     finally:
         task.cancel()
@@ -157,7 +157,7 @@ async def test_another_identity_on_disk_means_another_stream(
 
 
 @pytest.mark.parametrize("what", ["secret", "artifact"])
-async def test_what_is_asked_for_while_the_stream_ends_is_unavailable_and_cancels_nobody(
+async def test_call_during_a_disconnect_raises_unavailable_without_cancelling_the_caller(
     coordinator: tuple[Coordinator, str], tmp_path: Path, what: str
 ) -> None:
     service, address = coordinator
@@ -173,7 +173,7 @@ async def test_what_is_asked_for_while_the_stream_ends_is_unavailable_and_cancel
         await within(20, service.asked.wait())
         (tmp_path / "tls.crt").write_text("another")
         report.changed.set()
-        with pytest.raises(Unavailable, match="ended meanwhile"):
+        with pytest.raises(Unavailable, match="closed"):
             await asking
     finally:
         task.cancel()
@@ -191,7 +191,7 @@ def artifact_of(content: bytes) -> Artifact:
     return Artifact("binary", "kubelet", hashlib.sha256(content).hexdigest(), len(content))
 
 
-async def test_an_artifact_is_fetched_once_and_goes_on_after_a_cut(
+async def test_artifact_is_downloaded_once_and_resumes_after_an_interruption(
     coordinator: tuple[Coordinator, str], source: CoordinatorClient
 ) -> None:
     service, _ = coordinator
@@ -205,7 +205,7 @@ async def test_an_artifact_is_fetched_once_and_goes_on_after_a_cut(
     assert service.offsets == [0, 1234]
 
 
-async def test_a_wrong_artifact_is_named_and_thrown_away(
+async def test_artifact_with_a_wrong_digest_is_reported_and_deleted(
     coordinator: tuple[Coordinator, str], source: CoordinatorClient, tmp_path: Path
 ) -> None:
     service, _ = coordinator
@@ -217,18 +217,18 @@ async def test_a_wrong_artifact_is_named_and_thrown_away(
     assert list((tmp_path / "artifacts").iterdir()) == []
 
 
-async def test_a_refusal_keeps_its_words_and_hint(source: CoordinatorClient) -> None:
+async def test_refusal_keeps_its_message_and_hint(source: CoordinatorClient) -> None:
     with pytest.raises(KubefortError) as caught:
         await source.secret("pki/ca.key")
-    assert (caught.value.message, caught.value.hint) == ("pki/ca.key is not for you", "ask somebody")
+    assert (caught.value.message, caught.value.hint) == ("pki/ca.key is not for you", "ask an administrator")
 
 
-async def test_without_a_stream_supplies_say_what_is_missing(tmp_path: Path) -> None:
+async def test_call_while_disconnected_names_what_is_needed(tmp_path: Path) -> None:
     with pytest.raises(Unavailable, match="the secret x is needed"):
         await CoordinatorClient(lambda: None, tmp_path).secret("x")
 
 
-async def test_an_artifact_that_was_damaged_on_disk_is_fetched_again(
+async def test_corrupt_stored_artifact_is_downloaded_again(
     coordinator: tuple[Coordinator, str], source: CoordinatorClient
 ) -> None:
     service, _ = coordinator
@@ -238,17 +238,17 @@ async def test_an_artifact_that_was_damaged_on_disk_is_fetched_again(
     assert service.offsets == [0, 0]
 
 
-async def test_a_coordinator_that_falls_silent_is_not_waited_for_forever(
+async def test_stalled_download_times_out(
     coordinator: tuple[Coordinator, str], source: CoordinatorClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     service, _ = coordinator
     monkeypatch.setattr("kubefort_agent.service.coordinator_client.CHUNK_TIMEOUT", 0.05)
     service.silent = True
-    with pytest.raises(Unavailable, match="nothing of the artifact kubelet came for"):
+    with pytest.raises(Unavailable, match=r"no data .* kubelet"):
         await source.artifact(artifact_of(service.content))
 
 
-async def test_a_coordinator_that_was_restored_is_found_on_a_control_plane(
+async def test_restored_coordinator_is_found_on_a_control_plane_host(
     coordinator: tuple[Coordinator, str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(link_module, "TIMEOUT", 0.0)
@@ -258,11 +258,11 @@ async def test_a_coordinator_that_was_restored_is_found_on_a_control_plane(
     link = Link(lambda: known, tmp_path, report, lambda _: None, lambda: HELD, no_log, elsewhere=lambda: (address,))
     task = asyncio.create_task(link.run())
     try:
-        assert await within(60, service.heard.get()) == (7, 3)
+        assert await within(60, service.received.get()) == (7, 3)
     finally:
         task.cancel()
 
 
-def test_that_is_looked_for_on_every_control_plane() -> None:
+def test_fallback_addresses_are_the_control_plane_hosts() -> None:
     assert control_planes(make_spec(node=W1)) == ("10.30.0.11:7444", "10.30.0.12:7444")
     assert control_planes(None) == ()
