@@ -1,4 +1,4 @@
-"""Operations: lists of phases that read aloud as what happens, and the table of all of them."""
+"""The registry of operation kinds and planners."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from kubefort_coordinator.operations.upgrade import cluster, component, multi_mi
 from kubefort_coordinator.operations.vip import move, rotate_key
 
 GROUPS: Mapping[str, tuple[Kind, ...]] = {
-    # row and column of `interruptions.TABLE` → the kinds for which it speaks
+    # Row and column of `INTERRUPTIONS` → the kinds that it applies to.
     "bootstrap": (bootstrap.KIND, adopt.KIND),
     "join": (join.KIND, rebuild.KIND),
     "reset": (reset.KIND,),
@@ -43,7 +43,7 @@ GROUPS: Mapping[str, tuple[Kind, ...]] = {
         snapshot.FETCH,
         snapshot.DELETE,
         defragment.KIND,
-        # What any other one may wait for.
+        # These run concurrently, because any other operation may be waiting for them.
         import_signed.KIND,
         force_sync.KIND,
     ),
@@ -56,7 +56,6 @@ _GROUP_OF = {kind.name: group for group, kinds in GROUPS.items() for kind in kin
 
 
 def interruption(running: str, new: str, *, same_host: bool) -> Interruption:
-    """What becomes of an operation of kind `new` while one of kind `running` runs; one of a kind that is not known (any
-    more) is waited for."""
-    words = INTERRUPTIONS.get((_GROUP_OF.get(running, ""), _GROUP_OF.get(new, "")), ("queue", "queue"))
-    return words[0 if same_host else 1]
+    """Return how to handle a `new` operation while a `running` one is in progress. Unknown kinds are queued."""
+    rules = INTERRUPTIONS.get((_GROUP_OF.get(running, ""), _GROUP_OF.get(new, "")), ("queue", "queue"))
+    return rules[0 if same_host else 1]

@@ -27,26 +27,26 @@ from kubefort_coordinator.desired.render import run_modes
 from kubefort_coordinator.state.records import HostRecord
 
 CHANGEABLE = {"components", "cert_sans", "etcd_snapshots", "load_balancer", "store"}
-"""Settings of a cluster that can change while it lives."""
+"""Settings that can be changed on a running cluster."""
 
 INSTEAD = {
-    "kubernetes_version": "`kfctl upgrade apply {}` changes it",
-    "endpoint": "`kfctl load-balancer set external --endpoint {}` changes it; otherwise leave that line out",
+    "kubernetes_version": "run `kfctl upgrade apply {}` instead",
+    "endpoint": "run `kfctl load-balancer set external --endpoint {}` instead, or remove the line",
 }
-"""What to type for others."""
+"""Settings that another command changes → the hint that names that command."""
 
 
 @dataclass
 class Changes:
-    """`differences` in lines for people; `operations`: (kind, arguments), in their order."""
+    """The `differences` as lines to display, and the `operations` as (kind, arguments) in execution order."""
 
     differences: list[str] = field(default_factory=list)
     operations: list[tuple[str, Document]] = field(default_factory=list)
 
     def note(self, path: str, old: object, new: object) -> bool:
-        """Whether there is a difference."""
+        """Add a line to `differences` if the values differ, and return whether they do."""
         if old != new:
-            self.differences.append(f"{path}: {_short(old)} becomes {_short(new)}")
+            self.differences.append(f"{path}: {_short(old)} -> {_short(new)}")
         return old != new
 
 
@@ -57,9 +57,9 @@ def changes(
 
     Raises InvalidInput that lists every setting that cannot be changed.
     """
-    refusals = [*_fixed(cluster, file, named), *_fixed_hosts(members, file)]
-    if refusals:
-        raise InvalidInput("\n".join(refusals), "put these back, then type the same command again; nothing was changed")
+    errors = [*_immutable_errors(cluster, file, named), *_host_errors(members, file)]
+    if errors:
+        raise InvalidInput("\n".join(errors), "revert these settings and re-run the command; nothing was changed")
     found = Changes()
     modes = _run_modes(found, cluster, members, file, named)
     _configure(found, cluster, members, file, named, modes)
@@ -69,60 +69,60 @@ def changes(
     return found
 
 
-def _fixed(cluster: Cluster, file: ClusterFile, named: Named) -> Iterator[str]:
-    """Settings that hold for the cluster's life."""
+def _immutable_errors(cluster: Cluster, file: ClusterFile, named: Named) -> Iterator[str]:
+    """Yield an error for each immutable setting that the file changes."""
     external = file.load_balancer == "external" and "loadBalancer" in named
     for setting in msgspec.structs.fields(Cluster):
         old, new = getattr(cluster, setting.name), getattr(file, setting.name)
-        unsaid = setting.encode_name not in named or (setting.name in INSTEAD and not new)
-        if setting.name in CHANGEABLE or unsaid or old == new or (setting.name == "endpoint" and external):
+        omitted = setting.encode_name not in named or (setting.name in INSTEAD and not new)
+        if setting.name in CHANGEABLE or omitted or old == new or (setting.name == "endpoint" and external):
             continue
-        instead = INSTEAD.get(setting.name, "it holds for the cluster's life").format(new)
-        yield f"{setting.encode_name} is {_short(old)} and cannot become {_short(new)}: {instead}"
+        instead = INSTEAD.get(setting.name, "the setting is immutable").format(new)
+        yield f"cannot change {setting.encode_name} from {_short(old)} to {_short(new)}: {instead}"
 
 
-def _fixed_hosts(members: Sequence[HostRecord], file: ClusterFile) -> Iterator[str]:
+def _host_errors(members: Sequence[HostRecord], file: ClusterFile) -> Iterator[str]:
     hosts = {host.name: host for host in members}
     for entry in file.hosts:
         host = hosts.get(entry.name)
         if host is None:
-            command = f"`kfctl token create --role {entry.role}` prints what to type there"
-            yield f"hosts: {entry.name} is no member of the cluster yet: {command}"
+            command = f"run `kfctl token create --role {entry.role}` to get the join command"
+            yield f"hosts: {entry.name} has not joined the cluster yet: {command}"
         elif host.role != entry.role:
-            yield f"hosts: {entry.name} is a {host.role}: `kfctl reset {entry.name}`, then it may join anew"
+            yield f"hosts: {entry.name} is a {host.role}: to change its role, run `kfctl reset {entry.name}` and rejoin"
         elif entry.address not in ("", host.address):
-            yield f"hosts: {entry.name} has the address {host.address}, which holds as long as it is a member"
+            yield f"hosts: {entry.name} has the address {host.address}, which cannot change while it is in the cluster"
 
 
 def _run_modes(
     found: Changes, cluster: Cluster, members: Sequence[HostRecord], file: ClusterFile, named: Named
 ) -> dict[str, RunMode]:
-    """Conversions; and what of the cluster's own settings they leave to be recorded."""
+    """Add the convert operations. Return the cluster-wide run modes that remain to be recorded after them."""
     entries = {entry.name: entry for entry in file.hosts}
     wanted: dict[tuple[RunMode, tuple[str, ...], bool], list[str]] = {}
-    left: dict[str, RunMode] = {}
+    remaining: dict[str, RunMode] = {}
     for name in components_of(CONTROL_PLANE):
         external = name == "etcd" and cluster.external_etcd
         now = {host.name: mode for host in members if not external and (mode := run_modes(cluster, host).get(name))}
         planes = [host for host in members if host.name in now]
-        said = file.component(name).run_mode if "runMode" in _settings(named, name) else None
-        modes = {host.name: _mode(entries.get(host.name), name) or said or now[host.name] for host in planes}
+        explicit = file.component(name).run_mode if "runMode" in _settings(named, name) else None
+        modes = {host.name: _mode(entries.get(host.name), name) or explicit or now[host.name] for host in planes}
         converting = [host.name for host in planes if found.note(_path(host, name), now[host.name], modes[host.name])]
-        if said is not None and {*modes.values()} == {said} and converting:
-            wanted.setdefault((said, tuple(modes), True), []).append(name)
+        if explicit is not None and {*modes.values()} == {explicit} and converting:
+            wanted.setdefault((explicit, tuple(modes), True), []).append(name)
             continue
         for mode in dict.fromkeys(modes[host] for host in converting):
             hosts = tuple(host for host in converting if modes[host] == mode)
             wanted.setdefault((mode, hosts, False), []).append(name)
-        if said is not None and found.note(
-            f"components.{name}.runMode, for hosts to come", cluster.component(name).run_mode, said
+        if explicit is not None and found.note(
+            f"components.{name}.runMode (default for new hosts)", cluster.component(name).run_mode, explicit
         ):
-            left[name] = said
+            remaining[name] = explicit
     found.operations += [
         ("convert", ConvertArguments(tuple(names), mode, hosts, whole))
         for (mode, hosts, whole), names in wanted.items()
     ]
-    return left
+    return remaining
 
 
 def _configure(
@@ -143,11 +143,11 @@ def _configure(
             if each.name != "run_mode"
         ]
         if name in unfinished:
-            found.differences.append(f"components.{name}: a change that stopped half way is brought to its end")
+            found.differences.append(f"components.{name}: finish an interrupted change")
         if any(differs) or name in unfinished:
             components[name] = new
     names = tuple(name for name in file.cert_sans if name not in cluster.cert_sans)
-    found.differences += [f"certSans: {name} comes to it" for name in names]
+    found.differences += [f"certSans: add {name}" for name in names]
     nodes = dict(_nodes(found, members, file, named))
     before, after = cluster.etcd_snapshots, file.etcd_snapshots
     snapshots = after if "etcdSnapshots" in named and found.note("etcdSnapshots", before, after) else None
@@ -158,19 +158,19 @@ def _configure(
 def _nodes(
     found: Changes, members: Sequence[HostRecord], file: ClusterFile, named: Named
 ) -> Iterator[tuple[str, NodeChange]]:
-    """Labels and taints that change, by host."""
+    """Yield the label and taint changes of each host."""
     hosts = {host.name: host for host in members}
-    for entry, said in zip(file.hosts, named.get("hosts") or (), strict=True):
+    for entry, explicit in zip(file.hosts, named.get("hosts") or (), strict=True):
         host = hosts[entry.name]
-        labels = entry.labels if "labels" in said else host.labels
-        taints = entry.taints if "taints" in said else host.taints
+        labels = entry.labels if "labels" in explicit else host.labels
+        taints = entry.taints if "taints" in explicit else host.taints
         changed = found.note(f"hosts.{entry.name}.labels", host.labels, labels)
         if found.note(f"hosts.{entry.name}.taints", host.taints, taints) or changed:
             yield entry.name, _node_change(host, labels, taints)
 
 
 def _node_change(host: HostRecord, labels: dict[str, str], taints: tuple[Taint, ...]) -> NodeChange:
-    """What makes these a host's labels and taints."""
+    """Return the change that gives the host exactly these labels and taints."""
     wanted = {(taint.key, taint.effect) for taint in taints}
     return NodeChange(
         {key: labels.get(key) for key in {**host.labels, **labels} if labels.get(key) != host.labels.get(key)},
@@ -181,27 +181,27 @@ def _node_change(host: HostRecord, labels: dict[str, str], taints: tuple[Taint, 
 
 def _load_balancer(found: Changes, cluster: Cluster, file: ClusterFile, named: Named) -> None:
     kind = file.load_balancer if "loadBalancer" in named else cluster.load_balancer
-    program = "haproxy" if kind == "local" else kind
-    mode = file.component(program).run_mode if "runMode" in _settings(named, program) else None
-    mode = mode or cluster.component(program).run_mode
+    balancer = "haproxy" if kind == "local" else kind
+    mode = file.component(balancer).run_mode if "runMode" in _settings(named, balancer) else None
+    mode = mode or cluster.component(balancer).run_mode
     endpoint = file.endpoint if kind == "external" else ""
     changed = found.note("loadBalancer", cluster.load_balancer, kind)
     if kind == "external":
         changed |= found.note("endpoint", cluster.endpoint, endpoint or cluster.endpoint)
-    if program in BALANCERS:
-        changed |= found.note(f"components.{program}.runMode", cluster.component(program).run_mode, mode)
+    if balancer in BALANCERS:
+        changed |= found.note(f"components.{balancer}.runMode", cluster.component(balancer).run_mode, mode)
     if changed:
         arguments = LoadBalancerArguments(kind, cluster.load_balancer, endpoint, mode)
         found.operations.append(("load-balancer", arguments))
 
 
 def _component(cluster: Cluster, file: ClusterFile, named: Named, name: str) -> ComponentSettings:
-    """A component's settings with those that the file names; its run mode is another matter."""
-    said = _settings(named, name)
+    """Return a component's settings with those from the file applied, except for the run mode."""
+    explicit = _settings(named, name)
     changed = {
         each.name: getattr(file.component(name), each.name)
         for each in msgspec.structs.fields(ComponentSettings)
-        if each.name != "run_mode" and each.encode_name in said
+        if each.name != "run_mode" and each.encode_name in explicit
     }
     return msgspec.structs.replace(cluster.component(name), **changed)
 
@@ -215,7 +215,7 @@ def _mode(entry: HostEntry | None, component: str) -> RunMode | None:
 
 
 def _path(host: HostRecord, component: str) -> str:
-    return f"{component} of {host.name}"
+    return f"{component} on {host.name}"
 
 
 def _short(value: object) -> str:

@@ -1,4 +1,4 @@
-"""Certificates come back from an external CA; whoever asked for one finds it at his next try."""
+"""The operation that imports certificates signed by an external CA. Requesters receive them on their next retry."""
 
 from __future__ import annotations
 
@@ -20,14 +20,14 @@ from kubefort_coordinator.util.text import format_names
 
 @dataclass(frozen=True)
 class StoreCertificates(Phase):
-    """All of them, or none."""
+    """Store all the certificates in one transaction."""
 
     answers: tuple[CSRRecord, ...] = ()
     name: ClassVar[str] = "store-certificates"
 
     @property
     def title(self) -> str:
-        return f"Take the certificates of {format_names([each.request.name for each in self.answers])}"
+        return f"Store the signed certificates for {format_names([each.request.name for each in self.answers])}"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         with coordinator.records.transaction():
@@ -37,21 +37,21 @@ class StoreCertificates(Phase):
 
 
 def phases(arguments: ImportArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
-    """Each certificate is told by its key, whatever its file is called. Raises InvalidInput that lists all faults."""
+    """Match certificates to CSRs by public key, not by file name. Raises InvalidInput that lists every error."""
     requests = {identity.public_key_hash(load_csr(each.request.csr)): each for each in coordinator.records.csrs()}
-    answers, faults = [], []
+    answers, errors = [], []
     for file, text in arguments.certificates.items():
         found = identity.load_certificate(text)
         record = requests.get(identity.public_key_hash(found))
         if record is None:
-            faults.append(f"{file} is for a key that nobody asks for (any more)")
+            errors.append(f"{file} does not match any pending CSR")
             continue
         ca = coordinator.credentials.ca(record.request.ca).certificate
-        if fault := external_ca.validation_error(found, record.request.csr, ca, coordinator.clock()):
-            faults.append(f"{file} {fault}")
+        if error := external_ca.validation_error(found, record.request.csr, ca, coordinator.clock()):
+            errors.append(f"{file} {error}")
         answers.append(CSRRecord(record.host, record.request, external_ca.pem(found)))
-    if faults:
-        raise InvalidInput("\n".join(faults), f"none was taken; {external_ca.HINT}")
+    if errors:
+        raise InvalidInput("\n".join(errors), f"nothing was imported; {external_ca.HINT}")
     return (StoreCertificates(answers=tuple(answers)),)
 
 

@@ -1,4 +1,4 @@
-"""Renew: certificates are made anew before their time, one host after the other."""
+"""The renew operation: reissue certificates before they expire, one host at a time."""
 
 from __future__ import annotations
 
@@ -18,21 +18,21 @@ def resolve(arguments: RenewArguments, coordinator: Coordinator) -> RenewArgumen
 
 
 def check(arguments: RenewArguments, coordinator: Coordinator) -> None:
-    """Raises Refused where a host has no certificates that we renew."""
+    """Raise Refused if a host is not a control-plane host, and so has no certificates to renew."""
     coordinator.records.require_bootstrapped_cluster()
     running = [host.name for host in coordinator.hosts.control_planes() if host.joined]
     others = [name for name in arguments.hosts if name not in running]
     if others or not arguments.hosts:
         raise Refused(
-            f"{', '.join(others) or 'no host'}: no control-plane host of this cluster",
-            f"there are {', '.join(running)}; a worker has kubelet's certificate only, which kubelet renews itself",
+            f"{', '.join(others)}: not a control-plane host of this cluster" if others else "no host was selected",
+            f"choose from {', '.join(running)}; a worker has only the kubelet certificate, which renews automatically",
         )
 
 
 KIND = Kind(
     name="renew",
     arguments=RenewArguments,
-    title=lambda arguments: f"Renew the certificates of {', '.join(arguments.hosts)}",
+    title=lambda arguments: f"Renew certificates on {', '.join(arguments.hosts)}",
     hosts=lambda arguments: arguments.hosts,
     phases=lambda arguments, _: tuple(RenewCertificates(host) for host in arguments.hosts),
     resolve=resolve,

@@ -12,13 +12,13 @@ from kubefort_coordinator.engine.phase import Outcome, Phase, Wait, wait_for_all
 
 @dataclass(frozen=True)
 class RenewCertificates(Phase):
-    """The host's agent makes new keys and has them signed; done when the new certificates are those that are served."""
+    """Have the agent generate new keys and get them signed, and wait until the new certificates are served."""
 
     name: ClassVar[str] = "renew-certificates"
 
     @property
     def title(self) -> str:
-        return f"Renew the certificates of {self.host}"
+        return f"Renew certificates on {self.host}"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         time = coordinator.records.require_cluster().renew_before

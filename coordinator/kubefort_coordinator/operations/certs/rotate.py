@@ -1,6 +1,6 @@
-"""Rotate: authorities, the service accounts' key or the one for encryption at rest are replaced, and nobody notices.
+"""The rotate operation: replace CAs, the service account key or the encryption-at-rest key without downtime.
 
-Every control-plane host in turn accepts the new keys, then everybody uses them, then the old ones are dropped.
+There are three steps, each rolled out host by host: accept the new keys, use them, and drop the old keys.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ from kubefort_coordinator.phases.shift_traffic import downtime_warning, shift_tr
 from kubefort_coordinator.state.records import Rotation
 
 PROJECTED_TOKENS = 21
-"""The minor from which on pods have tokens that end."""
+"""The first minor version in which pods get tokens that expire."""
 
 
 def phases(arguments: RotateArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
@@ -67,7 +67,7 @@ def _step(step: KeyStep, arguments: RotateArguments, rotation: Rotation, coordin
 
 
 def _after(step: KeyStep, arguments: RotateArguments, rotation: Rotation) -> tuple[Phase, ...]:
-    """What is done once every host has taken the step, for those who are no host."""
+    """Return the phases that update workloads and API objects once every host has completed the step."""
     if step == "accept":
         return (RestartPods(),) if "kubernetes" in rotation.keys and arguments.pods == "restart" else ()
     if step == "use":
@@ -75,8 +75,8 @@ def _after(step: KeyStep, arguments: RotateArguments, rotation: Rotation) -> tup
             *((ReencryptSecrets(),) if "encryption" in rotation.keys else ()),
             *((RenewTokens(),) if "service-account" in rotation.keys else ()),
         )
-    shown = {"kubernetes", "front-proxy"} & {*rotation.keys}
-    return (DropOldCAs(),) if shown else ()
+    published = {"kubernetes", "front-proxy"} & {*rotation.keys}
+    return (DropOldCAs(),) if published else ()
 
 
 def _new(arguments: RotateArguments, coordinator: Coordinator) -> Rotation:
@@ -85,25 +85,31 @@ def _new(arguments: RotateArguments, coordinator: Coordinator) -> Rotation:
 
 
 def check(arguments: RotateArguments, coordinator: Coordinator) -> None:
-    """Raises where these keys cannot be replaced now."""
+    """Raise InvalidInput or Refused if these keys cannot be rotated now."""
     record = coordinator.records.require_bootstrapped_cluster()
     if not arguments.keys or len({*arguments.keys}) != len(arguments.keys):
-        raise InvalidInput("no key is named, or one twice", f"there are {', '.join(SECRETS)}")
-    theirs = {*record.cluster.external_cas, *(("etcd",) if record.cluster.external_etcd else ())}
-    if named := sorted(theirs.intersection(arguments.keys)):
-        raise Refused(f"{', '.join(named)}: an external authority is not replaced from here", "name others: --ca")
+        raise InvalidInput("specify at least one key, and each key only once", f"choose from {', '.join(SECRETS)}")
+    external = {*record.cluster.external_cas, *(("etcd",) if record.cluster.external_etcd else ())}
+    if named := sorted(external.intersection(arguments.keys)):
+        raise Refused(f"cannot rotate an external CA: {', '.join(named)}", "select other CAs with --ca")
     if "encryption" in arguments.keys and not record.cluster.encryption_at_rest:
-        raise Refused("Secrets are not encrypted at rest in this cluster", "`encryptionAtRest` in cluster.yaml says so")
+        raise Refused(
+            "cannot rotate the encryption key: Secrets are not encrypted at rest in this cluster",
+            "check `encryptionAtRest` in cluster.yaml",
+        )
     if "service-account" in arguments.keys and parse(record.cluster.kubernetes_version).minor < PROJECTED_TOKENS:
         raise Refused(
-            f"in {record.cluster.kubernetes_version} pods have tokens that never end, and would lose the API",
+            f"cannot rotate the service account key: in {record.cluster.kubernetes_version}, pod tokens are never "
+            "refreshed, so pods would lose API access",
             f"upgrade to v1.{PROJECTED_TOKENS} or newer first",
         )
     if record.upgrade is not None and not record.upgrade.done:
-        raise Refused(f"the upgrade to {record.upgrade.new} is not finished", "see `kfctl upgrade status`")
-    half = [host.name for host in coordinator.records.hosts() if reaches(host, "prepared") and not host.joined]
-    if half:
-        raise Refused(f"{', '.join(half)} has not joined yet", "wait for that, or `kfctl reset` it")
+        raise Refused(f"the upgrade to {record.upgrade.new} is not finished", "run `kfctl upgrade status`")
+    joining = [host.name for host in coordinator.records.hosts() if reaches(host, "prepared") and not host.joined]
+    if joining:
+        raise Refused(
+            f"{', '.join(joining)} has not finished joining", "wait for the join, or remove the host with `kfctl reset`"
+        )
     _check_step(arguments, record.rotation)
 
 
@@ -111,9 +117,12 @@ def _check_step(arguments: RotateArguments, rotation: Rotation | None) -> None:
     if rotation is None:
         return
     if {*rotation.keys} != {*arguments.keys}:
-        raise Refused(f"{', '.join(rotation.keys)} is being replaced, which is not finished", "go on with that first")
+        raise Refused(f"the rotation of {', '.join(rotation.keys)} is not finished", "finish that rotation first")
     if STEPS.index(arguments.until) <= STEPS.index(rotation.finished):
-        raise Refused(f"every host has taken the step {rotation.finished} already", "go on with --until use or drop")
+        raise Refused(
+            f"every host has already completed the {rotation.finished} step",
+            "continue with --until use or --until drop",
+        )
 
 
 def begin(arguments: RotateArguments, coordinator: Coordinator) -> None:
@@ -129,7 +138,7 @@ def begin(arguments: RotateArguments, coordinator: Coordinator) -> None:
 
 
 def warnings(arguments: RotateArguments, coordinator: Coordinator) -> tuple[str, ...]:
-    """What the operator should know before."""
+    """Return the warnings to show before the operator confirms."""
     found = downtime_warning(coordinator)
     if "kubernetes" in arguments.keys:
         found.append(
@@ -137,14 +146,14 @@ def warnings(arguments: RotateArguments, coordinator: Coordinator) -> tuple[str,
             "after --until accept, and again after --until use"
         )
     if "service-account" in arguments.keys and arguments.token_refresh_s < RotateArguments(()).token_refresh_s:
-        found.append("pods that still have a token of the old key at `drop` lose the API until they get a new one")
+        found.append("pods with a token signed by the old key lose API access from `drop` until it is refreshed")
     return tuple(found)
 
 
 KIND = Kind(
     name="rotate",
     arguments=RotateArguments,
-    title=lambda arguments: f"Replace keys: {', '.join(arguments.keys)}",
+    title=lambda arguments: f"Rotate keys: {', '.join(arguments.keys)}",
     hosts=lambda arguments: (),
     phases=phases,
     check=check,

@@ -1,6 +1,6 @@
-"""Phases in which hosts take up another version of the cluster's keys: accept it, use it, drop the one before.
+"""Phases that move hosts through the steps of a key rotation: accept, use and drop.
 
-Each does nothing where no keys are replaced any more: then the rotation has ended, and only its journal lagged behind.
+Each does nothing if no rotation is in progress, which happens if the rotation ended before its journal was updated.
 """
 
 from __future__ import annotations
@@ -22,23 +22,23 @@ from kubefort_coordinator.util.text import format_names
 
 POLL_INTERVAL_S = 1.0
 
-WORDS: dict[KeyStep, str] = {
-    "accept": "accept the new keys beside the old ones",
-    "use": "use the new keys",
-    "drop": "accept the new keys only",
+STEP_TITLES: dict[KeyStep, str] = {
+    "accept": "Trust the new keys",
+    "use": "Switch to the new keys",
+    "drop": "Stop trusting the old keys",
 }
 
 
 @dataclass(frozen=True)
 class ApplyKeyStep(Phase):
-    """A control-plane host takes a step; done when all that reads the keys runs with them, and is well."""
+    """Apply a step on a control-plane host, and wait until its components use the keys and are healthy."""
 
     step: KeyStep = "accept"
     name: ClassVar[str] = "apply-key-step"
 
     @property
     def title(self) -> str:
-        return f"Let {self.host} {WORDS[self.step]}"
+        return f"{STEP_TITLES[self.step]} on {self.host}"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         rotation, host = coordinator.records.require_cluster().rotation, coordinator.records.require_host(self.host)
@@ -48,21 +48,21 @@ class ApplyKeyStep(Phase):
             stops = "etcd" if "etcd" in rotation.keys else "kube-apiserver"
             if wait := await host_health.may_stop(coordinator, self.host, stops):
                 return Wait(wait, POLL_INTERVAL_S)
-            _take(coordinator, self.host, self.step, rotation.keys)
+            _apply_step(coordinator, self.host, self.step, rotation.keys)
         return wait_for_all([await host_health.keys_applied(coordinator, self.host)], POLL_INTERVAL_S)
 
 
-def _take(coordinator: Coordinator, name: str, step: KeyStep, keys: Iterable[Key]) -> None:
-    """Bring a host to a step, and have everything restarted there that reads the keys only at its start."""
-    there = run_modes(coordinator.publisher.spec(name))
-    due = [component for component in restarted_for(keys) if component in there]
+def _apply_step(coordinator: Coordinator, name: str, step: KeyStep, keys: Iterable[Key]) -> None:
+    """Set the host's step, and restart the components that read the keys only at startup."""
+    running = run_modes(coordinator.publisher.spec(name))
+    due = [component for component in restarted_for(keys) if component in running]
     restarts = {**coordinator.records.require_host(name).restarts, **dict.fromkeys(due, now(coordinator))}
     coordinator.publisher.update_host(name, key_step=step, restarts=restarts)
 
 
 @dataclass(frozen=True)
 class ApplyKeyStepOnWorkers(Phase):
-    """All workers take a step at once: only kubelet starts again, and pods do not notice that."""
+    """Apply a step on all workers at once. Only the kubelet restarts, which does not affect pods."""
 
     step: KeyStep = "accept"
     hosts: tuple[str, ...] = ()
@@ -70,7 +70,7 @@ class ApplyKeyStepOnWorkers(Phase):
 
     @property
     def title(self) -> str:
-        return f"Let {format_names(self.hosts)} {WORDS[self.step]}"
+        return f"{STEP_TITLES[self.step]} on {format_names(self.hosts)}"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         rotation = coordinator.records.require_cluster().rotation
@@ -79,20 +79,20 @@ class ApplyKeyStepOnWorkers(Phase):
         with coordinator.publisher.transaction():
             for name in self.hosts:
                 if not has_reached_step(coordinator.records.require_host(name), self.step):
-                    _take(coordinator, name, self.step, rotation.keys)
+                    _apply_step(coordinator, name, self.step, rotation.keys)
         return await wait_concurrently(host_health.keys_applied(coordinator, name) for name in self.hosts)
 
 
 @dataclass(frozen=True)
 class RecordKeyStep(Phase):
-    """Every host has taken the step: who talks to all of them, and who joins, goes by it from now on."""
+    """Record that every host has applied the step. It now also applies to the coordinator and to hosts that join."""
 
     step: KeyStep = "accept"
     name: ClassVar[str] = "record-key-step"
 
     @property
     def title(self) -> str:
-        return f"Record that all hosts {WORDS[self.step]}"
+        return f"Record that all hosts have applied the {self.step} step"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         rotation = coordinator.records.require_cluster().rotation
@@ -100,21 +100,21 @@ class RecordKeyStep(Phase):
             changed = msgspec.structs.replace(rotation, done=self.step, done_at=coordinator.clock())
             with coordinator.publisher.transaction():
                 coordinator.publisher.update_cluster(rotation=changed)
-                for host in coordinator.records.hosts():  # those left have no keys yet: they wait to join
+                for host in coordinator.records.hosts():  # includes hosts that wait to join and have no keys yet
                     coordinator.publisher.update_host(host.name, key_step=self.step)
         return DONE
 
 
 @dataclass(frozen=True)
 class FinishKeyStep(Phase):
-    """Only from here on may another operation begin with the next step: no key is dropped that a Secret still needs."""
+    """Allow a later operation to start the next step. This prevents dropping a key that a Secret still needs."""
 
     step: KeyStep = "accept"
     name: ClassVar[str] = "finish-key-step"
 
     @property
     def title(self) -> str:
-        return f"Record that the step {self.step} is finished"
+        return f"Finish the {self.step} step"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         rotation = coordinator.records.require_cluster().rotation
@@ -125,13 +125,13 @@ class FinishKeyStep(Phase):
 
 @dataclass(frozen=True)
 class CompleteRotation(Phase):
-    """The new version is the one that counts; the old one is kept on the coordinator's disk, and nobody accepts it."""
+    """Make the new key versions current. The old keys stay on the coordinator's disk, but are no longer trusted."""
 
     name: ClassVar[str] = "complete-rotation"
 
     @property
     def title(self) -> str:
-        return "Record that the old keys are gone"
+        return "Complete the key rotation"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         record = coordinator.records.require_cluster()
@@ -141,5 +141,5 @@ class CompleteRotation(Phase):
                 for host in coordinator.records.hosts():
                     coordinator.publisher.update_host(host.name, key_step="")
                 coordinator.publisher.update_cluster(key_versions={**record.key_versions, **newer}, rotation=None)
-            coordinator.events.record("", "KeysRotated", f"replaced: {', '.join(record.rotation.keys)}")
+            coordinator.events.record("", "KeysRotated", f"rotated keys: {', '.join(record.rotation.keys)}")
         return DONE

@@ -1,4 +1,4 @@
-"""Phases for those who read the cluster's keys through the Kubernetes API, between two steps of the hosts."""
+"""Phases that update workloads and API objects between the steps of a key rotation."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ from kubefort_coordinator.engine.phase import DONE, Outcome, Phase, Wait, wait_f
 
 Object = dict[str, Any]
 
-AT_ONCE = 5
-"""Workloads whose pods are replaced at the same time."""
+MAX_CONCURRENT = 5
+"""The maximum number of workloads that restart concurrently."""
 
 TOKENS = "type=kubernetes.io/service-account-token"
 REQUEST_HEADER = "requestheader-client-ca-file"
@@ -24,13 +24,13 @@ CLIENT = "client-ca-file"
 
 @dataclass(frozen=True)
 class PublishCABundle(Phase):
-    """Pods find in their volumes whom to trust: the controller manager has written it into every namespace."""
+    """Wait until the controller manager has published the CA bundle, which pods mount, to every namespace."""
 
     name: ClassVar[str] = "publish-ca-bundle"
 
     @property
     def title(self) -> str:
-        return "Wait until every namespace has the authorities that count"
+        return "Wait for the CA bundle to reach every namespace"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         wanted, kubernetes = coordinator.credentials.ca("kubernetes").certificate, coordinator.kubernetes()
@@ -46,23 +46,23 @@ class PublishCABundle(Phase):
             for each in await kubernetes.list("Secret", fields=TOKENS)
             if (each.get("data") or {}).get("ca.crt") != encoded
         ]
-        return wait_for_all([f"{each} to have them" for each in waits], 2.0)
+        return wait_for_all([f"{each} to contain the CA bundle" for each in waits], 2.0)
 
 
 @dataclass(frozen=True)
 class RestartPods(Phase):
-    """Pods read whom to trust when they start: each workload replaces its own, in the way it is set up for."""
+    """Restart each workload with its own update strategy, because pods load the CA bundle only at startup."""
 
     name: ClassVar[str] = "restart-pods"
     deadline: ClassVar[float] = 14400.0
 
     @property
     def title(self) -> str:
-        return "Replace the pods that use the API, so that they trust the new authority"
+        return "Restart workloads that use the API so that they trust the new CA"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         kubernetes = coordinator.kubernetes()
-        mark = hashlib.sha256(coordinator.credentials.ca("kubernetes").certificate.encode()).hexdigest()[:16]
+        stamp = hashlib.sha256(coordinator.credentials.ca("kubernetes").certificate.encode()).hexdigest()[:16]
         found = [(kind, each) for kind in KINDS for each in await kubernetes.list(kind, api_version="apps/v1")]
         waits: list[str] = []
         for system in (True, False):
@@ -70,11 +70,11 @@ class RestartPods(Phase):
                 metadata = workload["metadata"]
                 if not uses_api(workload) or (metadata["namespace"] == "kube-system") is not system:
                     continue
-                patch = restart(workload, mark)
-                if patch and len(waits) < AT_ONCE:
+                patch = restart(workload, stamp)
+                if patch and len(waits) < MAX_CONCURRENT:
                     await kubernetes.patch(kind, metadata["name"], patch, metadata["namespace"], "apps/v1")
-                if why := "not begun" if patch else rollout_status(workload):
-                    waits.append(f"{kind} {metadata['namespace']}/{metadata['name']} to replace its pods ({why})")
+                if why := "not started" if patch else rollout_status(workload):
+                    waits.append(f"{kind} {metadata['namespace']}/{metadata['name']} to roll out ({why})")
             if waits:
                 break
         return wait_for_all(waits, 2.0)
@@ -82,23 +82,23 @@ class RestartPods(Phase):
 
 @dataclass(frozen=True)
 class RenewTokens(Phase):
-    """Tokens that lie in Secrets are signed anew: the controller manager does so where there is none."""
+    """Clear the token in each service account Secret, so that the controller manager issues a new one."""
 
     name: ClassVar[str] = "renew-tokens"
 
     @property
     def title(self) -> str:
-        return "Sign the tokens in Secrets with the new key"
+        return "Reissue service account token Secrets with the new key"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         rotation, kubernetes = coordinator.records.require_cluster().rotation, coordinator.kubernetes()
         if rotation is None:
             return DONE
-        mark, waits = f"{rotation.done_at:.0f}", []
+        stamp, waits = f"{rotation.done_at:.0f}", []
         for secret in await kubernetes.list("Secret", fields=TOKENS):
             metadata = secret["metadata"]
-            if (metadata.get("annotations") or {}).get(KEYS) != mark:
-                patch = {"metadata": {"annotations": {KEYS: mark}}, "data": {"token": None}}
+            if (metadata.get("annotations") or {}).get(KEYS) != stamp:
+                patch = {"metadata": {"annotations": {KEYS: stamp}}, "data": {"token": None}}
                 await _patch_secret(kubernetes, metadata, patch)
                 waits.append(metadata)
             elif not (secret.get("data") or {}).get("token"):
@@ -108,7 +108,7 @@ class RenewTokens(Phase):
 
 @dataclass(frozen=True)
 class AwaitTokens(Phase):
-    """Until pods have tokens of the new key only: kubelet renews them within `seconds`."""
+    """Wait `seconds` from the `use` step, the time within which the kubelet refreshes every pod's token."""
 
     seconds: float = 0.0
     name: ClassVar[str] = "await-tokens"
@@ -116,26 +116,30 @@ class AwaitTokens(Phase):
 
     @property
     def title(self) -> str:
-        return "Wait until no pod has a token of the old key any more"
+        return "Wait for pods to get tokens signed with the new key"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         rotation = coordinator.records.require_cluster().rotation
         if rotation is None or rotation.done != "use":
             return DONE
-        left = rotation.done_at + self.seconds - coordinator.clock()
-        return DONE if left <= 0 else Wait(f"the last of them to end, in {left / 60:.0f} min at most", min(left, 60.0))
+        wait_s = rotation.done_at + self.seconds - coordinator.clock()
+        return (
+            DONE
+            if wait_s <= 0
+            else Wait(f"old tokens to be refreshed (up to {wait_s / 60:.0f} min)", min(wait_s, 60.0))
+        )
 
 
 @dataclass(frozen=True)
 class ReencryptSecrets(Phase):
-    """Every Secret is written again, which seals it with the key in use."""
+    """Rewrite every Secret, which encrypts it with the current key."""
 
     name: ClassVar[str] = "reencrypt-secrets"
     deadline: ClassVar[float] = 14400.0
 
     @property
     def title(self) -> str:
-        return "Encrypt every Secret with the new key"
+        return "Re-encrypt all Secrets with the new key"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         kubernetes = coordinator.kubernetes()
@@ -145,7 +149,7 @@ class ReencryptSecrets(Phase):
 
 
 async def _patch_secret(kubernetes: KubernetesClient, metadata: Object, patch: Object) -> None:
-    """One that is gone meanwhile needs nothing."""
+    """Patch a Secret, unless it has been deleted in the meantime."""
     try:
         await kubernetes.patch("Secret", metadata["name"], patch, metadata["namespace"])
     except ApiError as error:
@@ -155,13 +159,13 @@ async def _patch_secret(kubernetes: KubernetesClient, metadata: Object, patch: O
 
 @dataclass(frozen=True)
 class DropOldCAs(Phase):
-    """Aggregated API servers trust the new authorities only: API servers add to this ConfigMap, and never take away."""
+    """Make aggregated API servers trust only the new CAs. kube-apiserver only ever adds CAs to this ConfigMap."""
 
     name: ClassVar[str] = "drop-old-cas"
 
     @property
     def title(self) -> str:
-        return "Take the old authorities from extension-apiserver-authentication"
+        return "Remove the old CAs from extension-apiserver-authentication"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         fields: tuple[tuple[str, Literal["kubernetes", "front-proxy"]], ...] = (

@@ -1,4 +1,4 @@
-"""Defragment: etcd forgets what is old, gives the space back one member at a time, and takes data again."""
+"""The defragment operation: compact etcd, defragment one member at a time, and clear the NOSPACE alarm."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ from kubefort_coordinator.operations.etcd.defragment_phases import ClearAlarm, C
 
 
 def check(_: DefragmentEtcdArguments, coordinator: Coordinator) -> None:
-    """Raises Refused before there is a cluster."""
+    """Raise Refused if there is no cluster with stacked etcd."""
     coordinator.records.require_stacked_etcd()
 
 
 KIND = Kind(
     name="defragment-etcd",
     arguments=DefragmentEtcdArguments,
-    title=lambda arguments: "Free space in etcd",
+    title=lambda arguments: "Defragment etcd",
     hosts=lambda arguments: (),
     phases=lambda arguments, coordinator: (CompactEtcd(), DefragmentEtcd(), ClearAlarm()),
     check=check,

@@ -1,4 +1,4 @@
-"""Rebuild: an etcd member whose data are lost or wrong begins anew, with the data of the others."""
+"""The rebuild operation: recreate an etcd member whose data is lost or corrupt from the other members."""
 
 from __future__ import annotations
 
@@ -21,31 +21,32 @@ def phases(arguments: RebuildEtcdArguments, _: Coordinator) -> tuple[Phase, ...]
 
 
 def check(arguments: RebuildEtcdArguments, coordinator: Coordinator) -> None:
-    """Raises Refused where the host has no member, the only one, or a healthy one."""
+    """Raise Refused if the host has no etcd member, the only member, or a healthy member (unless forced)."""
     coordinator.records.require_stacked_etcd()
     host = coordinator.records.require_host(arguments.host)
     if host.role != CONTROL_PLANE or not host.joined:
         raise Refused(
-            f"{host.name} has no etcd member: it is no control-plane host of this cluster", "see `kfctl nodes`"
+            f"{host.name} has no etcd member: it is not a control-plane host of this cluster",
+            "run `kfctl nodes` to list the hosts",
         )
     others = etcd_repair.reported(coordinator)
     own = others.pop(host.name, None)
     if not others:
         raise Refused(
-            f"{host.name} has the only etcd member: there is nobody to take its data from",
-            f"its data are on {host.name} in /var/lib/etcd; where they are lost, so is the cluster",
+            f"cannot rebuild the only etcd member, on {host.name}: there is no other member to copy the data from",
+            f"check /var/lib/etcd on {host.name}; if the data is lost, run `kfctl etcd restore SNAPSHOT`",
         )
     if own is not None and own.healthy and not arguments.force:
         raise Refused(
-            f"the etcd member of {host.name} is well",
-            f"where its data are wrong nevertheless: `kfctl etcd rebuild {host.name} --force`",
+            f"the etcd member on {host.name} is healthy",
+            f"run `kfctl etcd rebuild {host.name} --force` to rebuild it anyway",
         )
 
 
 KIND = Kind(
     name="rebuild-etcd",
     arguments=RebuildEtcdArguments,
-    title=lambda arguments: f"Rebuild the etcd member of {arguments.host}",
+    title=lambda arguments: f"Rebuild the etcd member on {arguments.host}",
     hosts=lambda arguments: (arguments.host,),
     phases=phases,
     check=check,

@@ -1,4 +1,4 @@
-"""A phase by which an etcd member gives up its data, to begin anew."""
+"""The phase that retires an etcd member so that it can be rebuilt."""
 
 from __future__ import annotations
 
@@ -18,10 +18,10 @@ from kubefort_coordinator.state.records import HostRecord
 
 @dataclass(frozen=True)
 class RetireEtcdMember(Phase):
-    """The host's member stops for good; its agent puts the data aside when the host gets another one. Nothing is
-    touched while the others have no quorum without it. `force`: also a member that is well.
+    """Stop the host's member permanently, once the others have quorum without it.
 
-    A learner is what an earlier try has made: it goes on, unless its data are lost as well.
+    The agent moves the data aside when the host gets a new member. A healthy member is retired only with `force`.
+    A learner comes from an earlier attempt and is kept, unless its data is lost too.
     """
 
     force: bool = False
@@ -31,7 +31,7 @@ class RetireEtcdMember(Phase):
 
     @property
     def title(self) -> str:
-        return f"Stop the etcd member of {self.host} for good"
+        return f"Stop the old etcd member on {self.host}"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         host = coordinator.records.require_host(self.host)
@@ -41,29 +41,31 @@ class RetireEtcdMember(Phase):
                 return Wait(blocker, 1.0) if blocker else DONE
             cause = etcd_repair.damage(coordinator, host.name)
             why = f": {cause.summary}" if cause is not None else ""
-            message = f"the etcd member of {host.name} begins anew, its data stay there in /var/lib/etcd{why}"
+            message = f"rebuilding the etcd member on {host.name} (its old data is kept in /var/lib/etcd){why}"
             coordinator.events.record(host.name, "EtcdMemberRetired", message, warning=True)
             coordinator.publisher.update_host(host.name, etcd=None)
         wait = not_converged(coordinator, host.name)
         return Wait(wait) if wait else DONE
 
     async def _blocker(self, coordinator: Coordinator, host: HostRecord) -> str | None:
-        """What is to be waited for before the member may go; "": it shall stay, None: it may go."""
+        """Return what to wait for before retiring the member: None to retire it now, "" to keep it."""
         others = [each for each in coordinator.hosts.control_planes("etcd") if each.name != host.name]
         if not others:
-            raise Refused(f"{host.name} has the only etcd member left", "mend the others first: `kfctl doctor`")
+            raise Refused(
+                f"{host.name} has the only remaining etcd member", "repair the other members first; run `kfctl doctor`"
+            )
         async with coordinator.etcd(*others) as etcd:
             members = await etcd.members()
             own = member_of(members, host)
             if own is None:
                 return None
-            seen = await member_health(etcd, members)
-            healthy = next(view.healthy for view in seen if view.id == own.id)
+            health = await member_health(etcd, members)
+            healthy = next(view.healthy for view in health if view.id == own.id)
             lost = etcd_repair.damage(coordinator, host.name) is not None
             if (own.is_learner and not lost) or (healthy and not self.force):
                 return ""
-            blocker = remove_blocker(seen, own.id, forced=self.force)
+            blocker = remove_blocker(health, own.id, forced=self.force)
             if blocker:
                 return f"the other etcd members ({blocker})"
-            await transfer_leadership(coordinator, etcd, own, seen)
+            await transfer_leadership(coordinator, etcd, own, health)
         return None

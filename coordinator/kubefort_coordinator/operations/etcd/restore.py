@@ -1,4 +1,4 @@
-"""Restore: a cluster whose etcd lost its majority for good gets its data back, and its control planes one by one."""
+"""The restore operation: restore etcd after a permanent loss of quorum, then rejoin the control-plane hosts."""
 
 from __future__ import annotations
 
@@ -52,15 +52,17 @@ def resolve(arguments: RestoreArguments, coordinator: Coordinator) -> RestoreArg
         host.name for host in coordinator.records.hosts() if coordinator.sessions.session(host.name).connections
     ]
     arguments = msgspec.structs.replace(arguments, hosts=arguments.hosts or tuple(connected))
-    planes = _planes(arguments, coordinator)
+    planes = _control_planes(arguments, coordinator)
     if not planes:
-        raise Refused("no control-plane host is connected", "join a new one: `kfctl token create --role control-plane`")
+        raise Refused(
+            "no control-plane host is connected", "run `kfctl token create --role control-plane` to join a new one"
+        )
     return msgspec.structs.replace(arguments, host=arguments.host or planes[0])
 
 
 def phases(arguments: RestoreArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
     first = arguments.host
-    others = tuple(name for name in _planes(arguments, coordinator) if name != first)
+    others = tuple(name for name in _control_planes(arguments, coordinator) if name != first)
     return (
         *(() if arguments.discard else (RequireLostQuorum(hosts=arguments.hosts),)),
         StopControlPlanes(hosts=(first, *others)),
@@ -75,38 +77,43 @@ def phases(arguments: RestoreArguments, coordinator: Coordinator) -> tuple[Phase
     )
 
 
-def _planes(arguments: RestoreArguments, coordinator: Coordinator) -> list[str]:
+def _control_planes(arguments: RestoreArguments, coordinator: Coordinator) -> list[str]:
     hosts = [coordinator.records.host(name) for name in arguments.hosts]
     return [host.name for host in hosts if host is not None and host.role == CONTROL_PLANE]
 
 
 def check(arguments: RestoreArguments, coordinator: Coordinator) -> None:
-    """Raises where there is nothing to restore from, or nobody to restore it on."""
+    """Raise InvalidInput or Refused if there is no usable data to restore, or no host to restore it on."""
     coordinator.records.require_stacked_etcd()
-    require_sqlite_store(coordinator, "the restore would stop it")
+    require_sqlite_store(coordinator, "the restore stops etcd")
     restore_tool(coordinator)
-    if arguments.host not in _planes(arguments, coordinator):
-        raise InvalidInput(f"{arguments.host} is no control-plane host among those that take part", "see `kfctl nodes`")
-    away = [name for name in arguments.hosts if coordinator.sessions.session(name).connections <= 0]
-    if away:
-        raise Refused(f"the agent of {', '.join(away)} is not connected", "see `kfctl doctor`, or leave them out")
+    if arguments.host not in _control_planes(arguments, coordinator):
+        raise InvalidInput(
+            f"{arguments.host} is not one of the control-plane hosts in this restore",
+            "run `kfctl nodes` to list the hosts",
+        )
+    offline = [name for name in arguments.hosts if coordinator.sessions.session(name).connections <= 0]
+    if offline:
+        raise Refused(
+            f"the agent on {', '.join(offline)} is not connected", "run `kfctl doctor`, or restore without these hosts"
+        )
     if not arguments.snapshot:
         if coordinator.records.require_host(arguments.host).etcd is None:
-            raise Refused(f"{arguments.host} has no member of etcd", "name a snapshot: `kfctl etcd snapshot list`")
+            raise Refused(f"{arguments.host} has no etcd member", "specify a snapshot from `kfctl etcd snapshot list`")
     elif not coordinator.records.require_snapshot(arguments.snapshot).verified:
         raise Refused(
-            f"{arguments.snapshot} could not be restored in a test",
-            f"run `kfctl etcd snapshot verify {arguments.snapshot}`, or choose another: `kfctl etcd snapshot list`",
+            f"snapshot {arguments.snapshot} has not passed verification",
+            f"run `kfctl etcd snapshot verify {arguments.snapshot}`, or choose another from `kfctl etcd snapshot list`",
         )
 
 
 def warnings(arguments: RestoreArguments, coordinator: Coordinator) -> tuple[str, ...]:
-    """What the operator should know before."""
+    """Return the warnings to show before the operator confirms."""
     found = []
-    away = [host for host in coordinator.hosts.control_planes() if host.name not in arguments.hosts]
-    if away:
-        names = ", ".join(host.name for host in away)
-        found.append(f"{names}: keep them off until this is done, or they could go on as a cluster of their own")
+    offline = [host for host in coordinator.hosts.control_planes() if host.name not in arguments.hosts]
+    if offline:
+        names = ", ".join(host.name for host in offline)
+        found.append(f"keep {names} powered off until the restore finishes, to prevent a split-brain cluster")
     if arguments.snapshot:
         record, cluster = (
             coordinator.records.require_snapshot(arguments.snapshot),
@@ -114,11 +121,11 @@ def warnings(arguments: RestoreArguments, coordinator: Coordinator) -> tuple[str
         )
         version = cluster.cluster.kubernetes_version
         taken = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(record.created))
-        found.append(f"what was written after {taken} is lost")
+        found.append(f"all changes made after {taken} will be lost")
         if record.kubernetes_version != version:
-            found.append(f"the snapshot is of Kubernetes {record.kubernetes_version}, the hosts have {version}")
+            found.append(f"the snapshot is from Kubernetes {record.kubernetes_version}, but the hosts run {version}")
         if cluster.cluster.encryption_at_rest and record.encryption not in versions(cluster, "encryption"):
-            found.append("Secrets in the snapshot cannot be read: the key that they need was replaced since")
+            found.append("Secrets in the snapshot will be unreadable: their encryption key has since been rotated")
     return tuple(found)
 
 
@@ -130,7 +137,7 @@ def begin(arguments: RestoreArguments, coordinator: Coordinator) -> None:
 KIND = Kind(
     name="etcd-restore",
     arguments=RestoreArguments,
-    title=lambda arguments: f"Restore etcd from {arguments.snapshot or f'the data of {arguments.host}'}",
+    title=lambda arguments: f"Restore etcd from {arguments.snapshot or f'the data on {arguments.host}'}",
     hosts=lambda arguments: arguments.hosts,
     phases=phases,
     precheck=check_liveness,

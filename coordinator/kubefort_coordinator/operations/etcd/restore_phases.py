@@ -1,4 +1,4 @@
-"""Phases by which a cluster gets etcd's data back: from a snapshot, or from the one member that is left."""
+"""Phases that restore etcd from a snapshot or from the data of a surviving member."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ from kubefort_coordinator.engine.phase import DONE, Outcome, Phase, Wait, wait_f
 from kubefort_coordinator.phases.control_plane import POLL_INTERVAL_S
 from kubefort_coordinator.phases.restart import now
 
-SILENT_S = 20.0
-"""For so long etcd must have answered nobody: longer than an election, or a member's restart."""
+UNREACHABLE_S = 20.0
+"""How long etcd must be unreachable before quorum counts as lost: longer than an election or a member restart."""
 
 
 @dataclass(frozen=True)
 class RequireLostQuorum(Phase):
-    """The quorum guard turned round: an etcd that works is not replaced. `hosts`: who takes part."""
+    """Refuse to replace an etcd cluster that still has quorum. `hosts` are the hosts in the restore."""
 
     hosts: tuple[str, ...] = ()
     name: ClassVar[str] = "require-lost-quorum"
@@ -32,7 +32,7 @@ class RequireLostQuorum(Phase):
 
     @property
     def title(self) -> str:
-        return "Make sure that etcd has lost its quorum"
+        return "Verify that etcd has lost quorum"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         if not coordinator.hosts.control_planes("etcd"):
@@ -42,29 +42,29 @@ class RequireLostQuorum(Phase):
             async with coordinator.etcd() as etcd:
                 members = await etcd.members()
         except Unavailable as error:
-            well = [host.name for host in coordinator.hosts.control_planes() if _serves(coordinator, host.name)]
-            if coordinator.timers.elapsed("etcd-unreachable", token, active=not well) >= SILENT_S:
+            healthy = [host.name for host in coordinator.hosts.control_planes() if _serves(coordinator, host.name)]
+            if coordinator.timers.elapsed("etcd-unreachable", token, active=not healthy) >= UNREACHABLE_S:
                 self._require_hosts(coordinator)
                 return DONE
-            why = f"{', '.join(well)} says that the API server is well" if well else error.message
-            return Wait(f"etcd to answer, or not to for {SILENT_S:.0f} s ({why})", 1.0)
+            why = f"the API server is still healthy on {', '.join(healthy)}" if healthy else error.message
+            return Wait(f"etcd to respond, or to stay unreachable for {UNREACHABLE_S:.0f} s ({why})", 1.0)
         raise Refused(
-            f"etcd has a quorum ({len(members)} members): a restore would take away all that was written since",
-            "mend what is wrong with `kfctl doctor`; to go back nevertheless, say --discard-current-data",
+            f"etcd still has quorum ({len(members)} members): a restore would discard its current data",
+            "run `kfctl doctor` to diagnose the problem, or pass --discard-current-data to restore anyway",
         )
 
     def _require_hosts(self, coordinator: Coordinator) -> None:
-        """A rack may die host by host: a restore would wait for those that followed."""
-        gone = [name for name in self.hosts if coordinator.sessions.session(name).connections <= 0]
-        if gone:
+        """Raise Refused if a host has disconnected: a rack may fail host by host, and the restore would hang."""
+        disconnected = [name for name in self.hosts if coordinator.sessions.session(name).connections <= 0]
+        if disconnected:
             raise Refused(
-                f"{', '.join(gone)} went away since the restore began; nothing was stopped",
-                "type `kfctl etcd restore` again: it goes on with the hosts that are left",
+                f"{', '.join(disconnected)} disconnected after the restore started; nothing was stopped",
+                "re-run `kfctl etcd restore` to continue with the remaining hosts",
             )
 
 
 def _serves(coordinator: Coordinator, name: str) -> bool:
-    """Whether a host's API server is ready, which it is not without a quorum of etcd."""
+    """Return whether the host's API server is ready, which requires etcd quorum."""
     session = coordinator.sessions.session(name)
     condition = session.status.condition("kube-apiserver") if session.status and session.connections > 0 else None
     return condition is not None and condition.ok
@@ -72,9 +72,9 @@ def _serves(coordinator: Coordinator, name: str) -> bool:
 
 @dataclass(frozen=True)
 class StopControlPlanes(Phase):
-    """No API server and no etcd member of the former cluster runs any more; pods on the hosts go on.
+    """Stop all API servers and etcd members of the old cluster. Other pods keep running.
 
-    A host that is not among `hosts` stops when it is connected again.
+    A host that is not in `hosts` stops them when it reconnects.
     """
 
     hosts: tuple[str, ...] = ()
@@ -97,7 +97,7 @@ class StopControlPlanes(Phase):
 
 @dataclass(frozen=True)
 class RestoreEtcd(Phase):
-    """A new cluster of one member, with data from a snapshot ("": those that the host has). The old ones stay aside."""
+    """Start a one-member cluster from `snapshot`, or from the host's own data if it is "". The old data is kept."""
 
     snapshot: str = ""
     name: ClassVar[str] = "restore-etcd"
@@ -105,7 +105,7 @@ class RestoreEtcd(Phase):
 
     @property
     def title(self) -> str:
-        return f"Restore etcd on {self.host} from {self.snapshot or 'the data that it has'}"
+        return f"Restore etcd on {self.host} from {self.snapshot or 'its local data'}"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         record, host = coordinator.records.require_cluster(), coordinator.records.require_host(self.host)
@@ -114,16 +114,16 @@ class RestoreEtcd(Phase):
             members = ((host.name, peer_url(host)),)
             membership = EtcdMembership(members, "new", record.etcd_token, EtcdRestore(source))
             with coordinator.publisher.transaction():
-                self._lead_clients_here(coordinator)
+                self._move_endpoint(coordinator)
                 coordinator.publisher.update_host(host.name, etcd=membership)
                 coordinator.publisher.advance_stage(host.name, "control-plane")
-            return Wait(f"{host.name} to take that up", POLL_INTERVAL_S)
+            return Wait(f"{host.name} to start the restore", POLL_INTERVAL_S)
         async with coordinator.etcd(host) as etcd:
             try:
                 await etcd.members()
             except Unavailable as error:
                 return Wait(
-                    not_converged(coordinator, host.name) or f"etcd of {host.name} ({error.message})", POLL_INTERVAL_S
+                    not_converged(coordinator, host.name) or f"etcd on {host.name} ({error.message})", POLL_INTERVAL_S
                 )
         if record.restored != record.etcd_token:
             with coordinator.publisher.transaction():
@@ -135,14 +135,14 @@ class RestoreEtcd(Phase):
                     )
         return DONE
 
-    def _lead_clients_here(self, coordinator: Coordinator) -> None:
-        """Where clients reach the API at the address of a control plane that is gone, they shall at this one's."""
+    def _move_endpoint(self, coordinator: Coordinator) -> None:
+        """Point the API endpoint at this host if it is the address of a disconnected control-plane host."""
         record, host = coordinator.records.require_cluster(), coordinator.records.require_host(self.host)
         known = split_endpoint(record.cluster.endpoint)[0] if record.cluster.endpoint else ""
-        gone = [
+        disconnected = [
             each for each in coordinator.hosts.control_planes() if coordinator.sessions.disconnected_for(each.name) > 0
         ]
-        if any(known == each.address for each in gone):
+        if any(known == each.address for each in disconnected):
             cluster = msgspec.structs.replace(record.cluster, endpoint="")
             here = endpoint(cluster, node_of(cluster, host))
             coordinator.publisher.update_cluster(cluster=msgspec.structs.replace(cluster, endpoint=here))

@@ -1,4 +1,4 @@
-"""Copies of etcd's data: one more, one from the S3 store, or whether one is good."""
+"""Operations that save, verify, fetch and delete etcd snapshots."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from kubefort_coordinator.phases.snapshots import (
 
 
 def check(arguments: SnapshotArguments, coordinator: Coordinator) -> None:
-    """Raises where there is nothing to copy, nothing to check a copy with, or the name is no good."""
+    """Raise Refused or InvalidInput if there is no cluster, no tool to verify a snapshot, or the name is invalid."""
     coordinator.records.require_bootstrapped_cluster()
     snapshots.restore_tool(coordinator)
     if arguments.name:
@@ -33,7 +33,7 @@ def check(arguments: SnapshotArguments, coordinator: Coordinator) -> None:
 SAVE = Kind(
     name="etcd-snapshot",
     arguments=SnapshotArguments,
-    title=lambda arguments: f"Snapshot of etcd {arguments.name}".strip(),
+    title=lambda arguments: f"Save etcd snapshot {arguments.name}".strip(),
     hosts=lambda arguments: (),
     phases=lambda arguments, coordinator: (
         SaveSnapshot(snapshot=arguments.name, file=arguments.file),
@@ -45,7 +45,7 @@ SAVE = Kind(
 VERIFY = Kind(
     name="etcd-snapshot-verify",
     arguments=VerifySnapshotArguments,
-    title=lambda arguments: f"Check of the snapshot {arguments.name}",
+    title=lambda arguments: f"Verify etcd snapshot {arguments.name}",
     hosts=lambda arguments: (),
     phases=lambda arguments, _: (VerifySnapshot(snapshot=arguments.name),),
     check=lambda arguments, coordinator: _exists(arguments.name, coordinator),
@@ -61,7 +61,7 @@ async def _stored(arguments: FetchSnapshotArguments, coordinator: Coordinator) -
 FETCH = Kind(
     name="etcd-snapshot-fetch",
     arguments=FetchSnapshotArguments,
-    title=lambda arguments: f"Snapshot from the S3 store {arguments.name}".strip(),
+    title=lambda arguments: f"Fetch etcd snapshot {arguments.name}".strip() + " from S3",
     hosts=lambda arguments: (),
     phases=lambda arguments, _: (FetchSnapshot(snapshot=arguments.name),),
     check=lambda arguments, coordinator: check(SnapshotArguments(), coordinator),
@@ -74,14 +74,15 @@ def _check_delete(arguments: DeleteSnapshotArguments, coordinator: Coordinator) 
     snapshots.check_syntax(arguments.name)
     if arguments.name in snapshots.being_restored(coordinator):
         raise Refused(
-            f"an unfinished restore needs the snapshot {arguments.name}", "finish it first: `kfctl operation list`"
+            f"cannot delete snapshot {arguments.name}: an unfinished restore needs it",
+            "finish the restore first; run `kfctl operation list` to find it",
         )
 
 
 DELETE = Kind(
     name="etcd-snapshot-delete",
     arguments=DeleteSnapshotArguments,
-    title=lambda arguments: f"Delete the snapshot {arguments.name}",
+    title=lambda arguments: f"Delete etcd snapshot {arguments.name}",
     hosts=lambda arguments: (),
     phases=lambda arguments, _: (DeleteSnapshot(snapshot=arguments.name),),
     check=_check_delete,

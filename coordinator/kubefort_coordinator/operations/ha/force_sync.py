@@ -1,4 +1,4 @@
-"""Overrule: after the record was restored from a backup, a host that has changed since is led back to it."""
+"""The force-sync operation: make a diverged host match the coordinator state that was restored from a backup."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ from kubefort_coordinator.engine.phase import DONE, Outcome, Phase, Wait
 
 @dataclass(frozen=True)
 class ForceSync(Phase):
-    """What the record says of the host is what counts."""
+    """Make the coordinator state authoritative for the host, and wait until the host has converged."""
 
     name: ClassVar[str] = "force-sync"
 
     @property
     def title(self) -> str:
-        return f"Make {self.host} as the record says"
+        return f"Force {self.host} to match the coordinator state"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         coordinator.fencing.force_sync(self.host)
@@ -31,16 +31,19 @@ class ForceSync(Phase):
 
 
 def check(arguments: ForceSyncArguments, coordinator: Coordinator) -> None:
-    """Raises Refused where the host follows the record already, or is not there."""
+    """Raise Refused if the host is unknown, is not connected or has not diverged."""
     coordinator.records.require_host(arguments.host)
     if not coordinator.fencing.diverged_fields(arguments.host):
-        raise Refused(f"{arguments.host} is not connected, or follows the record already", "see `kfctl doctor`")
+        raise Refused(
+            f"{arguments.host} is not connected, or already matches the coordinator state",
+            "run `kfctl doctor` to list the hosts that have diverged",
+        )
 
 
 KIND = Kind(
     name="force-sync",
     arguments=ForceSyncArguments,
-    title=lambda arguments: f"Overrule {arguments.host}",
+    title=lambda arguments: f"Force-sync {arguments.host}",
     hosts=lambda arguments: (arguments.host,),
     phases=lambda arguments, _: (ForceSync(arguments.host),),
     check=check,

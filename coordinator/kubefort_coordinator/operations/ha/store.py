@@ -1,4 +1,4 @@
-"""Store: from one coordinator to one on each control-plane host, and back."""
+"""The store operation: switch between one coordinator (SQLite) and one on each control-plane host (etcd)."""
 
 from __future__ import annotations
 
@@ -19,17 +19,17 @@ def phases(to: StoreKind) -> tuple[Phase, ...]:
 def require_three_control_planes(control_planes: int) -> None:
     if control_planes < 3:
         raise Refused(
-            f"store etcd needs three control-plane hosts, not {control_planes}: of fewer, none may fail",
-            "let more join, then `kfctl coordinator store etcd`",
+            f"the etcd store needs at least 3 control-plane hosts to tolerate a failure (found {control_planes})",
+            "join more control-plane hosts, then run `kfctl coordinator store etcd`",
         )
 
 
 def require_sqlite_store(coordinator: Coordinator, why: str) -> None:
-    """Raises Refused where the record lies in etcd."""
+    """Raise Refused if the coordinator state is stored in etcd. `why` is the reason to give in the error."""
     if coordinator.store_kind == "etcd":
         raise Refused(
-            f"not while the coordinators' record is in etcd: {why}",
-            "`kfctl coordinator store sqlite` before, and `kfctl coordinator store etcd` afterwards",
+            f"cannot continue while the coordinator state is stored in etcd: {why}",
+            "run `kfctl coordinator store sqlite` first, and `kfctl coordinator store etcd` afterwards",
         )
 
 
@@ -39,11 +39,14 @@ def check(arguments: StoreArguments, coordinator: Coordinator) -> None:
         planes, own = coordinator.hosts.control_planes("node"), coordinator.records.settings().address
         require_three_control_planes(len(planes))
         if own not in [host.address for host in planes]:
-            raise Refused(f"the coordinator, at {own}, is on no control-plane host", "see `kfctl coordinator restore`")
+            raise Refused(
+                f"the coordinator at {own} does not run on a control-plane host",
+                "move it to one with `kfctl coordinator backup` and `kfctl coordinator restore`",
+            )
 
 
 def begin(arguments: StoreArguments, coordinator: Coordinator) -> None:
-    """A record that was taken out of etcd by force, or restored, does not go on in the log that it had."""
+    """Reset the epoch: state that was restored, or taken out of etcd by force, must not continue its old log."""
     if coordinator.store_kind == "sqlite" and arguments.to == "etcd":
         coordinator.publisher.update_cluster(store_epoch=0)
 
@@ -51,7 +54,7 @@ def begin(arguments: StoreArguments, coordinator: Coordinator) -> None:
 KIND = Kind(
     name="store",
     arguments=StoreArguments,
-    title=lambda arguments: f"Keep the coordinator's record in {arguments.to}",
+    title=lambda arguments: f"Move the coordinator state to {arguments.to}",
     hosts=lambda arguments: (),
     phases=lambda arguments, _: phases(arguments.to),
     check=check,

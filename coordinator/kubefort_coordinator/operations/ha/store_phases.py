@@ -1,4 +1,4 @@
-"""Phases by which the coordinator's record moves into etcd, and out of it."""
+"""Phases that move the coordinator state into or out of etcd."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ ROOT = "root@control-planes"
 
 @dataclass(frozen=True)
 class StartCoordinators(Phase):
-    """Each control-plane host has the bundles, and a coordinator that waits for a record; etcd is well."""
+    """Copy the bundles to every control-plane host, start a standby coordinator there, and wait for a healthy etcd."""
 
     name: ClassVar[str] = "start-coordinators"
     deadline: ClassVar[float] = 1800.0
 
     @property
     def title(self) -> str:
-        return "Bring the bundles to every control-plane host, and start a coordinator there"
+        return "Copy the bundles and start a coordinator on every control-plane host"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         if not coordinator.records.require_cluster().store_epoch:
@@ -38,19 +38,21 @@ class StartCoordinators(Phase):
 
 @dataclass(frozen=True)
 class MigrateStore(Phase):
-    """This coordinator ends, and the one that has the record afterwards goes on here."""
+    """Restart this coordinator with the other store. The coordinator that leads afterwards completes the phase."""
 
     to: StoreKind = "etcd"
     name: ClassVar[str] = "migrate-store"
 
     @property
     def title(self) -> str:
-        return "Move the record into etcd" if self.to == "etcd" else "Keep the record on one host; the others forget it"
+        if self.to == "etcd":
+            return "Migrate the coordinator state to etcd"
+        return "Migrate the coordinator state to SQLite and remove it from the other hosts"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         if coordinator.store_kind != self.to:
             coordinator.moves.set()
-            return Wait("the coordinator to begin anew")
+            return Wait("the coordinator to restart")
         record = coordinator.records.require_cluster()
         epoch = record.store_epoch if self.to == "etcd" else 0
         coordinator.publisher.update_cluster(

@@ -69,8 +69,8 @@ class WaitForAddons(Phase):
         if wait := self._wait(coordinator, problems):
             return wait
         remaining = [name for name in self.hosts if name not in self._passed]
-        if away := [name for name in remaining if not coordinator.sessions.session(name).connections]:
-            return Wait(f"the agent on {format_names(away)} to connect", POLL_INTERVAL_S)
+        if disconnected := [name for name in remaining if not coordinator.sessions.session(name).connections]:
+            return Wait(f"the agent on {format_names(disconnected)} to connect", POLL_INTERVAL_S)
         answers = await hosts.ask(coordinator, remaining)
         if len(answers.answered) + len(answers.timed_out) + len(answers.unsupported) < len(remaining):
             return Wait("an agent to reconnect", POLL_INTERVAL_S)
@@ -80,7 +80,7 @@ class WaitForAddons(Phase):
             # CoreDNS is unschedulable, which is reported already.
             failed = [each for each in failed if each.reason not in (health.DNS_TIMEOUT, health.DNS_FAILED)]
         failed += hosts.unchecked(answers)
-        return self._wait(coordinator, failed) or Done("\n".join(map(_sentence, (*problems, *failed))))
+        return self._wait(coordinator, failed) or Done("\n".join(map(_describe, (*problems, *failed))))
 
     def _wait(self, coordinator: Coordinator, problems: Sequence[Problem]) -> Wait | None:
         """Return None if only warnings remain and their time is up. Raises KubefortError for such an error."""
@@ -95,9 +95,9 @@ class WaitForAddons(Phase):
                 waiting.append(problem)
             elif fatal:
                 skip = f"to continue without this check, add --ignore-preflight-errors={ADDONS_CHECK} when you resume"
-                raise KubefortError(_sentence(problem), f"{problem.command}\n{skip}")
-        return Wait(f"the cluster to be healthy: {_sentence(waiting[0])}", POLL_INTERVAL_S) if waiting else None
+                raise KubefortError(_describe(problem), f"{problem.command}\n{skip}")
+        return Wait(f"the cluster to be healthy: {_describe(waiting[0])}", POLL_INTERVAL_S) if waiting else None
 
 
-def _sentence(problem: Problem) -> str:
+def _describe(problem: Problem) -> str:
     return f"[{problem.reason}] {problem.message}" + (f" ({problem.detail})" if problem.detail else "")

@@ -1,4 +1,4 @@
-"""Adopt: a cluster that kubeadm made becomes ours, with its authorities, its data, and the pods that it runs."""
+"""The adopt operation: take over a kubeadm cluster, keeping its CAs, etcd data and running pods."""
 
 from __future__ import annotations
 
@@ -29,15 +29,15 @@ def phases(arguments: AdoptArguments, _: Coordinator) -> tuple[Phase, ...]:
 
 
 def check(arguments: AdoptArguments, coordinator: Coordinator) -> None:
-    """Raises where the settings make no sense, or are others than hosts run with already."""
+    """Raise InvalidInput or Refused if the settings are invalid or differ from those of hosts already adopted."""
     record, hosts = coordinator.records.cluster(), coordinator.records.hosts()
     taken = [host for host in hosts if reaches(host, "prepared") and not coordinator.hosts.is_paused(host.name)]
     if record is not None and (record.bootstrapped or not all(host.adopted for host in taken)):
-        raise Refused("this coordinator has a cluster already", "see `kfctl status`")
+        raise Refused("this coordinator already manages a cluster", "run `kfctl status` to see it")
     if record is not None and taken and record.cluster != arguments.cluster:
         raise Refused(
-            f"{', '.join(host.name for host in taken)}: taken over already, with other settings",
-            "finish with those (`kfctl operation resume`), then change them with `kfctl apply`",
+            f"{', '.join(host.name for host in taken)}: already adopted with different settings",
+            "run `kfctl operation resume` to finish the adoption, then change the settings with `kfctl apply`",
         )
     bootstrap.check_settings(arguments, coordinator)
     coordinator.bundles.restore_tool(arguments.cluster.kubernetes_version)
@@ -47,7 +47,9 @@ def begin(arguments: AdoptArguments, coordinator: Coordinator) -> None:
     try:
         coordinator.pki.import_secret("pki/sa.key", (PKI / "sa.key").read_text())
     except OSError as error:
-        raise InvalidInput(f"{error.filename}: {error.strerror}", "type it on a control-plane host") from error
+        raise InvalidInput(
+            f"cannot read {error.filename}: {error.strerror}", "run `kfctl adopt` on a control-plane host"
+        ) from error
     bootstrap.begin(arguments, coordinator)
 
 

@@ -1,4 +1,4 @@
-"""Phases by which nodes that kubeadm made become hosts of ours."""
+"""Phases that take over the nodes of a kubeadm cluster."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ from kubefort_coordinator.state.records import HealthBaseline
 
 POLL_INTERVAL_S = 0.5
 
-UNDECIDED_S = 3650 * 86400.0
-"""Hosts stay paused until somebody has read the plan, however long that takes."""
+INDEFINITE_PAUSE_S = 3650 * 86400.0
+"""Hosts stay paused until the operator confirms the plan, however long that takes."""
 
 
 @dataclass(frozen=True)
 class MarkAdopted(Phase):
-    """Hosts are told that they are nodes already. Pods do not survive another cgroup driver, so that must be ours."""
+    """Mark the hosts as existing nodes. The cgroup driver must match, because running pods do not survive a change."""
 
     hosts: tuple[str, ...] = ()
     cgroup_driver: str = ""
@@ -33,17 +33,18 @@ class MarkAdopted(Phase):
 
     @property
     def title(self) -> str:
-        return "Tell the hosts that they are nodes already"
+        return "Mark the hosts as existing nodes"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         with coordinator.publisher.transaction():
             for name in self.hosts:
                 version = coordinator.records.require_host(name).facts.cgroup_version
-                ours = "cgroupfs" if version == 1 else "systemd"
-                if ours != self.cgroup_driver:
+                expected = "cgroupfs" if version == 1 else "systemd"
+                if expected != self.cgroup_driver:
                     raise Refused(
-                        f"the kubelets use {self.cgroup_driver}, and with cgroup v{version} of {name} ours use {ours}",
-                        'change that first: kubernetes.io, "Configuring a cgroup driver"',
+                        f"the kubelets use the {self.cgroup_driver} cgroup driver (expected {expected}, "
+                        f"because {name} has cgroup v{version})",
+                        'change the driver first; see "Configuring a cgroup driver" on kubernetes.io',
                     )
                 coordinator.publisher.update_host(name, adopted=True)
         return DONE
@@ -51,14 +52,14 @@ class MarkAdopted(Phase):
 
 @dataclass(frozen=True)
 class CompareHosts(Phase):
-    """Hosts get the whole spec of a node, but are paused: they say what differs, and change nothing."""
+    """Send the hosts their full spec while they are paused, so that they report differences and change nothing."""
 
     hosts: tuple[str, ...] = ()
     name: ClassVar[str] = "compare-hosts"
 
     @property
     def title(self) -> str:
-        return "Let the hosts find out what would change"
+        return "Compare the hosts with the desired state"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         hosts = [coordinator.records.require_host(name) for name in self.hosts]
@@ -68,28 +69,28 @@ class CompareHosts(Phase):
         with coordinator.publisher.transaction():
             for host in hosts:
                 if host.stage == "enrolled":
-                    etcd, until = membership if host in members else None, coordinator.clock() + UNDECIDED_S
+                    etcd, until = membership if host in members else None, coordinator.clock() + INDEFINITE_PAUSE_S
                     coordinator.publisher.update_host(host.name, stage="node", etcd=etcd, paused_until=until)
         restarted = []
         for name in self.hosts:
             status = coordinator.sessions.session(name).status
             old = status is None or status.observed_generation < coordinator.publisher.spec(name).generation
             if status is None or old or status.pending_with(reasons.COMPARING):
-                return Wait(f"{name} to compare")
+                return Wait(f"{name} to report its differences")
             restarted += [f"{name}: {each.message}" for each in status.pending_with(reasons.POD_WILL_RESTART)]
         return Done("\n".join(restarted))
 
 
 @dataclass(frozen=True)
 class TakeOver(Phase):
-    """A host's agent makes it as its spec says, while etcd is whole; done when it is well."""
+    """Unpause the host once etcd is healthy, and wait until it has converged and is healthy."""
 
     name: ClassVar[str] = "take-over"
     deadline: ClassVar[float] = 1800.0
 
     @property
     def title(self) -> str:
-        return f"Take {self.host} over"
+        return f"Take over node {self.host}"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         if coordinator.hosts.is_paused(self.host):

@@ -1,4 +1,4 @@
-"""Bootstrap: from hosts that joined to a cluster."""
+"""The bootstrap operation: create a cluster from enrolled hosts."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ NEEDED = ("kubelet", *CONTROL_PLANE_COMPONENTS, "kube-proxy", "coredns", "pause"
 
 
 def entries(arguments: BootstrapArguments) -> tuple[HostEntry, ...]:
-    """All expected hosts, the first one first."""
+    """Return all expected hosts, starting with the first control-plane host."""
     first = next((each for each in arguments.hosts if each.name == arguments.first), None)
     others = tuple(each for each in arguments.hosts if each.name != arguments.first)
     return (first or HostEntry(arguments.first, CONTROL_PLANE), *others)
@@ -39,14 +39,14 @@ def entries(arguments: BootstrapArguments) -> tuple[HostEntry, ...]:
 
 def phases(arguments: BootstrapArguments, _: Coordinator) -> tuple[Phase, ...]:
     expected = entries(arguments)
-    everybody = tuple(each.name for each in expected)
+    all_hosts = tuple(each.name for each in expected)
     first = arguments.first
     others = tuple(each.name for each in expected if each.role == CONTROL_PLANE and each.name != first)
     workers = tuple(each.name for each in expected if each.role == WORKER)
     return (
-        WaitForHosts(hosts=everybody),
-        Preflight(hosts=everybody),
-        PrepareHosts(hosts=everybody, needed=(first,)),
+        WaitForHosts(hosts=all_hosts),
+        Preflight(hosts=all_hosts),
+        PrepareHosts(hosts=all_hosts, needed=(first,)),
         StartFirstControlPlane(first, others=others),
         *((PrepareHosts(hosts=(*others, *workers)),) if others or workers else ()),
         WaitForApiServer(first),
@@ -56,48 +56,48 @@ def phases(arguments: BootstrapArguments, _: Coordinator) -> tuple[Phase, ...]:
         ApplyAddons(),
         *((ApplyPodNetwork(manifests=arguments.manifests),) if arguments.manifests else ()),
         *((StartNodes(hosts=others),) if others else ()),
-        RegisterNodes(hosts=everybody),
+        RegisterNodes(hosts=all_hosts),
         *((ApplyObjects(),) if others else ()),
-        WaitForAddons(hosts=everybody),
+        WaitForAddons(hosts=all_hosts),
         CompleteBootstrap(),
         *(store.phases("etcd") if arguments.cluster.store == "etcd" else ()),
     )
 
 
 def check(arguments: BootstrapArguments, coordinator: Coordinator) -> None:
-    """Raises Refused where hosts already run a cluster, or no bundle has its version."""
+    """Raise Refused if the hosts already run a cluster. See `check_settings` for further errors."""
     used = [each.name for each in coordinator.records.hosts() if reaches(each, "etcd")]
     if used:
         raise Refused(
-            f"there is a cluster already on {', '.join(used)}",
-            "go on with `kfctl operation resume`, or remove it with `kfctl reset` on each host",
+            f"a cluster already exists on {', '.join(used)}",
+            "run `kfctl operation resume` to continue, or `kfctl reset` on each host to delete it",
         )
     check_settings(arguments, coordinator)
 
 
 def check_settings(arguments: BootstrapArguments, coordinator: Coordinator) -> None:
-    """Raises where they make no sense, or the bundle lacks something for them."""
+    """Raise InvalidInput or Refused if the settings are invalid or the bundle lacks an artifact that they need."""
     if entries(arguments)[0].role != CONTROL_PLANE:
         raise Refused(
-            f"{arguments.first} is the first host and must be a control plane", "change its role in cluster.yaml"
+            f"{arguments.first} is the first host and must be a control-plane host", "change its role in cluster.yaml"
         )
     problems = [each for each in validate(arguments.cluster, entries(arguments)) if each.severity == "error"]
     if problems:
-        raise InvalidInput("; ".join(map(str, problems)), "mend cluster.yaml and check it: `kfctl config validate`")
+        raise InvalidInput("; ".join(map(str, problems)), "fix cluster.yaml and check it with `kfctl config validate`")
     if len(arguments.manifests) != len(arguments.cluster.pod_network_manifests):
-        raise InvalidInput("the manifests of the pod network did not come along", "type `kfctl init` again")
+        raise InvalidInput("the request does not include the pod network manifests", "re-run `kfctl init`")
     if arguments.cluster.store == "etcd":
         store.require_three_control_planes(sum(each.role == CONTROL_PLANE for each in entries(arguments)))
     for given in arguments.cluster.certificate_authorities.values():
         external_ca.read(given)
     version = arguments.cluster.kubernetes_version
-    if gone := unknown(arguments.cluster, version):
-        raise InvalidInput(f"{version} does not know {', '.join(gone)}", "take it out of cluster.yaml")
+    if unsupported := unknown(arguments.cluster, version):
+        raise InvalidInput(f"{version} does not support {', '.join(unsupported)}", "remove it from cluster.yaml")
     artifacts = coordinator.bundles.artifacts(version)
     found = {each.name for each in artifacts if each.kind == "image" or each.name not in components_of(CONTROL_PLANE)}
     missing = [name for name in NEEDED if name not in found]
     if missing:
-        raise Refused(f"the bundle of {version} lacks {', '.join(missing)}", "make it again with `kfctl bundle create`")
+        raise Refused(f"bundle {version} is missing {', '.join(missing)}", "recreate it with `kfctl bundle create`")
     require_image(arguments.cluster, artifacts)
     modes = {name: {arguments.cluster.component(name).run_mode} for name in components_of(CONTROL_PLANE)}
     for name, mode in (each for entry in arguments.hosts for each in entry.run_modes.items()):
@@ -121,7 +121,7 @@ def begin(arguments: BootstrapArguments, coordinator: Coordinator) -> None:
     )
     if arguments.cluster.external_cas:
         for client in (coordinator.kubernetes, coordinator.etcd):
-            with contextlib.suppress(Unavailable):  # its own requests are among the first
+            with contextlib.suppress(Unavailable):  # creates the coordinator's own CSRs along with the first ones
                 client()
     for host in coordinator.records.hosts():
         entry = next((each for each in entries(arguments) if each.name == host.name), None)

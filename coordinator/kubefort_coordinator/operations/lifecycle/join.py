@@ -1,4 +1,4 @@
-"""Join: one host becomes a member of a running cluster."""
+"""The join operation: add a host to a running cluster."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def phases(arguments: JoinArguments, coordinator: Coordinator) -> tuple[Phase, .
 
 
 def check(arguments: JoinArguments, coordinator: Coordinator) -> None:
-    """Raises Refused where there is nobody to join."""
+    """Raise Refused if the host is unknown, or no cluster exists or is being bootstrapped."""
     coordinator.records.require_host(arguments.host)
     running = [each.state.kind for each in coordinator.records.operations() if each.state.status == "running"]
     if "bootstrap" not in running:

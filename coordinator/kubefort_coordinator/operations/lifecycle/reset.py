@@ -1,4 +1,4 @@
-"""Reset: one host leaves, and nothing of ours stays on it; as an operator asks for it, its pods go before."""
+"""The reset operation: remove a host from the cluster and clean it up, optionally draining it first."""
 
 from __future__ import annotations
 
@@ -37,29 +37,29 @@ def phases(arguments: ResetArguments, coordinator: Coordinator) -> tuple[Phase, 
         RemoveEtcdMember(host, force),
         ResetHost(host, gone),
         DeleteNode(host),
-        *((ApplyObjects(),) if _leaves_a_cluster(host, coordinator) else ()),
+        *((ApplyObjects(),) if _cluster_remains(host, coordinator) else ()),
         DeleteHost(host, arguments.successor),
     )
 
 
-def _leaves_a_cluster(name: str, coordinator: Coordinator) -> bool:
-    """Whether there are API servers without the host, whose objects may name it. As true when it is forgotten."""
+def _cluster_remains(name: str, coordinator: Coordinator) -> bool:
+    """Return whether other API servers remain, whose objects may name the host. Deleting it keeps the result."""
     record = coordinator.records.cluster()
     others = any(each.name != name for each in coordinator.hosts.control_planes())
     return record is not None and record.bootstrapped and others
 
 
 def check(arguments: ResetArguments, coordinator: Coordinator) -> None:
-    """Raises Refused where there is no such host, where the others reach the API by its address, where etcd would
-    survive no other loss, or where the host is the last of its kind."""
+    """Raise Refused if the host is unknown or the last of its role, if its address is the API endpoint of the other
+    hosts, or if etcd could not tolerate another failure without it."""
     host = coordinator.records.require_host(arguments.host)
     if host.adopted and not host.joined and not arguments.force:
         raise Refused(
-            f"{host.name} is still kubeadm's, and a reset would take it out of that cluster",
-            "to give up adopting, on each host: `systemctl disable --now kubefort-agent kubefort-coordinator`",
+            f"cannot reset {host.name}: it is still managed by kubeadm, and would be removed from that cluster",
+            "to abandon the adoption, run `systemctl disable --now kubefort-agent kubefort-coordinator` on each host",
         )
     if coordinator.hosts.control_planes() == [host]:
-        require_sqlite_store(coordinator, f"{host.name} has the last coordinator")
+        require_sqlite_store(coordinator, f"{host.name} runs the last coordinator")
     if arguments.successor:
         _check_successor(host, arguments.successor, coordinator)
     if arguments.drain is not None:
@@ -72,18 +72,18 @@ def check(arguments: ResetArguments, coordinator: Coordinator) -> None:
         return
     if split_endpoint(record.cluster.endpoint)[0] == host.address:
         raise Refused(
-            f"{host.address}, the address of {host.name}, is the endpoint by which the other hosts reach the API",
-            "reset the others first, or use --force",
+            f"cannot reset {host.name}: the other hosts use its address {host.address} as the API endpoint",
+            "reset the other hosts first, or pass --force",
         )
 
 
 def _check_etcd(host: HostRecord, coordinator: Coordinator) -> None:
-    """A first look by the record, so that what is refused is not even begun; LeaveEtcd asks etcd itself."""
+    """Refuse early, from the stored state, so that no operation is started. RemoveEtcdMember queries etcd itself."""
     rest = [each for each in coordinator.hosts.control_planes("etcd") if each.name != host.name]
     session = coordinator.sessions.session(host.name)
     condition = session.status.condition("etcd") if session.status and session.connections else None
-    sick = condition is None or not condition.ok
-    if host.etcd is None or not rest or sick or len(rest) > quorum(len(rest)):
+    unhealthy = condition is None or not condition.ok
+    if host.etcd is None or not rest or unhealthy or len(rest) > quorum(len(rest)):
         return
     raise Refused(fault_tolerance_warning(host.name, len(rest), len(rest)), FORCE.format(host.name))
 
@@ -92,28 +92,29 @@ def _check_successor(host: HostRecord, successor: str, coordinator: Coordinator)
     check_host_name(successor)
     if coordinator.sessions.session(host.name).connections:
         raise Refused(
-            f"{host.name} is alive: its agent is connected",
-            f"let {successor} join, then `kfctl node remove {host.name}`, which moves its pods before",
+            f"cannot replace {host.name}: its agent is still connected",
+            f"join {successor}, then run `kfctl node remove {host.name}`, which drains the node first",
         )
     if coordinator.records.host(successor) is not None:
         raise Refused(
-            f"{successor} has joined already, and has labels and taints of its own",
-            f"`kfctl node remove {host.name} --force`, then `kfctl node label {successor} ...`",
+            f"{successor} has already joined and has its own labels and taints",
+            f"run `kfctl node remove {host.name} --force`, then `kfctl node label {successor} ...`",
         )
 
 
 def _check_last(host: HostRecord, coordinator: Coordinator, *, force: bool) -> None:
-    """The pods of the host need another one, and the cluster a control plane: only `kfctl reset` ends a cluster."""
+    """Refuse to remove the last control-plane host or worker. Only `kfctl reset` tears down a cluster."""
     others = [each for each in coordinator.hosts.members() if each.name != host.name]
     if host.joined and not any(each.role == CONTROL_PLANE for each in others):
         raise Refused(
-            f"{host.name} is the last control plane: without it there is no cluster",
-            f"let another one join first; to end the cluster, `kfctl reset` each host, {host.name} last",
+            f"cannot remove {host.name}: it is the last control-plane host",
+            f"join another one first; to delete the cluster, run `kfctl reset` for each host, {host.name} last",
         )
     if host.joined and host.role not in {CONTROL_PLANE, *(each.role for each in others)} and not force:
         raise Refused(
-            f"{host.name} is the last worker: pods that tolerate no control plane would run nowhere",
-            f"let another worker join first, or accept that: `kfctl node remove {host.name} --force`",
+            f"cannot remove {host.name}: it is the last worker, and only pods that tolerate the control-plane taint "
+            "could be scheduled",
+            f"join another worker first, or run `kfctl node remove {host.name} --force` to remove it anyway",
         )
 
 

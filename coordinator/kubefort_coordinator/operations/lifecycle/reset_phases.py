@@ -1,4 +1,4 @@
-"""Phases by which a host leaves the cluster."""
+"""Phases that remove a host from the cluster."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ from kubefort_coordinator.phases.drain import POLL_INTERVAL_S
 from kubefort_coordinator.phases.shift_traffic import HandOverVirtualIP
 from kubefort_coordinator.state.records import HostRecord, LabelsAndTaints
 
-FORCE = "let another control plane join first, or accept that: `kfctl reset {} --force`"
+FORCE = "join another control-plane host first, or run `kfctl reset {} --force` to accept the risk"
 
 
 @dataclass(frozen=True)
 class DrainHost(Phase):
-    """Move the host's pods. Where it is gone, Kubernetes does so when the node is deleted."""
+    """Evict the host's pods. If the host is offline, Kubernetes reschedules them once the node is deleted."""
 
     settings: DrainSettings = field(default_factory=DrainSettings)
     force: bool = False
@@ -35,7 +35,7 @@ class DrainHost(Phase):
 
     @property
     def title(self) -> str:
-        return f"Move the pods of {self.host} to other nodes"
+        return f"Drain node {self.host}"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         host = coordinator.records.host(self.host)
@@ -52,7 +52,7 @@ class DrainHost(Phase):
 
 @dataclass(frozen=True)
 class RemoveEtcdMember(Phase):
-    """Take the host's etcd member out, where the rest then still holds the cluster; done when the rest does."""
+    """Remove the host's etcd member if the others keep quorum, and wait until they have it."""
 
     force: bool = False
     name: ClassVar[str] = "remove-etcd-member"
@@ -60,7 +60,7 @@ class RemoveEtcdMember(Phase):
 
     @property
     def title(self) -> str:
-        return f"Take {self.host} out of etcd"
+        return f"Remove the etcd member on {self.host}"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         host = coordinator.records.host(self.host)
@@ -68,56 +68,58 @@ class RemoveEtcdMember(Phase):
         if host is None or (host.etcd is None and not (others and _may_have_member(coordinator, host))):
             return DONE
         if not others:
-            left = [each.name for each in coordinator.hosts.members() if each.name != self.host]
-            if left and not self.force:
+            remaining = [each.name for each in coordinator.hosts.members() if each.name != self.host]
+            if remaining and not self.force:
                 raise Refused(
-                    f"{self.host} has the last member of etcd: without it the cluster is gone",
-                    f"reset {', '.join(left)} first, or use --force",
+                    f"cannot reset {self.host}: it runs the last etcd member, so the cluster would be lost",
+                    f"reset {', '.join(remaining)} first, or pass --force",
                 )
             return DONE
         async with coordinator.etcd(*others) as etcd:
             members = await etcd.members()
-            own, seen = member_of(members, host), await member_health(etcd, members)
+            own, health = member_of(members, host), await member_health(etcd, members)
             if own is not None:
-                blocker = remove_blocker(seen, own.id, self.force)
+                blocker = remove_blocker(health, own.id, self.force)
                 if blocker:
-                    hopeless = remove_blocker(seen, own.id, forced=True)
-                    raise Refused(blocker, "mend the others: `kfctl doctor`" if hopeless else FORCE.format(self.host))
-                # Its API server answers nobody without its member.
+                    loses_quorum = remove_blocker(health, own.id, forced=True)
+                    repair = "repair the other etcd members first; run `kfctl doctor`"
+                    raise Refused(blocker, repair if loses_quorum else FORCE.format(self.host))
+                # The host's API server cannot serve requests without its etcd member.
                 outcome = await HandOverVirtualIP(self.host).run(coordinator)
                 if isinstance(outcome, Wait) and not self.force:
                     return outcome
-                await transfer_leadership(coordinator, etcd, own, seen)
+                await transfer_leadership(coordinator, etcd, own, health)
                 await etcd.remove(own.id)
-                seen = await member_health(etcd, [member for member in await etcd.members() if member.id != own.id])
-        lost = without_quorum(seen)
-        return Wait(f"etcd to go on without {self.host} ({lost})", 1.0) if lost else DONE
+                health = await member_health(etcd, [member for member in await etcd.members() if member.id != own.id])
+        lost = without_quorum(health)
+        return Wait(f"etcd to have quorum without {self.host} ({lost})", 1.0) if lost else DONE
 
 
 def _may_have_member(coordinator: Coordinator, host: HostRecord) -> bool:
-    """Whether etcd may list a member of a host that has none by its record: one of its earlier life, or a learner that
-    a join added right before it ended."""
+    """Return whether etcd may list a member for a host that has none in the stored state.
+
+    That is a member from an earlier installation, or a learner that a join added just before it was interrupted.
+    """
     return host.role == CONTROL_PLANE and coordinator.records.require_cluster().bootstrapped
 
 
 @dataclass(frozen=True)
 class ResetHost(Phase):
-    """Remove everything of ours from the host; with `force`, one that is gone for good is forgotten as it is."""
+    """Remove everything that Kubefort installed on the host. With `force`, skip a host that is offline."""
 
     force: bool = False
     name: ClassVar[str] = "reset-host"
 
     @property
     def title(self) -> str:
-        return f"Clear {self.host}"
+        return f"Reset host {self.host}"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         host = coordinator.records.host(self.host)
         if host is None:
             return DONE
-        if (
-            not self.force or coordinator.sessions.disconnected_for(self.host) <= OFFLINE_AFTER_S
-        ):  # a dead host deletes nothing
+        # Collect the host's snapshots before they are deleted. An offline host deletes nothing.
+        if not self.force or coordinator.sessions.disconnected_for(self.host) <= OFFLINE_AFTER_S:
             await snapshots.collect(coordinator, host)
         coordinator.publisher.update_host(self.host, stage="absent", paused_until=0.0)
         wait = not_converged(coordinator, self.host)
@@ -125,7 +127,7 @@ class ResetHost(Phase):
         if wait and self.force and coordinator.sessions.disconnected_for(self.host) > OFFLINE_AFTER_S:
             return DONE
         if wait and not session.connections:
-            wait += "; where it is gone for good: `kfctl reset --force`"
+            wait += "; if the host is permanently lost, run `kfctl reset --force`"
         return Wait(wait) if wait else DONE
 
 
@@ -147,9 +149,9 @@ class DeleteNode(Phase):
 
 @dataclass(frozen=True)
 class DeleteHost(Phase):
-    """Forget the host and what it may show; with the last one, the cluster.
+    """Delete the host and its credentials from the coordinator state. With the last host, delete the cluster too.
 
-    Its labels and taints are for itself, should it come back, or for its `successor`.
+    The host's labels and taints are kept for its `successor`, or for the host itself in case it rejoins.
     """
 
     successor: str = ""
@@ -157,13 +159,13 @@ class DeleteHost(Phase):
 
     @property
     def title(self) -> str:
-        return f"Forget {self.host}"
+        return f"Remove {self.host} from the coordinator state"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         with coordinator.publisher.transaction():
             host = coordinator.records.host(self.host)
             if host is not None:
-                self._keep_marks(coordinator, host)
+                self._keep_labels_and_taints(coordinator, host)
                 coordinator.records.delete_host(self.host)
                 coordinator.events.record(self.host, "HostRemoved", f"{self.host} was removed")
             if not coordinator.records.hosts():
@@ -173,12 +175,17 @@ class DeleteHost(Phase):
         coordinator.sessions.forget(self.host)
         return DONE
 
-    def _keep_marks(self, coordinator: Coordinator, host: HostRecord) -> None:
-        record, heir = coordinator.records.cluster(), self.successor or self.host
+    def _keep_labels_and_taints(self, coordinator: Coordinator, host: HostRecord) -> None:
+        record, recipient = coordinator.records.cluster(), self.successor or self.host
         if record is None:
             return
-        left = {name: marks for name, marks in record.node_metadata.items() if name != heir}
-        record, marks = msgspec.structs.replace(record, node_metadata=left), LabelsAndTaints(host.labels, host.taints)
+        remaining = {name: metadata for name, metadata in record.node_metadata.items() if name != recipient}
+        record, metadata = (
+            msgspec.structs.replace(record, node_metadata=remaining),
+            LabelsAndTaints(host.labels, host.taints),
+        )
         coordinator.publisher.update_cluster(
-            node_metadata=left if record.labels_and_taints_of(heir) == marks else {**left, heir: marks}
+            node_metadata=remaining
+            if record.labels_and_taints_of(recipient) == metadata
+            else {**remaining, recipient: metadata}
         )

@@ -1,4 +1,4 @@
-"""Cordon, uncordon and drain a node, because an operator says so."""
+"""The cordon, uncordon and drain operations."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ from kubefort_coordinator.phases.drain import CordonNode, DrainNode, UncordonNod
 
 
 def require_node(name: str, coordinator: Coordinator) -> None:
-    """Raises Refused where the host is no node."""
+    """Raise Refused if the host has not joined the cluster."""
     if not coordinator.records.require_host(name).joined:
-        raise Refused(f"{name} is no node of the cluster yet", "see `kfctl nodes`")
+        raise Refused(f"{name} has not joined the cluster yet", "run `kfctl nodes` to check its state")
 
 
 def _kind(name: str, phase: Callable[[NodeArguments], Phase]) -> Kind:

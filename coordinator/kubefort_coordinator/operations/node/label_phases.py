@@ -1,4 +1,4 @@
-"""Labels and taints of a node: in the record first, so that the node has them whenever it joins again."""
+"""The phase that changes a node's labels and taints. They are stored first, so they survive a rejoin."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ from kubefort_coordinator.engine.phase import DONE, Outcome, Phase
 
 @dataclass(frozen=True)
 class LabelNode(Phase):
-    """The node has what the change asks for; what others put on it stays."""
+    """Apply the change to the Node object, keeping labels and taints that were set by others."""
 
     change: NodeChange = field(default_factory=NodeChange)
     name: ClassVar[str] = "label-node"
 
     @property
     def title(self) -> str:
-        return f"Mark node {self.host} and remember it"
+        return f"Update the labels and taints of node {self.host}"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         host = coordinator.records.require_host(self.host)
@@ -31,7 +31,7 @@ class LabelNode(Phase):
         kubernetes = coordinator.kubernetes()
         node = await kubernetes.get("Node", self.host)
         if node is None:
-            raise Refused(f"there is no node {self.host}", "see `kubectl get nodes`")
+            raise Refused(f"node {self.host} not found", "run `kubectl get nodes` to list the nodes")
         patch = label_change_patch(node, self.change)
         if patch:
             await kubernetes.patch_node(self.host, patch)

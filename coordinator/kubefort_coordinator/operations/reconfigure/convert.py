@@ -1,4 +1,4 @@
-"""Convert: components change how they run, on a live cluster, one control-plane host at a time."""
+"""The convert operation: change the run mode of components on a running cluster, one host at a time."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ from kubefort_coordinator.phases.objects import ApplyAddons
 from kubefort_coordinator.phases.shift_traffic import shift_traffic_phases
 
 SERVING = frozenset({"etcd", "kube-apiserver"})
-"""A host on which one of these stops answers no request of the API's."""
+"""A host cannot serve API requests while one of these is stopped."""
 
 
 ORDER = ("kube-apiserver", "etcd", "kube-controller-manager", "kube-scheduler")
-"""The API server first: connections that outlive the move of the virtual IP end with it, in good order, and no request
-of theirs meets an API server whose etcd is away."""
+"""The API server goes first: this gracefully closes connections that outlived the move of the virtual IP, so that no
+request reaches an API server whose etcd member is down."""
 
 
 def resolve(arguments: ConvertArguments, coordinator: Coordinator) -> ConvertArguments:
@@ -45,7 +45,7 @@ def _hosts_running(components: tuple[str, ...], coordinator: Coordinator) -> lis
 
 
 def satisfied(arguments: ConvertArguments, coordinator: Coordinator) -> bool:
-    """Return whether the components already have the run mode, and for `whole`, whether new hosts would get it."""
+    """Return whether the components already have the run mode and, if `cluster_wide`, new hosts would get it."""
     cluster = coordinator.records.require_cluster().cluster
     hosts = [run_modes(cluster, coordinator.records.require_host(name)) for name in arguments.hosts]
     modes = {each[name] for each in hosts for name in arguments.components if name in each}
@@ -55,16 +55,17 @@ def satisfied(arguments: ConvertArguments, coordinator: Coordinator) -> bool:
 
 def phases(arguments: ConvertArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
     return (
-        *((ApplyAddons(),) if PROXY in arguments.components else ()),  # a DaemonSet of before knows no node to keep off
-        *(phase for host in arguments.hosts for phase in _one(arguments, coordinator, host)),
+        # An older DaemonSet lacks the affinity that keeps it off converted nodes.
+        *((ApplyAddons(),) if PROXY in arguments.components else ()),
+        *(phase for host in arguments.hosts for phase in _host_phases(arguments, coordinator, host)),
         *((RecordRunModes(components=_ordered(arguments), to=arguments.to),) if arguments.cluster_wide else ()),
     )
 
 
-def _one(arguments: ConvertArguments, coordinator: Coordinator, host: str) -> tuple[Phase, ...]:
-    """The phases of one host."""
-    there = components_of(coordinator.records.require_host(host).role)
-    chosen = [name for name in _ordered(arguments) if name in there]
+def _host_phases(arguments: ConvertArguments, coordinator: Coordinator, host: str) -> tuple[Phase, ...]:
+    """Return the phases for one host."""
+    available = components_of(coordinator.records.require_host(host).role)
+    chosen = [name for name in _ordered(arguments) if name in available]
     serving = tuple(name for name in chosen if name in SERVING)
     controllers = tuple(name for name in chosen if name not in (*SERVING, PROXY))
     return (
@@ -79,29 +80,29 @@ def _ordered(arguments: ConvertArguments) -> tuple[str, ...]:
 
 
 def check(arguments: ConvertArguments, coordinator: Coordinator) -> None:
-    """Raises where there is nothing to convert, or the bundle lacks what the run mode needs."""
+    """Raise InvalidInput or Refused if there is nothing to convert or the bundle lacks what the run mode needs."""
     known = components_of(CONTROL_PLANE)
     unknown = [name for name in arguments.components if name not in known]
     if unknown:
         raise InvalidInput(
-            f"{', '.join(unknown)} cannot be converted: kubelet is a service always, CoreDNS is a Deployment",
-            f"convert some of {', '.join(known)}",
+            f"cannot convert {', '.join(unknown)}: the kubelet is always a systemd service and CoreDNS a Deployment",
+            f"choose from {', '.join(known)}",
         )
     if not arguments.components or not arguments.hosts:
-        raise InvalidInput("nothing is named that could be converted", "name a component and a host")
+        raise InvalidInput("nothing to convert", "specify a component and a host")
     record = coordinator.records.require_bootstrapped_cluster()
     if "etcd" in arguments.components:
         coordinator.records.require_stacked_etcd()
     running = _hosts_running(arguments.components, coordinator)
-    strangers = [name for name in arguments.hosts if name not in running]
-    if strangers:
+    invalid = [name for name in arguments.hosts if name not in running]
+    if invalid:
         raise Refused(
-            f"{', '.join(strangers)}: no host of this cluster that runs {', '.join(arguments.components)}",
-            f"there are {', '.join(running)}",
+            f"{', '.join(invalid)}: not a host of this cluster that runs {', '.join(arguments.components)}",
+            f"choose from {', '.join(running)}",
         )
     wanted = with_run_modes(record.cluster, dict.fromkeys(arguments.components, arguments.to))
     if problems := [str(each) for each in validate(wanted) if each.severity == "error"]:
-        raise InvalidInput("; ".join(problems), "mend that first, or take another run mode")
+        raise InvalidInput("; ".join(problems), "fix these settings first, or choose another run mode")
     coordinator.hosts.require_unpaused(*arguments.hosts)
     if arguments.to == "systemd":
         coordinator.bundles.require_binaries(record.cluster.kubernetes_version, arguments.components)

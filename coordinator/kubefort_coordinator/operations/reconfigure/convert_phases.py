@@ -18,7 +18,7 @@ from kubefort_coordinator.phases.control_plane import POLL_INTERVAL_S
 
 @dataclass(frozen=True)
 class Convert(Phase):
-    """Components of one host run in another mode, and are healthy in it. etcd keeps its data and its member id."""
+    """Change the run mode of a host's components and wait until they are healthy. etcd keeps its data and member ID."""
 
     components: tuple[str, ...] = ()
     to: RunMode = "static-pod"
@@ -28,12 +28,12 @@ class Convert(Phase):
 
     @property
     def title(self) -> str:
-        return f"Run {' and '.join(self.components)} of {self.host} as {self.to}"
+        return f"Convert {' and '.join(self.components)} on {self.host} to {self.to}"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         host = coordinator.records.require_host(self.host)
-        now = run_modes(coordinator.records.require_cluster().cluster, host)
-        changing = {name: self.to for name in self.components if now[name] != self.to}
+        current = run_modes(coordinator.records.require_cluster().cluster, host)
+        changing = {name: self.to for name in self.components if current[name] != self.to}
         for name in changing:
             if blocker := await host_health.may_stop(coordinator, self.host, name):
                 return Wait(blocker, POLL_INTERVAL_S * 3)
@@ -45,9 +45,9 @@ class Convert(Phase):
 
 @dataclass(frozen=True)
 class RecordRunModes(Phase):
-    """What all hosts do now is the cluster's setting: further hosts do the same.
+    """Store the run mode as the cluster's default for new hosts.
 
-    A host that joined meanwhile was not converted, and is not by this either: all its components would stop at once.
+    A host that joined during the conversion keeps its run modes, because all its components would stop at once.
     """
 
     components: tuple[str, ...] = ()
@@ -56,7 +56,7 @@ class RecordRunModes(Phase):
 
     @property
     def title(self) -> str:
-        return f"Record that {', '.join(self.components)} run as {self.to}"
+        return f"Record {self.to} as the run mode of {', '.join(self.components)}"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         record_run_modes(coordinator, dict.fromkeys(self.components, self.to))
@@ -64,12 +64,12 @@ class RecordRunModes(Phase):
 
 
 def record_run_modes(coordinator: Coordinator, modes: Mapping[str, RunMode]) -> None:
-    """Make run modes the cluster's settings; every host goes on running its components as it does."""
+    """Store run modes in the cluster settings without changing how any existing host runs its components."""
     record = coordinator.records.require_cluster()
     with coordinator.publisher.transaction():
         for host in coordinator.records.hosts():
-            now = run_modes(record.cluster, host)
-            left = {name: mode for name, mode in host.run_modes.items() if name not in modes}
-            left |= {name: now[name] for name, mode in modes.items() if now.get(name, mode) != mode}
-            coordinator.records.put_host(msgspec.structs.replace(host, run_modes=left))
+            current = run_modes(record.cluster, host)
+            overrides = {name: mode for name, mode in host.run_modes.items() if name not in modes}
+            overrides |= {name: current[name] for name, mode in modes.items() if current.get(name, mode) != mode}
+            coordinator.records.put_host(msgspec.structs.replace(host, run_modes=overrides))
         coordinator.publisher.update_cluster(cluster=with_run_modes(record.cluster, modes))

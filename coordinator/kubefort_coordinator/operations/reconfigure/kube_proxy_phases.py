@@ -1,4 +1,4 @@
-"""The phase that changes who runs kube-proxy on a node: its host, or the cluster's DaemonSet."""
+"""The phase that moves a node's kube-proxy between the host and the DaemonSet."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from kubefort_coordinator.phases.control_plane import POLL_INTERVAL_S
 
 @dataclass(frozen=True)
 class ConvertProxy(Phase):
-    """The new one comes before the old one leaves. For a moment there are two, which write the same rules."""
+    """Start the new kube-proxy before stopping the old one. Both run briefly and write the same rules."""
 
     to: RunMode = "static-pod"
     name: ClassVar[str] = "convert-proxy"
@@ -27,8 +27,8 @@ class ConvertProxy(Phase):
 
     @property
     def title(self) -> str:
-        how = "a pod of its DaemonSet" if self.to == "static-pod" else self.to
-        return f"Run {PROXY} of {self.host} as {how}"
+        how = "a DaemonSet pod" if self.to == "static-pod" else self.to
+        return f"Convert {PROXY} on {self.host} to {how}"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         host = coordinator.records.require_host(self.host)
@@ -43,16 +43,16 @@ class ConvertProxy(Phase):
         return wait_for_all([wait], POLL_INTERVAL_S)
 
     async def _pod(self, coordinator: Coordinator, *, wanted: bool) -> str:
-        """Let the DaemonSet have a pod on the node or not; what is waited for."""
+        """Label the node so that the DaemonSet does or does not run a pod on it. Return what to wait for, or ""."""
         kubernetes = coordinator.kubernetes()
         node = await kubernetes.get("Node", self.host)
         if node is None:
-            return f"the node {self.host}"
+            return f"node {self.host} to register"
         patch = label_change_patch(node, NodeChange(labels={OWN_PROXY: None if wanted else ""}))
         if patch:
             await kubernetes.patch_node(self.host, patch)
         chosen = {"labels": f"k8s-app={PROXY}", "fields": f"spec.nodeName={self.host}"}
         pods = await kubernetes.list("Pod", "kube-system", **chosen)
         if not wanted:
-            return f"the DaemonSet's {PROXY} to leave {self.host}" if pods else ""
-        return "" if any(map(host_health.pod_ready, pods)) else f"the DaemonSet's {PROXY} to run on {self.host}"
+            return f"the {PROXY} pod on {self.host} to terminate" if pods else ""
+        return "" if any(map(host_health.pod_ready, pods)) else f"the {PROXY} pod on {self.host} to be ready"

@@ -1,5 +1,7 @@
-"""Load balancer: what stands before the API servers changes on a live cluster. Certificates first, then the balancers,
-then clients, and the old way is taken away when nobody goes it any more."""
+"""The operation that changes the load balancer in front of the API servers on a running cluster.
+
+It updates the certificates, starts the new load balancers, switches the clients, and then stops the old ones.
+"""
 
 from __future__ import annotations
 
@@ -49,49 +51,52 @@ def phases(arguments: LoadBalancerArguments, coordinator: Coordinator) -> tuple[
 
 
 def _balancers(arguments: LoadBalancerArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
-    """One program takes the other's place, and port, on one host after the other; else all start at once."""
+    """Return the phases that start the balancers: host by host if they replace others on the port, else at once."""
     running = (host.name for host in coordinator.hosts.members() if kind_for(arguments.to, host.role))
     hosts = in_journalled_order(running, arguments.hosts)
-    program = kind_of(arguments.to)
-    if program is None or not hosts:
+    balancer = kind_of(arguments.to)
+    if balancer is None or not hosts:
         return ()
     if arguments.previous not in BALANCERS or arguments.to not in BALANCERS:
-        return (StartBalancers(kind=program, arguments=arguments, hosts=hosts),)
+        return (StartBalancers(kind=balancer, arguments=arguments, hosts=hosts),)
     moves = coordinator.records.require_cluster().cluster.vip is not None
     return tuple(
         phase
         for name in hosts
         for phase in (
             *((HandOverVirtualIP(name),) if moves else ()),
-            StartBalancers(name, program, arguments, (name,)),
+            StartBalancers(name, balancer, arguments, (name,)),
         )
     )
 
 
 def check(arguments: LoadBalancerArguments, coordinator: Coordinator) -> None:
-    """Raises where the cluster is not so far, or lacks what the new kind needs."""
+    """Raise Refused or InvalidInput if the cluster is not ready for the change or lacks what the new kind needs."""
     record = coordinator.records.require_bootstrapped_cluster()
     if record.cluster.load_balancer != arguments.previous:
         raise Refused(
-            f"the load balancer is {record.cluster.load_balancer} meanwhile, not {arguments.previous}", "try again"
+            f"the load balancer has changed to {record.cluster.load_balancer} (expected {arguments.previous})",
+            "re-run the command",
         )
     coordinator.hosts.require_unpaused(*(host.name for host in coordinator.hosts.members()))
     if arguments.to == "external" and not arguments.endpoint:
-        raise InvalidInput("it is not said where the external load balancer is", "add --endpoint HOST:PORT")
+        raise InvalidInput("an external load balancer requires an endpoint", "pass --endpoint HOST:PORT")
     changed = requested(coordinator, arguments)
     problems = [each for each in validate(changed) if each.severity == "error"]
     if problems:
-        raise InvalidInput("; ".join(map(str, problems)), "give another --endpoint HOST:PORT")
+        raise InvalidInput("; ".join(map(str, problems)), "pass a different --endpoint HOST:PORT")
     require_image(changed, coordinator.publisher.artifacts())
 
 
 def begin(_: LoadBalancerArguments, coordinator: Coordinator) -> None:
-    """Every host keeps what it has until its turn comes."""
+    """Record each host's current load balancer, so that it changes only in that host's phase."""
     record = coordinator.records.require_cluster()
     for host in coordinator.hosts.members():
-        program = kind_on(record, host)
-        kept: BalancerKind | Literal["none"] = program or "none"
-        modes = {program: record.cluster.component(program).run_mode, **host.run_modes} if program else host.run_modes
+        balancer = kind_on(record, host)
+        kept: BalancerKind | Literal["none"] = balancer or "none"
+        modes = (
+            {balancer: record.cluster.component(balancer).run_mode, **host.run_modes} if balancer else host.run_modes
+        )
         coordinator.publisher.update_host(host.name, balancer=kept, run_modes=modes)
 
 

@@ -1,4 +1,4 @@
-"""Phases that put load balancers before the API servers, and take them away, while clients go on."""
+"""Phases that add and remove API server load balancers without interrupting clients."""
 
 from __future__ import annotations
 
@@ -29,13 +29,13 @@ UNCHANGED = LoadBalancerArguments("none", "none")
 
 
 def requested(coordinator: Coordinator, arguments: LoadBalancerArguments) -> Cluster:
-    """The cluster's settings with another load balancer; the same again once they are so.
+    """Return the cluster settings with the requested load balancer. Idempotent.
 
-    Clients keep the address they know, with the port that now belongs to it; what others balanced was theirs.
+    The endpoint keeps its address and gets the matching port, unless it belonged to an external load balancer.
     """
     cluster = coordinator.records.require_cluster().cluster
-    program = kind_of(arguments.to)
-    changed = with_run_modes(cluster, {program: arguments.run_mode} if program else {})
+    balancer = kind_of(arguments.to)
+    changed = with_run_modes(cluster, {balancer: arguments.run_mode} if balancer else {})
     changed = msgspec.structs.replace(changed, load_balancer=arguments.to)
     host, port = split_endpoint(cluster.endpoint)
     if arguments.endpoint:
@@ -50,7 +50,7 @@ def requested(coordinator: Coordinator, arguments: LoadBalancerArguments) -> Clu
 
 @dataclass(frozen=True)
 class AddEndpointSANs(Phase):
-    """Certificates of all API servers are good for the old and the new way to them, and these are the ones served."""
+    """Add the old and new endpoints to the API server certificates, and wait until those are served."""
 
     arguments: LoadBalancerArguments = UNCHANGED
     name: ClassVar[str] = "add-endpoint-sans"
@@ -58,7 +58,7 @@ class AddEndpointSANs(Phase):
 
     @property
     def title(self) -> str:
-        return "Let the API servers' certificates name every address that clients use"
+        return "Add the endpoint addresses to the API server certificates"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         record = coordinator.records.require_cluster()
@@ -71,7 +71,7 @@ class AddEndpointSANs(Phase):
 
 
 async def wait_for_sans(coordinator: Coordinator, names: Iterable[str]) -> Outcome:
-    """Done when the certificates that all API servers show are good for these names and addresses as well."""
+    """Add `names` to the certificate SANs, and wait until every API server serves a certificate valid for them."""
     needed, cluster = sorted({*names}), coordinator.records.require_cluster().cluster
     sans = (*cluster.cert_sans, *(name for name in needed if name not in cluster.cert_sans))
     coordinator.publisher.update_cluster(cluster=msgspec.structs.replace(cluster, cert_sans=sans))
@@ -83,25 +83,25 @@ async def wait_for_sans(coordinator: Coordinator, names: Iterable[str]) -> Outco
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # as in kubernetes.http
     examples = [name.replace("*", "any") for name in needed]
     return wait_for_all(
-        [await _unnamed(context, host.address, name) for host in hosts for name in examples], POLL_INTERVAL_S
+        [await _check_san(context, host.address, name) for host in hosts for name in examples], POLL_INTERVAL_S
     )
 
 
-async def _unnamed(context: ssl.SSLContext, address: str, name: str) -> str:
-    """ "" when the API server at `address` shows a certificate for `name`."""
+async def _check_san(context: ssl.SSLContext, address: str, name: str) -> str:
+    """Return "" if the API server at `address` serves a certificate for `name`, otherwise what to wait for."""
     try:
         _, writer = await within(5.0, asyncio.open_connection(address, API_PORT, ssl=context, server_hostname=name))
     except ssl.SSLCertVerificationError:
-        return f"the API server at {address} to show its certificate for {name}"
+        return f"the API server at {address} to serve a certificate for {name}"
     except (OSError, TimeoutError) as error:
-        raise Unavailable(f"the API server at {address} does not answer: {error or 'too late'}") from error
+        raise Unavailable(f"cannot connect to the API server at {address}: {error or 'timed out'}") from error
     writer.transport.abort()
     return ""
 
 
 @dataclass(frozen=True)
 class StartBalancers(Phase):
-    """The program runs on the hosts, in the place of another one if there was one."""
+    """Start the load balancer on the hosts, replacing the previous one if there is one."""
 
     kind: BalancerKind = "haproxy"
     arguments: LoadBalancerArguments = UNCHANGED
@@ -110,7 +110,7 @@ class StartBalancers(Phase):
 
     @property
     def title(self) -> str:
-        return f"Run {self.kind} as {self.arguments.run_mode} on {', '.join(self.hosts)}"
+        return f"Start {self.kind} ({self.arguments.run_mode}) on {', '.join(self.hosts)}"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         with coordinator.publisher.transaction():
@@ -118,34 +118,34 @@ class StartBalancers(Phase):
                 modes = coordinator.records.require_host(name).run_modes
                 modes = {**modes, self.kind: self.arguments.run_mode}
                 coordinator.publisher.update_host(name, balancer=self.kind, run_modes=modes)
-        return _settled(coordinator, self.hosts)
+        return _wait_for_hosts(coordinator, self.hosts)
 
 
 @dataclass(frozen=True)
 class UseLoadBalancer(Phase):
-    """Nodes and the virtual IP's health check go the new way; the old one is still there."""
+    """Switch the nodes and the virtual IP's health check to the new endpoint. The old one keeps working."""
 
     arguments: LoadBalancerArguments = UNCHANGED
     name: ClassVar[str] = "use-load-balancer"
 
     @property
     def title(self) -> str:
-        return "Lead every host's kubelet to the API by the new way"
+        return "Switch every kubelet to the new API endpoint"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         coordinator.publisher.update_cluster(cluster=requested(coordinator, self.arguments))
-        return _settled(coordinator, [host.name for host in coordinator.hosts.members()])
+        return _wait_for_hosts(coordinator, [host.name for host in coordinator.hosts.members()])
 
 
 @dataclass(frozen=True)
 class WaitForKubeProxy(Phase):
-    """kube-proxy's pods are new ones, on every node."""
+    """Wait until the kube-proxy DaemonSet has rolled out on every node."""
 
     name: ClassVar[str] = "wait-for-kube-proxy"
 
     @property
     def title(self) -> str:
-        return "Wait for kube-proxy to use the new way"
+        return "Wait for kube-proxy to roll out"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         proxy = await coordinator.kubernetes().get("DaemonSet", "kube-proxy", "kube-system", "apps/v1")
@@ -154,13 +154,13 @@ class WaitForKubeProxy(Phase):
 
 @dataclass(frozen=True)
 class StopOldBalancers(Phase):
-    """What the cluster's settings do not ask for any more goes away: nobody uses it."""
+    """Stop the load balancers that the cluster settings no longer include."""
 
     name: ClassVar[str] = "stop-old-balancers"
 
     @property
     def title(self) -> str:
-        return "Take away what stood before the API servers"
+        return "Stop the old load balancers"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         hosts = coordinator.hosts.members()
@@ -168,15 +168,15 @@ class StopOldBalancers(Phase):
             for host in hosts:
                 modes = {name: mode for name, mode in host.run_modes.items() if name not in BALANCERS}
                 coordinator.publisher.update_host(host.name, balancer="", run_modes=modes)
-        return _settled(coordinator, [host.name for host in hosts])
+        return _wait_for_hosts(coordinator, [host.name for host in hosts])
 
 
-def _settled(coordinator: Coordinator, names: Iterable[str]) -> Outcome:
-    """Done when hosts are as they shall be, and well. A worker that is away follows when it comes back."""
+def _wait_for_hosts(coordinator: Coordinator, names: Iterable[str]) -> Outcome:
+    """Wait until the hosts have converged and are healthy. A disconnected worker catches up when it reconnects."""
 
     def waited_for(name: str) -> str:
-        away = coordinator.sessions.session(name).connections <= 0
-        if away and coordinator.records.require_host(name).role != CONTROL_PLANE:
+        disconnected = coordinator.sessions.session(name).connections <= 0
+        if disconnected and coordinator.records.require_host(name).role != CONTROL_PLANE:
             return ""
         return host_health.settled(coordinator, name)
 

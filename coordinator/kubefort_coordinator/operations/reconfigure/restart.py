@@ -1,4 +1,4 @@
-"""Restart: a component is started anew, on one host after the other."""
+"""The restart operation: a rolling restart of one component."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from kubefort_coordinator.phases.restart import Restart, now
 from kubefort_coordinator.phases.shift_traffic import shift_traffic_phases
 
 USED = SERVING | {*BALANCERS, VIP}
-"""Clients of the virtual IP notice when one of these stops on its holder."""
+"""Components whose restart on the virtual IP's holder interrupts clients."""
 
 
 def resolve(arguments: RestartArguments, coordinator: Coordinator) -> RestartArguments:
@@ -38,38 +38,38 @@ def resolve(arguments: RestartArguments, coordinator: Coordinator) -> RestartArg
 
 def phases(arguments: RestartArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
     component = arguments.component
-    asked = coordinator.records.require_cluster().restarts.get(component, "")
+    requested_at = coordinator.records.require_cluster().restarts.get(component, "")
     return tuple(
         phase
         for host in arguments.hosts
-        for phase in (*traffic_shift_phases(coordinator, host, [component]), Restart(host, component, asked))
+        for phase in (*traffic_shift_phases(coordinator, host, [component]), Restart(host, component, requested_at))
     )
 
 
 def traffic_shift_phases(coordinator: Coordinator, host: str, components: Iterable[str]) -> tuple[Phase, ...]:
-    """What is to be done before components of a host are started anew."""
+    """Return the phases that shift API traffic away from the host, if restarting the components requires it."""
     used = USED & {*components} and coordinator.records.require_host(host).role == CONTROL_PLANE
     return shift_traffic_phases(coordinator, host) if used else ()
 
 
 def request_restart(coordinator: Coordinator, *components: str) -> None:
-    """Note that components are to be started anew from now on; hosts are told in their phase."""
+    """Record the time of a restart request. Each host receives the request in its own phase."""
     restarts = {**coordinator.records.require_cluster().restarts, **dict.fromkeys(components, now(coordinator))}
     coordinator.publisher.update_cluster(restarts=restarts)
 
 
 def check(arguments: RestartArguments, coordinator: Coordinator) -> None:
-    """Raises where a host does not run the component, or its agent would have to restart itself."""
+    """Raise InvalidInput or Refused if a host does not run the component, or the component is the agent."""
     coordinator.records.require_bootstrapped_cluster()
     for name in arguments.hosts:
         require_run_mode(coordinator.publisher.spec(name), arguments.component)
         if not coordinator.records.require_host(name).joined:
-            raise Refused(f"{name} is no node of the cluster yet", "see `kfctl nodes`")
+            raise Refused(f"{name} has not joined the cluster yet", "run `kfctl nodes` to check its state")
     coordinator.hosts.require_unpaused(*arguments.hosts)
     if arguments.component == "kubefort-agent":
         raise InvalidInput(
-            "an agent does not restart itself",
-            "`systemctl restart kubefort-agent` on the host does; nothing else is interrupted by that",
+            "the agent cannot restart itself",
+            "run `systemctl restart kubefort-agent` on the host; this does not interrupt other components",
         )
 
 

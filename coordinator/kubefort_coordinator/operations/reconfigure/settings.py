@@ -1,4 +1,4 @@
-"""Configure: settings change on a live cluster, one host after the other."""
+"""The configure operation: change settings on a running cluster, one host at a time."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from kubefort_coordinator.phases.restart import Restart
 
 ORDER = (*convert.ORDER, *BALANCERS, "kubelet")
 ADDONS = frozenset({"kube-proxy", "coredns"})
-"""Pods on all nodes, which Kubernetes itself replaces."""
+"""Components that Kubernetes rolls out itself."""
 
 
 def resolve(arguments: ConfigureArguments, coordinator: Coordinator) -> ConfigureArguments:
@@ -51,11 +51,11 @@ def phases(arguments: ConfigureArguments, coordinator: Coordinator) -> tuple[Pha
 
 
 def _restarts(arguments: ConfigureArguments, coordinator: Coordinator, host: str) -> tuple[Phase, ...]:
-    there, asked = run_modes(coordinator.publisher.spec(host)), coordinator.records.require_cluster().restarts
-    chosen = [name for name in ORDER if name in arguments.components and name in there]
+    running, requested_at = run_modes(coordinator.publisher.spec(host)), coordinator.records.require_cluster().restarts
+    chosen = [name for name in ORDER if name in arguments.components and name in running]
     return (
         *restart.traffic_shift_phases(coordinator, host, chosen),
-        *(Restart(host, name, asked.get(name, ""), arguments.components[name]) for name in chosen),
+        *(Restart(host, name, requested_at.get(name, ""), arguments.components[name]) for name in chosen),
     )
 
 
@@ -74,9 +74,11 @@ def check(arguments: ConfigureArguments, coordinator: Coordinator) -> None:
     changed = _changed(arguments, record.cluster)
     problems = [str(each) for each in validate(changed) if each.severity == "error"]
     if problems:
-        raise InvalidInput("; ".join(problems), "mend cluster.yaml, then type the same command again")
-    if gone := unknown(changed, changed.kubernetes_version):
-        raise InvalidInput(f"{changed.kubernetes_version} does not know {', '.join(gone)}", "take it out")
+        raise InvalidInput("; ".join(problems), "fix cluster.yaml and re-run the command")
+    if unsupported := unknown(changed, changed.kubernetes_version):
+        raise InvalidInput(
+            f"{changed.kubernetes_version} does not support {', '.join(unsupported)}", "remove it from cluster.yaml"
+        )
 
 
 def begin(arguments: ConfigureArguments, coordinator: Coordinator) -> None:
@@ -90,8 +92,8 @@ def begin(arguments: ConfigureArguments, coordinator: Coordinator) -> None:
 
 def title(arguments: ConfigureArguments) -> str:
     what = [*dict.fromkeys((*arguments.components, *arguments.run_modes)), *arguments.nodes]
-    what += ["etcd's snapshots"] if arguments.snapshots else []
-    return f"Change settings of {', '.join(what) or 'the API servers'}"
+    what += ["etcd snapshots"] if arguments.snapshots else []
+    return f"Reconfigure {', '.join(what) or 'the API servers'}"
 
 
 KIND = Kind(

@@ -1,4 +1,4 @@
-"""Phases that change the cluster's settings while it lives."""
+"""Phases that change the settings of a running cluster."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from kubefort_coordinator.operations.reconfigure.load_balancer_phases import wai
 
 @dataclass(frozen=True)
 class AddCertSANs(Phase):
-    """The API servers' certificates name more; those that are there stay, for somebody may use them."""
+    """Add SANs to the API server certificates. Existing SANs are kept, because clients may use them."""
 
     names: tuple[str, ...] = ()
     name: ClassVar[str] = "add-cert-sans"
@@ -25,7 +25,7 @@ class AddCertSANs(Phase):
 
     @property
     def title(self) -> str:
-        return f"Let the API servers' certificates name {', '.join(self.names)}"
+        return f"Add {', '.join(self.names)} to the API server certificates"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         return await wait_for_sans(coordinator, self.names)
@@ -33,7 +33,7 @@ class AddCertSANs(Phase):
 
 @dataclass(frozen=True)
 class RecordSettings(Phase):
-    """What all hosts have now is the cluster's: hosts that join later get the same."""
+    """Store the rolled-out settings as the cluster's settings, so that hosts that join later get them too."""
 
     components: Mapping[str, ComponentSettings] = field(default_factory=dict)
     run_modes: Mapping[str, RunMode] = field(default_factory=dict)
@@ -47,8 +47,8 @@ class RecordSettings(Phase):
         with coordinator.publisher.transaction():
             cluster = with_settings(coordinator.records.require_cluster().cluster, self.components)
             for host in coordinator.records.hosts():
-                left = {name: own for name, own in host.settings.items() if name not in self.components}
-                coordinator.publisher.update_host(host.name, settings=left)
+                remaining = {name: own for name, own in host.settings.items() if name not in self.components}
+                coordinator.publisher.update_host(host.name, settings=remaining)
             coordinator.publisher.update_cluster(cluster=cluster)
             record_run_modes(coordinator, self.run_modes)
         return DONE

@@ -1,4 +1,4 @@
-"""Upgrade: a cluster goes to another version of Kubernetes, host by host, while it is used."""
+"""The upgrade operation: a rolling upgrade of Kubernetes."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from kubefort_coordinator.desired.render import run_modes, version_of
 from kubefort_coordinator.engine.operation import Kind
 from kubefort_coordinator.engine.phase import Phase
 from kubefort_coordinator.operations.lifecycle.bootstrap import NEEDED
-from kubefort_coordinator.operations.upgrade import plan as turns
+from kubefort_coordinator.operations.upgrade import plan as rollout
 from kubefort_coordinator.operations.upgrade import rollback
 from kubefort_coordinator.operations.upgrade.cluster_phases import (
     ApplyUpgradeRBAC,
@@ -41,11 +41,11 @@ from kubefort_coordinator.phases.snapshots import replication_phases
 
 
 def phases(arguments: UpgradeArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
-    turns.require_same_hosts(arguments, coordinator)
+    rollout.require_same_hosts(arguments, coordinator)
     if arguments.rollback:
         return rollback.phases(arguments, coordinator)
-    plan, version = turns.plan_for(arguments, coordinator), arguments.version
-    drain, (*gates, last) = arguments.drain, turns.gates(arguments, plan)
+    plan, version = rollout.plan_for(arguments, coordinator), arguments.version
+    drain, (*gates, last) = arguments.drain, rollout.gates(arguments, plan)
     return (
         CheckCluster(version=version),
         PreflightMembers(version=version, ignored=arguments.ignored_checks),
@@ -70,8 +70,8 @@ def phases(arguments: UpgradeArguments, coordinator: Coordinator) -> tuple[Phase
             phase
             for batch, gate in zip(plan.workers, gates, strict=True)
             for phase in (
-                HealthGate(turns.single_host(batch), batch, version, gate),
-                UpgradeNodes(turns.single_host(batch), version, batch, drain),
+                HealthGate(rollout.single_host(batch), batch, version, gate),
+                UpgradeNodes(rollout.single_host(batch), version, batch, drain),
             )
         ),
         HealthGate(settings=last),
@@ -80,10 +80,10 @@ def phases(arguments: UpgradeArguments, coordinator: Coordinator) -> tuple[Phase
 
 
 def check(arguments: UpgradeArguments, coordinator: Coordinator) -> None:
-    """Raises Refused where the cluster may not go there, InvalidInput where the arguments make no sense."""
+    """Raise Refused if the cluster cannot be upgraded to the version, and InvalidInput for invalid arguments."""
     record, target = coordinator.records.require_bootstrapped_cluster(), parse(arguments.version)
     members = coordinator.hosts.members()
-    turns.check(arguments, coordinator)
+    rollout.check(arguments, coordinator)
     coordinator.hosts.require_unpaused(*(name for name in arguments.hosts if name not in arguments.skipped))
     if arguments.rollback:
         rollback.check(arguments, coordinator)
@@ -91,16 +91,17 @@ def check(arguments: UpgradeArguments, coordinator: Coordinator) -> None:
     unfinished = record.upgrade is not None and not record.upgrade.done
     if record.upgrade is not None and unfinished and record.upgrade.new != arguments.version:
         raise Refused(
-            f"the upgrade to {record.upgrade.new} is not finished", f"`kfctl upgrade apply {record.upgrade.new}` first"
+            f"the upgrade to {record.upgrade.new} is not finished",
+            f"run `kfctl upgrade apply {record.upgrade.new}` first",
         )
     if not unfinished and all(version_of(record, host) == arguments.version for host in members):
-        raise Refused(f"the cluster has {arguments.version} already", "see `kfctl upgrade plan`")
+        raise Refused(f"the cluster already runs {arguments.version}", "run `kfctl upgrade plan` to list upgrades")
     kubelets = [(host.name, parse(version_of(record, host))) for host in members]
     blocker = upgrades.blocker(parse(record.cluster.kubernetes_version), target, kubelets)
     if blocker:
-        back = record.upgrade is not None and record.upgrade.old == arguments.version
-        hint = "`kfctl upgrade rollback` goes back there" if back else "see `kfctl upgrade plan`"
-        raise Refused(f"the cluster cannot go to {arguments.version}: {blocker}", hint)
+        is_rollback = record.upgrade is not None and record.upgrade.old == arguments.version
+        hint = "run `kfctl upgrade rollback` instead" if is_rollback else "run `kfctl upgrade plan` to list upgrades"
+        raise Refused(f"cannot upgrade to {arguments.version}: {blocker}", hint)
     restore_tool(coordinator)
     check_bundle(arguments, coordinator)
 
@@ -109,12 +110,15 @@ def check_bundle(arguments: UpgradeArguments, coordinator: Coordinator, old: str
     """Raise Refused if the new bundle is incomplete, or its etcd cannot follow that of `old` (default: now)."""
     record, members = coordinator.records.require_cluster(), coordinator.hosts.members()
     if blocker := version_overrides.etcd_blocker(*_etcd(arguments, coordinator, old)):
-        raise Refused(f"the cluster cannot go to {arguments.version}: {blocker}", "see `kfctl upgrade component -h`")
+        raise Refused(f"cannot upgrade to {arguments.version}: {blocker}", "see `kfctl upgrade component -h`")
     artifacts = coordinator.bundles.artifacts(arguments.version)
     found = {artifact.name for artifact in artifacts}
     missing = [name for name in NEEDED if name not in found]
     if missing:
-        raise Refused(f"the bundle of {arguments.version} lacks {', '.join(missing)}", "make it again, then add it")
+        raise Refused(
+            f"bundle {arguments.version} is missing {', '.join(missing)}",
+            "recreate it with `kfctl bundle create`, then run `kfctl bundle add DIRECTORY`",
+        )
     modes = [run_modes(record.cluster, host) for host in members]
     units = {name: None for each in modes for name, mode in each.items() if mode == "systemd"}
     coordinator.bundles.require_binaries(arguments.version, units)
@@ -122,7 +126,7 @@ def check_bundle(arguments: UpgradeArguments, coordinator: Coordinator, old: str
 
 
 def _etcd(arguments: UpgradeArguments, coordinator: Coordinator, old: str = "") -> tuple[str, ...]:
-    """etcd's version before (at `old`, or now) and after; an external one stays."""
+    """Return the etcd versions before (at `old`, default: now) and after. An external etcd does not change."""
     record = coordinator.records.require_cluster()
     now = old or record.cluster.kubernetes_version
     both = (now, now if record.cluster.external_etcd else arguments.version)
@@ -130,31 +134,34 @@ def _etcd(arguments: UpgradeArguments, coordinator: Coordinator, old: str = "") 
 
 
 def warnings(arguments: UpgradeArguments, coordinator: Coordinator) -> tuple[str, ...]:
-    """What the operator should know before."""
+    """Return the warnings to show before the operator confirms."""
     if arguments.rollback:
         return rollback.warnings(arguments, coordinator)
     record = coordinator.records.require_cluster()
-    found = [upgrades.untested_version_warning(parse(arguments.version)), *_absent(arguments, coordinator)]
+    found = [
+        upgrades.untested_version_warning(parse(arguments.version)),
+        *_unreachable_warnings(arguments, coordinator),
+    ]
     found.append(version_overrides.etcd_warning(*_etcd(arguments, coordinator)))
-    if gone := unknown(record.cluster, arguments.version):
-        found.append(f"{arguments.version} does not know {', '.join(gone)}: that is left out from then on")
+    if unsupported := unknown(record.cluster, arguments.version):
+        found.append(f"{arguments.version} does not support {', '.join(unsupported)}, which will be omitted")
     return tuple(filter(None, [*found, *downtime_warning(coordinator)]))
 
 
-def _absent(arguments: UpgradeArguments, coordinator: Coordinator) -> Iterator[str]:
-    """What becomes of hosts whose agent does not answer."""
+def _unreachable_warnings(arguments: UpgradeArguments, coordinator: Coordinator) -> Iterator[str]:
+    """Yield a warning for each host that is skipped or unreachable."""
     record = coordinator.records.require_cluster()
     for host in coordinator.hosts.members():
         if host.name in arguments.skipped:
-            later = f"`kfctl upgrade apply {arguments.version}` takes it along when it is back"
+            later = f"run `kfctl upgrade apply {arguments.version}` to upgrade it when it is reachable again"
             yield f"{host.name} stays at {version_of(record, host)}; {later}"
         elif not coordinator.sessions.session(host.name).connections:
-            without = "; --on-unreachable=skip goes without it" if host.role != CONTROL_PLANE else ""
-            yield f"{host.name} does not answer, and is waited for before anything is changed{without}"
+            hint = "; pass --on-unreachable=skip to skip it" if host.role != CONTROL_PLANE else ""
+            yield f"{host.name} is unreachable: the upgrade will wait for it before changing anything{hint}"
 
 
 async def live_warnings(arguments: UpgradeArguments, coordinator: Coordinator) -> tuple[str, ...]:
-    """More of that, from the hosts and the cluster. No check keeps anybody from going back."""
+    """Collect warnings from host preflight checks and from the cluster. Rollbacks skip preflight."""
     of_hosts = () if arguments.rollback else await checks(coordinator, arguments.version, arguments.ignored_checks)
     return (*of_hosts, *await check_compatibility(coordinator, arguments.version))
 
@@ -165,19 +172,19 @@ def begin(arguments: UpgradeArguments, coordinator: Coordinator) -> None:
         return
     record = coordinator.records.require_cluster()
     before = record.health_baseline if record.upgrade and not record.upgrade.done else None
-    coordinator.publisher.update_cluster(upgrade=turns.make_plan(arguments, coordinator), health_baseline=before)
+    coordinator.publisher.update_cluster(upgrade=rollout.make_plan(arguments, coordinator), health_baseline=before)
     for host in coordinator.hosts.members():
-        # The cluster's version becomes the new one while workers still have the old.
+        # Record each host's version, because the cluster's version changes before the workers are upgraded.
         coordinator.publisher.update_host(host.name, version=version_of(record, host))
 
 
 KIND = Kind(
     name="upgrade",
     arguments=UpgradeArguments,
-    title=lambda arguments: f"{'Return' if arguments.rollback else 'Upgrade'} to {arguments.version}",
+    title=lambda arguments: f"{'Roll back' if arguments.rollback else 'Upgrade'} to {arguments.version}",
     hosts=lambda arguments: arguments.hosts,
     phases=phases,
-    resolve=turns.resolve,
+    resolve=rollout.resolve,
     check=check,
     begin=begin,
     ended=vip.clear_preferences,

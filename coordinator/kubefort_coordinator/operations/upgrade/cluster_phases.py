@@ -1,4 +1,4 @@
-"""Phases of an upgrade that are about the whole cluster: checks, artifacts, a copy of etcd, objects, the end."""
+"""The cluster-wide phases of an upgrade: checks, artifacts, the etcd snapshot, RBAC and completion."""
 
 from __future__ import annotations
 
@@ -22,16 +22,16 @@ from kubefort_coordinator.state.records.changes import HostChanges
 
 
 def plan_of(coordinator: Coordinator) -> UpgradeRecord:
-    """The upgrade that is going on."""
+    """Return the upgrade in progress."""
     plan = coordinator.records.require_cluster().upgrade
     if plan is None:
-        raise AssertionError("an upgrade's phases run after its beginning was recorded")
+        raise AssertionError("an upgrade phase ran before the upgrade was recorded")
     return plan
 
 
 @dataclass(frozen=True)
 class CheckCluster(Phase):
-    """Everything is well before anything is changed: who begins with a sick cluster ends with a sicker one."""
+    """Wait until hosts, nodes and etcd are healthy before changing anything, and record the health baseline."""
 
     version: str = ""
     name: ClassVar[str] = "check-cluster"
@@ -39,7 +39,7 @@ class CheckCluster(Phase):
 
     @property
     def title(self) -> str:
-        return "Check that hosts, nodes and etcd are well"
+        return "Check the health of hosts, nodes and etcd"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         waits = [host_health.healthy(coordinator, host.name) for host in health_gates.participants(coordinator)]
@@ -53,9 +53,9 @@ class CheckCluster(Phase):
 
 @dataclass(frozen=True)
 class DistributeArtifacts(Phase):
-    """Binaries and images of the new version lie ready on every host before the first one changes.
+    """Download the new version's binaries and images to every host before the first host is upgraded.
 
-    Control planes one after another: a host that writes much delays its etcd, and a majority must never be slow.
+    Control-plane hosts download one at a time: heavy disk writes slow down etcd, and a majority must never be slow.
     """
 
     version: str = ""
@@ -64,35 +64,35 @@ class DistributeArtifacts(Phase):
 
     @property
     def title(self) -> str:
-        return f"Bring the artifacts of {self.version} to every host"
+        return f"Download the {self.version} binaries and images to every host"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         hosts = self.hosts(coordinator)
-        news = {host.name: self.record_changes(coordinator, host) for host in hosts}
-        workers = [host.name for host in hosts if host.role != CONTROL_PLANE and news[host.name]]
+        changes = {host.name: self.record_changes(coordinator, host) for host in hosts}
+        workers = [host.name for host in hosts if host.role != CONTROL_PLANE and changes[host.name]]
         if workers:
-            with coordinator.publisher.transaction(*workers):  # they may be hundreds
+            with coordinator.publisher.transaction(*workers):  # one transaction: there may be hundreds
                 for name in workers:
-                    coordinator.publisher.update_host(name, **news[name])
+                    coordinator.publisher.update_host(name, **changes[name])
         waits: list[str] = []
-        writing = ""
+        downloading = ""
         for host in hosts:
             plane = host.role == CONTROL_PLANE
-            if plane and writing:
+            if plane and downloading:
                 continue
-            coordinator.publisher.update_host(host.name, **news[host.name])
+            coordinator.publisher.update_host(host.name, **changes[host.name])
             wait = host_health.not_converged(coordinator, host.name)
             waits.append(wait)
             if plane:
-                writing = wait
+                downloading = wait
         return wait_for_all(waits)
 
     def hosts(self, coordinator: Coordinator) -> list[HostRecord]:
-        """Those that need them."""
+        """Return the hosts that need the artifacts."""
         return health_gates.participants(coordinator)
 
     def record_changes(self, coordinator: Coordinator, host: HostRecord) -> HostChanges:
-        """What changes in a host's record; {} where it was told already."""
+        """Return the changes to the host's record, or {} if it needs none."""
         if host.node_upgrade is not None or version_of(coordinator.records.require_cluster(), host) == self.version:
             return {}
         return {"node_upgrade": NodeUpgradeState(self.version)}
@@ -100,14 +100,14 @@ class DistributeArtifacts(Phase):
 
 @dataclass(frozen=True)
 class SnapshotEtcd(Phase):
-    """The last resort: etcd's data as they were before."""
+    """Save a snapshot of etcd before the upgrade, for disaster recovery."""
 
     name: ClassVar[str] = "snapshot-etcd"
     exclusive: ClassVar[bool] = True
 
     @property
     def title(self) -> str:
-        return "Copy etcd's data, and restore the copy in a test"
+        return "Save and verify an etcd snapshot"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         plan = plan_of(coordinator)
@@ -119,14 +119,14 @@ class SnapshotEtcd(Phase):
 
 @dataclass(frozen=True)
 class ApplyUpgradeRBAC(Phase):
-    """Roles and bindings that the new version's certificates need; they do no harm to the old one."""
+    """Apply the roles and bindings that the new version's certificates need. They do not affect the old version."""
 
     version: str = ""
     name: ClassVar[str] = "apply-upgrade-rbac"
 
     @property
     def title(self) -> str:
-        return f"Write the roles that {self.version} needs into the cluster"
+        return f"Apply the RBAC rules for {self.version}"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         await install(coordinator.kubernetes(), rbac(rules(parse(self.version))))
@@ -135,14 +135,14 @@ class ApplyUpgradeRBAC(Phase):
 
 @dataclass(frozen=True)
 class CommitVersion(Phase):
-    """From here on the cluster's objects are of this version; hosts may still be behind, or ahead."""
+    """Set the version that cluster objects are generated for. Hosts may still run an older or newer one."""
 
     version: str = ""
     name: ClassVar[str] = "commit-version"
 
     @property
     def title(self) -> str:
-        return f"Record {self.version} as the cluster's version"
+        return f"Set the cluster version to {self.version}"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         cluster = coordinator.records.require_cluster().cluster
@@ -155,16 +155,16 @@ class CommitVersion(Phase):
 
 @dataclass(frozen=True)
 class CompleteUpgrade(Phase):
-    """kube-proxy and CoreDNS have followed, and nothing is on its way any more. Skipped hosts keep their version.
+    """Wait for kube-proxy and CoreDNS to roll out, then mark the upgrade as done. Skipped hosts keep their version.
 
-    Nothing that runs changes by that: hosts tidy up in their own time.
+    Nothing restarts; hosts remove unused artifacts in the background.
     """
 
     name: ClassVar[str] = "complete-upgrade"
 
     @property
     def title(self) -> str:
-        return "Wait for kube-proxy and CoreDNS, and let hosts remove the other version's artifacts"
+        return "Wait for kube-proxy and CoreDNS, and clean up unused artifacts"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         kubernetes = coordinator.kubernetes()
@@ -181,5 +181,5 @@ class CompleteUpgrade(Phase):
                 for host in hosts:
                     coordinator.publisher.update_host(host.name, version="", node_upgrade=None)
             version = coordinator.records.require_cluster().cluster.kubernetes_version
-            coordinator.events.record("", "Upgraded", f"the cluster is at {version}")
+            coordinator.events.record("", "Upgraded", f"the cluster now runs {version}")
         return DONE

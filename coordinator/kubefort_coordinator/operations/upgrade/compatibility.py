@@ -1,4 +1,4 @@
-"""What an operator should know of the cluster before it goes to another version of Kubernetes. Changes nothing."""
+"""Read-only compatibility checks that run before a change of Kubernetes version."""
 
 from __future__ import annotations
 
@@ -18,38 +18,39 @@ LAST_FOR_CONTAINERD_1 = 36
 
 
 async def deprecated_api_requests(coordinator: Coordinator, current: Version, target: Version) -> list[str]:
-    """APIs that go, and that somebody used since the API servers began."""
+    """Warn about APIs that `target` removes and that were requested since the API servers started."""
     texts = await asyncio.gather(
         *(coordinator.kubernetes(host.name).metrics() for host in coordinator.hosts.control_planes())
     )
     found = {api for text in texts for api in metrics.deprecated(text)}
     return [
-        f"somebody uses {api.resource} of {api.api_version}, which {api.removed} removes: an audit log says who"
+        f"a client uses {api.resource} in {api.api_version}, which is removed in {api.removed}; "
+        "check the audit log to identify it"
         for api in sorted(found, key=lambda api: (api.removed, api.api_version, api.resource))
         if int(api.removed.partition(".")[2]) <= target.minor
     ]
 
 
 async def deprecated_api_objects(coordinator: Coordinator, current: Version, target: Version) -> list[str]:
-    """Objects whose manifests or charts name an API that goes."""
+    """Warn about objects whose manifests or charts use an API that `target` removes."""
     found = []
     for api in apis.removed_between(current.minor, target.minor):
         if names := await apis.objects_using(coordinator.kubernetes(), api):
-            then = f"change their manifests to {api.successor}" if api.successor else "nothing takes its place"
+            advice = f"migrate the manifests to {api.successor}" if api.successor else "there is no replacement"
             found.append(
-                f"{api.kind} {format_names(names)}: written as {api.api_version}, which 1.{api.minor} removes; {then}"
+                f"{api.kind} {format_names(names)}: uses {api.api_version}, which is removed in 1.{api.minor}; {advice}"
             )
     return found
 
 
 async def nodes(coordinator: Coordinator, current: Version, target: Version) -> list[str]:
-    """Hosts without room, and those whose container runtime is too old."""
+    """Warn about nodes with disk pressure or a container runtime that is too old."""
     found, old = [], []
     for node in await coordinator.kubernetes().list("Node"):
         name, status = node["metadata"]["name"], node.get("status") or {}
         for condition in status.get("conditions") or []:
             if condition["type"] == "DiskPressure" and condition["status"] == "True":
-                found.append(f"{name} is short of disk: its kubelet may remove the new images again")
+                found.append(f"{name} has disk pressure: its kubelet may garbage-collect the new images")
         if (status.get("nodeInfo") or {}).get("containerRuntimeVersion", "").startswith("containerd://1."):
             old.append(name)
     if old and target.minor > LAST_FOR_CONTAINERD_1:
@@ -58,20 +59,20 @@ async def nodes(coordinator: Coordinator, current: Version, target: Version) -> 
 
 
 async def unhealthy(coordinator: Coordinator, current: Version, target: Version) -> list[str]:
-    """What the upgrade would wait for before it changes anything."""
+    """Warn about what the upgrade would wait for before changing anything."""
     connected = [
         host.name for host in coordinator.hosts.members() if coordinator.sessions.session(host.name).connections
     ]
     waits = [host_health.settled(coordinator, name) for name in connected]
-    return [f"nothing is changed before this is so: {wait}" for wait in waits if wait]
+    return [f"the upgrade will not start while waiting for {wait}" for wait in waits if wait]
 
 
 async def checks(coordinator: Coordinator, version: str, ignored: tuple[str, ...]) -> list[str]:
-    """What preflight finds on the members, a sentence for each check; errors first."""
+    """Run preflight on the cluster's hosts, and return one message for each failed check, errors first."""
     found = preflight.by_check(await preflight.of_members(coordinator, version, ignored))
     return [
-        f"{begin}{format_names(names)}: {preflight.describe(check)}"
-        for severity, begin in (("error", "the upgrade would stop at "), ("warning", ""))
+        f"{prefix}{format_names(names)}: {preflight.describe(check)}"
+        for severity, prefix in (("error", "preflight would fail on "), ("warning", ""))
         for check, names in found.items()
         if check.severity == severity
     ]
@@ -86,12 +87,12 @@ CHECKS: tuple[Callable[[Coordinator, Version, Version], Awaitable[list[str]]], .
 
 
 async def check_compatibility(coordinator: Coordinator, version: str) -> tuple[str, ...]:
-    """Sentences for the operator; one where the cluster could not be asked."""
+    """Return the warnings of all checks, including one if the cluster could not be queried."""
     current = parse(coordinator.records.require_cluster().cluster.kubernetes_version)
     found: list[str] = []
     try:
-        for look in CHECKS:
-            found += await look(coordinator, current, parse(version))
+        for check in CHECKS:
+            found += await check(coordinator, current, parse(version))
     except KubefortError as error:
-        found.append(f"whether the cluster uses what {version} removes could not be seen: {error.message}")
+        found.append(f"cannot check the cluster for APIs removed in {version}: {error.message}")
     return tuple(found)

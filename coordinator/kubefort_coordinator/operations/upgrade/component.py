@@ -1,4 +1,4 @@
-"""etcd, kubelet or containerd alone go to another version, with the turns and gates of an upgrade."""
+"""The operation that upgrades only etcd, the kubelet or containerd, with the rollout and health gates of an upgrade."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from kubefort_coordinator.desired.render import run_modes
 from kubefort_coordinator.engine.operation import Kind
 from kubefort_coordinator.engine.phase import Phase
 from kubefort_coordinator.operations.reconfigure import restart
-from kubefort_coordinator.operations.upgrade import plan as turns
+from kubefort_coordinator.operations.upgrade import plan as rollout
 from kubefort_coordinator.operations.upgrade.cluster_phases import CheckCluster
 from kubefort_coordinator.operations.upgrade.component_phases import RecordComponent, UpgradeComponent
 from kubefort_coordinator.operations.upgrade.etcd_phases import before_etcd
@@ -27,21 +27,21 @@ from kubefort_coordinator.phases.snapshots import SaveSnapshot, replication_phas
 
 
 def phases(arguments: ComponentUpgradeArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
-    component, version, plan = arguments.component, arguments.version, turns.make_plan(arguments, coordinator)
-    asked = coordinator.records.require_cluster().restarts.get(component, "")
-    *gates, last = turns.gates(arguments, plan)
+    component, version, plan = arguments.component, arguments.version, rollout.make_plan(arguments, coordinator)
+    requested_at = coordinator.records.require_cluster().restarts.get(component, "")
+    *gates, last = rollout.gates(arguments, plan)
     planes = in_journalled_order(plan.control_planes, arguments.hosts)
     workers = () if component == "etcd" else zip(plan.workers, gates, strict=True)
 
-    def turn(hosts: tuple[str, ...], gate: GateSettings) -> tuple[Phase, ...]:
+    def batch_phases(hosts: tuple[str, ...], gate: GateSettings) -> tuple[Phase, ...]:
         return (
-            HealthGate(turns.single_host(hosts), hosts, settings=gate),
+            HealthGate(rollout.single_host(hosts), hosts, settings=gate),
             *restart.traffic_shift_phases(coordinator, hosts[0], [component]),
-            UpgradeComponent(turns.single_host(hosts), hosts, component, version, asked, arguments.drain),
+            UpgradeComponent(rollout.single_host(hosts), hosts, component, version, requested_at, arguments.drain),
         )
 
-    if ahead := _ahead(arguments, coordinator):  # no gate before a turn: the first host may be the one that is not well
-        return tuple(phase for host in ahead for phase in (*turn((host,), last)[1:], HealthGate(settings=last)))
+    if ahead := _ahead(arguments, coordinator):  # gate after each host, because the first may be the unhealthy one
+        return tuple(phase for host in ahead for phase in (*batch_phases((host,), last)[1:], HealthGate(settings=last)))
     return (
         CheckCluster(),
         *(
@@ -49,15 +49,15 @@ def phases(arguments: ComponentUpgradeArguments, coordinator: Coordinator) -> tu
             if component == "etcd"
             else ()
         ),
-        *(phase for host in planes for phase in turn((host,), arguments.gate)),
-        *(phase for batch, gate in workers for phase in turn(batch, gate)),
+        *(phase for host in planes for phase in batch_phases((host,), arguments.gate)),
+        *(phase for batch, gate in workers for phase in batch_phases(batch, gate)),
         *((RecordComponent(component=component, version=version),) if component in version_overrides.PARTS else ()),
         HealthGate(settings=last),
     )
 
 
 def _ahead(arguments: ComponentUpgradeArguments, coordinator: Coordinator) -> list[str]:
-    """Where the version is the one that the cluster has: the hosts that go back to it from an upgrade that stopped."""
+    """Return the hosts to roll back after a stopped upgrade, if the requested version is the cluster's current one."""
     record, component = coordinator.records.require_cluster(), arguments.component
     own = record.cluster.kubernetes_version
     if arguments.version != record.overrides.get(component, own):
@@ -70,36 +70,40 @@ def _ahead(arguments: ComponentUpgradeArguments, coordinator: Coordinator) -> li
 
 
 def check(arguments: ComponentUpgradeArguments, coordinator: Coordinator) -> None:
-    """Raises Refused where the component may not go there, InvalidInput where the arguments make no sense."""
+    """Raise Refused if the component cannot be upgraded to the version, and InvalidInput for invalid arguments."""
     record, version = coordinator.records.require_bootstrapped_cluster(), arguments.version
-    turns.check(arguments, coordinator)
+    rollout.check(arguments, coordinator)
     if arguments.skipped:
-        raise Refused(f"{', '.join(arguments.skipped)} cannot be left out here", "switch it on again, or remove it")
+        raise Refused(
+            f"cannot skip {', '.join(arguments.skipped)} in a component upgrade",
+            "bring the host back online, or remove it with `kfctl node remove`",
+        )
     coordinator.hosts.require_unpaused(*arguments.hosts)
     if record.upgrade is not None and not record.upgrade.done:
-        raise Refused(f"the upgrade to {record.upgrade.new} is not finished", "see `kfctl upgrade status`")
+        raise Refused(f"the upgrade to {record.upgrade.new} is not finished", "run `kfctl upgrade status`")
     if arguments.component == "containerd":
         if not re.fullmatch(r"[0-9][0-9A-Za-z.+~:_-]*", version):
-            raise InvalidInput(f"{version!r} is no version of a package", "write it like 1.7.27-1")
+            raise InvalidInput(f"invalid package version {version!r}", "use a version such as 1.7.27-1")
         return
     own, component = record.cluster.kubernetes_version, arguments.component
     coordinator.bundles.get(str(parse(version)))
     if version_overrides.source(coordinator.bundles, own, {component: version}, component) != version:
-        rule = "a newer one" if component == "etcd" else "a newer patch release of the API servers' minor"
+        rule = "a newer etcd" if component == "etcd" else "a newer patch release of the API servers' minor version"
         raise Refused(
-            f"the {component} of {version} cannot follow that of {own}: only {rule} can", "see `kfctl bundle list`"
+            f"cannot use {component} from bundle {version} in a {own} cluster (expected {rule})",
+            "run `kfctl bundle list` to list the bundles",
         )
     if component == "etcd":
         coordinator.records.require_stacked_etcd()
         if blocker := version_overrides.etcd_blocker(*_etcd(arguments, coordinator)):
-            raise Refused(blocker, "`kfctl bundle list` says which etcd each bundle has")
+            raise Refused(blocker, "run `kfctl bundle list` to see the etcd version of each bundle")
         coordinator.bundles.restore_tool(version)
         if any(run_modes(record.cluster, host)["etcd"] == "systemd" for host in coordinator.hosts.control_planes()):
             coordinator.bundles.require_binaries(version, ["etcd"])
 
 
 def _etcd(arguments: ComponentUpgradeArguments, coordinator: Coordinator) -> tuple[str, str]:
-    """From which version to which etcd goes. It stores its data for its oldest member."""
+    """Return the current and target etcd versions. The oldest member determines the storage format."""
     bundles, own = coordinator.bundles, coordinator.records.require_cluster().cluster.kubernetes_version
     members = (
         version_overrides.etcd_version(bundles, own, host.overrides) for host in coordinator.hosts.control_planes()
@@ -120,19 +124,24 @@ def begin(arguments: ComponentUpgradeArguments, coordinator: Coordinator) -> Non
 
 
 def ended(coordinator: Coordinator) -> None:
-    """No host goes on trying to install a package."""
+    """Stop hosts from retrying the package installation, and clear the virtual IP preferences."""
     vip.clear_preferences(coordinator)
     for host in coordinator.hosts.members():
         coordinator.publisher.update_host(host.name, containerd="")
 
 
+def title(arguments: ComponentUpgradeArguments) -> str:
+    source = "the version in bundle " if arguments.component == "etcd" else ""
+    return f"Upgrade {arguments.component} to {source}{arguments.version}"
+
+
 KIND = Kind(
     name="upgrade-component",
     arguments=ComponentUpgradeArguments,
-    title=lambda said: f"Upgrade {said.component} to {'that of ' if said.component == 'etcd' else ''}{said.version}",
+    title=title,
     hosts=lambda arguments: arguments.hosts,
     phases=phases,
-    resolve=turns.resolve,
+    resolve=rollout.resolve,
     check=check,
     begin=begin,
     ended=ended,

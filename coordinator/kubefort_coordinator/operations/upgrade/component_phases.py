@@ -1,4 +1,4 @@
-"""Phases that upgrade one component alone."""
+"""Phases that upgrade a single component."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from kubefort_coordinator.util.text import format_names
 
 @dataclass(frozen=True)
 class UpgradeComponent(Phase):
-    """On all of `hosts` at once; drained before, but for etcd. `asked` is what its restart is known by."""
+    """Upgrade the component on all `hosts` at once. Drain first, except for etcd. `requested_at` names the restart."""
 
     hosts: tuple[str, ...] = ()
     component: str = ""
@@ -38,14 +38,14 @@ class UpgradeComponent(Phase):
         return f"Drain {format_names(self.hosts)} and upgrade {self.component} to {self.version}"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        return await wait_concurrently(self._one(coordinator, name) for name in self.hosts)
+        return await wait_concurrently(self._upgrade_host(coordinator, name) for name in self.hosts)
 
-    async def _one(self, coordinator: Coordinator, name: str) -> str:
+    async def _upgrade_host(self, coordinator: Coordinator, name: str) -> str:
         host = coordinator.records.require_host(name)
-        told = (
+        requested = (
             host.restarts.get(self.component) == self.requested_at or host.overrides.get(self.component) == self.version
         )
-        if not told:
+        if not requested:
             if wait := await self._prepare(coordinator, host):
                 return wait
             overrides = {self.component: self.version} if self.component in version_overrides.PARTS else {}
@@ -59,14 +59,14 @@ class UpgradeComponent(Phase):
         return ""
 
     async def _prepare(self, coordinator: Coordinator, host: HostRecord) -> str:
-        """What is waited for before the component may start anew."""
+        """Prepare the host for the component's restart. Return what to wait for, or "" if it is ready."""
         coordinator.hosts.require_unpaused(host.name)
         if self.component == "etcd":
             return await host_health.may_stop(coordinator, host.name, "etcd")
         if not host.containerd:
             await cordon.hold(coordinator, host.name)
             wait = await cordon.evict_pods(coordinator, host.name, self.settings)
-            # etcd runs on meanwhile, and hands no leadership over: that may cost a write.
+            # etcd keeps running, so do not transfer its leadership, which could fail a write.
             if not wait and host.etcd is not None:
                 wait = await health_gates.etcd(coordinator, HealthBaseline())
             if wait or self.component != "containerd":
@@ -77,7 +77,8 @@ class UpgradeComponent(Phase):
         failures = status.pending_with(PACKAGE_INSTALL_FAILED) if status else ()
         if failures and status and status.observed_generation == coordinator.publisher.spec(host.name).generation:
             hint = (
-                "`apt-cache madison containerd` or `dnf list --showduplicates 'containerd*'` there lists the versions"
+                f"run `apt-cache madison containerd` or `dnf list --showduplicates 'containerd*'` on {host.name} "
+                "to list the available versions"
             )
             raise KubefortError(f"{host.name}: {failures[0].message}", hint)
         return wait
@@ -85,7 +86,7 @@ class UpgradeComponent(Phase):
 
 @dataclass(frozen=True)
 class RecordComponent(Phase):
-    """Hosts that join from now on borrow it, too."""
+    """Store the version override, so that hosts that join later get it too."""
 
     component: str = ""
     version: str = ""
@@ -93,7 +94,7 @@ class RecordComponent(Phase):
 
     @property
     def title(self) -> str:
-        return f"Record that {self.component} is that of {self.version}"
+        return f"Record that {self.component} comes from bundle {self.version}"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         overrides = {**coordinator.records.require_cluster().overrides, self.component: self.version}

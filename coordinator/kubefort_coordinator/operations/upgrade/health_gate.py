@@ -1,4 +1,4 @@
-"""The gate between two hosts' turns: the cluster is well, and stays so for a while; else the operation pauses."""
+"""The health gate between upgrade batches: wait until the cluster stays healthy, or pause the operation."""
 
 from __future__ import annotations
 
@@ -19,17 +19,20 @@ from kubefort_coordinator.state.records import HealthBaseline
 from kubefort_coordinator.util.text import format_names
 
 POLL_INTERVAL_S = 2.0
-SOON_S = 0.5
-"""Between looks at what is not well, at first: mostly it is a pod that is just starting."""
+INITIAL_POLL_INTERVAL_S = 0.5
+"""The initial poll interval while the cluster is unhealthy, usually because a pod is still starting."""
 
 
 @dataclass
 class GateState:
-    """What a gate has seen since it was reached, by the monotonic clock; a coordinator that restarts begins anew.
+    """A gate's progress, in monotonic seconds. It is lost when the coordinator restarts.
 
-    next       when to look again; `waits`: what was seen last
-    well       since when everything is well; None: it is not
-    requests   what the API servers had answered at that moment
+    Attributes:
+        begun: When the gate first polled.
+        next: When to poll again.
+        waits: What the last poll found to wait for.
+        healthy_since: When the cluster became healthy; None while it is unhealthy.
+        requests: The API servers' request counters at `healthy_since`.
     """
 
     begun: float | None = None
@@ -41,7 +44,7 @@ class GateState:
 
 @dataclass(frozen=True)
 class HealthGate(Phase):
-    """Before the turn of `hosts`, unless they have `version`; without hosts, before an end."""
+    """Wait for a healthy cluster before upgrading `hosts`, unless they run `version`. A final gate has no `hosts`."""
 
     hosts: tuple[str, ...] = ()
     version: str = ""
@@ -52,7 +55,8 @@ class HealthGate(Phase):
 
     @property
     def title(self) -> str:
-        return "Wait until the cluster is well" + (f", before {format_names(self.hosts)}" if self.hosts else "")
+        before = f" before upgrading {format_names(self.hosts)}" if self.hosts else ""
+        return f"Check cluster health{before}"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         if self.hosts and all(coordinator.hosts.has_version(name, self.version) for name in self.hosts):
@@ -62,11 +66,11 @@ class HealthGate(Phase):
         watch, now = self.watch, coordinator.monotonic()
         if watch.begun is None:
             watch.begun = now
-        if now >= watch.next:  # and not at every change: lists of everything are no light thing to ask for
-            watch.waits = await self._look(coordinator)
+        if now >= watch.next:  # not on every state change, because listing all objects is expensive
+            watch.waits = await self._poll(coordinator)
             after = coordinator.monotonic()
             due = (
-                after + SOON_S + (now - watch.begun) / 10
+                after + INITIAL_POLL_INTERVAL_S + (now - watch.begun) / 10
                 if watch.healthy_since is None
                 else watch.healthy_since + self.settings.settle_s
             )
@@ -76,9 +80,9 @@ class HealthGate(Phase):
         if now - watch.begun < self.settings.timeout_s + self.settings.settle_s:
             return Wait(watch.waits, max(0.0, watch.next - coordinator.monotonic()))
         return Pause(
-            f"the cluster is not well: after {self.settings.timeout_s:.0f} s still waiting for {watch.waits}",
-            "see `kfctl doctor` and `kubectl get pods -A`; then `kfctl upgrade resume`. What may stay as it is, "
-            "`kfctl upgrade apply` is told with --ignore-gates",
+            f"the cluster is not healthy after {self.settings.timeout_s:.0f} s: still waiting for {watch.waits}",
+            "run `kfctl doctor` and `kubectl get pods -A`, fix the problem, then run `kfctl upgrade resume`; "
+            "to skip a health check, re-run `kfctl upgrade apply` with --ignore-gates NAME",
         )
 
     def _opening(self, coordinator: Coordinator) -> datetime | None:
@@ -87,7 +91,7 @@ class HealthGate(Phase):
         allowed = [windows.parse(text) for text in self.settings.windows]
         return windows.next_opening(allowed, datetime.fromtimestamp(coordinator.clock()))
 
-    async def _look(self, coordinator: Coordinator) -> str:
+    async def _poll(self, coordinator: Coordinator) -> str:
         try:
             return await self._waits(coordinator)
         except Unavailable as error:
@@ -97,22 +101,22 @@ class HealthGate(Phase):
     async def _waits(self, coordinator: Coordinator) -> str:
         record, watch, ignored = coordinator.records.require_cluster(), self.watch, self.settings.ignored
         before = record.health_baseline or HealthBaseline()
-        looks = (
+        checks = (
             condition(coordinator, before) for name, condition in health_gates.CONDITIONS.items() if name not in ignored
         )
-        if wait := next(filter(None, await asyncio.gather(*looks)), ""):
+        if wait := next(filter(None, await asyncio.gather(*checks)), ""):
             watch.healthy_since = None
             return wait
         if self.settings.command and (wait := await health_gates.command(self.settings.command, self.hosts)):
             watch.healthy_since = None
             return wait
-        counted, looked = "errors" not in ignored, coordinator.monotonic()
+        counted, polled_at = "errors" not in ignored, coordinator.monotonic()
         if watch.healthy_since is None:
-            watch.healthy_since = looked  # from one question for the metrics to the next, however long the answers take
+            watch.healthy_since = polled_at  # measured between metrics requests, regardless of their latency
             if counted:
                 watch.requests = await health_gates.requests(coordinator)
-        if looked - watch.healthy_since < self.settings.settle_s:
-            return "the cluster to stay well"
+        if polled_at - watch.healthy_since < self.settings.settle_s:
+            return "the cluster to stay healthy"
         wait = health_gates.errors(await health_gates.requests(coordinator), watch.requests, before) if counted else ""
         watch.healthy_since = None if wait else watch.healthy_since
         return wait

@@ -1,7 +1,7 @@
-"""The turn of hosts in an upgrade: their pods leave, they change over, and are well again.
+"""The phase that drains, upgrades and uncordons nodes.
 
-In which order programs stop and start on a host is its agent's business (kubefort_agent.desired): once told, it gets
-there without a coordinator.
+The agent decides the order in which components restart (kubefort_agent.desired). Once it has the new spec, it finishes
+without the coordinator.
 """
 
 from __future__ import annotations
@@ -24,29 +24,29 @@ POLL_INTERVAL_S = 0.5
 
 
 def switch_version(coordinator: Coordinator, name: str, node_upgrade: NodeUpgradeState) -> None:
-    """Tell a host which version shall run. Raises Refused where it is paused."""
+    """Set the version that the host should run. Raises Refused if the host is paused."""
     coordinator.hosts.require_unpaused(name)
     coordinator.publisher.update_host(name, node_upgrade=node_upgrade)
 
 
 def has_switched(coordinator: Coordinator, name: str) -> bool:
-    """Whether a host was told to run the version that it moves to."""
+    """Return whether the host has been instructed to run the upgrade's target version."""
     node_upgrade = coordinator.records.require_host(name).node_upgrade
     return node_upgrade is not None and node_upgrade.step == "node"
 
 
 async def drain_host(coordinator: Coordinator, name: str, settings: DrainSettings) -> str:
-    """Cordon and drain a node, and let etcd spare its member: what is waited for before the host may change."""
+    """Cordon and drain the node, and prepare its etcd member to stop. Return what to wait for, or "" when done."""
     await cordon.hold(coordinator, name)
     wait = await cordon.evict_pods(coordinator, name, settings)
     host = coordinator.records.require_host(name)
-    if not wait and host.etcd is not None:  # only now: a drain may take hours
+    if not wait and host.etcd is not None:  # after the drain, which may take hours
         wait = await etcd_members.prepare_stop(coordinator, host)
     return wait
 
 
 async def label_node(coordinator: Coordinator, name: str, version: str) -> None:
-    """Give a node the labels and taints that it has in a version."""
+    """Apply the labels and taints that the node should have in `version`."""
     cluster = in_version(coordinator.records.require_cluster().cluster, version)
     current = await coordinator.kubernetes().get("Node", name)
     if current is not None:
@@ -57,9 +57,9 @@ async def label_node(coordinator: Coordinator, name: str, version: str) -> None:
 
 @dataclass(frozen=True)
 class UpgradeNodes(Phase):
-    """Cordon, drain, another version of everything, and back to how the node was: on all of `hosts` at once.
+    """Cordon, drain, upgrade and release all `hosts` at once.
 
-    Whether they stay well, the gate after it sees.
+    The next health gate checks that they stay healthy.
     """
 
     version: str = ""
@@ -73,9 +73,9 @@ class UpgradeNodes(Phase):
         return f"Drain and upgrade {format_names(self.hosts)} to {self.version}"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        return await wait_concurrently((self._one(coordinator, name) for name in self.hosts), POLL_INTERVAL_S)
+        return await wait_concurrently((self._upgrade_host(coordinator, name) for name in self.hosts), POLL_INTERVAL_S)
 
-    async def _one(self, coordinator: Coordinator, name: str) -> str:
+    async def _upgrade_host(self, coordinator: Coordinator, name: str) -> str:
         if not coordinator.hosts.has_version(name, self.version):
             if not has_switched(coordinator, name):
                 if wait := await drain_host(coordinator, name, self.settings):

@@ -1,4 +1,4 @@
-"""Who has a turn in an upgrade, and when."""
+"""The rollout order and batches of an upgrade."""
 
 from __future__ import annotations
 
@@ -41,31 +41,34 @@ def resolve(arguments: A, coordinator: Coordinator) -> A:
 
 def _expand(groups: tuple[tuple[str, ...], ...], workers: list[str]) -> tuple[tuple[str, ...], ...]:
     """Put each worker into the first group that has a matching pattern."""
-    left, found = list(workers), []
+    remaining, found = list(workers), []
     for patterns in groups:
         for pattern in patterns:
             if not fnmatch.filter(workers, pattern):
-                raise InvalidInput(f"no worker matches {pattern}", f"the workers are: {', '.join(workers) or 'none'}")
-        group = [name for pattern in patterns for name in fnmatch.filter(left, pattern)]
+                raise InvalidInput(
+                    f"no worker matches {pattern}", f"choose from the workers: {', '.join(workers) or 'none'}"
+                )
+        group = [name for pattern in patterns for name in fnmatch.filter(remaining, pattern)]
         found.append(tuple(dict.fromkeys(group)))
-        left = [name for name in left if name not in group]
+        remaining = [name for name in remaining if name not in group]
     return tuple(group for group in found if group)
 
 
 def require_same_hosts(arguments: UpgradeArguments, coordinator: Coordinator) -> None:
-    """Raises Refused where a host joined since the upgrade began: it would get the new version all at once."""
+    """Raise Refused if a host joined after the upgrade started: it would be upgraded without a drain or a gate."""
     joined = [host.name for host in coordinator.hosts.members() if host.name not in arguments.hosts]
     if joined:
+        command = "rollback" if arguments.rollback else f"apply {arguments.version}"
         raise Refused(
-            f"{', '.join(joined)} joined since this upgrade began, and has no turn in it",
-            f"`kfctl upgrade {'rollback' if arguments.rollback else f'apply {arguments.version}'}` goes on with all hosts",
+            f"{', '.join(joined)} joined after this upgrade started and is not part of its plan",
+            f"run `kfctl upgrade {command}` to continue with all hosts",
         )
 
 
 def plan_for(arguments: UpgradeArguments, coordinator: Coordinator) -> UpgradeRecord:
-    """Who has his turn when: as recorded when the upgrade began, or as it would be now."""
+    """Return the plan recorded when the upgrade started if it still applies, otherwise a new plan."""
     recorded, plan = coordinator.records.require_cluster().upgrade, make_plan(arguments, coordinator)
-    if recorded is None or recorded.done or _turns(recorded) != _turns(plan):
+    if recorded is None or recorded.done or _comparable(recorded) != _comparable(plan):
         return plan
     return recorded
 
@@ -84,17 +87,17 @@ def make_plan(arguments: UpgradeArguments, coordinator: Coordinator) -> UpgradeR
         workers=tuple(batch for group in _groups(arguments, workers) for batch in upgrades.batches(group, str(size))),
         skipped=arguments.skipped,
     )
-    former = record.upgrade
-    if former is None or former.new != arguments.version:
+    previous = record.upgrade
+    if previous is None or previous.new != arguments.version:
         return plan
-    plan = msgspec.structs.replace(plan, old=former.old, adopted=former.adopted)
-    if former.done:  # hosts were left out then, or the cluster went back since
+    plan = msgspec.structs.replace(plan, old=previous.old, adopted=previous.adopted)
+    if previous.done:  # that upgrade skipped hosts, or was rolled back
         return plan
-    return msgspec.structs.replace(plan, snapshot=former.snapshot)
+    return msgspec.structs.replace(plan, snapshot=previous.snapshot)
 
 
 def single_host(batch: tuple[str, ...]) -> str:
-    """The host that a phase of one is about; "": several."""
+    """Return the batch's only host, or "" if it has several."""
     return batch[0] if len(batch) == 1 else ""
 
 
@@ -106,33 +109,37 @@ def _groups(arguments: UpgradeArguments, workers: list[str]) -> Iterator[list[st
 
 
 def gates(arguments: UpgradeArguments, plan: UpgradeRecord) -> list[GateSettings]:
-    """The settings of the gate before each batch of workers, and of the one behind the last."""
+    """Return the settings of the gate before each worker batch, and of the final gate."""
     first = {*arguments.groups[0]} if arguments.groups else set()
     soaked = msgspec.structs.replace(arguments.gate, settle_s=max(arguments.gate.settle_s, arguments.gate.soak_s))
     in_first = [False, *({*batch} <= first for batch in plan.workers), False]
     return [soaked if before and not after else arguments.gate for before, after in pairwise(in_first)]
 
 
-def _turns(plan: UpgradeRecord) -> tuple[object, ...]:
-    """All but the order of the control planes: that depends on who has the virtual IP."""
+def _comparable(plan: UpgradeRecord) -> tuple[object, ...]:
+    """Return the plan without the order of the control-plane hosts, which depends on the virtual IP's holder."""
     return plan.new, plan.workers, {*plan.control_planes}, plan.skipped
 
 
 def check(arguments: UpgradeArguments, coordinator: Coordinator) -> None:
-    """Raises InvalidInput where the arguments make no sense."""
+    """Raise InvalidInput if the hosts, groups, maintenance windows or gate command are invalid."""
     members = coordinator.hosts.members()
     if {host.name for host in members} != {*arguments.hosts} or len(members) != len(arguments.hosts):
-        raise InvalidInput(f"an upgrade is of all hosts: {', '.join(host.name for host in members)}", "name each once")
+        raise InvalidInput(
+            f"an upgrade must include all hosts: {', '.join(host.name for host in members)}", "list each host once"
+        )
     upgrades.max_unavailable_count(arguments.max_unavailable, len(members))
     workers = {host.name for host in members if host.role != CONTROL_PLANE}
     named = [*arguments.skipped, *(name for group in arguments.groups for name in group)]
     wrong = [name for name in named if name not in workers or named.count(name) > 1]
     if wrong:
-        raise InvalidInput(f"{', '.join(dict.fromkeys(wrong))}: not a worker, or named twice", "see `kfctl nodes`")
+        raise InvalidInput(
+            f"{', '.join(dict.fromkeys(wrong))}: not a worker, or listed twice", "run `kfctl nodes` to list the hosts"
+        )
     for text in arguments.gate.windows:
         windows.parse(text)
     if arguments.gate.command and shutil.which(arguments.gate.command[0]) is None:
         raise InvalidInput(
-            f"{arguments.gate.command[0]} is no program on the coordinator's host",
-            "give --gate-command its whole path there, and make it executable",
+            f"executable {arguments.gate.command[0]} not found on the coordinator's host",
+            "pass an absolute path to --gate-command, and make the file executable",
         )

@@ -1,6 +1,6 @@
-"""Phases that bring hosts back to the version that they left.
+"""Phases that roll hosts back to the previous version.
 
-What an unwell host runs is what shall go back: it is not waited for until it does.
+They do not wait for a host to be healthy before rolling it back, because the new version may be what broke it.
 """
 
 from __future__ import annotations
@@ -23,13 +23,13 @@ from kubefort_coordinator.util.text import format_names
 
 @dataclass(frozen=True)
 class DistributePreviousArtifacts(DistributeArtifacts):
-    """Hosts that had removed them get the former version's again; from then on they count as on their way."""
+    """Download the previous version to hosts that removed it, and mark those hosts as being in the upgrade again."""
 
     name: ClassVar[str] = "distribute-previous-artifacts"
 
     @property
     def title(self) -> str:
-        return f"Bring the artifacts of {self.version} back to the hosts that left it"
+        return f"Download the {self.version} binaries and images to the upgraded hosts"
 
     def hosts(self, coordinator: Coordinator) -> list[HostRecord]:
         plan = plan_of(coordinator)
@@ -45,7 +45,7 @@ class DistributePreviousArtifacts(DistributeArtifacts):
 
 @dataclass(frozen=True)
 class RollBackNodes(Phase):
-    """Cordon, drain, the former version, and back to how the node was: on all of `hosts` at once."""
+    """Cordon, drain, roll back and release all `hosts` at once."""
 
     version: str = ""
     hosts: tuple[str, ...] = ()
@@ -55,14 +55,14 @@ class RollBackNodes(Phase):
 
     @property
     def title(self) -> str:
-        return f"Drain and return {format_names(self.hosts)} to {self.version}"
+        return f"Drain and roll back {format_names(self.hosts)} to {self.version}"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        return await wait_concurrently(self._one(coordinator, name) for name in self.hosts)
+        return await wait_concurrently(self._roll_back_host(coordinator, name) for name in self.hosts)
 
-    async def _one(self, coordinator: Coordinator, name: str) -> str:
+    async def _roll_back_host(self, coordinator: Coordinator, name: str) -> str:
         if has_switched(coordinator, name):
-            if wait := await self._vacate(coordinator, name):
+            if wait := await self._drain(coordinator, name):
                 return wait
             switch_version(coordinator, name, NodeUpgradeState(plan_of(coordinator).new))
         if wait := await host_health.node(coordinator, name, self.version):
@@ -71,8 +71,8 @@ class RollBackNodes(Phase):
         await cordon.release(coordinator, name)
         return ""
 
-    async def _vacate(self, coordinator: Coordinator, name: str) -> str:
-        """The kubelet of a control plane whose API server does not work hears of no eviction: it is not drained."""
+    async def _drain(self, coordinator: Coordinator, name: str) -> str:
+        """Drain the host, unless its own API server is down: its kubelet would not see the evictions."""
         if not coordinator.publisher.spec(name).is_control_plane or (await coordinator.kubernetes(name).ready())[0]:
             return await drain_host(coordinator, name, self.settings)
         alone = len(coordinator.hosts.control_planes()) == 1

@@ -1,4 +1,4 @@
-"""Self-upgrade: Kubefort's own packages are replaced, the coordinator's first. Kubernetes runs on meanwhile."""
+"""The self-upgrade operation: replace Kubefort's packages, the coordinator's first. Kubernetes keeps running."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def resolve(arguments: SelfUpgradeArguments, coordinator: Coordinator) -> SelfUp
 
 def phases(arguments: SelfUpgradeArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
     planes = [name for name in arguments.hosts if coordinator.records.require_host(name).role == CONTROL_PLANE]
-    singly = dict.fromkeys((*_own(arguments, coordinator), *planes))
+    singly = dict.fromkeys((*_coordinator_host(arguments, coordinator), *planes))
     workers = [name for name in arguments.hosts if name not in singly]
 
     def install(*hosts: str) -> Phase:
@@ -45,35 +45,37 @@ def phases(arguments: SelfUpgradeArguments, coordinator: Coordinator) -> tuple[P
     )
 
 
-def _own(arguments: SelfUpgradeArguments, coordinator: Coordinator) -> list[str]:
-    """The coordinator's host, where it has a turn."""
+def _coordinator_host(arguments: SelfUpgradeArguments, coordinator: Coordinator) -> list[str]:
+    """Return the coordinator's host if the upgrade includes it."""
     address, hosts = coordinator.records.settings().address, map(coordinator.records.require_host, arguments.hosts)
     return [host.name for host in hosts if address in (host.address, *host.facts.addresses)]
 
 
 def check(arguments: SelfUpgradeArguments, coordinator: Coordinator) -> None:
-    """Raises where packages are missing, new ones or those to go back to, or the coordinator would stay behind."""
+    """Raise an error if the new or rollback packages are missing, or the coordinator would not be upgraded."""
     coordinator.records.require_bootstrapped_cluster()
-    require_sqlite_store(coordinator, "an older coordinator may not understand what a newer one has written")
+    require_sqlite_store(coordinator, "an older coordinator may be unable to read what a newer one writes")
     coordinator.hosts.require_unpaused(*arguments.hosts)
     upgrades.max_unavailable_count(arguments.max_unavailable, len(arguments.hosts))
     if not 10 <= arguments.rollback_timeout_s <= 900:
         raise InvalidInput(
-            f"--rollback-timeout is {arguments.rollback_timeout_s} s", "give a new agent between 10s and 15m"
+            f"--rollback-timeout is out of range: {arguments.rollback_timeout_s} s", "use a value between 10s and 15m"
         )
-    if not _own(arguments, coordinator) and arguments.version != kubefort.__version__:
+    if not _coordinator_host(arguments, coordinator) and arguments.version != kubefort.__version__:
         raise Refused(
-            f"the coordinator has {kubefort.__version__} and goes first, but its host has no turn",
-            f"name that host too; where it is no member, install the packages of {arguments.version} there by hand",
+            f"the coordinator runs {kubefort.__version__} and must be upgraded first, but its host is not included",
+            f"include that host; if it is not in the cluster, install the {arguments.version} packages on it manually",
         )
-    there = coordinator.packages.versions() | {packages.read(Path(directory))[0] for directory in arguments.directories}
+    available = coordinator.packages.versions() | {
+        packages.read(Path(directory))[0] for directory in arguments.directories
+    }
     for version in (arguments.version, *(version_of(coordinator, name) for name in arguments.hosts)):
-        if version and version not in there:
+        if version and version not in available:
             raise packages.missing(version)
 
 
 def ended(coordinator: Coordinator) -> None:
-    """What failed has been told: the next operation tries again."""
+    """Clear the errors, which have been reported, so that the next operation retries."""
     vip.clear_preferences(coordinator)
     for host in coordinator.hosts.members():
         coordinator.publisher.update_host(host.name, self_upgrade_error="")

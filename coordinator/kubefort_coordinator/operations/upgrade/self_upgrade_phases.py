@@ -1,4 +1,4 @@
-"""Phases that bring another version of Kubefort itself onto hosts."""
+"""Phases that install another version of Kubefort on hosts."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from kubefort_coordinator.util.text import format_names
 
 @dataclass(frozen=True)
 class AddPackages(Phase):
-    """The coordinator has them, checked; those that no host has, or shall have, go."""
+    """Verify and store the packages on the coordinator, and delete versions that no host runs or needs."""
 
     version: str = ""
     directories: tuple[str, ...] = ()
@@ -28,7 +28,7 @@ class AddPackages(Phase):
 
     @property
     def title(self) -> str:
-        return "Check the packages, and keep them for the hosts"
+        return "Verify and store the packages"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         used = {version_of(coordinator, host.name) for host in coordinator.hosts.members()}
@@ -41,7 +41,7 @@ class AddPackages(Phase):
 
 @dataclass(frozen=True)
 class InstallPackages(Phase):
-    """Hosts that are well get a Trial, all at once; done when they are well with the new version."""
+    """Upgrade healthy hosts at once, with automatic rollback, and wait until they are healthy on the new version."""
 
     hosts: tuple[str, ...] = ()
     version: str = ""
@@ -54,26 +54,27 @@ class InstallPackages(Phase):
         return f"Install Kubefort {self.version} on {format_names(self.hosts)}"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        return wait_for_all([self._one(coordinator, name) for name in self.hosts])
+        return wait_for_all([self._upgrade_host(coordinator, name) for name in self.hosts])
 
-    def _one(self, coordinator: Coordinator, name: str) -> str:
+    def _upgrade_host(self, coordinator: Coordinator, name: str) -> str:
         host, wait = coordinator.records.require_host(name), host_health.healthy(coordinator, name)
         if host.self_upgrade_error:
             raise KubefortError(
                 f"{name} {host.self_upgrade_error}",
-                f"on {name}, `journalctl -u kubefort-self-upgrade -u kubefort-agent` says why; then type the command again",
+                f"run `journalctl -u kubefort-self-upgrade -u kubefort-agent` on {name} to find the cause, "
+                "then re-run the command",
             )
         if host.self_upgrade is None:
             now, machine = version_of(coordinator, name), host.facts.architecture
             if wait or now == self.version:
                 return wait
             coordinator.hosts.require_unpaused(name)
-            members = etcd_repair.reported(coordinator)  # another agent may want etcd to run otherwise, and restart it
+            members = etcd_repair.reported(coordinator)  # the new agent may reconfigure and restart etcd
             if name in members and (blocker := stop_blocker((*members.values(),), members[name].id)):
-                return f"etcd to spare a member ({blocker})"
+                return f"etcd to tolerate stopping a member ({blocker})"
             new, former = (coordinator.packages.of(version, machine) for version in (self.version, now))
             self_upgrade = SelfUpgradeSpec(
                 coordinator.publisher.spec(name).generation, self.version, new, former, self.rollback_timeout_s
             )
             coordinator.publisher.update_host(name, self_upgrade=self_upgrade)
-        return wait or f"{name} to be well with {self.version}"
+        return wait or f"{name} to be healthy on {self.version}"

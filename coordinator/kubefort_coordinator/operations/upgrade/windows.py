@@ -1,7 +1,7 @@
 """Maintenance windows like "22:00-04:00", "Sat,Sun 08:00-20:00" or "Mon..Fri 22:00-04:00". Pure.
 
-Days are those on which a window opens, written as in systemd.time(7). Times are local ones, as the caller's clock has
-them; a window that ends before it begins goes on until the next day.
+The days are those on which a window opens, written as in systemd.time(7). Times are in the caller's local time zone.
+A window whose end time is not after its start time closes on the next day.
 """
 
 from __future__ import annotations
@@ -19,14 +19,14 @@ _SHAPE = re.compile(r"(?:(?P<days>[A-Za-z.,]+) +)?(?P<opens>\d\d?:\d\d)-(?P<clos
 
 @dataclass(frozen=True)
 class Window:
-    """`days`: 0 is Monday."""
+    """A maintenance window. In `days`, 0 is Monday."""
 
     days: frozenset[int]
     opens: time
     closes: time
 
     def on(self, day: date) -> tuple[datetime, datetime] | None:
-        """From when to when it is open, where it opens on that day."""
+        """Return the opening and closing times, or None if the window does not open on `day`."""
         if day.weekday() not in self.days:
             return None
         end = day if self.closes > self.opens else day + timedelta(days=1)
@@ -34,7 +34,7 @@ class Window:
 
 
 def parse(text: str) -> Window:
-    """Raises InvalidInput."""
+    """Parse a maintenance window. Raises InvalidInput if the syntax is invalid."""
     found = _SHAPE.fullmatch(text.strip())
     try:
         if found is None:
@@ -42,7 +42,7 @@ def parse(text: str) -> Window:
         opens, closes = (datetime.strptime(found[name], "%H:%M").time() for name in ("opens", "closes"))
         return Window(frozenset(_days(found["days"] or "mon..sun")), opens, closes)
     except ValueError:
-        raise InvalidInput(f"{text!r} is no maintenance window", 'write it like "Sat,Sun 22:00-04:00"') from None
+        raise InvalidInput(f"invalid maintenance window {text!r}", 'use the format "Sat,Sun 22:00-04:00"') from None
 
 
 def _days(text: str) -> Iterable[int]:
@@ -53,7 +53,7 @@ def _days(text: str) -> Iterable[int]:
 
 
 def next_opening(windows: Iterable[Window], now: datetime) -> datetime | None:
-    """When the next one opens; None where one is open, or where there are none."""
+    """Return when the next window opens, or None if a window is open or there are no windows."""
     opening = None
     for window in windows:
         for days in range(-1, 8):

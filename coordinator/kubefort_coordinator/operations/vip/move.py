@@ -1,4 +1,4 @@
-"""Move of the virtual IP: another host takes it, without a moment in which nobody has it."""
+"""The operation that moves the virtual IP to another host without downtime."""
 
 from __future__ import annotations
 
@@ -19,24 +19,24 @@ def phases(arguments: VipMoveArguments, _: Coordinator) -> tuple[Phase, ...]:
 
 
 def check(arguments: VipMoveArguments, coordinator: Coordinator) -> None:
-    """Raises Refused where there is no virtual IP, or the host cannot take it."""
+    """Raise Refused if the cluster has no virtual IP or the target host is not eligible."""
     require_virtual_ip(coordinator)
     if not arguments.host:
         if not vip.successor(coordinator):
-            raise Refused("no other host is fit to take the virtual IP", "see `kfctl vip status`")
+            raise Refused("no other host is eligible for the virtual IP", "run `kfctl vip status` to see why")
         return
     host = coordinator.records.require_host(arguments.host)
     if host.role != CONTROL_PLANE or not reaches(host, "node"):
-        raise Refused(f"{host.name} is not a control-plane host of the cluster", "see `kfctl nodes`")
+        raise Refused(f"{host.name} is not a control-plane host of the cluster", "run `kfctl nodes` to list the hosts")
     why = vip.blocker(coordinator, host.name)
     if why and vip.holders(coordinator) != [host.name]:
-        raise Refused(f"{host.name} cannot take the virtual IP: {why}", "see `kfctl vip status`")
+        raise Refused(f"{host.name} cannot take the virtual IP: {why}", "run `kfctl vip status` for details")
 
 
 def require_virtual_ip(coordinator: Coordinator) -> None:
-    """Raises Refused where the cluster has none."""
+    """Raise Refused if the cluster has no virtual IP."""
     if coordinator.records.require_bootstrapped_cluster().cluster.vip is None:
-        raise Refused("the cluster has no virtual IP", "it gets one by `kfctl init --vip ADDRESS`")
+        raise Refused("the cluster has no virtual IP", "create the cluster with `kfctl init --vip ADDRESS` to get one")
 
 
 KIND = Kind(

@@ -1,4 +1,4 @@
-"""Phases that steer the virtual IP: who holds it, and by which key its adverts are known."""
+"""Phases that move the virtual IP and rotate the key that authenticates its VRRP advertisements."""
 
 from __future__ import annotations
 
@@ -18,38 +18,38 @@ from kubefort_coordinator.engine.phase import DONE, Outcome, Phase, Wait, wait_f
 
 @dataclass(frozen=True)
 class MoveVirtualIP(Phase):
-    """The host preempts: it takes the address first, and the former holder lets go when it hears that."""
+    """Make the host preempt: it adds the address first, and the old holder releases it on the next advertisement."""
 
     name: ClassVar[str] = "move-vip"
     deadline: ClassVar[float] = 120.0
 
     @property
     def title(self) -> str:
-        return f"Let {self.host or 'the next fit host'} take the virtual IP"
+        return f"Move the virtual IP to {self.host or 'the next eligible host'}"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         target = self.host or coordinator.records.require_cluster().vip_holder or vip.successor(coordinator)
         if not target:
-            raise Refused("no other host is fit to take the virtual IP", "see `kfctl vip status`")
+            raise Refused("no other host is eligible for the virtual IP", "run `kfctl vip status` to see why")
         held = vip.holders(coordinator)
         if held == [target]:
             return DONE
         coordinator.publisher.update_cluster(vip_holder=target)
         if target in held:
-            return Wait(f"{' and '.join(each for each in held if each != target)} to let go of the virtual IP", 1.0)
+            return Wait(f"{' and '.join(each for each in held if each != target)} to release the virtual IP", 1.0)
         return Wait(vip.blocker(coordinator, target) or f"{target} to take the virtual IP", 1.0)
 
 
 @dataclass(frozen=True)
 class AcceptNewKey(Phase):
-    """Everybody knows the new key before anybody uses it; without a key so far, adverts without one go on."""
+    """Distribute the new key before any host uses it. If it is the first key, advertisements stay unsigned for now."""
 
     name: ClassVar[str] = "accept-new-key"
     deadline: ClassVar[float] = 300.0
 
     @property
     def title(self) -> str:
-        return "Let every control-plane host accept adverts with a new key"
+        return "Distribute the new VRRP key to every control-plane host"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         record = coordinator.records.require_cluster()
@@ -62,44 +62,46 @@ class AcceptNewKey(Phase):
             key = VipKey(id, coordinator.pki.ensure_vip_key(id))
             coordinator.publisher.update_cluster(vip_keys=(*keys, key), vip_send_key=sent)
         newest = coordinator.records.require_cluster().vip_keys[-1].id
-        return _everybody(coordinator, lambda status: newest in status.auth_key_ids, f"accept key {newest}")
+        return _wait_for_candidates(coordinator, lambda status: newest in status.auth_key_ids, f"accept key {newest}")
 
 
 @dataclass(frozen=True)
 class SendNewKey(Phase):
-    """Everybody signs with the new key; both are accepted."""
+    """Sign advertisements with the new key on every host. Both keys are still accepted."""
 
     name: ClassVar[str] = "send-new-key"
     deadline: ClassVar[float] = 300.0
 
     @property
     def title(self) -> str:
-        return "Sign adverts with the new key"
+        return "Sign VRRP advertisements with the new key"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         record = coordinator.records.require_cluster()
         newest = record.vip_keys[-1].id
         auth = "permissive" if record.vip_auth == "receive-only" else record.vip_auth
         coordinator.publisher.update_cluster(vip_send_key=newest, vip_auth=auth)
-        return _everybody(coordinator, lambda status: status.auth_send_key_id == newest, f"sign with key {newest}")
+        return _wait_for_candidates(
+            coordinator, lambda status: status.auth_send_key_id == newest, f"sign with key {newest}"
+        )
 
 
 @dataclass(frozen=True)
 class DropOldKeys(Phase):
-    """Nothing but the new key counts any more."""
+    """Accept only advertisements that are signed with the new key."""
 
     name: ClassVar[str] = "drop-old-keys"
     deadline: ClassVar[float] = 300.0
 
     @property
     def title(self) -> str:
-        return "Accept only adverts with the new key"
+        return "Remove the old VRRP keys"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         record = coordinator.records.require_cluster()
         newest = record.vip_keys[-1]
         coordinator.publisher.update_cluster(vip_keys=(newest,), vip_send_key=newest.id, vip_auth="enforce")
-        outcome = _everybody(
+        outcome = _wait_for_candidates(
             coordinator,
             lambda status: status.auth_mode == "enforce" and status.auth_key_ids == (newest.id,),
             f"accept only key {newest.id}",
@@ -107,21 +109,19 @@ class DropOldKeys(Phase):
         if outcome is DONE:
             coordinator.pki.prune_vip_keys(newest.id)
             coordinator.publisher.update_cluster(vip_rotated=coordinator.clock())
-            coordinator.events.record(
-                "", "VipKeyRotated", f"the virtual IP's adverts are signed with key {newest.id} only"
-            )
+            coordinator.events.record("", "VipKeyRotated", f"VRRP advertisements are now signed with key {newest.id}")
         return outcome
 
 
-def _everybody(coordinator: Coordinator, ready: Callable[[VipStatus], bool], what: str) -> Outcome:
-    """Done when every host that may hold the address reports that it is so."""
+def _wait_for_candidates(coordinator: Coordinator, ready: Callable[[VipStatus], bool], what: str) -> Outcome:
+    """Wait until `ready` is true for every host that can hold the virtual IP. `what` completes "waiting for X to"."""
 
     def waited_for(name: str) -> str:
-        if sentence := not_converged(coordinator, name):
-            return sentence
+        if wait := not_converged(coordinator, name):
+            return wait
         status = vip.reported(coordinator, name)
         if status is None:
-            return f"kubefort-vip on {name} to answer"
+            return f"kubefort-vip on {name} to respond"
         return "" if ready(status) else f"kubefort-vip on {name} to {what}"
 
     return wait_for_all([waited_for(each.name) for each in vip.candidates(coordinator)])

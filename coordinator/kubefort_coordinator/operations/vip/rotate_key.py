@@ -1,4 +1,4 @@
-"""A new key for the virtual IP's adverts; the first one where they have none, and then they need it."""
+"""The operation that rotates the VRRP authentication key, or enables authentication if there is no key yet."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def phases(_: VipRotateKeyArguments, __: Coordinator) -> tuple[Phase, ...]:
 KIND = Kind(
     name="vip-rotate-key",
     arguments=VipRotateKeyArguments,
-    title=lambda arguments: "Change the key of the virtual IP's adverts",
+    title=lambda arguments: "Rotate the VRRP authentication key",
     hosts=lambda arguments: (),
     phases=phases,
     check=lambda arguments, coordinator: require_virtual_ip(coordinator),
