@@ -1,4 +1,4 @@
-"""Requests go out, openssl signs them, certificates come in; and everything that is not taken."""
+"""An external CA: exporting CSRs, signing them with openssl, and importing or rejecting the certificates."""
 
 from __future__ import annotations
 
@@ -35,8 +35,8 @@ async def outside(running: Running, tmp_path: Path) -> ExternalCA:
     return outside
 
 
-async def ask(running: Running, request: str) -> str:
-    """The certificate, or why there is none."""
+async def request_certificate(running: Running, request: str) -> str:
+    """Return the certificate, or the error message."""
     async with running.world.hosts[0].stub() as stub:
         try:
             message = fleet_pb2.SignCertificateRequest(name="kubelet", csr=request)
@@ -45,34 +45,34 @@ async def ask(running: Running, request: str) -> str:
             return str(error.details())
 
 
-async def test_a_host_gets_what_was_signed_for_it_and_nothing_else(running: Running, outside: ExternalCA) -> None:
+async def test_import_accepts_only_certificates_that_match_a_csr(running: Running, outside: ExternalCA) -> None:
     records, request = running.world.coordinator.records, csr_for(identity.new_key(), KUBELET)
-    assert "must sign the CSR for cp-1.kubelet" in await ask(running, request)
+    assert "must sign the CSR for cp-1.kubelet" in await request_certificate(running, request)
     good = outside.sign(request)
     wrong = {
-        "is not signed by": ExternalCA(running.world.directory, "stranger").sign(request),
+        "is not signed by": ExternalCA(running.world.directory, "other-ca").sign(request),
         "subject CN=admin": outside.sign(request, "-subj", "/CN=admin"),
         "extendedKeyUsage": outside.sign(request, "-copy_extensions", "none"),
-        "nobody asks for": outside.sign(csr_for(identity.new_key(), KUBELET)),
+        "pending CSR": outside.sign(csr_for(identity.new_key(), KUBELET)),
     }
     for words, bad in wrong.items():
         with pytest.raises(grpc.aio.AioRpcError, match=words):
             await running.start("import-certificates", ImportArguments({"good": good, "bad": bad}))
     assert [each.csr for each in external_ca.pending_csrs(records)] == [request]
     await running.end((await running.start("import-certificates", ImportArguments({"good": good}))).id)
-    assert (await ask(running, request), external_ca.pending_csrs(records)) == (good, ())
-    assert "must sign" in await ask(running, csr_for(identity.new_key(), KUBELET))
+    assert (await request_certificate(running, request), external_ca.pending_csrs(records)) == (good, ())
+    assert "must sign" in await request_certificate(running, csr_for(identity.new_key(), KUBELET))
 
 
-async def test_a_request_for_more_than_the_host_may_have_never_goes_out(running: Running, outside: ExternalCA) -> None:
+async def test_csr_with_extra_names_is_never_exported(running: Running, outside: ExternalCA) -> None:
     for more in (replace(KUBELET, organizations=("system:masters",)), replace(KUBELET, dns_names=("bank.example",))):
-        assert "names or key usages" in await ask(running, csr_for(identity.new_key(), more))
+        assert "names or key usages" in await request_certificate(running, csr_for(identity.new_key(), more))
     assert external_ca.pending_csrs(running.world.coordinator.records) == ()
-    with pytest.raises(grpc.aio.AioRpcError, match="an external authority"):
+    with pytest.raises(grpc.aio.AioRpcError, match="external CA: kubernetes"):
         await running.start("rotate", RotateArguments(("kubernetes",)))
 
 
-def test_files_that_are_no_authority_are_named(tmp_path: Path) -> None:
+def test_invalid_ca_files_are_rejected(tmp_path: Path) -> None:
     root = ExternalCA(tmp_path, "root")
     (tmp_path / "chain").write_text(ExternalCA(tmp_path, "below", root).chain)
     (tmp_path / "leaf").write_text(root.sign(csr_for(identity.new_key(), KUBELET)))

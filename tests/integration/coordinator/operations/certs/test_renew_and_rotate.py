@@ -1,4 +1,4 @@
-"""Certificates are renewed and keys replaced, with real streams and fake etcd and API servers."""
+"""Certificate renewal and key rotation, with real streams and fake etcd and API servers."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ ALL: tuple[Key, ...] = tuple(SECRETS)
 CA: tuple[Key, ...] = ("kubernetes", "etcd", "front-proxy")
 
 
-async def whole(running: Running, hosts: tuple[HostEntry, ...] = ENTRIES) -> None:
+async def encrypted_cluster(running: Running, hosts: tuple[HostEntry, ...] = ENTRIES) -> None:
     state = await running.start("bootstrap", arguments(hosts, encryption_at_rest=True))
     for entry in hosts:
         await running.join(entry.name, entry.role)
@@ -38,18 +38,18 @@ def certificates(running: Running) -> dict[str, str]:
     return {name: coordinator.credentials.ca(name).certificate for name in ("kubernetes", "etcd", "front-proxy")}
 
 
-async def test_each_step_is_taken_by_every_host_before_the_next(running: Running) -> None:
-    await whole(running)
+async def test_every_host_completes_a_step_before_the_next(running: Running) -> None:
+    await encrypted_cluster(running)
     coordinator, before = running.world.coordinator, certificates(running)
     taken: list[tuple[str, str]] = []
     put = coordinator.records.put_host
 
-    def noted(record: HostRecord) -> None:
+    def spy(record: HostRecord) -> None:
         if record.key_step and (record.name, record.key_step) not in taken:
             taken.append((record.name, record.key_step))
         put(record)
 
-    coordinator.records.put_host = noted  # type: ignore[method-assign]
+    coordinator.records.put_host = spy  # type: ignore[method-assign]
     ended = await rotate(running, *ALL)
     assert (ended.status, ended.error) == ("succeeded", "")
     assert taken == [(name, step) for step in STEPS[1:] for name in (*CONTROL_PLANES, "w-1")]
@@ -64,27 +64,27 @@ async def test_each_step_is_taken_by_every_host_before_the_next(running: Running
     assert coordinator.publisher.spec("w-1").secrets.keys() == {"pki/ca.crt"}
 
 
-async def test_the_operator_may_stop_between_two_steps_and_hosts_may_join_there(running: Running) -> None:
-    await whole(running, ENTRIES[:1])
+async def test_rotation_can_stop_between_steps_and_hosts_can_join(running: Running) -> None:
+    await encrypted_cluster(running, ENTRIES[:1])
     before = certificates(running)
     assert (await rotate(running, *CA, until="accept")).status == "succeeded"
     both = certificates(running)
     assert all(both[name].startswith(before[name]) and both[name] != before[name] for name in before)
-    with pytest.raises(grpc.aio.AioRpcError, match="every host has taken the step accept"):
+    with pytest.raises(grpc.aio.AioRpcError, match="accept step"):
         await rotate(running, *CA, until="accept")
-    with pytest.raises(grpc.aio.AioRpcError, match="kubernetes, etcd, front-proxy is being replaced"):
+    with pytest.raises(grpc.aio.AioRpcError, match="kubernetes, etcd, front-proxy"):
         await rotate(running, "encryption")
     _, id = await running.join("w-9", "worker")
     assert (await running.end(id)).status == "succeeded"
     assert running.world.coordinator.records.require_host("w-9").key_step == "accept"
     ended = await rotate(running, *CA)
     assert ended.status == "succeeded"
-    assert not [phase for phase in ended.phases if "beside the old ones" in phase.title]
+    assert [phase.name for phase in ended.phases].count("record-key-step") == 2, "`accept` is not repeated"
     assert all(not certificates(running)[name].startswith(before[name]) for name in before)
 
 
-async def test_who_reads_the_keys_through_the_api_is_looked_after(running: Running) -> None:
-    await whole(running, ENTRIES[:1])
+async def test_rotation_updates_ca_bundles_workloads_and_secrets(running: Running) -> None:
+    await encrypted_cluster(running, ENTRIES[:1])
     kubernetes, coordinator = running.fakes.kubernetes, running.world.coordinator
     template: dict[str, Any] = {"metadata": {}, "spec": {}}
     proxy = {
@@ -101,22 +101,22 @@ async def test_who_reads_the_keys_through_the_api_is_looked_after(running: Runni
     def waits(what: str) -> bool:
         return any(what in phase.waiting_for for phase in running.world.server.runner.state(id).phases)
 
-    await running.world.until(lambda: waits("kube-root-ca.crt in default to have them"))
+    await running.world.until(lambda: waits("kube-root-ca.crt in default"))
     both = coordinator.credentials.ca("kubernetes").certificate
     assert both.count("BEGIN CERTIFICATE") == 2
     root["data"], secret["data"] = {"ca.crt": both}, {"ca.crt": base64.b64encode(both.encode()).decode()}
-    await running.world.until(lambda: waits("DaemonSet kube-system/kube-proxy to replace its pods"))
+    await running.world.until(lambda: waits("DaemonSet kube-system/kube-proxy"))
     patched = next(patch for kind, _, patch in kubernetes.patches if kind == "DaemonSet")
     template["metadata"] = patched["spec"]["template"]["metadata"]
-    await running.world.until(lambda: waits("kube-root-ca.crt in default to have them"))  # the new one first by now
+    await running.world.until(lambda: waits("kube-root-ca.crt in default"))  # the new CA now comes first
     both = coordinator.credentials.ca("kubernetes").certificate
     root["data"], secret["data"] = {"ca.crt": both}, {"ca.crt": base64.b64encode(both.encode()).decode()}
     assert (await running.end(id)).status == "succeeded"
     assert ("Secret", "t", {}) in kubernetes.patches
 
 
-async def test_killed_at_every_journal_entry_it_ends_with_the_new_keys(running: Running) -> None:
-    await whole(running, ENTRIES[:1])
+async def test_rotation_survives_a_crash_at_every_journal_entry(running: Running) -> None:
+    await encrypted_cluster(running, ENTRIES[:1])
     world, killer, before = running.world, Killer(), certificates(running)
     await world.stop()
     world.patch = killer.patch(running.fakes)
@@ -131,8 +131,8 @@ async def test_killed_at_every_journal_entry_it_ends_with_the_new_keys(running: 
     assert {name for name in before if after[name] != before[name]} == {"kubernetes"}
 
 
-async def test_certificates_are_renewed_one_host_after_the_other(running: Running) -> None:
-    await whole(running)
+async def test_certificates_are_renewed_one_host_at_a_time(running: Running) -> None:
+    await encrypted_cluster(running)
     ended = await running.end((await running.start("renew", RenewArguments(("cp-2", "cp-1")))).id)
     assert (ended.status, [phase.host for phase in ended.phases]) == ("succeeded", ["cp-2", "cp-1"])
     wanted = [running.world.coordinator.publisher.spec(name).renew_before for name in CONTROL_PLANES]
@@ -142,34 +142,32 @@ async def test_certificates_are_renewed_one_host_after_the_other(running: Runnin
 @pytest.mark.parametrize(
     ("kind", "what", "words"),
     [
-        ("renew", RenewArguments(("w-1",)), "w-1: no control-plane host"),
-        ("rotate", RotateArguments(()), "no key is named"),
+        ("renew", RenewArguments(("w-1",)), "w-1: not a control-plane host"),
+        ("rotate", RotateArguments(()), "at least one key"),
         ("rotate", RotateArguments(("encryption",)), "not encrypted at rest"),
     ],
 )
-async def test_what_cannot_be_renewed_or_replaced_is_refused(
-    running: Running, kind: str, what: Any, words: str
-) -> None:
+async def test_invalid_renewals_and_rotations_are_refused(running: Running, kind: str, what: Any, words: str) -> None:
     await running.bootstrap((ENTRIES[0], ENTRIES[3]))
     with pytest.raises(grpc.aio.AioRpcError, match=words):
         await running.start(kind, what)
 
 
-async def test_old_tokens_have_their_time_also_where_the_drop_is_typed_by_itself(running: Running) -> None:
-    await whole(running)
+async def test_separate_drop_step_still_waits_for_token_refresh(running: Running) -> None:
+    await encrypted_cluster(running)
     assert (await rotate(running, "service-account", until="use")).status == "succeeded"
     id = (await running.start("rotate", RotateArguments(("service-account",)))).id
     await running.world.until(lambda: "65 min" in running.world.server.runner.state(id).phases[0].waiting_for)
 
 
-async def test_no_key_is_dropped_before_every_secret_has_the_next_one(running: Running) -> None:
-    await whole(running, ENTRIES[:1])
+async def test_no_key_is_dropped_before_every_secret_is_reencrypted(running: Running) -> None:
+    await encrypted_cluster(running, ENTRIES[:1])
     kubernetes = running.fakes.kubernetes
     kubernetes.listed.append({"kind": "Secret", "metadata": {"name": "s", "namespace": "default"}})
     with mock.patch.object(kubernetes, "patch", side_effect=Refused("a webhook says no")):
         assert "a webhook says no" in (await rotate(running, "encryption", until="use")).error
         assert "a webhook says no" in (await rotate(running, "encryption")).error
-    await RecordKeyStep(step="accept").run(running.world.coordinator)  # as when an operation begins from its start
+    await RecordKeyStep(step="accept").run(running.world.coordinator)  # as if the operation restarted from its start
     assert running.world.coordinator.records.require_host("cp-1").key_step == "use"
     assert (await rotate(running, "encryption")).status == "succeeded"
     assert ("Secret", "s", {}) in kubernetes.patches

@@ -1,4 +1,4 @@
-"""One of three real etcd members loses its data: the coordinator has it rebuilt, and touches nothing else."""
+"""Automatic repair of three real etcd members: rebuilding a member that lost its data, and freeing space."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ QUOTA = 16 << 20
 
 
 class Agent:
-    """A host's agent, as far as etcd is concerned: it starts the member again whenever that has ended."""
+    """A fake agent that only runs the etcd member, and restarts it whenever it exits."""
 
     def __init__(self, coordinator: Coordinator, name: str, directory: Path) -> None:
         self.coordinator, self.name, self.directory = coordinator, name, directory
@@ -104,10 +104,10 @@ class Hosts:
             HostRecord(name, "control-plane", address, Facts(name, name, address), index, "node", joined=True)
             for index, (name, address) in enumerate(zip(NAMES, addresses, strict=True))
         ]
-        everybody = EtcdMembership(tuple((host.name, peer_url(host)) for host in hosts), "new")
+        membership = EtcdMembership(tuple((host.name, peer_url(host)) for host in hosts), "new")
         for host in hosts:
             records.put_host(host)
-            self.coordinator.publisher.update_host(host.name, etcd=everybody)
+            self.coordinator.publisher.update_host(host.name, etcd=membership)
             self.coordinator.sessions.connected(host.name)
         key = identity.new_key()
         signed = pki.cluster_ca("etcd").sign(
@@ -140,12 +140,12 @@ class Hosts:
         assert [view.healthy for view in etcd_repair.reported(self.coordinator).values()] == [True] * 3
 
     async def lose(self, *names: str) -> None:
-        """Their databases are cut off behind the first page."""
-        keeper = next(name for name in NAMES if name not in names)
+        """Truncate the members' databases after the first page."""
+        survivor = next(name for name in NAMES if name not in names)
         async with self.coordinator.etcd() as client:
             members = {member.name: member.id for member in await client.members()}
             for endpoint in client.endpoints:
-                await eventually(partial(client.move_leader, endpoint, members[keeper]), but=KubefortError)
+                await eventually(partial(client.move_leader, endpoint, members[survivor]), but=KubefortError)
         for name in names:
             self.agents[name].kill()
             os.truncate(self.agents[name].data / "member/snap/db", 4096)
@@ -200,7 +200,7 @@ async def test_a_lost_member_is_rebuilt_and_two_lost_ones_are_not_touched(hosts:
 
 
 @pytest.mark.timeout(400)
-async def test_a_full_database_is_defragmented_and_takes_data_again(hosts: Hosts) -> None:
+async def test_full_database_is_defragmented_and_accepts_writes_again(hosts: Hosts) -> None:
     async with hosts.coordinator.etcd() as client:
 
         async def fill() -> None:
@@ -220,5 +220,5 @@ async def test_a_full_database_is_defragmented_and_takes_data_again(hosts: Hosts
         for before in full:
             assert (await client.status(before.endpoint)).db_size < before.db_size / 4
     events = {event.reason: event.message for _, event in hosts.coordinator.records.events()}
-    assert "there are 1 events, 0 pods" in events["EtcdNoSpace"]
+    assert "1 events, 0 pods" in events["EtcdNoSpace"]
     assert "EtcdSpaceFreed" in events

@@ -1,4 +1,4 @@
-"""A cluster whose etcd lost its majority gets its data back; an etcd that works is left alone."""
+"""Restoring etcd after a loss of quorum, and refusing to replace an etcd that has quorum."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ from tests.support.coordinator.fakes import FakeEtcd
 from tests.support.coordinator.running import Running
 from tests.support.coordinator.world import LONG
 
-LEFT = ("cp-2", "w-1")
+SURVIVORS = ("cp-2", "w-1")
 
 
 class Lost(FakeEtcd):
-    """Without a quorum, until a host makes a new cluster of one member."""
+    """A fake etcd that has no quorum until a host starts a new one-member cluster."""
 
     def __init__(self, running: Running) -> None:
         super().__init__()
@@ -66,15 +66,15 @@ async def silent(running: Running) -> AsyncIterator[set[str]]:
 
 
 async def lose_majority(running: Running) -> Lost:
-    """A cluster with a snapshot, of which cp-1 and cp-3 are gone."""
+    """Bootstrap a cluster, save a snapshot, and stop cp-1 and cp-3."""
     await running.bootstrap()
     assert (await running.end((await running.start("etcd-snapshot", SnapshotArguments("good"))).id)).error == ""
     for host in running.world.hosts:
-        if host.name not in LEFT and host.task is not None:
+        if host.name not in SURVIVORS and host.task is not None:
             host.task.cancel()
             await asyncio.wait({host.task})
     sessions = running.world.coordinator.sessions
-    await running.world.until(lambda: sessions.connected_count == len(LEFT))
+    await running.world.until(lambda: sessions.connected_count == len(SURVIVORS))
     etcd = Lost(running)
     running.world.coordinator.etcd = etcd.of  # type: ignore[method-assign,assignment]
     return etcd
@@ -86,25 +86,25 @@ async def perform(running: Running, **changes: object) -> OperationState:
 
 
 @pytest.mark.parametrize("snapshot", ["good", ""])
-async def test_the_hosts_that_are_left_get_the_data_back(
+async def test_restore_runs_on_the_surviving_hosts(
     running: Running, monkeypatch: pytest.MonkeyPatch, snapshot: str
 ) -> None:
-    monkeypatch.setattr(restore_phases, "SILENT_S", 0.0)
+    monkeypatch.setattr(restore_phases, "UNREACHABLE_S", 0.0)
     await lose_majority(running)
     state = await perform(running, snapshot=snapshot)
     assert (state.status, state.error) == ("succeeded", "")
     records = running.world.coordinator.records
     survivor = next(host for host in running.world.hosts if host.name == "cp-2")
-    told = [spec.etcd for spec in survivor.specs if spec.stage == "node"]
-    began = told.index(None)
+    memberships = [spec.etcd for spec in survivor.specs if spec.stage == "node"]
+    began = memberships.index(None)
     wanted = EtcdRestore(records.require_snapshot("good").data if snapshot else None)
-    assert next(each.restore for each in told[began + 1 :] if each) == wanted
-    last = told[-1]
+    assert next(each.restore for each in memberships[began + 1 :] if each) == wanted
+    last = memberships[-1]
     assert last is not None
     assert (last.initial_cluster, last.restore) == ((("cp-2", "https://192.0.2.2:2380"),), None)
     assert records.require_cluster().cluster.endpoint == "192.0.2.2:6443"
-    assert all("kubelet" in host.specs[-1].restarts for host in running.world.hosts if host.name in LEFT)
-    # The others stand still as soon as they are back, and then become members of the new one.
+    assert all("kubelet" in host.specs[-1].restarts for host in running.world.hosts if host.name in SURVIVORS)
+    # The other hosts stop their control planes when they reconnect, and then join the new etcd cluster.
     assert records.require_host("cp-1").etcd is None
     monkeypatch.setattr(etcd_repair, "CONFIRM_S", 0.0)
     assert etcd_repair.member_to_rebuild(running.world.coordinator) is None
@@ -113,16 +113,16 @@ async def test_the_hosts_that_are_left_get_the_data_back(
     await running.world.until(lambda: etcd_repair.member_to_rebuild(running.world.coordinator) == lost)
 
 
-async def test_a_host_that_only_looked_connected_stops_the_restore_before_it_changes_anything(
+async def test_restore_fails_without_changes_if_a_host_disconnects(
     running: Running, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(restore_phases, "SILENT_S", LONG)
+    monkeypatch.setattr(restore_phases, "UNREACHABLE_S", LONG)
     await lose_majority(running)
-    begun = await running.start("etcd-restore", RestoreArguments("cp-2", LEFT, ""))
+    begun = await running.start("etcd-restore", RestoreArguments("cp-2", SURVIVORS, ""))
     next(host.task for host in running.world.hosts if host.name == "w-1" and host.task).cancel()
     await running.world.until(lambda: running.world.coordinator.sessions.connected_count == 1)
-    monkeypatch.setattr(restore_phases, "SILENT_S", 0.0)
-    assert "w-1 went away" in (await running.end(begun.id)).error
+    monkeypatch.setattr(restore_phases, "UNREACHABLE_S", 0.0)
+    assert "w-1 disconnected" in (await running.end(begun.id)).error
     assert (await perform(running, snapshot="")).status == "succeeded"
 
 
@@ -143,7 +143,7 @@ async def test_a_connected_host_that_does_not_report_blocks_the_restore(
     await lose_majority(running)
     silent.add("w-1")
     with pytest.raises(grpc.aio.AioRpcError, match="w-1") as caught:
-        await perform(running, host="cp-2", hosts=LEFT)
+        await perform(running, host="cp-2", hosts=SURVIVORS)
     assert caught.value.code() is grpc.StatusCode.UNAVAILABLE
     assert "etcd-restore" not in [state.kind for state in running.world.server.runner.states()]
 
@@ -155,17 +155,17 @@ async def test_a_restore_needs_a_connected_control_plane_host(running: Running) 
         await perform(running)
 
 
-async def test_an_etcd_with_a_quorum_is_not_replaced_unless_that_is_said(running: Running) -> None:
+async def test_etcd_with_quorum_is_replaced_only_with_discard(running: Running) -> None:
     etcd = await lose_majority(running)
     etcd.found((("cp-2", "https://192.0.2.2:2380"),))
     state = await perform(running)
-    assert (state.status, "etcd has a quorum" in state.error) == ("failed", True)
+    assert (state.status, "quorum" in state.error) == ("failed", True)
     assert "--discard-current-data" in state.hint
     assert running.world.coordinator.records.require_host("cp-2").etcd is not None
     assert (await perform(running, discard=True)).status == "succeeded"
 
 
-async def test_the_data_are_only_for_the_host_that_restores_them(running: Running) -> None:
+async def test_only_the_restoring_host_can_fetch_the_decrypted_data(running: Running) -> None:
     await running.bootstrap()
     await running.end((await running.start("etcd-snapshot", SnapshotArguments("good"))).id)
     coordinator = running.world.coordinator
@@ -188,10 +188,10 @@ async def test_the_data_are_only_for_the_host_that_restores_them(running: Runnin
         await fetch("w-1", record.data_sha256)
 
 
-async def test_the_only_control_plane_comes_back_with_an_empty_disk(
+async def test_only_control_plane_host_is_restored_onto_an_empty_disk(
     running: Running, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(restore_phases, "SILENT_S", 0.0)
+    monkeypatch.setattr(restore_phases, "UNREACHABLE_S", 0.0)
     await running.bootstrap((HostEntry("cp-1", "control-plane"),))
     assert (await running.end((await running.start("etcd-snapshot", SnapshotArguments("good"))).id)).error == ""
     host, coordinator = running.world.hosts[0], running.world.coordinator

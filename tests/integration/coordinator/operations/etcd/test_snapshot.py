@@ -1,4 +1,4 @@
-"""Copies of etcd's data: of a real member by a real etcdutl, and what operators and hosts see of them."""
+"""etcd snapshots: saved from a real member, verified with a real etcdutl, and replicated to hosts."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from tests.support.servers.processes import eventually
 
 @pytest.fixture
 async def real(tmp_path: Path) -> AsyncIterator[Coordinator]:
-    """A coordinator of a cluster whose only etcd member is a real one on loopback."""
+    """Provide a coordinator whose only etcd member is a real one on loopback."""
     coordinator, members = Coordinator(tmp_path / "state"), Members(tmp_path)
     settings = EtcdSnapshots(retention=2)
     record = ClusterRecord(Cluster("v1.36.2", etcd_snapshots=settings), first="cp1", bootstrapped=True)
@@ -44,11 +44,11 @@ async def real(tmp_path: Path) -> AsyncIterator[Coordinator]:
 
 
 def files(coordinator: Coordinator) -> list[str]:
-    """All there is: nothing unencrypted is left."""
+    """Return every file in the snapshot directory, which reveals any unencrypted leftovers."""
     return sorted(path.name for path in snapshots.directory(coordinator).rglob("*") if path.is_file())
 
 
-async def test_a_copy_of_a_real_member_is_restored_before_it_counts(real: Coordinator) -> None:
+async def test_snapshot_of_a_real_member_is_verified_and_encrypted(real: Coordinator) -> None:
     record = await snapshots.create(real)
     assert record.keys >= 5  # etcdutl before 3.6 also counts its own metadata
     assert (record.revision, record.verified > 0) == (6, True)
@@ -74,7 +74,9 @@ async def test_a_damaged_snapshot_is_marked_bad_and_kept_until_it_expires(real: 
     assert files(real) == [fourth.artifact.name, fifth.artifact.name]
 
 
-async def test_every_control_plane_host_is_given_the_copies(running: Running, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_snapshots_are_replicated_to_every_control_plane_host(
+    running: Running, monkeypatch: pytest.MonkeyPatch
+) -> None:
     await running.bootstrap()
     assert not scheduler.snapshot_due(running.world.coordinator)
     monkeypatch.setattr(scheduler, "FIRST_AFTER_S", 0.0)
@@ -86,7 +88,7 @@ async def test_every_control_plane_host_is_given_the_copies(running: Running, mo
     assert not scheduler.snapshot_due(coordinator)
     (record,) = coordinator.records.snapshots()
     coordinator.records.put_snapshot(msgspec.structs.replace(record, encryption=7))
-    assert scheduler.snapshot_due(coordinator), "nobody has the key for the Secrets in it any more"
+    assert scheduler.snapshot_due(coordinator), "the encryption key of its Secrets no longer exists"
     coordinator.records.put_snapshot(record)
     given = {host.name: host.specs[-1].snapshots for host in running.world.hosts}
     assert given == {**dict.fromkeys(CONTROL_PLANES, (record.artifact,)), "w-1": ()}

@@ -1,4 +1,4 @@
-"""Bootstrap, join and reset with real streams, fake etcd and API server, and a coordinator that dies in between."""
+"""Bootstrap and join, with real streams and fake etcd and API servers."""
 
 from __future__ import annotations
 
@@ -13,16 +13,17 @@ from kubefort.model.operation import OperationState
 from kubefort.model.status import Check
 from kubefort.pki import identity
 from kubefort.v1 import fleet_pb2
+from kubefort_coordinator.phases.control_plane import StartFirstControlPlane
 
 from tests.support.coordinator.running import ENTRIES, Running, arguments, events
 
 
-async def test_bootstrap_makes_a_cluster_of_all_hosts(running: Running) -> None:
+async def test_bootstrap_creates_a_cluster_of_all_hosts(running: Running) -> None:
     state = await running.bootstrap()
     assert (state.status, state.error) == ("succeeded", "")
     members = running.fakes.etcd.members_.values()
     assert [member.is_learner for member in members] == [False, False, False]
-    assert running.fakes.etcd.log == [], "nobody was added: etcd began with all of them"
+    assert running.fakes.etcd.log == [], "etcd starts with all members, so none is added"
     assert set(running.fakes.kubernetes.nodes) == {"cp-1", "cp-2", "cp-3", "w-1"}
     subnets = {node["spec"]["podCIDR"] for node in running.fakes.kubernetes.nodes.values()}
     assert len(subnets) == 4
@@ -36,15 +37,15 @@ async def test_bootstrap_makes_a_cluster_of_all_hosts(running: Running) -> None:
     assert running.world.coordinator.publisher.spec("w-1").node.labels == {"a": "b"}
 
 
-async def test_the_same_bootstrap_again_changes_nothing(running: Running) -> None:
+async def test_second_bootstrap_is_refused(running: Running) -> None:
     await running.bootstrap((HostEntry("cp-1", "control-plane"),))
     generation = running.world.coordinator.publisher.spec("cp-1").generation
-    with pytest.raises(grpc.aio.AioRpcError, match="there is a cluster already on cp-1"):
+    with pytest.raises(grpc.aio.AioRpcError, match="exists on cp-1"):
         await running.start("bootstrap", arguments(ENTRIES))
     assert running.world.coordinator.publisher.spec("cp-1").generation == generation
 
 
-async def test_hosts_are_named_that_a_bootstrap_waits_for(running: Running) -> None:
+async def test_bootstrap_names_the_hosts_it_waits_for(running: Running) -> None:
     state = await running.start("bootstrap", arguments())
     await running.join("cp-1", "control-plane")
     world = running.world
@@ -53,7 +54,7 @@ async def test_hosts_are_named_that_a_bootstrap_waits_for(running: Running) -> N
         await running.start("bootstrap", arguments((HostEntry("cp-1", "control-plane"),)))
 
 
-async def test_all_failed_checks_are_one_report_and_can_be_mended(running: Running) -> None:
+async def test_failed_checks_are_reported_together_and_can_be_retried(running: Running) -> None:
     hosts = ENTRIES[:2]
     state = await running.start("bootstrap", arguments(hosts))
     bad = (Check("Swap", "error", "swap is on", "swapoff -a"), Check("NumCPU", "warning", "few"))
@@ -75,7 +76,7 @@ async def test_all_failed_checks_are_one_report_and_can_be_mended(running: Runni
     assert (await running.end(state.id)).status == "succeeded"
 
 
-async def test_warnings_of_the_checks_are_told_and_kept_as_events(running: Running) -> None:
+async def test_preflight_warnings_are_shown_and_recorded_as_events(running: Running) -> None:
     hosts = ENTRIES[:1]
     state = await running.start("bootstrap", arguments(hosts))
     await running.join("cp-1", "control-plane", preflight=(Check("NumCPU", "warning", "one CPU", "add one"),))
@@ -84,12 +85,12 @@ async def test_warnings_of_the_checks_are_told_and_kept_as_events(running: Runni
     assert [each.warnings for each in ended.phases if each.warnings] == [
         "1 warning:\n  cp-1: [NumCPU] one CPU\n    add one"
     ]
-    said = [(each.host, each.reason, each.message) for each in await events(running)]
-    assert ("cp-1", "PreflightWarning", "[NumCPU] one CPU; add one") in said
+    recorded = [(each.host, each.reason, each.message) for each in await events(running)]
+    assert ("cp-1", "PreflightWarning", "[NumCPU] one CPU; add one") in recorded
 
 
 async def test_hosts_are_compared_before_anything_is_changed(running: Running) -> None:
-    """A clock that went wrong after the enrolment, and two clones of one virtual machine."""
+    """One clock drifts after enrolment, and the two hosts are clones of one virtual machine."""
     state = await running.start("bootstrap", arguments(ENTRIES[:2]))
     await running.join("cp-1", "control-plane", product_uuid="ABC")
     late, _ = await running.join("cp-2", "control-plane", product_uuid="abc", clock=-40.0)
@@ -102,7 +103,7 @@ async def test_hosts_are_compared_before_anything_is_changed(running: Running) -
     assert (await running.end(again.id)).status == "succeeded"
 
 
-async def test_a_failed_join_is_taken_up_by_its_host_with_checks_ignored(running: Running) -> None:
+async def test_host_resumes_a_failed_join_with_ignored_checks(running: Running) -> None:
     await running.bootstrap((HostEntry("cp-1", "control-plane"),))
     host, id = await running.join("w-1", "worker", preflight=(Check("Swap", "error", "swap is on"),))
     assert (await running.end(id)).status == "failed"
@@ -114,7 +115,7 @@ async def test_a_failed_join_is_taken_up_by_its_host_with_checks_ignored(running
     assert running.world.coordinator.publisher.spec("w-1").ignored_checks == ("swap",)
 
 
-async def test_a_virtual_ip_brings_endpoint_and_key(running: Running) -> None:
+async def test_virtual_ip_sets_the_endpoint_and_creates_a_key(running: Running) -> None:
     hosts = (HostEntry("cp-1", "control-plane"),)
     state = await running.start("bootstrap", arguments(hosts, vip=VirtualIP("192.0.2.100")))
     host, _ = await running.join("cp-1", "control-plane")
@@ -126,7 +127,7 @@ async def test_a_virtual_ip_brings_endpoint_and_key(running: Running) -> None:
     assert len(answer.content) == 32
 
 
-async def test_an_agent_of_the_minor_version_before_joins(running: Running, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_agent_of_the_previous_minor_version_joins(running: Running, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kubefort_coordinator.api.fleet.PROTOCOL", 2)
     await running.bootstrap((HostEntry("cp-1", "control-plane"),))
     _, id = await running.join("w-1", "worker", version="0.0.9")
@@ -134,9 +135,7 @@ async def test_an_agent_of_the_minor_version_before_joins(running: Running, monk
 
 
 @pytest.mark.parametrize(("protocol", "hint"), [(2, "upgrade the coordinator"), (0, "upgrade the agent on w-1")])
-async def test_an_agent_of_another_protocol_is_refused_and_operators_hear_of_it_once(
-    running: Running, protocol: int, hint: str
-) -> None:
+async def test_protocol_mismatch_is_refused_and_recorded_once(running: Running, protocol: int, hint: str) -> None:
     await running.bootstrap((HostEntry("cp-1", "control-plane"),))
     host, id = await running.join("w-1", "worker", version="9.9.9", protocol=protocol)
     for _ in range(2):
@@ -144,8 +143,8 @@ async def test_an_agent_of_another_protocol_is_refused_and_operators_hear_of_it_
             with pytest.raises(grpc.aio.AioRpcError, match=f"9.9.9 on w-1 .* protocol {protocol}") as caught:
                 await host._talk(stub)
         assert identity.as_error(caught.value).hint == hint
-    said = [each.message for each in await events(running) if each.reason == "ProtocolMismatch"]
-    assert len(said) == 1
+    recorded = [each.message for each in await events(running) if each.reason == "ProtocolMismatch"]
+    assert len(recorded) == 1
     host.protocol = 1
     assert (await running.end(id)).status == "succeeded"
 
@@ -153,7 +152,7 @@ async def test_an_agent_of_another_protocol_is_refused_and_operators_hear_of_it_
 async def test_the_manifests_of_a_pod_network_are_applied_in_order(running: Running) -> None:
     hosts = (HostEntry("cp-1", "control-plane"),)
     wanted = arguments(hosts, pod_network="manifest", pod_network_manifests=("a.yaml", "b.yaml"))
-    with pytest.raises(grpc.aio.AioRpcError, match="did not come along"):
+    with pytest.raises(grpc.aio.AioRpcError, match="pod network manifests"):
         await running.start("bootstrap", wanted)
     texts = [f"apiVersion: v1\nkind: Namespace\nmetadata: {{name: {name}}}\n" for name in ("net-a", "net-b")]
     state = await running.start("bootstrap", msgspec.structs.replace(wanted, manifests=tuple(texts)))
@@ -163,7 +162,7 @@ async def test_the_manifests_of_a_pod_network_are_applied_in_order(running: Runn
     assert [name for name in names if name.startswith("net-")] == ["net-a", "net-b"]
 
 
-async def test_two_inits_at_once_are_one_bootstrap_or_one_refusal(running: Running) -> None:
+async def test_concurrent_inits_merge_if_equal_and_conflict_otherwise(running: Running) -> None:
     one, other = (
         arguments((HostEntry("cp-1", "control-plane"),)),
         arguments((HostEntry("cp-1", "control-plane"),), name="b"),
@@ -177,7 +176,7 @@ async def test_two_inits_at_once_are_one_bootstrap_or_one_refusal(running: Runni
     assert (await running.end("bootstrap-1")).status == "succeeded"
 
 
-async def test_a_join_says_for_which_operation_it_waits(running: Running) -> None:
+async def test_join_names_the_operation_it_waits_for(running: Running) -> None:
     state = await running.start("bootstrap", arguments((HostEntry("cp-1", "control-plane"),)))
     _, id = await running.join("w-1", "worker")
     (waits, *_) = running.world.server.runner.state(id).phases
@@ -198,7 +197,7 @@ async def test_hosts_join_a_running_cluster_one_after_another(running: Running) 
     assert document.decode(states[-1].operation, OperationState, "own").title == "Join w-1"
 
 
-async def test_a_sick_member_keeps_others_out_and_says_so(running: Running) -> None:
+async def test_unhealthy_etcd_member_blocks_a_join(running: Running) -> None:
     await running.bootstrap((HostEntry("cp-1", "control-plane"),))
     running.fakes.etcd.sick.add("https://192.0.2.1:2379")
     _, id = await running.join("cp-2", "control-plane")
@@ -209,14 +208,14 @@ async def test_a_sick_member_keeps_others_out_and_says_so(running: Running) -> N
     assert (await running.end(id)).status == "succeeded"
 
 
-async def test_a_dry_run_lists_the_phases_and_begins_nothing(running: Running) -> None:
+async def test_dry_run_lists_the_phases_and_starts_nothing(running: Running) -> None:
     state = await running.start("bootstrap", arguments(), dry_run=True)
-    assert "Start the control plane on cp-1 and etcd on cp-2, cp-3" in [phase.title for phase in state.phases]
+    assert (StartFirstControlPlane.name, "cp-1") in [(phase.name, phase.host) for phase in state.phases]
     assert running.world.coordinator.records.operations() == []
     assert running.world.coordinator.records.cluster() is None
 
 
-async def test_artifacts_come_from_the_offset_asked_for(running: Running) -> None:
+async def test_artifact_download_resumes_from_an_offset(running: Running) -> None:
     await running.start("bootstrap", arguments())
     host, _ = await running.join("cp-1", "control-plane")
     artifact = running.world.coordinator.publisher.artifacts()[0]

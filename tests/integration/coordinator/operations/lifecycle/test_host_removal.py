@@ -1,4 +1,4 @@
-"""Hosts that leave, are gone, or come back without their data."""
+"""Hosts that are reset, go offline, or return without their data."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from kubefort_coordinator.api.fleet import Fleet
 from tests.support.coordinator.running import ENTRIES, Running, arguments, events
 
 
-async def test_reset_takes_a_host_out_and_revokes_it(running: Running) -> None:
+async def test_reset_removes_a_host_and_revokes_its_certificate(running: Running) -> None:
     await running.bootstrap()
     world = running.world
     running.fakes.etcd.sick.add("https://192.0.2.2:2379")
@@ -51,7 +51,7 @@ async def test_reset_takes_a_host_out_and_revokes_it(running: Running) -> None:
     assert (await running.end(join.state.id)).status == "succeeded"
 
 
-async def test_with_the_last_host_the_cluster_goes_and_another_can_be_made(running: Running) -> None:
+async def test_resetting_the_last_host_allows_a_new_cluster(running: Running) -> None:
     hosts = (HostEntry("cp-1", "control-plane"),)
     await running.bootstrap(hosts)
     coordinator = running.world.coordinator
@@ -66,7 +66,7 @@ async def test_with_the_last_host_the_cluster_goes_and_another_can_be_made(runni
     assert coordinator.pki.cluster_ca("kubernetes").certificate != old
 
 
-async def test_a_cluster_that_cannot_work_is_refused(running: Running) -> None:
+async def test_invalid_cluster_settings_are_refused(running: Running) -> None:
     for wrong, words in (
         ({"service_subnets": ("10.244.0.0/20",)}, "overlap"),
         ({"kubernetes_version": "v1.35.6"}, "no bundle for v1.35.6"),
@@ -76,13 +76,13 @@ async def test_a_cluster_that_cannot_work_is_refused(running: Running) -> None:
     assert running.world.coordinator.records.operations() == []
 
 
-async def test_the_host_behind_the_endpoint_stays_until_forced(running: Running) -> None:
+async def test_resetting_the_endpoint_host_is_refused(running: Running) -> None:
     await running.bootstrap(ENTRIES[:2])
-    with pytest.raises(grpc.aio.AioRpcError, match="is the endpoint by which"):
+    with pytest.raises(grpc.aio.AioRpcError, match=r"192\.0\.2\.1.*endpoint"):
         await running.start("reset", ResetArguments("cp-1"))
 
 
-async def test_a_control_plane_that_lost_its_data_joins_anew_in_place_of_its_old_member(running: Running) -> None:
+async def test_host_that_lost_its_data_replaces_its_old_etcd_member(running: Running) -> None:
     await running.bootstrap()
     world, etcd = running.world, running.fakes.etcd
     host, generation = world.hosts[2], world.coordinator.publisher.spec("cp-3").generation
@@ -98,7 +98,7 @@ async def test_a_control_plane_that_lost_its_data_joins_anew_in_place_of_its_old
     assert {each.host for each in await events(running) if each.reason == "HostLost"} == {"cp-3"}
 
 
-async def test_a_stale_member_stays_where_its_going_would_cost_the_quorum(running: Running) -> None:
+async def test_stale_member_is_kept_if_etcd_has_no_quorum(running: Running) -> None:
     await running.bootstrap()
     for address in ("192.0.2.2", "192.0.2.3"):
         running.fakes.etcd.sick.add(f"https://{address}:2379")
@@ -111,7 +111,7 @@ async def test_a_stale_member_stays_where_its_going_would_cost_the_quorum(runnin
     assert running.fakes.etcd.log == []
 
 
-async def test_a_host_that_only_lost_its_identity_stays_what_it_is(running: Running) -> None:
+async def test_host_that_lost_only_its_client_certificate_does_not_rejoin(running: Running) -> None:
     await running.bootstrap()
     running.fakes.etcd.log.clear()
     answer = await running.world.hosts[2].enrol(await running.world.token("control-plane"))
@@ -119,13 +119,13 @@ async def test_a_host_that_only_lost_its_identity_stays_what_it_is(running: Runn
     assert running.world.coordinator.publisher.spec("cp-3").stage == "node"
 
 
-async def test_a_host_that_was_reset_while_it_was_away_takes_its_new_spec(running: Running) -> None:
+async def test_host_that_was_reset_while_offline_gets_a_newer_generation(running: Running) -> None:
     await running.bootstrap(ENTRIES[:1])
     host = running.world.host("w-1")
     await host.enrol(await running.world.token("worker"))
     async with host.stub() as stub:
         call = stub.Connect()
-        hello = fleet_pb2.Hello(protocol=1, time=time.time(), generation=57)  # of its earlier life
+        hello = fleet_pb2.Hello(protocol=1, time=time.time(), generation=57)  # from before the reset
         await call.write(fleet_pb2.ConnectRequest(hello=hello))
         answer = await call.read()
         call.cancel()
@@ -133,7 +133,7 @@ async def test_a_host_that_was_reset_while_it_was_away_takes_its_new_spec(runnin
     assert (spec.stage, spec.generation) == ("enrolled", 58)
 
 
-async def test_a_cluster_whose_only_etcd_data_are_gone_is_not_joined(running: Running) -> None:
+async def test_join_is_refused_if_the_only_etcd_data_is_lost(running: Running) -> None:
     await running.bootstrap((HostEntry("cp-1", "control-plane"),))
     token = await running.world.token("control-plane")
     with pytest.raises(grpc.aio.AioRpcError, match="kfctl reset cp-1 --force"):
@@ -143,7 +143,7 @@ async def test_a_cluster_whose_only_etcd_data_are_gone_is_not_joined(running: Ru
     assert record.uses_left == 1
 
 
-async def test_a_member_that_cannot_be_spared_is_not_even_begun_with(running: Running) -> None:
+async def test_reset_that_removes_fault_tolerance_is_refused_up_front(running: Running) -> None:
     await running.bootstrap()
     host, coordinator = running.world.hosts[2], running.world.coordinator
     status = coordinator.sessions.session("cp-3").status
@@ -155,9 +155,7 @@ async def test_a_member_that_cannot_be_spared_is_not_even_begun_with(running: Ru
     assert host.specs[-1].stage == "node"
 
 
-async def test_a_host_that_is_gone_is_waited_for_until_forced(
-    running: Running, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_reset_waits_for_an_offline_host_unless_forced(running: Running, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kubefort_coordinator.operations.lifecycle.reset_phases.OFFLINE_AFTER_S", 0.0)
     await running.bootstrap()
     task = running.world.hosts[3].task
@@ -172,7 +170,7 @@ async def test_a_host_that_is_gone_is_waited_for_until_forced(
     assert running.fakes.kubernetes.deleted == ["w-1"]
 
 
-async def test_a_stream_that_is_cancelled_while_it_ends_leaves_nobody_connected(running: Running) -> None:
+async def test_stream_cancelled_during_cleanup_releases_its_connection(running: Running) -> None:
     await running.bootstrap(ENTRIES[:1])
     world, (host,) = running.world, running.world.hosts
     assert host.identity is not None

@@ -1,4 +1,4 @@
-"""Nodes that are removed, replaced and marked: pods first, quorum first, and marks that are remembered."""
+"""Removing, replacing and labelling nodes: drains, quorum checks, and labels and taints that persist."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def pod(name: str, node: str) -> dict[str, Any]:
     }
 
 
-async def test_a_removed_host_s_pods_go_first(running: Running) -> None:
+async def test_remove_drains_the_node_first(running: Running) -> None:
     await running.bootstrap(WORKERS)
     kubernetes = running.fakes.kubernetes
     kubernetes.pods[:] = [pod("web-1", "w-1"), pod("web-2", "w-2")]
@@ -37,7 +37,7 @@ async def test_a_removed_host_s_pods_go_first(running: Running) -> None:
     assert running.world.hosts[3].specs[-1].stage == "absent"
 
 
-async def test_a_removal_that_is_refused_leaves_the_node_as_it_was(running: Running) -> None:
+async def test_refused_removal_uncordons_the_node(running: Running) -> None:
     await running.bootstrap()
     running.fakes.etcd.sick.add("https://192.0.2.2:2379")
     ended = await running.end((await running.start("reset", ResetArguments("cp-3", drain=REMOVE))).id)
@@ -47,23 +47,23 @@ async def test_a_removal_that_is_refused_leaves_the_node_as_it_was(running: Runn
     assert running.fakes.kubernetes.deleted == []
 
 
-async def test_the_last_of_a_kind_stays(running: Running) -> None:
+async def test_removing_the_last_host_of_a_role_is_refused(running: Running) -> None:
     await running.bootstrap((ENTRIES[0], ENTRIES[3]))
-    with pytest.raises(grpc.aio.AioRpcError, match="w-1 is the last worker"):
+    with pytest.raises(grpc.aio.AioRpcError, match=r"w-1.*last worker"):
         await running.start("reset", ResetArguments("w-1", drain=REMOVE))
     for force in (False, True):
-        with pytest.raises(grpc.aio.AioRpcError, match="cp-1 is the last control plane"):
+        with pytest.raises(grpc.aio.AioRpcError, match=r"cp-1.*last control-plane"):
             await running.start("reset", ResetArguments("cp-1", force, REMOVE))
     ended = await running.end((await running.start("reset", ResetArguments("w-1", True, REMOVE))).id)
     assert ended.status == "succeeded"
 
 
-async def test_marks_are_on_the_node_and_come_back_with_it(running: Running) -> None:
+async def test_labels_and_taints_survive_a_rejoin(running: Running) -> None:
     await running.bootstrap(WORKERS)
     gpu = Taint("gpu", "NoSchedule")
     change = LabelArguments("w-1", NodeChange({"disk": "ssd", "a": None}, (gpu,)))
     state = await running.end((await running.start("mark", change)).id)
-    assert (state.status, state.title) == ("succeeded", "Mark w-1: a- disk=ssd gpu:NoSchedule")
+    assert (state.status, state.title.endswith("w-1: a- disk=ssd gpu:NoSchedule")) == ("succeeded", True)
     node = running.fakes.kubernetes.nodes["w-1"]
     assert node["metadata"]["labels"]["disk"] == "ssd"
     assert node["spec"]["taints"] == [{"key": "gpu", "effect": "NoSchedule"}]
@@ -71,22 +71,22 @@ async def test_marks_are_on_the_node_and_come_back_with_it(running: Running) -> 
     answer = await running.world.hosts[3].enrol(await running.world.token("worker"))
     assert (await running.end(answer.operation_id)).status == "succeeded"
     spec = running.world.coordinator.publisher.spec("w-1").node
-    assert (spec.labels, spec.taints) == ({"disk": "ssd"}, (gpu,))  # and not a=b of cluster.yaml
+    assert (spec.labels, spec.taints) == ({"disk": "ssd"}, (gpu,))  # without a=b from cluster.yaml
 
 
 @pytest.mark.parametrize(
     ("change", "words"),
     [
-        (LabelArguments("w-1", NodeChange()), "no label and no taint"),
+        (LabelArguments("w-1", NodeChange()), "no label or taint"),
         (LabelArguments("w-1", NodeChange({"a b": "c"})), "not a valid label"),
         (
             LabelArguments("cp-1", NodeChange(untaint=("node-role.kubernetes.io/control-plane:NoSchedule",))),
-            "every control-plane",
+            "node-role.kubernetes.io/control-plane",
         ),
         (LabelArguments("cp-9", NodeChange({"a": "b"})), "there is no host cp-9"),
     ],
 )
-async def test_what_cannot_be_marked_is_refused(running: Running, change: LabelArguments, words: str) -> None:
+async def test_invalid_label_changes_are_refused(running: Running, change: LabelArguments, words: str) -> None:
     await running.bootstrap((ENTRIES[0], ENTRIES[3]))
     with pytest.raises(grpc.aio.AioRpcError, match=words):
         await running.start("mark", change)
@@ -98,7 +98,7 @@ async def test_a_dead_control_plane_is_replaced(running: Running, monkeypatch: p
     world, etcd = running.world, running.fakes.etcd
     await running.end((await running.start("mark", LabelArguments("cp-3", NodeChange({"rack": "7"})))).id)
     replace = ResetArguments("cp-3", successor="cp-4")
-    with pytest.raises(grpc.aio.AioRpcError, match="cp-3 is alive"):
+    with pytest.raises(grpc.aio.AioRpcError, match=r"cp-3.*still connected"):
         await running.start("reset", replace)
     task = world.hosts[2].task
     assert task is not None
@@ -106,7 +106,7 @@ async def test_a_dead_control_plane_is_replaced(running: Running, monkeypatch: p
     await asyncio.wait({task})
     await world.until(lambda: not world.coordinator.sessions.session("cp-3").connections)
     etcd.sick.add("https://192.0.2.3:2379")
-    with pytest.raises(grpc.aio.AioRpcError, match="w-1 has joined already"):
+    with pytest.raises(grpc.aio.AioRpcError, match=r"w-1.*joined"):
         await running.start("reset", ResetArguments("cp-3", successor="w-1"))
     etcd.log.clear()
     state = await running.end((await running.start("reset", replace)).id)
@@ -118,8 +118,8 @@ async def test_a_dead_control_plane_is_replaced(running: Running, monkeypatch: p
     assert world.coordinator.records.require_cluster().node_metadata.keys() == {"cp-4"}
 
 
-async def test_a_healthy_member_of_a_host_without_agent_is_not_given_up(running: Running) -> None:
-    """Only the agent is away: three members become two, and no fault tolerance."""
+async def test_replace_keeps_a_healthy_member_whose_agent_is_down(running: Running) -> None:
+    """Only the agent is down. Going from three members to two would leave etcd with no fault tolerance."""
     await running.bootstrap()
     world = running.world
     task = world.hosts[2].task

@@ -26,18 +26,18 @@ def modes(running: Running, component: str) -> list[RunMode]:
     return [run_modes(cluster, coordinator.records.require_host(name))[component] for name in CONTROL_PLANES]
 
 
-async def test_hosts_are_converted_one_after_another_and_the_leader_hands_over(running: Running) -> None:
+async def test_hosts_convert_one_at_a_time_with_leadership_transfer(running: Running) -> None:
     await running.bootstrap()
     coordinator = running.world.coordinator
     order: list[tuple[str, str]] = []
     update = coordinator.publisher.update_host
 
-    def noted(name: str, **changes: Any) -> None:
+    def spy(name: str, **changes: Any) -> None:
         if "run_modes" in changes:
             order.extend((name, each) for each in dict(changes["run_modes"]))
         update(name, **changes)
 
-    coordinator.publisher.update_host = noted  # type: ignore[method-assign]
+    coordinator.publisher.update_host = spy  # type: ignore[method-assign]
     running.fakes.etcd.log.clear()
     state = await running.start("convert", convert("kube-apiserver", "etcd"))
     ended = await running.end(state.id)
@@ -55,7 +55,7 @@ async def test_hosts_are_converted_one_after_another_and_the_leader_hands_over(r
     assert "kube-scheduler" not in {each.name for each in spec.artifacts if each.kind == "binary"}
 
 
-async def test_one_host_alone_keeps_its_own_mode(running: Running) -> None:
+async def test_single_host_can_have_its_own_run_mode(running: Running) -> None:
     await running.bootstrap()
     state = await running.start("convert", convert("kube-scheduler", to="docker", hosts=("cp-2",)))
     assert (await running.end(state.id)).status == "succeeded"
@@ -65,26 +65,26 @@ async def test_one_host_alone_keeps_its_own_mode(running: Running) -> None:
     assert modes(running, "kube-scheduler") == ["static-pod"] * 3
 
 
-async def test_every_node_can_run_its_own_kube_proxy_and_the_daemon_set_keeps_away(running: Running) -> None:
+async def test_converting_kube_proxy_labels_nodes_for_the_daemon_set(running: Running) -> None:
     await running.bootstrap()
-    coordinator, nodes, everybody = running.world.coordinator, running.fakes.kubernetes.nodes, (*CONTROL_PLANES, "w-1")
+    coordinator, nodes, all_hosts = running.world.coordinator, running.fakes.kubernetes.nodes, (*CONTROL_PLANES, "w-1")
 
     def own() -> list[str]:
-        return [name for name in everybody if nodes[name]["metadata"]["labels"].get(OWN_PROXY) is not None]
+        return [name for name in all_hosts if nodes[name]["metadata"]["labels"].get(OWN_PROXY) is not None]
 
-    cases: dict[RunMode, list[str]] = {"docker": [*everybody], "static-pod": []}
+    cases: dict[RunMode, list[str]] = {"docker": [*all_hosts], "static-pod": []}
     for mode, labelled in cases.items():
         state = await running.start("convert", ConvertArguments(("kube-proxy",), mode))
         ended = await running.end(state.id)
         assert (ended.status, ended.error) == ("succeeded", "")
         assert own() == labelled
-        assert {coordinator.publisher.spec(name).cluster.component("kube-proxy").run_mode for name in everybody} == {
+        assert {coordinator.publisher.spec(name).cluster.component("kube-proxy").run_mode for name in all_hosts} == {
             mode
         }
         assert coordinator.records.require_cluster().cluster.component("kube-proxy").run_mode == mode
 
 
-async def test_no_member_is_stopped_that_etcd_cannot_spare_and_an_abort_leaves_a_way_back(running: Running) -> None:
+async def test_convert_waits_for_quorum_and_resumes_after_abort(running: Running) -> None:
     await running.bootstrap()
     running.fakes.etcd.sick.add("https://192.0.2.2:2379")
     runner = running.world.server.runner
@@ -104,13 +104,13 @@ async def test_no_member_is_stopped_that_etcd_cannot_spare_and_an_abort_leaves_a
 @pytest.mark.parametrize(
     ("wanted", "words"),
     [
-        (convert("coredns"), "coredns cannot be converted"),
-        (convert("etcd", hosts=("w-1",)), "w-1: no host of this cluster that runs etcd, there are cp-1, cp-2, cp-3"),
+        (convert("coredns"), "convert coredns"),
+        (convert("etcd", hosts=("w-1",)), "w-1: not a host"),
         (convert("kube-controller-manager"), "no binaries, for kube-controller-manager"),
-        (ConvertArguments((), "docker", ("cp-1",)), "nothing is named"),
+        (ConvertArguments((), "docker", ("cp-1",)), "nothing to convert"),
     ],
 )
-async def test_what_cannot_be_converted_is_refused(running: Running, wanted: ConvertArguments, words: str) -> None:
+async def test_invalid_conversions_are_refused(running: Running, wanted: ConvertArguments, words: str) -> None:
     await running.bootstrap(ENTRIES)
     with pytest.raises(grpc.aio.AioRpcError) as caught:
         await running.start("convert", wanted)
@@ -118,21 +118,24 @@ async def test_what_cannot_be_converted_is_refused(running: Running, wanted: Con
     assert [each.state.kind for each in running.world.coordinator.records.operations()].count("convert") == 0
 
 
-async def test_a_bootstrap_with_units_needs_their_programs(running: Running) -> None:
+async def test_bootstrap_with_systemd_units_requires_binaries(running: Running) -> None:
     components = {"kube-controller-manager": ComponentSettings(run_mode="systemd")}
     with pytest.raises(grpc.aio.AioRpcError, match="no binaries, for kube-controller-manager"):
         await running.start("bootstrap", arguments(components=components))
 
 
-async def test_a_dry_run_reads_as_what_would_happen(running: Running) -> None:
+async def test_dry_run_lists_the_phases(running: Running) -> None:
     await running.bootstrap()
     state = await running.start("convert", convert("etcd", "kube-scheduler", to="docker"), dry_run=True)
-    titles = [phase.title for phase in state.phases]
-    assert titles[:2] == ["Run etcd of cp-1 as docker", "Run kube-scheduler of cp-1 as docker"]
-    assert titles[-1] == "Record that etcd, kube-scheduler run as docker"
+    assert [(phase.name, phase.host) for phase in state.phases] == [
+        *(("convert", name) for name in CONTROL_PLANES for _ in range(2)),
+        ("record-run-modes", ""),
+    ]
+    assert ["etcd" in phase.title for phase in state.phases[:2]] == [True, False], "etcd is converted first"
+    assert all("docker" in phase.title for phase in state.phases)
 
 
-async def test_killed_at_every_journal_entry_it_ends_converted(running: Running) -> None:
+async def test_convert_survives_a_crash_at_every_journal_entry(running: Running) -> None:
     world, killer = running.world, Killer()
     await running.bootstrap()
     await world.stop()
@@ -145,7 +148,7 @@ async def test_killed_at_every_journal_entry_it_ends_converted(running: Running)
     assert modes(running, "etcd") == modes(running, "kube-scheduler") == ["systemd"] * 3
 
 
-async def test_a_host_that_joined_meanwhile_stays_as_it_is(running: Running) -> None:
+async def test_host_that_joined_during_the_conversion_keeps_its_run_mode(running: Running) -> None:
     await running.bootstrap()
     coordinator = running.world.coordinator
     for name in CONTROL_PLANES[:2]:

@@ -1,4 +1,4 @@
-"""The load balancer changes its kind, with real streams and fake etcd and API servers."""
+"""Changing the kind of load balancer, with real streams and fake etcd and API servers."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from kubefort.model.operation import LoadBalancerArguments
 from tests.support.coordinator.running import CONTROL_PLANES, Running
 
 
-async def test_clients_go_a_way_only_while_it_is_there(running: Running) -> None:
+async def test_endpoint_points_at_a_balancer_only_while_it_runs(running: Running) -> None:
     await running.bootstrap()
     coordinator = running.world.coordinator
     hosts = {host.name: host for host in running.world.hosts if host.name in CONTROL_PLANES}

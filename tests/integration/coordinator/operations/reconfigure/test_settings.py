@@ -1,4 +1,4 @@
-"""Settings change on a living cluster, with real streams and fake etcd and API servers."""
+"""Changing settings on a running cluster, with real streams and fake etcd and API servers."""
 
 from __future__ import annotations
 
@@ -18,23 +18,23 @@ VERBOSE = ComponentSettings(extra_args={"v": "4"})
 
 
 def flags(running: Running, component: str, hosts: tuple[str, ...] = CONTROL_PLANES) -> list[str]:
-    """What hosts shall give a component as -v."""
+    """Return the value of the component's -v flag in each host's spec."""
     specs = [running.world.coordinator.publisher.spec(name) for name in hosts]
     return [spec.cluster.component(component).extra_args.get("v", "") for spec in specs]
 
 
-async def test_each_host_gets_its_new_settings_in_its_turn_and_then_they_are_the_cluster_s(running: Running) -> None:
+async def test_settings_roll_out_host_by_host_and_are_then_recorded(running: Running) -> None:
     await running.bootstrap()
     coordinator = running.world.coordinator
     seen: list[list[str]] = []
     update = coordinator.publisher.update_host
 
-    def noted(name: str, **changes: Any) -> None:
+    def spy(name: str, **changes: Any) -> None:
         update(name, **changes)
         if "restarts" in changes:
             seen.append(flags(running, "kube-apiserver"))
 
-    coordinator.publisher.update_host = noted  # type: ignore[method-assign]
+    coordinator.publisher.update_host = spy  # type: ignore[method-assign]
     wanted = ConfigureArguments(components={"kube-apiserver": VERBOSE})
     ended = await running.end((await running.start("configure", wanted)).id)
     assert (ended.status, ended.error) == ("succeeded", "")
@@ -46,7 +46,7 @@ async def test_each_host_gets_its_new_settings_in_its_turn_and_then_they_are_the
     assert [coordinator.publisher.spec(name).generation for name in ALL] == generations
 
 
-async def test_settings_that_stopped_half_way_are_taken_back_where_they_are(running: Running) -> None:
+async def test_interrupted_change_is_reverted_only_on_affected_hosts(running: Running) -> None:
     await running.bootstrap()
     coordinator = running.world.coordinator
     coordinator.publisher.update_host("cp-2", settings={"etcd": VERBOSE})
@@ -58,7 +58,7 @@ async def test_settings_that_stopped_half_way_are_taken_back_where_they_are(runn
     assert all(host.settings == {} for host in coordinator.records.hosts())
 
 
-async def test_a_kubelet_s_settings_reach_workers_too(running: Running) -> None:
+async def test_kubelet_settings_reach_workers(running: Running) -> None:
     await running.bootstrap()
     ended = await running.end(
         (await running.start("configure", ConfigureArguments(components={"kubelet": VERBOSE}))).id
@@ -68,7 +68,7 @@ async def test_a_kubelet_s_settings_reach_workers_too(running: Running) -> None:
     assert flags(running, "kubelet", ALL) == ["4"] * 4
 
 
-async def test_labels_and_taints_come_and_go_and_others_stay(running: Running) -> None:
+async def test_label_and_taint_changes_keep_unmanaged_ones(running: Running) -> None:
     await running.bootstrap()
     node = running.fakes.kubernetes.nodes["w-1"]
     node["metadata"]["labels"] = {"a": "b", "theirs": "1"}
@@ -76,7 +76,7 @@ async def test_labels_and_taints_come_and_go_and_others_stay(running: Running) -
     settings = NodeChange({"a": None, "c": "d"}, (Taint("dedicated", "NoSchedule", "db"),))
     wanted = ConfigureArguments(nodes={"w-1": settings})
     assert (await running.end((await running.start("configure", wanted)).id)).status == "succeeded"
-    assert node["metadata"]["labels"] == {"a": None, "c": "d"}  # a merge patch: null removes, theirs is not touched
+    assert node["metadata"]["labels"] == {"a": None, "c": "d"}  # a merge patch: null removes, other keys are kept
     assert [taint["key"] for taint in node["spec"]["taints"]] == ["theirs", "dedicated"]
     assert running.world.coordinator.publisher.spec("w-1").node.labels == {"c": "d"}
     back = ConfigureArguments(nodes={"w-1": NodeChange({"a": "b", "c": None}, untaint=("dedicated:NoSchedule",))})
@@ -84,24 +84,22 @@ async def test_labels_and_taints_come_and_go_and_others_stay(running: Running) -
     assert [taint["key"] for taint in node["spec"]["taints"]] == ["theirs"]
 
 
-async def test_more_names_of_the_api_are_served_before_it_is_over(
-    running: Running, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    asked: list[tuple[str, str]] = []
+async def test_operation_waits_until_new_sans_are_served(running: Running, monkeypatch: pytest.MonkeyPatch) -> None:
+    checked: list[tuple[str, str]] = []
 
-    async def unnamed(_: object, address: str, name: str) -> str:
-        asked.append((address, name))
-        return "" if len(asked) > 3 else f"the API server at {address} to show its certificate"
+    async def check_san(_: object, address: str, name: str) -> str:
+        checked.append((address, name))
+        return "" if len(checked) > 3 else f"the API server at {address} to show its certificate"
 
-    monkeypatch.setattr(load_balancer_phases, "_unnamed", unnamed)
+    monkeypatch.setattr(load_balancer_phases, "_check_san", check_san)
     await running.bootstrap()
     wanted = ConfigureArguments(cert_sans=("*.example",))
     assert (await running.end((await running.start("configure", wanted)).id)).status == "succeeded"
     assert running.world.coordinator.records.require_cluster().cluster.cert_sans == ("*.example",)
-    assert {*asked} == {(f"192.0.2.{number}", "any.example") for number in (1, 2, 3)}
+    assert {*checked} == {(f"192.0.2.{number}", "any.example") for number in (1, 2, 3)}
 
 
-async def test_hosts_that_come_later_run_what_the_cluster_s_settings_say(running: Running) -> None:
+async def test_new_hosts_use_the_default_run_mode(running: Running) -> None:
     await running.bootstrap((*(HostEntry(name, "control-plane") for name in CONTROL_PLANES[:2]),))
     wanted = ConfigureArguments(run_modes={"etcd": "docker"})
     assert (await running.end((await running.start("configure", wanted)).id)).status == "succeeded"
@@ -111,14 +109,14 @@ async def test_hosts_that_come_later_run_what_the_cluster_s_settings_say(running
     assert [spec.cluster.component("etcd").run_mode for spec in specs] == ["static-pod", "static-pod", "docker"]
 
 
-async def test_a_bootstrap_may_name_run_modes_of_its_hosts(running: Running) -> None:
+async def test_bootstrap_accepts_per_host_run_modes(running: Running) -> None:
     hosts = (HostEntry("cp-1", "control-plane"), HostEntry("cp-2", "control-plane", run_modes={"etcd": "systemd"}))
     await running.bootstrap(hosts)
     specs = [running.world.coordinator.publisher.spec(name) for name in CONTROL_PLANES[:2]]
     assert [spec.cluster.component("etcd").run_mode for spec in specs] == ["static-pod", "systemd"]
 
 
-async def test_a_host_whose_run_mode_has_no_program_is_refused(running: Running) -> None:
+async def test_per_host_run_mode_without_a_binary_is_refused(running: Running) -> None:
     hosts = (HostEntry("cp-1", "control-plane", run_modes={"kube-controller-manager": "systemd"}),)
     with pytest.raises(grpc.aio.AioRpcError, match="no binaries, for kube-controller-manager"):
         await running.start("bootstrap", arguments(hosts))
@@ -131,17 +129,17 @@ async def test_a_host_whose_run_mode_has_no_program_is_refused(running: Running)
         (ConfigureArguments(components={"etcdd": VERBOSE}), "components.etcdd: no such component"),
         (
             ConfigureArguments(components={"kubelet": ComponentSettings(extra_args={"container-runtime": "x"})}),
-            "v1.36.2 does not know --container-runtime of kubelet",
+            r"v1\.36\.2 does not support --container-runtime",
         ),
     ],
 )
-async def test_what_makes_no_sense_is_refused(running: Running, wanted: ConfigureArguments, words: str) -> None:
+async def test_invalid_settings_are_refused(running: Running, wanted: ConfigureArguments, words: str) -> None:
     await running.bootstrap()
     with pytest.raises(grpc.aio.AioRpcError, match=words):
         await running.start("configure", wanted)
 
 
-async def test_killed_at_every_journal_entry_it_ends_with_the_new_settings(running: Running) -> None:
+async def test_configure_survives_a_crash_at_every_journal_entry(running: Running) -> None:
     world, killer = running.world, Killer()
     await running.bootstrap()
     await world.stop()

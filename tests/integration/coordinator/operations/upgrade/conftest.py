@@ -17,7 +17,7 @@ from tests.support.coordinator.world import LONG, World
 
 @pytest.fixture
 async def running(directory: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Running]:
-    """A cluster of the old version, and the new one's bundle."""
+    """Start a coordinator and add the bundles of the old and the new version."""
     monkeypatch.setattr("kubefort_coordinator.cluster.host_health.SETTLED_S", 0.0)
     monkeypatch.setattr(node_phases, "POLL_INTERVAL_S", 0.02)
     world, fakes = World(directory), Fakes()

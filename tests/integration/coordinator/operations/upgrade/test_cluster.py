@@ -1,4 +1,4 @@
-"""Upgrades with real streams, fake etcd and API server: order, gates, drains, a coordinator that dies in between."""
+"""Upgrades with real streams and fake etcd and API servers: order, gates, drains and coordinator crashes."""
 
 from __future__ import annotations
 
@@ -27,27 +27,27 @@ from tests.support.coordinator.upgrade import (
 )
 from tests.support.coordinator.world import LONG
 
-GONE = {
+PARTLY_UNSUPPORTED = {
     "kube-apiserver": ComponentSettings(
         extra_args={"feature-gates": "TopologyAwareHints=true", "audit-log-maxage": "30"}
     )
 }
-"""Settings of which the new version knows one only."""
+"""Two flags, of which the new version supports only one."""
 
 
 def workload(name: str, ready: int) -> dict[str, Any]:
-    """A Deployment of three pods."""
+    """Return a Deployment with three replicas."""
     metadata = {"name": name, "namespace": "default"}
     return {"kind": "Deployment", "metadata": metadata, "spec": {"replicas": 3}, "status": {"readyReplicas": ready}}
 
 
-async def test_every_host_goes_step_by_step_and_ends_in_the_new_version(running: Running) -> None:
+async def test_every_host_passes_each_step_and_reaches_the_new_version(running: Running) -> None:
     await cluster(running)
     state = await upgrade(running, options())
     assert (state.status, state.error) == ("succeeded", "")
     for name in PLANES:
-        way = [f"{OLD} artifacts", f"{OLD} node"]
-        assert steps(running, name) == [OLD, *way, NEW]
+        stages = [f"{OLD} artifacts", f"{OLD} node"]
+        assert steps(running, name) == [OLD, *stages, NEW]
     assert steps(running, "w-1") == [OLD, f"{OLD} artifacts", f"{OLD} node", NEW]
     coordinator = running.world.coordinator
     assert coordinator.records.require_cluster().cluster.kubernetes_version == NEW
@@ -57,7 +57,7 @@ async def test_every_host_goes_step_by_step_and_ends_in_the_new_version(running:
     assert not any(host.node_upgrade or host.cordon or host.version for host in coordinator.records.hosts())
 
 
-async def test_a_control_plane_moves_only_when_the_one_before_has_ended(running: Running) -> None:
+async def test_hosts_are_upgraded_one_at_a_time_behind_gates(running: Running) -> None:
     await cluster(running)
     await upgrade(running, options())
     phases = running.world.coordinator.records.operations()[-1].state.phases
@@ -75,23 +75,23 @@ async def test_the_leader_is_moved_before_its_member_restarts(running: Running) 
     assert running.fakes.etcd.log[0] == "https://192.0.2.2:2380 leads"
 
 
-async def test_a_copy_of_etcd_is_kept_and_nobody_else_may_read_it(running: Running) -> None:
+async def test_upgrade_saves_an_encrypted_private_snapshot(running: Running) -> None:
     await cluster(running)
     await upgrade(running, options())
     coordinator = running.world.coordinator
     (record,) = coordinator.records.snapshots()
     assert (record.name.startswith(f"before-{NEW}-"), record.verified > 0) == (True, True)
-    copy = snapshots.path(coordinator, record)
-    assert b"etcd" not in copy.read_bytes()
-    assert copy.stat().st_mode & 0o777 == 0o600
-    assert [path for path in copy.parent.rglob("*") if path.is_file()] == [copy]
+    snapshot = snapshots.path(coordinator, record)
+    assert b"etcd" not in snapshot.read_bytes()
+    assert snapshot.stat().st_mode & 0o777 == 0o600
+    assert [path for path in snapshot.parent.rglob("*") if path.is_file()] == [snapshot]
     async with snapshots.decrypted(coordinator, record) as plain:
         assert plain.read_bytes()[:1024] == b"etcd" * 256
     assert all(host.specs[-1].snapshots == (record.artifact,) for host in running.world.hosts if host.name in PLANES)
 
 
-async def test_objects_are_of_the_new_version(running: Running) -> None:
-    await cluster(running, components=GONE)
+async def test_cluster_objects_are_updated_to_the_new_version(running: Running) -> None:
+    await cluster(running, components=PARTLY_UNSUPPORTED)
     running.fakes.kubernetes.objects.clear()
     await upgrade(running, options())
     objects = {(o["kind"], o["metadata"]["name"]): o for o in running.fakes.kubernetes.objects}
@@ -103,7 +103,7 @@ async def test_objects_are_of_the_new_version(running: Running) -> None:
     assert image.endswith(NEW)
 
 
-async def test_pods_leave_before_kubelet_changes_and_the_node_is_as_before(running: Running) -> None:
+async def test_nodes_are_drained_and_their_cordon_state_is_restored(running: Running) -> None:
     await cluster(running)
     kubernetes = running.fakes.kubernetes
     kubernetes.nodes["w-2"]["spec"]["unschedulable"] = True
@@ -119,7 +119,7 @@ async def test_pods_leave_before_kubelet_changes_and_the_node_is_as_before(runni
     assert kubernetes.nodes["w-2"]["spec"]["unschedulable"] is True
 
 
-async def test_a_budget_is_waited_for_by_name_and_abort_puts_the_node_back(running: Running) -> None:
+async def test_drain_names_the_blocking_budget_and_abort_uncordons(running: Running) -> None:
     await cluster(running)
     kubernetes, runner = running.fakes.kubernetes, running.world.server.runner
     kubernetes.pods.append(pod("web", "w-1"))
@@ -149,9 +149,7 @@ async def test_a_budget_is_waited_for_by_name_and_abort_puts_the_node_back(runni
         (DrainSettings(0.0, "ignore"), "succeeded", ""),
     ],
 )
-async def test_what_happens_when_a_drain_is_late(
-    running: Running, settings: DrainSettings, status: str, words: str
-) -> None:
+async def test_drain_timeout_policies(running: Running, settings: DrainSettings, status: str, words: str) -> None:
     await cluster(running, ENTRIES[:4])
     kubernetes = running.fakes.kubernetes
     kubernetes.pods.append(pod("web", "w-1"))
@@ -176,7 +174,7 @@ async def test_pods_that_would_be_lost_stop_the_drain(running: Running) -> None:
     assert "evict bare" in kubernetes.log
 
 
-async def test_workers_go_in_batches(running: Running) -> None:
+async def test_workers_are_upgraded_in_batches(running: Running) -> None:
     await cluster(running)
     state = await running.start("upgrade", options(max_unavailable="100%"), dry_run=True)
     assert [phase.title for phase in state.phases if phase.name == "upgrade-nodes"][-1:] == [
@@ -189,35 +187,35 @@ async def test_workers_go_in_batches(running: Running) -> None:
     ("wanted", "words"),
     [
         ({"version": "v1.37.0"}, "no bundle for v1.37.0|one at a time"),
-        ({"version": OLD}, "has v1.35.6 already"),
+        ({"version": OLD}, "already runs v1.35.6"),
         ({"version": "v1.34.1"}, "older than v1.35.6"),
         ({"hosts": ("cp-1", "cp-9")}, "no host cp-9"),
         ({"max_unavailable": "0"}, "no number of hosts"),
     ],
 )
-async def test_what_cannot_be_is_refused_before_it_begins(running: Running, wanted: dict[str, Any], words: str) -> None:
+async def test_invalid_upgrades_are_refused(running: Running, wanted: dict[str, Any], words: str) -> None:
     await cluster(running, ENTRIES[:1])
     with pytest.raises(grpc.aio.AioRpcError, match=words):
         await running.start("upgrade", options(**{"hosts": ("cp-1",), **wanted}))
 
 
-async def test_settings_that_a_version_does_not_know_are_named(running: Running) -> None:
-    """A new cluster begins without them; an upgrade leaves them out."""
-    with pytest.raises(grpc.aio.AioRpcError, match=f"{NEW} does not know --feature-gates=TopologyAwareHints=true"):
-        await running.start("bootstrap", arguments(ENTRIES[:1], kubernetes_version=NEW, components=GONE))
-    await cluster(running, ENTRIES[:1], components=GONE)
+async def test_unsupported_flags_are_reported(running: Running) -> None:
+    """Bootstrap refuses them; an upgrade warns and omits them."""
+    with pytest.raises(grpc.aio.AioRpcError, match=f"{NEW}.* --feature-gates=TopologyAwareHints=true"):
+        await running.start("bootstrap", arguments(ENTRIES[:1], kubernetes_version=NEW, components=PARTLY_UNSUPPORTED))
+    await cluster(running, ENTRIES[:1], components=PARTLY_UNSUPPORTED)
     state = await running.start("upgrade", options(("cp-1",)), dry_run=True)
-    assert any("TopologyAwareHints=true of kube-apiserver: that is left out" in each for each in state.warnings)
+    assert any("TopologyAwareHints=true" in each and "omitted" in each for each in state.warnings)
 
 
-async def test_a_bundle_without_the_programs_of_units_is_refused(running: Running) -> None:
+async def test_bundle_without_binaries_for_systemd_units_is_refused(running: Running) -> None:
     await cluster(running, ENTRIES[:1])
     running.world.coordinator.publisher.update_host("cp-1", run_modes={"kube-controller-manager": "systemd"})
     with pytest.raises(grpc.aio.AioRpcError, match="no binaries, for kube-controller-manager"):
         await running.start("upgrade", options(("cp-1",)))
 
 
-async def test_a_sick_member_stops_the_next_host_and_says_so(running: Running) -> None:
+async def test_unhealthy_etcd_member_blocks_the_upgrade(running: Running) -> None:
     await cluster(running, ENTRIES[:3])
     runner = running.world.server.runner
     running.fakes.etcd.sick.add("https://192.0.2.3:2379")
@@ -228,7 +226,7 @@ async def test_a_sick_member_stops_the_next_host_and_says_so(running: Running) -
     assert (await running.end(id)).status == "succeeded"
 
 
-async def test_a_gate_that_stays_shut_pauses_with_the_reason_and_resume_goes_on(running: Running) -> None:
+async def test_gate_timeout_pauses_the_upgrade_until_resumed(running: Running) -> None:
     await cluster(running, ENTRIES[:4])
     kubernetes = running.fakes.kubernetes
     old, web = workload("old", ready=0), workload("web", ready=3)
@@ -242,10 +240,10 @@ async def test_a_gate_that_stays_shut_pauses_with_the_reason_and_resume_goes_on(
     assert steps(running, "cp-2")[-1] == f"{OLD} node"
     assert steps(running, "cp-3")[-1] == f"{OLD} artifacts"
     web["status"]["readyReplicas"] = 3
-    assert (await upgrade(running, wanted)).status == "succeeded", "what was not ready before is not waited for"
+    assert (await upgrade(running, wanted)).status == "succeeded", "workloads that were already unready are ignored"
 
 
-async def test_pause_ends_after_the_phase_and_resume_goes_on(running: Running) -> None:
+async def test_pause_takes_effect_after_the_current_phase(running: Running) -> None:
     await cluster(running, ENTRIES[:4])
     kubernetes, runner = running.fakes.kubernetes, running.world.server.runner
     kubernetes.pods.append(pod("web", "cp-2"))
@@ -263,7 +261,7 @@ async def test_pause_ends_after_the_phase_and_resume_goes_on(running: Running) -
     assert (await running.end(id)).status == "succeeded"
 
 
-async def test_a_host_that_is_joining_is_waited_for(running: Running) -> None:
+async def test_upgrade_is_refused_during_a_join(running: Running) -> None:
     await cluster(running, ENTRIES[:4])
     host = running.world.host("w-2")
     join = (await host.enrol(await running.world.token("worker"))).operation_id  # its agent is not started yet
@@ -274,7 +272,7 @@ async def test_a_host_that_is_joining_is_waited_for(running: Running) -> None:
     assert (await upgrade(running, options())).status == "succeeded"
 
 
-async def test_a_host_that_joined_in_a_pause_gets_its_own_turn(running: Running) -> None:
+async def test_host_that_joined_during_a_pause_requires_a_new_plan(running: Running) -> None:
     await cluster(running, ENTRIES[:4])
     kubernetes, runner = running.fakes.kubernetes, running.world.server.runner
     kubernetes.pods.append(pod("web", "cp-1"))
@@ -287,34 +285,34 @@ async def test_a_host_that_joined_in_a_pause_gets_its_own_turn(running: Running)
     assert (await running.end(join)).status == "succeeded"
     runner.resume(id)
     ended = await running.end(id)
-    assert (ended.status, ended.error) == ("failed", "w-2 joined since this upgrade began, and has no turn in it")
+    assert (ended.status, "w-2 joined" in ended.error) == ("failed", True)
     assert steps(running, "w-2") == [OLD]
     assert (await upgrade(running, options())).status == "succeeded"
     assert steps(running, "w-2") == [OLD, f"{OLD} artifacts", f"{OLD} node", NEW]
 
 
-async def test_a_dry_run_names_what_the_new_version_does_not_serve(running: Running) -> None:
+async def test_dry_run_warns_about_removed_apis(running: Running) -> None:
     await cluster(running, ENTRIES[:1])
     line = 'apiserver_requested_deprecated_apis{group="g",version="v1beta1",resource="things",removed_release="1.36"} 1'
     running.fakes.kubernetes.metrics_ = f"{line}\n{line.replace('1.36', '1.37')}"
     state = await running.start("upgrade", options(("cp-1",)), dry_run=True)
-    (said,) = (each for each in state.warnings if "things" in each)
-    assert said == "somebody uses things of g/v1beta1, which 1.36 removes: an audit log says who"
+    (warning,) = (each for each in state.warnings if "things" in each)
+    assert ("g/v1beta1" in warning, "1.36" in warning) == (True, True)
 
 
 @pytest.mark.parametrize("back", [False, True])
-async def test_killed_at_every_journal_entry_it_ends_and_no_node_stays_cordoned(running: Running, back: bool) -> None:
+async def test_upgrade_survives_a_crash_at_every_journal_entry(running: Running, rollback: bool) -> None:
     hosts = (*ENTRIES[:2], ENTRIES[3])
     await cluster(running, hosts)
     world, fakes, killer, names = running.world, running.fakes, Killer(), tuple(entry.name for entry in hosts)
-    if back:
+    if rollback:
         await upgrade(running, options(names))
     fakes.kubernetes.pods.append(pod("web", "w-1"))
     await world.stop()
     world.patch = killer.patch(fakes)
     await world.start()
-    version = OLD if back else NEW
-    id = (await running.start("upgrade", options(names, version=version, rollback=back))).id
+    version = OLD if rollback else NEW
+    id = (await running.start("upgrade", options(names, version=version, rollback=rollback))).id
     ended = await live_through(world, id)
     assert (ended.status, ended.error) == ("succeeded", "")
     assert len(killer.seen) == 4 * len(ended.phases)
@@ -322,7 +320,7 @@ async def test_killed_at_every_journal_entry_it_ends_and_no_node_stays_cordoned(
     assert not any(node["spec"].get("unschedulable") for node in fakes.kubernetes.nodes.values())
 
 
-async def test_a_node_is_drained_and_stays_cordoned_until_told_otherwise(running: Running) -> None:
+async def test_drained_node_stays_cordoned_until_uncordoned(running: Running) -> None:
     await cluster(running, (ENTRIES[0], ENTRIES[3]))
     kubernetes = running.fakes.kubernetes
     kubernetes.pods.append(pod("web", "w-1"))

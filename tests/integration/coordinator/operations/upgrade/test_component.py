@@ -1,4 +1,4 @@
-"""etcd, kubelet and containerd alone: what hosts are told, in which order, and what is refused."""
+"""Upgrades of only etcd, the kubelet or containerd: specs, order and refusals."""
 
 from __future__ import annotations
 
@@ -17,23 +17,23 @@ def add(running: Running, version: str, etcd: str = "3.6.13") -> None:
     running.world.coordinator.bundles.add(bundle(running.world.directory / version, version, etcd=etcd))
 
 
-async def alone(running: Running, component: UpgradableComponent, version: str) -> None:
+async def upgrade_component(running: Running, component: UpgradableComponent, version: str) -> None:
     wanted = ComponentUpgradeArguments(version, ALL_HOSTS, gate=GateSettings(0.0), component=component)
     state = await running.end((await running.start("upgrade-component", wanted)).id)
     assert state.status == "succeeded", state.error
 
 
 def source(running: Running, host: str, name: str) -> str:
-    """The bundle from which a host has an artifact."""
+    """Return the version of the bundle that provides a host's artifact."""
     coordinator = running.world.coordinator
     (found,) = (each for each in coordinator.publisher.spec(host).artifacts if each.name == name)
     return coordinator.bundles.find(found.sha256).parents[1].name
 
 
-async def test_kubelet_goes_ahead_on_one_drained_host_after_the_other_and_on_new_ones(running: Running) -> None:
+async def test_kubelet_upgrade_drains_each_host_and_applies_to_new_hosts(running: Running) -> None:
     await cluster(running)
     add(running, "v1.35.9")
-    await alone(running, "kubelet", "v1.35.9")
+    await upgrade_component(running, "kubelet", "v1.35.9")
     assert running.fakes.kubernetes.log == [f"{verb} {name}" for name in ALL_HOSTS for verb in ("cordon", "uncordon")]
     await running.end((await running.join("w-3", "worker"))[1])
     assert {source(running, host, "kubelet") for host in (*ALL_HOSTS, "w-3")} == {"v1.35.9"}
@@ -42,10 +42,10 @@ async def test_kubelet_goes_ahead_on_one_drained_host_after_the_other_and_on_new
     assert source(running, "w-3", "kubelet") == NEW
 
 
-async def test_no_upgrade_of_the_cluster_takes_etcd_back(running: Running) -> None:
+async def test_cluster_upgrade_never_downgrades_etcd(running: Running) -> None:
     await cluster(running)
     add(running, "v1.37.0", "3.7.1")
-    await alone(running, "etcd", "v1.37.0")
+    await upgrade_component(running, "etcd", "v1.37.0")
     assert (running.fakes.kubernetes.log, len(running.world.coordinator.records.snapshots())) == ([], 1)
     assert (await upgrade(running, options())).status == "succeeded"
     assert (source(running, "cp-2", "etcd"), source(running, "cp-2", "kube-apiserver")) == ("v1.37.0", NEW)
@@ -53,36 +53,36 @@ async def test_no_upgrade_of_the_cluster_takes_etcd_back(running: Running) -> No
 
 async def test_containerd_is_installed_then_restarted_and_not_held_at_that_version(running: Running) -> None:
     await cluster(running)
-    await alone(running, "containerd", "2.1.4-1")
-    told = [(spec.containerd, "containerd" in spec.restarts) for spec in running.world.host_named("w-2").specs]
-    assert [*dict.fromkeys(told)] == [("", False), ("2.1.4-1", False), ("", True)]
+    await upgrade_component(running, "containerd", "2.1.4-1")
+    states = [(spec.containerd, "containerd" in spec.restarts) for spec in running.world.host_named("w-2").specs]
+    assert [*dict.fromkeys(states)] == [("", False), ("2.1.4-1", False), ("", True)]
 
 
-async def test_what_would_break_the_cluster_is_refused(running: Running) -> None:
+async def test_incompatible_versions_are_refused(running: Running) -> None:
     await cluster(running)
     add(running, "v1.35.1", "3.5.21")
     add(running, "v1.36.9", "3.8.0")
     cases: tuple[tuple[UpgradableComponent, str, str], ...] = (
-        ("kubelet", NEW, "only a newer patch release"),
-        ("etcd", "v1.35.1", "only a newer one"),
+        ("kubelet", NEW, "newer patch release"),
+        ("etcd", "v1.35.1", "newer etcd"),
         ("etcd", "v1.36.9", "one at a time"),
         ("etcd", "v1.40.0", "there is no bundle"),
-        ("containerd", "--purge", "no version of a package"),
+        ("containerd", "--purge", "package version '--purge'"),
     )
     for component, version, words in cases:
         with pytest.raises(grpc.aio.AioRpcError, match=words):
-            await alone(running, component, version)
+            await upgrade_component(running, component, version)
     with pytest.raises(grpc.aio.AioRpcError, match="one at a time"):
         await upgrade(running, options(version="v1.36.9"))
 
 
-async def test_a_member_that_does_not_start_in_the_next_minor_goes_back(running: Running) -> None:
+async def test_member_that_fails_on_the_next_minor_can_roll_back(running: Running) -> None:
     await cluster(running)
     add(running, "v1.37.0", "3.7.1")
     running.world.coordinator.publisher.update_host("cp-2", overrides={"etcd": "v1.37.0"})
     running.fakes.etcd.sick.add("https://192.0.2.2:2379")
-    back = asyncio.create_task(alone(running, "etcd", OLD))
+    rollback = asyncio.create_task(upgrade_component(running, "etcd", OLD))
     await running.world.until(lambda: source(running, "cp-2", "etcd") == OLD)
     running.fakes.etcd.sick.clear()
-    await back
+    await rollback
     assert running.world.coordinator.publisher.spec("cp-1").restarts == {}

@@ -1,4 +1,4 @@
-"""What an upgrade looks at before and between the hosts' turns."""
+"""The checks that an upgrade runs before and between batches."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ async def waits(running: Running, id: str, what: str) -> None:
     await running.world.until(lambda: any(what in phase.waiting_for for phase in runner.state(id).phases))
 
 
-async def test_only_artifacts_move_before_the_window_opens(running: Running, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_only_downloads_run_before_the_window_opens(running: Running, monkeypatch: pytest.MonkeyPatch) -> None:
     await cluster(running, ENTRIES[:1])
     coordinator = running.world.coordinator
     window = "-".join(time.strftime("%H:%M", time.localtime(time.time() + hours * 3600)) for hours in (2, 6))
@@ -35,7 +35,7 @@ async def test_only_artifacts_move_before_the_window_opens(running: Running, mon
     assert (await running.end(id)).status == "succeeded"
 
 
-async def test_a_member_behind_its_leader_is_waited_for(running: Running, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_lagging_etcd_member_must_catch_up(running: Running, monkeypatch: pytest.MonkeyPatch) -> None:
     await cluster(running, ENTRIES[:3])
     usual = running.fakes.etcd.status
 
@@ -48,7 +48,7 @@ async def test_a_member_behind_its_leader_is_waited_for(running: Running, monkey
     assert await host_health.etcd(running.world.coordinator, "cp-3") == ""
 
 
-async def test_proxies_are_hurried_only_in_an_upgrade_of_old_kubelets(
+async def test_kube_proxy_gc_runs_only_during_an_upgrade_of_old_kubelets(
     running: Running, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await cluster(running, (ENTRIES[0], ENTRIES[3]))
@@ -63,7 +63,7 @@ async def test_proxies_are_hurried_only_in_an_upgrade_of_old_kubelets(
     assert not kube_proxy_gc.is_due(running.world.coordinator)
 
 
-async def test_the_plan_tells_what_the_hosts_checks_found(running: Running) -> None:
+async def test_plan_shows_host_warnings(running: Running) -> None:
     await cluster(running, ENTRIES[:1])
     session = running.world.coordinator.sessions.session("cp-1")
     assert session.status is not None
@@ -71,6 +71,6 @@ async def test_the_plan_tells_what_the_hosts_checks_found(running: Running) -> N
     session.status = msgspec.structs.replace(
         session.status, facts=late, warnings=(Check("DiskSpace", "warning", "tight"),)
     )
-    said = "\n".join(await live_warnings(options(("cp-1",)), running.world.coordinator))
-    assert "cp-1: [DiskSpace] tight" in said
-    assert "clock" in said
+    warnings = "\n".join(await live_warnings(options(("cp-1",)), running.world.coordinator))
+    assert "cp-1: [DiskSpace] tight" in warnings
+    assert "clock" in warnings

@@ -1,4 +1,4 @@
-"""One upgrade of many hosts, with the real agent's link and reconciler on each: order, batches and limits hold."""
+"""Order, batches and limits in an upgrade of many hosts, each with the real agent's connection and reconciler."""
 
 from __future__ import annotations
 

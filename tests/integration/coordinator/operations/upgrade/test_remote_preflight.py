@@ -1,4 +1,4 @@
-"""Preflight of members before an upgrade: asked down real streams, told by the plan, and in the way of `apply`."""
+"""Preflight checks before an upgrade: run over real streams, shown by `plan`, and enforced by `apply`."""
 
 from __future__ import annotations
 
@@ -33,17 +33,17 @@ async def plan(running: Running, **changes: Any) -> tuple[str, ...]:
     return document.decode(answer.operation, OperationState, "operation").warnings
 
 
-async def troubled(running: Running) -> None:
+async def cluster_with_failed_checks(running: Running) -> None:
     await cluster(running)
     for host in running.world.hosts:
         host.preflight = {"w-1": (UNSYNCED,), "w-2": (UNSYNCED, FULL)}.get(host.name, ())
 
 
-async def test_the_plan_tells_what_hosts_find_now_and_changes_no_spec(running: Running) -> None:
-    await troubled(running)
+async def test_plan_shows_preflight_results_without_changing_specs(running: Running) -> None:
+    await cluster_with_failed_checks(running)
     before = [len(host.specs) for host in running.world.hosts]
     assert (await plan(running))[-2:] == (
-        "the upgrade would stop at w-2: [DiskSpace] 3 MiB are free; df -h",
+        "preflight would fail on w-2: [DiskSpace] 3 MiB are free; df -h",
         "w-1, w-2: [TimeSync] the clock is not synchronised",
     )
     assert "w-2: [DiskSpace] 3 MiB are free; df -h" in await plan(running, ignored_checks=("diskspace",))
@@ -51,7 +51,7 @@ async def test_the_plan_tells_what_hosts_find_now_and_changes_no_spec(running: R
 
 
 async def test_an_error_stops_the_upgrade_before_any_host_changes_unless_it_is_ignored(running: Running) -> None:
-    await troubled(running)
+    await cluster_with_failed_checks(running)
     state = await upgrade(running, options())
     assert (state.status, "w-2: [DiskSpace] 3 MiB are free" in state.error) == ("failed", True)
     assert [steps(running, host.name) for host in running.world.hosts] == [[OLD]] * 5
@@ -60,13 +60,13 @@ async def test_an_error_stops_the_upgrade_before_any_host_changes_unless_it_is_i
     assert any("w-2: [DiskSpace]" in phase.warnings for phase in state.phases)
 
 
-async def test_a_host_that_is_away_does_not_pass_unchecked(running: Running) -> None:
-    await troubled(running)
+async def test_preflight_waits_for_a_disconnected_host(running: Running) -> None:
+    await cluster_with_failed_checks(running)
     await next(host for host in running.world.hosts if host.name == "w-2").stop()
     assert await PreflightMembers(version=NEW).run(running.world.coordinator) == Wait("the agent on w-2 to connect")
 
 
-async def test_an_older_agent_is_not_asked_and_one_that_is_late_is_an_error(
+async def test_old_agent_is_a_warning_and_a_timeout_is_an_error(
     running: Running, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await cluster(running)
@@ -83,7 +83,7 @@ async def test_an_older_agent_is_not_asked_and_one_that_is_late_is_an_error(
 
 @pytest.fixture
 def agent_checks() -> Checks:
-    """The agent's checks say for which version they were run."""
+    """Provide agent checks that report the version they ran for."""
 
     async def checks(_: object, spec: NodeSpec) -> tuple[Check, ...]:
         return (Check("Version", "warning", spec.cluster.kubernetes_version),)
@@ -92,7 +92,7 @@ def agent_checks() -> Checks:
 
 
 @pytest.mark.usefixtures("agent")
-async def test_a_real_agent_checks_for_the_version_that_is_to_come(world: World) -> None:
+async def test_real_agent_runs_checks_for_the_target_version(world: World) -> None:
     assert world.coordinator.sessions.session("cp-1").checks
     found = await world.coordinator.remote_checks.ask("cp-1", Upgrade("v1.37.0", (), "artifacts"), LONG)
     assert found == (Check("Version", "warning", "v1.37.0"),)

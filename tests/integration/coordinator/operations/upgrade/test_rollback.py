@@ -1,4 +1,4 @@
-"""An upgrade goes back, or leaves a host behind for now."""
+"""Rolling back an upgrade, and skipping unreachable workers."""
 
 from __future__ import annotations
 
@@ -22,27 +22,27 @@ from tests.support.coordinator.upgrade import (
 )
 
 
-async def test_the_cluster_goes_back_the_way_it_came(running: Running) -> None:
+async def test_rollback_runs_in_reverse_order(running: Running) -> None:
     await cluster(running)
     assert (await upgrade(running, options())).status == "succeeded"
     running.fakes.kubernetes.pods.append(pod("web", "w-1"))
     state = await upgrade(running, options(version=OLD, rollback=True))
-    assert (state.status, state.error, state.title) == ("succeeded", "", f"Return to {OLD}")
+    assert (state.status, state.error, state.title) == ("succeeded", "", f"Roll back to {OLD}")
     back = [f"{OLD} node", f"{OLD} artifacts"]
     for name in PLANES:
         assert steps_since(running, name, NEW) == [NEW, *back, OLD]
     assert steps_since(running, "w-1", NEW) == [NEW, f"{OLD} node", f"{OLD} artifacts", OLD]
-    turns = [phase.host for phase in state.phases if phase.name == "roll-back-nodes"]
-    assert turns == ["w-2", "w-1", "cp-3", "cp-2", "cp-1"]
+    order = [phase.host for phase in state.phases if phase.name == "roll-back-nodes"]
+    assert order == ["w-2", "w-1", "cp-3", "cp-2", "cp-1"]
     coordinator = running.world.coordinator
     assert coordinator.records.require_cluster().cluster.kubernetes_version == OLD
     assert "evict web" in running.fakes.kubernetes.log
-    with pytest.raises(grpc.aio.AioRpcError, match=f"the cluster has {OLD} already"):
+    with pytest.raises(grpc.aio.AioRpcError, match=f"already runs {OLD}"):
         await running.start("upgrade", options(version=OLD, rollback=True, max_unavailable="2"))
     assert (await upgrade(running, options())).status == "succeeded"
 
 
-async def test_an_upgrade_that_stopped_goes_back_from_where_it_is(running: Running) -> None:
+async def test_rollback_of_a_partial_upgrade_touches_only_upgraded_hosts(running: Running) -> None:
     await cluster(running, ENTRIES[:4])
     kubernetes, runner = running.fakes.kubernetes, running.world.server.runner
     kubernetes.pods.append(pod("web", "cp-2"))
@@ -66,19 +66,19 @@ async def test_an_upgrade_that_stopped_goes_back_from_where_it_is(running: Runni
         runner.resume(id)
 
 
-async def test_a_worker_that_does_not_answer_can_be_left_out_and_follows_later(running: Running) -> None:
+async def test_unreachable_worker_can_be_skipped_and_upgraded_later(running: Running) -> None:
     await cluster(running)
-    away = running.world.host_named("w-1")
-    await away.stop()
+    offline = running.world.host_named("w-1")
+    await offline.stop()
     wanted = options(skipped=("w-1",))
-    said = " ".join((await running.start("upgrade", wanted, dry_run=True)).warnings)
-    assert f"w-1 stays at {OLD}; `kfctl upgrade apply {NEW}` takes it along" in said
-    assert "w-1 does not answer" in " ".join((await running.start("upgrade", options(), dry_run=True)).warnings)
+    warnings = " ".join((await running.start("upgrade", wanted, dry_run=True)).warnings)
+    assert all(fact in warnings for fact in (f"w-1 stays at {OLD}", f"`kfctl upgrade apply {NEW}`"))
+    assert "w-1 is unreachable" in " ".join((await running.start("upgrade", options(), dry_run=True)).warnings)
     assert (await upgrade(running, wanted)).status == "succeeded"
     assert running.world.coordinator.publisher.spec("w-1").cluster.kubernetes_version == OLD
     assert running.world.coordinator.publisher.spec("w-2").cluster.kubernetes_version == NEW
-    away.start()
+    offline.start()
     assert (await upgrade(running, options())).status == "succeeded"
     assert steps(running, "w-1") == [OLD, f"{OLD} artifacts", f"{OLD} node", NEW]
-    with pytest.raises(grpc.aio.AioRpcError, match=f"has {NEW} already"):
+    with pytest.raises(grpc.aio.AioRpcError, match=f"already runs {NEW}"):
         await running.start("upgrade", options(max_unavailable="2"))

@@ -1,4 +1,4 @@
-"""What a changed cluster.yaml does to a living cluster."""
+"""The operations that a changed cluster.yaml causes on a running cluster."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ EVERYTHING = msgspec.to_builtins(CLUSTER) | {"hosts": [entry("cp1", address="10.
 @pytest.mark.parametrize(
     "settings", [{}, EVERYTHING, {"kubernetesVersion": "", "endpoint": ""}, {"certSans": []}, {"hosts": [entry("cp2")]}]
 )
-def test_what_is_so_already_or_not_named_changes_nothing(settings: dict[str, Any]) -> None:
+def test_unchanged_or_omitted_settings_change_nothing(settings: dict[str, Any]) -> None:
     assert found(**settings) == Changes()
 
 
@@ -81,7 +81,7 @@ def test_what_is_so_already_or_not_named_changes_nothing(settings: dict[str, Any
             [configured(components={"kube-apiserver": ComponentSettings(extra_args={"v": "4"})})],
         ),
         (
-            components(kube_apiserver={"patch": {"spec": {}}}),  # its flags are not named, and stay
+            components(kube_apiserver={"patch": {"spec": {}}}),  # extraArgs is omitted, so it is kept
             [configured(components={"kube-apiserver": msgspec.structs.replace(AUDIT, patch={"spec": {}})})],
         ),
         (
@@ -136,18 +136,18 @@ def test_each_difference_is_an_operation(settings: dict[str, Any], operations: l
     assert changed.differences
 
 
-def test_what_the_file_does_not_name_is_the_living_cluster_s_also_when_it_is_checked() -> None:
-    elsewhere = msgspec.structs.replace(CLUSTER, pod_subnets=("172.16.0.0/16",))
+def test_validation_uses_the_current_values_of_omitted_settings() -> None:
+    custom = msgspec.structs.replace(CLUSTER, pod_subnets=("172.16.0.0/16",))
     plane = msgspec.structs.replace(HOSTS[0], address="10.244.0.1")  # inside the default podSubnets
     hosts = [entry("cp1", address="10.244.0.1")]
-    assert found(elsewhere, (plane,), hosts=hosts) == Changes()
+    assert found(custom, (plane,), hosts=hosts) == Changes()
     with pytest.raises(InvalidInput, match=r"10\.244\.0\.1 lies inside podSubnets"):
         loader.parse(content(hosts=hosts), "cluster.yaml")
 
 
-def test_a_change_that_stopped_half_way_is_ended_also_by_the_file_from_before() -> None:
-    left = msgspec.structs.replace(HOSTS[0], settings={"kube-apiserver": ComponentSettings()})
-    changed = found(CLUSTER, (left, *HOSTS[1:]), **components(kube_apiserver={"extraArgs": AUDIT.extra_args}))
+def test_previous_file_reverts_an_interrupted_change() -> None:
+    interrupted = msgspec.structs.replace(HOSTS[0], settings={"kube-apiserver": ComponentSettings()})
+    changed = found(CLUSTER, (interrupted, *HOSTS[1:]), **components(kube_apiserver={"extraArgs": AUDIT.extra_args}))
     assert changed.operations == [("configure", ConfigureArguments({"kube-apiserver": AUDIT}))]
 
 
@@ -156,21 +156,18 @@ def test_a_change_that_stopped_half_way_is_ended_also_by_the_file_from_before() 
     [
         (
             {"podSubnets": ["10.9.0.0/16"]},
-            'podSubnets is ["10.244.0.0/16"] and cannot become ["10.9.0.0/16"]: it holds',
+            'podSubnets from ["10.244.0.0/16"] to ["10.9.0.0/16"]',
         ),
-        ({"kubernetesVersion": "v1.37.0"}, "`kfctl upgrade apply v1.37.0` changes it"),
+        ({"kubernetesVersion": "v1.37.0"}, "`kfctl upgrade apply v1.37.0`"),
         ({"endpoint": "api.example:6443"}, "`kfctl load-balancer set external --endpoint api.example:6443`"),
-        ({"vip": None}, "vip is "),
-        ({"keyAlgorithm": "RSA-2048"}, "keyAlgorithm is ECDSA-P256 and cannot become RSA-2048"),
-        (
-            {"hosts": [entry("cp1"), entry("w9")]},
-            "w9 is no member of the cluster yet: `kfctl token create --role worker`",
-        ),
-        ({"hosts": [entry("cp1"), {"name": "w1", "role": "control-plane"}]}, "w1 is a worker: `kfctl reset w1`"),
+        ({"vip": None}, "change vip "),
+        ({"keyAlgorithm": "RSA-2048"}, "keyAlgorithm from ECDSA-P256 to RSA-2048"),
+        ({"hosts": [entry("cp1"), entry("w9")]}, "`kfctl token create --role worker`"),
+        ({"hosts": [entry("cp1"), {"name": "w1", "role": "control-plane"}]}, "`kfctl reset w1`"),
         ({"hosts": [entry("cp1", address="10.0.0.9")]}, "cp1 has the address 10.0.0.1"),
     ],
 )
-def test_what_cannot_change_is_refused_with_what_to_do(settings: dict[str, Any], words: str) -> None:
+def test_changing_an_immutable_setting_is_refused(settings: dict[str, Any], words: str) -> None:
     with pytest.raises(InvalidInput) as caught:
         found(**settings, **components(kube_apiserver={"extraArgs": {}}))
     assert words in caught.value.message

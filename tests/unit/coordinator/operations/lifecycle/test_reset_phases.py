@@ -1,4 +1,4 @@
-"""A host that leaves takes its etcd member along, also one that its record does not know of yet."""
+"""Resetting a host removes its etcd member, even one that is not in the coordinator state yet."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ class Joining(Etcd):
         self.removed.append(id)
 
 
-async def test_a_join_that_ended_right_after_it_added_the_learner_leaves_none_behind(tmp_path: Path) -> None:
+async def test_reset_removes_the_learner_of_an_interrupted_join(tmp_path: Path) -> None:
     fleet, etcd = Fleet(tmp_path, vip=False), Joining()
     try:
         coordinator: Any = fleet.coordinator
@@ -44,9 +44,7 @@ async def test_a_join_that_ended_right_after_it_added_the_learner_leaves_none_be
         await fleet.close()
 
 
-async def test_the_member_behind_the_virtual_ip_is_the_leader_s_heir(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_leadership_moves_to_the_virtual_ip_holder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     fleet, etcd = Fleet(tmp_path), Etcd(leader=1)
     monkeypatch.setattr(vip, "holders", lambda _: ["cp3"])
     try:

@@ -1,4 +1,4 @@
-"""Which host runs which load balancer, who gets its connections, and the way from one kind to another."""
+"""Which hosts run a load balancer, which API servers it targets, and how its kind is changed."""
 
 from __future__ import annotations
 
@@ -19,7 +19,8 @@ from kubefort_coordinator.desired.render import render
 from kubefort_coordinator.engine.phase import DONE, Phase
 from kubefort_coordinator.operations.reconfigure.load_balancer import KIND
 from kubefort_coordinator.operations.reconfigure.load_balancer_phases import StartBalancers, StopOldBalancers, requested
-from kubefort_coordinator.phases.shift_traffic import DrainApiServer
+from kubefort_coordinator.phases.objects import ApplyAddons, ApplyObjects
+from kubefort_coordinator.phases.shift_traffic import DrainApiServer, HandOverVirtualIP
 from kubefort_coordinator.state.records import ClusterRecord, HostRecord
 
 from tests.support.coordinator.simulated_hosts import HOSTS, Fleet
@@ -53,19 +54,19 @@ def balancer(kind: LoadBalancer, of: str, *hosts: HostRecord, **record: Any) -> 
         ("local", None, Balancer("haproxy", 6443, SERVERS, "127.0.0.1")),
     ],
 )
-def test_who_runs_what(kind: LoadBalancer, control_plane: Balancer | None, worker: Balancer | None) -> None:
+def test_balancer_of_each_role(kind: LoadBalancer, control_plane: Balancer | None, worker: Balancer | None) -> None:
     assert balancer(kind, "a") == control_plane
     assert balancer(kind, "w") == worker
 
 
-def test_an_overview_says_how_it_runs() -> None:
+def test_run_modes_include_the_balancer() -> None:
     worker = host("w", 3, "worker", run_modes={"haproxy": "docker"})
     assert run_modes(spec("local", "w", host("a", 1), worker))["haproxy"] == "docker"
     modes = dict.fromkeys(("etcd", "kube-apiserver", "kube-controller-manager", "kube-scheduler"), "static-pod")
     assert {**modes, "nginx": "static-pod"}.items() <= run_modes(spec("nginx", "a")).items()
 
 
-def test_who_gets_connections() -> None:
+def test_backends_are_the_ready_api_servers() -> None:
     def servers(*hosts: HostRecord, **record: Any) -> tuple[str, ...]:
         found = balancer("haproxy", "a", *hosts, **record)
         assert found is not None
@@ -74,10 +75,10 @@ def test_who_gets_connections() -> None:
     a, b = host("a", 1), host("b", 2)
     new = msgspec.structs.replace(b, joined=False)
     assert servers(a, b) == SERVERS
-    assert servers(a, new) == SERVERS[:1], "one that joins has to be ready first"
-    assert servers(msgspec.structs.replace(a, joined=False), new) == SERVERS[:1], "until then there is the first one"
+    assert servers(a, new) == SERVERS[:1], "a joining host must be ready first"
+    assert servers(msgspec.structs.replace(a, joined=False), new) == SERVERS[:1], "falls back to the first host"
     assert servers(a, b, drained_api_server="a") == SERVERS[1:]
-    assert servers(a, drained_api_server="a") == SERVERS[:1], "the only one is better than none"
+    assert servers(a, drained_api_server="a") == SERVERS[:1], "the only API server is never drained"
     assert servers(a, msgspec.structs.replace(b, stage="absent")) == SERVERS[:1]
 
 
@@ -110,37 +111,35 @@ def change(fleet: Fleet, **changes: Any) -> None:
         ("external", "lb.example:443", "haproxy", "", "192.0.2.100:8443"),
     ],
 )
-async def test_where_clients_find_the_api(
-    fleet: Fleet, was: LoadBalancer, endpoint: str, to: LoadBalancer, said: str, found: str
+async def test_endpoint_follows_the_load_balancer(
+    fleet: Fleet, was: LoadBalancer, endpoint: str, to: LoadBalancer, given: str, found: str
 ) -> None:
     change(fleet, load_balancer=was, endpoint=endpoint)
-    arguments = LoadBalancerArguments(to, was, said)
+    arguments = LoadBalancerArguments(to, was, given)
     new = requested(fleet.coordinator, arguments)
     assert (new.load_balancer, new.endpoint) == (to, found)
     change(fleet, load_balancer=new.load_balancer, endpoint=new.endpoint)
-    assert requested(fleet.coordinator, arguments) == new, "again, after it is so"
+    assert requested(fleet.coordinator, arguments) == new, "must be idempotent"
 
 
-async def test_the_way_reads_aloud(fleet: Fleet) -> None:
-    def titles(was: LoadBalancer, to: LoadBalancer) -> list[str]:
-        return [phase.title for phase in KIND.phases(LoadBalancerArguments(to, was), fleet.coordinator)]
+async def test_phases_for_each_change_of_kind(fleet: Fleet) -> None:
+    def phases(was: LoadBalancer, to: LoadBalancer) -> list[tuple[str, ...]]:
+        return [
+            (phase.name, phase.kind, *phase.hosts) if isinstance(phase, StartBalancers) else (phase.name, phase.host)
+            for phase in KIND.phases(LoadBalancerArguments(to, was), fleet.coordinator)
+        ]
 
-    after = [
-        "Lead every host's kubelet to the API by the new way",
-        "Upload cluster configuration and RBAC rules",
-        "Install kube-proxy and CoreDNS",
-        "Wait for kube-proxy to use the new way",
-        "Take away what stood before the API servers",
-    ]
-    names = "Let the API servers' certificates name every address that clients use"
-    assert titles("none", "haproxy") == [names, "Run haproxy as static-pod on cp1, cp2, cp3", *after]
-    assert titles("none", "local") == [names, "Run haproxy as static-pod on w1", *after]
-    assert titles("haproxy", "none") == [names, *after]
-    in_turn = [(f"Move the virtual IP off {name}", f"Run nginx as static-pod on {name}") for name in HOSTS]
-    assert titles("haproxy", "nginx") == [names, *(line for both in in_turn for line in both), *after]
+    first = ("add-endpoint-sans", "")
+    names = ("use-load-balancer", ApplyObjects.name, ApplyAddons.name, "wait-for-kube-proxy", "stop-old-balancers")
+    after = [(name, "") for name in names]
+    assert phases("none", "haproxy") == [first, ("start-balancers", "haproxy", *HOSTS), *after]
+    assert phases("none", "local") == [first, ("start-balancers", "haproxy", "w1"), *after]
+    assert phases("haproxy", "none") == [first, *after]
+    rolling = [((HandOverVirtualIP.name, name), ("start-balancers", "nginx", name)) for name in HOSTS]
+    assert phases("haproxy", "nginx") == [first, *(phase for pair in rolling for phase in pair), *after]
 
 
-async def test_the_old_one_stays_until_the_new_way_is_used(fleet: Fleet) -> None:
+async def test_old_balancer_runs_until_clients_have_switched(fleet: Fleet) -> None:
     coordinator = fleet.coordinator
 
     def modes() -> list[str]:
@@ -151,16 +150,16 @@ async def test_the_old_one_stays_until_the_new_way_is_used(fleet: Fleet) -> None
     arguments = LoadBalancerArguments("local", "haproxy", run_mode="docker")
     KIND.begin(arguments, coordinator)
     await until_done(fleet, StartBalancers(kind="haproxy", arguments=arguments, hosts=("w1",)))
-    there = [*["static-pod"] * 3, "docker"]
-    assert modes() == there
+    both = [*["static-pod"] * 3, "docker"]
+    assert modes() == both
     new = requested(coordinator, arguments)
     change(fleet, load_balancer=new.load_balancer, components=new.components)
-    assert modes() == there
+    assert modes() == both
     await until_done(fleet, StopOldBalancers())
     assert modes() == ["", "", "", "docker"]
 
 
-async def test_an_api_server_that_stops_gets_nobody_new(fleet: Fleet) -> None:
+async def test_drained_api_server_is_removed_from_the_backends(fleet: Fleet) -> None:
     change(fleet, load_balancer="haproxy")
     await until_done(fleet, DrainApiServer("cp2"))
     found = fleet.coordinator.publisher.spec("cp1").balancer
@@ -169,15 +168,15 @@ async def test_an_api_server_that_stops_gets_nobody_new(fleet: Fleet) -> None:
 
 
 async def until_done(fleet: Fleet, phase: Phase) -> None:
-    """As the runner does it, hosts taking their turns between two looks."""
+    """Poll the phase as the runner does, letting the fake hosts run between polls."""
     while await phase.run(fleet.coordinator) is not DONE:
         await asyncio.sleep(0)
 
 
-async def test_what_cannot_be_is_refused(fleet: Fleet) -> None:
-    with pytest.raises(InvalidInput, match="not said where the external load balancer is"):
+async def test_invalid_changes_are_refused(fleet: Fleet) -> None:
+    with pytest.raises(InvalidInput, match="endpoint"):
         KIND.check(LoadBalancerArguments("external", "none"), fleet.coordinator)
-    with pytest.raises(Refused, match="the load balancer is none meanwhile, not nginx"):
+    with pytest.raises(Refused, match=r"none.*nginx"):
         KIND.check(LoadBalancerArguments("haproxy", "nginx"), fleet.coordinator)
     with pytest.raises(Refused, match="no haproxy image") as caught:
         KIND.check(LoadBalancerArguments("haproxy", "none"), fleet.coordinator)

@@ -1,4 +1,4 @@
-"""The artifacts of an upgrade: control planes fetch them one after another, workers meanwhile."""
+"""Upgrade artifacts: control-plane hosts download one at a time, and workers concurrently."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.support.coordinator.simulated_hosts import HOSTS, Fleet
 NEW = "v1.37.0"
 
 
-def told(fleet: Fleet) -> list[str]:
+def downloading(fleet: Fleet) -> list[str]:
     return [host.name for host in fleet.coordinator.records.hosts() if host.node_upgrade is not None]
 
 
@@ -28,7 +28,7 @@ async def test_one_control_plane_at_a_time_and_workers_at_once(tmp_path: Path) -
         order = []
         for name in HOSTS:
             assert isinstance(await phase.run(fleet.coordinator), Wait)
-            order.append(told(fleet))
+            order.append(downloading(fleet))
             fleet.take_up(name, fleet.coordinator.publisher.spec(name))
         assert order == [["cp1", "w1"], ["cp1", "cp2", "w1"], ["cp1", "cp2", "cp3", "w1"]]
         fleet.take_up("w1", fleet.coordinator.publisher.spec("w1"))

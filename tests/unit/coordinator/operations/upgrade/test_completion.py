@@ -1,4 +1,4 @@
-"""The end of an upgrade: hosts remove what was of the old version, and nobody waits for that."""
+"""Completion of an upgrade: hosts remove the old artifacts in the background."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from kubefort_coordinator.state.records import UpgradeRecord
 from tests.support.coordinator.simulated_hosts import HOSTS, Fleet
 
 
-async def test_it_ends_without_the_hosts_and_only_once(tmp_path: Path) -> None:
+async def test_completion_is_idempotent_and_does_not_wait_for_hosts(tmp_path: Path) -> None:
     fleet = Fleet(tmp_path)
     try:
         await fleet.until_reported()

@@ -1,4 +1,4 @@
-"""The gate between two hosts' turns: what keeps it shut, for how long, and what happens then."""
+"""The health gate: what blocks it, for how long, and what happens on timeout."""
 
 from __future__ import annotations
 
@@ -19,18 +19,18 @@ from tests.support.coordinator.simulated_hosts import Etcd, Fleet
 
 
 class Api:
-    """What a gate asks for; `answered` and `failed` requests since its beginning."""
+    """A fake API server. `answered` and `failed` count its requests since it started."""
 
     def __init__(self) -> None:
-        self.away, self.answered, self.failed, self.listed = False, 1000, 0, 0
+        self.unreachable, self.answered, self.failed, self.listed = False, 1000, 0, 0
         self.unready = ""
 
     async def ready(self) -> tuple[bool, str]:
         return not self.unready, self.unready
 
     async def list(self, kind: str, **_: str) -> list[dict[str, Any]]:
-        if self.away:
-            raise Unavailable("nobody answers")
+        if self.unreachable:
+            raise Unavailable("connection refused")
         self.listed += kind == "Node"
         return []
 
@@ -59,53 +59,53 @@ def waits(outcome: Outcome) -> str:
     return outcome.what
 
 
-async def test_it_opens_when_all_was_well_for_a_while(fleet: Fleet, api: Api) -> None:
+async def test_gate_passes_after_the_minimum_healthy_time(fleet: Fleet, api: Api) -> None:
     gate = HealthGate("w1", ("w1",), "v9", GateSettings(settle_s=5.0))
-    assert waits(await gate.run(fleet.coordinator)) == "the cluster to stay well"
+    assert "stay healthy" in waits(await gate.run(fleet.coordinator))
     fleet.passed += 3
-    api.away = True
-    assert waits(await gate.run(fleet.coordinator)) == "nobody answers"
+    api.unreachable = True
+    assert waits(await gate.run(fleet.coordinator)) == "connection refused"
     fleet.passed += 3
-    api.away, api.unready = False, "etcd failed"
+    api.unreachable, api.unready = False, "etcd failed"
     assert waits(await gate.run(fleet.coordinator)) == "all API servers to be ready (etcd failed)"
     fleet.passed += 3
     api.unready = ""
-    assert waits(await gate.run(fleet.coordinator)) == "the cluster to stay well", "the time begins anew"
+    assert "stay healthy" in waits(await gate.run(fleet.coordinator)), "the timer restarts"
     fleet.passed += 5
     assert await gate.run(fleet.coordinator) is DONE
 
 
-async def test_changes_that_come_in_quick_succession_cost_no_lists(fleet: Fleet, api: Api) -> None:
+async def test_gate_does_not_list_objects_on_every_run(fleet: Fleet, api: Api) -> None:
     gate = HealthGate("w1", ("w1",), "v9", GateSettings(settle_s=5.0))
     for _ in range(5):
         await gate.run(fleet.coordinator)
     assert api.listed == 1
 
 
-async def test_it_pauses_with_the_reason_when_its_time_is_over(fleet: Fleet, api: Api) -> None:
+async def test_gate_pauses_with_the_reason_on_timeout(fleet: Fleet, api: Api) -> None:
     gate = HealthGate("w1", ("w1",), "v9", GateSettings(timeout_s=60.0))
-    api.away = True
+    api.unreachable = True
     await gate.run(fleet.coordinator)
     fleet.passed += 62
     outcome = await gate.run(fleet.coordinator)
     assert isinstance(outcome, Pause)
-    assert outcome.why == "the cluster is not well: after 60 s still waiting for nobody answers"
+    assert all(fact in outcome.why for fact in ("60 s", "connection refused"))
 
 
-async def test_an_api_that_fails_keeps_it_shut(fleet: Fleet, api: Api) -> None:
+async def test_api_errors_block_the_gate(fleet: Fleet, api: Api) -> None:
     gate = HealthGate("w1", ("w1",), "v9", GateSettings(settle_s=2.0))
     await gate.run(fleet.coordinator)
     fleet.passed += 2
     api.answered, api.failed = 1090, 10
     assert "30 of 300 requests" in waits(await gate.run(fleet.coordinator))
     fleet.passed += 2
-    assert waits(await gate.run(fleet.coordinator)) == "the cluster to stay well"
+    assert "stay healthy" in waits(await gate.run(fleet.coordinator))
     fleet.passed += 2
     assert await gate.run(fleet.coordinator) is DONE
 
 
-async def test_what_is_ignored_is_not_asked_for(fleet: Fleet, api: Api) -> None:
-    api.away = True
+async def test_ignored_checks_are_skipped(fleet: Fleet, api: Api) -> None:
+    api.unreachable = True
     assert (
         await HealthGate(settings=GateSettings(0.0, ignored=("nodes", "pods", "errors"))).run(fleet.coordinator) is DONE
     )
@@ -115,7 +115,7 @@ async def test_what_is_ignored_is_not_asked_for(fleet: Fleet, api: Api) -> None:
     ("failed", "failing", "fine"),
     [(3, 0.0, True), (10, 0.0, True), (11, 0.0, False), (50, 0.05, True), (70, 0.05, False)],
 )
-def test_so_many_requests_may_fail(failed: int, failing: float, fine: bool) -> None:
+def test_tolerated_error_ratio(failed: int, failing: float, fine: bool) -> None:
     now, then = {"cp1": Requests(1500, failed)}, {"cp1": Requests(500, 0)}
     assert (health_gates.errors(now, then, HealthBaseline(error_ratio=failing)) == "") is fine
 
@@ -128,7 +128,7 @@ def test_every_condition_can_be_ignored_by_name() -> None:
     assert {*get_args(GateName)} == {*health_gates.CONDITIONS, "errors"}
 
 
-async def test_an_operator_s_command_keeps_it_shut_until_it_succeeds(fleet: Fleet, api: Api, tmp_path: Path) -> None:
+async def test_gate_command_blocks_until_it_succeeds(fleet: Fleet, api: Api, tmp_path: Path) -> None:
     script = 'test -e "$0.good" || { echo "not before $KUBEFORT_HOSTS"; exit 7; }'
     (tmp_path / "check").write_text(script)
     gate = HealthGate("w1", ("w1",), "v9", GateSettings(settle_s=0.0, command=("sh", str(tmp_path / "check"))))

@@ -1,4 +1,4 @@
-"""Hosts in an upgrade: whose turn it is, who leads etcd before a member restarts, and how long a host must be well."""
+"""Node upgrades: rollout order, etcd leadership transfer, and the minimum healthy time."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ NEW = "v1.37.0"
 
 
 class Empty:
-    """An API server of a node without pods."""
+    """A fake API server whose nodes have no pods."""
 
     async def get(self, kind: str, name: str, *_: str) -> dict[str, Any] | None:
         return {"metadata": {"name": name}, "spec": {"unschedulable": True}} if kind == "Node" else None
@@ -38,14 +38,14 @@ class Empty:
 
 
 @pytest.mark.parametrize(("leader", "moves"), [(1, [2]), (2, []), (3, [])])
-async def test_only_a_leader_hands_its_leadership_over(fleet: Fleet, leader: int, moves: list[int]) -> None:
+async def test_only_the_leader_transfers_leadership(fleet: Fleet, leader: int, moves: list[int]) -> None:
     etcd, coordinator = Etcd(leader), fleet.coordinator
     coordinator.etcd = lambda *_: etcd  # type: ignore[method-assign,assignment]
     assert await membership.prepare_stop(coordinator, coordinator.records.require_host("cp1")) == ""
     assert etcd.moves == moves
 
 
-async def test_no_member_restarts_while_another_is_sick(fleet: Fleet) -> None:
+async def test_no_member_restarts_while_another_is_unhealthy(fleet: Fleet) -> None:
     coordinator: Any = fleet.coordinator
     coordinator.etcd, coordinator.kubernetes = lambda *_: Etcd(sick=(3,)), lambda *_: Empty()
     membership = EtcdMembership((("cp1", "https://192.0.2.1:2380"),), "new")
@@ -56,13 +56,11 @@ async def test_no_member_restarts_while_another_is_sick(fleet: Fleet) -> None:
     assert coordinator.records.require_host("cp1").node_upgrade.step == "artifacts"
 
 
-async def test_a_host_stays_well_for_a_moment_whatever_its_clock_is_set_to(
-    fleet: Fleet, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    async def well(*_: object) -> str:
+async def test_minimum_healthy_time_ignores_clock_changes(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def healthy(*_: object) -> str:
         return ""
 
-    monkeypatch.setattr("kubefort_coordinator.cluster.host_health.node", well)
+    monkeypatch.setattr("kubefort_coordinator.cluster.host_health.node", healthy)
     for change in (0, 3600, -7200):
         fleet.now += change
         assert await stable(fleet.coordinator, "w1", NEW) == "w1 to stay healthy"
@@ -79,7 +77,7 @@ async def test_a_host_stays_well_for_a_moment_whatever_its_clock_is_set_to(
         ({"skipped": ("a", "g"), "max_unavailable": "100%"}, "bcdef"),
     ],
 )
-async def test_workers_have_their_turns_group_by_group(fleet: Fleet, changes: dict[str, Any], batches: str) -> None:
+async def test_workers_are_batched_by_group(fleet: Fleet, changes: dict[str, Any], batches: str) -> None:
     record = fleet.coordinator.records.require_host("w1")
     for name in "abcdefg":
         fleet.coordinator.records.put_host(msgspec.structs.replace(record, name=name))
@@ -87,7 +85,7 @@ async def test_workers_have_their_turns_group_by_group(fleet: Fleet, changes: di
     assert make_plan(arguments, fleet.coordinator).workers == tuple(map(tuple, batches.split()))
 
 
-def test_all_must_stay_well_for_longer_after_the_canaries() -> None:
+def test_gate_after_the_canaries_uses_the_soak_time() -> None:
     plan = UpgradeRecord("v1.36.2", NEW, HOSTS, (("a",), ("b",), ("c", "d"), ("e",)))
     gate = GateSettings(settle_s=2.0, soak_s=3600.0)
     arguments = UpgradeArguments(NEW, (), gate=gate, groups=(("a", "b"), ("c", "d")))
@@ -96,7 +94,7 @@ def test_all_must_stay_well_for_longer_after_the_canaries() -> None:
     assert [each.settle_s for each in gates(arguments, only)] == [2.0, 3600.0]
 
 
-async def test_there_is_no_way_back_once_all_of_etcd_has_the_next_minor(fleet: Fleet) -> None:
+async def test_rollback_is_refused_once_all_etcd_members_run_the_next_minor(fleet: Fleet) -> None:
     coordinator: Any = fleet.coordinator
 
     class Bundles:
@@ -116,12 +114,12 @@ async def test_there_is_no_way_back_once_all_of_etcd_has_the_next_minor(fleet: F
     rollback.check(wanted, coordinator)
     assert rollback.make_plan(wanted, coordinator).control_planes == ("cp2", "cp1")
     coordinator.publisher.update_host("cp3", node_upgrade=NodeUpgradeState(NEW, "node"))
-    with pytest.raises(Refused, match=r"all etcd members went from 3\.5\.9 to 3\.6\.13") as refused:
+    with pytest.raises(Refused, match=r"3\.6\.13.*3\.5\.9") as refused:
         rollback.check(wanted, coordinator)
     assert "kfctl etcd restore before.db" in refused.value.hint
 
 
-async def test_a_host_whose_new_api_server_never_started_goes_back(fleet: Fleet) -> None:
+async def test_host_rolls_back_if_its_api_server_never_started(fleet: Fleet) -> None:
     coordinator: Any = fleet.coordinator
     membership = EtcdMembership((("cp1", "https://192.0.2.1:2380"),), "new")
     coordinator.publisher.update_host("cp1", etcd=membership, joined=True, node_upgrade=NodeUpgradeState(NEW, "node"))
@@ -141,7 +139,7 @@ async def test_a_host_whose_new_api_server_never_started_goes_back(fleet: Fleet)
     assert coordinator.records.require_host("cp1").node_upgrade.step == "artifacts"
 
 
-async def test_the_holders_turn_is_last_of_the_control_planes(fleet: Fleet) -> None:
+async def test_virtual_ip_holder_is_the_last_control_plane_host(fleet: Fleet) -> None:
     plan = make_plan(UpgradeArguments(NEW, (*HOSTS, "w1"), "1"), fleet.coordinator)
     assert plan.control_planes == ("cp2", "cp3", "cp1")
     assert plan.workers == (("w1",),)

@@ -1,4 +1,4 @@
-"""Packages are checked, hosts try them in their order, and a trial ends by what its host says."""
+"""Self-upgrade: package verification, rollout order, and the outcome that each host reports."""
 
 from __future__ import annotations
 
@@ -33,8 +33,8 @@ def release(directory: Path, version: str) -> Path:
     return directory
 
 
-def says(coordinator: Coordinator, version: str, *pending: Pending, well: bool = True) -> None:
-    generation, conditions = coordinator.publisher.spec("w1").generation, (Condition("kubelet", well),)
+def report(coordinator: Coordinator, version: str, *pending: Pending, healthy: bool = True) -> None:
+    generation, conditions = coordinator.publisher.spec("w1").generation, (Condition("kubelet", healthy),)
     status = NodeStatus(generation, not pending, FACTS, conditions, pending, version=version)
     coordinator.sessions.status("w1", status)
     trials.evaluate(coordinator, "w1", status)
@@ -51,57 +51,57 @@ def coordinator(tmp_path: Path) -> Iterator[Coordinator]:
     for version in ("1.0", "2.0"):
         coordinator.packages.add(release(tmp_path / version, version))
     coordinator.sessions.connected("w1")
-    says(coordinator, "1.0")
+    report(coordinator, "1.0")
     yield coordinator
     coordinator.close()
 
 
-def test_the_coordinator_goes_first_and_never_stays_behind(coordinator: Coordinator) -> None:
+def test_coordinator_is_always_upgraded_first(coordinator: Coordinator) -> None:
     phases = self_upgrade.phases(SelfUpgradeArguments("2.0", HOSTS, max_unavailable="2"), coordinator)
     assert [each.hosts for each in phases if isinstance(each, InstallPackages)] == [("cp2",), ("cp1",), ("w1", "w2")]
-    with pytest.raises(Refused, match="goes first"):
+    with pytest.raises(Refused, match=r"coordinator.*first"):
         self_upgrade.check(SelfUpgradeArguments("2.0", ("w1",)), coordinator)
 
 
-def test_nothing_begins_without_a_way_back(coordinator: Coordinator) -> None:
+def test_upgrade_requires_rollback_packages(coordinator: Coordinator) -> None:
     coordinator.packages.prune({"2.0"})
     with pytest.raises(Refused, match=r"no packages for Kubefort 1\.0"):
         self_upgrade.check(SelfUpgradeArguments("2.0", HOSTS), coordinator)
 
 
-def test_a_damaged_release_does_not_count(coordinator: Coordinator, tmp_path: Path) -> None:
+def test_corrupt_release_is_rejected(coordinator: Coordinator, tmp_path: Path) -> None:
     (release(tmp_path / "3.0", "3.0") / "kubefort-common_3.0_arm64.deb").write_text("other")
     with pytest.raises(InvalidInput, match="checksum"):
         coordinator.packages.add(tmp_path / "3.0")
     assert coordinator.packages.versions() == {"1.0", "2.0"}
 
 
-async def test_a_trial_lasts_until_the_new_agent_is_well(coordinator: Coordinator) -> None:
+async def test_rollback_stays_armed_until_the_new_agent_is_healthy(coordinator: Coordinator) -> None:
     await INSTALL.run(coordinator)
-    says(coordinator, "1.0")
-    says(coordinator, "2.0", Pending("installation", reasons.OUT_OF_SYNC, "being installed"))
-    says(coordinator, "2.0", well=False)
+    report(coordinator, "1.0")
+    report(coordinator, "2.0", Pending("installation", reasons.OUT_OF_SYNC, "being installed"))
+    report(coordinator, "2.0", healthy=False)
     self_upgrade = coordinator.publisher.spec("w1").self_upgrade
     assert self_upgrade is not None
     assert [each.name for each in self_upgrade.rollback_packages] == ["kubefort-common_1.0_amd64.deb"]
-    says(coordinator, "2.0")
-    assert await INSTALL.run(coordinator) is not DONE, "the host has not heard of it, and could still go back"
-    says(coordinator, "2.0")
+    report(coordinator, "2.0")
+    assert await INSTALL.run(coordinator) is not DONE, "the host has no confirmation yet and could still roll back"
+    report(coordinator, "2.0")
     assert await INSTALL.run(coordinator) is DONE
 
 
-async def test_a_host_that_went_back_stops_it_and_may_try_again(coordinator: Coordinator) -> None:
+async def test_rollback_fails_the_operation_and_allows_a_retry(coordinator: Coordinator) -> None:
     await INSTALL.run(coordinator)
     first = coordinator.publisher.spec("w1").self_upgrade
-    says(coordinator, "1.0", Pending("installation", reasons.SELF_UPGRADE_ROLLED_BACK, "any text"))
+    report(coordinator, "1.0", Pending("installation", reasons.SELF_UPGRADE_ROLLED_BACK, "any text"))
     with pytest.raises(KubefortError, match="w1 any text"):
         await INSTALL.run(coordinator)
     self_upgrade.ended(coordinator)
-    says(coordinator, "1.0")
+    report(coordinator, "1.0")
     await INSTALL.run(coordinator)
     assert coordinator.publisher.spec("w1").self_upgrade not in (None, first)
 
 
-def test_what_only_a_newer_agent_knows_is_passed_over() -> None:
+def test_unknown_status_fields_are_ignored() -> None:
     status = NodeStatus(1, True, FACTS)
     assert document.decode(document.encode(status).replace(b"{", b'{"new":1,'), NodeStatus, "status") == status

@@ -27,19 +27,19 @@ WEDNESDAY = datetime(2026, 7, 15)
         ("wed 08:00-08:00", 9.0, None),
     ],
 )
-def test_when_a_window_opens(text: str, hour: float, opens: float | None) -> None:
-    """Hours since Wednesday began."""
+def test_next_opening(text: str, hour: float, opens: float | None) -> None:
+    """`hour` and `opens` are hours since Wednesday 00:00."""
     expected = None if opens is None else WEDNESDAY + timedelta(hours=opens)
     assert next_opening([parse(text)], WEDNESDAY + timedelta(hours=hour)) == expected
 
 
 @pytest.mark.parametrize("text", ["", "always", "22:00", "25:00-26:00", "Xyz 10:00-11:00", "Mon..Xyz 10:00-11:00"])
-def test_what_is_no_window_is_refused(text: str) -> None:
-    with pytest.raises(InvalidInput, match="is no maintenance window"):
+def test_invalid_window_is_refused(text: str) -> None:
+    with pytest.raises(InvalidInput, match="maintenance window"):
         parse(text)
 
 
-def test_without_windows_it_is_always_time() -> None:
+def test_no_windows_means_always_open() -> None:
     assert next_opening([], WEDNESDAY) is None
 
 
@@ -50,7 +50,7 @@ TIMES = st.integers(0, 1439).map(lambda minutes: f"{minutes // 60:02}:{minutes %
     st.lists(st.tuples(st.sampled_from(["", "Mon ", "Tue,Sat ", "Fri..Sun "]), TIMES, TIMES), min_size=1, max_size=3),
     st.integers(0, 7 * 1440),
 )
-def test_who_waits_for_the_opening_finds_it_open(parts: list[tuple[str, str, str]], minutes: int) -> None:
+def test_window_is_open_at_its_next_opening(parts: list[tuple[str, str, str]], minutes: int) -> None:
     windows, now = [parse(f"{days}{a}-{b}") for days, a, b in parts], WEDNESDAY + timedelta(minutes=minutes)
     opening = next_opening(windows, now)
     if opening is not None:

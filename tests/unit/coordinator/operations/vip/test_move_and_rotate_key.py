@@ -1,4 +1,4 @@
-"""Moves of the virtual IP and changes of its key, with hosts that do at once what the specs say."""
+"""Virtual IP moves and key rotation, with fake hosts that apply their specs immediately."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ async def without_keys(tmp_path: Path) -> AsyncIterator[Fleet]:
     await result.close()
 
 
-async def test_a_move_prefers_the_host_until_it_holds_the_address_and_no_longer(fleet: Fleet) -> None:
+async def test_move_clears_the_preference_once_the_host_holds_the_address(fleet: Fleet) -> None:
     state = await fleet.end(fleet.runner.begin("vip-move", VipMoveArguments("cp3")).id)
     assert (state.status, state.title) == ("succeeded", "Move the virtual IP to cp3")
     assert fleet.holder == "cp3"
@@ -32,7 +32,7 @@ async def test_a_move_prefers_the_host_until_it_holds_the_address_and_no_longer(
     assert fleet.coordinator.publisher.spec("w1").generation == 1
 
 
-async def test_without_a_name_the_next_fit_host_takes_it(fleet: Fleet) -> None:
+async def test_move_defaults_to_the_next_eligible_host(fleet: Fleet) -> None:
     fleet.sick.add("cp2")
     fleet.report("cp2")
     await fleet.end(fleet.runner.begin("vip-move", VipMoveArguments()).id)
@@ -46,7 +46,7 @@ async def test_a_move_to_the_holder_changes_nothing(fleet: Fleet) -> None:
     assert [fleet.coordinator.publisher.spec(name).generation for name in HOSTS] == [1, 1, 1]
 
 
-async def test_a_move_says_what_it_waits_for_and_when_aborted_leaves_no_preference(fleet: Fleet) -> None:
+async def test_aborted_move_clears_the_preference(fleet: Fleet) -> None:
     fleet.deaf.add("cp2")
     id = fleet.runner.begin("vip-move", VipMoveArguments("cp2")).id
     await fleet.waits(id, "cp2 to take the virtual IP")
@@ -56,17 +56,17 @@ async def test_a_move_says_what_it_waits_for_and_when_aborted_leaves_no_preferen
     assert fleet.holder == "cp1"
 
 
-async def test_a_move_waits_for_the_former_holder_to_let_go(fleet: Fleet) -> None:
+async def test_move_waits_for_the_old_holder_to_release_the_address(fleet: Fleet) -> None:
     fleet.deaf.add("cp2")
     id = fleet.runner.begin("vip-move", VipMoveArguments("cp2")).id
     await fleet.waits(id)
     fleet.report("cp2", holder=True)
-    await fleet.waits(id, "cp1 to let go of the virtual IP")
+    await fleet.waits(id, "cp1 to release")
     fleet.report("cp1", holder=False)
     assert (await fleet.end(id)).status == "succeeded"
 
 
-async def test_a_move_is_refused_where_it_cannot_end_well(fleet: Fleet) -> None:
+async def test_move_to_an_ineligible_host_is_refused(fleet: Fleet) -> None:
     fleet.sick.add("cp2")
     fleet.report("cp2")
     fleet.coordinator.sessions.disconnected("cp3")
@@ -74,7 +74,7 @@ async def test_a_move_is_refused_where_it_cannot_end_well(fleet: Fleet) -> None:
         ("cp2", "cp2 is unhealthy"),
         ("cp3", "cp3 is not connected"),
         ("w1", "w1 is not a control-plane host"),
-        ("", "no other host is fit"),
+        ("", "eligible"),
         ("cp9", "there is no host cp9"),
     ):
         with pytest.raises(Refused, match=why):
@@ -82,7 +82,7 @@ async def test_a_move_is_refused_where_it_cannot_end_well(fleet: Fleet) -> None:
     assert fleet.coordinator.records.operations() == []
 
 
-async def test_without_a_virtual_ip_there_is_nothing_to_steer(tmp_path: Path) -> None:
+async def test_operations_are_refused_without_a_virtual_ip(tmp_path: Path) -> None:
     fleet = Fleet(tmp_path, vip=False)
     for kind, arguments in (("vip-move", VipMoveArguments()), ("vip-rotate-key", VipRotateKeyArguments())):
         with pytest.raises(Refused, match="no virtual IP"):
@@ -91,9 +91,7 @@ async def test_without_a_virtual_ip_there_is_nothing_to_steer(tmp_path: Path) ->
     await fleet.close()
 
 
-async def test_a_key_is_accepted_by_all_before_any_uses_it_and_used_by_all_before_the_old_one_goes(
-    fleet: Fleet, tmp_path: Path
-) -> None:
+async def test_rotation_accepts_then_uses_then_drops_keys(fleet: Fleet, tmp_path: Path) -> None:
     fleet.history.clear()
     fleet.now += 5
     state = await fleet.end(fleet.runner.begin("vip-rotate-key", VipRotateKeyArguments()).id)
@@ -108,7 +106,7 @@ async def test_a_key_is_accepted_by_all_before_any_uses_it_and_used_by_all_befor
     assert "VipKeyRotated" in [event.reason for _, event in fleet.coordinator.records.events()]
 
 
-async def test_a_host_that_does_not_take_the_key_up_stops_the_change_before_it_is_used(fleet: Fleet) -> None:
+async def test_new_key_is_not_used_until_every_host_has_it(fleet: Fleet) -> None:
     fleet.deaf.add("cp2")
     id = fleet.runner.begin("vip-rotate-key", VipRotateKeyArguments()).id
     await fleet.waits(id, "cp2 to apply generation 2")
@@ -120,7 +118,7 @@ async def test_a_host_that_does_not_take_the_key_up_stops_the_change_before_it_i
     assert [key.id for key in fleet.record.vip_keys] == [2]
 
 
-async def test_what_was_written_is_not_believed_before_kubefort_vip_says_it(fleet: Fleet) -> None:
+async def test_rotation_waits_for_kubefort_vip_to_report_the_key(fleet: Fleet) -> None:
     fleet.deaf.add("cp2")
     id = fleet.runner.begin("vip-rotate-key", VipRotateKeyArguments()).id
     await fleet.waits(id)
@@ -131,7 +129,7 @@ async def test_what_was_written_is_not_believed_before_kubefort_vip_says_it(flee
     assert (await fleet.end(id)).status == "succeeded"
 
 
-async def test_from_no_authentication_to_all_in_steps_that_always_understand_each_other(without_keys: Fleet) -> None:
+async def test_first_key_enables_authentication_in_compatible_steps(without_keys: Fleet) -> None:
     fleet = without_keys
     fleet.history.clear()
     state = await fleet.end(fleet.runner.begin("vip-rotate-key", VipRotateKeyArguments()).id)
@@ -143,7 +141,7 @@ async def test_from_no_authentication_to_all_in_steps_that_always_understand_eac
     ]
 
 
-async def test_a_reset_does_not_wait_for_a_change_of_the_key(fleet: Fleet) -> None:
+async def test_reset_aborts_a_key_rotation(fleet: Fleet) -> None:
     fleet.deaf.add("cp3")
     id = fleet.runner.begin("vip-rotate-key", VipRotateKeyArguments()).id
     await fleet.waits(id)
@@ -152,7 +150,7 @@ async def test_a_reset_does_not_wait_for_a_change_of_the_key(fleet: Fleet) -> No
     fleet.runner.abort(reset)
 
 
-async def test_the_key_is_due_when_it_is_a_month_old_and_all_are_there(fleet: Fleet) -> None:
+async def test_rotation_is_due_after_a_month_if_all_hosts_are_connected(fleet: Fleet) -> None:
     assert not scheduler.rotation_due(fleet.coordinator)
     fleet.now += scheduler.ROTATE_AFTER_S + 1
     assert scheduler.rotation_due(fleet.coordinator)
@@ -165,7 +163,7 @@ async def test_the_key_is_due_when_it_is_a_month_old_and_all_are_there(fleet: Fl
     fleet.runner.abort(id)
 
 
-async def test_the_schedule_begins_what_is_due(fleet: Fleet) -> None:
+async def test_scheduler_starts_a_due_rotation(fleet: Fleet) -> None:
     fleet.now += scheduler.ROTATE_AFTER_S + 1
     task = asyncio.create_task(scheduler.run(fleet.coordinator, fleet.runner, 0.0))
     while fleet.record.vip_send_key != 2 or fleet.runner.states()[-1].status != "succeeded":
@@ -174,7 +172,7 @@ async def test_the_schedule_begins_what_is_due(fleet: Fleet) -> None:
     assert [state.kind for state in fleet.runner.states()] == ["vip-rotate-key"]
 
 
-def test_key_ids_go_round_and_never_meet_one_in_use() -> None:
+def test_key_ids_wrap_around_and_skip_ids_in_use() -> None:
     assert virtualip.free_key_id(()) == 1
     assert virtualip.free_key_id((VipKey(7, "a"),)) == 8
     assert virtualip.free_key_id((VipKey(1, "b"), VipKey(255, "a"))) == 2
