@@ -83,7 +83,7 @@ def test_member_that_lost_its_data_is_rebuilt_automatically(operator: Operator, 
         operator.retry(f"{name} has a new member ID", rebuilt, TIMEOUT_S)
         checks.etcd_healthy(operator, TIMEOUT_S)
         checks.api_servers_ready(operator, TIMEOUT_S)
-    assert f"the etcd member of {name} begins anew" in operator.first.run("kfctl", "events")
+    assert f"rebuilding the etcd member on {name}" in operator.first.run("kfctl", "events")
     operator.kubectl("get", "configmap", f"kept-{name}")
     checks.nothing_to_change(operator, 120)
 

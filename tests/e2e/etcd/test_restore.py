@@ -51,7 +51,7 @@ def test_snapshot_is_verified_and_stored_on_every_control_plane_host(operator: O
 
 def test_restore_refuses_healthy_etcd(operator: Operator) -> None:
     code, output = operator.first.run_coded("kfctl", "etcd", "restore", SNAPSHOT, "--yes", check=False, timeout=300)
-    assert (code, "etcd has a quorum" in output) == (1, True), output
+    assert (code, "still has quorum" in output) == (1, True), output
     checks.cluster_works(operator)
 
 

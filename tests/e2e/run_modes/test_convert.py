@@ -54,7 +54,7 @@ def by_file(operator: Operator, mode: str) -> str:
     operator.first.write("/root/changed.yaml", json.dumps(settings))
     (before,) = active_modes(operator.first, "etcd")
     code, output = operator.first.run_coded("kfctl", "plan", "-f", "/root/changed.yaml", check=False)
-    assert (code, f"etcd of cp1: {before} becomes {mode}" in output) == (3, True), output
+    assert (code, f"etcd on cp1: {before} -> {mode}" in output) == (3, True), output
     return operator.first.run("kfctl", "apply", "-f", "/root/changed.yaml", timeout=1500)
 
 

@@ -43,8 +43,8 @@ def test_missing_binary_is_reported_before_anything_changes(operator: Operator) 
         code, output = operator.first.run_coded("kfctl", "upgrade", "apply", PATCH, check=False, timeout=300)
     finally:
         worker.run("mv", f"{NSENTER}.away", NSENTER)
-    assert "would stop at w1: [FileExisting-nsenter]" in planned
-    assert planned.count("would stop") == 1, planned
+    assert "preflight would fail on w1: [FileExisting-nsenter]" in planned
+    assert planned.count("preflight would fail") == 1, planned
     assert (code, "w1: [FileExisting-nsenter]" in output) == (1, True), output
     assert not any(host.exists(f"/opt/kubefort/bin/{PATCH}") for host in operator.hosts)
 

@@ -32,4 +32,4 @@ def test_upgrade_causes_no_downtime_and_etcd_minor_prevents_rollback(lab: Lab) -
         assert [run_modes.active_modes(host, name) for name in run_modes.COMPONENTS] == [[mode]] * 4
     checks.healthy(operator)
     code, output = operator.first.run_coded("kfctl", "upgrade", "rollback", check=False)
-    assert (code, "does not read what they store" in output) == (1, True), output
+    assert (code, "cannot roll back: all etcd members" in output) == (1, True), output
