@@ -39,7 +39,7 @@ async def request_certificate(running: Running, request: str) -> str:
     """Return the certificate, or the error message."""
     async with running.world.hosts[0].stub() as stub:
         try:
-            message = fleet_pb2.SignCertificateRequest(name="kubelet", csr=request)
+            message = fleet_pb2.SignCertificateRequest(name="kubelet", csr=request)  # glossary: allow
             return str((await stub.SignCertificate(message, timeout=LONG)).certificate)
         except grpc.aio.AioRpcError as error:
             return str(error.details())

@@ -101,7 +101,7 @@ def change(fleet: Fleet, **changes: Any) -> None:
 
 
 @pytest.mark.parametrize(
-    ("was", "endpoint", "to", "said", "found"),
+    ("was", "endpoint", "to", "given", "found"),
     [
         ("none", "192.0.2.100:6443", "haproxy", "", "192.0.2.100:8443"),
         ("haproxy", "192.0.2.100:8443", "nginx", "", "192.0.2.100:8443"),

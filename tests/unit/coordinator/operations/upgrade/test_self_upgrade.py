@@ -13,7 +13,7 @@ from kubefort.model.cluster import Cluster
 from kubefort.model.operation import SelfUpgradeArguments
 from kubefort.model.status import Condition, Facts, NodeStatus, Pending
 from kubefort.system import files
-from kubefort_coordinator.cluster import self_upgrade as trials
+from kubefort_coordinator.cluster import self_upgrade as self_upgrade_status
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.engine.phase import DONE
 from kubefort_coordinator.operations.upgrade import self_upgrade
@@ -37,7 +37,7 @@ def report(coordinator: Coordinator, version: str, *pending: Pending, healthy: b
     generation, conditions = coordinator.publisher.spec("w1").generation, (Condition("kubelet", healthy),)
     status = NodeStatus(generation, not pending, FACTS, conditions, pending, version=version)
     coordinator.sessions.status("w1", status)
-    trials.evaluate(coordinator, "w1", status)
+    self_upgrade_status.evaluate(coordinator, "w1", status)
 
 
 @pytest.fixture
