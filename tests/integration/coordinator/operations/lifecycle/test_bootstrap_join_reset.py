@@ -141,7 +141,7 @@ async def test_protocol_mismatch_is_refused_and_recorded_once(running: Running, 
     for _ in range(2):
         async with host.stub() as stub:
             with pytest.raises(grpc.aio.AioRpcError, match=f"9.9.9 on w-1 .* protocol {protocol}") as caught:
-                await host._talk(stub)
+                await host._stream(stub)
         assert identity.as_error(caught.value).hint == hint
     recorded = [each.message for each in await events(running) if each.reason == "ProtocolMismatch"]
     assert len(recorded) == 1
