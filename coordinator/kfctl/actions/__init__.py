@@ -1,1 +1,1 @@
-"""What each command does. Options and help are in kfctl.commands."""
+"""The implementation of each command. Options and help are in kfctl.commands."""

@@ -1,4 +1,4 @@
-"""`kfctl adopt` step by step; all of it can be typed again."""
+"""The steps of `kfctl adopt`. The command is safe to re-run."""
 
 from __future__ import annotations
 
@@ -25,18 +25,18 @@ from kfctl.output.formatting import print_result
 from kfctl.output.progress import follow, raise_unless_succeeded, reporter
 
 MAY_DIFFER = {"components", "cert_sans", "etcd_snapshots", "key_algorithm", "pod_subnets"}
-"""In a cluster.yaml of the operator's own, from what was found."""
+"""Fields in which the operator's cluster.yaml may differ from the discovered configuration."""
 
 PLANNED = """\
-Nothing of the cluster was changed. Taking it over restarts containerd and kubelet on one host after the other, which
-pods do not notice, and only those static pods that are named above.
-What would change, file by file: kfctl plan
-To take it over:                 the same command with --yes"""
+The cluster was not changed. Adoption restarts containerd and the kubelet on one host at a time, which does not
+affect running pods. It restarts only the static pods listed above.
+To see the changes to each file: kfctl plan
+To adopt the cluster:            re-run this command with --yes"""
 
 
 @dataclass(frozen=True)
 class AdoptOptions:
-    """What the operator typed."""
+    """The flags of `kfctl adopt`."""
 
     operator_config: Path
     cluster_file: Path | None
@@ -48,7 +48,7 @@ class AdoptOptions:
 async def adopt(options: AdoptOptions, timeout: float, dry_run: bool, output: Output) -> None:
     """Read the cluster, set up a coordinator here, and follow the operation."""
     this_host.require_root("adopt")
-    found, host = await _look(), this_host.hostname()
+    found, host = await _read_cluster(), this_host.hostname()
     text = yaml.safe_dump(cluster_file(found), sort_keys=False)
     if dry_run and options.cluster_file is None:
         print_result(output, text, "dry-run", clusterFile=text)
@@ -56,50 +56,50 @@ async def adopt(options: AdoptOptions, timeout: float, dry_run: bool, output: Ou
     file = _settings(text, options.cluster_file)
     address = next((each.address for each in file.hosts if (each.name, each.role) == (host, CONTROL_PLANE)), "")
     if not address:
-        raise Refused(f"no control-plane node is named like this host, {host}", "nodes must be named like their hosts")
+        raise Refused(
+            f"no control-plane node has this host's name, {host}", "make sure that node names match host names"
+        )
     if dry_run:
-        print_result(output, f"{options.cluster_file} fits this cluster", "dry-run", clusterFile=text)
+        print_result(output, f"{options.cluster_file} matches this cluster", "dry-run", clusterFile=text)
         return
     driver = found.kubelet.get("cgroupDriver") or "cgroupfs"
     arguments = AdoptArguments(file.cluster(), host, file.hosts, options.ignored, (), driver, options.proceed)
     report = reporter(output)
     try:
-        with this_host.exclusive_lock("adopt", "wait for it, or watch it: `kfctl operation watch`"):
+        with this_host.exclusive_lock("adopt", "wait for it to finish, or run `kfctl operation watch`"):
             report.note(f"setting up the coordinator on {host} at {address}")
             async with Client(await coordinator_setup.coordinator(address, options.operator_config)) as client:
                 for directory in options.bundles:
-                    report.note(
-                        f"the coordinator has the bundle of {await client.add_bundle(str(directory.absolute()))}"
-                    )
+                    report.note(f"added the bundle for Kubernetes {await client.add_bundle(str(directory.absolute()))}")
                 operation = await client.start("adopt", arguments)
                 await join_first(client, host, address, options.ignored, report)
-                there = {each.name for each in (await client.overview()).hosts}
+                enrolled = {each.name for each in (await client.overview()).hosts}
                 await print_join_commands(
-                    client, [each for each in file.hosts if each.name not in there], "adoption", report
+                    client, [each for each in file.hosts if each.name not in enrolled], "adoption", report
                 )
                 raise_unless_succeeded(await follow(lambda: client.states(operation.id), report, timeout))
-        done = "The cluster is adopted; do not type kubeadm here any more. Its state: kfctl status"
+        done = "The cluster is adopted. Do not run kubeadm on its hosts any more. To check it, run: kfctl status"
         report.result(done if options.proceed else PLANNED, status="adopted" if options.proceed else "planned")
     finally:
         report.close()
 
 
 def _settings(text: str, own: Path | None) -> ClusterFile:
-    """What was found, or the operator's own file where that describes the same cluster."""
+    """Return the discovered configuration, or the operator's file if it describes the same cluster."""
     found, errors, _ = loader.problems(text, "cluster.yaml")
-    hint = "`kfctl adopt --dry-run >cluster.yaml`, change that, then `kfctl adopt --config cluster.yaml`"
+    hint = "run `kfctl adopt --dry-run >cluster.yaml`, edit the file, then run `kfctl adopt --config cluster.yaml`"
     if found is None or (errors and own is None):
         raise InvalidInput("\n".join(errors), hint)
     file = loader.load(own)[0] if own else found
     fixed = [each for each in msgspec.structs.fields(file) if each.name not in MAY_DIFFER]
     if other := [each.encode_name for each in fixed if getattr(file, each.name) != getattr(found, each.name)]:
-        raise InvalidInput(f"{own}: {', '.join(other)} must be as the cluster has it", hint)
+        raise InvalidInput(f"{own}: {', '.join(other)} must match the running cluster", hint)
     if any(each.run_mode != "static-pod" for each in file.components.values()):
-        raise InvalidInput(f"{own}: no runMode changes while a cluster is adopted", "afterwards: `kfctl convert`")
+        raise InvalidInput(f"{own}: cannot change runMode during adoption", "run `kfctl convert` after the adoption")
     return file
 
 
-async def _look() -> KubeadmState:
+async def _read_cluster() -> KubeadmState:
     maps = {each["metadata"]["name"]: each.get("data") or {} for each in await _list("configmaps")}
     servers = await _list("pods", "--selector=component=kube-apiserver,tier=control-plane")
     return KubeadmState(maps, await _list("nodes"), servers, {*map(str, paths.PKI.rglob("*"))})
@@ -108,8 +108,8 @@ async def _look() -> KubeadmState:
 async def _list(*what: str) -> list[Object]:
     config = f"--kubeconfig={paths.KUBERNETES / 'admin.conf'}"
     try:
-        said = await run("kubectl", config, "get", *what, "--namespace=kube-system", "--output=json")
+        result = await run("kubectl", config, "get", *what, "--namespace=kube-system", "--output=json")
     except CommandFailed as error:
-        hint = "type it on a control-plane host of a working cluster that kubeadm made; kubectl is needed there"
-        raise Refused(f"the cluster cannot be read: {error.message}", hint) from error
-    return list(json.loads(said.stdout)["items"])
+        hint = "run the command on a control-plane host of a working kubeadm cluster, with kubectl installed"
+        raise Refused(f"cannot read the cluster: {error.message}", hint) from error
+    return list(json.loads(result.stdout)["items"])

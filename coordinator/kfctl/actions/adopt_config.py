@@ -1,4 +1,4 @@
-"""From what kubeadm keeps in a cluster (configurations v1beta2 to v1beta4, nodes) to cluster.yaml. Pure."""
+"""Convert the nodes and configuration (v1beta2 to v1beta4) of a kubeadm cluster to cluster.yaml. Does no I/O."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ _SECTIONS = {
     "kube-scheduler": "scheduler",
 }
 _ENDPOINT = "kubeadm.kubernetes.io/kube-apiserver.advertise-address.endpoint"
-_OURS = {
+_DERIVED = {
     "apiVersion",
     "kind",
     "cgroupDriver",
@@ -31,9 +31,9 @@ _OURS = {
     "rotateCertificates",
     "kubeconfig",
 }
-"""Of kubelet's and kube-proxy's configurations: what follows from the host, or from other settings."""
-_ZERO_COUNTS = {"conntrack", "iptables", "evictionHard", "evictionSoft", "oomScoreAdj", "healthzPort"}
-"""Elsewhere kubeadm writes 0 and 0s for what nobody has set."""
+"""Fields of the kubelet and kube-proxy configurations that Kubefort derives from the host or from other settings."""
+_ZERO_IS_SET = {"conntrack", "iptables", "evictionHard", "evictionSoft", "oomScoreAdj", "healthzPort"}
+"""Fields in which zero is a real value. In all others, kubeadm writes 0 or 0s to mean unset."""
 
 
 @dataclass(frozen=True)
@@ -46,13 +46,13 @@ class KubeadmState:
     files: Collection[str]
 
     def document(self, name: str, key: str) -> Object:
-        """Raises Refused where there is no such ConfigMap."""
+        """Parse the YAML under `key` in a ConfigMap. Raises Refused if it is missing or invalid."""
         try:
             return dict(yaml.safe_load(self.maps[name][key]))
         except (KeyError, TypeError, ValueError, yaml.YAMLError) as error:
             raise Refused(
-                f"kube-system has no ConfigMap {name} with a {key} that can be read",
-                "only a cluster that kubeadm made, with its kube-proxy, can be adopted",
+                f"cannot read {key} from ConfigMap kube-system/{name}",
+                "check that the cluster was created by kubeadm and uses its kube-proxy; no other can be adopted",
             ) from error
 
     @property
@@ -70,62 +70,72 @@ class KubeadmState:
 
 
 def cluster_file(found: KubeadmState) -> Object:
-    """Raises Refused that lists all that Kubefort cannot take over."""
-    if obstacles := [*_obstacles(found)]:
-        raise Refused("\n".join(obstacles), "nothing was changed; see docs/tasks/adopt-kubeadm.md")
-    said = found.cluster
-    network, shared = said["networking"], said.get("controlPlaneEndpoint", "")
+    """Return the content of cluster.yaml. Raises Refused with a list of everything that prevents adoption."""
+    if blockers := [*_blockers(found)]:
+        raise Refused("\n".join(blockers), "nothing was changed; see docs/tasks/adopt-kubeadm.md")
+    config = found.cluster
+    network, shared = config["networking"], config.get("controlPlaneEndpoint", "")
     endpoint = shared or min(found.endpoints.values())
     endpoint = endpoint if endpoint.rpartition(":")[2].isdigit() else host_port(endpoint.strip("[]"))
-    components = {name: _settings(section) for name, section in _sections(said).items()}
-    components["kubelet"] = {"patch": _chosen(found.kubelet)}
-    components["kube-proxy"] = {"patch": _chosen(found.document("kube-proxy", "config.conf"))}
-    if not network.get("podSubnet"):  # its pod network gives out addresses by itself
+    components = {name: _settings(section) for name, section in _sections(config).items()}
+    components["kubelet"] = {"patch": _explicit(found.kubelet)}
+    components["kube-proxy"] = {"patch": _explicit(found.document("kube-proxy", "config.conf"))}
+    if not network.get("podSubnet"):  # the pod network has its own IPAM
         components["kube-controller-manager"].setdefault("extraArgs", {}).setdefault("allocate-node-cidrs", "false")
         components["kube-proxy"]["patch"].setdefault("clusterCIDR", "")
     document = {
         "apiVersion": "kubefort.dev/v1",
         "kind": "Cluster",
-        "kubernetesVersion": said["kubernetesVersion"],
-        "name": said["clusterName"],
+        "kubernetesVersion": config["kubernetesVersion"],
+        "name": config["clusterName"],
         "domain": network["dnsDomain"],
         "endpoint": endpoint,
         "loadBalancer": "none" if endpoint in found.endpoints.values() else "external",
         "podNetwork": "external",
         "podSubnets": [each for each in network.get("podSubnet", "").split(",") if each],
         "serviceSubnets": network["serviceSubnet"].split(","),
-        "keyAlgorithm": "ECDSA-P256" if said.get("encryptionAlgorithm", "").startswith("ECDSA") else "RSA-2048",
-        "certSans": (said.get("apiServer") or {}).get("certSANs"),
+        "keyAlgorithm": "ECDSA-P256" if config.get("encryptionAlgorithm", "").startswith("ECDSA") else "RSA-2048",
+        "certSans": (config.get("apiServer") or {}).get("certSANs"),
         "certificateAuthorities": _cas(found),
-        "externalEtcd": said["etcd"].get("external", {}).get("endpoints"),
+        "externalEtcd": config["etcd"].get("external", {}).get("endpoints"),
         "components": {name: settings for name, settings in components.items() if settings},
         "hosts": sorted((_host(found, node) for node in found.nodes), key=lambda host: (host["role"], host["name"])),
     }
     return {key: value for key, value in document.items() if value}
 
 
-def _obstacles(found: KubeadmState) -> Iterator[str]:
-    said = found.cluster
+def _blockers(found: KubeadmState) -> Iterator[str]:
+    config = found.cluster
     for node in found.nodes:
         host, info = _host(found, node), node["status"]["nodeInfo"]
-        if info["kubeletVersion"] != said["kubernetesVersion"]:
-            yield f"{host['name']} has {info['kubeletVersion']}, the cluster {said['kubernetesVersion']}"
+        if info["kubeletVersion"] != config["kubernetesVersion"]:
+            yield f"{host['name']} runs kubelet {info['kubeletVersion']} (expected {config['kubernetesVersion']})"
         if not info["containerRuntimeVersion"].startswith("containerd:"):
-            yield f"{host['name']} runs its pods with {info['containerRuntimeVersion']}, not with containerd"
+            yield f"{host['name']} uses {info['containerRuntimeVersion']} (expected containerd)"
         if host["role"] == CONTROL_PLANE and found.endpoints.get(host["name"]) != host_port(host["address"]):
             yield f"{host['name']} has no API server at its node's address {host['address']} and port {API_PORT}"
-    sections = _sections(said)
-    for theirs, ours in ((said["certificatesDir"], PKI), (sections["etcd"].get("dataDir", str(ETCD_DATA)), ETCD_DATA)):
-        if theirs != str(ours):
-            yield f"{theirs} is used in the place of {ours}"
+    sections = _sections(config)
+    for actual, expected in (
+        (config["certificatesDir"], PKI),
+        (sections["etcd"].get("dataDir", str(ETCD_DATA)), ETCD_DATA),
+    ):
+        if actual != str(expected):
+            yield f"the cluster uses the directory {actual} (expected {expected})"
     for name, section in sections.items():
         if len(_settings(section).get("extraArgs", ())) < len(section.get("extraArgs") or ()):
-            yield f"{name} has a flag twice in extraArgs"
-        yield from (f"{name} has {key}" for key in ("extraEnvs", "serverCertSANs", "peerCertSANs") if section.get(key))
+            yield f"{name} has a duplicate flag in extraArgs"
+        yield from (
+            f"{name} sets {key}, which is not supported"
+            for key in ("extraEnvs", "serverCertSANs", "peerCertSANs")
+            if section.get(key)
+        )
 
 
-def _sections(said: Object) -> dict[str, Object]:
-    return {"etcd": said["etcd"].get("local") or {}, **{name: said.get(key) or {} for name, key in _SECTIONS.items()}}
+def _sections(config: Object) -> dict[str, Object]:
+    return {
+        "etcd": config["etcd"].get("local") or {},
+        **{name: config.get(key) or {} for name, key in _SECTIONS.items()},
+    }
 
 
 def _host(found: KubeadmState, node: Object) -> Object:
@@ -136,13 +146,13 @@ def _host(found: KubeadmState, node: Object) -> Object:
 
 
 def _cas(found: KubeadmState) -> Object:
-    """One whose key is not there is an external one, for kubeadm as well."""
-    places = {name: str(path) for name, path in CA_FILES.items()}
-    places["etcd"] = found.cluster["etcd"].get("external", {}).get("caFile") or places["etcd"]
-    keys = {name: f"{path.removesuffix('.crt')}.key" for name, path in places.items()}
+    """Return the files of each CA. As in kubeadm, a CA without a key file is external."""
+    cert_files = {name: str(path) for name, path in CA_FILES.items()}
+    cert_files["etcd"] = found.cluster["etcd"].get("external", {}).get("caFile") or cert_files["etcd"]
+    keys = {name: f"{path.removesuffix('.crt')}.key" for name, path in cert_files.items()}
     return {
         name: {"certFile": path, **({"keyFile": keys[name]} if keys[name] in found.files else {})}
-        for name, path in places.items()
+        for name, path in cert_files.items()
     }
 
 
@@ -156,12 +166,12 @@ def _settings(section: Object) -> Object:
     return {key: value for key, value in (("extraArgs", named), ("extraVolumes", volumes)) if value}
 
 
-def _chosen(configuration: Object, zero_counts: bool = False) -> Object:
-    """What somebody has set."""
+def _explicit(configuration: Object, zero_is_set: bool = False) -> Object:
+    """Return only the fields that are explicitly set."""
     found: Object = {}
     for key, value in configuration.items():
-        counts = zero_counts or key in _ZERO_COUNTS
-        value = _chosen(value, counts) if isinstance(value, dict) else value
-        if key not in _OURS and value not in (None, "", {}) and (counts or str(value) not in ("0", "0s")):
+        keep_zero = zero_is_set or key in _ZERO_IS_SET
+        value = _explicit(value, keep_zero) if isinstance(value, dict) else value
+        if key not in _DERIVED and value not in (None, "", {}) and (keep_zero or str(value) not in ("0", "0s")):
             found[key] = value
     return found

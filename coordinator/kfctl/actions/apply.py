@@ -16,7 +16,7 @@ from kfctl.output.progress import reporter
 
 
 async def show(config: Path, file: Path, output: Output) -> bool:
-    """Print what the file would change, and the operations for that. Return whether there are any."""
+    """Print the changes that the file would make and the operations that make them. Return whether there are any."""
     async with connect(config) as client:
         plan = await _send(client, file, dry_run=True)
     if output == "json":
@@ -27,7 +27,7 @@ async def show(config: Path, file: Path, output: Output) -> bool:
 
 
 async def apply(config: Path, file: Path, timeout: float, output: Output) -> None:
-    """Apply the file and follow the operations, which continue if kfctl exits. Raises what stopped one."""
+    """Apply the file and follow the operations, which continue if kfctl exits. Raises KubefortError if one fails."""
     async with connect(config) as client:
         plan = await _send(client, file, dry_run=False)
         if plan.operations:
@@ -46,7 +46,7 @@ async def _send(client: Client, file: Path, *, dry_run: bool) -> Plan:
 
 def _page(plan: Plan) -> str:
     if not plan.operations:
-        return "Nothing is to be changed."
+        return "No changes."
     parts = ["\n".join(plan.differences)]
     parts += ["\n  ".join([f"{state.title}:", *(phase.title for phase in state.phases)]) for state in plan.operations]
     return "\n\n".join(parts)

@@ -1,4 +1,4 @@
-"""Which host runs what."""
+"""Find the hosts that run a component."""
 
 from __future__ import annotations
 
@@ -7,10 +7,10 @@ from kubefort.model.overview import Overview
 
 
 def hosts_of(overview: Overview, component: str) -> tuple[str, ...]:
-    """Those that run a component. Raises InvalidInput where none does."""
+    """Return the hosts that run `component`. Raises InvalidInput if there are none."""
     found = tuple(host.name for host in overview.hosts if component in host.run_modes)
     if not found:
         known = dict.fromkeys(name for host in overview.hosts for name in host.run_modes)
-        hint = f"there are {', '.join(known)}" if known else "there are no hosts yet: `kfctl status`"
-        raise InvalidInput(f"no host has a component {component}", f"{hint}; pods are kubectl's")
+        hint = f"use one of {', '.join(known)}" if known else "run `kfctl status`: the cluster has no hosts yet"
+        raise InvalidInput(f"no host runs component {component}", f"{hint}; for pods, use kubectl")
     return found

@@ -1,4 +1,4 @@
-"""The coordinator saved from its host, and brought up on another one."""
+"""Back up the coordinator, restore it on another host, and move its state between stores."""
 
 from __future__ import annotations
 
@@ -27,57 +27,61 @@ ELECTION_S = 15.0
 async def save(file: Path, recipient: str, dry_run: bool, output: Output) -> None:
     """Write the backup of this host's coordinator."""
     if dry_run:
-        print_result(output, f"would save the coordinator in {file}", "dry-run", file=str(file))
+        print_result(output, f"would back up the coordinator to {file}", "dry-run", file=str(file))
         return
     this_host.require_root("coordinator backup")
     secret = recipient or _passphrase(new=True)
-    await coordinator_setup.call("the coordinator cannot be saved", "backup", str(file.absolute()), stdin=f"{secret}\n")
-    text = f"The coordinator is saved in {file}: keep it on another machine, with a snapshot of etcd."
+    await coordinator_setup.call("cannot back up the coordinator", "backup", str(file.absolute()), stdin=f"{secret}\n")
+    text = f"Saved the coordinator backup to {file}. Keep it on another machine, together with an etcd snapshot."
     print_result(output, text, "saved", file=str(file))
 
 
 async def restore(config: Path, file: Path, identity: Path | None, address: str, dry_run: bool, output: Output) -> None:
-    """Make this host the coordinator's, start that, and admit an operator here."""
+    """Restore the coordinator on this host, start it, and create operator credentials."""
     address = await this_host.check_address(address) if address else await this_host.advertise_address()
     if dry_run:
-        text = f"would make a coordinator at {address} of {file}"
+        text = f"would restore the coordinator from {file} at {address}"
         print_result(output, text, "dry-run", address=address, file=str(file))
         return
     this_host.require_root("coordinator restore")
     secret = _key(identity) if identity is not None else _passphrase(new=False)
-    complaint = "the coordinator cannot be restored"
-    await coordinator_setup.call(complaint, "restore", str(file.absolute()), "--address", address, stdin=f"{secret}\n")
+    failure = "cannot restore the coordinator"
+    await coordinator_setup.call(failure, "restore", str(file.absolute()), "--address", address, stdin=f"{secret}\n")
     await coordinator_setup.coordinator(address, config)
     text = (
-        f"The coordinator is at {address}. Every agent looks for it on the control-plane hosts; where this is none,\n"
-        "type on each host what `kfctl token create` prints. Then give it the bundle again: `kfctl bundle add FOLDER`."
+        f"Restored the coordinator at {address}. Agents search for it on the control-plane hosts.\n"
+        "If this is not a control-plane host, run the join command from `kfctl token create` on every host.\n"
+        "Then add the bundle again: `kfctl bundle add DIR`."
     )
     print_result(output, text, "restored", address=address, file=str(file))
 
 
 async def move(config: Path, to: StoreKind, timeout: float, dry_run: bool, output: Output, *, force: bool) -> None:
-    """Move the record; with `force` also out of an etcd that does not answer."""
+    """Move the coordinator state to another store. With `force`, move it out of etcd even if etcd is unavailable."""
     if force and to != "sqlite":
-        raise InvalidInput("--force takes the record out of etcd, and not into it", "leave it out")
-    if force and not await _answers(config):
+        raise InvalidInput("--force can only move the coordinator state from etcd to sqlite", "omit --force")
+    if force and not await _has_leader(config):
         this_host.require_root("coordinator store")
-        told = coordinators.load(paths.COORDINATORS)
-        if told is None or not (paths.COORDINATOR / paths.LOCAL_OPERATOR).exists():
+        known_coordinators = coordinators.load(paths.COORDINATORS)
+        if known_coordinators is None or not (paths.COORDINATOR / paths.LOCAL_OPERATOR).exists():
             raise Refused(
-                "this host has no copy of the record of several coordinators", "type it on a control-plane host"
+                "this host has no local copy of the coordinator state in etcd",
+                "run the command on a control-plane host",
             )
         if dry_run:
-            print_result(output, "would go on alone here, with this host's copy of the record", "dry-run")
+            print_result(output, "would run a single coordinator here, from this host's copy of the state", "dry-run")
             return
-        files.write(paths.FORCE_TAKEOVER, told.address, 0o600)
+        files.write(paths.FORCE_TAKEOVER, known_coordinators.address, 0o600)
         await this_host.start_service(coordinator_setup.UNIT, restart=True)
-        await this_host.wait_for_port(told.address, paths.FLEET_PORT, 60, "the coordinator", coordinator_setup.UNIT)
-        await _answers(config)
+        await this_host.wait_for_port(
+            known_coordinators.address, paths.FLEET_PORT, 60, "the coordinator", coordinator_setup.UNIT
+        )
+        await _has_leader(config)
     await perform(config, "store", StoreArguments(to), timeout, dry_run, output)
 
 
-async def _answers(config: Path) -> bool:
-    """Whether a coordinator leads, or does after the time that an election takes."""
+async def _has_leader(config: Path) -> bool:
+    """Return whether a coordinator is the leader, waiting for as long as a leader election takes."""
     end = time.monotonic() + ELECTION_S
     while time.monotonic() < end:
         with contextlib.suppress(Unavailable):
@@ -93,12 +97,12 @@ def _passphrase(*, new: bool) -> str:
 
 
 def _key(file: Path) -> str:
-    """The private key in a file of `age-keygen`, among its comments."""
+    """Return the private key from an `age-keygen` file, skipping its comments."""
     try:
         lines = file.read_text().splitlines()
     except OSError as error:
-        raise InvalidInput(f"{file}: {error.strerror}", "name the file that `age-keygen` wrote") from error
+        raise InvalidInput(f"cannot read {file}: {error.strerror}", "pass the file that `age-keygen` wrote") from error
     key = next((line for line in lines if line.startswith("AGE-SECRET-KEY-")), "")
     if not key:
-        raise InvalidInput(f"{file} has no line AGE-SECRET-KEY-...", "name the file that `age-keygen` wrote")
+        raise InvalidInput(f"{file} has no AGE-SECRET-KEY- line", "pass the file that `age-keygen` wrote")
     return key

@@ -1,4 +1,4 @@
-"""What kfctl can find out: from the coordinator, and from this host where the coordinator does not answer."""
+"""Collect the findings of `kfctl doctor` from the coordinator, and from this host if the coordinator is down."""
 
 from __future__ import annotations
 
@@ -24,29 +24,29 @@ _PROPERTIES = "UnitFileState,ActiveState,ConditionResult"
 
 
 async def examine(config: Path) -> tuple[Finding, ...]:
-    """All findings; a coordinator that cannot be asked is one of them."""
+    """Return all findings. An unavailable coordinator is reported as a finding."""
     try:
         async with connect(config) as client:
             overview = await client.checked_overview()
             found = list(findings(overview))
             if not await client.bundles():
-                found.append(Finding("the coordinator has no bundle", "", "kfctl bundle add FOLDER"))
+                found.append(Finding("the coordinator has no bundle", "", "kfctl bundle add DIR"))
     except KubefortError as error:
         found = [Finding(error.message, "", error.hint, reason="CoordinatorUnavailable"), *await _components()]
     found += await _services()
-    found += _membership()
-    found += _identity(config)
+    found += _host_certificate()
+    found += _operator_certificate(config)
     return tuple(found)
 
 
 async def _components() -> list[Finding]:
-    """What is not well on this very host, as its agent's program finds without a coordinator."""
+    """Return the unhealthy components of this host, from `kubefort-agent health`, which needs no coordinator."""
     try:
         spec = document.decode(paths.SPEC.read_bytes(), NodeSpec, str(paths.SPEC))
-        said = await run("kubefort-agent", "health", check=False, timeout=30)
-        conditions = document.decode(said.stdout, tuple[Condition, ...], "what kubefort-agent health says")
+        result = await run("kubefort-agent", "health", check=False, timeout=30)
+        conditions = document.decode(result.stdout, tuple[Condition, ...], "the output of `kubefort-agent health`")
     except (KubefortError, OSError):
-        return []  # no member, not root, or no agent: the other findings say so
+        return []  # not a member, not root, or no agent: other findings report that
     return [
         unhealthy(spec.node.name, each, run_modes(spec).get(each.name, ""), 0.0, connected=False)
         for each in conditions
@@ -55,41 +55,41 @@ async def _components() -> list[Finding]:
 
 
 async def _services() -> list[Finding]:
-    """Services of ours on this host that are enabled, have something to do (their unit's condition) and do not run."""
+    """Report this host's Kubefort services that are enabled and meet their unit's condition, but are not running."""
     found: list[Finding] = []
     for unit in _UNITS:
         try:
-            said = await run("systemctl", "show", unit, f"--property={_PROPERTIES}", check=False, timeout=10)
+            result = await run("systemctl", "show", unit, f"--property={_PROPERTIES}", check=False, timeout=10)
         except CommandFailed:
             return found
-        state = dict(line.split("=", 1) for line in said.stdout.splitlines() if "=" in line)
+        state = dict(line.split("=", 1) for line in result.stdout.splitlines() if "=" in line)
         wanted = state.get("UnitFileState") == "enabled" and state.get("ConditionResult") != "no"
         if wanted and state.get("ActiveState") not in ("active", "activating"):
-            why = f"it is {state.get('ActiveState')}"
-            found.append(Finding(f"{unit} does not run on this host", why, f"journalctl -u {unit} -n 50"))
+            why = f"the unit is {state.get('ActiveState')}"
+            found.append(Finding(f"{unit} is not running on this host", why, f"journalctl -u {unit} -n 50"))
     return found
 
 
-def _membership() -> list[Finding]:
-    """This host's own identity, where it has ended."""
+def _host_certificate() -> list[Finding]:
+    """Report this host's client certificate if it has expired."""
     try:
         check_valid(Identity.load(paths.IDENTITY))
     except Refused as error:
         return [Finding(error.message, "", error.hint)]
     except (KubefortError, OSError):
-        return []  # no member, or not root
+        return []  # not a member, or not root
     return []
 
 
-def _identity(config: Path) -> list[Finding]:
-    """The operator's certificate, where it ends soon."""
+def _operator_certificate(config: Path) -> list[Finding]:
+    """Report the operator certificate if it expires within 14 days."""
     try:
         expires = credentials.load(config).identity.expires
     except KubefortError:
         return []
-    left = expires - datetime.datetime.now(datetime.timezone.utc)
-    if not datetime.timedelta() < left <= datetime.timedelta(days=14):
+    remaining = expires - datetime.datetime.now(datetime.timezone.utc)
+    if not datetime.timedelta() < remaining <= datetime.timedelta(days=14):
         return []
-    why = f"it is good until {expires:%Y-%m-%d %H:%M} UTC"
+    why = f"it is valid until {expires:%Y-%m-%d %H:%M} UTC"
     command = f"on the coordinator's host, as root: rm {config} && kfctl init"
-    return [Finding("the operator's certificate ends soon", why, command, severity="warning")]
+    return [Finding("the operator certificate expires soon", why, command, severity="warning")]

@@ -1,4 +1,4 @@
-"""Events as they come, across a restart of the coordinator."""
+"""Print and follow events, across restarts of the coordinator."""
 
 from __future__ import annotations
 
@@ -15,36 +15,36 @@ from kfctl.api.client import connect
 from kfctl.cli.options import Output
 from kfctl.output.formatting import clock, with_defaults
 
-REMEMBERED = 5000
-"""More than the coordinator keeps, and so sends again when the connection was lost."""
+MAX_REMEMBERED = 5000
+"""How many events to deduplicate. Exceeds the number that the coordinator keeps and resends after a reconnect."""
 
 
 def line(event: Event) -> str:
-    """An event as text, its difference indented below."""
+    """Format an event, with its diff indented below it."""
     sign = "!" if event.kind == "Warning" else " "
     first = f"{clock(event.time)} {sign} {event.host:<12} {event.reason:<16} {event.message}".rstrip()
     return "\n".join([first, *(f"{'':22}{text}" for text in event.diff)])
 
 
 async def show_events(config: Path, host: str, follow: bool, output: Output) -> None:
-    """Print events; with `follow` until interrupted, without repeating any after the connection was lost."""
-    shown: dict[Event, None] = {}  # in this order; events are not in that of their times: each host has its own clock
-    pauses, ever = backoff(0.5, 5.0), False
+    """Print events. With `follow`, continue until interrupted, without repeating events after a reconnect."""
+    shown: dict[Event, None] = {}  # in arrival order; timestamps are unordered because each host has its own clock
+    pauses, received = backoff(0.5, 5.0), False
     while True:
         try:
             async with connect(config) as client:
                 async for event in client.events(host, follow):
-                    ever, pauses = True, backoff(0.5, 5.0)
+                    received, pauses = True, backoff(0.5, 5.0)
                     if event in shown:
                         continue
                     shown[event] = None
-                    if len(shown) > REMEMBERED:
+                    if len(shown) > MAX_REMEMBERED:
                         del shown[next(iter(shown))]
                     click.echo(json.dumps(with_defaults(event)) if output == "json" else line(event))
         except Unavailable as error:
-            if not (follow and ever):
+            if not (follow and received):
                 raise
-            click.echo(f"{error.message}; trying again", err=True)
+            click.echo(f"{error.message}; retrying", err=True)
         if not follow:
             return
         await asyncio.sleep(next(pauses))

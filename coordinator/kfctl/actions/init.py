@@ -1,4 +1,4 @@
-"""`kfctl init` step by step. Each step looks first whether it is done, so that all of it can be typed again."""
+"""The steps of `kfctl init`. Each step is skipped if it is already done, so the command is safe to re-run."""
 
 from __future__ import annotations
 
@@ -28,16 +28,16 @@ TOKEN_LIFETIME_S = 24 * 3600.0
 
 
 async def init(options: InitOptions, timeout: float, output: Output) -> None:
-    """Coordinator, bundles, bootstrap, this host's own membership; then follow the operation to its end."""
+    """Set up the coordinator, add the bundles, start the bootstrap, enrol this host, and follow the operation."""
     this_host.require_root("init")
     report = reporter(output)
     try:
-        with this_host.exclusive_lock("init", "wait for it, or watch it: `kfctl operation watch`"):
+        with this_host.exclusive_lock("init", "wait for it to finish, or run `kfctl operation watch`"):
             file, host = _read(options, report)
             address = await _own_address(options, file, host)
             report.note(f"setting up the coordinator on {host} at {address}")
-            who = await coordinator_setup.coordinator(address, options.operator_config)
-            async with Client(who) as client:
+            operator_credentials = await coordinator_setup.coordinator(address, options.operator_config)
+            async with Client(operator_credentials) as client:
                 await _init(options, file, host, address, client, timeout, report)
     finally:
         report.close()
@@ -54,14 +54,14 @@ async def _init(
     if earlier is not None and earlier.status == "succeeded" and overview.hosts:
         if member is None:
             raise Refused(
-                f"the cluster is made already, and {host} is no member of it (any more)",
-                "to make it one, type here what this prints: `kfctl token create --role control-plane`",
+                f"the cluster already exists, and {host} is not a member",
+                "run `kfctl token create --role control-plane`, then run the printed join command on this host",
             )
         if member.identity.lifetime_remaining <= 0:
             await join_first(client, host, address, options.ignored, report)
-            report.result(f"{host} is admitted again, with its place in the cluster.", host=host, status="readmitted")
+            report.result(f"{host} was readmitted to the cluster.", host=host, status="readmitted")
             return
-        report.result(f"The cluster is made already, nothing was changed.\n{_next_steps()}", status="unchanged")
+        report.result(f"The cluster already exists. Nothing was changed.\n{_next_steps()}", status="unchanged")
         return
     operation = await _operation(options, file, host, client, overview, report)
     await join_first(client, host, address, options.ignored, report)
@@ -73,16 +73,16 @@ async def _init(
 
 
 async def print_join_commands(client: Client, others: Sequence[HostEntry], what: str, report: Reporter) -> None:
-    """Say what is to be typed on the hosts that an operation waits for."""
+    """Print the join commands for the hosts that an operation is waiting for."""
     if others:
         names, roles = ", ".join(entry.name for entry in others), [entry.role for entry in others]
-        report.note(f"the {what} needs these hosts as well: {names}; type there what their role needs:")
+        report.note(f"the {what} also needs {names}; on each host, run the command for its role:")
         for role in dict.fromkeys(roles):
             report.note(f"{role}: {await join_command(client, role, roles.count(role))}")
 
 
 def _read(options: InitOptions, report: Reporter) -> tuple[ClusterFile, str]:
-    """cluster.yaml (or one with the defaults) and this host's name, which must be among its hosts if it has any."""
+    """Return cluster.yaml (or the defaults) and this host's name. A file that lists hosts must include this one."""
     host = this_host.hostname()
     for directory in options.bundles:
         read_manifest(directory)
@@ -91,18 +91,18 @@ def _read(options: InitOptions, report: Reporter) -> tuple[ClusterFile, str]:
     file, warnings = loader.load(options.cluster_file)
     for warning in warnings:
         report.note(f"warning: {warning}")
-    mine = next((entry for entry in file.hosts if entry.name == host), None)
-    if file.hosts and (mine is None or mine.role != CONTROL_PLANE):
+    own_entry = next((entry for entry in file.hosts if entry.name == host), None)
+    if file.hosts and (own_entry is None or own_entry.role != CONTROL_PLANE):
         planes = ", ".join(entry.name for entry in file.hosts if entry.role == CONTROL_PLANE)
         raise InvalidInput(
-            f"{options.cluster_file}: this host, {host}, is not one of its control-plane hosts ({planes})",
-            "run `kfctl init` on one of these, or mend the file",
+            f"{options.cluster_file}: this host ({host}) is not one of the control-plane hosts ({planes})",
+            "run `kfctl init` on one of those hosts, or add this host to the file",
         )
     return file, host
 
 
 async def _own_address(options: InitOptions, file: ClusterFile, host: str) -> str:
-    """The address others reach this host by: what was said, else what an earlier init took, else what is found."""
+    """Return the advertise address: from the flag or the file, else from an earlier init, else autodetected."""
     named = options.address or next((entry.address for entry in file.hosts if entry.name == host), "")
     if named:
         return await this_host.check_address(named)
@@ -114,7 +114,7 @@ async def _own_address(options: InitOptions, file: ClusterFile, host: str) -> st
 
 
 def _bootstrap(overview: Overview) -> OperationState | None:
-    """The newest bootstrap, or adoption, of the cluster that there is."""
+    """Return the newest bootstrap or adopt operation, or None if no cluster exists."""
     found = [each for each in overview.operations if each.kind in ("bootstrap", "adopt") and overview.cluster]
     return max(found, key=lambda operation: operation.created, default=None)
 
@@ -122,14 +122,14 @@ def _bootstrap(overview: Overview) -> OperationState | None:
 async def _operation(
     options: InitOptions, file: ClusterFile, host: str, client: Client, overview: Overview, report: Reporter
 ) -> OperationState:
-    """The bootstrap under way: the running one, the stopped one taken up again, or a new one."""
+    """Return the running bootstrap. Resume a stopped one or start a new one if necessary."""
     await _add_bundles(options, client, report)
     earlier = _bootstrap(overview)
     if earlier is not None and earlier.status == "running":
-        report.note(f"{earlier.title} is under way already")
+        report.note(f"{earlier.title} is already running")
         return earlier
     if earlier is not None and not options.names_cluster:
-        report.note(f"taking up again: {earlier.title}")
+        report.note(f"resuming: {earlier.title}")
         return await client.resume(earlier.id, options.ignored)
     cluster, warnings = requested_cluster(options, file, [b.kubernetes_version for b in await client.bundles()])
     for warning in warnings:
@@ -137,16 +137,16 @@ async def _operation(
     if earlier is not None and overview.cluster is not None:
         changed = differences(overview.cluster, cluster)
         if not changed and not file.hosts:
-            report.note(f"taking up again: {earlier.title}")
+            report.note(f"resuming: {earlier.title}")
             return await client.resume(earlier.id, options.ignored)
-        report.note(f"the unfinished cluster is begun anew with another {', '.join(changed) or 'list of hosts'}")
+        report.note(f"restarting the unfinished bootstrap with new settings: {', '.join(changed) or 'hosts'}")
     arguments = _arguments(options, file, cluster, host)
-    report.note(f"making cluster {cluster.name} with Kubernetes {cluster.kubernetes_version}")
+    report.note(f"creating cluster {cluster.name} with Kubernetes {cluster.kubernetes_version}")
     return await client.start("bootstrap", arguments)
 
 
 def _arguments(options: InitOptions, file: ClusterFile, cluster: Cluster, host: str) -> BootstrapArguments:
-    """What begins the bootstrap, the files of podNetworkManifests (relative to cluster.yaml) read."""
+    """Build the bootstrap request, including the podNetworkManifests files (relative to cluster.yaml)."""
     directory = options.cluster_file.absolute().parent if options.cluster_file else Path.cwd()
     return BootstrapArguments(
         cluster=cluster,
@@ -159,13 +159,13 @@ def _arguments(options: InitOptions, file: ClusterFile, cluster: Cluster, host: 
 
 async def _add_bundles(options: InitOptions, client: Client, report: Reporter) -> None:
     for directory in options.bundles:
-        report.note(f"adding the bundle {directory}")
+        report.note(f"adding bundle {directory}")
         version = await client.add_bundle(str(directory))
-        report.note(f"the coordinator has the bundle of {version}")
+        report.note(f"added the bundle for Kubernetes {version}")
 
 
 async def join_first(client: Client, host: str, address: str, ignored: tuple[str, ...], report: Reporter) -> None:
-    """This host becomes a member the way every other does, with a token for one use."""
+    """Enrol this host like any other, with a single-use token, and start its agent."""
     member = enrolled()
     if member is not None:
         try:
@@ -175,20 +175,25 @@ async def join_first(client: Client, host: str, address: str, ignored: tuple[str
     if member is None:
         report.note(f"enrolling {host}")
         token = (await client.create_token(CONTROL_PLANE, 3600.0, 1)).token
-        ticket = JoinTarget(
+        target = JoinTarget(
             address, paths.ENROLMENT_PORT, token, identity.certificate_hash(client.operator.identity.ca)
         )
-        member = await enrol(ticket, address, ignored)
+        member = await enrol(target, address, ignored)
     await start_agent(member)
 
 
 async def join_command(client: Client, role: str, uses: int = 1) -> str:
-    """What to type on a host of that role, with a new token."""
+    """Create a token and return the join command for a host of `role`."""
     return (await client.create_token(role, TOKEN_LIFETIME_S, uses)).join_command
 
 
 def _finished(commands: dict[Role, str]) -> str:
-    lines = ["The cluster is made.", "", "To let hosts join (each command for one host, within 24 hours):", ""]
+    lines = [
+        "The cluster is ready.",
+        "",
+        "To add a host, run one of these commands on it (single use, valid for 24h):",
+        "",
+    ]
     for role, command in commands.items():
         lines += [f"  {role}:", f"    {command}", ""]
     return "\n".join([*lines, _next_steps()])
@@ -197,15 +202,15 @@ def _finished(commands: dict[Role, str]) -> str:
 def _next_steps() -> str:
     return "\n".join(
         (
-            "More join commands:  kfctl token create --role control-plane|worker",
-            "The cluster's state: kfctl status",
-            f"kubectl, as root:    export KUBECONFIG={paths.KUBERNETES / 'admin.conf'}",
+            "Create more join commands:  kfctl token create --role control-plane|worker",
+            "Check the cluster:          kfctl status",
+            f"Use kubectl (as root):      export KUBECONFIG={paths.KUBERNETES / 'admin.conf'}",
         )
     )
 
 
 async def dry_init(options: InitOptions, output: Output) -> None:
-    """Check input and say what would be done; asks the coordinator for the phases where it runs already."""
+    """Validate the input and print the steps. If the coordinator is already set up, include the phases it plans."""
     report = reporter(output)
     file, host = _read(options, report)
     address = await _own_address(options, file, host)
@@ -218,19 +223,19 @@ async def dry_init(options: InitOptions, output: Output) -> None:
             earlier = _bootstrap(overview)
             if earlier is not None and earlier.status != "aborted":
                 report.result(
-                    f"{earlier.title}: {earlier.status}; `kfctl init` would go on with it", status="unchanged"
+                    f"{earlier.title}: {earlier.status}; `kfctl init` would continue this operation", status="unchanged"
                 )
                 return
-            there = [bundle.kubernetes_version for bundle in await client.bundles()]
-            known += there
+            stored = [bundle.kubernetes_version for bundle in await client.bundles()]
+            known += stored
             cluster, _ = requested_cluster(options, file, known)
             arguments = _arguments(options, file, cluster, host)
-            if cluster.kubernetes_version in there:  # without its bundle, the coordinator would only refuse
-                rehearsed = await client.start("bootstrap", arguments, dry_run=True)
-                phases = [phase.title for phase in rehearsed.phases]
+            if cluster.kubernetes_version in stored:  # the coordinator rejects a dry run without the bundle
+                planned = await client.start("bootstrap", arguments, dry_run=True)
+                phases = [phase.title for phase in planned.phases]
     cluster, warnings = requested_cluster(options, file, known)
     steps = [f"set up the coordinator on {host}: {host_port(address, paths.FLEET_PORT)}"] if not running else []
-    steps += [f"add the bundle {directory}" for directory in options.bundles]
-    steps += [f"make cluster {cluster.name} with Kubernetes {cluster.kubernetes_version}", *phases]
+    steps += [f"add bundle {directory}" for directory in options.bundles]
+    steps += [f"create cluster {cluster.name} with Kubernetes {cluster.kubernetes_version}", *phases]
     text = "\n".join([*(f"warning: {w}" for w in warnings), "would:", *(f"  {step}" for step in steps)])
     report.result(text, status="dry-run", steps=steps, cluster=cluster)

@@ -1,4 +1,4 @@
-"""From cluster.yaml and flags to the cluster that `kfctl init` asks for."""
+"""Merge cluster.yaml and flags into the cluster that `kfctl init` requests."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from kubefort.model.versions import parse
 
 @dataclass(frozen=True)
 class InitOptions:
-    """What the operator typed; empty: take cluster.yaml's, or the default."""
+    """The flags of `kfctl init`. An empty value falls back to cluster.yaml, then to the default."""
 
     operator_config: Path
     cluster_file: Path | None
@@ -32,7 +32,7 @@ class InitOptions:
 
     @property
     def names_cluster(self) -> bool:
-        """Whether anything was said about the cluster itself."""
+        """Whether any flag configures the cluster itself."""
         return bool(
             self.cluster_file
             or self.vip
@@ -44,21 +44,23 @@ class InitOptions:
 
 
 def requested_cluster(options: InitOptions, file: ClusterFile, bundles: list[str]) -> tuple[Cluster, list[str]]:
-    """The cluster with the wish over file over defaults, and warnings; raises InvalidInput where that makes no sense.
+    """Return the cluster and its warnings. Flags override the file, and the file overrides the defaults.
 
-    `bundles`: versions at hand. The newest one is taken where none is asked for.
+    `bundles` lists the available versions; the newest is the default. Raises InvalidInput if the result is invalid.
     """
     bundles = sorted({*bundles}, key=lambda version: sort_key(parse(version)))
     version = options.kubernetes_version or file.kubernetes_version or (bundles[-1] if bundles else "")
     if version and not version.startswith("v"):
         version = f"v{version}"
     if version not in bundles:
-        at_hand = f"at hand are {', '.join(bundles)}" if bundles else "there is none yet"
-        wanted = (
-            f"there is no bundle of Kubernetes {version}; {at_hand}" if version else "no bundle of Kubernetes is given"
+        available = ", ".join(bundles) or "none"
+        message = (
+            f"no bundle for Kubernetes {version} (available: {available})"
+            if version
+            else "no Kubernetes bundle was given"
         )
         raise InvalidInput(
-            wanted, f"give its folder: --bundle FOLDER (made by `kfctl bundle create {version or 'v1.36.2'}`)"
+            message, f"pass --bundle DIR; to create a bundle, run `kfctl bundle create {version or 'v1.36.2'}`"
         )
     cluster = file.cluster()
     vip = cluster.vip
@@ -75,12 +77,12 @@ def requested_cluster(options: InitOptions, file: ClusterFile, bundles: list[str
     found = validate(cluster, file.hosts)
     errors = [str(problem) for problem in found if problem.severity == "error"]
     if errors:
-        raise InvalidInput("\n".join(errors), "the names are those of cluster.yaml, see `kfctl config print-defaults`")
+        raise InvalidInput("\n".join(errors), "run `kfctl config print-defaults` to see these cluster.yaml fields")
     return cluster, [str(problem) for problem in found if problem.severity == "warning"]
 
 
 def differences(one: Cluster, other: Cluster) -> list[str]:
-    """Names (as in cluster.yaml) of the settings in which two clusters differ; an endpoint that is "" is not known."""
+    """Return the cluster.yaml fields in which two clusters differ. An empty endpoint is unknown and is ignored."""
     left, right = msgspec.to_builtins(one), msgspec.to_builtins(other)
     names = sorted(name for name in {*left, *right} if left.get(name) != right.get(name))
     return [name for name in names if name != "endpoint" or (one.endpoint and other.endpoint)]

@@ -1,4 +1,4 @@
-"""`kfctl join` step by step."""
+"""The steps of `kfctl join`."""
 
 from __future__ import annotations
 
@@ -21,9 +21,9 @@ _JOINING = ("bootstrap", "adopt", "join")
 
 @dataclass(frozen=True)
 class JoinOptions:
-    """What the operator typed; an empty address: find it out."""
+    """The arguments of `kfctl join`. An empty `address` is autodetected."""
 
-    ticket: JoinTarget
+    target: JoinTarget
     address: str
     ignored: tuple[str, ...]
 
@@ -31,52 +31,54 @@ class JoinOptions:
 async def _own_address(options: JoinOptions) -> str:
     if options.address:
         return await this_host.check_address(options.address)
-    return this_host.source_address(options.ticket.host) or await this_host.advertise_address()
+    return this_host.source_address(options.target.host) or await this_host.advertise_address()
 
 
 async def join(options: JoinOptions, timeout: float, output: Output) -> None:
-    """Enrol, start the agent, follow this host's operation to its end."""
+    """Enrol this host, start the agent, and follow the host's operation until it finishes."""
     this_host.require_root("join")
     name = this_host.hostname()
     report = reporter(output)
     try:
-        async with this_host.wait_for_lock("join", "type it again in a moment: it then follows the same join"):
+        async with this_host.wait_for_lock("join", "re-run the command in a moment to follow the same join"):
             member, state = await ensure_enrolled(options, name, report)
             await start_agent(member)
         if member.node:
-            report.result(f"{name} is admitted again, with its place in the cluster.", host=name, status="readmitted")
+            report.result(f"{name} was readmitted to the cluster.", host=name, status="readmitted")
             return
         if state is not None and (state.status == "succeeded" or state.kind not in _JOINING):
-            report.result(f"{name} is a member of the cluster already.", host=name, status="unchanged")
+            report.result(f"{name} is already a member of the cluster.", host=name, status="unchanged")
             return
         if (await watch_own(member, options.ignored, timeout, report)).kind == "adopt":
-            report.result(f"{name} is enrolled; `kfctl adopt` says how it goes on.", host=name, status="enrolled")
+            report.result(
+                f"{name} is enrolled. See the output of `kfctl adopt` for the next step.", host=name, status="enrolled"
+            )
             return
-        report.result(f"{name} is a member of the cluster and Ready.", host=name, status="joined")
+        report.result(f"{name} joined the cluster and is Ready.", host=name, status="joined")
     finally:
         report.close()
 
 
 async def ensure_enrolled(options: JoinOptions, name: str, report: Reporter) -> tuple[Member, OperationState | None]:
-    """This host's membership, the one on its disk where that still counts; with the operation that changed it last."""
+    """Enrol this host unless its stored enrolment is still valid. Return the member and its newest operation."""
     member = enrolled()
     if member is not None:
-        same_cluster(member, options.ticket.ca_cert_hash)
-        member = await enrolment.follow(member, options.ticket)
+        same_cluster(member, options.target.ca_cert_hash)
+        member = await enrolment.follow(member, options.target)
         try:
             state = await own_state(member)
         except Refused as error:
-            report.note(f"the membership on this host's disk does not count any more: {error.message}")
+            report.note(f"the enrolment stored on this host is no longer valid: {error.message}")
         else:
-            report.note(f"{name} is enrolled already")
+            report.note(f"{name} is already enrolled")
             return member, state
-    member = await enrol(options.ticket, await _own_address(options), options.ignored)
+    member = await enrol(options.target, await _own_address(options), options.ignored)
     report.note(f"{name} is enrolled with {member.fleet_address}")
     return member, None
 
 
 async def watch_own(member: Member, ignored: tuple[str, ...], timeout: float, report: Reporter) -> OperationState:
-    """Follow the operation that changes this host, taken up again where it failed; raises what stopped it."""
+    """Follow this host's operation, resuming it if it failed earlier. Raises KubefortError unless it succeeds."""
     resume = member.earlier
 
     def states() -> AsyncIterator[OperationState]:
@@ -84,26 +86,26 @@ async def watch_own(member: Member, ignored: tuple[str, ...], timeout: float, re
         once, resume = resume, False
         return own_states(member, once, ignored)
 
-    beginning = "the coordinator to begin this host's operation (`kfctl init` runs, or another operation is first)"
+    beginning = "the coordinator to start this host's operation (`kfctl init` or another operation may be running)"
     last = await follow(states, report, timeout, beginning)
     raise_unless_succeeded(last)
     return last
 
 
 async def dry_join(options: JoinOptions, output: Output) -> None:
-    """Check what can be checked without changing anything, and say what would be done."""
+    """Run the checks that change nothing, and print what `join` would do."""
     address = await _own_address(options)
     name = this_host.hostname()
     member = enrolled()
     if member is not None:
-        same_cluster(member, options.ticket.ca_cert_hash)
-        text = f"{name} is enrolled already; its agent would be started and its operation followed"
+        same_cluster(member, options.target.ca_cert_hash)
+        text = f"{name} is already enrolled; would start the agent and follow the host's operation"
         print_result(output, text, "dry-run", host=name, enrolled=True)
         return
-    await asyncio.to_thread(identity.fetch_ca, options.ticket.address, options.ticket.ca_cert_hash)
+    await asyncio.to_thread(identity.fetch_ca, options.target.address, options.target.ca_cert_hash)
     text = (
-        f"the coordinator at {options.ticket.address} answers and has the expected pin\n"
-        f"{name} ({address}) would be enrolled with the token {options.ticket.token.split('.')[0]}\n"
-        "kubefort-agent would be started, and preflight checks run before anything else is changed"
+        f"the coordinator at {options.target.address} is reachable and its CA certificate hash matches\n"
+        f"would enrol {name} ({address}) with token {options.target.token.split('.')[0]}\n"
+        "would start kubefort-agent and run preflight checks before changing anything else"
     )
     print_result(output, text, "dry-run", host=name, enrolled=False)

@@ -1,4 +1,4 @@
-"""A kubeconfig from what the coordinator signs."""
+"""Build a kubeconfig with a client certificate that the coordinator signs."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ USER = "kubernetes-admin"
 
 
 def render(cluster: str, server: str, ca: str, certificate: str, key: str) -> str:
-    """A kubeconfig as kubeadm's admin.conf; authority, certificate and key are PEM."""
+    """Render a kubeconfig in the format of kubeadm's admin.conf. `ca`, `certificate` and `key` are PEM."""
 
     def data(pem: str) -> str:
         return base64.b64encode(pem.encode()).decode()
@@ -33,7 +33,7 @@ def render(cluster: str, server: str, ca: str, certificate: str, key: str) -> st
 
 
 def cas(kubeconfig: bytes) -> list[str]:
-    """Those of the clusters that a kubeconfig leads to; none where it is not a kubeconfig."""
+    """Return the CA data of each cluster in a kubeconfig, or an empty list if the input is not a kubeconfig."""
     try:
         return [each["cluster"]["certificate-authority-data"] for each in yaml.safe_load(kubeconfig)["clusters"]]
     except (yaml.YAMLError, TypeError, KeyError):
@@ -41,7 +41,7 @@ def cas(kubeconfig: bytes) -> list[str]:
 
 
 async def issue(config: Path) -> str:
-    """Make a key, have it signed, return the kubeconfig."""
+    """Generate a key, get a certificate for it from the coordinator, and return the kubeconfig."""
     key = identity.new_key()
     async with connect(config) as client:
         answer = await client.kubeconfig(identity.new_csr(key, USER))

@@ -1,4 +1,4 @@
-"""Logs of several hosts as one."""
+"""Print a component's logs from several hosts, merged by time."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from kfctl.api.client import Client, connect
 from kfctl.cli.options import Output
 
 QUIET_S = 0.2
-"""A host that says nothing for so long is not waited for any more when lines are put in order."""
+"""How long the merge waits for an idle host before it prints the lines of the others."""
 
 Lines = tuple[LogLine, ...]
 
@@ -29,11 +29,14 @@ Lines = tuple[LogLine, ...]
 async def show_logs(
     config: Path, query: LogQuery, hosts: tuple[str, ...], *, ago: float | None, timestamps: bool, output: Output
 ) -> bool:
-    """Print a component's log from `hosts`, or all that have it; whether each could be read. `ago`: seconds."""
+    """Print a component's logs from `hosts` (default: all that run it). Return whether every log could be read.
+
+    `ago` limits the output to that many of the most recent seconds.
+    """
     async with connect(config) as client:
         overview = await client.overview()
         names = hosts or hosts_of(overview, query.component)
-        if ago is not None:  # by the coordinator's clock, for this one may be of a machine far away
+        if ago is not None:  # use the coordinator's clock, because the local one may be skewed
             query = msgspec.structs.replace(query, since=overview.time - ago)
         unread: list[str] = []
         logs = {name: _log(client, name, query, unread, alone=len(names) == 1) for name in names}
@@ -46,26 +49,26 @@ async def show_logs(
                 document = {"host": name, "time": line.time, "text": line.text}
                 click.echo(json.dumps(document) if output == "json" else f"{prefix}{stamp}{line.text}")
         if silent and not unread:
-            click.echo(f"{query.component} said nothing on {', '.join(names)} that was asked for", err=True)
+            click.echo(f"no matching log lines for {query.component} on {', '.join(names)}", err=True)
         return not unread
 
 
 async def _log(client: Client, host: str, query: LogQuery, unread: list[str], *, alone: bool) -> AsyncIterator[Lines]:
-    """One host's portions; who follows goes on after an interruption. Of several, one that cannot be read is named."""
-    pauses, begun = backoff(0.5, 5.0), False
+    """Yield one host's log in batches, reconnecting if following. Unless `alone`, add a failed host to `unread`."""
+    pauses, started = backoff(0.5, 5.0), False
     while True:
         try:
             async for lines in client.log(host, query):
-                pauses, begun = backoff(0.5, 5.0), True
+                pauses, started = backoff(0.5, 5.0), True
                 query = msgspec.structs.replace(query, since=lines[-1].time, tail=-1)
                 yield lines
             return
         except KubefortError as error:
-            again = query.follow and begun and isinstance(error, Unavailable)
-            if alone and not again:
+            retry = query.follow and started and isinstance(error, Unavailable)
+            if alone and not retry:
                 raise
-            click.echo(f"{host}: {error.message}; {'trying again' if again else error.hint}", err=True)
-            if not again:
+            click.echo(f"{host}: {error.message}; {'retrying' if retry else error.hint}", err=True)
+            if not retry:
                 unread.append(host)
                 return
         await asyncio.sleep(next(pauses))
@@ -74,36 +77,36 @@ async def _log(client: Client, host: str, query: LogQuery, unread: list[str], *,
 async def merged(
     logs: Mapping[str, AsyncIterator[Lines]], quiet_s: float | None
 ) -> AsyncGenerator[tuple[str, LogLine], None]:
-    """Lines of all logs in the order of their times, with the log's name; at most one portion of each is held.
+    """Yield (log name, line) from all logs in time order, buffering at most one batch per log.
 
-    After `quiet_s` seconds a log that says nothing is not waited for until it does; None: all are, to their ends.
+    A log that is idle for `quiet_s` seconds is skipped until it has new lines. With None, wait for every log.
     """
-    held: dict[str, deque[LogLine]] = {}
-    asked = {asyncio.ensure_future(_next(log)): name for name, log in logs.items()}
+    buffered: dict[str, deque[LogLine]] = {}
+    pending = {asyncio.ensure_future(_next(log)): name for name, log in logs.items()}
     quiet: set[str] = set()
     try:
-        while held or asked:
-            if not held or {*asked.values()} - quiet:
-                timeout = quiet_s if held else None
-                done, _ = await asyncio.wait(asked, timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
-                quiet = quiet - {asked[task] for task in done} if done else {*asked.values()}
+        while buffered or pending:
+            if not buffered or {*pending.values()} - quiet:
+                timeout = quiet_s if buffered else None
+                done, _ = await asyncio.wait(pending, timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
+                quiet = quiet - {pending[task] for task in done} if done else {*pending.values()}
                 for task in done:
-                    name, lines = asked.pop(task), task.result()
+                    name, lines = pending.pop(task), task.result()
                     if lines:
-                        held[name] = deque(lines)
+                        buffered[name] = deque(lines)
                 continue
-            name = min(held, key=lambda name: held[name][0].time)
-            yield name, held[name].popleft()
-            if not held[name]:
-                del held[name]
-                asked[asyncio.ensure_future(_next(logs[name]))] = name
+            name = min(buffered, key=lambda name: buffered[name][0].time)
+            yield name, buffered[name].popleft()
+            if not buffered[name]:
+                del buffered[name]
+                pending[asyncio.ensure_future(_next(logs[name]))] = name
     finally:
-        for task in asked:
+        for task in pending:
             task.cancel()
 
 
 async def _next(log: AsyncIterator[Lines]) -> Lines:
-    """A log's next portion; none at its end."""
+    """Return the next batch of a log, or an empty tuple at its end."""
     async for lines in log:
         return lines
     return ()

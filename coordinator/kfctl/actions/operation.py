@@ -1,4 +1,4 @@
-"""Beginning, resuming and following operations for commands that need nothing else."""
+"""Start, resume and follow operations, for commands that do nothing else."""
 
 from __future__ import annotations
 
@@ -19,18 +19,18 @@ from kfctl.output.progress import Reporter, follow, raise_unless_succeeded, repo
 
 
 async def watch_operation(config: Path, id: str | None, timeout: float, output: Output) -> None:
-    """Follow an operation (None: the oldest that runs) to its end; raises what stopped it."""
+    """Follow an operation (default: the oldest running one). Raises KubefortError unless it succeeds."""
     async with connect(config) as client:
         if id is None:
-            under_way = running(await client.overview())
-            if not under_way:
-                raise Refused("no operation is under way", "see `kfctl operation list`")
-            id = under_way[0].id
+            active = running(await client.overview())
+            if not active:
+                raise Refused("no operation is running", "run `kfctl operation list` to see past operations")
+            id = active[0].id
         await follow_queue(client, id, timeout, output)
 
 
 async def resume_operation(config: Path, id: str, ignored: tuple[str, ...], timeout: float, output: Output) -> None:
-    """Take up a failed operation and follow it."""
+    """Resume a stopped operation and follow it."""
     async with connect(config) as client:
         await follow_queue(client, (await client.resume(id, ignored)).id, timeout, output)
 
@@ -44,9 +44,9 @@ async def perform(
     output: Output,
     ask: Callable[[str], None] | None = None,
 ) -> None:
-    """Begin an operation and follow it; with `dry_run` only print the phases that it would have.
+    """Start an operation and follow it. With `dry_run`, only print its phases.
 
-    `ask` raises where the operator, who has read the warnings, does not want it after all.
+    `ask` prompts for confirmation after the warnings are printed, and raises if the operator declines.
     """
     async with connect(config) as client:
         operation = await client.start(kind, arguments, dry_run or ask is not None)
@@ -54,7 +54,7 @@ async def perform(
             reporter(output).result(f"{operation.title}: nothing to change.", status="unchanged")
         elif not dry_run:
             for warning in operation.warnings if ask is not None or output == "text" else ():
-                click.echo(f"Mind: {warning}.", err=True)
+                click.echo(f"Warning: {warning}.", err=True)
             if ask is not None:
                 ask(f"{operation.title}?")
                 confirmed, operation = operation, await client.start(kind, arguments)
@@ -67,7 +67,7 @@ async def perform(
         else:
             click.echo("\n  ".join(["would:", *(phase.title for phase in operation.phases)]))
             for warning in operation.warnings:
-                click.echo(f"Mind: {warning}.")
+                click.echo(f"Warning: {warning}.")
 
 
 def _done(operation: OperationState) -> str:
@@ -77,7 +77,7 @@ def _done(operation: OperationState) -> str:
 async def follow_queue(
     client: Client, id: str, timeout: float, output: Output, result: Callable[[OperationState], str] = _done
 ) -> None:
-    """Follow an operation and those queued after it, each for up to `timeout` seconds. Raises what stopped one.
+    """Follow an operation and those queued after it, each for up to `timeout` seconds. Raises if one fails.
 
     `result` returns the sentence to print for the last one. The caller prints the warnings of the first one.
     """

@@ -1,4 +1,4 @@
-"""A host's place is taken again: by another host, or by the same one with a new key."""
+"""Replace a host with another one, or readmit it with a new key."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from kfctl.output.progress import follow, raise_unless_succeeded, reporter
 
 
 async def replace(config: Path, arguments: ResetArguments, timeout: float, output: Output) -> None:
-    """Forget the dead host, then print the command for its successor, with a token for the role that is free."""
+    """Remove the failed host, then print the join command for its replacement, with a token for the same role."""
     dead, successor = arguments.host, arguments.successor
     async with connect(config) as client:
         role = await _role(client, dead)
@@ -23,25 +23,25 @@ async def replace(config: Path, arguments: ResetArguments, timeout: float, outpu
         try:
             raise_unless_succeeded(await follow(lambda: client.states(operation.id), report, timeout))
             command = await join_command(client, role)
-            text = f"{dead} is forgotten. On {successor}, to take its place:\n\n    {command}"
+            text = f"{dead} was removed. To replace it, run on {successor}:\n\n    {command}"
             report.result(text, id=operation.id, status="succeeded", host=successor, joinCommand=command)
         finally:
             report.close()
 
 
 async def readmit(config: Path, host: str, dry_run: bool, output: Output) -> None:
-    """Print the command that gives a member a new identity, with a token for its role."""
+    """Print the join command that gives a member a new client certificate, with a token for its role."""
     async with connect(config) as client:
         role = await _role(client, host)
         if dry_run:
-            print_result(output, f"would make a token that admits {host} again ({role})", "dry-run", host=host)
+            print_result(output, f"would create a {role} token to readmit {host}", "dry-run", host=host)
             return
         command = await join_command(client, role)
-    print_result(output, f"On {host}, as root:\n\n    {command}", "succeeded", host=host, joinCommand=command)
+    print_result(output, f"Run on {host}, as root:\n\n    {command}", "succeeded", host=host, joinCommand=command)
 
 
 async def _role(client: Client, name: str) -> str:
     role = next((host.role for host in (await client.overview()).hosts if host.name == name), "")
     if not role:
-        raise Refused(f"there is no host {name}", "see `kfctl nodes`")
+        raise Refused(f"host {name} not found", "run `kfctl nodes` to list the hosts")
     return role

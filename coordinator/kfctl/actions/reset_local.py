@@ -1,4 +1,4 @@
-"""`kfctl reset --local`: clean this host without its coordinator, by the agent's own way of leaving a cluster."""
+"""`kfctl reset --local`: reset this host without a coordinator, using the agent's normal cleanup."""
 
 from __future__ import annotations
 
@@ -19,18 +19,18 @@ from kfctl.local.enrolment import AGENT
 
 
 async def clean(timeout: float) -> None:
-    """Give the agent a spec that asks for nothing, wait until it owns nothing any more, forget the membership."""
+    """Give the agent an "absent" spec, wait until it has removed all its resources, then delete the enrolment."""
     this_host.require_root("reset --local")
     await _stop()
     if _owns_something():
-        _ask_for_nothing()
+        _write_absent_spec()
         await this_host.start_service(AGENT)
         try:
-            await within(timeout, _until_bare())
+            await within(timeout, _wait_until_clean())
         except TimeoutError as error:
             raise KubefortError(
-                f"after {timeout:.0f} s the agent still has to remove {_owned()} things",
-                "see `journalctl -u kubefort-agent -n 50`; then type it again",
+                f"timed out after {timeout:.0f}s: the agent has {_owned()} resource(s) left to remove",
+                "check `journalctl -u kubefort-agent -n 50`, then re-run the command",
             ) from error
         await _stop()
     enrolment_state.clear_enrolment()
@@ -40,7 +40,7 @@ async def _stop() -> None:
     try:
         await run("systemctl", "disable", "--now", AGENT, timeout=60)
     except CommandFailed as error:
-        raise KubefortError(f"{AGENT} does not stop: {error.message}", f"see `journalctl -u {AGENT} -n 50`") from error
+        raise KubefortError(f"cannot stop {AGENT}: {error.message}", f"run `journalctl -u {AGENT} -n 50`") from error
 
 
 def _owned() -> int:
@@ -54,15 +54,15 @@ def _owns_something() -> bool:
     return paths.SPEC.exists() and _owned() > 0
 
 
-def _ask_for_nothing() -> None:
+def _write_absent_spec() -> None:
     spec = document.decode(paths.SPEC.read_bytes(), NodeSpec, str(paths.SPEC))
-    # Without a coordinator, nobody gives the agent another spec meanwhile.
+    # Clear the coordinator address so that the agent receives no other spec during the reset.
     files.write(paths.AGENT_CONFIG, yaml.safe_dump({"coordinator": []}))
-    left = msgspec.structs.replace(spec, stage="absent", generation=spec.generation + 1, paused_until=0.0)
-    files.write(paths.SPEC, document.encode(left), 0o600)
+    absent = msgspec.structs.replace(spec, stage="absent", generation=spec.generation + 1, paused_until=0.0)
+    files.write(paths.SPEC, document.encode(absent), 0o600)
 
 
-async def _until_bare() -> None:
+async def _wait_until_clean() -> None:
     for pause in backoff(0.2, 2.0):
         if not _owned():
             return

@@ -1,4 +1,4 @@
-"""What `kfctl upgrade` asks and says."""
+"""The requests and the output of `kfctl upgrade`."""
 
 from __future__ import annotations
 
@@ -32,13 +32,13 @@ SYMBOLS = {"pending": "·", "running": "▶", "done": "✔", "failed": "✘"}
 
 
 def members(overview: Overview) -> list[HostOverview]:
-    """The hosts that an upgrade is about."""
+    """Return the hosts that an upgrade applies to."""
     return [host for host in overview.hosts if host.stage == "node"]
 
 
 @dataclass(frozen=True)
 class UpgradeOptions:
-    """How an operator wants hosts to have their turns; `groups`: names or patterns of workers, the canaries first."""
+    """Rollout options. `groups` holds the names or patterns of workers in rollout order, canaries first."""
 
     max_unavailable: str = "1"
     drain: DrainSettings = field(default_factory=DrainSettings)
@@ -48,10 +48,10 @@ class UpgradeOptions:
     bandwidth: int = 0
     ignored_checks: tuple[str, ...] = ()
 
-    def arguments(self, version: str, *, back: bool = False) -> UpgradeArguments:
+    def arguments(self, version: str, *, rollback: bool = False) -> UpgradeArguments:
         """Return the request to upgrade all hosts to `version`."""
         return UpgradeArguments(
-            version, rollback=back, **{each.name: getattr(self, each.name) for each in fields(self)}
+            version, rollback=rollback, **{each.name: getattr(self, each.name) for each in fields(self)}
         )
 
 
@@ -64,20 +64,20 @@ def _newest(overview: Overview) -> OperationState | None:
 
 
 def newest(overview: Overview) -> OperationState:
-    """The newest upgrade; raises Refused where there was none."""
+    """Return the newest upgrade. Raises Refused if there is none."""
     operation = _newest(overview)
     if operation is None:
-        raise Refused("there is no upgrade", "begin one with `kfctl upgrade apply VERSION`")
+        raise Refused("no upgrade found", "run `kfctl upgrade apply VERSION` to start one")
     return operation
 
 
 def normalize_version(version: str) -> str:
-    """v1.36.2 of 1.36.2; raises InvalidInput."""
+    """Return the version with its "v" prefix, for example v1.36.2 for 1.36.2. Raises InvalidInput."""
     return str(parse(version))
 
 
 def targets(current: Version, bundles: list[str]) -> list[tuple[str, str]]:
-    """(version, why the cluster cannot go there, or "") of the bundles that are newer than the cluster."""
+    """Return (version, blocker) for each bundle newer than the cluster. The blocker is "" if the upgrade is allowed."""
     newer = sorted((parse(each) for each in bundles), key=rules.sort_key)
     return [
         (str(each), rules.blocker(current, each)) for each in newer if rules.sort_key(each) > rules.sort_key(current)
@@ -85,50 +85,50 @@ def targets(current: Version, bundles: list[str]) -> list[tuple[str, str]]:
 
 
 async def _start(
-    client: Client, wanted: UpgradeArguments, *, multi_minor: bool = False, dry_run: bool = False
+    client: Client, request: UpgradeArguments, *, multi_minor: bool = False, dry_run: bool = False
 ) -> tuple[OperationState, ...]:
     """Request the upgrade. Return its operation, followed by those that are queued for later minors."""
     if multi_minor:
-        return (await client.start_plan("multi-minor-upgrade", wanted, dry_run)).operations
-    return (await client.start("upgrade", wanted, dry_run),)
+        return (await client.start_plan("multi-minor-upgrade", request, dry_run)).operations
+    return (await client.start("upgrade", request, dry_run),)
 
 
 async def show_plan(
-    config: Path, version: str, options: UpgradeOptions, output: Output, *, through: bool = False
+    config: Path, version: str, options: UpgradeOptions, output: Output, *, multi_minor: bool = False
 ) -> bool:
-    """Print what would be done; whether there is anything. Of several minors, the first one's steps."""
+    """Print the upgrade plan and return whether there is work to do. With several minors, list the first's steps."""
     async with connect(config) as client:
         overview = await client.overview()
         bundles = [bundle.kubernetes_version for bundle in await client.bundles()]
         if overview.cluster is None:
-            raise Refused("there is no cluster yet", "make one with `kfctl init`")
+            raise Refused("no cluster exists yet", "run `kfctl init` to create one")
         current = overview.cluster.kubernetes_version
         choices = targets(parse(current), bundles)
         if not version:
             if output == "json":
                 echo_json({"current": current, "targets": [{"version": v, "blocker": o} for v, o in choices]})
                 return bool(choices)
-            click.echo(f"The cluster has {current}.")
+            click.echo(f"The cluster is at {current}.")
             for choice, why in choices:
                 click.echo(f"  {choice}: " + (why or f"kfctl upgrade plan {choice}"))
             if not choices:
-                click.echo("The coordinator has no bundle of a newer version: `kfctl bundle add FOLDER`.")
+                click.echo("No bundle of a newer version is available. Add one with `kfctl bundle add DIR`.")
             return bool(choices)
         if {normalize_version(version)} == {current, *(host.kubernetes_version for host in members(overview))}:
             if output == "json":
                 echo_json({"hosts": [], "phases": [], "warnings": []})
             else:
-                click.echo(f"The cluster has {current} already: nothing is to be done.")
+                click.echo(f"The cluster is already at {current}. Nothing to do.")
             return False
-        wanted = options.arguments(normalize_version(version))
-        operation, *later = await _start(client, wanted, multi_minor=through, dry_run=True)
-    print_plan(overview, wanted, operation, output, later)
+        request = options.arguments(normalize_version(version))
+        operation, *later = await _start(client, request, multi_minor=multi_minor, dry_run=True)
+    print_plan(overview, request, operation, output, later)
     return True
 
 
 def print_plan(
     overview: Overview,
-    wanted: UpgradeArguments,
+    request: UpgradeArguments,
     operation: OperationState,
     output: Output,
     later: Sequence[OperationState] = (),
@@ -141,28 +141,28 @@ def print_plan(
             f'these steps are for "{operation.title}". Queued after it, each checked when it starts: {queued}',
         )
     unreachable = [host.name for host in members(overview) if host.role == "worker" and not host.connected]
-    staying = dict.fromkeys(unreachable if wanted.skip_unreachable else (), "(stays)")
-    hosts = [(h.name, h.role, h.kubernetes_version, staying.get(h.name, wanted.version)) for h in members(overview)]
+    staying = dict.fromkeys(unreachable if request.skip_unreachable else (), "(stays)")
+    hosts = [(h.name, h.role, h.kubernetes_version, staying.get(h.name, request.version)) for h in members(overview)]
     if output == "json":
         rows = [{"host": n, "role": r, "from": a, "to": b} for n, r, a, b in hosts]
         phases = [{"title": p.title, "host": p.host, "lastTook": took.get(p.name, 0.0)} for p in operation.phases]
         echo_json({"hosts": rows, "phases": phases, "warnings": warnings})
         return
     click.echo(columns([("HOST", "ROLE", "FROM", "TO"), *hosts]))
-    click.echo("\nIn this order" + (", with the time that such a step took last:" if took else ":"))
+    click.echo("\nSteps" + (" (with durations from the previous upgrade):" if took else ":"))
     for number, phase in enumerate(operation.phases, 1):
         click.echo(f"{number:4}. {phase.title}" + (f" ({duration(took[phase.name])})" if phase.name in took else ""))
     for warning in warnings:
-        click.echo(f"\nMind: {warning}.")
-    all_in_all = sum(took.get(phase.name, 0.0) for phase in operation.phases)
-    click.echo(f"\nBy that it takes {duration(all_in_all)}." if took else "")
-    target = f"{wanted.version} --multi-minor" if later else wanted.version
-    command = "rollback" if wanted.rollback else f"apply {target}"
-    click.echo(f"Nothing was changed. To do it: kfctl upgrade {command}")
+        click.echo(f"\nWarning: {warning}.")
+    total = sum(took.get(phase.name, 0.0) for phase in operation.phases)
+    click.echo(f"\nEstimated duration: {duration(total)}." if took else "")
+    target = f"{request.version} --multi-minor" if later else request.version
+    command = "rollback" if request.rollback else f"apply {target}"
+    click.echo(f"Nothing was changed. To proceed, run: kfctl upgrade {command}")
 
 
 def durations(overview: Overview) -> dict[str, float]:
-    """Phase's name → how many seconds the last one of that name took, in an upgrade."""
+    """Map each phase name to its duration in seconds in the most recent upgrade that completed it."""
     upgrades = sorted((o for o in overview.operations if o.kind == "upgrade"), key=lambda o: o.created)
     done = (phase for operation in upgrades for phase in operation.phases if phase.status == "done")
     return {phase.name: phase.ended - phase.started for phase in done}
@@ -176,46 +176,50 @@ async def apply(
     timeout: float,
     output: Output,
     *,
-    through: bool,
+    multi_minor: bool,
 ) -> None:
-    """Begin an upgrade, or take it up again, and follow it to its end; raises what stopped it."""
+    """Start or resume an upgrade and follow it until it finishes. Raises KubefortError unless it succeeds."""
     async with connect(config) as client:
         for directory in directories:
             await client.add_bundle(str(directory.absolute()))
-        await _to_the_end(client, options.arguments(normalize_version(version)), timeout, output, multi_minor=through)
+        await _start_and_follow(
+            client, options.arguments(normalize_version(version)), timeout, output, multi_minor=multi_minor
+        )
 
 
 async def of_component(
     config: Path, component: UpgradableComponent, version: str, options: UpgradeOptions, directories: tuple[Path, ...]
 ) -> ComponentUpgradeArguments:
-    """What begins the upgrade of one component; the bundles in `folders` are added."""
+    """Add the bundles in `directories`, and return the request to upgrade one component."""
     async with connect(config) as client:
         for directory in directories:
             await client.add_bundle(str(directory.absolute()))
-        turns = options.arguments(version if component == "containerd" else normalize_version(version))
-    return ComponentUpgradeArguments(**msgspec.structs.asdict(turns), component=component)
+        rollout = options.arguments(version if component == "containerd" else normalize_version(version))
+    return ComponentUpgradeArguments(**msgspec.structs.asdict(rollout), component=component)
 
 
 async def rollback(config: Path, options: UpgradeOptions, timeout: float, dry_run: bool, output: Output) -> None:
-    """Return to the version that the newest upgrade came from."""
+    """Roll back to the version that the cluster had before the newest upgrade."""
     async with connect(config) as client:
         overview = await client.overview()
         if not overview.previous_version:
-            raise Refused("the cluster was never upgraded, so there is no way back", "see `kfctl upgrade plan`")
-        wanted = options.arguments(overview.previous_version, back=True)
+            raise Refused(
+                "cannot roll back: the cluster was never upgraded", "run `kfctl upgrade plan` to list versions"
+            )
+        request = options.arguments(overview.previous_version, rollback=True)
         if dry_run:
-            print_plan(overview, wanted, await client.start("upgrade", wanted, dry_run=True), output)
+            print_plan(overview, request, await client.start("upgrade", request, dry_run=True), output)
             return
-        await _to_the_end(client, wanted, timeout, output)
+        await _start_and_follow(client, request, timeout, output)
 
 
-async def _to_the_end(
-    client: Client, wanted: UpgradeArguments, timeout: float, output: Output, *, multi_minor: bool = False
+async def _start_and_follow(
+    client: Client, request: UpgradeArguments, timeout: float, output: Output, *, multi_minor: bool = False
 ) -> None:
-    first, *later = await _start(client, wanted, multi_minor=multi_minor)
+    first, *later = await _start(client, request, multi_minor=multi_minor)
     report = reporter(output)
     for warning in first.warnings:
-        report.note(f"mind: {warning}")
+        report.note(f"warning: {warning}")
     for each in later:
         report.note(f"queued: {each.title} ({each.id})")
 
@@ -223,7 +227,7 @@ async def _to_the_end(
 
     def result(last: OperationState) -> str:
         took = duration(last.ended - first.created)
-        return f"The cluster has {wanted.version} ({took})." if reaches_version else f"{last.title}: done."
+        return f"The cluster is now at {request.version} ({took})." if reaches_version else f"{last.title}: done."
 
     await follow_queue(client, first.id, timeout, output, result)
 
@@ -247,8 +251,8 @@ async def show_status(config: Path, output: Output) -> None:
 
 
 def tree(operation: OperationState, now: float) -> str:
-    """An operation, its phases below it: done, running (since when, waiting for what), and what is next."""
-    lines = [f"{operation.title} ({operation.id}): {operation.status}, begun {clock(operation.created)}"]
+    """Format an operation and its phases, with the duration of each and what the running phase is waiting for."""
+    lines = [f"{operation.title} ({operation.id}): {operation.status}, started {clock(operation.created)}"]
     for phase in operation.phases:
         line = f"  {SYMBOLS[phase.status]} {phase.title}"
         if phase.status in ("done", "failed"):

@@ -1,4 +1,4 @@
-"""ControlService as methods with documents in and out, and errors that a person can read."""
+"""A ControlService client that takes and returns documents, and converts gRPC errors to readable ones."""
 
 from __future__ import annotations
 
@@ -38,36 +38,36 @@ COPY_TIMEOUT_S = 900.0
 
 
 def as_user_error(error: grpc.aio.AioRpcError, address: str) -> KubefortError:
-    """What the server meant; where there was no server to mean anything, its address and what to look at."""
+    """Convert a gRPC error to the server's own error or, if the connection failed, to Unavailable with a hint."""
     details = error.details() or ""
     if error.code() is grpc.StatusCode.UNAVAILABLE and "\n" not in details:
         why = details.rpartition(": ")[2]  # gRPC puts the system's reason last
         if "CERTIFICATE_VERIFY" in details:
-            untimely = "has expired" in details or "not yet valid" in details
-            clock = "its certificate is not valid at the time of this host's clock: look at `date`"
-            why = clock if untimely else "its certificate is not of the expected authority"
+            outside_validity = "has expired" in details or "not yet valid" in details
+            clock = "its certificate is expired or not yet valid; check this host's clock with `date`"
+            why = clock if outside_validity else "its certificate is not signed by the expected CA"
         if "," in address:
             return Unavailable(
-                f"none of the coordinators at {address} answers",
-                "one leads within 15 s where etcd has a quorum: see `systemctl status kubefort-coordinator` there. "
-                "Where etcd is lost or full: `kfctl coordinator store sqlite --force` on one of their hosts",
+                f"cannot reach any of the coordinators at {address}",
+                "run `systemctl status kubefort-coordinator` on their hosts; if etcd has a quorum, a leader is elected "
+                "within 15s. If etcd is lost or full, run `kfctl coordinator store sqlite --force` on one of them",
             )
         return Unavailable(
-            f"the coordinator at {address} does not answer" + (f" ({why})" if why else ""),
-            "see `systemctl status kubefort-coordinator` on its host, and whether a firewall is in between; "
-            "how a host itself is, `kfctl doctor` says there",
+            f"cannot reach the coordinator at {address}" + (f" ({why})" if why else ""),
+            "run `systemctl status kubefort-coordinator` on its host, and check for a firewall in between; "
+            "to check a host without the coordinator, run `kfctl doctor` on that host",
         )
     if error.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
-        return Unavailable(f"the coordinator at {address} did not answer in time", "try again")
+        return Unavailable(f"the request to the coordinator at {address} timed out", "re-run the command")
     return identity.as_error(error)
 
 
 class Client:
     """A connection to the coordinator; an asynchronous context manager."""
 
-    def __init__(self, who: Operator) -> None:
-        self.operator, self.address = who, who.address
-        self._channel = identity.channel(who.address, who.identity)
+    def __init__(self, operator: Operator) -> None:
+        self.operator, self.address = operator, operator.address
+        self._channel = identity.channel(operator.address, operator.identity)
         self._stub = ControlServiceStub(self._channel)
 
     async def __aenter__(self) -> Client:
@@ -116,18 +116,18 @@ class Client:
         return _operation(answer.operation)
 
     async def pause(self, id: str) -> OperationState:
-        """End an operation when its phase has ended."""
+        """Pause an operation after its current phase."""
         request = wire.AbortOperationRequest(id=id, pause=True)
         return _operation((await self._call(self._stub.AbortOperation(request, timeout=REQUEST_TIMEOUT_S))).operation)
 
     async def resume(self, id: str, ignored: tuple[str, ...] = ()) -> OperationState:
-        """Take an operation up again; `ignored` preflight checks stand in place of the earlier ones, if any."""
+        """Resume an operation. If `ignored` is not empty, it replaces the list of ignored preflight checks."""
         request = wire.ResumeOperationRequest(id=id, ignored_checks=ignored)
         answer = await self._call(self._stub.ResumeOperation(request, timeout=REQUEST_TIMEOUT_S))
         return _operation(answer.operation)
 
     async def states(self, id: str) -> AsyncIterator[OperationState]:
-        """States of an operation until it ends."""
+        """Yield the states of an operation until it finishes."""
         try:
             async for answer in self._stub.WatchOperation(wire.WatchOperationRequest(id=id)):
                 yield _operation(answer.operation)
@@ -142,7 +142,7 @@ class Client:
             raise as_user_error(error, self.address) from error
 
     async def log(self, host: str, query: LogQuery) -> AsyncIterator[tuple[LogLine, ...]]:
-        """Lines of a component's log, a portion at a time."""
+        """Yield a component's log lines in batches."""
         request = wire.ReadLogRequest(host=host, query=document.encode(query))
         try:
             async for answer in self._stub.ReadLog(request):
@@ -163,7 +163,7 @@ class Client:
         await self._call(self._stub.DeleteToken(wire.DeleteTokenRequest(id=id), timeout=REQUEST_TIMEOUT_S))
 
     async def add_bundle(self, directory: str) -> str:
-        """`folder` is an absolute path on the coordinator's host; returns the Kubernetes version."""
+        """Add a bundle and return its Kubernetes version. `directory` is an absolute path on the coordinator's host."""
         request = wire.AddBundleRequest(directory=directory)
         return (await self._call(self._stub.AddBundle(request, timeout=COPY_TIMEOUT_S))).kubernetes_version
 
@@ -183,12 +183,12 @@ class Client:
         await self._call(self._stub.RevokeHost(wire.RevokeHostRequest(name=name), timeout=REQUEST_TIMEOUT_S))
 
     async def pause_host(self, name: str, seconds: float) -> None:
-        """0: end a host's pause."""
+        """Pause a host for `seconds`, or unpause it if `seconds` is 0."""
         request = wire.PauseHostRequest(name=name, seconds=seconds)
         await self._call(self._stub.PauseHost(request, timeout=2 * REQUEST_TIMEOUT_S))
 
     async def renew(self, csr: str) -> str:
-        """A new certificate (PEM) of the operator who asks."""
+        """Return a new certificate (PEM) for the calling operator."""
         request = fleet_pb2.RenewIdentityRequest(csr=csr)
         answer = await self._call(FleetServiceStub(self._channel).RenewIdentity(request, timeout=REQUEST_TIMEOUT_S))
         return answer.certificate
@@ -204,25 +204,25 @@ def _operation(data: bytes) -> OperationState:
 
 @contextlib.asynccontextmanager
 async def connect(config: Path) -> AsyncIterator[Client]:
-    """A client with kfctl.json's identity, which is kept valid; raises Refused where it has ended."""
-    who = credentials.load(config)
-    old = who.renew_from <= time.time()
-    if old and who.identity.lifetime_remaining <= 0:
+    """Yield a client that uses the certificate in `config`, renewing it if due. Raises Refused if it has expired."""
+    operator = credentials.load(config)
+    renewal_due = operator.renew_from <= time.time()
+    if renewal_due and operator.identity.lifetime_remaining <= 0:
         raise Refused(
-            f"the operator's certificate in {config} ended at {who.identity.expires:%Y-%m-%d %H:%M} UTC",
-            "on the coordinator's host, as root, `kfctl init` makes a new one; elsewhere, copy that host's kfctl.json",
+            f"the operator certificate in {config} expired at {operator.identity.expires:%Y-%m-%d %H:%M} UTC",
+            "run `kfctl init` as root on the coordinator's host to issue a new one; copy kfctl.json from there to other machines",
         )
-    async with Client(who) as client:
-        if old:
-            await renewal.renew(who, client.renew, config)
+    async with Client(operator) as client:
+        if renewal_due:
+            await renewal.renew(operator, client.renew, config)
         yield client
 
 
-def call(config: Path, question: Callable[[Client], Awaitable[T]]) -> T:
-    """The coordinator's answer to a command that asks one thing."""
+def call(config: Path, send: Callable[[Client], Awaitable[T]]) -> T:
+    """Connect, make one request and return its result, for synchronous commands."""
 
-    async def asking() -> T:
+    async def run_request() -> T:
         async with connect(config) as client:
-            return await question(client)
+            return await send(client)
 
-    return run(asking())
+    return run(run_request())

@@ -1,4 +1,4 @@
-"""The operator's configuration: where the coordinator is, and who the operator is."""
+"""The operator's configuration: the coordinator's address and the operator's client certificate."""
 
 from __future__ import annotations
 
@@ -19,10 +19,12 @@ RENEW_BEFORE_S = 120 * 86400.0
 
 
 class Operator(Document, frozen=True):
-    """kfctl.json: `address` is host:port of ControlService; of several, with commas between.
+    """The content of kfctl.json.
 
-    renew_from   when the certificate is to be renewed, seconds since 1970; before that nobody looks into it, which
-                 takes 40 ms
+    Attributes:
+        address: The host:port of ControlService, or a comma-separated list if there are several coordinators.
+        renew_from: The Unix time from which to renew the certificate. Storing it avoids parsing the certificate on
+            every command, which takes 40 ms.
     """
 
     address: str
@@ -31,12 +33,15 @@ class Operator(Document, frozen=True):
 
 
 def admitted(address: str, who: Identity) -> Operator:
-    """The operator who has just got this certificate."""
+    """Return the configuration for a newly issued certificate, with its renewal time."""
     return Operator(address, who, identity.not_after(who.certificate) - RENEW_BEFORE_S)
 
 
 def load(path: Path) -> Operator:
-    """As `read`. On the host of one of several coordinators root needs no file, and knows where all of them are."""
+    """Read the configuration like `read`, with the current addresses of all coordinators if this host knows them.
+
+    On the host of one of several coordinators, root needs no kfctl.json.
+    """
     if path != paths.OPERATOR_CONFIG:
         return read(path)
     own = paths.COORDINATOR / paths.LOCAL_OPERATOR
@@ -44,33 +49,33 @@ def load(path: Path) -> Operator:
         who = admitted(host_port("127.0.0.1", paths.FLEET_PORT), Identity.load(own))
     else:
         who = read(path)
-    told = coordinators.load(paths.COORDINATORS)
-    address = ",".join(host_port(each, paths.FLEET_PORT) for each in told.addresses) if told else who.address
+    known = coordinators.load(paths.COORDINATORS)
+    address = ",".join(host_port(each, paths.FLEET_PORT) for each in known.addresses) if known else who.address
     if address != who.address:
         who = msgspec.structs.replace(who, address=address)
-        with contextlib.suppress(OSError):  # for when one of them is left alone, and for copies of the file
+        with contextlib.suppress(OSError):  # needed after a return to a single coordinator, and in copies of the file
             save(path, who)
     return who
 
 
 def read(path: Path) -> Operator:
-    """Read kfctl.json; raises Unavailable where there is none, InvalidInput where it cannot be read."""
+    """Read kfctl.json. Raises Unavailable if it is missing, and InvalidInput if it is unreadable or invalid."""
     try:
         return msgspec.json.decode(path.read_bytes(), type=Operator)
     except FileNotFoundError as error:
         raise Unavailable(
-            f"no operator's configuration in {path}",
-            "run kfctl on the host where `kfctl init` ran, or copy that file from there and name it in KUBEFORT_CONFIG",
+            f"operator configuration {path} not found",
+            "run kfctl on the host where you ran `kfctl init`, or copy the file from there and set KUBEFORT_CONFIG",
         ) from error
     except PermissionError as error:
-        raise InvalidInput(f"{path} may not be read", "run as root (sudo kfctl ...)") from error
+        raise InvalidInput(f"cannot read {path}: permission denied", "run as root (sudo kfctl ...)") from error
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
         raise InvalidInput(
-            f"{path} is damaged: {error}",
-            "on the coordinator's host, as root, remove it and type `kfctl init`; elsewhere, copy it from there again",
+            f"cannot parse {path}: {error}",
+            "remove the file and run `kfctl init` as root on the coordinator's host, or copy it from that host again",
         ) from error
 
 
 def save(path: Path, operator: Operator) -> None:
-    """Write kfctl.json durably, for the owner's eyes only."""
+    """Write kfctl.json durably, readable only by its owner."""
     files.write(path, msgspec.json.format(document.encode(operator)), 0o600)

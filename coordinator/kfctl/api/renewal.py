@@ -1,4 +1,4 @@
-"""The operator's certificate renews itself in the last third of its year."""
+"""Renew the operator certificate automatically in the last third of its one-year lifetime."""
 
 from __future__ import annotations
 
@@ -14,17 +14,19 @@ from kfctl.api import credentials
 from kfctl.api.credentials import Operator
 
 
-async def renew(who: Operator, sign: Callable[[str], Awaitable[str]], config: Path) -> None:
-    """Renew the certificate in kfctl.json; what keeps it from that is a warning only.
+async def renew(operator: Operator, sign: Callable[[str], Awaitable[str]], config: Path) -> None:
+    """Renew the certificate in kfctl.json. A failure is only a warning.
 
-    `sign` takes a certificate request and gives the certificate. The key stays, so what was handed out stays good.
+    `sign` takes a CSR and returns the certificate. The key is reused, so existing copies of the file stay valid.
     """
-    old = who.identity
+    old = operator.identity
     try:
         certificate = await sign(identity.new_csr(old.key, old.common_name))
-        credentials.save(config, credentials.admitted(who.address, dataclasses.replace(old, certificate=certificate)))
+        credentials.save(
+            config, credentials.admitted(operator.address, dataclasses.replace(old, certificate=certificate))
+        )
     except Unavailable:
-        return  # what the operator typed will say so
+        return  # the command itself reports that the coordinator is unavailable
     except (KubefortError, OSError) as error:
         why = error.message if isinstance(error, KubefortError) else f"{config}: {error.strerror}"
-        click.echo(f"warning: the operator's certificate cannot be renewed: {why}", err=True)
+        click.echo(f"warning: cannot renew the operator certificate: {why}", err=True)

@@ -1,4 +1,4 @@
-"""`kfctl bundle create`: everything one Kubernetes version needs, from where its makers publish it."""
+"""`kfctl bundle create`: download everything that one Kubernetes version needs from the upstream sources."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ HUB = "https://registry-1.docker.io"
 
 @dataclass(frozen=True)
 class Sources:
-    """Where things come from, as URLs; `registry` stands in for registry.k8s.io."""
+    """The base URLs to download from. `registry` replaces registry.k8s.io."""
 
     registry: str
     downloads: str
@@ -39,7 +39,7 @@ class Sources:
 
 
 def create(version: str, directory: Path, sources: Sources, extra: tuple[str, ...]) -> Manifest:
-    """Fill `folder`; what is there already with the right checksum is kept."""
+    """Create a bundle in `directory`. Existing files with the correct checksum are not downloaded again."""
     wanted = parse(version)
     (directory / "bin").mkdir(parents=True, exist_ok=True)
     (directory / "images").mkdir(exist_ok=True)
@@ -50,28 +50,28 @@ def create(version: str, directory: Path, sources: Sources, extra: tuple[str, ..
     references = [Reference.parse(line) for line in images(directory / "bin" / "kubeadm", wanted)]
     etcd = next((r.tag.partition("-")[0] for r in references if r.name == "etcd"), "")
     if not etcd:
-        raise InvalidInput(f"kubeadm {wanted} names no image of etcd")
+        raise InvalidInput(f"kubeadm {wanted} does not list an etcd image")
     _crictl(directory, sources, wanted)
     _etcdctl(directory, sources, etcd)
     listed = [
-        _listed(directory, "binary", path) for path in sorted((directory / "bin").iterdir()) if path.name[0] != "."
+        _artifact(directory, "binary", path) for path in sorted((directory / "bin").iterdir()) if path.name[0] != "."
     ]
     for reference in (*references, *(Reference.parse(each) for each in extra)):
         target = directory / "images" / f"{reference.name}.tar"
         click.echo(str(reference), err=True)
         _registry(reference, sources).pull(reference, target, sources.architecture)
-        listed.append(_listed(directory, "image", target, str(reference)))
+        listed.append(_artifact(directory, "image", target, str(reference)))
     manifest = Manifest(kubernetes_version=str(wanted), etcd_version=etcd, artifacts=tuple(listed))
     files.write(directory.absolute() / MANIFEST, document.encode(manifest))
     return manifest
 
 
 def images(kubeadm: Path, version: Version) -> list[str]:
-    """References of the images that kubeadm of this version uses."""
-    said = asyncio.run(
+    """Return the references of the images that kubeadm uses for `version`."""
+    result = asyncio.run(
         run(str(kubeadm.absolute()), "config", "images", "list", "--kubernetes-version", str(version), timeout=60)
     )
-    return said.stdout.split()
+    return result.stdout.split()
 
 
 def _registry(reference: Reference, sources: Sources) -> Registry:
@@ -89,7 +89,7 @@ def _crictl(directory: Path, sources: Sources, version: Version) -> None:
     release = f"v1.{version.minor}.0"
     name = f"crictl-{release}-linux-{sources.architecture}.tar.gz"
     url = f"{sources.github}/kubernetes-sigs/cri-tools/releases/download/{release}/{name}"
-    _unpacked(directory, url, text(f"{url}.sha256").split()[0], ("crictl",))
+    _extract(directory, url, text(f"{url}.sha256").split()[0], ("crictl",))
 
 
 def _etcdctl(directory: Path, sources: Sources, version: str) -> None:
@@ -97,27 +97,27 @@ def _etcdctl(directory: Path, sources: Sources, version: str) -> None:
     name = f"etcd-v{version}-linux-{sources.architecture}.tar.gz"
     found = re.search(rf"^([0-9a-f]{{64}})\s+\*?{re.escape(name)}$", text(f"{base}/SHA256SUMS"), re.MULTILINE)
     if found is None:
-        raise InvalidInput(f"{base}/SHA256SUMS does not name {name}")
+        raise InvalidInput(f"{base}/SHA256SUMS does not list {name}")
     etcdutl = ("etcdutl",) if tuple(map(int, version.split(".")[:2])) >= (3, 5) else ()
-    _unpacked(directory, f"{base}/{name}", found[1], ("etcd", "etcdctl", *etcdutl))
+    _extract(directory, f"{base}/{name}", found[1], ("etcd", "etcdctl", *etcdutl))
 
 
-def _unpacked(directory: Path, url: str, sha256: str, programs: tuple[str, ...]) -> None:
-    """Programs out of an archive that is thrown away."""
+def _extract(directory: Path, url: str, sha256: str, binaries: tuple[str, ...]) -> None:
+    """Download an archive, extract `binaries` from it, and delete the archive."""
     click.echo(url, err=True)
-    archive = directory / "bin" / f".{programs[-1]}.tar.gz"
+    archive = directory / "bin" / f".{binaries[-1]}.tar.gz"
     download(url, archive, sha256)
-    for program in programs:
+    for binary in binaries:
         with tarfile.open(archive) as tar:
-            member = next((m for m in tar if m.isfile() and Path(m.name).name == program), None)
+            member = next((m for m in tar if m.isfile() and Path(m.name).name == binary), None)
             content = tar.extractfile(member) if member else None
             if content is None:
-                raise InvalidInput(f"{url} has no {program} in it")
-            files.write((directory / "bin" / program).absolute(), content.read(), 0o755)
+                raise InvalidInput(f"{url} does not contain {binary}")
+            files.write((directory / "bin" / binary).absolute(), content.read(), 0o755)
     archive.unlink()
 
 
-def _listed(directory: Path, kind: str, path: Path, ref: str = "") -> BundleArtifact:
+def _artifact(directory: Path, kind: str, path: Path, ref: str = "") -> BundleArtifact:
     sha256, size = digest(path)
     name = path.stem if kind == "image" else path.name
     return BundleArtifact(

@@ -1,4 +1,4 @@
-"""Downloads: over HTTP(S) only, tried again, checked by SHA-256 before anybody uses the file."""
+"""Download files over HTTP(S) with retries, and verify their SHA-256 checksums before use."""
 
 from __future__ import annotations
 
@@ -25,11 +25,11 @@ CHUNK = 1 << 20
 
 
 class HttpError(KubefortError):
-    """A server's answer that is no success; `code` is HTTP's. `origin` is the server that sent it, after redirects."""
+    """An HTTP error response. `code` is the status code, and `origin` is the server that sent it, after redirects."""
 
     def __init__(self, url: str, code: int, headers: Mapping[str, str], origin: str) -> None:
         problem = " (a redirect loop, or a redirect without an http or https URL)" if 300 <= code < 400 else ""
-        super().__init__(f"{url}: HTTP {code}{problem}", "check version, address and proxy (https_proxy)")
+        super().__init__(f"{url}: HTTP {code}{problem}", "check the version, the URL and the proxy (https_proxy)")
         self.code, self.headers, self.origin = code, headers, origin
 
 
@@ -43,16 +43,16 @@ def opened(
 ) -> Iterator[http.client.HTTPResponse]:
     """Send a GET request, follow its redirects and yield the response.
 
-    `tokens` maps origins (`Answer.origin`) to bearer tokens; `Redirects` decides which server receives which header.
-    Raises Answer for an error status, Unavailable if the connection fails, and InvalidInput for an invalid URL.
+    `tokens` maps origins (`HttpError.origin`) to bearer tokens; `Redirects` decides which server gets which header.
+    Raises HttpError for an error status, Unavailable if the connection fails, and InvalidInput for an invalid URL.
     A redirect from https to http raises Refused; set `allow_downgrade` only if the content has a known checksum.
     """
     if not url.startswith(("https://", "http://")):
-        raise InvalidInput(f"{url} is not an http or https address")
+        raise InvalidInput(f"{url} is not an http or https URL")
     redirects = Redirects(tokens or {}, allow_downgrade=allow_downgrade)
     try:
         try:
-            request = urllib.request.Request(url, headers=dict(headers or {}))  # noqa: S310 - the scheme was looked at
+            request = urllib.request.Request(url, headers=dict(headers or {}))  # noqa: S310 - scheme checked above
             response = urllib.request.build_opener(redirects).open(request, timeout=TIMEOUT_S)
         except ValueError as error:
             raise InvalidInput(
@@ -66,12 +66,12 @@ def opened(
     except (OSError, http.client.HTTPException) as error:
         why = getattr(error, "reason", None) or error
         raise Unavailable(
-            f"{redirects.describe(url)} cannot be fetched: {why}", "check the network and proxy (https_proxy)"
+            f"cannot fetch {redirects.describe(url)}: {why}", "check the network and proxy (https_proxy)"
         ) from error
 
 
 def text(url: str) -> str:
-    """A small text."""
+    """Download a text file of up to 1 MiB and return its content."""
     for attempt, pause in enumerate(backoff(0.5, 8.0), 1):
         try:
             with opened(url) as response:
@@ -84,7 +84,7 @@ def text(url: str) -> str:
 
 
 def download(url: str, target: Path, sha256: str, tokens: Mapping[str, str] | None = None) -> None:
-    """Fetch `url` into `target` where that is not there yet with this checksum; raises InvalidInput for another one."""
+    """Download `url` to `target`, unless `target` already has this checksum. Raises InvalidInput on a mismatch."""
     if not re.fullmatch("[0-9a-f]{64}", sha256):
         raise InvalidInput(f"no SHA-256 checksum is known for {url}")
     if target.is_file() and digest(target)[0] == sha256:
@@ -95,7 +95,7 @@ def download(url: str, target: Path, sha256: str, tokens: Mapping[str, str] | No
         try:
             with opened(url, tokens=tokens, allow_downgrade=True) as response, part.open("wb") as file:
                 shutil.copyfileobj(response, file, CHUNK)
-                if response.length:  # read() does not say that the connection broke
+                if response.length:  # read() does not raise if the connection closes early
                     raise http.client.IncompleteRead(b"", response.length)
             break
         except Unavailable:
@@ -106,6 +106,7 @@ def download(url: str, target: Path, sha256: str, tokens: Mapping[str, str] | No
     if found != sha256:
         part.unlink()
         raise InvalidInput(
-            f"{url}: its checksum is {found}, expected {sha256}", "try again; if it stays so, do not use that source"
+            f"{url}: checksum is {found}, expected {sha256}",
+            "re-run the command; if the mismatch persists, do not use this source",
         )
     os.replace(part, target)

@@ -1,4 +1,4 @@
-"""Images from a registry as docker-archives. OCI distribution specification 1.1, anonymous, reading only."""
+"""Pull images anonymously from a registry (OCI distribution specification 1.1) and save them as docker-archives."""
 
 from __future__ import annotations
 
@@ -42,10 +42,13 @@ class Reference:
 
     @classmethod
     def parse(cls, text: str) -> Reference:
-        """Raises InvalidInput where registry or tag are missing."""
+        """Parse a reference. Raises InvalidInput if the registry or the tag is missing."""
         found = re.fullmatch(r"([a-z0-9.-]+(?::\d+)?)/([a-z0-9._/-]+):([A-Za-z0-9_][A-Za-z0-9._-]{0,127})", text)
         if found is None or ("." not in found[1] and ":" not in found[1]):
-            raise InvalidInput(f'"{text}" is not a full reference', "write it like registry.k8s.io/pause:3.10")
+            raise InvalidInput(
+                f'"{text}" is not a full image reference',
+                "include the registry and the tag, as in registry.k8s.io/pause:3.10",
+            )
         return cls(found[1], found[2], found[3])
 
     def __str__(self) -> str:
@@ -58,19 +61,19 @@ class Reference:
 
 
 class Registry:
-    """A registry at a base URL; asks for an anonymous token where it wants one."""
+    """A client for the registry at a base URL. Requests an anonymous token if the registry requires one."""
 
     def __init__(self, base: str) -> None:
         self._base = base.rstrip("/")
         self._tokens: dict[str, str] = {}  # origin → bearer token
 
     def pull(self, reference: Reference, target: Path, architecture: str) -> None:
-        """Write the image for linux/`architecture` to `target`; every part is checked by its digest."""
+        """Write the image for linux/`architecture` to `target`, verifying the digest of every blob."""
         manifest = self._image_manifest(reference, architecture)
         with tempfile.TemporaryDirectory(dir=target.parent, prefix=".pull-") as directory:
             blobs = {}
             for blob in (manifest["config"], *manifest["layers"]):
-                digest = _checked(blob["digest"])
+                digest = _digest_hex(blob["digest"])
                 blobs[digest] = Path(directory) / digest
                 url = f"{self._base}/v2/{reference.repository}/blobs/sha256:{digest}"
                 self._authorized(functools.partial(download, url, blobs[digest], digest, self._tokens))
@@ -83,20 +86,20 @@ class Registry:
             wanted = {"os": "linux", "architecture": architecture}
             for each in document["manifests"]:
                 if wanted.items() <= each.get("platform", {}).items():
-                    return self._manifest(reference, f"sha256:{_checked(each['digest'])}")
+                    return self._manifest(reference, f"sha256:{_digest_hex(each['digest'])}")
             raise InvalidInput(f"{reference} has no image for linux/{architecture}")
         return document
 
     def _manifest(self, reference: Reference, name: str) -> dict[str, Any]:
         body = self._get(f"/v2/{reference.repository}/manifests/{name}", {"Accept": ", ".join(_MANIFESTS)})
         if name.startswith("sha256:") and f"sha256:{hashlib.sha256(body).hexdigest()}" != name:
-            raise InvalidInput(f"{reference}: the registry sent another manifest than {name}")
+            raise InvalidInput(f"{reference}: the manifest from the registry does not match digest {name}")
         try:
             document = json.loads(body)
         except ValueError as error:
             raise InvalidInput(f"{reference}: the registry's manifest is not JSON") from error
         if not isinstance(document, dict) or not {"manifests", "config"} & document.keys():
-            raise InvalidInput(f"{reference}: a manifest of an unknown kind: schemaVersion 1?")
+            raise InvalidInput(f"{reference}: unsupported manifest format (possibly schemaVersion 1)")
         return document
 
     def _get(self, path: str, headers: Mapping[str, str]) -> bytes:
@@ -125,7 +128,7 @@ class Registry:
 
 
 def _token(challenge: str) -> str:
-    """An anonymous token as the registry's challenge asks for it."""
+    """Request an anonymous token for a WWW-Authenticate bearer challenge."""
     fields = dict(re.findall(r'(\w+)="([^"]*)"', challenge))
     query = urllib.parse.urlencode({key: fields[key] for key in ("service", "scope") if key in fields})
     with opened(f"{fields.get('realm', '')}?{query}") as response:
@@ -133,17 +136,17 @@ def _token(challenge: str) -> str:
     return str(answer.get("token") or answer["access_token"])
 
 
-def _checked(digest: str) -> str:
-    """The hexadecimal part of a digest."""
+def _digest_hex(digest: str) -> str:
+    """Return the hexadecimal part of a digest. Raises InvalidInput unless it is SHA-256."""
     if not _DIGEST.fullmatch(digest):
         raise InvalidInput(f"the digest {digest} is not SHA-256")
     return digest.partition(":")[2]
 
 
 def _archive(reference: Reference, manifest: dict[str, Any], blobs: dict[str, Path], target: Path) -> None:
-    """docker-archive: config and layers under their digests, and a manifest.json. The same bytes for the same image."""
-    config = _checked(manifest["config"]["digest"])
-    layers = [_checked(layer["digest"]) for layer in manifest["layers"]]
+    """Write a reproducible docker-archive: the config and layers, named by digest, and a manifest.json."""
+    config = _digest_hex(manifest["config"]["digest"])
+    layers = [_digest_hex(layer["digest"]) for layer in manifest["layers"]]
     names = {config: f"{config}.json", **{layer: f"{layer}.tar" for layer in layers}}
     index = [{"Config": names[config], "RepoTags": [str(reference)], "Layers": [names[layer] for layer in layers]}]
     with tarfile.open(target, "w", format=tarfile.GNU_FORMAT) as tar:

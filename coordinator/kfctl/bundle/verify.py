@@ -1,4 +1,4 @@
-"""Whether a bundle's files are those that its manifest names."""
+"""Verify the files of a bundle against its manifest."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from kubefort.model.bundle import Manifest, read_manifest
 
 
 def digest(path: Path) -> tuple[str, int]:
-    """SHA-256 (hexadecimal) and size of a file."""
+    """Return the SHA-256 checksum (hexadecimal) and the size in bytes of a file."""
     hashed, count = hashlib.sha256(), 0
     with path.open("rb") as stream:
         while chunk := stream.read(1 << 20):
@@ -20,7 +20,7 @@ def digest(path: Path) -> tuple[str, int]:
 
 
 def verify(directory: Path) -> Manifest:
-    """The manifest of a bundle all of whose files were found as it says; raises InvalidInput that names the others."""
+    """Verify every file of a bundle and return the manifest. Raises InvalidInput that lists the damaged files."""
     manifest = read_manifest(directory)
     wrong = []
     for artifact in manifest.artifacts:
@@ -32,10 +32,10 @@ def verify(directory: Path) -> Manifest:
         if found[1] != artifact.size:
             wrong.append(f"{artifact.file}: {found[1]} bytes, expected {artifact.size}")
         elif found[0] != artifact.sha256:
-            wrong.append(f"{artifact.file}: its checksum is {found[0]}, expected {artifact.sha256}")
+            wrong.append(f"{artifact.file}: checksum is {found[0]}, expected {artifact.sha256}")
     if wrong:
         raise InvalidInput(
             f"{directory}: {len(wrong)} of {len(manifest.artifacts)} files are damaged:\n" + "\n".join(wrong),
-            "copy the bundle again, or make it again: `kfctl bundle create`",
+            "copy the bundle again, or recreate it with `kfctl bundle create`",
         )
     return manifest

@@ -156,7 +156,7 @@ def plan(
     from kfctl.actions.upgrade import show_plan
     from kfctl.cli.exit_codes import CHANGES
 
-    if run(show_plan(config_of(context), version or "", rollout, output, through=multi_minor)):
+    if run(show_plan(config_of(context), version or "", rollout, output, multi_minor=multi_minor)):
         context.exit(CHANGES)
 
 
@@ -203,9 +203,9 @@ def apply(
 
     config = config_of(context)
     if dry_run:
-        run(show_plan(config, version, rollout, output, through=multi_minor))
+        run(show_plan(config, version, rollout, output, multi_minor=multi_minor))
         return
-    run(apply(config, version, rollout, bundles, timeout, output, through=multi_minor))
+    run(apply(config, version, rollout, bundles, timeout, output, multi_minor=multi_minor))
 
 
 @command.command()

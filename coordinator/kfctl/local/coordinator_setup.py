@@ -1,4 +1,4 @@
-"""The coordinator on this host: its setup, its service, and the operator's identity for kfctl."""
+"""Set up and start the coordinator on this host, and create the operator credentials for kfctl."""
 
 from __future__ import annotations
 
@@ -23,29 +23,32 @@ UNIT = "kubefort-coordinator.service"
 
 
 async def coordinator(address: str, config: Path) -> Operator:
-    """Set up and start the coordinator at `address`; returns the operator of `config`, made here where it is missing.
+    """Set up and start the coordinator at `address`, and return the operator credentials in `config`.
 
-    An operator of another coordinator, one that was on this host before, is replaced, and so is one whose certificate
-    has ended or was revoked. Raises Unavailable where the coordinator does not come up, InvalidInput where its package
-    is not installed.
+    Creates new credentials if they are missing, expired, revoked, or were issued by an earlier coordinator on this
+    host. Raises Unavailable if the coordinator does not start, and InvalidInput if its package is not installed.
     """
-    pin = (await _setup(address)).strip().rpartition("\n")[2]
+    ca_cert_hash = (await _setup(address)).strip().rpartition("\n")[2]
     await this_host.start_service(UNIT)
     await this_host.wait_for_port(address, paths.FLEET_PORT, 60, "the coordinator", UNIT)
-    who = _known(config)
-    if who is None or identity.certificate_hash(who.identity.ca) != pin or not await _counts(who):
-        who = await _admit(address)
-        credentials.save(config, who)
-    return who
+    operator = _known(config)
+    if (
+        operator is None
+        or identity.certificate_hash(operator.identity.ca) != ca_cert_hash
+        or not await _is_accepted(operator)
+    ):
+        operator = await _admit(address)
+        credentials.save(config, operator)
+    return operator
 
 
 async def _setup(address: str, *more: str) -> str:
-    """Run `kubefort-coordinator setup`; it prints the pin of its authority."""
-    return await call("the coordinator cannot be set up", "setup", "--address", address, *more)
+    """Run `kubefort-coordinator setup` and return its output, which ends with the CA certificate hash."""
+    return await call("cannot set up the coordinator", "setup", "--address", address, *more)
 
 
-async def call(complaint: str, *arguments: str, stdin: str = "") -> str:
-    """What `kubefort-coordinator` prints; raises KubefortError with the complaint, and what the program said."""
+async def call(failure: str, *arguments: str, stdin: str = "") -> str:
+    """Run `kubefort-coordinator` and return its output. Raises KubefortError with `failure` and its stderr."""
     try:
         return (await run(BINARY, *arguments, timeout=120, stdin=stdin.encode())).stdout
     except CommandFailed as error:
@@ -53,11 +56,11 @@ async def call(complaint: str, *arguments: str, stdin: str = "") -> str:
             raise InvalidInput(
                 f"{BINARY} is not installed on this host", "install the package kubefort-coordinator"
             ) from error
-        raise KubefortError(f"{complaint}: {_last_words(error.stderr) or error}") from error
+        raise KubefortError(f"{failure}: {_error_message(error.stderr) or error}") from error
 
 
 async def _admit(address: str) -> Operator:
-    """A new operator, whose key never leaves this process but for kfctl.json."""
+    """Create operator credentials. The private key leaves this process only when kfctl.json is written."""
     with tempfile.TemporaryDirectory(prefix="kfctl-") as directory:
         request, answer = Path(directory) / "operator.csr", Path(directory) / "operator.pem"
         key = identity.new_key()
@@ -66,12 +69,12 @@ async def _admit(address: str) -> Operator:
         return _operator(host_port(address, paths.FLEET_PORT), key, answer)
 
 
-async def _counts(who: Operator) -> bool:
-    """Whether the coordinator still takes this operator's certificate."""
-    if who.identity.lifetime_remaining <= 0:
+async def _is_accepted(operator: Operator) -> bool:
+    """Return whether the coordinator still accepts this operator's certificate."""
+    if operator.identity.lifetime_remaining <= 0:
         return False
     try:
-        async with Client(who) as client:
+        async with Client(operator) as client:
             await client.overview()
     except Refused:
         return False
@@ -89,15 +92,18 @@ def _name() -> str:
     return f"{os.environ.get('SUDO_USER') or 'root'}@{this_host.hostname()}"
 
 
-def _last_words(stderr: str) -> str:
-    """What the program said at its end, without its name."""
+def _error_message(stderr: str) -> str:
+    """Return the error message of `kubefort-coordinator` without the binary's name."""
     return stderr.strip().removeprefix(f"{BINARY}: ")
 
 
 def _operator(address: str, key: str, answer: Path) -> Operator:
-    """The identity that `setup` wrote: the operator's certificate, then the authority's."""
+    """Build the credentials from the file that `setup` wrote: the operator certificate, then the CA certificate."""
     end = "-----END CERTIFICATE-----\n"
     parts = [part + end for part in answer.read_text().split(end) if part.strip()]
     if len(parts) != 2:
-        raise KubefortError(f"`{BINARY} setup` wrote {len(parts)} certificates, expected 2", "are the versions equal?")
+        raise KubefortError(
+            f"`{BINARY} setup` wrote {len(parts)} certificates, expected 2",
+            f"check that kfctl and {BINARY} have the same version",
+        )
     return credentials.admitted(address, Identity(key, parts[0], parts[1]))

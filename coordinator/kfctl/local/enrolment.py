@@ -1,4 +1,4 @@
-"""How a host becomes a member: enrolment with a token, identity on disk, the agent's start, its own operation."""
+"""Enrol this host with a token, store its client certificate, start its agent, and watch its operation."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ _REQUEST_KEY = "request.key"
 
 @dataclass(frozen=True)
 class JoinTarget:
-    """What the join command carries: the coordinator's address (host, port), the token, and the authority's pin."""
+    """The arguments of a join command: the coordinator's host and port, the token, and the CA certificate hash."""
 
     host: str
     port: int
@@ -43,20 +43,20 @@ class JoinTarget:
     ca_cert_hash: str
 
     @classmethod
-    def parse(cls, address: str, token: str, pin: str) -> JoinTarget:
-        """Raises InvalidInput that says which of the three is not what a join command has."""
-        again = "copy the join command again, or make a new one with `kfctl token create`"
+    def parse(cls, address: str, token: str, ca_cert_hash: str) -> JoinTarget:
+        """Validate the arguments of a join command. Raises InvalidInput that names the malformed one."""
+        hint = "copy the join command again, or run `kfctl token create` to get a new one"
         match = re.fullmatch(r"(\[[0-9A-Fa-f:.]+\]|[^:\[\]]+)(?::(\d{1,5}))?", address)
         bare = re.fullmatch(r"[0-9A-Fa-f]*:[0-9A-Fa-f:.]*:[0-9A-Fa-f:.]*", address)
         if match is None and bare is None:
-            raise InvalidInput(f'"{address}" is not an address, or address:port', again)
+            raise InvalidInput(f'invalid coordinator address "{address}" (expected HOST or HOST:PORT)', hint)
         if not re.fullmatch(r"[a-z0-9]{6}\.[a-z0-9]{16}", token):
-            raise InvalidInput("the token does not have the form xxxxxx.yyyyyyyyyyyyyyyy", again)
-        if not re.fullmatch(r"sha256:[0-9a-fA-F]{64}", pin):
-            raise InvalidInput("the pin does not have the form sha256: and 64 hexadecimal digits", again)
+            raise InvalidInput("invalid token (expected the format xxxxxx.yyyyyyyyyyyyyyyy)", hint)
+        if not re.fullmatch(r"sha256:[0-9a-fA-F]{64}", ca_cert_hash):
+            raise InvalidInput("invalid --ca-cert-hash (expected sha256: and 64 hexadecimal digits)", hint)
         host = (match[1] if match else address).strip("[]")
         port = int(match[2]) if match and match[2] else paths.ENROLMENT_PORT
-        return cls(host, port, token, pin.lower())
+        return cls(host, port, token, ca_cert_hash.lower())
 
     @property
     def address(self) -> str:
@@ -65,9 +65,13 @@ class JoinTarget:
 
 @dataclass(frozen=True)
 class Member:
-    """An enrolled host: who it is, where the fleet service is, and whether it was enrolled before this call.
+    """An enrolled host.
 
-    node   the host was a node before it enrolled, and is it still: nothing else is to be done
+    Attributes:
+        identity: The host's key, client certificate and CA certificate.
+        fleet_address: The host:port of FleetService.
+        earlier: Whether the host was already enrolled before this command.
+        node: Whether the host was readmitted as an existing node, so that no operation follows.
     """
 
     identity: Identity
@@ -77,7 +81,7 @@ class Member:
 
 
 def enrolled() -> Member | None:
-    """The membership that is on this host's disk already, or None."""
+    """Return the enrolment that is stored on this host, or None."""
     try:
         who = Identity.load(paths.IDENTITY)
         known = yaml.safe_load(paths.AGENT_CONFIG.read_bytes())["coordinator"]
@@ -86,36 +90,37 @@ def enrolled() -> Member | None:
         return None
 
 
-def same_cluster(member: Member, pin: str) -> None:
-    """Raises Refused where a host is a member of another cluster than the one whose authority has that pin."""
-    if identity.certificate_hash(member.identity.ca) != pin:
+def same_cluster(member: Member, ca_cert_hash: str) -> None:
+    """Raise Refused if the host belongs to a cluster whose CA certificate hash is not `ca_cert_hash`."""
+    if identity.certificate_hash(member.identity.ca) != ca_cert_hash:
         raise Refused(
             f"this host is a member of another cluster, whose coordinator is {member.fleet_address}",
-            "remove it there: `kfctl reset HOST`; if that cluster is gone, clean this host: `kfctl reset --local`",
+            "run `kfctl reset HOST` in that cluster; if it no longer exists, run `kfctl reset --local` on this host",
         )
 
 
-async def follow(member: Member, ticket: JoinTarget) -> Member:
-    """The membership, with the coordinator where the ticket says: it was restored elsewhere, and has shown the pin."""
+async def follow(member: Member, target: JoinTarget) -> Member:
+    """Point the agent at the coordinator in `target` if it was restored on another host. Verifies its CA first."""
     known, port = split_endpoint(member.fleet_address)
-    if known == ticket.host:
+    if known == target.host:
         return member
-    await asyncio.to_thread(identity.fetch_ca, ticket.address, ticket.ca_cert_hash)
-    fleet = host_port(ticket.host, port)
-    _tell_agent(fleet)
+    await asyncio.to_thread(identity.fetch_ca, target.address, target.ca_cert_hash)
+    fleet = host_port(target.host, port)
+    _set_coordinator_address(fleet)
     return replace(member, fleet_address=fleet)
 
 
 def check_valid(who: Identity) -> None:
-    """Raises Refused where this host's identity has ended."""
+    """Raise Refused if this host's client certificate has expired."""
     if who.lifetime_remaining <= 0:
         raise Refused(
-            f"this host's identity ended at {who.expires:%Y-%m-%d %H:%M} UTC", readmission_hint(who.common_name)
+            f"this host's client certificate expired at {who.expires:%Y-%m-%d %H:%M} UTC",
+            readmission_hint(who.common_name),
         )
 
 
 def _key(directory: Path) -> str:
-    """A new key for every enrolment, kept until that has ended: the coordinator knows a caller again after a crash."""
+    """Return the key for this enrolment. It stays on disk so that the coordinator recognizes a retry after a crash."""
     if (directory / _REQUEST_KEY).is_file():
         return (directory / _REQUEST_KEY).read_text()
     key = identity.new_key()
@@ -124,17 +129,17 @@ def _key(directory: Path) -> str:
     return key
 
 
-async def enrol(ticket: JoinTarget, address: str, ignored: tuple[str, ...]) -> Member:
-    """Exchange the token for an identity and keep it. A failed join of this host is taken up again by that.
+async def enrol(target: JoinTarget, address: str, ignored: tuple[str, ...]) -> Member:
+    """Exchange the token for a client certificate and store it. This also resumes a failed join of this host.
 
-    `address` is this host's own. Raises Refused (with the coordinator's reason), Unavailable, InvalidInput.
+    `address` is this host's own. Raises Refused (with the coordinator's reason), Unavailable or InvalidInput.
     """
     facts = await this_host.facts(address)
-    await this_host.stop_service(AGENT)  # it forgets a membership that ended, but not the one that begins here
-    ca = await asyncio.to_thread(identity.fetch_ca, ticket.address, ticket.ca_cert_hash)
+    await this_host.stop_service(AGENT)  # an agent that is clearing an old enrolment must not delete the new one
+    ca = await asyncio.to_thread(identity.fetch_ca, target.address, target.ca_cert_hash)
     key = _key(paths.IDENTITY)
     request = wire.EnrolRequest(
-        token=ticket.token,
+        token=target.token,
         csr=identity.new_csr(key, facts.hostname),
         facts=document.encode(facts),
         version=__version__,
@@ -142,24 +147,24 @@ async def enrol(ticket: JoinTarget, address: str, ignored: tuple[str, ...]) -> M
         ignored_checks=ignored,
         bare=not any(path.exists() for path in (paths.ETCD_DATA / "member", paths.KUBERNETES / "kubelet.conf")),
     )
-    async with identity.enrolment_channel(ticket.address, ca) as channel:
+    async with identity.enrolment_channel(target.address, ca) as channel:
         try:
             answer = await EnrolmentServiceStub(channel).Enrol(request, timeout=60)
         except grpc.aio.AioRpcError as error:
-            raise as_user_error(error, ticket.address) from error
-    fleet = answer.fleet_address or host_port(ticket.host, paths.FLEET_PORT)
+            raise as_user_error(error, target.address) from error
+    fleet = answer.fleet_address or host_port(target.host, paths.FLEET_PORT)
     who = Identity(key, answer.certificate, answer.ca or ca)
     if not answer.member and enrolled() is None:
         # An interrupted reset can leave another cluster's spec behind. Its term would fence this coordinator.
         files.remove(paths.SPEC)
-    _tell_agent(fleet)
+    _set_coordinator_address(fleet)
     who.save(paths.IDENTITY)
     files.remove(paths.IDENTITY / _REQUEST_KEY)
     return Member(who, fleet, False, answer.member)
 
 
-def _tell_agent(fleet: str) -> None:
-    """Write the coordinator's address into agent.yaml and keep what else stands there."""
+def _set_coordinator_address(fleet: str) -> None:
+    """Write the coordinator's address to agent.yaml, preserving the other settings."""
     try:
         known = yaml.safe_load(paths.AGENT_CONFIG.read_bytes())
     except (FileNotFoundError, yaml.YAMLError):
@@ -169,14 +174,14 @@ def _tell_agent(fleet: str) -> None:
 
 
 async def start_agent(member: Member) -> None:
-    """Start the agent; one that ran before this host was enrolled reads its identity anew."""
+    """Start the agent. After a new enrolment, restart it so that it loads the new certificate."""
     await this_host.start_service(AGENT, restart=not member.earlier)
 
 
 async def own_states(
     member: Member, resume: bool = False, ignored: tuple[str, ...] = ()
 ) -> AsyncGenerator[OperationState, None]:
-    """States of the operation that changes this host, until it ends; `resume` takes a failed join up again first."""
+    """Yield the states of this host's operation until it finishes. With `resume`, first resume a failed join."""
     check_valid(member.identity)
     request = wire.WatchOwnOperationRequest(resume=resume, ignored_checks=ignored)
     async with identity.channel(member.fleet_address, member.identity) as channel:
@@ -188,9 +193,9 @@ async def own_states(
 
 
 async def own_state(member: Member) -> OperationState | None:
-    """The newest operation that changes this host; None where there is none, as far as QUICK_S seconds tell.
+    """Return this host's newest operation, or None if none is reported within REQUEST_TIMEOUT_S.
 
-    Raises Refused where the coordinator does not know this host (any more), or its identity has ended.
+    Raises Refused if the coordinator does not know this host, or if its client certificate has expired.
     """
 
     async def first() -> OperationState | None:

@@ -25,26 +25,26 @@ LOCK_TIMEOUT_S = 60.0
 
 
 def require_root(what: str) -> None:
-    """Raises Refused where kfctl does not run as root."""
+    """Raise Refused unless kfctl runs as root."""
     if os.geteuid() != 0:
-        raise Refused(f"{what} changes this host and needs root", f"type sudo kfctl {what}")
+        raise Refused(f"`kfctl {what}` changes this host and must run as root", f"run `sudo kfctl {what}`")
 
 
 @contextlib.contextmanager
 def exclusive_lock(command: str, hint: str) -> Iterator[None]:
-    """One `kfctl COMMAND` at a time on this host; raises Refused, with the hint, where another one runs."""
+    """Allow only one `kfctl COMMAND` at a time on this host. Raises Refused with `hint` if another one is running."""
     paths.RUN.mkdir(parents=True, exist_ok=True)
     with (paths.RUN / f"{command}.lock").open("w") as lock:
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError as error:
-            raise Refused(f"another `kfctl {command}` runs on this host", hint) from error
+            raise Refused(f"another `kfctl {command}` is running on this host", hint) from error
         yield
 
 
 @contextlib.asynccontextmanager
 async def wait_for_lock(command: str, hint: str) -> AsyncIterator[None]:
-    """As `alone`, for what takes a moment: waits for its turn, and is refused only after TURN_S seconds."""
+    """Acquire the lock like `exclusive_lock`, but wait up to LOCK_TIMEOUT_S for it. Use it for short steps."""
     pauses, end = backoff(0.1, 1.0), time.monotonic() + LOCK_TIMEOUT_S
     with contextlib.ExitStack() as stack:
         while True:
@@ -66,12 +66,12 @@ def _read(path: str) -> str:
 
 
 def hostname() -> str:
-    """This host's name, which becomes the node's; raises InvalidInput where Kubernetes would not take it."""
+    """Return this host's name, which becomes the node name. Raises InvalidInput if Kubernetes would reject it."""
     return check_host_name(_read("/proc/sys/kernel/hostname") or socket.gethostname())
 
 
 def source_address(towards: str = "") -> str:
-    """The address that this host uses towards another (default: the world), "" where it has no route."""
+    """Return the source address of the route to `towards` (default: the default route), or "" without a route."""
     targets = [towards] if towards else ["192.0.2.1", "2001:db8::1"]
     for target in targets:
         try:
@@ -84,44 +84,47 @@ def source_address(towards: str = "") -> str:
     return ""
 
 
-async def addresses(beside: str = "") -> tuple[str, ...]:
-    """Global addresses of this host's interfaces that stay; first those of the interface that has `beside`."""
+async def addresses(preferred: str = "") -> tuple[str, ...]:
+    """Return this host's global, non-temporary addresses, starting with the interface that has `preferred`."""
     try:
-        said = await run("ip", "-json", "address", "show", "scope", "global", "up", timeout=10)
-        links = json.loads(said.stdout or "[]")
+        result = await run("ip", "-json", "address", "show", "scope", "global", "up", timeout=10)
+        links = json.loads(result.stdout or "[]")
     except (CommandFailed, ValueError):
         return ()
     each = [[info for info in link.get("addr_info", ()) if "local" in info] for link in links]
-    each.sort(key=lambda infos: beside not in {info["local"] for info in infos})
+    each.sort(key=lambda infos: preferred not in {info["local"] for info in infos})
     return tuple(info["local"] for infos in each for info in infos if not info.get("temporary"))
 
 
 async def advertise_address() -> str:
-    """The address others reach this host by: the default route's source, or the only one there is."""
+    """Detect the advertise address: the source address of the default route, or the host's only address."""
     found = source_address()
     if found:
         return found
-    every = await addresses()
-    if len(every) == 1:
-        return every[0]
+    available = await addresses()
+    if len(available) == 1:
+        return available[0]
     raise InvalidInput(
-        "this host has no default route and " + (f"several addresses: {', '.join(every)}" if every else "no address"),
-        "say which one others reach: --advertise-address ADDRESS",
+        "this host has no default route and "
+        + (f"several addresses: {', '.join(available)}" if available else "no address"),
+        "pass --advertise-address with the address at which other hosts reach this one",
     )
 
 
 async def check_address(text: str) -> str:
-    """`text`, where it is an address of this host; raises InvalidInput otherwise."""
-    every = await addresses()
+    """Return `text` if it is an address of this host. Raises InvalidInput otherwise."""
+    available = await addresses()
     if parse_address(text) is None:
-        raise InvalidInput(f'"{text}" is not an IP address', "give one of this host's: " + ", ".join(every))
-    if every and text not in every:
-        raise InvalidInput(f"{text} is not an address of this host", f"it has {', '.join(every)}")
+        raise InvalidInput(
+            f'"{text}" is not an IP address', "use one of this host's addresses: " + ", ".join(available)
+        )
+    if available and text not in available:
+        raise InvalidInput(f"{text} is not an address of this host", f"use one of {', '.join(available)}")
     return text
 
 
 async def facts(address: str) -> Facts:
-    """What enrolment tells the coordinator about this host."""
+    """Collect the facts about this host that are sent to the coordinator during enrolment."""
     release = dict(line.split("=", 1) for line in _read("/etc/os-release").splitlines() if "=" in line)
     meminfo = dict(line.split(":", 1) for line in _read("/proc/meminfo").splitlines() if ":" in line)
     system = os.uname()
@@ -142,29 +145,29 @@ async def facts(address: str) -> Facts:
 
 
 async def start_service(unit: str, restart: bool = False) -> None:
-    """Enable and start a systemd service (with `restart` also one that runs already)."""
+    """Enable and start a systemd service. With `restart`, restart it if it is already running."""
     try:
         await run("systemctl", "enable", unit, timeout=60)
         await run("systemctl", "restart" if restart else "start", unit, timeout=120)
     except CommandFailed as error:
-        raise KubefortError(f"{unit} does not start: {error.message}", f"see `journalctl -u {unit} -n 50`") from error
+        raise KubefortError(f"cannot start {unit}: {error.message}", f"run `journalctl -u {unit} -n 50`") from error
 
 
 async def stop_service(unit: str) -> None:
-    """Stop a systemd service; it stays enabled. Raises InvalidInput where there is none of that name."""
+    """Stop a systemd service without disabling it. Raises InvalidInput if the unit does not exist."""
     try:
         await run("systemctl", "stop", unit, timeout=120)
     except CommandFailed as error:
         if error.code == NO_SUCH_UNIT:
             package = unit.partition(".")[0]
             raise InvalidInput(f"{package} is not installed on this host", f"install the package {package}") from error
-        raise KubefortError(f"{unit} does not stop: {error.message}", f"see `journalctl -u {unit} -n 50`") from error
+        raise KubefortError(f"cannot stop {unit}: {error.message}", f"run `journalctl -u {unit} -n 50`") from error
 
 
 async def wait_for_port(host: str, port: int, timeout: float, what: str, unit: str) -> None:
-    """Wait until something answers at host:port; raises Unavailable after `timeout` seconds."""
+    """Wait until host:port accepts a TCP connection. Raises Unavailable after `timeout` seconds."""
 
-    async def knock() -> None:
+    async def poll() -> None:
         for pause in backoff(0.05, 1.0):
             try:
                 _, writer = await asyncio.open_connection(host, port)
@@ -175,8 +178,9 @@ async def wait_for_port(host: str, port: int, timeout: float, what: str, unit: s
             return
 
     try:
-        await within(timeout, knock())
+        await within(timeout, poll())
     except TimeoutError as error:
         raise Unavailable(
-            f"{what} does not answer at {host}:{port} after {timeout:.0f} s", f"see `journalctl -u {unit} -n 50`"
+            f"timed out after {timeout:.0f}s waiting for {what} to listen on {host}:{port}",
+            f"run `journalctl -u {unit} -n 50`",
         ) from error

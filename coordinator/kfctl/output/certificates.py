@@ -1,4 +1,4 @@
-"""The certificates that agents report, as `kfctl certs list` shows them. Pure."""
+"""Format the certificates that agents report for `kfctl certs list`, and read certificate files."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ from kfctl.output.formatting import clock, columns, duration
 
 
 def rows(overview: Overview, hosts: tuple[str, ...] = ()) -> list[tuple[str, CertificateState]]:
-    """(host, certificate) of these hosts, or of all, those that end first at the top. Raises Refused."""
+    """Return (host, certificate) pairs of `hosts` (default: all) by expiry. Raises Refused for an unknown host."""
     known = {host.name for host in overview.hosts}
-    if strangers := [name for name in hosts if name not in known]:
-        raise Refused(f"there is no host {', '.join(strangers)}", "see `kfctl nodes`")
+    if unknown := [name for name in hosts if name not in known]:
+        raise Refused(f"host {', '.join(unknown)} not found", "run `kfctl nodes` to list the hosts")
     found = [
         (host.name, each)
         for host in overview.hosts
@@ -27,32 +27,34 @@ def rows(overview: Overview, hosts: tuple[str, ...] = ()) -> list[tuple[str, Cer
 
 
 def page(found: list[tuple[str, CertificateState]], now: float) -> str:
-    """The table. SERVED is what the program shows to whoever connects: only that counts."""
+    """Return the table. SERVED tells whether the component presents this certificate to its clients."""
     if not found:
         return "No host has reported certificates yet."
-    table = [("HOST", "CERTIFICATE", "ENDS", "LEFT", "SIGNED BY", "SERVED")]
+    table = [("HOST", "CERTIFICATE", "EXPIRES", "REMAINING", "ISSUER", "SERVED")]
     for host, each in found:
-        left = duration(each.not_after - now) if each.not_after > now else "ended"
+        remaining = duration(each.not_after - now) if each.not_after > now else "expired"
         table.append(
-            (host, each.name, clock(each.not_after), left, f"{each.issuer} {each.issuer_key_id}", served(each))
+            (host, each.name, clock(each.not_after), remaining, f"{each.issuer} {each.issuer_key_id}", served(each))
         )
     return columns(table)
 
 
 def served(certificate: CertificateState) -> str:
-    """In words; "-" for one that nobody serves, such as a client's."""
+    """Return the value of the SERVED column: "-" for a certificate that is never served, such as a client's."""
     if certificate.served == "another":
-        return f"another one, which ends {clock(certificate.served_not_after)}"
-    return {"": "-", "this": "yes", "nothing": "nobody answers"}[certificate.served]
+        return f"no (served certificate expires {clock(certificate.served_not_after)})"
+    return {"": "-", "this": "yes", "nothing": "no response"}[certificate.served]
 
 
 def read(path: Path) -> str:
-    """The first certificate in a file, and no key that lies beside it. Raises InvalidInput."""
+    """Return the first PEM certificate in a file, without any private key in that file. Raises InvalidInput."""
     try:
         text = path.read_text(errors="replace")
     except OSError as error:
-        raise InvalidInput(f"{path}: {error.strerror}", "name the files that the CA gave you") from error
+        raise InvalidInput(f"cannot read {path}: {error.strerror}", "pass the files that the CA issued") from error
     found = re.search(r"-----BEGIN CERTIFICATE-----.+?-----END CERTIFICATE-----", text, re.DOTALL)
     if found is None:
-        raise InvalidInput(f"{path} has no certificate in PEM", f"of DER: openssl x509 -inform der -in {path}")
+        raise InvalidInput(
+            f"{path} contains no PEM certificate", f"convert a DER file with `openssl x509 -inform der -in {path}`"
+        )
     return found[0]

@@ -1,4 +1,4 @@
-"""From the coordinator's overview to what is wrong, why, and what to type. Pure."""
+"""Derive findings (problem, cause and fix) from the coordinator's overview. Does no I/O."""
 
 from __future__ import annotations
 
@@ -17,20 +17,20 @@ from kfctl.output.formatting import duration
 from kfctl.output.vip import conflicting_routers, members
 
 EXPIRES_SOON_S = 14 * 86400.0
-CLOCK_S = 30.0
-"""As much may a host's clock differ when it joins."""
+MAX_CLOCK_SKEW_S = 30.0
+"""The maximum clock skew, which is also the limit for a host that joins."""
 FIRST_SNAPSHOT_S = 1200.0
-"""A new cluster has a snapshot by then: the coordinator makes the first one after ten minutes."""
+"""The age at which a new cluster must have a snapshot. The coordinator saves the first one after ten minutes."""
 
 LATE_SNAPSHOT_S = 2 * 3600.0
-"""One that failed is tried again after an hour."""
+"""The grace period for a scheduled snapshot. A failed snapshot is retried after an hour."""
 
 
 @dataclass(frozen=True)
 class Finding:
-    """One thing that is not as it should be. `command` is what to type, several lines where it takes more.
+    """A problem that `status` and `doctor` report. `command` is the fix, with one step per line.
 
-    `reason` is one CamelCase word for programs (docs/concepts/health.md); empty for findings that have none yet.
+    `reason` is a CamelCase identifier for scripts (docs/concepts/health.md), or empty if the finding has none yet.
     """
 
     summary: str
@@ -42,55 +42,57 @@ class Finding:
 
 
 def healthy(overview: Overview) -> bool:
-    """Whether there is a cluster and nothing of it is known to be wrong."""
+    """Return whether the cluster exists and has no finding of severity "error"."""
     return not any(finding.severity == "error" for finding in findings(overview))
 
 
 def findings(overview: Overview) -> tuple[Finding, ...]:
-    """Everything that is wrong, the most general first."""
+    """Return all findings, the most general first."""
     return tuple(_findings(overview))
 
 
 def running(overview: Overview) -> tuple[OperationState, ...]:
-    """Operations under way, oldest first."""
+    """Return the running operations, oldest first."""
     return tuple(sorted((o for o in overview.operations if o.status == "running"), key=lambda o: o.created))
 
 
 def unhealthy(host: str, condition: Condition, run_mode: str, now: float, *, connected: bool) -> Finding:
-    """A component that is not well: since when, why, and where it says more, also where the host's agent is not
-    `connected`."""
+    """Return the finding for an unhealthy component: duration, cause, and the command that shows its logs.
+
+    If the agent is not `connected`, the command is one to run on the host itself.
+    """
     component = condition.name
     logs = {
         "static-pod": f"crictl logs --tail 50 $(crictl ps --all --latest --quiet --name {component})",
         "docker": f"docker logs --tail 50 kubefort-{component}",
     }
     since = f" for {duration(now - condition.since)}" if condition.since else ""
-    there = f"on {host}: {logs.get(run_mode, f'journalctl -u {unit_name(component)} -n 50')}"
-    command = f"kfctl logs {component} --host {host} --tail 50" if connected and component != "docker" else there
+    on_host = f"on {host}: {logs.get(run_mode, f'journalctl -u {unit_name(component)} -n 50')}"
+    command = f"kfctl logs {component} --host {host} --tail 50" if connected and component != "docker" else on_host
     why, cause = condition.message, explain(component, condition.log)
     if cause is not None:
         why, command = f"{cause.summary}; {why}", f"{cause.command.format(host=host)}\n{command}"
     elif condition.log:
-        why = f"{why}; it ended with: {condition.log[-1]}"
-    return Finding(f"{component} is not well{since}", why, command, host, reason="ComponentUnhealthy")
+        why = f"{why}; last log line: {condition.log[-1]}"
+    return Finding(f"{component} is unhealthy{since}", why, command, host, reason="ComponentUnhealthy")
 
 
 def _findings(overview: Overview) -> Iterator[Finding]:
     if overview.cluster is None:
-        yield Finding("there is no cluster yet", command="kfctl init --bundle FOLDER")
+        yield Finding("no cluster exists yet", command="kfctl init --bundle DIR")
     yield from _operations(overview)
     yield from _blocked(overview)
     for host in overview.hosts:
         yield from _host(host, overview)
     yield from _quorum(overview)
     yield from _problems(overview)
-    yield from _requests(overview)
+    yield from _pending_csrs(overview)
     yield from _vip(overview)
     yield from _snapshots(overview)
     yield from _backup(overview)
     planes = sum(host.role == CONTROL_PLANE and host.stage == "node" for host in overview.hosts)
     if planes and planes % 2 == 0 and not running(overview):
-        why = f"etcd with {planes} members survives no more failures than with {planes - 1}"
+        why = f"etcd with {planes} members tolerates no more failures than with {planes - 1}"
         command = "kfctl token create --role control-plane"
         yield Finding(f"the cluster has {planes} control-plane hosts", why, command, severity="warning")
 
@@ -101,14 +103,15 @@ def _problems(overview: Overview) -> Iterator[Finding]:
         yield Finding(each.message, each.detail, each.command, host, each.severity, each.reason)
 
 
-def _requests(overview: Overview) -> Iterator[Finding]:
+def _pending_csrs(overview: Overview) -> Iterator[Finding]:
     if overview.csrs:
-        what = f"{len(overview.csrs)} certificate(s) wait to be signed by the external CA"
-        yield Finding(what, "nothing renews them by itself", "kfctl certs csr --output-dir FOLDER", severity="warning")
+        what = f"{len(overview.csrs)} CSR(s) are waiting to be signed by the external CA"
+        why = "these certificates are not renewed automatically"
+        yield Finding(what, why, "kfctl certs csr --output-dir DIR", severity="warning")
 
 
 def _quorum(overview: Overview) -> Iterator[Finding]:
-    """Without a quorum nothing is mended by itself. A member that runs counts, and one of which nothing is heard."""
+    """Report a lost etcd quorum, which blocks automatic repair. A member counts as up unless it has exited."""
     reports = {
         host.name: host.status.condition("etcd") if host.connected and host.status else None
         for host in overview.hosts
@@ -121,35 +124,37 @@ def _quorum(overview: Overview) -> Iterator[Finding]:
     lost = [name for name, cause in ended.items() if cause is not None and cause.unusable]
     if len(reports) - len(lost) >= needed:
         first = ", ".join(name for name in ended if name not in lost)
-        command = f"mend etcd on {first} first (see above); the others are rebuilt by themselves then"
+        command = f"repair etcd on {first} first (see above); the other members are then rebuilt automatically"
     else:
-        command = "kfctl etcd restore SNAPSHOT --dry-run    # one of `kfctl etcd snapshot list`: what would be lost?"
-    what = f"etcd has no quorum: {running} of {len(reports)} members run, {needed} are needed"
-    yield Finding(what, f"the data of {', '.join(lost)} are lost" if lost else "", command)
+        command = "kfctl etcd restore SNAPSHOT --dry-run    # shows what would be lost; see `kfctl etcd snapshot list`"
+    what = f"etcd has no quorum: {running} of {len(reports)} members running, {needed} required"
+    yield Finding(what, f"the etcd data on {', '.join(lost)} is lost" if lost else "", command)
 
 
 def newest_snapshot(overview: Overview) -> SnapshotOverview | None:
-    """The newest copy of etcd's data that counts."""
+    """Return the newest verified etcd snapshot, or None."""
     return max((each for each in overview.snapshots if each.verified), key=lambda each: each.created, default=None)
 
 
 def _snapshots(overview: Overview) -> Iterator[Finding]:
-    made = [each.ended for each in overview.operations if (each.kind, each.status) == ("bootstrap", "succeeded")]
+    bootstrapped = [
+        each.ended for each in overview.operations if (each.kind, each.status) == ("bootstrap", "succeeded")
+    ]
     newest, command = newest_snapshot(overview), "kfctl etcd snapshot save"
     if overview.cluster is None or any(each.kind == "etcd-snapshot" for each in running(overview)):
         return
-    every = overview.cluster.etcd_snapshots.interval_hours * 3600.0
+    interval = overview.cluster.etcd_snapshots.interval_hours * 3600.0
     if newest is None:
-        if made and overview.time - made[-1] > FIRST_SNAPSHOT_S:
-            why = "what is lost with a majority of the control-plane hosts could not be brought back"
-            yield Finding("there is no checked snapshot of etcd", why, command, severity="warning")
-    elif every and overview.time - newest.created > every + LATE_SNAPSHOT_S:
-        why = f"one is due every {duration(every)}"
-        what = f"the newest checked snapshot of etcd is {duration(overview.time - newest.created)} old"
+        if bootstrapped and overview.time - bootstrapped[-1] > FIRST_SNAPSHOT_S:
+            why = "the cluster cannot be restored if a majority of the control-plane hosts is lost"
+            yield Finding("no verified etcd snapshot exists", why, command, severity="warning")
+    elif interval and overview.time - newest.created > interval + LATE_SNAPSHOT_S:
+        why = f"a snapshot is scheduled every {duration(interval)}"
+        what = f"the newest verified etcd snapshot is {duration(overview.time - newest.created)} old"
         yield Finding(what, why, command, severity="warning")
     elif overview.cluster.etcd_snapshots.s3 is not None and not newest.uploaded:
-        why = "where it was tried, `kfctl events` says why (EtcdNotUploaded)"
-        yield Finding("the newest snapshot of etcd is not in the S3 store", why, command, severity="warning")
+        why = "if the upload failed, `kfctl events` shows the cause (EtcdNotUploaded)"
+        yield Finding("the newest etcd snapshot has not been uploaded to S3", why, command, severity="warning")
 
 
 def _backup(overview: Overview) -> Iterator[Finding]:
@@ -176,14 +181,16 @@ def _vip(overview: Overview) -> Iterator[Finding]:
     for member in seen:
         if member.connected and not member.answers:
             command = f"on {member.name}: systemctl status kubefort-vip; journalctl -u kubefort-vip -n 50"
-            yield Finding("its kubefort-vip does not answer", "", command, member.name, reason="VipNotResponding")
+            yield Finding("kubefort-vip is not responding", "", command, member.name, reason="VipNotResponding")
         elif member.status is not None and (why := "; ".join(conflicting_routers(member.status))):
-            yield Finding("others disturb the virtual IP", why, "kfctl vip status", member.name, "warning")
+            yield Finding(
+                "foreign VRRP routers conflict with the virtual IP", why, "kfctl vip status", member.name, "warning"
+            )
     if not holders:
         command = "on a control-plane host: systemctl status kubefort-vip; journalctl -u kubefort-vip -n 50"
-        yield Finding(f"nobody holds the virtual IP {address}", "", command)
+        yield Finding(f"no host holds the virtual IP {address}", "", command)
     elif len(holders) > 1:
-        why = f"{', '.join(holders)} do, as of their last report; do they hear each other?"
+        why = f"{', '.join(holders)} each reported holding it; check that VRRP advertisements pass between them"
         command = f"on each of them: ip address show to {address}; journalctl -u kubefort-vip -n 50"
         yield Finding(f"more than one host holds the virtual IP {address}", why, command)
 
@@ -217,59 +224,64 @@ def _blocked(overview: Overview) -> Iterator[Finding]:
 
 
 def _certificates(host: HostOverview, overview: Overview) -> Iterator[Finding]:
-    """What is served counts, not what lies in a file; and a rotation that nobody goes on with is said."""
+    """Report certificates that expire soon, on disk or as served, and CA rotations that were left unfinished."""
     status, busy = host.status, running(overview)
     for each in status.certificates if status is not None and not busy else ():
         if 0 < each.not_after < overview.time + EXPIRES_SOON_S:
-            left = duration(each.not_after - overview.time) if each.not_after > overview.time else "no time"
-            why = f"it renews itself in its last third; what is left is {left}"
+            left = (
+                f"{duration(each.not_after - overview.time)} left"
+                if each.not_after > overview.time
+                else "already expired"
+            )
+            why = f"{left}; it should have been renewed automatically in the last third of its lifetime"
             command = f"on {host.name}: journalctl -u kubefort-agent -n 50"
-            yield Finding(f"its certificate {each.name} ends soon", why, command, host.name, "warning")
+            yield Finding(f"certificate {each.name} expires soon", why, command, host.name, "warning")
         if each.served == "another" and 0 < each.served_not_after < overview.time + EXPIRES_SOON_S:
-            why = "the file has a newer one that its program has not taken up"
+            why = "the component has not loaded the newer certificate from disk"
             command = f"kfctl certs renew --host {host.name}"
-            yield Finding(f"it serves an old certificate {each.name}, which ends soon", why, command, host.name)
+            yield Finding(f"the served certificate {each.name} is outdated and expires soon", why, command, host.name)
         if each.bundled_with:
-            what = f"two authorities count for {each.bundled_with}"
-            yield Finding(what, "their rotation is not finished", "kfctl certs rotate-ca", host.name, "warning")
+            what = f"two CAs are trusted for {each.bundled_with}"
+            yield Finding(what, "the CA rotation is not finished", "kfctl certs rotate-ca", host.name, "warning")
 
 
 def _host(host: HostOverview, overview: Overview) -> Iterator[Finding]:
     name, status = host.name, host.status
-    on_it = f"on {name}: systemctl status kubefort-agent; journalctl -u kubefort-agent -n 50"
+    check_agent = f"on {name}: systemctl status kubefort-agent; journalctl -u kubefort-agent -n 50"
     if host.refusal:
-        yield Finding("a machine that shows its identity is refused", host.refusal, host.refused_hint, name)
+        yield Finding(
+            "a machine that uses this host's client certificate was rejected", host.refusal, host.refused_hint, name
+        )
     if host.identity != "valid":
-        command = f"kfctl node readmit {name}\non {name}, as root: what that prints; it keeps its place"
-        yield Finding(f"its identity {'has ended' if host.identity == 'expired' else 'was revoked'}", "", command, name)
+        command = f"kfctl node readmit {name}\non {name}, as root: run the printed command; the node is preserved"
+        state = "has expired" if host.identity == "expired" else "was revoked"
+        yield Finding(f"the agent's client certificate {state}", "", command, name)
     elif not host.connected:
-        ago = f"last seen {duration(overview.time - host.last_seen)} ago" if host.last_seen else "it was never seen"
+        ago = f"last seen {duration(overview.time - host.last_seen)} ago" if host.last_seen else "never seen"
         if host.unreachable:
-            why = f"{ago}; nothing at {host.address} answers the coordinator, not even with a refusal"
-            command = "look at its power, its network card and cable, and a firewall between the hosts"
-            yield Finding("the host does not answer", why, command, name, reason="HostUnreachable")
+            why = f"{ago}; connections from the coordinator to {host.address} are neither accepted nor refused"
+            command = "check the host's power, network interface and cable, and any firewall between the hosts"
+            yield Finding("the host is unreachable", why, command, name, reason="HostUnreachable")
         else:
-            yield Finding("its agent is not connected", ago, on_it, name, reason="AgentDisconnected")
+            yield Finding("the agent is not connected", ago, check_agent, name, reason="AgentDisconnected")
     if status is None:
         if host.connected:
-            yield Finding("its agent has not reported yet", "", on_it, name)
+            yield Finding("the agent has not reported yet", "", check_agent, name)
         return
     for check in status.preflight or ():
         yield Finding(f"preflight {check.name}: {check.message}", "", check.hint, name, check.severity)
     if host.connected and status.facts.addresses and host.address not in status.facts.addresses:
         why = (
-            f"it has {', '.join(status.facts.addresses)}; certificates, etcd and the other hosts know it by the old one"
+            f"the host has {', '.join(status.facts.addresses)}; certificates, etcd and other hosts use the old address"
         )
-        command = f"on {name}: ip address    # a new network card? give it {host.address}, also for the next boot"
-        yield Finding(f"it has lost its address {host.address}", why, command, name)
+        command = f"on {name}: ip address    # assign {host.address} permanently, for example to a replaced interface"
+        yield Finding(f"the host no longer has its address {host.address}", why, command, name)
     for warning in status.warnings:
         yield Finding(warning.message, "", warning.hint, name, warning.severity)
-    if host.connected and status.facts.time and abs(ahead := status.facts.time - host.last_seen) > CLOCK_S:
-        what = f"its clock is {duration(abs(ahead))} {'ahead of' if ahead > 0 else 'behind'} the coordinator's"
-        why = "certificates, leases and the virtual IP's adverts need clocks that agree"
-        yield Finding(
-            what, why, f"on {name}: timedatectl    # on the coordinator's host too: which one is right?", name
-        )
+    if host.connected and status.facts.time and abs(ahead := status.facts.time - host.last_seen) > MAX_CLOCK_SKEW_S:
+        what = f"the clock is {duration(abs(ahead))} {'ahead of' if ahead > 0 else 'behind'} the coordinator's"
+        why = "certificates, leases and VRRP advertisements require synchronized clocks"
+        yield Finding(what, why, f"on {name}: timedatectl    # compare with the coordinator's host", name)
     for condition in status.conditions:
         if not condition.ok:
             yield unhealthy(
@@ -277,18 +289,25 @@ def _host(host: HostOverview, overview: Overview) -> Iterator[Finding]:
             )
     yield from _certificates(host, overview)
     if host.paused_until > overview.time:
-        what = f"it is paused for another {duration(host.paused_until - overview.time)}"
-        why = f"left as it is: {'; '.join(each.message for each in status.pending[:3])}" if status.pending else ""
+        what = f"the host is paused for another {duration(host.paused_until - overview.time)}"
+        why = f"pending changes: {'; '.join(each.message for each in status.pending[:3])}" if status.pending else ""
         yield Finding(what, why, f"kfctl node unpause {name}", name, "warning")
     elif host.diverged:
-        why = f"it keeps what it has ({', '.join(host.diverged)}): the coordinator was restored from a backup"
-        yield Finding("it was changed after this record was made", why, f"kfctl coordinator force-sync {name}", name)
+        why = f"the host changed after the coordinator backup was made, and keeps its own {', '.join(host.diverged)}"
+        what = "the host has diverged from the restored coordinator state"
+        yield Finding(what, why, f"kfctl coordinator force-sync {name}", name)
     elif not status.converged or status.observed_generation != host.generation:
         if status.observed_generation != host.generation:
-            why = f"generation {host.generation} is wanted, {status.observed_generation} is there"
+            why = f"generation {status.observed_generation}, want {host.generation}"
         else:
-            why = "; ".join(each.message for each in status.pending[:3]) or "it does not say what is missing"
-        yield Finding("it is not yet what it should be", why, "kfctl plan", name)
+            why = "; ".join(each.message for each in status.pending[:3]) or "the agent reports no pending changes"
+        yield Finding("the host has not converged", why, "kfctl plan", name)
     if status.version and overview.version and status.version != overview.version:
         why = f"the agent has {status.version}, the coordinator {overview.version}"
-        yield Finding("it runs another version of Kubefort", why, "install the same version", name, "warning")
+        yield Finding(
+            "the agent runs a different Kubefort version",
+            why,
+            "install the same version on both hosts",
+            name,
+            "warning",
+        )

@@ -1,4 +1,4 @@
-"""Small things for people's eyes: columns, ages, sizes."""
+"""Format tables, durations, sizes and JSON for output."""
 
 from __future__ import annotations
 
@@ -12,34 +12,34 @@ from kubefort.model.operation import PhaseState
 
 
 def columns(rows: Iterable[Sequence[str]], indent: str = "") -> str:
-    """Rows as columns that are as wide as needed, two spaces apart."""
+    """Format rows as left-aligned columns, two spaces apart."""
     table = [[str(cell) for cell in row] for row in rows]
     widths = [max(len(row[i]) for row in table) for i in range(len(table[0]))] if table else []
     return "\n".join(indent + "  ".join(c.ljust(w) for c, w in zip(row, widths, strict=True)).rstrip() for row in table)
 
 
 def duration(seconds: float) -> str:
-    """Like 12 s, 3 min, 5 h, 2 days."""
-    for size, unit in ((86400.0, "days"), (3600.0, "h"), (60.0, "min")):
+    """Format a duration with kubectl's units: 12s, 3m, 5h, 2d."""
+    for size, unit in ((86400.0, "d"), (3600.0, "h"), (60.0, "m")):
         if seconds >= 2 * size:
-            return f"{seconds / size:.0f} {unit}"
-    return f"{max(0.0, seconds):.0f} s"
+            return f"{seconds / size:.0f}{unit}"
+    return f"{max(0.0, seconds):.0f}s"
 
 
 def elapsed(phase: PhaseState) -> str:
-    """How long a phase has taken, until now where it runs; "" for one that has not begun."""
+    """Format the run time of a phase in seconds, up to now if it is running. Return "" if it has not started."""
     if not phase.started:
         return ""
-    return f"{max(0.0, (phase.ended or time.time()) - phase.started):.0f} s"
+    return f"{max(0.0, (phase.ended or time.time()) - phase.started):.0f}s"
 
 
 def clock(seconds: float) -> str:
-    """Local date and time of seconds since 1970."""
+    """Format a Unix timestamp as local date and time."""
     return time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(seconds))
 
 
 def size(count: int) -> str:
-    """Bytes like 512 MiB."""
+    """Format a number of bytes, for example as 512 MiB."""
     number, units = float(count), ["B", "KiB", "MiB", "GiB", "TiB"]
     while number >= 1024 and len(units) > 1:
         number, units = number / 1024, units[1:]
@@ -47,7 +47,7 @@ def size(count: int) -> str:
 
 
 def print_result(output: str, text: str, status: str, **values: object) -> None:
-    """What a command that does one thing says at its end: a sentence, or {"status": ..., ...}."""
+    """Print the result of a single-step command: `text`, or {"status": ..., **values} for JSON output."""
     if output == "json":
         echo_json({"status": status, **values})
     else:
@@ -55,7 +55,7 @@ def print_result(output: str, text: str, status: str, **values: object) -> None:
 
 
 def with_defaults(value: object) -> object:
-    """A value as JSON has it, with the defaults that documents leave out: a program finds every key."""
+    """Convert a value to JSON types, including the default values that documents omit, so scripts find every key."""
     if isinstance(value, msgspec.Struct):
         return {field.encode_name: with_defaults(getattr(value, field.name)) for field in msgspec.structs.fields(value)}
     if isinstance(value, Mapping):
@@ -66,5 +66,5 @@ def with_defaults(value: object) -> object:
 
 
 def echo_json(value: object) -> None:
-    """One JSON document on standard output."""
+    """Print one JSON document to standard output."""
     click.echo(json.dumps(with_defaults(value), indent=2))

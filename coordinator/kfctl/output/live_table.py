@@ -1,4 +1,4 @@
-"""An operation as a table that changes in place, on a terminal."""
+"""Show an operation on a terminal as a table that updates in place."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ from rich.text import Text
 
 from kfctl.output.formatting import elapsed
 
-_SIGNS = {"pending": ("·", "dim"), "running": ("▶", "cyan"), "done": ("✔", "green"), "failed": ("✘", "red")}
+_SYMBOLS = {"pending": ("·", "dim"), "running": ("▶", "cyan"), "done": ("✔", "green"), "failed": ("✘", "red")}
 
-_AROUND = 6
-"""Lines that title, heading, a sentence of several lines and the cursor take."""
+_RESERVED_LINES = 6
+"""Terminal lines reserved for the title, the header, a multi-line message and the cursor."""
 
 
 class Live:
-    """Draws the newest state four times a second, so that running times move."""
+    """Redraws the latest state four times per second, so that elapsed times advance."""
 
     def __init__(self) -> None:
         self._console = Console()
@@ -31,18 +31,18 @@ class Live:
         if operation is None:
             return
         table = Table(title=f"{operation.title} ({operation.id})", title_justify="left", box=None, expand=False)
-        for heading in ("", "phase", "time", ""):
+        for heading in ("", "PHASE", "TIME", ""):
             table.add_column(heading, overflow="fold")
         done = next((n for n, phase in enumerate(operation.phases) if phase.status != "done"), 0)
-        hidden = min(done, max(0, len(operation.phases) + _AROUND - console.height))
+        hidden = min(done, max(0, len(operation.phases) + _RESERVED_LINES - console.height))
         if operation.status != "running" or hidden < 2:
             hidden = 0
-        else:  # what does not fit would be cut off at the end, where something happens
-            table.add_row(Text(*_SIGNS["done"]), f"{hidden} phases before")
+        else:  # collapse finished phases: the terminal would otherwise cut off the running ones at the bottom
+            table.add_row(Text(*_SYMBOLS["done"]), f"{hidden} earlier phases")
         for phase in operation.phases[hidden:]:
-            sign, style = _SIGNS[phase.status]
+            symbol, style = _SYMBOLS[phase.status]
             waiting = f"waiting for {phase.waiting_for}" if phase.status == "running" and phase.waiting_for else ""
-            table.add_row(Text(sign, style), Text(phase.title), elapsed(phase), Text(waiting, "yellow"))
+            table.add_row(Text(symbol, style), Text(phase.title), elapsed(phase), Text(waiting, "yellow"))
         yield table
         yield from (Text(phase.warnings, "yellow") for phase in operation.phases if phase.warnings)
 

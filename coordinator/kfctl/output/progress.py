@@ -1,4 +1,4 @@
-"""Following an operation to its end, and showing it: lines, JSON, or (live.py) a table that changes in place."""
+"""Follow an operation until it finishes, and report it as log lines, as JSON or as a live table (live_table.py)."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from kfctl.output.formatting import elapsed, with_defaults
 
 
 class Reporter(Protocol):
-    """Somebody who shows what happens: states of an operation, sentences beside it, and a result at the end."""
+    """Shows the progress of a command: operation states, additional notes, and a final result."""
 
     def state(self, operation: OperationState) -> None: ...
 
@@ -31,7 +31,7 @@ class Reporter(Protocol):
 
 
 class Lines:
-    """One line for each change, for logs and pipes."""
+    """Prints one line for each change, for logs and pipes."""
 
     def __init__(self) -> None:
         self._shown: dict[int, tuple[str, str]] = {}
@@ -60,7 +60,7 @@ class Lines:
 
 
 class Json:
-    """One JSON object for each change: {"type": "operation" | "note" | "result", ...}."""
+    """Prints one JSON object for each change: {"type": "operation" | "note" | "result", ...}."""
 
     def state(self, operation: OperationState) -> None:
         self._write("operation", operation=operation)
@@ -79,7 +79,7 @@ class Json:
 
 
 def reporter(output: Output) -> Reporter:
-    """What suits `output` and the place where standard output goes."""
+    """Return the reporter for `output`. Text is a live table on a terminal, and log lines otherwise."""
     if output == "json":
         return Json()
     if sys.stdout.isatty():
@@ -93,29 +93,29 @@ async def follow(
     states: Callable[[], AsyncIterator[OperationState]],
     report: Reporter,
     timeout: float,
-    beginning: str = "the coordinator to begin the operation",
+    beginning: str = "the coordinator to start the operation",
 ) -> OperationState:
-    """Show the states that `states()` yields until the operation ends; returns the last one.
+    """Report the states that `states()` yields until the operation finishes, and return the last one.
 
-    A stream that ends early or breaks is opened again. After `timeout` seconds raises KubefortError that says what was
-    waited for, in the words of the operation, or in those of `beginning` while there was none.
+    Reopens a stream that closes early or breaks. After `timeout` seconds, raises a KubefortError that names what the
+    operation is waiting for, or `beginning` if no state has arrived.
     """
     last: OperationState | None = None
 
     async def watch() -> OperationState:
         nonlocal last
-        pauses, silent = backoff(0.2, 5.0), False
+        pauses, reported = backoff(0.2, 5.0), False
         while True:
             try:
                 async for state in states():
-                    last, silent, pauses = state, False, backoff(0.2, 5.0)
+                    last, reported, pauses = state, False, backoff(0.2, 5.0)
                     report.state(state)
                     if state.status != "running":
                         return state
             except Unavailable as error:
-                if not silent:
-                    report.note(f"{error.message}; trying again")
-                silent = True
+                if not reported:
+                    report.note(f"{error.message}; retrying")
+                reported = True
             await asyncio.sleep(next(pauses))
 
     try:
@@ -125,28 +125,28 @@ async def follow(
 
 
 def timeout_error(last: OperationState | None, timeout: float, beginning: str) -> KubefortError:
-    """The error for an operation that did not end in time: its title and what it waits for."""
+    """Return the error for an operation that timed out, with its title and what it is waiting for."""
     if last is None:
         return KubefortError(
-            f"after {timeout:.0f} s still waiting for {beginning}", "see `kfctl status` where the operator's shell is"
+            f"timed out after {timeout:.0f}s waiting for {beginning}", "run `kfctl status` on the coordinator's host"
         )
     running = [phase for phase in last.phases if phase.status == "running"]
     what = "".join(f"; {p.title}" + (f": waiting for {p.waiting_for}" if p.waiting_for else "") for p in running)
     return KubefortError(
-        f"{last.title} did not end within {timeout:.0f} s{what}",
-        f"it goes on without kfctl: `kfctl operation watch {last.id}`",
+        f"{last.title} did not finish within {timeout:.0f}s{what}",
+        f"run `kfctl operation watch {last.id}` to follow the operation, which continues in the background",
     )
 
 
 def raise_unless_succeeded(operation: OperationState) -> None:
-    """Raise what stopped an operation that did not succeed."""
+    """Raise a KubefortError with the operation's error and hints, unless it succeeded."""
     if operation.status == "succeeded":
         return
     where = next((phase.title for phase in operation.phases if phase.status == "failed"), "")
     what = operation.error or f"the operation was {operation.status}"
     hints = [operation.hint] if operation.hint else []
     if operation.status == "failed" and operation.id not in operation.hint:
-        hints.append(f"then take it up again: `kfctl operation resume {operation.id}`")
+        hints.append(f"then run `kfctl operation resume {operation.id}` to continue")
     if operation.next:
         hints.append(f"{operation.next} does not start until {operation.id} succeeds")
     raise KubefortError(f"{operation.title}: " + (f"{where}: " if where else "") + what, "\n".join(hints))

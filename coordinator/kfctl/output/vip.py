@@ -1,4 +1,4 @@
-"""The virtual IP as the hosts report it, as text and as a document. Pure."""
+"""Format the virtual IP status that the hosts report, as text and as a JSON document. Does no I/O."""
 
 from __future__ import annotations
 
@@ -15,10 +15,13 @@ from kfctl.output.formatting import columns, duration
 
 @dataclass(frozen=True)
 class Member:
-    """A host that may hold the address. `clock`: its clock minus the coordinator's in seconds, None: not known.
+    """A host that can hold the virtual IP.
 
-    `answers`: kubefort-vip does there. `status` None: it does not, or in a way that is not understood here.
-    `etcd`: why etcd is not well there, "" where it is.
+    Attributes:
+        answers: Whether kubefort-vip responds on the host.
+        status: None if kubefort-vip does not respond, or responds in a format that this version cannot decode.
+        clock: The host's clock minus the coordinator's in seconds, or None if unknown.
+        etcd: The reason why etcd is unhealthy on the host, or "" if it is healthy.
     """
 
     name: str
@@ -31,7 +34,7 @@ class Member:
 
 
 def members(overview: Overview) -> tuple[Member, ...]:
-    """The control-plane hosts of the cluster, by name."""
+    """Return the control-plane hosts of the cluster, sorted by name."""
     planes = [host for host in overview.hosts if host.role == CONTROL_PLANE and host.stage == "node"]
     return tuple(_member(host) for host in sorted(planes, key=lambda host: host.name))
 
@@ -53,17 +56,17 @@ def _member(host: HostOverview) -> Member:
 
 
 def holders(overview: Overview) -> tuple[str, ...]:
-    """Those that say they hold it: as it should be, one."""
+    """Return the hosts that report holding the virtual IP. A healthy cluster has exactly one."""
     return tuple(member.name for member in members(overview) if member.holds)
 
 
 def conflicting_routers(status: VipStatus) -> tuple[str, ...]:
-    """Strangers that want to be of our group; other groups on the same network are fine."""
+    """Describe the foreign routers that use this cluster's VRID. Other VRRP groups on the network are harmless."""
     return tuple(f"{each.address}: {each.message}" for each in status.foreign_routers if each.cause != "vrid")
 
 
 def document(overview: Overview) -> dict[str, object]:
-    """For programs. `status` is kubefort-vip's own document, as in kubefort.model.vip.VipStatus."""
+    """Return the JSON output. `status` is the kubefort.model.vip.VipStatus that kubefort-vip reports."""
     vip, held = overview.cluster.vip if overview.cluster else None, holders(overview)
     return {
         "address": vip.address if vip else "",
@@ -77,18 +80,29 @@ def document(overview: Overview) -> dict[str, object]:
 
 
 def page(overview: Overview) -> str:
-    """For people."""
+    """Return the text that `kfctl vip status` prints."""
     vip = overview.cluster.vip if overview.cluster else None
     if vip is None:
         return "The cluster has no virtual IP."
     seen = members(overview)
     parts = [columns([("Virtual IP", vip.address), *_facts(seen)])]
     if seen:
-        heading = ("HOST", "STATE", "PRIORITY", "FIT", "HEARD", "LOST", "REJECTED", "MOVES", "CLOCK", "WHY")
+        heading = (
+            "HOST",
+            "STATE",
+            "PRIORITY",
+            "HEALTHY",
+            "RECEIVED",
+            "LOST",
+            "REJECTED",
+            "TRANSITIONS",
+            "SKEW",
+            "REASON",
+        )
         parts.append(columns([heading, *map(_row, seen)]))
     notes = [f"  {sentence}" for each in seen for sentence in _notes(each)]
     if notes:
-        parts.append("\n".join(("To look at:", *notes)))
+        parts.append("\n".join(("Warnings:", *notes)))
     return "\n\n".join(parts)
 
 
@@ -97,16 +111,16 @@ def _facts(seen: tuple[Member, ...]) -> Iterator[tuple[str, str]]:
     if len(held) == 1 and held[0].status is not None:
         yield "Holder", f"{held[0].name}, for {duration(held[0].status.since_s)}: {held[0].status.reason}"
     else:
-        yield "Holder", " and ".join(each.name for each in held) or "nobody"
+        yield "Holder", " and ".join(each.name for each in held) or "none"
     known = [each.status for each in seen if each.connected and each.status is not None]
     if known:
         yield "Group", f"VRID {_all(s.vrid for s in known)}, VRRP version {_all(s.version for s in known)}"
-        yield "Adverts", f"every {_all(s.interval_ms for s in known)} ms"
+        yield "Advertisements", f"every {_all(s.interval_ms for s in known)}ms"
         yield "Authentication", _all(_authentication(status) for status in known)
 
 
 def _all(values: Iterator[object]) -> str:
-    """The one value, or all where hosts differ."""
+    """Join the distinct values. The result is a single value if all hosts agree."""
     return " / ".join(dict.fromkeys(map(str, values)))
 
 
@@ -114,15 +128,15 @@ def _authentication(status: VipStatus) -> str:
     if status.auth_mode == "off":
         return "off"
     others = [str(id) for id in status.auth_key_ids if id != status.auth_send_key_id]
-    sent = "sent without" if status.auth_send_key_id is None else f"signed with key {status.auth_send_key_id}"
-    return f"{status.auth_mode}, {sent}" + (f", key {', '.join(others)} accepted too" if others else "")
+    sent = "sent unsigned" if status.auth_send_key_id is None else f"signed with key {status.auth_send_key_id}"
+    return f"{status.auth_mode}, {sent}" + (f", also accepts key {', '.join(others)}" if others else "")
 
 
 def _row(member: Member) -> tuple[str, ...]:
     status = member.status
     if not member.connected or status is None:
-        why = "kubefort-vip answers as another version does" if member.answers else "kubefort-vip does not answer"
-        why = why if member.connected else "its agent is not connected"
+        why = "kubefort-vip runs an incompatible version" if member.answers else "kubefort-vip is not responding"
+        why = why if member.connected else "the agent is not connected"
         return member.name, "unknown", *("-",) * 7, why
     own, now = status.priority, status.effective_priority
     return (
@@ -134,7 +148,7 @@ def _row(member: Member) -> tuple[str, ...]:
         str(status.lost),
         str(sum(status.rejected.values())),
         str(status.transitions),
-        "-" if member.clock is None else f"{member.clock:+.1f} s",
+        "-" if member.clock is None else f"{member.clock:+.1f}s",
         f"for {duration(status.since_s)}: {status.reason}",
     )
 
@@ -144,13 +158,13 @@ def _notes(member: Member) -> Iterator[str]:
     if not member.connected or status is None:
         return
     if not status.health.healthy:
-        yield f"{member.name}: API server not well: {status.health.reason}"
+        yield f"{member.name}: API server is unhealthy: {status.health.reason}"
     if member.etcd:
-        yield f"{member.name}: etcd not well: {member.etcd}"
+        yield f"{member.name}: etcd is unhealthy: {member.etcd}"
     if status.rejected:
         causes = ", ".join(f"{count} {cause}" for cause, count in sorted(status.rejected.items()))
-        yield f"{member.name}: adverts rejected: {causes}"
-    yield from (f"{member.name}: somebody else: {stranger}" for stranger in conflicting_routers(status))
+        yield f"{member.name}: advertisements rejected: {causes}"
+    yield from (f"{member.name}: foreign router {router}" for router in conflicting_routers(status))
     yield from (f"{member.name}: {warning}" for warning in status.warnings)
     if status.draining:
-        yield f"{member.name}: {status.draining} connections from before the move"
+        yield f"{member.name}: {status.draining} connections opened before the virtual IP moved"
