@@ -15,8 +15,8 @@ from pages import walk
 Kfctl = Callable[..., Result]
 
 
-def program(directory: Path, name: str, script: str) -> None:
-    """A program of that folder; how it was called is noted in the file CALLS."""
+def fake_binary(directory: Path, name: str, script: str) -> None:
+    """Create a fake binary in `directory` that runs `script` and logs its arguments to the file $CALLS."""
     (directory / name).write_text(f'#!/bin/sh\necho "{name} $*" >> "$CALLS"\n{script}\n')
     (directory / name).chmod(0o755)
 
@@ -25,9 +25,9 @@ def json_lines(text: str) -> list[dict[str, object]]:
     return [json.loads(line) for line in text.splitlines()]
 
 
-PROGRAM = click.Context(cli, info_name="kfctl")
+ROOT_CONTEXT = click.Context(cli, info_name="kfctl")
 COMMANDS = {
     context.command_path.removeprefix("kfctl "): (command, context)
-    for command, context in walk(cli, PROGRAM)
+    for command, context in walk(cli, ROOT_CONTEXT)
     if not isinstance(command, click.Group)
 }

@@ -1,4 +1,4 @@
-"""A coordinator that answers as it is told, over real TLS on the loopback, in a thread with its own event loop."""
+"""A fake coordinator with scripted responses. It serves real TLS on loopback, in a thread with its own event loop."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ class CertificateAuthority:
         )
 
     def sign(self, request: str, server: bool = False) -> str:
-        """A certificate for the key and name of a request."""
+        """Sign a CSR and return the certificate."""
         csr = x509.load_pem_x509_csr(request.encode())
         builder = self._builder(csr.subject, csr.public_key())
         if server:
@@ -70,12 +70,12 @@ class CertificateAuthority:
         return _pem(builder.sign(self._key, hashes.SHA256()))
 
     def identity(self, name: str, server: bool = False) -> Identity:
-        """A fresh identity."""
+        """Issue a new key and certificate."""
         key = identity.new_key()
         return Identity(key, self.sign(identity.new_csr(key, name), server), self.pem)
 
-    def ended(self, name: str) -> Identity:
-        """An identity that was good for a year, until yesterday."""
+    def expired(self, name: str) -> Identity:
+        """Issue a one-year certificate that expired yesterday."""
         before = self.days_used, self.days_left
         self.days_used, self.days_left = 366, -1
         try:
@@ -89,7 +89,7 @@ def _pem(certificate: x509.Certificate) -> str:
 
 
 def operation(status: str = "running", id: str = "op-1", kind: str = "join", **changes: Any) -> OperationState:
-    """An operation of two phases."""
+    """Return an operation with two phases."""
     phases = (
         PhaseState("check", "Check w1", "done", started=1.0, ended=3.0),
         PhaseState("prepare", "Prepare w1", "running", started=3.0, waiting_for="w1 to import images"),
@@ -100,8 +100,12 @@ def operation(status: str = "running", id: str = "op-1", kind: str = "join", **c
 
 @dataclass
 class FakeCoordinator(ControlServiceServicer, EnrolmentServiceServicer, FleetServiceServicer):
-    """Answers from its fields, and remembers what it was asked. `failures`: method → the error it ends with; `logs`:
-    host → the portions of every component's."""
+    """Responds with the values of its fields and records every request.
+
+    Attributes:
+        failures: The error that each method returns, by method name.
+        logs: The batches of log lines for each host, the same for every component.
+    """
 
     overview: Overview = field(default_factory=lambda: Overview(version="9.9.9", time=1000.0))
     health: ClusterHealth | None = field(default_factory=ClusterHealth)
@@ -165,8 +169,8 @@ class FakeCoordinator(ControlServiceServicer, EnrolmentServiceServicer, FleetSer
     async def ReadLog(self, request: Any, context: Any) -> AsyncIterator[control_pb2.ReadLogResponse]:
         await self._note("ReadLog", request, context)
         await self._note(f"ReadLog {request.host}", request, context)
-        for portion in self.logs.get(request.host, ()):
-            yield control_pb2.ReadLogResponse(lines=document.encode(portion))
+        for batch in self.logs.get(request.host, ()):
+            yield control_pb2.ReadLogResponse(lines=document.encode(batch))
 
     async def CreateToken(self, request: Any, context: Any) -> control_pb2.CreateTokenResponse:
         await self._note("CreateToken", request, context)
@@ -266,7 +270,7 @@ class FakeCoordinator(ControlServiceServicer, EnrolmentServiceServicer, FleetSer
 
 
 class Running:
-    """A FakeCoordinator that serves: `port` asks for a client's certificate, `enrolment_port` does not."""
+    """Serves a FakeCoordinator. `port` requires a client certificate; `enrolment_port` does not."""
 
     def __init__(self, fake: FakeCoordinator) -> None:
         self.fake = fake
@@ -282,7 +286,7 @@ class Running:
         return self
 
     def operator(self, name: str = "admin@test") -> Operator:
-        """An operator whom it admits."""
+        """Return operator credentials that the fake coordinator accepts."""
         return Operator(f"127.0.0.1:{self.port}", self.fake.ca.identity(name))
 
     def __exit__(self, *_: object) -> None:

@@ -9,7 +9,7 @@ from kfctl.actions.adopt_config import KubeadmState
 
 
 def found(runtime: str = "containerd://1.7.24", port: int = 6443, **changes: Any) -> KubeadmState:
-    said = {
+    config = {
         "kubernetesVersion": "v1.35.6",
         "clusterName": "shop",
         "certificatesDir": "/etc/kubernetes/pki",
@@ -17,7 +17,7 @@ def found(runtime: str = "containerd://1.7.24", port: int = 6443, **changes: Any
         "networking": {"dnsDomain": "cluster.local", "serviceSubnet": "10.96.0.0/12", "podSubnet": "10.32.0.0/16"},
     }
     maps = {
-        "kubeadm-config": {"ClusterConfiguration": yaml.safe_dump(said | changes)},
+        "kubeadm-config": {"ClusterConfiguration": yaml.safe_dump(config | changes)},
         "kubelet-config": {"kubelet": "{maxPods: 200, failSwapOn: false, syncFrequency: 0s, logging: {verbosity: 0}}"},
         "kube-proxy": {"config.conf": "{mode: ipvs, conntrack: {maxPerCore: 0, min: null}, portRange: ''}"},
     }

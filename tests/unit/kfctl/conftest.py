@@ -25,7 +25,7 @@ def coordinator(fake: FakeCoordinator) -> Iterator[Running]:
 
 @pytest.fixture
 def kfctl(coordinator: Running, tmp_path: Path) -> Kfctl:
-    """Runs kfctl with an operator's identity of the fake coordinator."""
+    """Run kfctl with operator credentials for the fake coordinator."""
     config = tmp_path / "kfctl.json"
     credentials.save(config, coordinator.operator())
 
@@ -36,9 +36,9 @@ def kfctl(coordinator: Running, tmp_path: Path) -> Kfctl:
 
 
 @pytest.fixture
-def programs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """A folder of programs that is all of PATH, besides /bin and /usr/bin."""
-    directory = tmp_path / "programs"
+def binaries(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """A directory for fake binaries. PATH contains only this directory, /usr/bin and /bin."""
+    directory = tmp_path / "binaries"
     directory.mkdir()
     monkeypatch.setenv("PATH", f"{directory}:/usr/bin:/bin")
     monkeypatch.setenv("CALLS", str(tmp_path / "calls"))

@@ -179,7 +179,7 @@ async def test_everything_that_could_not_be_checked_is_reported(
         ("HealthCheckUnsupported", "warning", "w-1"),
         ("APICheckFailed", "error", ""),
     ]
-    assert [row.split()[4] for row in hosts_table(await checked(running)).splitlines()[1:]] == ["unknown", "ok"]
+    assert [row.split()[4] for row in hosts_table(await checked(running)).splitlines()[1:]] == ["Unknown", "Ready"]
 
 
 @pytest.mark.usefixtures("agent")

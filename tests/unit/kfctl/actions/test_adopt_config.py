@@ -1,4 +1,4 @@
-"""What kubeadm keeps in a cluster, as a cluster.yaml."""
+"""Convert the configuration of a kubeadm cluster to cluster.yaml."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def read(**changes: Any) -> ClusterFile:
     return file
 
 
-def test_only_what_somebody_has_set_is_taken_along() -> None:
+def test_only_explicit_settings_are_adopted() -> None:
     file = read()
     assert [(host.name, host.role) for host in file.hosts] == [("cp1", "control-plane"), ("a", "worker")]
     assert file.component("kubelet").patch == {"maxPods": 200, "failSwapOn": False}
@@ -30,22 +30,22 @@ def test_only_what_somebody_has_set_is_taken_along() -> None:
 
 
 @pytest.mark.parametrize("flags", [{"v": "2"}, [{"name": "v", "value": "2"}]])
-def test_flags_of_either_form_and_volumes_that_are_writable_unless_said(flags: object) -> None:
+def test_both_flag_formats_are_read_and_volumes_default_to_writable(flags: object) -> None:
     volume = {"name": "audit", "hostPath": "/a", "mountPath": "/b", "pathType": "Directory"}
     settings = read(apiServer={"extraArgs": flags, "extraVolumes": [volume]}).component("kube-apiserver")
     assert (settings.extra_args, settings.extra_volumes) == ({"v": "2"}, (Volume("audit", "/a", "/b", False),))
 
 
 @pytest.mark.parametrize(
-    ("said", "endpoint", "balancer"),
+    ("configured", "endpoint", "balancer"),
     [("", "10.0.0.1:6443", "none"), ("10.0.0.9", "10.0.0.9:6443", "external"), ("api:443", "api:443", "external")],
 )
-def test_the_endpoint_stays(said: str, endpoint: str, balancer: str) -> None:
-    file = read(controlPlaneEndpoint=said)
+def test_endpoint_is_preserved(configured: str, endpoint: str, balancer: str) -> None:
+    file = read(controlPlaneEndpoint=configured)
     assert (file.endpoint, file.load_balancer) == (endpoint, balancer)
 
 
-def test_an_external_etcd_has_an_external_authority() -> None:
+def test_external_etcd_has_external_ca() -> None:
     file = read(etcd={"external": {"endpoints": ["https://10.0.0.21:2379"], "caFile": "/etc/etcd/ca.pem"}})
     assert (file.external_etcd, file.external_cas) == (("https://10.0.0.21:2379",), ("etcd",))
 
@@ -53,14 +53,14 @@ def test_an_external_etcd_has_an_external_authority() -> None:
 @pytest.mark.parametrize(
     ("changes", "words"),
     [
-        ({"runtime": "cri-o://1.35"}, "not with containerd"),
+        ({"runtime": "cri-o://1.35"}, "cri-o.*expected containerd"),
         ({"port": 443}, "no API server at its node's address"),
-        ({"kubernetesVersion": "v1.36.2"}, "a has v1.35.6, the cluster v1.36.2"),
-        ({"etcd": {"local": {"dataDir": "/data"}}}, "/data is used in the place of /var/lib/etcd"),
-        ({"scheduler": {"extraArgs": [{"name": "v", "value": "2"}] * 2}}, "a flag twice"),
-        ({"apiServer": {"extraEnvs": [{"name": "A"}]}}, "kube-apiserver has extraEnvs"),
+        ({"kubernetesVersion": "v1.36.2"}, "v1.35.6.*expected v1.36.2"),
+        ({"etcd": {"local": {"dataDir": "/data"}}}, "/data.*expected /var/lib/etcd"),
+        ({"scheduler": {"extraArgs": [{"name": "v", "value": "2"}] * 2}}, "kube-scheduler.*duplicate"),
+        ({"apiServer": {"extraEnvs": [{"name": "A"}]}}, "kube-apiserver.*extraEnvs"),
     ],
 )
-def test_what_would_be_lost_is_refused(changes: dict[str, Any], words: str) -> None:
+def test_unsupported_configuration_is_rejected(changes: dict[str, Any], words: str) -> None:
     with pytest.raises(Refused, match=words):
         cluster_file(found(**changes))

@@ -1,4 +1,4 @@
-"""`kfctl events --follow` across connections that end."""
+"""`kfctl events --follow` across reconnects."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from kubefort.system.retry import within
 from tests.support.kfctl.fake_coordinator import Running
 
 
-async def test_what_the_coordinator_sends_again_is_not_shown_again(
+async def test_events_are_not_repeated_after_reconnect(
     coordinator: Running, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     config = tmp_path / "kfctl.json"

@@ -48,19 +48,19 @@ def options(tmp_path: Path) -> InitOptions:
 
 @pytest.fixture
 def host(coordinator: Running, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[str]:
-    """This host is cp1 with a coordinator that runs already; returns what its set-up and services were told."""
-    did: list[str] = []
+    """Make this host cp1, with a running coordinator. Return the list that records setup and service calls."""
+    calls: list[str] = []
     fake = coordinator.fake
     fake.states = [bootstrap("running"), bootstrap("succeeded")]
 
     async def start(unit: str, restart: bool = False) -> None:
-        did.append(f"{'restart' if restart else 'start'} {unit}")
+        calls.append(f"{'restart' if restart else 'start'} {unit}")
 
     async def stop(unit: str) -> None:
         pass
 
     async def set_up(address: str, config: Path) -> Operator:
-        did.append(f"setup {address}")
+        calls.append(f"setup {address}")
         if not config.exists():
             credentials.save(config, coordinator.operator("root@cp1"))
         return credentials.load(config)
@@ -77,16 +77,16 @@ def host(coordinator: Running, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) 
     monkeypatch.setattr(this_host, "advertise_address", here)
     monkeypatch.setattr(this_host, "require_root", lambda _: None)
     monkeypatch.setattr(this_host, "hostname", lambda: "cp1")
-    return did
+    return calls
 
 
-def began(fake: FakeCoordinator) -> BootstrapArguments:
+def bootstrap_request(fake: FakeCoordinator) -> BootstrapArguments:
     (request,) = fake.requests("StartOperation")
     assert request.kind == "bootstrap"
     return document.decode(request.arguments, BootstrapArguments, "arguments")
 
 
-async def test_init_sets_up_adds_begins_joins_and_follows(
+async def test_init_runs_all_steps_in_order(
     host: list[str], fake: FakeCoordinator, options: InitOptions, capsys: pytest.CaptureFixture[str]
 ) -> None:
     await init(options, 30, "text")
@@ -103,17 +103,17 @@ async def test_init_sets_up_adds_begins_joins_and_follows(
         "CreateToken",
         "CreateToken",
     ]
-    assert began(fake) == BootstrapArguments(Cluster("v1.36.2"), "cp1")
+    assert bootstrap_request(fake) == BootstrapArguments(Cluster("v1.36.2"), "cp1")
     own, *others = fake.requests("CreateToken")
     assert (own.role, own.uses) == ("control-plane", 1)
     assert [each.role for each in others] == ["control-plane", "worker"]
     assert Identity.load(paths.IDENTITY).common_name == "cp1"
-    said = capsys.readouterr().out
-    assert "The cluster is made." in said
-    assert said.count("kfctl join 10.0.0.1 --token") == 2
+    output = capsys.readouterr().out
+    assert "cluster is ready" in output
+    assert output.count("kfctl join 10.0.0.1 --token") == 2
 
 
-async def test_manifests_of_the_pod_network_lie_beside_cluster_yaml(
+async def test_pod_network_manifests_are_relative_to_cluster_yaml(
     host: list[str], fake: FakeCoordinator, options: InitOptions, tmp_path: Path
 ) -> None:
     directory = tmp_path / "cluster"
@@ -124,14 +124,14 @@ async def test_manifests_of_the_pod_network_lie_beside_cluster_yaml(
         "apiVersion: kubefort.dev/v1\nkind: Cluster\npodNetwork: manifest\npodNetworkManifests: [net/a.yaml]\n"
     )
     await init(dataclasses.replace(options, cluster_file=directory / "cluster.yaml"), 30, "text")
-    assert began(fake).manifests == (text,)
+    assert bootstrap_request(fake).manifests == (text,)
 
 
 async def test_init_on_a_finished_cluster_changes_nothing(
     host: list[str], fake: FakeCoordinator, options: InitOptions, capsys: pytest.CaptureFixture[str]
 ) -> None:
     fake.overview = overview("succeeded")
-    with pytest.raises(Refused, match="cp1 is no member of it") as caught:
+    with pytest.raises(Refused, match="cp1 is not a member") as caught:
         await init(options, 30, "json")
     assert "kfctl token create --role control-plane" in caught.value.hint
     fake.ca.identity("cp1").save(paths.IDENTITY)
@@ -142,11 +142,11 @@ async def test_init_on_a_finished_cluster_changes_nothing(
     assert json_lines(capsys.readouterr().out)[-1] == {"type": "result", "status": "unchanged"}
 
 
-async def test_init_after_a_year_switched_off_admits_the_first_host_again(
+async def test_init_readmits_first_host_if_its_certificate_expired(
     host: list[str], fake: FakeCoordinator, options: InitOptions, capsys: pytest.CaptureFixture[str]
 ) -> None:
     fake.overview = overview("succeeded")
-    fake.ca.ended("cp1").save(paths.IDENTITY)
+    fake.ca.expired("cp1").save(paths.IDENTITY)
     paths.AGENT_CONFIG.write_text("coordinator: [10.0.0.1:7444]\n")
     await init(options, 30, "json")
     assert Identity.load(paths.IDENTITY).lifetime_remaining > 0
@@ -154,12 +154,12 @@ async def test_init_after_a_year_switched_off_admits_the_first_host_again(
     assert json_lines(capsys.readouterr().out)[-1] == {"type": "result", "host": "cp1", "status": "readmitted"}
 
 
-async def test_init_after_the_last_host_left_begins_again(
+async def test_init_starts_new_bootstrap_after_last_host_was_removed(
     host: list[str], fake: FakeCoordinator, options: InitOptions
 ) -> None:
     fake.overview = msgspec.structs.replace(overview("succeeded"), cluster=None, hosts=())
     await init(options, 30, "text")
-    assert began(fake).first == "cp1"
+    assert bootstrap_request(fake).first == "cp1"
 
 
 async def test_a_second_init_follows_the_running_bootstrap(
@@ -172,7 +172,7 @@ async def test_a_second_init_follows_the_running_bootstrap(
 
 
 @pytest.mark.parametrize("status", ["failed", "aborted"])
-async def test_a_second_init_takes_up_what_stopped(
+async def test_second_init_resumes_stopped_bootstrap(
     host: list[str], fake: FakeCoordinator, options: InitOptions, status: str
 ) -> None:
     fake.overview = overview(status)
@@ -182,7 +182,7 @@ async def test_a_second_init_takes_up_what_stopped(
 
 
 @pytest.mark.parametrize("changes", [{}, {"kubernetes_version": "v1.36.2"}])
-async def test_a_second_init_with_the_same_wish_resumes_with_what_is_ignored_now(
+async def test_second_init_with_same_options_resumes_with_new_ignored_checks(
     host: list[str], fake: FakeCoordinator, options: InitOptions, changes: dict[str, Any]
 ) -> None:
     fake.overview = overview("failed")
@@ -191,29 +191,28 @@ async def test_a_second_init_with_the_same_wish_resumes_with_what_is_ignored_now
     assert (request.id, list(request.ignored_checks)) == ("bootstrap-1", ["NumCPU"])
 
 
-async def test_a_second_init_with_another_wish_begins_with_that(
+async def test_second_init_with_different_options_restarts_bootstrap(
     host: list[str], fake: FakeCoordinator, options: InitOptions, capsys: pytest.CaptureFixture[str]
 ) -> None:
     fake.overview = overview("failed", Cluster("v1.36.2", vip=VirtualIP("10.0.0.100")))
     await init(InitOptions(**{**vars(options), "vip": "10.0.0.101"}), 30, "text")
-    assert began(fake).cluster.vip == VirtualIP("10.0.0.101")
-    assert "begun anew with another vip" in capsys.readouterr().out
+    assert bootstrap_request(fake).cluster.vip == VirtualIP("10.0.0.101")
+    assert "new settings: vip" in capsys.readouterr().out
 
 
-async def test_a_failed_bootstrap_tells_where_why_and_what_to_type(
+async def test_failed_bootstrap_reports_error_and_resume_command(
     host: list[str], fake: FakeCoordinator, options: InitOptions
 ) -> None:
-    fake.states = [bootstrap("failed", error="[Swap] swap is on", hint="type swapoff -a")]
+    fake.states = [bootstrap("failed", error="[Swap] swap is on", hint="run swapoff -a")]
     with pytest.raises(KubefortError) as caught:
         await init(options, 30, "text")
     assert caught.value.message == "Bootstrap kubernetes: [Swap] swap is on"
-    assert caught.value.hint.splitlines() == [
-        "type swapoff -a",
-        "then take it up again: `kfctl operation resume bootstrap-1`",
-    ]
+    fix, resume = caught.value.hint.splitlines()
+    assert fix == "run swapoff -a"
+    assert "`kfctl operation resume bootstrap-1`" in resume
 
 
-async def test_flags_stand_above_the_file(
+async def test_flags_override_the_file(
     host: list[str], fake: FakeCoordinator, options: InitOptions, tmp_path: Path
 ) -> None:
     config = tmp_path / "cluster.yaml"
@@ -223,7 +222,7 @@ async def test_flags_stand_above_the_file(
     )
     changes = {"cluster_file": config, "vip": "10.0.0.8", "pod_subnets": ("10.1.0.0/16",)}
     await init(InitOptions(**{**vars(options), **changes}), 30, "text")
-    arguments = began(fake)
+    arguments = bootstrap_request(fake)
     assert arguments.cluster.name == "prod"
     assert arguments.cluster.vip == VirtualIP("10.0.0.8", vrid=9)
     assert arguments.cluster.pod_subnets == ("10.1.0.0/16",)
@@ -231,59 +230,59 @@ async def test_flags_stand_above_the_file(
 
 
 WRONG = [
-    ({"kubernetes_version": "v1.35.0"}, "no bundle of Kubernetes v1.35.0; at hand are v1.36.2"),
+    ({"kubernetes_version": "v1.35.0"}, "v1.35.0.*available: v1.36.2"),
     ({"vip": "10.244.0.1"}, "vip.address: 10.244.0.1 lies inside podSubnets"),
     ({"service_subnets": ("10.244.0.0/16",)}, "overlaps podSubnets"),
     ({"bundles": (Path("/nonexistent"),)}, "/nonexistent is not a bundle"),
 ]
 
 
-@pytest.mark.parametrize(("changes", "said"), WRONG)
-async def test_a_wrong_wish_begins_nothing(
-    host: list[str], fake: FakeCoordinator, options: InitOptions, changes: dict[str, Any], said: str
+@pytest.mark.parametrize(("changes", "output"), WRONG)
+async def test_invalid_options_start_no_operation(
+    host: list[str], fake: FakeCoordinator, options: InitOptions, changes: dict[str, Any], output: str
 ) -> None:
-    with pytest.raises(InvalidInput, match=said):
+    with pytest.raises(InvalidInput, match=output):
         await init(InitOptions(**{**vars(options), **changes}), 30, "text")
     assert fake.requests("StartOperation") == fake.requests("Enrol") == []
 
 
-async def test_a_host_that_the_file_does_not_name_is_refused(
+async def test_init_fails_if_file_does_not_list_this_host(
     host: list[str], fake: FakeCoordinator, options: InitOptions, tmp_path: Path
 ) -> None:
     config = tmp_path / "cluster.yaml"
     config.write_text("apiVersion: kubefort.dev/v1\nkind: Cluster\nhosts:\n- {name: a, role: control-plane}\n")
-    with pytest.raises(InvalidInput, match="this host, cp1, is not one of its control-plane hosts"):
+    with pytest.raises(InvalidInput, match=r"cp1.*control-plane hosts \(a\)"):
         await init(InitOptions(**{**vars(options), "cluster_file": config}), 30, "text")
     assert host == []
 
 
-async def test_two_inits_at_once_are_refused(host: list[str], options: InitOptions) -> None:
+async def test_concurrent_init_is_rejected(host: list[str], options: InitOptions) -> None:
     paths.RUN.mkdir()
     with (paths.RUN / "init.lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
-        with pytest.raises(Refused, match="another `kfctl init` runs"):
+        with pytest.raises(Refused, match="another `kfctl init`"):
             await init(options, 30, "text")
     assert host == []
 
 
-async def test_dry_run_without_a_coordinator_says_what_would_be_done(
+async def test_dry_run_without_coordinator_lists_steps(
     host: list[str], fake: FakeCoordinator, options: InitOptions, capsys: pytest.CaptureFixture[str]
 ) -> None:
     await dry_init(options, "json")
     (result,) = json_lines(capsys.readouterr().out)
     assert result["status"] == "dry-run"
-    assert "make cluster kubernetes with Kubernetes v1.36.2" in str(result["steps"])
+    assert "cluster kubernetes with Kubernetes v1.36.2" in str(result["steps"])
     assert (host, fake.asked) == ([], [])
 
 
-async def test_the_newest_of_several_bundles_is_taken(fake: FakeCoordinator, options: InitOptions) -> None:
+async def test_newest_bundle_is_the_default_version(fake: FakeCoordinator, options: InitOptions) -> None:
     file = ClusterFile(api_version="kubefort.dev/v1", kind="Cluster")
     versions = ["v1.36.2", "v1.36.10", "v1.36.10-rc.1"]
     cluster, _ = requested_cluster(options, file, versions)
     assert cluster.kubernetes_version == "v1.36.10"
 
 
-async def test_a_member_of_another_cluster_begins_nothing(
+async def test_init_fails_on_member_of_another_cluster(
     host: list[str], fake: FakeCoordinator, options: InitOptions
 ) -> None:
     CertificateAuthority().identity("cp1").save(paths.IDENTITY)
@@ -293,7 +292,7 @@ async def test_a_member_of_another_cluster_begins_nothing(
     assert fake.asked == []
 
 
-async def test_a_member_whom_the_coordinator_forgot_enrols_again(
+async def test_host_unknown_to_coordinator_enrols_again(
     host: list[str], fake: FakeCoordinator, options: InitOptions
 ) -> None:
     await init(options, 30, "text")

@@ -17,10 +17,10 @@ from kubefort.pki import identity
 from kubefort.pki.identity import Identity
 from kubefort.system import paths
 
-from tests.support.kfctl.cli import program
+from tests.support.kfctl.cli import fake_binary
 from tests.support.kfctl.fake_coordinator import CertificateAuthority, FakeCoordinator, Running, operation
 
-PIN = "sha256:" + "0" * 64
+CA_CERT_HASH = "sha256:" + "0" * 64
 TOKEN = "abcdef.0123456789abcdef"
 
 
@@ -34,29 +34,29 @@ TOKEN = "abcdef.0123456789abcdef"
         ("[fd00::1]:9443", "[fd00::1]:9443"),
     ],
 )
-def test_addresses_of_the_coordinator(address: str, expected: str) -> None:
-    assert JoinTarget.parse(address, TOKEN, PIN).address == expected
+def test_coordinator_address_is_parsed(address: str, expected: str) -> None:
+    assert JoinTarget.parse(address, TOKEN, CA_CERT_HASH).address == expected
 
 
 @pytest.mark.parametrize(
-    ("address", "token", "pin", "said"),
+    ("address", "token", "ca_cert_hash", "output"),
     [
-        ("10.0.0.1:", TOKEN, PIN, "is not an address"),
-        ("a:b", TOKEN, PIN, "is not an address"),
-        ("10.0.0.1", "abcdef", PIN, "the token does not have the form"),
-        ("10.0.0.1", TOKEN.upper(), PIN, "the token does not have the form"),
-        ("10.0.0.1", TOKEN, "sha256:12", "the pin does not have the form"),
+        ("10.0.0.1:", TOKEN, CA_CERT_HASH, "address"),
+        ("a:b", TOKEN, CA_CERT_HASH, "address"),
+        ("10.0.0.1", "abcdef", CA_CERT_HASH, "token"),
+        ("10.0.0.1", TOKEN.upper(), CA_CERT_HASH, "token"),
+        ("10.0.0.1", TOKEN, "sha256:12", "--ca-cert-hash"),
     ],
 )
-def test_what_no_join_command_has_is_refused(address: str, token: str, pin: str, said: str) -> None:
-    with pytest.raises(InvalidInput, match=said) as caught:
-        JoinTarget.parse(address, token, pin)
+def test_malformed_join_arguments_are_rejected(address: str, token: str, ca_cert_hash: str, output: str) -> None:
+    with pytest.raises(InvalidInput, match=f"invalid .*{output}") as caught:
+        JoinTarget.parse(address, token, ca_cert_hash)
     assert "kfctl token create" in caught.value.hint
 
 
 @pytest.fixture
 def calls(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[tuple[str, bool]]:
-    """This host: a folder for its state, and its services as a list of what was started."""
+    """Keep this host's state in a temporary directory. Return the list that records started services."""
     started: list[tuple[str, bool]] = []
 
     async def start(unit: str, restart: bool = False) -> None:
@@ -79,11 +79,11 @@ def calls(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[tuple[str, bo
 
 
 def options(coordinator: Running, ignored: tuple[str, ...] = ()) -> JoinOptions:
-    pin = identity.certificate_hash(coordinator.fake.ca.pem)
-    return JoinOptions(JoinTarget("127.0.0.1", coordinator.enrolment_port, TOKEN, pin), "", ignored)
+    ca_cert_hash = identity.certificate_hash(coordinator.fake.ca.pem)
+    return JoinOptions(JoinTarget("127.0.0.1", coordinator.enrolment_port, TOKEN, ca_cert_hash), "", ignored)
 
 
-async def test_join_enrols_starts_the_agent_and_waits_for_the_end(
+async def test_join_enrols_starts_agent_and_follows_operation(
     coordinator: Running, fake: FakeCoordinator, calls: list[tuple[str, bool]], capsys: pytest.CaptureFixture[str]
 ) -> None:
     paths.AGENT_CONFIG.write_text("logLevel: debug\n")
@@ -99,11 +99,11 @@ async def test_join_enrols_starts_the_agent_and_waits_for_the_end(
     settings = yaml.safe_load(paths.AGENT_CONFIG.read_text())
     assert settings == {"logLevel": "debug", "coordinator": [f"127.0.0.1:{coordinator.port}"]}
     assert calls == [(enrolment.AGENT, True)]
-    assert "w1 is a member of the cluster and Ready." in capsys.readouterr().out
+    assert "w1 joined" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize("there", ["", "kubernetes/kubelet.conf", "etcd/member/snap/db"])
-async def test_the_coordinator_hears_whether_the_host_has_something_of_a_cluster(
+async def test_enrolment_reports_whether_host_has_cluster_data(
     coordinator: Running, fake: FakeCoordinator, calls: list[tuple[str, bool]], tmp_path: Path, there: str
 ) -> None:
     if there:
@@ -123,7 +123,7 @@ async def test_joining_a_new_cluster_discards_a_leftover_spec_and_its_term(
     assert not paths.SPEC.exists()
 
 
-async def test_the_same_join_twice_enrols_once(
+async def test_repeated_join_enrols_once(
     coordinator: Running, fake: FakeCoordinator, calls: list[tuple[str, bool]], capsys: pytest.CaptureFixture[str]
 ) -> None:
     fake.states = [operation("succeeded")]
@@ -131,10 +131,10 @@ async def test_the_same_join_twice_enrols_once(
     await join(options(coordinator), 30, "text")
     assert len(fake.requests("Enrol")) == 1
     assert calls == [(enrolment.AGENT, True), (enrolment.AGENT, False)]
-    assert "w1 is a member of the cluster already." in capsys.readouterr().out
+    assert "w1 is already a member" in capsys.readouterr().out
 
 
-async def test_a_join_elsewhere_follows_the_coordinator_that_was_restored_there(
+async def test_join_switches_to_coordinator_restored_on_another_host(
     coordinator: Running, fake: FakeCoordinator, calls: list[tuple[str, bool]]
 ) -> None:
     fake.states = [operation("succeeded")]
@@ -145,7 +145,7 @@ async def test_a_join_elsewhere_follows_the_coordinator_that_was_restored_there(
     assert len(fake.requests("Enrol")) == 1
 
 
-async def test_two_joins_at_once_on_one_host_both_end_well_and_enrol_once(
+async def test_concurrent_joins_both_succeed_and_enrol_once(
     coordinator: Running, fake: FakeCoordinator, calls: list[tuple[str, bool]]
 ) -> None:
     fake.states = [operation("succeeded")]
@@ -153,7 +153,7 @@ async def test_two_joins_at_once_on_one_host_both_end_well_and_enrol_once(
     assert len(fake.requests("Enrol")) == 1
 
 
-async def test_a_failed_join_is_taken_up_again_without_a_token(
+async def test_failed_join_resumes_without_new_enrolment(
     coordinator: Running, fake: FakeCoordinator, calls: list[tuple[str, bool]]
 ) -> None:
     fake.states = [operation("failed", error="disk full")]
@@ -166,7 +166,7 @@ async def test_a_failed_join_is_taken_up_again_without_a_token(
     assert watched == [(False, []), (False, []), (True, ["Mem"])]
 
 
-async def test_an_enrolment_whose_answer_was_lost_uses_its_key_again(
+async def test_retried_enrolment_reuses_its_key(
     coordinator: Running, fake: FakeCoordinator, calls: list[tuple[str, bool]]
 ) -> None:
     fake.failures["Enrol"] = Refused("busy")
@@ -177,7 +177,7 @@ async def test_an_enrolment_whose_answer_was_lost_uses_its_key_again(
     assert first.public_key() == second.public_key()
 
 
-async def test_a_host_that_the_coordinator_forgot_enrols_again(
+async def test_host_unknown_to_coordinator_enrols_again(
     coordinator: Running, fake: FakeCoordinator, calls: list[tuple[str, bool]]
 ) -> None:
     fake.states = [operation("succeeded")]
@@ -188,25 +188,25 @@ async def test_a_host_that_the_coordinator_forgot_enrols_again(
     assert len(fake.requests("Enrol")) == 2
 
 
-async def test_a_host_whose_identity_ended_is_admitted_again_with_a_new_key(
+async def test_host_with_expired_certificate_is_readmitted_with_new_key(
     coordinator: Running, fake: FakeCoordinator, calls: list[tuple[str, bool]], capsys: pytest.CaptureFixture[str]
 ) -> None:
-    ended = fake.ca.ended("w1")
-    ended.save(paths.IDENTITY)
+    expired = fake.ca.expired("w1")
+    expired.save(paths.IDENTITY)
     paths.AGENT_CONFIG.write_text(f"coordinator: [127.0.0.1:{coordinator.port}]\n")
     fake.node = True
     await join(options(coordinator), 30, "text")
-    said = capsys.readouterr().out
-    assert "does not count any more: this host's identity ended at 20" in said
-    assert "w1 is admitted again, with its place in the cluster." in said
+    output = capsys.readouterr().out
+    assert "certificate expired at 20" in output
+    assert "w1 was readmitted" in output
     now = Identity.load(paths.IDENTITY)
     assert now.lifetime_remaining > 0
-    assert now.key != ended.key
+    assert now.key != expired.key
     assert fake.requests("WatchOwnOperation") == []
     assert calls == [(enrolment.AGENT, True)]
 
 
-async def test_a_member_of_another_cluster_is_not_touched(
+async def test_join_fails_on_member_of_another_cluster(
     coordinator: Running, fake: FakeCoordinator, calls: list[tuple[str, bool]]
 ) -> None:
     CertificateAuthority().identity("w1").save(paths.IDENTITY)
@@ -219,31 +219,31 @@ async def test_a_member_of_another_cluster_is_not_touched(
 STOP = this_host.stop_service
 
 
-async def test_without_an_agent_to_stop_no_token_is_sent(
+async def test_token_is_not_sent_if_agent_is_not_installed(
     coordinator: Running,
     fake: FakeCoordinator,
     calls: list[tuple[str, bool]],
-    programs: Path,
+    binaries: Path,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    program(programs, "systemctl", "exit 5")
+    fake_binary(binaries, "systemctl", "exit 5")
     monkeypatch.setattr(this_host, "stop_service", STOP)
     with pytest.raises(InvalidInput, match="kubefort-agent is not installed"):
         await join(options(coordinator), 30, "text")
     assert fake.requests("Enrol") == []
 
 
-async def test_a_wrong_pin_sends_no_token(
+async def test_token_is_not_sent_if_ca_cert_hash_differs(
     coordinator: Running, fake: FakeCoordinator, calls: list[tuple[str, bool]]
 ) -> None:
-    wrong = JoinOptions(JoinTarget("127.0.0.1", coordinator.enrolment_port, TOKEN, PIN), "", ())
+    wrong = JoinOptions(JoinTarget("127.0.0.1", coordinator.enrolment_port, TOKEN, CA_CERT_HASH), "", ())
     with pytest.raises(Refused, match="not the coordinator you expect"):
         await join(wrong, 30, "text")
     assert fake.asked == []
     assert not paths.IDENTITY.exists()
 
 
-async def test_a_refused_token_leaves_the_host_as_it_was(
+async def test_rejected_token_leaves_host_unchanged(
     coordinator: Running, fake: FakeCoordinator, calls: list[tuple[str, bool]]
 ) -> None:
     fake.failures["Enrol"] = Refused("this token expired at T", "make a new one")
@@ -258,6 +258,6 @@ async def test_dry_run_changes_nothing(
     coordinator: Running, fake: FakeCoordinator, calls: list[tuple[str, bool]], capsys: pytest.CaptureFixture[str]
 ) -> None:
     await joining.dry_join(options(coordinator), "text")
-    assert "would be enrolled with the token abcdef" in capsys.readouterr().out
+    assert "with token abcdef\n" in capsys.readouterr().out
     assert (fake.asked, calls) == ([], [])
     assert not paths.IDENTITY.exists()

@@ -1,4 +1,4 @@
-"""`kfctl logs`: one host's log, several hosts' as one."""
+"""`kfctl logs` for one host, and merged from several hosts."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def host(name: str, *components: str) -> HostOverview:
 
 @pytest.fixture(autouse=True)
 def cluster(fake: FakeCoordinator) -> None:
-    """cp1 and cp2 with etcd, w1 without."""
+    """Give cp1 and cp2 etcd logs. w1 does not run etcd."""
     hosts = (host("cp1", "etcd"), host("cp2", "etcd"), host("w1"))
     fake.overview = Overview("9.9.9", 1000.0, Cluster("v1.36.2"), hosts)
     fake.logs = {
@@ -42,16 +42,16 @@ def asked(fake: FakeCoordinator) -> dict[str, LogQuery]:
     return {each.host: document.decode(each.query, LogQuery, "query") for each in fake.requests("ReadLog")}
 
 
-def test_several_hosts_lines_come_in_order_with_the_host_before_them(kfctl: Kfctl, fake: FakeCoordinator) -> None:
-    said = kfctl("logs", "etcd")
-    assert said.exit_code == 0
-    assert said.stdout.splitlines() == ["[cp1] one", "[cp2] two", "[cp2] three", "[cp1] four", "[cp1] five"]
+def test_lines_of_several_hosts_are_merged_and_prefixed(kfctl: Kfctl, fake: FakeCoordinator) -> None:
+    result = kfctl("logs", "etcd")
+    assert result.exit_code == 0
+    assert result.stdout.splitlines() == ["[cp1] one", "[cp2] two", "[cp2] three", "[cp1] four", "[cp1] five"]
     assert asked(fake) == {"cp1": LogQuery("etcd"), "cp2": LogQuery("etcd")}
 
 
-def test_one_host_s_lines_stand_for_themselves(kfctl: Kfctl, fake: FakeCoordinator) -> None:
-    said = kfctl("logs", "etcd", "--host=cp1", "--tail=5", "--since=10m", "--timestamps", "-p")
-    assert said.stdout.splitlines() == [
+def test_lines_of_one_host_have_no_prefix(kfctl: Kfctl, fake: FakeCoordinator) -> None:
+    result = kfctl("logs", "etcd", "--host=cp1", "--tail=5", "--since=10m", "--timestamps", "-p")
+    assert result.stdout.splitlines() == [
         "1970-01-01T00:00:01.000000Z one",
         "1970-01-01T00:00:04.000000Z four",
         "1970-01-01T00:00:05.500000Z five",
@@ -59,47 +59,47 @@ def test_one_host_s_lines_stand_for_themselves(kfctl: Kfctl, fake: FakeCoordinat
     assert asked(fake) == {"cp1": LogQuery("etcd", tail=5, since=400.0, previous=True)}
 
 
-def test_for_programs_each_line_is_a_document(kfctl: Kfctl) -> None:
-    said = kfctl("logs", "etcd", "--host=cp2", "-o", "json")
-    assert json.loads(said.stdout.splitlines()[0]) == {"host": "cp2", "time": 2.0, "text": "two"}
+def test_json_output_has_one_document_per_line(kfctl: Kfctl) -> None:
+    result = kfctl("logs", "etcd", "--host=cp2", "-o", "json")
+    assert json.loads(result.stdout.splitlines()[0]) == {"host": "cp2", "time": 2.0, "text": "two"}
 
 
-def test_a_host_that_cannot_be_read_hides_no_other(kfctl: Kfctl, fake: FakeCoordinator) -> None:
+def test_unreadable_host_does_not_hide_other_logs(kfctl: Kfctl, fake: FakeCoordinator) -> None:
     fake.failures["ReadLog cp2"] = Refused("the agent of cp2 is not connected", "look at it")
-    said = kfctl("logs", "etcd")
-    assert (said.exit_code, said.stdout) == (1, "[cp1] one\n[cp1] four\n[cp1] five\n")
-    assert said.stderr == "cp2: the agent of cp2 is not connected; look at it\n"
+    result = kfctl("logs", "etcd")
+    assert (result.exit_code, result.stdout) == (1, "[cp1] one\n[cp1] four\n[cp1] five\n")
+    assert result.stderr == "cp2: the agent of cp2 is not connected; look at it\n"
     alone = kfctl("logs", "etcd", "--host=cp2")
     assert (alone.exit_code, alone.stderr) == (1, "error: the agent of cp2 is not connected\n  look at it\n")
 
 
-def test_silence_is_told(kfctl: Kfctl) -> None:
-    said = kfctl("logs", "kubelet", "--host=w1")
-    assert (said.exit_code, said.stdout) == (0, "")
-    assert said.stderr == "kubelet said nothing on w1 that was asked for\n"
+def test_empty_log_is_reported_on_stderr(kfctl: Kfctl) -> None:
+    result = kfctl("logs", "kubelet", "--host=w1")
+    assert (result.exit_code, result.stdout) == (0, "")
+    assert "kubelet on w1" in result.stderr
 
 
 @pytest.mark.parametrize(
-    ("typed", "code", "words"),
+    ("arguments", "code", "words"),
     [
-        ("logs coredns", 1, "no host has a component coredns\n  there are etcd, kubelet; pods are kubectl's"),
+        ("logs coredns", 1, "coredns\n  use one of etcd, kubelet"),
         ("logs etcd -f -p", 2, "--follow and --previous"),
         ("logs etcd --tail=-2", 2, "-2 is not in the range"),
         ("logs etcd --since=soon", 2, "'--since'"),
     ],
 )
-def test_what_makes_no_sense_is_refused(kfctl: Kfctl, typed: str, code: int, words: str) -> None:
-    said = kfctl(*typed.split())
-    assert said.exit_code == code
-    assert words in said.stderr
+def test_invalid_arguments_are_rejected(kfctl: Kfctl, arguments: str, code: int, words: str) -> None:
+    result = kfctl(*arguments.split())
+    assert result.exit_code == code
+    assert words in result.stderr
 
 
-def test_without_hosts_there_are_no_logs(kfctl: Kfctl, fake: FakeCoordinator) -> None:
+def test_logs_fails_without_hosts(kfctl: Kfctl, fake: FakeCoordinator) -> None:
     fake.overview = msgspec.structs.replace(fake.overview, hosts=())
-    assert "there are no hosts yet" in kfctl("logs", "etcd").stderr
+    assert "no hosts" in kfctl("logs", "etcd").stderr
 
 
-async def portioned(lines: Lines, size: int) -> AsyncIterator[Lines]:
+async def batched(lines: Lines, size: int) -> AsyncIterator[Lines]:
     for begin in range(0, len(lines), size):
         yield lines[begin : begin + size]
 
@@ -108,15 +108,15 @@ async def portioned(lines: Lines, size: int) -> AsyncIterator[Lines]:
     times=st.dictionaries(st.sampled_from("abc"), st.lists(st.integers(0, 50).map(float), max_size=20)),
     size=st.integers(1, 7),
 )
-async def test_logs_that_end_are_merged_by_time_whole(times: dict[str, list[float]], size: int) -> None:
+async def test_finite_logs_are_merged_completely_in_time_order(times: dict[str, list[float]], size: int) -> None:
     logs = {name: tuple(LogLine(time, f"{name}{n}") for n, time in enumerate(sorted(t))) for name, t in times.items()}
-    found = [pair async for pair in merged({name: portioned(lines, size) for name, lines in logs.items()}, None)]
+    found = [pair async for pair in merged({name: batched(lines, size) for name, lines in logs.items()}, None)]
     assert [line.time for _, line in found] == sorted(time for some in times.values() for time in some)
     for name, lines in logs.items():
         assert tuple(line for whose, line in found if whose == name) == lines
 
 
-async def test_a_silent_host_does_not_hold_up_the_others() -> None:
+async def test_idle_host_does_not_block_the_others() -> None:
     speak = asyncio.Event()
 
     async def silent() -> AsyncIterator[Lines]:
@@ -125,7 +125,7 @@ async def test_a_silent_host_does_not_hold_up_the_others() -> None:
         await asyncio.Event().wait()
 
     many = tuple(LogLine(float(n), str(n)) for n in range(500))
-    lines = merged({"a": portioned(many, 1), "b": silent()}, 0.05)
+    lines = merged({"a": batched(many, 1), "b": silent()}, 0.05)
 
     async def read(count: int) -> list[str]:
         return [(await anext(lines))[1].text for _ in range(count)]

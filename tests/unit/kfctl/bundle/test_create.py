@@ -38,12 +38,12 @@ def tarball(*names_and_contents: Any) -> bytes:
 
 
 class Site:
-    """Files by path, and a registry that wants a token; `seen` are the paths that were asked for."""
+    """A file server and a registry that requires a token. `seen` lists the requested paths."""
 
     def __init__(self) -> None:
         self.files: dict[str, bytes] = {}
         self.seen: list[str] = []
-        self.broken: list[str] = []  # paths whose next answer ends in its middle
+        self.broken: list[str] = []  # paths whose next response is truncated
         self.base = ""
 
     def publish(self, path: str, content: bytes) -> None:
@@ -51,7 +51,7 @@ class Site:
         self.files[f"{path}.sha256"] = f"{sha(content)}  {path.rpartition('/')[2]}\n".encode()
 
     def image(self, repository: str, tag: str, layer: bytes) -> dict[str, Any]:
-        """An image for two architectures; returns the amd64 manifest."""
+        """Publish an image for two architectures and return the amd64 manifest."""
         entries, manifests = [], {}
         for architecture in ("arm64", "amd64"):
             config = json.dumps({"architecture": architecture}).encode()
@@ -109,7 +109,7 @@ def site() -> Iterator[Site]:
     server.server_close()
 
 
-def test_an_image_becomes_an_archive_of_the_wanted_architecture(site: Site, tmp_path: Path) -> None:
+def test_image_is_saved_for_requested_architecture(site: Site, tmp_path: Path) -> None:
     manifest = site.image("pause", "3.10", b"layer")
     target = tmp_path / "pause.tar"
     Registry(site.base).pull(Reference.parse("registry.k8s.io/pause:3.10"), target, "amd64")
@@ -122,43 +122,43 @@ def test_an_image_becomes_an_archive_of_the_wanted_architecture(site: Site, tmp_
     assert [path.name for path in tmp_path.iterdir()] == ["pause.tar"]
 
 
-def test_an_architecture_that_is_not_there_is_named(site: Site, tmp_path: Path) -> None:
+def test_pull_fails_if_architecture_is_missing(site: Site, tmp_path: Path) -> None:
     site.image("pause", "3.10", b"layer")
     with pytest.raises(InvalidInput, match="no image for linux/s390x"):
         Registry(site.base).pull(Reference.parse("registry.k8s.io/pause:3.10"), tmp_path / "x.tar", "s390x")
 
 
-def test_a_blob_with_another_digest_is_refused(site: Site, tmp_path: Path) -> None:
+def test_blob_with_wrong_digest_is_rejected(site: Site, tmp_path: Path) -> None:
     manifest = site.image("pause", "3.10", b"layer")
     site.files[f"/v2/pause/blobs/{manifest['layers'][0]['digest']}"] = b"evil"
-    with pytest.raises(InvalidInput, match="its checksum is"):
+    with pytest.raises(InvalidInput, match="checksum is"):
         Registry(site.base).pull(Reference.parse("registry.k8s.io/pause:3.10"), tmp_path / "x.tar", "amd64")
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_manifest_with_another_digest_is_refused(site: Site, tmp_path: Path) -> None:
+def test_manifest_with_wrong_digest_is_rejected(site: Site, tmp_path: Path) -> None:
     site.image("pause", "3.10", b"layer")
     for path in site.files:
         if "/manifests/sha256:" in path:
             site.files[path] += b" "
-    with pytest.raises(InvalidInput, match="the registry sent another manifest"):
+    with pytest.raises(InvalidInput, match="does not match digest"):
         Registry(site.base).pull(Reference.parse("registry.k8s.io/pause:3.10"), tmp_path / "x.tar", "amd64")
 
 
 @pytest.mark.parametrize("text", ["pause:3.10", "library/nginx:1", "registry.k8s.io/pause", "registry.k8s.io/UP:1", ""])
 def test_references_must_be_complete(text: str) -> None:
-    with pytest.raises(InvalidInput, match="is not a full reference"):
+    with pytest.raises(InvalidInput, match="full image reference"):
         Reference.parse(text)
 
 
-def test_a_download_with_another_checksum_leaves_nothing(site: Site, tmp_path: Path) -> None:
+def test_download_with_wrong_checksum_leaves_no_file(site: Site, tmp_path: Path) -> None:
     site.files["/a"] = b"other"
     with pytest.raises(InvalidInput, match="expected"):
         download.download(f"{site.base}/a", tmp_path / "a", sha(b"right"))
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_download_that_breaks_off_is_tried_again(site: Site, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_interrupted_download_is_retried(site: Site, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr("kfctl.bundle.download.time.sleep", lambda _: None)
     site.files["/a"] = b"right"
     site.broken = ["/a", "/a"]
@@ -166,10 +166,10 @@ def test_a_download_that_breaks_off_is_tried_again(site: Site, monkeypatch: pyte
     assert site.seen == ["/a"] * 3
 
 
-def test_nobody_there_is_unavailable_after_some_tries(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_unreachable_server_fails_after_retries(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     pauses: list[float] = []
     monkeypatch.setattr("kfctl.bundle.download.time.sleep", pauses.append)
-    with pytest.raises(Unavailable, match="cannot be fetched"):
+    with pytest.raises(Unavailable, match=r"127\.0\.0\.1:9/a"):
         download.download("http://127.0.0.1:9/a", tmp_path / "a", sha(b""))
     assert len(pauses) == download.TRIES - 1
 
@@ -187,7 +187,7 @@ echo registry.k8s.io/coredns/coredns:v1.13.1
 
 @pytest.fixture
 def release(site: Site) -> Site:
-    """What the makers of v1.36.2 publish, small."""
+    """Publish a minimal v1.36.2 release."""
     plain = ("kubelet", "kubectl", "kube-apiserver", "kube-controller-manager", "kube-scheduler", "kube-proxy")
     for name, content in (("kubeadm", KUBEADM), *((name, f"a {name}".encode()) for name in plain)):
         site.publish(f"/release/v1.36.2/bin/linux/amd64/{name}", content)
@@ -210,15 +210,15 @@ def create(site: Site, directory: Path) -> Any:
     return CliRunner().invoke(cli, ["bundle", "create", "v1.36.2", "--output-dir", str(directory), *sources])
 
 
-def test_a_bundle_is_made_verified_and_not_fetched_twice(release: Site, tmp_path: Path) -> None:
+def test_bundle_is_created_verified_and_not_downloaded_twice(release: Site, tmp_path: Path) -> None:
     directory = tmp_path / "bundle"
     first = create(release, directory)
     assert first.exit_code == 0, first.output
     manifest = verify(directory)
     assert (manifest.kubernetes_version, manifest.etcd_version) == ("v1.36.2", "3.6.13")
     names = {(each.kind, each.name): each.ref for each in manifest.artifacts}
-    programs = ("kube-apiserver", "kube-controller-manager", "kube-scheduler", "kube-proxy", "etcd", "etcdutl")
-    binaries = {("binary", name): "" for name in ("kubeadm", "kubelet", "kubectl", "crictl", "etcdctl", *programs)}
+    servers = ("kube-apiserver", "kube-controller-manager", "kube-scheduler", "kube-proxy", "etcd", "etcdutl")
+    binaries = {("binary", name): "" for name in ("kubeadm", "kubelet", "kubectl", "crictl", "etcdctl", *servers)}
     assert names == binaries | {
         ("image", "etcd"): "registry.k8s.io/etcd:3.6.13-0",
         ("image", "coredns"): "registry.k8s.io/coredns/coredns:v1.13.1",
@@ -232,7 +232,7 @@ def test_a_bundle_is_made_verified_and_not_fetched_twice(release: Site, tmp_path
     assert "/release/v1.36.2/bin/linux/amd64/kubelet" not in release.seen
 
 
-def test_a_damaged_bundle_names_each_file(release: Site, tmp_path: Path) -> None:
+def test_verify_lists_each_damaged_file(release: Site, tmp_path: Path) -> None:
     directory = tmp_path / "bundle"
     assert create(release, directory).exit_code == 0
     (directory / "bin" / "kubelet").write_bytes(b"A kubelet")
@@ -244,7 +244,7 @@ def test_a_damaged_bundle_names_each_file(release: Site, tmp_path: Path) -> None
     assert lines[0].endswith("3 of 13 files are damaged:")
     assert lines[1:3] == [
         "bin/crictl: 5 bytes, expected 8",
-        f"bin/kubelet: its checksum is {sha(b'A kubelet')}, expected {sha(b'a kubelet')}",
+        f"bin/kubelet: checksum is {sha(b'A kubelet')}, expected {sha(b'a kubelet')}",
     ]
     assert lines[3] == "images/etcd.tar: No such file or directory"
 
@@ -258,7 +258,7 @@ def test_a_manifest_that_points_outside_is_refused(tmp_path: Path, file: str) ->
         read_manifest(tmp_path)
 
 
-def test_a_version_that_does_not_exist_is_said(site: Site, tmp_path: Path) -> None:
+def test_unknown_version_reports_http_404(site: Site, tmp_path: Path) -> None:
     result = create(site, tmp_path / "bundle")
     assert result.exit_code == 1
     assert "kubeadm.sha256: HTTP 404" in result.stderr

@@ -33,7 +33,7 @@ def test_named_hosts_are_passed_on(kfctl: Kfctl, fake: FakeCoordinator) -> None:
     assert asked(fake) == ConvertArguments(("all",), "systemd", ("cp2",))
 
 
-def test_what_is_so_already_is_said_and_not_done(kfctl: Kfctl, fake: FakeCoordinator) -> None:
+def test_conversion_to_current_mode_is_unchanged(kfctl: Kfctl, fake: FakeCoordinator) -> None:
     fake.states = [operation("succeeded", id="", phases=())]
     result = kfctl("convert", "--component", "etcd", "--to", "docker", "-o", "json")
     assert (result.exit_code, fake.requests("WatchOperation")) == (0, [])
@@ -47,5 +47,5 @@ def test_a_dry_run_lists_the_phases(kfctl: Kfctl, fake: FakeCoordinator) -> None
     assert fake.requests("StartOperation")[0].dry_run
 
 
-def test_a_mode_that_does_not_exist_is_wrong_usage(kfctl: Kfctl) -> None:
+def test_unknown_run_mode_is_a_usage_error(kfctl: Kfctl) -> None:
     assert kfctl("convert", "--component", "etcd", "--to", "lxc").exit_code == 2

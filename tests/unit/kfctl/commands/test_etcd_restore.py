@@ -1,4 +1,4 @@
-"""kfctl etcd restore: who takes part, what is said before, and that a no is a no."""
+"""`kfctl etcd restore`: its source argument, its warnings and its confirmation prompt."""
 
 from __future__ import annotations
 
@@ -10,17 +10,17 @@ from tests.support.kfctl.cli import Kfctl
 from tests.support.kfctl.fake_coordinator import FakeCoordinator, operation
 
 
-def test_what_is_lost_is_said_before_it_is_begun(kfctl: Kfctl, fake: FakeCoordinator) -> None:
+def test_restore_warns_of_data_loss_before_confirmation(kfctl: Kfctl, fake: FakeCoordinator) -> None:
     fake.states = [operation("succeeded", warnings=("what is newer is lost",))]
     result = kfctl("etcd", "restore", "good", input="n\n")
-    assert (result.exit_code, "Mind: what is newer is lost." in result.stderr) == (1, True)
+    assert (result.exit_code, "Warning: what is newer is lost." in result.stderr) == (1, True)
     assert [request.dry_run for request in fake.requests("StartOperation")] == [True]
     assert kfctl("etcd", "restore", "good", input="y\n").exit_code == 0
-    begun = fake.requests("StartOperation")[-1]
-    assert (begun.dry_run, begun.kind) == (False, "etcd-restore")
-    assert document.decode(begun.arguments, RestoreArguments, "") == RestoreArguments(snapshot="good")
+    started = fake.requests("StartOperation")[-1]
+    assert (started.dry_run, started.kind) == (False, "etcd-restore")
+    assert document.decode(started.arguments, RestoreArguments, "") == RestoreArguments(snapshot="good")
 
 
-@pytest.mark.parametrize("typed", ["", "good --from-host cp1"])
-def test_one_source_is_named(kfctl: Kfctl, typed: str) -> None:
-    assert kfctl("etcd", "restore", *typed.split()).exit_code == 2
+@pytest.mark.parametrize("arguments", ["", "good --from-host cp1"])
+def test_restore_requires_exactly_one_source(kfctl: Kfctl, arguments: str) -> None:
+    assert kfctl("etcd", "restore", *arguments.split()).exit_code == 2

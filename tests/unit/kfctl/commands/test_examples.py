@@ -134,7 +134,7 @@ def test_dry_run_describes_the_change_without_making_it(
     assert not list(tmp_path.glob("bundle-*"))
 
 
-@pytest.mark.parametrize("arguments", ["token delete zzzzzz", "operator revoke nobody", "operation abort none-9"])
+@pytest.mark.parametrize("arguments", ["token delete zzzzzz", "operator revoke unknown", "operation abort none-9"])
 def test_dry_run_fails_for_an_unknown_name(kfctl: Kfctl, arguments: str) -> None:
     result = kfctl(*arguments.split(), "--dry-run")
     assert result.exit_code == 1

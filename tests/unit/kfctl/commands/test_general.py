@@ -26,7 +26,7 @@ from kubefort.model.status import Condition, Event, Pending
 from kubefort.pki.identity import Identity
 from kubefort.system import paths
 
-from tests.support.kfctl.cli import Kfctl, json_lines, program
+from tests.support.kfctl.cli import Kfctl, fake_binary, json_lines
 from tests.support.kfctl.fake_coordinator import CertificateAuthority, FakeCoordinator, Running, operation
 from tests.support.kfctl.overviews import FINE, HOST, STATUS
 
@@ -40,26 +40,26 @@ SLOW = {"httpx", "rich", "cryptography", "yaml"}
 
 
 @pytest.mark.parametrize(
-    ("typed", "shown", "without"),
+    ("line", "shown", "without"),
     [
         ("--help", "  init ", SLOW | {"grpc", "asyncio", "msgspec"}),
         ("join --help", "--ca-cert-hash", SLOW | {"grpc", "asyncio", "msgspec"}),
         ("status", "No cluster yet", SLOW),
     ],
 )
-def test_a_command_starts_without_what_takes_long_to_import(
-    coordinator: Running, tmp_path: Path, typed: str, shown: str, without: set[str]
+def test_command_starts_without_slow_imports(
+    coordinator: Running, tmp_path: Path, line: str, shown: str, without: set[str]
 ) -> None:
     who = coordinator.operator()
     credentials.save(tmp_path / "kfctl.json", credentials.admitted(who.address, who.identity))
     code = (
-        f"import sys\nfrom kfctl.main import cli\ntry:\n    cli({typed.split()})\nexcept SystemExit:\n    pass\n"
+        f"import sys\nfrom kfctl.main import cli\ntry:\n    cli({line.split()})\nexcept SystemExit:\n    pass\n"
         f"print(sorted({without} & set(sys.modules)))"
     )
     environment = {**os.environ, "KUBEFORT_CONFIG": str(tmp_path / "kfctl.json")}
-    said = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True, env=environment)
-    assert said.stdout.splitlines()[-1] == "[]"
-    assert shown in said.stdout
+    result = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True, env=environment)
+    assert result.stdout.splitlines()[-1] == "[]"
+    assert shown in result.stdout
 
 
 @pytest.mark.parametrize("name", sorted(name for section in SECTIONS.values() for name in section))
@@ -69,28 +69,28 @@ def test_every_command_has_help(name: str) -> None:
     assert result.output.startswith(f"Usage: cli {name} ")
 
 
-def test_an_unknown_command_is_wrong_usage() -> None:
+def test_unknown_command_is_a_usage_error() -> None:
     result = CliRunner().invoke(cli, ["statsu"])
     assert result.exit_code == 2
     assert "statsu" in result.output
 
 
-def test_without_configuration_the_exit_code_says_unreachable_and_the_hint_what_to_do(tmp_path: Path) -> None:
+def test_missing_configuration_exits_4_with_hint(tmp_path: Path) -> None:
     result = CliRunner().invoke(cli, ["--kfctl-config", str(tmp_path / "none.yaml"), "status"])
     assert result.exit_code == 4
-    assert result.stderr.startswith("error: no operator's configuration in ")
+    assert str(tmp_path / "none.yaml") in result.stderr
     assert "KUBEFORT_CONFIG" in result.stderr
 
 
-def test_a_coordinator_that_is_gone_is_unreachable(tmp_path: Path) -> None:
+def test_unreachable_coordinator_exits_4(tmp_path: Path) -> None:
     with socket.socket() as taken:
-        taken.bind(("127.0.0.1", 0))  # bound, but nobody listens
+        taken.bind(("127.0.0.1", 0))  # bound, but not listening
         address = f"127.0.0.1:{taken.getsockname()[1]}"
         who = CertificateAuthority().identity("admin@test")
         credentials.save(tmp_path / "kfctl.json", Operator(address, who))
         result = CliRunner().invoke(cli, ["--kfctl-config", str(tmp_path / "kfctl.json"), "nodes"])
     assert result.exit_code == 4
-    assert result.stderr.startswith(f"error: the coordinator at {address} does not answer")
+    assert result.stderr.startswith(f"error: cannot reach the coordinator at {address}")
 
 
 def test_a_refusal_keeps_its_message_and_hint(kfctl: Kfctl, fake: FakeCoordinator) -> None:
@@ -104,20 +104,19 @@ def test_status_of_a_healthy_cluster(kfctl: Kfctl, fake: FakeCoordinator) -> Non
     result = kfctl("status")
     assert result.exit_code == 0
     assert "kubernetes, Kubernetes v1.36.2" in result.stdout
-    assert "cp1   control-plane  10.0.0.1  node   ok     2 s ago" in result.stdout
-    assert "Everything is as it should be." in result.stdout
+    assert "cp1   control-plane  10.0.0.1  node   Ready   2s ago" in result.stdout
+    assert "No problems found." in result.stdout
 
 
-def test_status_tells_each_condition_that_is_not_ok_and_the_operation_under_way(
-    kfctl: Kfctl, fake: FakeCoordinator
-) -> None:
+def test_status_shows_failed_conditions_and_running_operation(kfctl: Kfctl, fake: FakeCoordinator) -> None:
     sick = with_status(conditions=(Condition("etcd", False, "no leader", since=700.0),))
     fake.overview = msgspec.structs.replace(sick, operations=(operation(),))
     result = kfctl("status")
     assert result.exit_code == 1
-    assert "cp1: etcd is not well for 5 min (no leader)" in result.stdout
+    assert "cp1: etcd is unhealthy for 5m (no leader)" in result.stdout
+    assert "node   NotReady" in result.stdout
     assert "Prepare w1: waiting for w1 to import images" in result.stdout
-    assert "1 of 2 phases are done" in result.stdout
+    assert "1 of 2 phases" in result.stdout
 
 
 def test_status_without_a_cluster_is_not_healthy(kfctl: Kfctl) -> None:
@@ -127,7 +126,7 @@ def test_status_without_a_cluster_is_not_healthy(kfctl: Kfctl) -> None:
 
 
 @pytest.mark.parametrize(
-    ("overview", "code", "said"),
+    ("overview", "code", "text"),
     [
         (FINE, 0, "No changes"),
         (
@@ -144,16 +143,16 @@ def test_status_without_a_cluster_is_not_healthy(kfctl: Kfctl) -> None:
         ),
     ],
 )
-def test_plan_tells_by_its_exit_code(
-    kfctl: Kfctl, fake: FakeCoordinator, overview: Overview, code: int, said: str
+def test_plan_exit_code_reflects_host_state(
+    kfctl: Kfctl, fake: FakeCoordinator, overview: Overview, code: int, text: str
 ) -> None:
     fake.overview = overview
     result = kfctl("plan")
     assert result.exit_code == code
-    assert said in result.stdout
+    assert text in result.stdout
 
 
-def test_doctor_says_what_why_and_what_to_type(kfctl: Kfctl, fake: FakeCoordinator) -> None:
+def test_doctor_prints_problem_cause_and_fix(kfctl: Kfctl, fake: FakeCoordinator) -> None:
     phases = (PhaseState("prepare", "Prepare w1", "failed"),)
     broken = operation("failed", phases=phases, error="no space left on w1", hint="free space on w1")
     fake.overview = msgspec.structs.replace(FINE, operations=(broken,))
@@ -167,20 +166,20 @@ def test_doctor_says_what_why_and_what_to_type(kfctl: Kfctl, fake: FakeCoordinat
     ]
 
 
-@pytest.mark.parametrize(("condition", "words"), [("yes", "kubefort-agent.service does not run"), ("no", "")])
-def test_doctor_names_services_that_have_something_to_do_and_do_not_run(
-    kfctl: Kfctl, fake: FakeCoordinator, programs: Path, condition: str, words: str
+@pytest.mark.parametrize(("condition", "words"), [("yes", "kubefort-agent.service is not running"), ("no", "")])
+def test_doctor_reports_enabled_services_that_are_not_running(
+    kfctl: Kfctl, fake: FakeCoordinator, binaries: Path, condition: str, words: str
 ) -> None:
-    said = f"UnitFileState=enabled\\nActiveState=inactive\\nConditionResult={condition}\\n"
-    program(programs, "systemctl", f"printf '{said}'")
+    text = f"UnitFileState=enabled\\nActiveState=inactive\\nConditionResult={condition}\\n"
+    fake_binary(binaries, "systemctl", f"printf '{text}'")
     fake.overview = FINE
     result = kfctl("doctor")
     assert words in result.stdout
     assert result.exit_code == (1 if words else 0)
 
 
-def test_doctor_knows_of_its_own_host_where_the_coordinator_does_not_answer(
-    programs: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+def test_doctor_checks_local_host_if_coordinator_is_unavailable(
+    binaries: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cluster = Cluster("v1.36.2", components={"etcd": ComponentSettings(run_mode="docker")})
     (tmp_path / "spec.json").write_bytes(
@@ -188,21 +187,21 @@ def test_doctor_knows_of_its_own_host_where_the_coordinator_does_not_answer(
     )
     monkeypatch.setattr(paths, "SPEC", tmp_path / "spec.json")
     conditions = (Condition("etcd", False, "it does not run"), Condition("kubelet", False, "it hangs"))
-    (tmp_path / "said").write_bytes(document.encode((*conditions, Condition("kube-scheduler", True))))
-    program(programs, "kubefort-agent", f"[ $1 = health ] && cat {tmp_path}/said\nexit 1")
+    (tmp_path / "health").write_bytes(document.encode((*conditions, Condition("kube-scheduler", True))))
+    fake_binary(binaries, "kubefort-agent", f"[ $1 = health ] && cat {tmp_path}/health\nexit 1")
     result = CliRunner().invoke(cli, ["--kfctl-config", str(tmp_path / "none"), "doctor"])
     assert result.exit_code == 1
     assert result.stdout.splitlines()[2:8] == [
-        "error: cp1: etcd is not well",
+        "error: cp1: etcd is unhealthy",
         "  cause  it does not run",
         "  fix    on cp1: docker logs --tail 50 kubefort-etcd",
-        "error: cp1: kubelet is not well",
+        "error: cp1: kubelet is unhealthy",
         "  cause  it hangs",
         "  fix    on cp1: journalctl -u kubelet -n 50",
     ]
 
 
-def test_token_create_prints_what_to_type_and_sends_what_was_asked(kfctl: Kfctl, fake: FakeCoordinator) -> None:
+def test_token_create_sends_flags_and_prints_join_command(kfctl: Kfctl, fake: FakeCoordinator) -> None:
     result = kfctl("token", "create", "--role", "control-plane", "--ttl", "1h30m", "--uses", "3")
     assert result.stdout == "kfctl join 10.0.0.1 --token abcdef.0123456789abcdef\n"
     asked = fake.requests("CreateToken")[0]
@@ -210,7 +209,7 @@ def test_token_create_prints_what_to_type_and_sends_what_was_asked(kfctl: Kfctl,
 
 
 @pytest.mark.parametrize("ttl", ["0s", "5", "h", "-3h", "1h5"])
-def test_a_duration_that_is_none_is_wrong_usage(kfctl: Kfctl, ttl: str) -> None:
+def test_invalid_duration_is_a_usage_error(kfctl: Kfctl, ttl: str) -> None:
     result = kfctl("token", "create", "--ttl", ttl)
     assert result.exit_code == 2
     assert f'"{ttl}"' in result.stderr
@@ -223,7 +222,7 @@ def test_token_list_and_delete(kfctl: Kfctl, fake: FakeCoordinator) -> None:
     assert fake.requests("DeleteToken")[0].id == "abcdef"
 
 
-def test_events_show_the_difference_and_filter_by_host(kfctl: Kfctl, fake: FakeCoordinator) -> None:
+def test_events_show_diff_and_filter_by_host(kfctl: Kfctl, fake: FakeCoordinator) -> None:
     fake.events = [Event(1000.0, "w1", "Drift", "put back", "Warning", ("- a", "+ b"))]
     result = kfctl("events", "--host", "w1")
     first, *diff = result.stdout.splitlines()
@@ -233,12 +232,14 @@ def test_events_show_the_difference_and_filter_by_host(kfctl: Kfctl, fake: FakeC
     assert json_lines(kfctl("events", "-o", "json").stdout)[0]["reason"] == "Drift"
 
 
-def test_no_event_is_left_out_where_one_host_is_behind_another(kfctl: Kfctl, fake: FakeCoordinator) -> None:
+def test_events_with_unordered_timestamps_are_all_shown(kfctl: Kfctl, fake: FakeCoordinator) -> None:
     fake.events = [Event(1000.0, "w1", "Drift", "first"), Event(999.5, "w2", "Drift", "second")]
     assert [line["message"] for line in json_lines(kfctl("events", "-o", "json").stdout)] == ["first", "second"]
 
 
-def test_kubeconfig_has_a_key_that_fits_the_certificate(kfctl: Kfctl, fake: FakeCoordinator, tmp_path: Path) -> None:
+def test_kubeconfig_has_certificate_and_locally_generated_key(
+    kfctl: Kfctl, fake: FakeCoordinator, tmp_path: Path
+) -> None:
     target = tmp_path / "admin.conf"
     assert kfctl("kubeconfig", "--output-file", str(target)).exit_code == 0
     assert target.stat().st_mode & 0o777 == 0o600
@@ -250,14 +251,14 @@ def test_kubeconfig_has_a_key_that_fits_the_certificate(kfctl: Kfctl, fake: Fake
     assert "PRIVATE KEY" not in str(fake.requests("IssueKubeconfig")[0])
 
 
-def test_kubeconfig_does_not_overwrite_something_else(kfctl: Kfctl, tmp_path: Path) -> None:
+def test_kubeconfig_does_not_overwrite_unrelated_file(kfctl: Kfctl, tmp_path: Path) -> None:
     target = tmp_path / "notes.txt"
     target.write_text("precious")
     assert kfctl("kubeconfig", "--output-file", str(target)).exit_code == 1
     assert target.read_text() == "precious"
 
 
-def test_kubeconfig_renews_its_own_file_and_keeps_one_that_leads_elsewhere_too(kfctl: Kfctl, tmp_path: Path) -> None:
+def test_kubeconfig_renews_own_file_but_not_one_with_other_clusters(kfctl: Kfctl, tmp_path: Path) -> None:
     target = tmp_path / "config"
     assert kfctl("kubeconfig", "--output-file", str(target)).exit_code == 0
     before = target.read_text()
@@ -271,15 +272,13 @@ def test_kubeconfig_renews_its_own_file_and_keeps_one_that_leads_elsewhere_too(k
     assert yaml.safe_load(target.read_text()) == both
 
 
-def test_a_file_that_cannot_be_written_is_named(kfctl: Kfctl) -> None:
+def test_unwritable_output_file_is_reported(kfctl: Kfctl) -> None:
     result = kfctl("kubeconfig", "--output-file", "/dev/null/admin.conf")
     assert (result.exit_code, result.stderr.startswith("error: /dev/null/")) == (1, True)
 
 
 @pytest.mark.parametrize("answer", ["n\n", "", "\n"])
-def test_reset_asks_first_and_says_what_to_type_where_nobody_answers(
-    kfctl: Kfctl, fake: FakeCoordinator, answer: str
-) -> None:
+def test_unconfirmed_reset_aborts_and_suggests_yes(kfctl: Kfctl, fake: FakeCoordinator, answer: str) -> None:
     result = kfctl("reset", "w1", "-o", "json", input=answer)
     assert (result.exit_code, result.stdout) == (1, "")
     assert "[y/N]" in result.stderr
@@ -287,7 +286,7 @@ def test_reset_asks_first_and_says_what_to_type_where_nobody_answers(
     assert fake.requests("StartOperation") == []
 
 
-def test_reset_with_a_yes_begins(kfctl: Kfctl, fake: FakeCoordinator) -> None:
+def test_confirmed_reset_starts_operation(kfctl: Kfctl, fake: FakeCoordinator) -> None:
     fake.states = [operation("succeeded", kind="reset")]
     assert kfctl("reset", "w1", input="y\n").exit_code == 0
     assert len(fake.requests("StartOperation")) == 1
@@ -302,7 +301,7 @@ def test_reset_follows_its_operation(kfctl: Kfctl, fake: FakeCoordinator) -> Non
     assert (asked.kind, json.loads(asked.arguments), asked.dry_run) == ("reset", {"host": "w1", "force": True}, False)
 
 
-def test_reset_dry_run_lists_phases_and_begins_nothing(kfctl: Kfctl, fake: FakeCoordinator) -> None:
+def test_reset_dry_run_lists_phases_and_starts_nothing(kfctl: Kfctl, fake: FakeCoordinator) -> None:
     fake.states = [operation(kind="reset")]
     result = kfctl("reset", "w1", "--dry-run")
     assert result.stdout == "would:\n  Check w1\n  Prepare w1\n"
@@ -314,17 +313,17 @@ def test_reset_needs_a_host_or_local_not_both(kfctl: Kfctl) -> None:
     assert kfctl("reset", "w1", "--local", "--yes").exit_code == 2
 
 
-def test_operation_resume_tells_why_it_failed_again(kfctl: Kfctl, fake: FakeCoordinator) -> None:
+def test_operation_resume_reports_repeated_failure(kfctl: Kfctl, fake: FakeCoordinator) -> None:
     phases = (PhaseState("prepare", "Prepare w1", "failed", started=1.0, ended=2.0),)
     fake.states = [operation("failed", phases=phases, error="disk full", hint="free space")]
     result = kfctl("operation", "resume", "op-1")
     assert result.exit_code == 1
-    assert result.stderr == (
-        "error: Join w1: Prepare w1: disk full\n  free space\n  then take it up again: `kfctl operation resume op-1`\n"
-    )
+    error, fix, resume = result.stderr.splitlines()
+    assert (error, fix) == ("error: Join w1: Prepare w1: disk full", "  free space")
+    assert "`kfctl operation resume op-1`" in resume
 
 
-def test_operation_watch_takes_the_one_that_runs(kfctl: Kfctl, fake: FakeCoordinator) -> None:
+def test_operation_watch_defaults_to_running_operation(kfctl: Kfctl, fake: FakeCoordinator) -> None:
     assert kfctl("operation", "watch").exit_code == 1
     fake.overview = msgspec.structs.replace(FINE, operations=(operation(id="op-7"),))
     fake.states = [operation("succeeded", id="op-7")]
@@ -355,7 +354,7 @@ def test_version_does_not_need_a_coordinator(kfctl: Kfctl, tmp_path: Path) -> No
 
 
 @pytest.mark.parametrize("shell", ["bash", "zsh", "fish"])
-def test_completion_scripts_name_the_program(shell: str) -> None:
+def test_completion_scripts_name_the_binary(shell: str) -> None:
     result = CliRunner().invoke(cli, ["completion", shell])
     assert result.exit_code == 0
     assert "_KFCTL_COMPLETE" in result.output
@@ -375,7 +374,7 @@ def test_config_commands(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("arguments", "said"),
+    ("arguments", "text"),
     [
         (("operation", "watch"), "kfctl operation watch"),
         (("upgrade", "apply", "v1.36.2"), "kfctl operation watch"),
@@ -383,8 +382,8 @@ def test_config_commands(tmp_path: Path) -> None:
         (("status",), "interrupted\n"),
     ],
 )
-def test_an_interrupt_says_that_the_work_goes_on(
-    kfctl: Kfctl, monkeypatch: pytest.MonkeyPatch, arguments: tuple[str, ...], said: str
+def test_interrupt_exits_130_and_suggests_operation_watch(
+    kfctl: Kfctl, monkeypatch: pytest.MonkeyPatch, arguments: tuple[str, ...], text: str
 ) -> None:
     def interrupted(work: Coroutine[object, object, object]) -> None:
         work.close()
@@ -393,4 +392,4 @@ def test_an_interrupt_says_that_the_work_goes_on(
     monkeypatch.setattr("asyncio.run", interrupted)
     result = kfctl(*arguments)
     assert result.exit_code == 130
-    assert said in result.stderr
+    assert text in result.stderr

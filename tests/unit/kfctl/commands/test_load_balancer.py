@@ -12,7 +12,7 @@ from tests.support.kfctl.fake_coordinator import FakeCoordinator, operation
 CLUSTER = Cluster("v1.36.2", endpoint="10.0.0.100:8443", load_balancer="nginx")
 
 
-def test_the_change_begins_from_what_there_is(kfctl: Kfctl, fake: FakeCoordinator) -> None:
+def test_request_includes_current_load_balancer(kfctl: Kfctl, fake: FakeCoordinator) -> None:
     fake.overview = Overview("9", 100.0, CLUSTER)
     fake.states = [operation("running"), operation("succeeded")]
     result = kfctl("load-balancer", "set", "haproxy", "--run-mode=systemd")
@@ -24,7 +24,7 @@ def test_the_change_begins_from_what_there_is(kfctl: Kfctl, fake: FakeCoordinato
 
 
 @pytest.mark.parametrize("status", ["succeeded", "failed"])
-def test_what_is_so_is_not_done_again_unless_it_was_left_half_done(
+def test_unchanged_setting_starts_operation_only_after_failed_change(
     kfctl: Kfctl, fake: FakeCoordinator, status: str
 ) -> None:
     last = msgspec.structs.replace(operation(), kind="load-balancer", status=status)

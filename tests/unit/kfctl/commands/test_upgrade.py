@@ -1,4 +1,4 @@
-"""kfctl upgrade, node and operation pause: what is asked of the coordinator, and what is said."""
+"""The requests and the output of `kfctl upgrade`, `kfctl node` and `kfctl operation pause`."""
 
 from __future__ import annotations
 
@@ -35,32 +35,37 @@ def asked(fake: FakeCoordinator) -> UpgradeArguments:
     return document.decode(request.arguments, UpgradeArguments, "arguments")
 
 
-def test_a_plan_asks_for_a_dry_run_and_says_what_moves(kfctl: Kfctl, fake: FakeCoordinator) -> None:
-    said = kfctl("upgrade", "plan", "1.36.2", "--max-unavailable", "25%")
-    assert said.exit_code == 3
+def test_plan_requests_dry_run_and_lists_hosts(kfctl: Kfctl, fake: FakeCoordinator) -> None:
+    result = kfctl("upgrade", "plan", "1.36.2", "--max-unavailable", "25%")
+    assert result.exit_code == 3
     assert asked(fake) == UpgradeArguments("v1.36.2", max_unavailable="25%")
     assert fake.requests("StartOperation")[0].dry_run
-    for words in ("cp1   control-plane  v1.35.6  v1.36.2", "1. Check w1", "Mind: mind the gap.", "Nothing was changed"):
-        assert words in said.output
-    assert "new" not in said.output.split()
+    for words in (
+        "cp1   control-plane  v1.35.6  v1.36.2",
+        "1. Check w1",
+        "Warning: mind the gap.",
+        "Nothing was changed",
+    ):
+        assert words in result.output
+    assert "new" not in result.output.split()
 
 
 def test_a_plan_as_json(kfctl: Kfctl) -> None:
-    said = json.loads(kfctl("upgrade", "plan", "v1.36.2", "-o", "json").output)
-    assert said["hosts"][1] == {"host": "w1", "role": "worker", "from": "v1.35.6", "to": "v1.36.2"}
-    assert said["phases"][0] == {"title": "Check w1", "host": "", "lastTook": 0.0}
+    result = json.loads(kfctl("upgrade", "plan", "v1.36.2", "-o", "json").output)
+    assert result["hosts"][1] == {"host": "w1", "role": "worker", "from": "v1.35.6", "to": "v1.36.2"}
+    assert result["phases"][0] == {"title": "Check w1", "host": "", "lastTook": 0.0}
 
 
-def test_a_plan_without_a_version_lists_where_it_could_go(kfctl: Kfctl) -> None:
-    said = kfctl("upgrade", "plan")
-    assert said.exit_code == 3
-    assert "v1.36.2: kfctl upgrade plan v1.36.2" in said.output
+def test_plan_without_version_lists_targets(kfctl: Kfctl) -> None:
+    result = kfctl("upgrade", "plan")
+    assert result.exit_code == 3
+    assert "v1.36.2: kfctl upgrade plan v1.36.2" in result.output
 
 
-def test_a_plan_for_what_is_there_already_has_nothing_to_do(kfctl: Kfctl, fake: FakeCoordinator) -> None:
-    said = kfctl("upgrade", "plan", "v1.35.6")
-    assert (said.exit_code, fake.requests("StartOperation")) == (0, [])
-    assert "already" in said.output
+def test_plan_for_current_version_has_nothing_to_do(kfctl: Kfctl, fake: FakeCoordinator) -> None:
+    result = kfctl("upgrade", "plan", "v1.35.6")
+    assert (result.exit_code, fake.requests("StartOperation")) == (0, [])
+    assert "already" in result.output
 
 
 def test_only_newer_bundles_are_targets() -> None:
@@ -70,7 +75,7 @@ def test_only_newer_bundles_are_targets() -> None:
 
 
 def test_apply_adds_the_bundle_and_follows(kfctl: Kfctl, fake: FakeCoordinator, tmp_path: Path) -> None:
-    said = kfctl(
+    result = kfctl(
         "upgrade",
         "apply",
         "v1.36.2",
@@ -81,34 +86,34 @@ def test_apply_adds_the_bundle_and_follows(kfctl: Kfctl, fake: FakeCoordinator, 
         "--on-drain-timeout",
         "delete",
     )
-    assert said.exit_code == 0, said.output
+    assert result.exit_code == 0, result.output
     assert fake.requests("AddBundle")[0].directory == str(tmp_path)
     assert asked(fake).drain == DrainSettings(90.0, "delete")
-    assert "mind: mind the gap" in said.output
-    assert "The cluster has v1.36.2 (90 s)." in said.output
+    assert "warning: mind the gap" in result.output
+    assert "v1.36.2 (90s)" in result.output
 
 
-def test_apply_says_why_it_was_refused(kfctl: Kfctl, fake: FakeCoordinator) -> None:
+def test_apply_reports_rejection_and_hint(kfctl: Kfctl, fake: FakeCoordinator) -> None:
     fake.failures["StartOperation"] = Refused("one minor at a time", "take v1.36 first")
-    said = kfctl("upgrade", "apply", "v1.37.0")
-    assert said.exit_code == 1
-    assert "one minor at a time" in said.output
-    assert "take v1.36 first" in said.output
+    result = kfctl("upgrade", "apply", "v1.37.0")
+    assert result.exit_code == 1
+    assert "one minor at a time" in result.output
+    assert "take v1.36 first" in result.output
 
 
-def test_apply_as_a_dry_run_begins_nothing(kfctl: Kfctl, fake: FakeCoordinator) -> None:
+def test_apply_dry_run_starts_nothing(kfctl: Kfctl, fake: FakeCoordinator) -> None:
     assert kfctl("upgrade", "apply", "v1.36.2", "--dry-run").exit_code == 0
     assert [request.dry_run for request in fake.requests("StartOperation")] == [True]
 
 
 @pytest.mark.parametrize("wrong", [("upgrade", "apply", "latest"), ("upgrade", "plan", "1.36")])
-def test_what_is_no_version_is_refused(kfctl: Kfctl, wrong: tuple[str, ...]) -> None:
-    said = kfctl(*wrong)
-    assert said.exit_code == 1
-    assert "is no Kubernetes version" in said.output
+def test_invalid_version_is_rejected(kfctl: Kfctl, wrong: tuple[str, ...]) -> None:
+    result = kfctl(*wrong)
+    assert result.exit_code == 1
+    assert "is no Kubernetes version" in result.output
 
 
-def test_turns_are_given_by_patterns(kfctl: Kfctl, fake: FakeCoordinator) -> None:
+def test_rollout_flags_are_sent(kfctl: Kfctl, fake: FakeCoordinator) -> None:
     words = "--canary b-2 --soak 1h --group b-*,a-2 --window 22:00-04:00 --ignore-gates pods --on-unreachable skip"
     assert kfctl("upgrade", "apply", "v1.36.2", *words.split()).exit_code == 0
     wanted = asked(fake)
@@ -118,19 +123,19 @@ def test_turns_are_given_by_patterns(kfctl: Kfctl, fake: FakeCoordinator) -> Non
 
 
 @pytest.mark.parametrize(
-    ("words", "said"),
+    ("words", "result"),
     [(("--ignore-gates", "weather"), "--ignore-gates: weather")],
 )
-def test_turns_that_make_no_sense_are_refused(kfctl: Kfctl, words: tuple[str, ...], said: str) -> None:
-    assert said in kfctl("upgrade", "apply", "v1.36.2", *words).output
+def test_invalid_rollout_flags_are_rejected(kfctl: Kfctl, words: tuple[str, ...], result: str) -> None:
+    assert result in kfctl("upgrade", "apply", "v1.36.2", *words).output
 
 
-def test_a_plan_says_how_long_such_steps_took_last(kfctl: Kfctl, fake: FakeCoordinator) -> None:
+def test_plan_shows_durations_of_previous_upgrade(kfctl: Kfctl, fake: FakeCoordinator) -> None:
     hosts = (host("cp1"), host("w1", "worker"))
     fake.overview = Overview("9.9.9", 9.0, Cluster("v1.35.6"), hosts, (operation("succeeded", kind="upgrade"),))
-    said = kfctl("upgrade", "plan", "v1.36.2").output
-    assert "1. Check w1 (2 s)" in said
-    assert "By that it takes 2 s." in said
+    result = kfctl("upgrade", "plan", "v1.36.2").output
+    assert "1. Check w1 (2s)" in result
+    assert "duration: 2s" in result
 
 
 def test_the_coordinator_plans_a_multi_minor_upgrade(kfctl: Kfctl, fake: FakeCoordinator) -> None:
@@ -155,25 +160,23 @@ def test_resume_ignores_an_upgrade_that_has_not_started(kfctl: Kfctl, fake: Fake
     assert [request.id for request in fake.requests("ResumeOperation")] == ["upgrade-1"]
 
 
-def test_errors_of_preflight_are_ignored_by_name(kfctl: Kfctl, fake: FakeCoordinator) -> None:
+def test_preflight_errors_are_ignored_by_name(kfctl: Kfctl, fake: FakeCoordinator) -> None:
     assert kfctl("upgrade", "apply", "v1.36.2", "--ignore-preflight-errors=Mem,DiskSpace").exit_code == 0
     assert asked(fake).ignored_checks == ("Mem", "DiskSpace")
 
 
-def test_rollback_asks_for_the_former_version(kfctl: Kfctl, fake: FakeCoordinator) -> None:
+def test_rollback_requests_previous_version(kfctl: Kfctl, fake: FakeCoordinator) -> None:
     assert "never upgraded" in kfctl("upgrade", "rollback").output
     hosts = (host("cp1", version="v1.36.2"),)
     fake.overview = Overview("9.9.9", 9.0, Cluster("v1.36.2"), hosts, previous_version="v1.35.6")
-    assert "To do it: kfctl upgrade rollback" in kfctl("upgrade", "rollback", "--dry-run").output
+    assert "run: kfctl upgrade rollback" in kfctl("upgrade", "rollback", "--dry-run").output
     fake.asked.clear()
-    assert "The cluster has v1.35.6" in kfctl("upgrade", "rollback").output
+    assert "now at v1.35.6" in kfctl("upgrade", "rollback").output
     assert (asked(fake).version, asked(fake).rollback) == ("v1.35.6", True)
 
 
 @pytest.mark.parametrize(("verb", "call"), [("pause", "AbortOperation"), ("abort", "AbortOperation")])
-def test_the_newest_upgrade_is_stopped_without_its_name(
-    kfctl: Kfctl, fake: FakeCoordinator, verb: str, call: str
-) -> None:
+def test_pause_and_abort_default_to_newest_upgrade(kfctl: Kfctl, fake: FakeCoordinator, verb: str, call: str) -> None:
     upgrades = (operation(id="upgrade-2", kind="upgrade", created=2.0), operation("failed", "upgrade-1", "upgrade"))
     fake.overview = Overview("9.9.9", 9.0, operations=(*upgrades, operation(created=9.0)))
     assert kfctl("upgrade", verb).exit_code == 0
@@ -181,20 +184,20 @@ def test_the_newest_upgrade_is_stopped_without_its_name(
 
 
 def test_the_newest_upgrade_is_resumed(kfctl: Kfctl, fake: FakeCoordinator) -> None:
-    assert "there is no upgrade" in kfctl("upgrade", "resume").output
+    assert "no upgrade" in kfctl("upgrade", "resume").output
     fake.overview = Overview("9.9.9", 9.0, operations=(operation("paused", "upgrade-2", "upgrade"),))
     assert kfctl("upgrade", "resume").exit_code == 0
     assert [r.id for r in fake.requests("ResumeOperation")] == ["upgrade-2"]
 
 
-def test_status_is_a_tree_and_the_hosts_versions(kfctl: Kfctl, fake: FakeCoordinator) -> None:
+def test_status_shows_phases_and_host_versions(kfctl: Kfctl, fake: FakeCoordinator) -> None:
     hosts = (host("cp1", version="v1.36.2"), host("w1", "worker"))
     upgrade = operation("running", kind="upgrade", title="Upgrade to v1.36.2")
     fake.overview = Overview("9.9.9", 43.0, Cluster("v1.36.2"), hosts, (operation("failed"), upgrade))
-    said = kfctl("upgrade", "status").output
-    assert "cp1   control-plane  v1.36.2" in said
-    assert "✔ Check w1 (2 s)" in said
-    assert "▶ Prepare w1 (for 40 s)\n      waiting for w1 to import images" in said
+    result = kfctl("upgrade", "status").output
+    assert "cp1   control-plane  v1.36.2" in result
+    assert "✔ Check w1 (2s)" in result
+    assert "▶ Prepare w1 (for 40s)\n      waiting for w1 to import images" in result
 
 
 def test_status_follows_the_newest_upgrade(kfctl: Kfctl, fake: FakeCoordinator) -> None:
@@ -203,13 +206,13 @@ def test_status_follows_the_newest_upgrade(kfctl: Kfctl, fake: FakeCoordinator) 
     assert [request.id for request in fake.requests("WatchOperation")] == ["upgrade-2"]
 
 
-def test_a_tree_of_what_failed_says_why_and_what_to_type() -> None:
+def test_tree_of_failed_upgrade_shows_error_and_hint() -> None:
     phases = (PhaseState("a", "Do a", "failed", started=1.0, ended=2.0), PhaseState("b", "Do b"))
-    said = tree(operation("failed", phases=phases, error="no quorum", hint="add one"), 9.0)
-    assert said.splitlines()[1:] == ["  ✘ Do a (1 s)", "  · Do b", "no quorum", "add one"]
+    result = tree(operation("failed", phases=phases, error="no quorum", hint="add one"), 9.0)
+    assert result.splitlines()[1:] == ["  ✘ Do a (1s)", "  · Do b", "no quorum", "add one"]
 
 
-def test_nothing_was_upgraded_yet(kfctl: Kfctl) -> None:
+def test_status_without_any_upgrade(kfctl: Kfctl) -> None:
     assert "never upgraded" in kfctl("upgrade", "status").output
     assert json.loads(kfctl("upgrade", "status", "-o", "json").output)["operation"] is None
 
@@ -226,7 +229,9 @@ def test_nothing_was_upgraded_yet(kfctl: Kfctl) -> None:
         ),
     ],
 )
-def test_nodes(kfctl: Kfctl, fake: FakeCoordinator, words: tuple[str, ...], kind: str, settings: DrainSettings) -> None:
+def test_node_commands_send_drain_settings(
+    kfctl: Kfctl, fake: FakeCoordinator, words: tuple[str, ...], kind: str, settings: DrainSettings
+) -> None:
     assert kfctl("node", *words).exit_code == 0
     (request,) = fake.requests("StartOperation")
     assert request.kind == kind

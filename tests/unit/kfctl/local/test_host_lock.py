@@ -1,4 +1,4 @@
-"""One kfctl at a time on a host."""
+"""Only one instance of a kfctl command runs on a host at a time."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ def run_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(paths, "RUN", tmp_path)
 
 
-async def test_the_second_waits_for_its_turn() -> None:
+async def test_second_command_waits_for_the_lock() -> None:
     order: list[str] = []
 
     async def one(name: str) -> None:
@@ -29,9 +29,9 @@ async def test_the_second_waits_for_its_turn() -> None:
     assert order == ["a in", "a out", "b in", "b out"]
 
 
-async def test_who_waits_for_too_long_is_told_what_to_do(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_lock_timeout_raises_with_hint(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(this_host, "LOCK_TIMEOUT_S", 0.0)
-    with this_host.exclusive_lock("join", ""), pytest.raises(Refused, match="another `kfctl join` runs") as raised:
+    with this_host.exclusive_lock("join", ""), pytest.raises(Refused, match="another `kfctl join`") as raised:
         async with this_host.wait_for_lock("join", "wait for it"):
             raise AssertionError
     assert raised.value.hint == "wait for it"

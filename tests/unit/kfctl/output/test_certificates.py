@@ -1,4 +1,4 @@
-"""`kfctl certs list`, and what doctor says of certificates."""
+"""`kfctl certs list`, and the findings about certificates."""
 
 from __future__ import annotations
 
@@ -28,43 +28,43 @@ def overview(*certificates: CertificateState) -> Overview:
 
 
 def state(name: str, days: float, served: str = "", served_days: float = 0.0) -> CertificateState:
-    ends = NOW + served_days * DAY if served_days else 0.0
-    return CertificateState(name, "kubernetes", "3f2a91c0", NOW - DAY, NOW + days * DAY, served, ends)  # type: ignore[arg-type]
+    not_after = NOW + served_days * DAY if served_days else 0.0
+    return CertificateState(name, "kubernetes", "3f2a91c0", NOW - DAY, NOW + days * DAY, served, not_after)  # type: ignore[arg-type]
 
 
-def test_what_ends_first_stands_first_and_what_is_served_is_said() -> None:
+def test_certificates_are_sorted_by_expiry_and_show_what_is_served() -> None:
     seen = overview(state("admin.conf", 300), state("apiserver", 200, "another", 9))
     table = page(rows(seen), NOW).splitlines()
     assert [line.split()[:2] for line in table[1:]] == [["cp1", "apiserver"], ["cp1", "admin.conf"]]
-    assert "200 days" in table[1]
+    assert "200d" in table[1]
     assert "kubernetes 3f2a91c0" in table[1]
-    assert "another one, which ends 2027-01-24" in table[1]
-    with pytest.raises(Refused, match="no host cp9"):
+    assert "expires 2027-01-24" in table[1]
+    with pytest.raises(Refused, match="cp9"):
         rows(seen, ("cp9",))
 
 
 @pytest.mark.parametrize(
     ("certificate", "what"),
     [
-        (state("apiserver", 3, "this", 3), "its certificate apiserver ends soon"),
-        (state("apiserver", 300, "another", 3), "it serves an old certificate apiserver"),
-        (msgspec.structs.replace(state("second", 3000), bundled_with="etcd/ca"), "two authorities count for etcd/ca"),
+        (state("apiserver", 3, "this", 3), "certificate apiserver expires soon"),
+        (state("apiserver", 300, "another", 3), "the served certificate apiserver is outdated"),
+        (msgspec.structs.replace(state("second", 3000), bundled_with="etcd/ca"), "two CAs are trusted for etcd/ca"),
         (state("apiserver", 300, "this", 300), ""),
     ],
 )
-def test_doctor_speaks_of_certificates_that_need_somebody(certificate: CertificateState, what: str) -> None:
-    said = [
+def test_doctor_reports_certificates_that_need_action(certificate: CertificateState, what: str) -> None:
+    summaries = [
         finding.summary
         for finding in findings(overview(certificate))
-        if "cert" in finding.summary or "auth" in finding.summary
+        if "cert" in finding.summary or "CA" in finding.summary
     ]
-    assert [each[: len(what)] for each in said] == ([what] if what else [])
+    assert [each[: len(what)] for each in summaries] == ([what] if what else [])
 
 
-def test_a_rotation_begins_with_what_was_typed(kfctl: Kfctl, fake: FakeCoordinator) -> None:
+def test_rotate_ca_sends_its_flags(kfctl: Kfctl, fake: FakeCoordinator) -> None:
     fake.states = [operation("succeeded", warnings=("the API is away",))]
     result = kfctl("certs", "rotate-ca", "--ca=etcd", "--until=accept")
-    assert (result.exit_code, "Mind: the API is away." in result.stderr) == (0, True), result.output
+    assert (result.exit_code, "Warning: the API is away." in result.stderr) == (0, True), result.output
     (request,) = fake.requests("StartOperation")
     assert request.kind == "rotate"
     assert json.loads(request.arguments) == {"keys": ["etcd"], "until": "accept"}

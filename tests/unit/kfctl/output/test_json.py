@@ -1,4 +1,4 @@
-"""`-o json` of every command has the shape that docs/reference/json-output.txt shows: programs rely on it."""
+"""The `-o json` output of every command has the shape in docs/reference/json-output.txt, which scripts rely on."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ from tests.support.vip.status import ACTIVE
 
 PUBLISHED = REPOSITORY / "docs/reference/json-output.txt"
 OWN_FORM = {"config print-defaults", "config schema", "kubeconfig", "completion"}
-"""What these print is a document of its own."""
+"""These commands print a document in another format."""
 
 COMMANDS = {
     "init": "--dry-run",
@@ -119,7 +119,7 @@ KNOWN = {frozenset(field.encode_name for field in msgspec.structs.fields(kind)):
 
 
 def shape(value: object, seen: dict[str, str]) -> str:
-    """Like {name: text, hosts: [HostOverview]}; documents are noted in `seen`, each by its name."""
+    """Describe a value, for example as {name: text, hosts: [HostOverview]}. Record each document type in `seen`."""
     if isinstance(value, list):
         return f"[{' | '.join(dict.fromkeys(shape(below, seen) for below in value))}]"
     if not isinstance(value, dict):
@@ -133,7 +133,7 @@ def shape(value: object, seen: dict[str, str]) -> str:
 
 
 def documents(text: str) -> list[object]:
-    """The one document, or one for each line."""
+    """Parse the output as one JSON document, or as one per line."""
     try:
         return [json.loads(text)]
     except json.JSONDecodeError:
@@ -142,16 +142,16 @@ def documents(text: str) -> list[object]:
 
 @pytest.fixture
 def world(fake: FakeCoordinator, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A cluster of which there is something to say everywhere."""
+    """Set up a cluster for which every command has output."""
 
     async def here(_: str = "") -> str:
         return "127.0.0.1"
 
-    async def look() -> KubeadmState:
+    async def read_cluster() -> KubeadmState:
         return kubeadms()
 
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(adopt, "_look", look)
+    monkeypatch.setattr(adopt, "_read_cluster", read_cluster)
     monkeypatch.setattr(this_host, "require_root", lambda _: None)
     Path("signed.crt").write_text("-----BEGIN CERTIFICATE-----\n-----END CERTIFICATE-----")
     monkeypatch.setattr(this_host, "hostname", lambda: "cp1")
@@ -193,7 +193,7 @@ def world(fake: FakeCoordinator, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 
 
 @pytest.mark.usefixtures("world")
-def test_every_command_s_json_has_the_shape_that_programs_know(
+def test_json_output_of_every_command_matches_documented_shape(
     kfctl: Kfctl, coordinator: Running, fake: FakeCoordinator, request: pytest.FixtureRequest
 ) -> None:
     assert set(COMMANDS) == set(ALL) - OWN_FORM
@@ -214,7 +214,7 @@ def test_every_command_s_json_has_the_shape_that_programs_know(
     assert text == PUBLISHED.read_text(), f"where that is meant: cp {build} {PUBLISHED}"
 
 
-def test_the_documented_exit_codes_are_all_there_are() -> None:
+def test_every_exit_code_is_documented() -> None:
     documented = re.findall(r"^\| (\d+) \|", PUBLISHED.with_name("exit-codes.md").read_text(), re.MULTILINE)
     own = {value for name, value in vars(exit_codes).items() if name.isupper()}
     assert sorted(map(int, documented)) == sorted({0, click.UsageError.exit_code, *own})

@@ -13,7 +13,7 @@ from tests.support.kfctl.fake_coordinator import operation
 
 
 class Notes:
-    """A report that keeps what it is told."""
+    """A reporter that records what it receives."""
 
     def __init__(self) -> None:
         self.states: list[OperationState] = []
@@ -33,7 +33,7 @@ class Notes:
 
 
 def streams(*each: list[OperationState | Exception]) -> Callable[[], AsyncIterator[OperationState]]:
-    """Opened again and again, the first stream comes first."""
+    """Return a function that opens the given streams in order, one per call."""
     left = iter(each)
 
     async def open_one() -> AsyncIterator[OperationState]:
@@ -45,40 +45,40 @@ def streams(*each: list[OperationState | Exception]) -> Callable[[], AsyncIterat
     return open_one
 
 
-async def test_a_stream_that_breaks_is_opened_again_and_said_once() -> None:
+async def test_broken_stream_is_reopened_and_reported_once() -> None:
     gone = Unavailable("the coordinator does not answer")
     report = Notes()
     last = await follow(streams([operation(), gone], [gone], [gone], [], [operation("succeeded")]), report, 60)
     assert last.status == "succeeded"
-    assert report.notes == ["the coordinator does not answer; trying again"]
+    assert report.notes == ["the coordinator does not answer; retrying"]
     assert [state.status for state in report.states] == ["running", "succeeded"]
 
 
-async def test_what_is_not_unavailable_ends_the_following() -> None:
+async def test_error_other_than_unavailable_is_raised() -> None:
     with pytest.raises(Refused, match="revoked"):
         await follow(streams([operation(), Refused("revoked")]), Notes(), 60)
 
 
-async def test_a_time_out_names_what_was_waited_for() -> None:
+async def test_timeout_names_what_the_phase_waits_for() -> None:
     with pytest.raises(KubefortError) as caught:
         await follow(streams([operation()], *[[] for _ in range(1000)]), Notes(), 0.05)
-    assert caught.value.message == "Join w1 did not end within 0 s; Prepare w1: waiting for w1 to import images"
+    assert caught.value.message == "Join w1 did not finish within 0s; Prepare w1: waiting for w1 to import images"
     assert "kfctl operation watch op-1" in caught.value.hint
 
 
-async def test_a_time_out_before_the_first_phase_names_the_operation() -> None:
+async def test_timeout_before_first_phase_names_the_operation() -> None:
     waits = operation(phases=(PhaseState("check", "Check w1"),))
     with pytest.raises(KubefortError) as caught:
         await follow(streams([waits], *[[] for _ in range(1000)]), Notes(), 0.05)
-    assert caught.value.message == "Join w1 did not end within 0 s"
+    assert caught.value.message == "Join w1 did not finish within 0s"
 
 
-async def test_a_time_out_before_the_first_state_names_the_beginning() -> None:
-    with pytest.raises(KubefortError, match="still waiting for the host's turn"):
-        await follow(streams(*[[] for _ in range(1000)]), Notes(), 0.05, "the host's turn")
+async def test_timeout_before_first_state_uses_the_given_description() -> None:
+    with pytest.raises(KubefortError, match="waiting for the first state"):
+        await follow(streams(*[[] for _ in range(1000)]), Notes(), 0.05, "the first state")
 
 
-def test_lines_tell_each_change_once(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_lines_print_each_change_once(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("time.strftime", lambda _: "12:00:00")
     lines = Lines()
     pending = operation(phases=(PhaseState("check", "Check w1"), PhaseState("prepare", "Prepare w1")))
@@ -87,12 +87,12 @@ def test_lines_tell_each_change_once(capsys: pytest.CaptureFixture[str], monkeyp
         lines.state(state)
     assert capsys.readouterr().out.splitlines() == [
         "12:00:00 Check w1 ... started",
-        "12:00:00 Check w1 ... done (2 s)",
+        "12:00:00 Check w1 ... done (2s)",
         "12:00:00 Prepare w1 ... waiting for w1 to import images",
     ]
 
 
-def test_warnings_stand_below_the_phase_that_gave_them(capsys: pytest.CaptureFixture[str]) -> None:
+def test_warnings_are_printed_below_their_phase(capsys: pytest.CaptureFixture[str]) -> None:
     warnings = "1 warning:\n  w1: [Swap] /dev/sda2 is in use"
     Lines().state(operation(phases=(PhaseState("check", "Check w1", "done", warnings=warnings),)))
     first, second = capsys.readouterr().out.splitlines()
@@ -100,12 +100,12 @@ def test_warnings_stand_below_the_phase_that_gave_them(capsys: pytest.CaptureFix
     assert second == "  w1: [Swap] /dev/sda2 is in use"
 
 
-def test_lines_tell_phases_of_one_name_apart(capsys: pytest.CaptureFixture[str]) -> None:
+def test_lines_distinguish_phases_with_same_name(capsys: pytest.CaptureFixture[str]) -> None:
     lines = Lines()
     twice = (PhaseState("objects", "Write", "done", started=1.0, ended=2.0), PhaseState("objects", "Write again"))
     for _ in range(2):
         lines.state(operation(phases=twice))
-    assert [line.split(" ", 1)[1] for line in capsys.readouterr().out.splitlines()] == ["Write ... done (1 s)"]
+    assert [line.split(" ", 1)[1] for line in capsys.readouterr().out.splitlines()] == ["Write ... done (1s)"]
 
 
 def test_json_has_one_object_for_each_change(capsys: pytest.CaptureFixture[str]) -> None:
@@ -119,7 +119,7 @@ def test_json_has_one_object_for_each_change(capsys: pytest.CaptureFixture[str])
     assert third == {"type": "result", "host": "w1"}
 
 
-def test_a_table_shows_what_is_waited_for() -> None:
+def test_live_table_shows_what_the_phase_waits_for() -> None:
     from kfctl.output.live_table import Live
     from rich.console import Console
 
@@ -136,7 +136,7 @@ def test_a_table_shows_what_is_waited_for() -> None:
     assert "1 warning:\n  w1: [Swap] /dev/sda2 is in use" in text
 
 
-def test_on_a_low_terminal_what_runs_is_seen() -> None:
+def test_live_table_collapses_finished_phases_on_short_terminal() -> None:
     from kfctl.output.live_table import Live
     from rich.console import Console
 
@@ -152,7 +152,7 @@ def test_on_a_low_terminal_what_runs_is_seen() -> None:
         assert (len(lines) < 24) is not first
 
 
-def test_success_demands_nothing_and_an_abort_is_an_error() -> None:
+def test_aborted_operation_raises_and_succeeded_does_not() -> None:
     raise_unless_succeeded(operation("succeeded"))
     with pytest.raises(KubefortError, match="the operation was aborted"):
         raise_unless_succeeded(operation("aborted"))
