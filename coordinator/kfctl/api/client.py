@@ -210,7 +210,8 @@ async def connect(config: Path) -> AsyncIterator[Client]:
     if renewal_due and operator.identity.lifetime_remaining <= 0:
         raise Refused(
             f"the operator certificate in {config} expired at {operator.identity.expires:%Y-%m-%d %H:%M} UTC",
-            "run `kfctl init` as root on the coordinator's host to issue a new one; copy kfctl.json from there to other machines",
+            "run `kfctl init` as root on the coordinator's host to issue a new one; "
+            "on other machines, copy kfctl.json from that host",
         )
     async with Client(operator) as client:
         if renewal_due:

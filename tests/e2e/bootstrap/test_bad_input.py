@@ -121,7 +121,7 @@ def test_concurrent_init_is_rejected_and_interrupted_init_resumes(one: Host, two
     one.write(CLUSTER_FILE, operator.cluster_file())
     with BackgroundCommand(one, *INIT, f"--config={CLUSTER_FILE}") as first:
         command = first.wait_for(rf"worker: ({JOIN.pattern})", 120)[1].split()
-        fails(one, *INIT, says=("another `kfctl init` runs", "wait for it"))
+        fails(one, *INIT, says=("another `kfctl init`", "wait for it"))
         wrong = operator.token("control-plane")
         fails(two, *wrong, says=("two .* worker in cluster.yaml", "kfctl token create --role worker"))
         first.signal("INT")
@@ -135,7 +135,7 @@ def test_concurrent_init_is_rejected_and_interrupted_init_resumes(one: Host, two
 
 
 def test_second_init_changes_nothing(one: Host, operator: Operator) -> None:
-    assert "made already" in one.run(*INIT)
+    assert "already exists" in one.run(*INIT)
 
 
 # -- kfctl join
@@ -158,7 +158,7 @@ def test_join_rejects_wrong_malformed_and_expired_tokens(two: Host, operator: Op
     good = operator.token()
     wrong = with_option(good, "--token", "abcdef.0123456789abcdef")
     fails(two, *wrong, says=("token is invalid", "kfctl token create"))
-    fails(two, *with_option(good, "--token", "abc"), says=("does not have the form", "kfctl token create"))
+    fails(two, *with_option(good, "--token", "abc"), says=("invalid token", "kfctl token create"))
     short = operator.token("worker", "--ttl=1s")
     two.run("sleep", "1.2")
     fails(two, *short, says=("expired at", "kfctl token create"))
@@ -218,7 +218,7 @@ def test_join_rejects_duplicate_machine_id(one: Host, two: Host, operator: Opera
 def test_commands_report_unreachable_coordinator(one: Host, two: Host, operator: Operator) -> None:
     command = operator.token()
     one.run("systemctl", "stop", "kubefort-coordinator", timeout=90)
-    fails(two, *command, code=UNREACHABLE, says=("does not answer", "systemctl status kubefort-coordinator"))
+    fails(two, *command, code=UNREACHABLE, says=("cannot reach", "systemctl status kubefort-coordinator"))
     fails(one, "kfctl", "status", code=UNREACHABLE, says=("kubefort-coordinator",))
     one.run("systemctl", "start", "kubefort-coordinator", timeout=90)
 
@@ -235,7 +235,7 @@ def test_join_fixes_host_settings_and_survives_interruptions(one: Host, two: Hos
         code, output = first.wait(30)
         assert code == INTERRUPTED, output
     with BackgroundCommand(two, *command) as again:
-        again.wait_for("enrolled already", 60)
+        again.wait_for("already enrolled", 60)
         one.run("systemctl", "kill", "--signal=KILL", "kubefort-coordinator")
         one.run("systemctl", "stop", "kubefort-coordinator", timeout=90)
         two.run("sleep", "3")

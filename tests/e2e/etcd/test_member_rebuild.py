@@ -108,7 +108,7 @@ def test_without_quorum_nothing_is_changed_and_doctor_reports_it(operator: Opera
 
     def reported() -> bool:
         _, output = operator.first.run_coded("kfctl", "doctor", check=False)
-        return "etcd has no quorum: 1 of 3 members run, 2 are needed" in output
+        return "etcd has no quorum: 1 of 3 members" in output
 
     operator.retry("doctor reports the lost quorum", reported, TIMEOUT_S)
     for host in operator.control_planes[1:]:

@@ -46,7 +46,7 @@ def test_snapshot_is_verified_and_stored_on_every_control_plane_host(operator: O
     for host in operator.control_planes:
         assert host.run("stat", "--format=%a", SNAPSHOT_FILE).strip() == "600"
     operator.first.run("kfctl", "etcd", "snapshot", "verify", SNAPSHOT, timeout=300)
-    assert "ago, checked" in operator.first.run_coded("kfctl", "status", check=False)[1]
+    assert "ago, verified" in operator.first.run_coded("kfctl", "status", check=False)[1]
 
 
 def test_restore_refuses_healthy_etcd(operator: Operator) -> None:

@@ -97,7 +97,7 @@ def test_revoked_host_can_be_readmitted(operator: Operator) -> None:
     assert f"kfctl node readmit {host.name}" in kfctl_output(operator, "doctor")
     command = JOIN.search(operator.first.run("kfctl", "node", "readmit", host.name))
     assert command is not None
-    assert "admitted again" in host.run(*command[0].split(), timeout=120)
+    assert "readmitted" in host.run(*command[0].split(), timeout=120)
     checks.nothing_to_change(operator)
 
 

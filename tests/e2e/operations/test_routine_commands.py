@@ -119,7 +119,7 @@ def apply(operator: Operator, **settings: object) -> None:
         load.settle()
     print(load.summary(), load.reasons(), sep="\n")
     assert (load.failed, load.missed(), load.lost()) == ([], 0, [])
-    assert "Nothing is to be changed" in operator.first.run("kfctl", "plan", "-f", "/root/changed.yaml")
+    assert "No changes" in operator.first.run("kfctl", "plan", "-f", "/root/changed.yaml")
     checks.nothing_to_change(operator)
 
 

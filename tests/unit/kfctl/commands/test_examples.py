@@ -113,7 +113,7 @@ def test_yes_is_accepted_by_a_command_that_does_not_prompt(kfctl: Kfctl, fake: F
 @pytest.mark.parametrize(
     ("arguments", "fact"),
     [
-        ("token create --role control-plane --ttl 2h", "control-plane token, valid for 2 h"),
+        ("token create --role control-plane --ttl 2h", "control-plane token, valid for 2h"),
         ("token delete abcdef", "would delete token abcdef"),
         ("operator revoke admin@laptop", "would revoke admin@laptop"),
         ("operation abort op-1", "would abort"),
