@@ -1,4 +1,4 @@
-"""The thin edges: the only code that touches the host, one place for each thing."""
+"""Interfaces to the operating system, one module for each subsystem. Only this package accesses the host."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""Work that needs a big library is done by a short-lived child, so that the library does not stay in our memory.
+"""Run work that needs a large library in a short-lived child process, to keep the library out of the agent's memory.
 
-The module, run as a program, answers each line of its input, a JSON list of requests, with a line, the list of answers
-(`serve`). Requests made at the same time are one line.
+The child runs a module as a script. For each input line (a JSON list of requests), it writes one line with the list of
+responses (see `serve`). Concurrent requests are batched into one line.
 """
 
 from __future__ import annotations
@@ -16,26 +16,26 @@ from kubefort.errors import KubefortError
 from kubefort.system.process import CommandFailed, LineProtocolProcess
 
 IDLE_TIMEOUT_S = 20.0
-"""How long a child waits for more: what was just made is looked at again soon, and each start costs 0.2 s."""
+"""How long an idle child keeps running. A new file is usually checked again soon, and each start costs 0.2 s."""
 
-# Isolated (-I): neither the folder that an operator happens to be in nor his environment says what root imports.
+# Isolated mode (-I): the operator's working directory and environment must not affect what root imports.
 _START = "import runpy, sys; module, *sys.path[:] = sys.argv[1:]; runpy.run_module(module, run_name='__main__')"
 
 
 class Child:
-    """`module` is what the child runs."""
+    """A child process that runs `module`, started on demand. `timeout` is in seconds for each batch."""
 
     def __init__(self, module: str, timeout: float = 60.0) -> None:
         self._module, self._timeout = module, timeout
         entries = [entry for entry in sys.path if entry]
-        self._dialogue = LineProtocolProcess(sys.executable, "-IBS", "-c", _START, module, *entries)
-        self._turn = asyncio.Lock()
-        self._leaving: asyncio.TimerHandle | None = None
+        self._process = LineProtocolProcess(sys.executable, "-IBS", "-c", _START, module, *entries)
+        self._lock = asyncio.Lock()
+        self._idle_timer: asyncio.TimerHandle | None = None
         self._waiting: list[tuple[Any, asyncio.Future[Any]]] = []
         self._flush: asyncio.Task[None] | None = None
 
     async def ask(self, request: Any) -> Any:
-        """The child's answer to a request; raises KubefortError with what the child said."""
+        """Send a request and return the response. Raises KubefortError with the child's error output."""
         future: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
         self._waiting.append((request, future))
         if self._flush is None:
@@ -48,10 +48,10 @@ class Child:
         try:
             answers = json.loads(await self._exchange(json.dumps([request for request, _ in waiting]).encode()))
             if len(answers) != len(waiting):
-                raise KubefortError(f"{self._module} answered {len(answers)} of {len(waiting)} requests")
+                raise KubefortError(f"{self._module} returned {len(answers)} responses (expected {len(waiting)})")
         except CommandFailed as error:
-            said = error.stderr.strip() or error.message
-            _fail(waiting, KubefortError(said.splitlines()[-1] if said.startswith("Traceback") else said))
+            output = error.stderr.strip() or error.message
+            _fail(waiting, KubefortError(output.splitlines()[-1] if output.startswith("Traceback") else output))
             return
         except BaseException as error:
             _fail(waiting, error)
@@ -63,16 +63,16 @@ class Child:
                 future.set_result(answer)
 
     async def _exchange(self, line: bytes) -> bytes:
-        async with self._turn:
-            if self._leaving is not None:
-                self._leaving.cancel()
-            answer = await self._dialogue.ask(line, self._timeout)
-            self._leaving = asyncio.get_running_loop().call_later(IDLE_TIMEOUT_S, self._dialogue.close)
+        async with self._lock:
+            if self._idle_timer is not None:
+                self._idle_timer.cancel()
+            answer = await self._process.ask(line, self._timeout)
+            self._idle_timer = asyncio.get_running_loop().call_later(IDLE_TIMEOUT_S, self._process.close)
             return answer
 
 
 def serve(answer: Callable[[list[Any]], list[Any]]) -> None:
-    """The child's side."""
+    """Run the child's request loop. `answer` maps a batch of requests to their responses."""
     for line in sys.stdin:
         try:
             answers = answer(json.loads(line))

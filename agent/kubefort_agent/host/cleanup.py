@@ -1,4 +1,4 @@
-"""What a cluster leaves on a host: processes, mounts, folders, network devices, firewall chains."""
+"""Remove what a cluster leaves on a host: processes, mounts, directories, network devices and firewall chains."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from kubefort_agent.host.host import Host
 
 CNI_CONFIGURATIONS = "/etc/cni/net.d"
-"""containerd watches it, and makes it itself. A pod network's file that stays here spoils the next cluster's."""
+"""containerd creates and watches this directory. A leftover file here breaks the next cluster's pod network."""
 
 DIRECTORIES = (
     "/etc/kubernetes",
@@ -32,7 +32,7 @@ DIRECTORIES = (
     "/var/log/pods",
     "/var/log/containers",
     "/opt/kubefort",
-    "/usr/libexec/kubernetes",  # kubelet makes its folder of volume plug-ins there
+    "/usr/libexec/kubernetes",  # kubelet creates its volume plugin directory here
     "/var/lib/kubefort/secrets",
     "/var/lib/kubefort/units",
     "/var/lib/kubefort/docker-images",
@@ -59,7 +59,7 @@ _ESCAPED = re.compile(r"\\([0-7]{3})")
 
 
 def unused_directories(host: Host) -> tuple[str, ...]:
-    """Those of FOLDERS in which no file lies: what will be in them is ours to remove."""
+    """Return the DIRECTORIES that contain no files yet. A later reset may remove their contents."""
     used = {directory for directory in DIRECTORIES if directory != str(ETCD_DATA) and _has_files(host.path(directory))}
     if any(path.is_file() or _has_files(path) for path in _etcd_entries(host)):
         used.add(str(ETCD_DATA))
@@ -75,11 +75,11 @@ def _has_files(directory: Path) -> bool:
 
 
 async def stop(host: Host) -> None:
-    """Stop kubelet, every pod, and unmount what they mounted, so that files below can be removed."""
+    """Stop kubelet and all pods, and unmount their volumes so that their files can be removed."""
     await host.systemd.stop("kubelet.service")
     with contextlib.suppress(CommandFailed):
         await host.containerd.remove_containers()
-    for point in mount_points(host.root):  # one that is mounted over another is there twice
+    for point in mount_points(host.root):  # stacked mounts are listed once for each mount
         await run("umount", "--lazy", point, check=False)
         if "/netns/" in point:
             with contextlib.suppress(OSError):
@@ -87,7 +87,7 @@ async def stop(host: Host) -> None:
 
 
 def prune_artifacts(host: Host, digests: set[str]) -> None:
-    """Remove the artifacts that nothing is made from any more, halves of fetched ones among them."""
+    """Remove the cached artifacts, including partial downloads, whose SHA-256 is not in `digests`."""
     directory = host.path(ARTIFACTS)
     for file in directory.iterdir() if directory.is_dir() else ():
         if file.name.removesuffix(".part") not in digests:
@@ -95,13 +95,13 @@ def prune_artifacts(host: Host, digests: set[str]) -> None:
 
 
 def mount_points(root: Path) -> list[str]:
-    """Mount points of kubelet and CNI, the deepest first."""
-    ours = (f"{_real(root, '/var/lib/kubelet')}/", *NETWORKS)
-    return sorted((point for point in _mounts(root) if point.startswith(ours)), key=len, reverse=True)
+    """Return the mount points of kubelet and CNI, deepest first."""
+    prefixes = (f"{_real(root, '/var/lib/kubelet')}/", *NETWORKS)
+    return sorted((point for point in _mounts(root) if point.startswith(prefixes)), key=len, reverse=True)
 
 
 def _real(root: Path, directory: str) -> str:
-    """Where a folder lies, as the kernel says of mounts: an operator may have linked it to a larger disk."""
+    """Resolve symlinks, as the mount table does. An operator may have linked the directory to a larger disk."""
     return f"/{(root / directory.lstrip('/')).resolve().relative_to(root.resolve())}"
 
 
@@ -114,7 +114,7 @@ def _mounts(root: Path) -> list[str]:
 
 
 def remove_control_groups(root: Path) -> None:
-    """The pods' control groups, as far as nothing runs in them."""
+    """Remove the pod cgroups that have no processes."""
     base = root / "sys/fs/cgroup"
     for pattern in ("kubepods*", "*/kubepods*"):
         for top in base.glob(pattern):
@@ -141,27 +141,28 @@ async def wipe(host: Host, directories: tuple[str, ...]) -> None:
         with contextlib.suppress(OSError):
             host.path(ETCD_DATA).rmdir()
     directories = tuple(directory for directory in directories if directory != str(ETCD_DATA))
-    places = tuple(f"{_real(host.root, directory)}/" for directory in directories)
-    inside = [point for point in _mounts(host.root) if point.startswith(places)]
+    roots = tuple(f"{_real(host.root, directory)}/" for directory in directories)
+    inside = [point for point in _mounts(host.root) if point.startswith(roots)]
     if inside:
         raise KubefortError(
-            f"still mounted, so what is in there would be lost: {', '.join(sorted(inside))}",
-            f"Find out who uses it (`fuser -vm {inside[0]}`) and `umount {inside[0]}`; the reset goes on by itself.",
+            f"cannot remove directories that contain mounted file systems: {', '.join(sorted(inside))}",
+            f"run `fuser -vm {inside[0]}` to find its users, then `umount {inside[0]}`; the reset continues "
+            "automatically",
         )
     for directory in directories:
-        place = host.path(directory)
-        if directory in SHARED and _has_files(place):
-            _move_contents(place)
-        if place.is_dir() and (directory == CNI_CONFIGURATIONS or place.is_mount() or place.is_symlink()):
-            for inner in place.iterdir():
+        path = host.path(directory)
+        if directory in SHARED and _has_files(path):
+            _move_contents(path)
+        if path.is_dir() and (directory == CNI_CONFIGURATIONS or path.is_mount() or path.is_symlink()):
+            for inner in path.iterdir():
                 shutil.rmtree(inner) if inner.is_dir() and not inner.is_symlink() else inner.unlink()
-        elif place.exists():
-            shutil.rmtree(place)
+        elif path.exists():
+            shutil.rmtree(path)
     for device in DEVICES:
         if host.path(f"/sys/class/net/{device}").exists():
             await host.routes.remove_link(device)
     await firewall.remove_kubernetes()
-    with contextlib.suppress(CommandFailed):  # without nft there was no hold
+    with contextlib.suppress(CommandFailed):  # without nft, the table cannot exist
         await hold.remove_table()
     remove_control_groups(host.root)
     await _stop_pod_slices(host)

@@ -1,4 +1,4 @@
-"""containerd's images and containers in Kubernetes' namespace, through ctr."""
+"""Manage containerd images and containers in the Kubernetes namespace, using ctr."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ RECORDS = "var/lib/containerd/io.containerd.metadata.v1.bolt/meta.db"
 BLOBS = "var/lib/containerd/io.containerd.content.v1.content/blobs"
 PINNED = "io.cri-containerd.pinned=pinned"
 DURABLE = "kubefort.io/import=durable"
-"""On an image all of which is on disk. PINNED does not tell: containerd gives it to the sandbox image by itself."""
+"""Label of an image that is fully synced to disk. PINNED is not enough: containerd pins the sandbox image itself."""
 
 
 def full_reference(ref: str) -> str:
-    """A reference as containerd stores it: with registry and tag (docker's rules for what is left out)."""
+    """Return the reference as containerd stores it, with Docker's defaults for the registry and tag."""
     first, slash, _ = ref.partition("/")
     if not slash:
         ref = f"docker.io/library/{ref}"
@@ -34,87 +34,87 @@ def full_reference(ref: str) -> str:
 
 
 class Containerd:
-    """Images by reference."""
+    """A containerd client that caches the image list."""
 
     def __init__(self) -> None:
         self._images: dict[str, bool] | None = None
         self._digests: dict[str, str] = {}
-        self._looking = asyncio.Lock()
-        self._cut_off: set[str] = set()
-        self._clearing = asyncio.Lock()
-        self._cleared = False
-        self._forgotten = 0
+        self._list_lock = asyncio.Lock()
+        self._interrupted: set[str] = set()
+        self._cleanup_lock = asyncio.Lock()
+        self._leases_checked = False
+        self._cache_epoch = 0
 
     def clear_cache(self) -> None:
-        """Also what is just being listed: that may be of before."""
+        """Discard the cached image list. A listing in progress is also discarded, because it may be stale."""
         self._images = None
-        self._forgotten += 1
+        self._cache_epoch += 1
 
     def change_token(self, root: Path = Path("/")) -> tuple[int, ...] | None:
-        """Changes whenever containerd may know other images; None where that cannot be told."""
+        """Return a value that changes whenever the image list may have changed, or None if that cannot be detected."""
         return fingerprint(root / RECORDS)
 
     async def images(self) -> dict[str, bool]:
-        """Every image's reference → whether all of it is on disk, and pinned against garbage collection."""
-        async with self._looking:
+        """Map each image reference to whether the image is synced to disk and pinned against garbage collection."""
+        async with self._list_lock:
             while self._images is None:
-                asked = self._forgotten
+                epoch = self._cache_epoch
                 rows = [line.split() for line in (await _ctr("images", "ls", timeout=60)).splitlines()[1:]]
-                if asked != self._forgotten:
+                if epoch != self._cache_epoch:
                     continue
                 self._images = {row[0]: {PINNED, DURABLE} <= {*row[-1].split(",")} for row in rows if row}
                 self._digests = {row[0]: row[2] for row in rows if len(row) > 2}
             return self._images
 
     async def damaged(self, ref: str, root: Path = Path("/")) -> bool:
-        """Whether what containers of a known image are made from is not on disk as containerd has recorded it."""
+        """Return whether the manifest or configuration of a listed image is missing or corrupt on disk."""
         await self.images()
         blobs = root / BLOBS
-        return blobs.is_dir() and not _whole(blobs, self._digests.get(full_reference(ref), ""))
+        return blobs.is_dir() and not _is_intact(blobs, self._digests.get(full_reference(ref), ""))
 
     def mark_interrupted(self, ref: str) -> None:
-        """An image's import was cut off: before the next import, it is removed."""
-        self._cut_off.add(full_reference(ref))
+        """Record that the import of an image was interrupted. The image is removed before the next import."""
+        self._interrupted.add(full_reference(ref))
 
-    async def _clear(self) -> None:
-        """Remove what imports that were cut off have unpacked, which may not be on disk.
+    async def _remove_interrupted(self) -> None:
+        """Remove the layers that interrupted imports unpacked, because they may not have reached the disk.
 
-        Importing does not unpack again what anything refers to: the image's other names (the CRI plugin gives it one by
-        its id), another image that shares a layer, a lease of somebody who died.
+        An import does not unpack a layer again while anything refers to it: another name of the image (the CRI plugin
+        adds one by ID), another image that shares the layer, or the lease of a dead process.
         """
-        async with self._clearing:
-            if self._cut_off or not self._cleared:
-                await _end_dead_leases()
-                self._cleared = True
-            while self._cut_off:
-                digest = self._digests.get(self._cut_off.pop())
+        async with self._cleanup_lock:
+            if self._interrupted or not self._leases_checked:
+                await _delete_stale_leases()
+                self._leases_checked = True
+            while self._interrupted:
+                digest = self._digests.get(self._interrupted.pop())
                 for name in [name for name, other in self._digests.items() if other == digest]:
                     await _ctr("images", "rm", "--sync", name, timeout=120)
                     del self._digests[name]
 
     async def load(self, file: Path, ref: str) -> None:
-        """Import an archive, check that it brought `ref`, make it durable, and pin it against garbage collection."""
+        """Import an archive, verify that it contains `ref`, sync it to disk and pin it against garbage collection."""
         name = full_reference(ref)
         before = set(await self.images())
         if name in before:
-            self._cut_off.add(name)
-        await self._clear()
+            self._interrupted.add(name)
+        await self._remove_interrupted()
         await _ctr("images", "import", "--digests=false", str(file), timeout=600)
-        self.clear_cache()  # again: another import may have looked in between
+        self.clear_cache()  # a concurrent import may have refilled the cache
         now = await self.images()
         if name not in now:
-            brought = ", ".join(sorted(set(now) - before)) or "nothing new"
+            imported = ", ".join(sorted(set(now) - before)) or "no new images"
             raise KubefortError(
-                f"the archive {file} should bring the image {name}, and brought {brought}",
-                "The bundle's manifest.json names the wrong image: check it with `kfctl bundle verify`.",
+                f"archive {file} does not contain image {name} (found {imported})",
+                "run `kfctl bundle verify`; the bundle's manifest.json names the wrong image",
             )
-        # containerd's own fsync covers its database, not what it unpacked.
+        # containerd syncs its database, but not the unpacked layers.
         await run("sync", "-f", "/var/lib/containerd", timeout=300)
         await _ctr("images", "label", name, PINNED, DURABLE, timeout=60)
         self.clear_cache()
 
     async def remove_image(self, ref: str) -> None:
-        """Remove an image, and the CRI plugin's reference by id once no other name leads to the same image."""
+        """Remove an image. Also remove the CRI plugin's reference by ID if the image has no other name."""
         name = full_reference(ref)
         if name in await self.images():
             same = {other for other, digest in self._digests.items() if digest == self._digests.get(name)} - {name}
@@ -124,7 +124,7 @@ class Containerd:
         self.clear_cache()
 
     async def remove_containers(self) -> tuple[str, ...]:
-        """Kill and remove every container of the namespace; their ids."""
+        """Kill and remove all containers in the namespace, and return their IDs."""
         running = (await _ctr("tasks", "ls", "-q")).split()
         for task in running:
             await run("ctr", "-n", NAMESPACE, "tasks", "kill", "--signal", "SIGKILL", "--all", task, check=False)
@@ -136,8 +136,8 @@ class Containerd:
         return containers
 
 
-async def _end_dead_leases() -> None:
-    """Leases that are older than containerd's process: they would keep content and layers for a day."""
+async def _delete_stale_leases() -> None:
+    """Delete leases that predate the containerd process. They would retain content and layers for a day."""
     running = max((processes.age(pid) for pid in processes.named("containerd")), default=0.0)
     for row in (await _ctr("leases", "ls")).splitlines()[1:]:
         id, created = row.split()[:2]
@@ -145,10 +145,10 @@ async def _end_dead_leases() -> None:
             await _ctr("leases", "rm", "--sync", id, timeout=120)
 
 
-def _whole(blobs: Path, digest: str) -> bool:
-    """Whether a manifest and its configuration, or one of an index' manifests, have the content that they are named by.
+def _is_intact(blobs: Path, digest: str) -> bool:
+    """Return whether a manifest and its configuration match their digests. For an index, one manifest is enough.
 
-    Layers do not matter any more: they are unpacked.
+    Layers are not checked, because they are already unpacked.
     """
     algorithm, _, name = digest.partition(":")
     try:
@@ -159,8 +159,8 @@ def _whole(blobs: Path, digest: str) -> bool:
         return False
     document = json.loads(content)
     if "manifests" in document:
-        return any(_whole(blobs, each["digest"]) for each in document["manifests"])
-    return "layers" not in document or _whole(blobs, document["config"]["digest"])
+        return any(_is_intact(blobs, each["digest"]) for each in document["manifests"])
+    return "layers" not in document or _is_intact(blobs, document["config"]["digest"])
 
 
 async def _ctr(*arguments: str, timeout: float = 60) -> str:

@@ -1,4 +1,4 @@
-"""The cheap sign that a file is still the one that was looked at."""
+"""Detect file changes without reading the file."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from pathlib import Path
 
 
 def fingerprint(path: Path) -> tuple[int, ...] | None:
-    """Changes whenever the file's content, mode or owner may have; None where there is no file."""
+    """Return a value that changes with the file's content, mode or owner, or None if the file does not exist."""
     try:
         stat = path.stat()
     except OSError:

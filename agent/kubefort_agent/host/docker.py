@@ -1,4 +1,4 @@
-"""Docker's containers and images, through its SDK; the only file that imports it, when it is first needed."""
+"""Manage Docker containers and images. Only this module imports the Docker SDK, and it does so lazily."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from kubefort.errors import KubefortError, Unavailable
 from kubefort.model.log import LogLine, LogQuery
-from kubefort.system.process import run as run_program
+from kubefort.system.process import run as run_command
 
 from kubefort_agent.host.digest import fingerprint
 from kubefort_agent.host.loglines import Log, batches, in_thread, parse_timestamp
@@ -25,7 +25,7 @@ T = TypeVar("T")
 
 LABEL = "io.kubefort.digest"
 STOP_TIMEOUT_S = 30
-"""As patient as kubelet."""
+"""The same as the default termination grace period of a pod."""
 
 CALL_TIMEOUT_S = 120.0
 LOG = {"max-size": "10m", "max-file": "3"}
@@ -33,14 +33,14 @@ TASKS = (
     Path("/run/containerd/io.containerd.runtime.v2.task/moby"),
     Path("/run/docker/containerd/daemon/io.containerd.runtime.v2.task/moby"),
 )
-"""Where containerd, the host's or Docker's own, has a folder for each container of Docker's that runs."""
+"""The directories in which containerd (the host's or Docker's own) has an entry for each running Docker container."""
 RETRY_INTERVAL_S = 1.0
-"""Until a container that has ended is looked for again, by whom its log is followed."""
+"""How long to wait before checking again for a container that exited while its log was being followed."""
 
 
 @contextlib.contextmanager
 def _client() -> Iterator[DockerClient]:
-    """A connection; Docker's errors are ours: Unavailable while no daemon answers."""
+    """Yield a client. Raises Unavailable if the daemon is unreachable, and KubefortError for an API error."""
     import docker
     import requests
 
@@ -49,9 +49,9 @@ def _client() -> Iterator[DockerClient]:
         client = docker.from_env(timeout=int(CALL_TIMEOUT_S))
         yield client
     except docker.errors.APIError as error:
-        raise KubefortError(f"Docker refused: {error.explanation or error}") from error
+        raise KubefortError(f"Docker API error: {error.explanation or error}") from error
     except (docker.errors.DockerException, requests.RequestException) as error:
-        raise Unavailable(f"Docker does not answer: {error}", "Look at it: `systemctl status docker`.") from error
+        raise Unavailable(f"cannot connect to Docker: {error}", "run `systemctl status docker`") from error
     finally:
         if client is not None:
             client.close()
@@ -84,46 +84,51 @@ async def _with_client(work: Callable[[DockerClient], T]) -> T:
 
 
 async def _durably(work: Callable[[DockerClient], None]) -> None:
-    """Docker syncs neither what it unpacks nor what it removes: after a power cut a new container would not start, and
-    one that was removed would, beside what has taken its place."""
+    """Run `work`, then sync Docker's data directory to disk.
+
+    Docker syncs neither what it unpacks nor what it removes. After a power failure, a new container could fail to
+    start, and a removed container could start alongside its replacement.
+    """
 
     def call(client: DockerClient) -> str:
         work(client)
         return str(client.info().get("DockerRootDir") or "/var/lib/docker")
 
-    await run_program("sync", "-f", await _with_client(call), check=False, timeout=300)
+    await run_command("sync", "-f", await _with_client(call), check=False, timeout=300)
 
 
 def change_token(root: Path) -> object:
-    """Another one whenever a container of Docker's has started or ended; None where that cannot be told."""
+    """Return a value that changes whenever a Docker container starts or exits, or None if that cannot be detected."""
     found = tuple(fingerprint(root / str(directory).lstrip("/")) for directory in TASKS)
     return found if any(found) else None
 
 
 async def difference(name: str, digest: str) -> tuple[str, ...]:
-    """How the container differs from the one made with that digest, running."""
+    """Return diff lines unless the container is running and was created with this configuration digest."""
 
-    def look(client: DockerClient) -> tuple[str, ...]:
+    def check(client: DockerClient) -> tuple[str, ...]:
         container = _container(client, name)
         if container is None:
             return (f"container {name}: is missing",)
         if container.labels.get(LABEL) != digest:
-            return (f"container {name}: was made with an older configuration",)
+            return (f"container {name}: was created with an older configuration",)
         return () if container.status in ("running", "restarting") else (f"container {name}: is {container.status}",)
 
-    return await _with_client(look)
+    return await _with_client(check)
 
 
 async def run(name: str, digest: str, image: str, command: tuple[str, ...], **options: Any) -> None:
-    """Make and start the container, with options of the SDK's; one of that name is removed first, or only started again
-    where it was made with that digest, and can be."""
+    """Create and start a container, replacing any container of that name. `options` are passed to the SDK.
+
+    An exited container with the same configuration digest is reused if it still starts.
+    """
     from docker.errors import APIError
     from docker.types import LogConfig
 
     def work(client: DockerClient) -> None:
         found = _container(client, name)
         if found is not None and found.labels.get(LABEL) == digest and found.status == "exited":
-            with contextlib.suppress(APIError):  # a power cut has emptied the files of its layer
+            with contextlib.suppress(APIError):  # a power failure may have emptied the files of its layer
                 found.start()
                 return
         _remove(found)
@@ -145,7 +150,7 @@ async def run(name: str, digest: str, image: str, command: tuple[str, ...], **op
 
 
 async def remove(name: str) -> None:
-    """Stop and remove a container; without a daemon on this host there is none."""
+    """Stop and remove a container if it exists."""
     await _durably(lambda client: _remove(_container(client, name)))
 
 
@@ -156,50 +161,50 @@ def _remove(container: Container | None) -> None:
 
 
 async def log(name: str, query: LogQuery) -> Log:
-    """What the container of that name says, and whichever has the name after it, oldest first."""
+    """Yield the log of the named container, oldest first. With `query.follow`, continue with its replacements."""
     last, follow = query.since, False
     while True:
         with contextlib.ExitStack() as stack:
             client = await asyncio.to_thread(stack.enter_context, _client())
             container = await asyncio.to_thread(_container, client, name)
             if container is not None:
-                async with contextlib.aclosing(_said(container, query, last, follow)) as said:
-                    async for portion in said:
-                        yield portion
-                        last = portion[-1].time
+                async with contextlib.aclosing(_read_log(container, query, last, follow)) as stream:
+                    async for batch in stream:
+                        yield batch
+                        last = batch[-1].time
         if not query.follow:
             return
         await asyncio.sleep(RETRY_INTERVAL_S if follow else 0)
         follow = True
 
 
-async def _said(container: Container, query: LogQuery, since: float, follow: bool) -> Log:
-    """The lines of a container after a time; with `follow` each as it comes, until the container ends."""
+async def _read_log(container: Container, query: LogQuery, since: float, follow: bool) -> Log:
+    """Yield the log lines after the Unix time `since`. With `follow`, stream them until the container exits."""
     options: dict[str, Any] = {"since": since} if since else {}
     if not follow:
         options |= {"tail": query.tail} if query.tail >= 0 else {}
         options |= {"until": parse_timestamp(container.attrs["State"]["StartedAt"])} if query.previous else {}
-    said = await asyncio.to_thread(partial(container.logs, stream=True, timestamps=True, follow=follow, **options))
-    lines = (line for line in _lines(said) if line.time > since)
+    stream = await asyncio.to_thread(partial(container.logs, stream=True, timestamps=True, follow=follow, **options))
+    lines = (line for line in _lines(stream) if line.time > since)
     try:
-        async for portion in in_thread(((line,) for line in lines) if follow else batches(lines)):
-            yield portion
+        async for batch in in_thread(((line,) for line in lines) if follow else batches(lines)):
+            yield batch
     except (asyncio.CancelledError, GeneratorExit):
-        said.close()  # a thread waits for the next line
+        stream.close()  # unblock the thread that is waiting for the next line
         raise
 
 
-def _lines(said: Iterable[bytes]) -> Iterator[LogLine]:
-    """Lines with their times, as Docker puts these before each."""
+def _lines(stream: Iterable[bytes]) -> Iterator[LogLine]:
+    """Parse log lines that Docker has prefixed with timestamps."""
     time = 0.0
-    for frame in said:
+    for frame in stream:
         stamp, _, text = frame.decode(errors="replace").removesuffix("\n").partition(" ")
         time = parse_timestamp(stamp) or time
         yield LogLine(time, text)
 
 
 def images_change_token(root: Path) -> object:
-    """Another one whenever Docker may have other images; None where that cannot be told."""
+    """Return a value that changes whenever the image list may have changed, or None if that cannot be detected."""
     return tuple(fingerprint(file) for file in (root / "var/lib/docker/image").glob("*/repositories.json")) or None
 
 
@@ -208,7 +213,7 @@ async def has_image(ref: str) -> bool:
 
 
 async def load(archive: Path, ref: str) -> None:
-    """Load an archive, check that it brought `ref`, and make it durable."""
+    """Load an archive, verify that it contains `ref`, and sync it to disk."""
 
     def work(client: DockerClient) -> None:
         if _image(client, ref) is not None:
@@ -217,8 +222,8 @@ async def load(archive: Path, ref: str) -> None:
             client.images.load(file)
         if _image(client, ref) is None:
             raise KubefortError(
-                f"the archive {archive} should bring the image {ref}, and did not",
-                "The bundle's manifest.json names the wrong image: check it with `kfctl bundle verify`.",
+                f"archive {archive} does not contain image {ref}",
+                "run `kfctl bundle verify`; the bundle's manifest.json names the wrong image",
             )
 
     await _durably(work)

@@ -15,7 +15,7 @@ SCRATCH = ".kubefort-restore"
 """Output of a restore in progress. It can be recreated from its source."""
 
 BEFORE, TORN, RESET = "member.before-", "member.torn", "member.reset-"
-"""Name prefixes of old copies: replaced by a rebuild or restore, cut off at the first start, left by a reset."""
+"""Name prefixes of old copies: replaced by a rebuild or restore, torn during the first start, left by a reset."""
 
 
 def set_aside(data: Path, name: str) -> None:
@@ -33,8 +33,8 @@ def set_aside(data: Path, name: str) -> None:
             raise
         raise KubefortError(
             f"{member} is a mount point, so its etcd data cannot be renamed to {name}",
-            f"Run `umount {member}` and remove it from /etc/fstab; the data stays on that disk, and the agent "
-            f"continues. To keep etcd on its own disk, mount the disk at {data}.",
+            f"run `umount {member}` and remove it from /etc/fstab (the data stays on that disk, and the agent "
+            f"continues); to keep etcd on its own disk, mount the disk at {data}",
         ) from error
 
 

@@ -1,7 +1,7 @@
-"""Whether an etcd member ever promised anything, read from its write-ahead log (etcd: storage/wal, walpb, raftpb).
+"""Read the write-ahead log (WAL) of an etcd member (etcd: storage/wal, walpb, raftpb).
 
-A member acknowledges an entry, or votes, only after its log says so on disk: first the entries, then the state. A power
-cut before that leaves a log with which etcd never joins anybody, and which nobody needs.
+A member acknowledges an entry or votes only after it has synced that to its WAL: first the entries, then the Raft
+state. A power failure before the first sync leaves a WAL that has no useful data and prevents etcd from ever joining.
 """
 
 from __future__ import annotations
@@ -15,18 +15,18 @@ from pathlib import Path
 from typing import BinaryIO
 
 METADATA, ENTRY, STATE, SNAPSHOT = 1, 2, 3, 5
-"""Types of records."""
+"""WAL record types."""
 
 FIRST = "0000000000000000-0000000000000000.wal"
-_STATE_MOST = 64
-"""Bytes of a state's record, at most."""
-_PIECE = 1 << 20
-_FIRST_SAVE = 4 * _PIECE
-"""More than a member writes at once (its leader sends 1 MiB): as much behind the last whole record may be torn."""
+_MAX_STATE_SIZE = 64
+"""Maximum size of a state record, in bytes."""
+_CHUNK_SIZE = 1 << 20
+_MAX_WRITE_SIZE = 4 * _CHUNK_SIZE
+"""Upper bound for one write (the leader sends 1 MiB). This many bytes after the last complete record may be torn."""
 
 
 def is_uncommitted(member: Path) -> bool:
-    """Whether the folder of a member holds a log without a promise. False where it holds none, and where in doubt."""
+    """Return whether the member's WAL has no vote, acknowledged entry or snapshot. False if absent or in doubt."""
     logs = [path.name for path in member.glob("wal/*.wal")]
     if logs != [FIRST] or any(member.glob("snap/*.snap")):
         return False
@@ -34,13 +34,13 @@ def is_uncommitted(member: Path) -> bool:
     with (member / "wal" / FIRST).open("rb") as log:
         for kind, fields in _records(log):
             entries |= kind == ENTRY
-            if kind == STATE and (entries or _promise(fields)):
+            if kind == STATE and (entries or _has_vote_or_commit(fields)):
                 return False
-            if kind == SNAPSHOT and fields.get(1):  # its index
+            if kind == SNAPSHOT and fields.get(1):  # the snapshot index
                 return False
-        if _promises(log.read(_FIRST_SAVE)):
+        if _contains_vote_or_commit(log.read(_MAX_WRITE_SIZE)):
             return False
-        return not any(piece.strip(b"\0") for piece in iter(lambda: log.read(_PIECE), b""))
+        return not any(chunk.strip(b"\0") for chunk in iter(lambda: log.read(_CHUNK_SIZE), b""))
 
 
 def member_id(member: Path) -> int | None:
@@ -56,29 +56,30 @@ def member_id(member: Path) -> int | None:
     return None
 
 
-def _promise(state: dict[int, int]) -> bool:
-    """Whether a state has a vote or a commit."""
+def _has_vote_or_commit(state: dict[int, int]) -> bool:
+    """Return whether a Raft state has a vote or a commit index."""
     return bool(state.get(2) or state.get(3))
 
 
-def _promises(torn: bytes) -> bool:
-    """Whether a state that promises something stands anywhere behind a damaged place: then there was more than that."""
+def _contains_vote_or_commit(torn: bytes) -> bool:
+    """Return whether a vote or commit follows a damaged record. If so, the damage is not just a torn first write."""
     words = memoryview(torn[: len(torn) & ~7]).cast("Q")
-    places = (at for at, word in enumerate(words) if word and 0 < word & ((1 << 56) - 1) <= _STATE_MOST)
-    states = (next(_records(BytesIO(torn[at * 8 : at * 8 + 8 + _STATE_MOST])), (0, {})) for at in places)
-    return any(kind == STATE and _promise(fields) for kind, fields in states)
+    offsets = (at for at, word in enumerate(words) if word and 0 < word & ((1 << 56) - 1) <= _MAX_STATE_SIZE)
+    states = (next(_records(BytesIO(torn[at * 8 : at * 8 + 8 + _MAX_STATE_SIZE])), (0, {})) for at in offsets)
+    return any(kind == STATE and _has_vote_or_commit(fields) for kind, fields in states)
 
 
 def _records(log: BinaryIO) -> Iterator[tuple[int, dict[int, int]]]:
-    """Type, and numbers by field (metadata, state, snapshot), of each whole record; the file is left behind them.
+    """Yield the type and integer fields (metadata, state, snapshot) of each complete record.
 
-    Before each stand 8 bytes, little endian: its length, and in the highest byte how much padding follows it.
+    The file position ends after the last complete record. Each record has an 8-byte little-endian header with its
+    length; the highest byte gives the padding that follows the record.
     """
     while True:
         begin = log.tell()
         frame = int.from_bytes(log.read(8), "little")
         length, padding = frame & ((1 << 56) - 1), (frame >> 56) & 7
-        record = log.read(length) if 0 < length < 64 * _PIECE else b""
+        record = log.read(length) if 0 < length < 64 * _CHUNK_SIZE else b""
         try:
             numbers, data = _message(record)
             kind = numbers[1]
@@ -91,7 +92,7 @@ def _records(log: BinaryIO) -> Iterator[tuple[int, dict[int, int]]]:
 
 
 def _message(message: bytes) -> tuple[dict[int, int], dict[int, bytes]]:
-    """A protobuf message's varints and its bytes, by field. Raises IndexError where it is torn."""
+    """Return the varint and bytes fields of a protobuf message by field number. Raises IndexError if it is torn."""
     numbers: dict[int, int] = {}
     contents: dict[int, bytes] = {}
     at = 0
@@ -109,7 +110,7 @@ def _message(message: bytes) -> tuple[dict[int, int], dict[int, bytes]]:
 
 
 def _varint(message: bytes, at: int) -> tuple[int, int]:
-    """The number, and where it ends."""
+    """Return the value of the varint at offset `at`, and the offset after it."""
     value = shift = 0
     while message[at] & 0x80:
         value, at, shift = value | (message[at] & 0x7F) << shift, at + 1, shift + 7

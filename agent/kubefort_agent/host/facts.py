@@ -1,4 +1,4 @@
-"""What a host is, as far as its desired state depends on it; and the facts that it reports."""
+"""Gather the host facts that affect the desired state, and the facts that the agent reports."""
 
 from __future__ import annotations
 
@@ -24,16 +24,17 @@ _RESOLV_CONFS = ("/etc/resolv.conf", "/run/systemd/resolve/resolv.conf")
 
 @dataclass(frozen=True)
 class HostFacts:
-    """What desired state depends on.
+    """Properties of a host that affect its desired state.
 
-    cgroup_driver      "systemd" or "cgroupfs": what kubelet and the runtime shall both use
-    cgroup_version     1 or 2
-    resolv_conf        the file kubelet shall give to pods; "" where the host has only loopback name servers, at which
-                       CoreDNS would find a loop
-    containerd_version like "1.7.24", "" where there is none
-    os_family          "debian", "el", "suse", "arch" or "unknown"
-    cni_bin_dir        where the CNI plugins lie
-    oom_restricted     whether processes here cannot lower oom_score_adj (no CAP_SYS_RESOURCE)
+    Attributes:
+        cgroup_driver: "systemd" or "cgroupfs". kubelet and the container runtime must both use it.
+        cgroup_version: 1 or 2.
+        resolv_conf: The file that kubelet passes to pods. Empty if the host has only loopback name servers, which
+            would make CoreDNS detect a loop.
+        containerd_version: For example "1.7.24". Empty if containerd is not installed.
+        os_family: "debian", "el", "suse", "arch" or "unknown".
+        cni_bin_dir: The directory of the CNI plugins.
+        oom_restricted: Whether processes cannot lower oom_score_adj (no CAP_SYS_RESOURCE).
     """
 
     cgroup_driver: str = "systemd"
@@ -53,7 +54,7 @@ def _read(path: Path) -> str:
 
 
 def os_release(root: Path = Path("/")) -> dict[str, str]:
-    """The fields of /etc/os-release."""
+    """Return the fields of /etc/os-release."""
     fields = {}
     for line in (_read(root / "etc/os-release") or _read(root / "usr/lib/os-release")).splitlines():
         name, equals, value = line.partition("=")
@@ -63,7 +64,7 @@ def os_release(root: Path = Path("/")) -> dict[str, str]:
 
 
 def os_family(release: dict[str, str]) -> str:
-    """The family of distributions that os-release's ID and ID_LIKE name."""
+    """Return the distribution family for the ID and ID_LIKE fields of os-release."""
     words = {release.get("ID", ""), *release.get("ID_LIKE", "").split()}
     families = {
         "debian": {"debian", "ubuntu"},
@@ -79,7 +80,7 @@ def cgroup_version(root: Path = Path("/")) -> int:
 
 
 def _cgroup_driver(version: int, root: Path) -> str:
-    """On version 1 systemd may not own every controller's mount (it does not inside a container): cgroupfs is safe."""
+    """Choose cgroupfs on cgroup v1, because systemd may not own every controller mount (as in a container)."""
     return "systemd" if version == 2 and (root / "run/systemd/system").is_dir() else "cgroupfs"
 
 
@@ -91,7 +92,7 @@ def _resolv_conf(root: Path) -> str:
     for candidate in _RESOLV_CONFS:
         if usable(_read(root / candidate.lstrip("/"))):
             return candidate
-    # At boot DHCP may answer after we look, and pods keep what they are given: kubelet keeps the file that it has.
+    # At boot, DHCP may finish after this check, and pods keep their initial DNS settings. Keep kubelet's current file.
     before = re.search(r"^resolvConf: (\S+)$", _read(root / str(KUBELET / "config.yaml").lstrip("/")), re.MULTILINE)
     return before[1] if before is not None and before[1] in _RESOLV_CONFS else ""
 
@@ -107,13 +108,13 @@ async def _containerd_version() -> str:
     except CommandFailed as error:
         if error.code == 127:
             return ""
-        raise  # there is one, and the configuration of another version would be written for it
+        raise  # containerd is installed; guessing its version could produce the wrong configuration
     match = re.search(r"\bv?(\d+\.\d+\.\d+)", output.stdout)
     return match[1] if match else ""
 
 
 async def gather(root: Path = Path("/")) -> HostFacts:
-    """Look at the host that lies at `root`."""
+    """Gather the facts of the host whose file system is at `root`."""
     version = cgroup_version(root)
     directories = [directory for directory in _CNI_DIRECTORIES if not (root / directory.lstrip("/")).is_symlink()]
     cni = next(
@@ -137,7 +138,7 @@ def memory(root: Path) -> int:
 
 
 def addresses(root: Path = Path("/")) -> tuple[str, ...]:
-    """The host's own addresses without loopback and link-local ones: IPv4 from the kernel's table of local routes."""
+    """Return the host's addresses, except loopback and link-local. IPv4 comes from the local routing table."""
     found: list[str] = []
     lines = _read(root / "proc/net/fib_trie").splitlines()
     for before, line in itertools.pairwise(lines):
@@ -147,13 +148,13 @@ def addresses(root: Path = Path("/")) -> tuple[str, ...]:
                 found.append(address)
     for line in _read(root / "proc/net/if_inet6").splitlines():
         address, _, _, scope, *_ = line.split()
-        if scope == "00":  # global, as `ip address` calls it
+        if scope == "00":  # global scope
             found.append(str(ipaddress.IPv6Address(int(address, 16))))
     return tuple(found)
 
 
 def report(root: Path, address: str) -> Facts:
-    """The facts that go into the host's status; `address` is the one that others reach it by."""
+    """Return the facts for the node status. `address` is the host's advertise address."""
     return Facts(
         hostname=socket.gethostname(),
         machine_id=_read(root / "etc/machine-id").strip(),

@@ -1,4 +1,4 @@
-"""The kernel says that a file was changed (inotify(7)), so that nobody has to look at it all the time."""
+"""Watch files for changes with inotify(7), to avoid frequent polling."""
 
 from __future__ import annotations
 
@@ -16,15 +16,15 @@ ATTRIB, CLOSE_WRITE, MOVED_FROM, MOVED_TO, CREATE, DELETE, ONLYDIR = 0x4, 0x8, 0
 
 _MASK = ATTRIB | CLOSE_WRITE | MOVED_FROM | MOVED_TO | CREATE | DELETE | ONLYDIR
 _EVENT = struct.Struct("iIII")
-"""Which watch, what happened, a cookie, and how long the name behind it is."""
+"""struct inotify_event: watch descriptor, mask, cookie, and the length of the name that follows."""
 
 _log = log.get("filewatch")
 
 
 class FileWatch:
-    """Calls `changed` with each path of `expect` that is written, made, moved, removed, or gets another mode or owner.
+    """Calls `changed` with each watched path that is written, created, moved, removed, or changes mode or owner.
 
-    Folders are watched, not files: a file that is replaced is another one, and one that is missing may come.
+    It watches the parent directories, because a replaced file has a new inode and a missing file may appear later.
     """
 
     def __init__(self, root: Path, changed: Callable[[Path], None]) -> None:
@@ -34,25 +34,25 @@ class FileWatch:
         self._libc = ctypes.CDLL(None, use_errno=True)
         self._descriptor = self._libc.inotify_init1(os.O_NONBLOCK | os.O_CLOEXEC)
         if self._descriptor < 0:
-            why = os.strerror(ctypes.get_errno())
-            _log.warning("changes of files are found late: the kernel refuses to tell of them", error=why)
+            reason = os.strerror(ctypes.get_errno())
+            _log.warning("cannot initialize inotify; file changes will be detected only by polling", error=reason)
         else:
             asyncio.get_running_loop().add_reader(self._descriptor, self.read)
 
     def expect(self, paths: Iterable[Path]) -> None:
-        """Watch these, FOLDER/* being everything in a folder. To be repeated now and then: folders come and go."""
+        """Set the paths to watch; DIRECTORY/* matches all entries. Call periodically, as directories come and go."""
         if self._descriptor < 0:
             return
         self._paths = frozenset(paths)
         self._directories = {}
         for directory in {path.parent for path in self._paths}:
-            place = os.fsencode(self._root / str(directory).lstrip("/"))
-            watch = self._libc.inotify_add_watch(self._descriptor, place, _MASK)
+            encoded = os.fsencode(self._root / str(directory).lstrip("/"))
+            watch = self._libc.inotify_add_watch(self._descriptor, encoded, _MASK)
             if watch >= 0:
                 self._directories[watch] = directory
 
     def read(self) -> None:
-        """Tell what has happened until now."""
+        """Dispatch the pending events."""
         try:
             events = os.read(self._descriptor, 1 << 16) if self._descriptor >= 0 else b""
         except BlockingIOError:

@@ -1,4 +1,4 @@
-"""Keeps what is sent to ports of the loopback address waiting: the kernel drops it, and TCP sends it again."""
+"""Briefly delay traffic to loopback ports: the kernel drops the packets, and TCP retransmits them."""
 
 from __future__ import annotations
 
@@ -8,15 +8,15 @@ from collections.abc import AsyncIterator
 from kubefort.system.process import run
 
 MAX_HOLD_MS = 1300
-"""Then the kernel lets go by itself, whatever became of us. TCP tries again after 0.2, 0.6 and 1.4 s: sooner than an
-API server's /readyz gives etcd up (2 s)."""
+"""The kernel ends the hold after this time, even if the agent has died. TCP retransmits after 0.2, 0.6 and 1.4 s,
+which is within the 2 s etcd timeout of the API server's /readyz."""
 _TABLE = "table inet kubefort-hold"
-_FORGET = f"add {_TABLE}\ndelete {_TABLE}\n"
+_DELETE_TABLE = f"add {_TABLE}\ndelete {_TABLE}\n"
 
 
 def _ruleset(ports: tuple[int, ...]) -> str:
     elements = ", ".join(f"{port} timeout {MAX_HOLD_MS}ms" for port in ports)
-    return f"""{_FORGET}{_TABLE} {{
+    return f"""{_DELETE_TABLE}{_TABLE} {{
     set ports {{ type inet_service; flags timeout; elements = {{ {elements} }}; }}
     chain input {{
         type filter hook input priority -10;
@@ -29,7 +29,7 @@ def _ruleset(ports: tuple[int, ...]) -> str:
 
 @contextlib.asynccontextmanager
 async def held(*ports: int) -> AsyncIterator[None]:
-    """Nothing arrives there meanwhile, for MOST_MS at most; answers get out. Raises CommandFailed."""
+    """Drop packets to the ports inside the context, for at most MAX_HOLD_MS. Replies pass. Raises CommandFailed."""
     await run("nft", "-f", "-", stdin=_ruleset(ports).encode(), timeout=5.0)
     try:
         yield
@@ -38,5 +38,5 @@ async def held(*ports: int) -> AsyncIterator[None]:
 
 
 async def remove_table() -> None:
-    """Remove the table, which an agent that died in a hold has left. Raises CommandFailed."""
-    await run("nft", "-f", "-", stdin=_FORGET.encode(), timeout=5.0)
+    """Remove the nftables table, including one left by an agent that died during a hold. Raises CommandFailed."""
+    await run("nft", "-f", "-", stdin=_DELETE_TABLE.encode(), timeout=5.0)

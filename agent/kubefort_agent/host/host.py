@@ -1,4 +1,4 @@
-"""A host as resources see it: its files below a root, its edges, and what only the coordinator can supply."""
+"""The host as resources see it: a file system root, system interfaces, and data from the coordinator."""
 
 from __future__ import annotations
 
@@ -22,35 +22,37 @@ T = TypeVar("T")
 
 def not_reached(what: str) -> Unavailable:
     return Unavailable(
-        f"{what} is needed from the coordinator, and the coordinator is not reached",
-        "`journalctl -u kubefort-agent -n 20` says why; it goes on by itself.",
+        f"cannot fetch {what}: the coordinator is unreachable",
+        "run `journalctl -u kubefort-agent -n 20` to see the cause; the agent retries automatically",
     )
 
 
 class CoordinatorSource:
-    """What comes from the coordinator. All raise Unavailable while nobody answers, as here, where there is none."""
+    """Data from the coordinator. Methods raise Unavailable if it is unreachable, and always in this base class."""
 
     async def secret(self, name: str) -> bytes:
-        """A secret by its name, like pki/ca.crt."""
+        """Return the secret with this name, for example pki/ca.crt."""
         raise not_reached(f"the secret {name}")
 
     async def sign(self, name: str, request: str) -> str:
-        """The certificate (PEM) for a request (PEM) for the certificate `name` of this host."""
+        """Sign a CSR (PEM) for this host's certificate `name`, and return the certificate (PEM)."""
         raise not_reached(f"the certificate {name}")
 
     async def artifact(self, artifact: Artifact) -> Path:
-        """The artifact's file on this host's disk, whole and checked."""
+        """Return the local path of the artifact, downloaded and verified."""
         raise not_reached(f"the artifact {artifact.name}")
 
     def forget(self, artifact: Artifact) -> None:
-        """The artifact's file is not needed any more: what it held is elsewhere now."""
+        """Delete the cached artifact after its content has been installed."""
 
 
 @dataclass
 class Host:
-    """`root` stands before every path, so that tests never touch the real system.
+    """A host and its system interfaces.
 
-    verdicts  by key: the mark under which a costly look last found nothing wrong
+    Attributes:
+        root: The prefix of every path, so that tests never touch the real system.
+        check_cache: For each key, the change token at which an expensive check last passed.
     """
 
     root: Path = Path("/")
@@ -62,31 +64,33 @@ class Host:
     check_cache: dict[str, object] = field(default_factory=dict)
 
     def path(self, path: Path | str) -> Path:
-        """Where an absolute path of the host lies for us."""
-        return _place(self.root, str(path))
+        """Return an absolute host path, prefixed with `root`."""
+        return _join(self.root, str(path))
 
     def resolve(self, path: Path) -> Path:
-        """Where a file lies for us that may be a link, as kubelet's PEM: the link's target is a path of the host."""
-        place = self.path(path)
-        return self.path(os.readlink(place)) if place.is_symlink() else place
+        """Like `path`, but follow one symlink, such as kubelet's PEM file. The link target is a host path."""
+        local = self.path(path)
+        return self.path(os.readlink(local)) if local.is_symlink() else local
 
-    async def cached_check(self, key: str, mark: object, look: Callable[[], Awaitable[tuple[T, ...]]]) -> tuple[T, ...]:
-        """What a costly look finds wrong. It is spared while `mark`, the signs of a change, is that of a good one."""
-        if mark is not None and self.check_cache.get(key) == mark:
+    async def cached_check(
+        self, key: str, token: object, check: Callable[[], Awaitable[tuple[T, ...]]]
+    ) -> tuple[T, ...]:
+        """Return the problems that `check` finds. Skip it if it last passed with the same `token` (unless None)."""
+        if token is not None and self.check_cache.get(key) == token:
             return ()
-        wrong = await look()
-        if not wrong:
-            self.check_cache[key] = mark
-        return wrong
+        problems = await check()
+        if not problems:
+            self.check_cache[key] = token
+        return problems
 
     def clear_caches(self) -> None:
-        """Forget what edges remember of an earlier look."""
+        """Discard the state that the system interfaces have cached."""
         self.systemd.clear_cache()
         self.containerd.clear_cache()
         self.routes.clear_cache()
 
 
 @functools.lru_cache(1024)
-def _place(root: Path, path: str) -> Path:
-    """The same paths are looked at for ever: a Path that is made once also remembers its parts."""
+def _join(root: Path, path: str) -> Path:
+    """Join the paths. Cached because the same paths are checked repeatedly, and a Path caches its parsed parts."""
     return root / path.lstrip("/")

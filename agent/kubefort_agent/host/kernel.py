@@ -9,12 +9,12 @@ from kubefort.system.process import CommandFailed, run
 
 
 def sysctl_path(name: str, root: Path) -> Path:
-    """net.ipv4.ip_forward → /proc/sys/net/ipv4/ip_forward; a name with slashes may hold dots (net/ipv4/conf/eth0.1)."""
+    """Return the /proc/sys path of a parameter. A name with slashes may contain dots (net/ipv4/conf/eth0.1)."""
     return root / "proc/sys" / (name if "/" in name else name.replace(".", "/"))
 
 
 def read_sysctl(name: str, root: Path) -> str | None:
-    """A parameter's value with single spaces; None where the kernel has no such parameter."""
+    """Return the value with whitespace normalized, or None if the kernel has no such parameter."""
     try:
         return " ".join(sysctl_path(name, root).read_text().split())
     except OSError:
@@ -26,7 +26,7 @@ def write_sysctl(name: str, value: str, root: Path) -> None:
 
 
 def has_module(name: str, root: Path) -> bool:
-    """Whether a module is loaded or built in, as far as anything in /proc, /sys or /lib/modules tells."""
+    """Return whether a module is loaded or built in, according to /proc, /sys and /lib/modules."""
     builtin = root / "lib/modules" / platform.release() / "modules.builtin"
     return (
         (root / "sys/module" / name).is_dir()
@@ -38,7 +38,7 @@ def has_module(name: str, root: Path) -> bool:
 
 
 async def load_module(name: str, root: Path) -> str:
-    """Load a module; what modprobe said where it could not and the feature is not there either, else ""."""
+    """Load a module. Return the modprobe error if that fails and the module is not built in, otherwise ""."""
     try:
         await run("modprobe", "--", name, timeout=30)
     except CommandFailed as error:

@@ -1,4 +1,4 @@
-"""What all ways to read a log have in common: lines with their times, in portions of a bounded size."""
+"""Types and helpers shared by the log readers: timestamped lines in batches of bounded size."""
 
 from __future__ import annotations
 
@@ -10,17 +10,17 @@ from kubefort.model.log import LogLine
 
 Lines = tuple[LogLine, ...]
 Log = AsyncGenerator[Lines, None]
-"""Oldest first, in portions; none is read before it is asked for."""
+"""Batches of lines, oldest first, read on demand."""
 
 BATCH_SIZE = 1 << 16
-"""Characters after which a portion is full."""
+"""The size of a full batch, in characters."""
 
 MAX_LINE_LENGTH = 1 << 18
-"""Characters of a line; a longer one becomes several."""
+"""Lines with more characters than this are split."""
 
 
 def parse_timestamp(stamp: str) -> float | None:
-    """Seconds since 1970 of a time with any number of decimals (RFC 3339); None where it is none."""
+    """Parse an RFC 3339 timestamp with any number of decimals. Return Unix time, or None if it is invalid."""
     zone = "+00:00" if stamp.endswith("Z") else stamp[-6:]
     try:
         whole = datetime.fromisoformat(stamp[:19] + zone).timestamp()
@@ -30,20 +30,20 @@ def parse_timestamp(stamp: str) -> float | None:
 
 
 def batches(lines: Iterable[LogLine]) -> Iterator[Lines]:
-    """All lines, a few at a time."""
-    portion: list[LogLine] = []
+    """Group lines into batches of about BATCH_SIZE characters."""
+    batch: list[LogLine] = []
     size = 0
     for line in lines:
-        portion.append(line)
+        batch.append(line)
         size += len(line.text) + 50
         if size >= BATCH_SIZE:
-            yield tuple(portion)
-            portion, size = [], 0
-    if portion:
-        yield tuple(portion)
+            yield tuple(batch)
+            batch, size = [], 0
+    if batch:
+        yield tuple(batch)
 
 
-async def in_thread(some: Iterator[Lines]) -> Log:
-    """The same, each portion made in a thread: reading may block."""
-    while (portion := await asyncio.to_thread(next, some, None)) is not None:
-        yield portion
+async def in_thread(source: Iterator[Lines]) -> Log:
+    """Yield the batches, reading each one in a thread because reading may block."""
+    while (batch := await asyncio.to_thread(next, source, None)) is not None:
+        yield batch

@@ -1,4 +1,4 @@
-"""Memory that a burst of work took is given back, for the agent is at rest most of the time."""
+"""Return memory to the kernel after a burst of work, because the agent is idle most of the time."""
 
 from __future__ import annotations
 
@@ -8,16 +8,16 @@ import gc
 _M_ARENA_MAX = -8  # malloc.h
 
 
-def limit_arenas(most: int = 2) -> None:
-    """Let all threads share few of glibc's arenas: each would keep its own free pages. To be called at the start."""
+def limit_arenas(limit: int = 2) -> None:
+    """Limit the number of glibc arenas, because each one retains its own free pages. Call this at startup."""
     try:
-        ctypes.CDLL(None).mallopt(_M_ARENA_MAX, most)
+        ctypes.CDLL(None).mallopt(_M_ARENA_MAX, limit)
     except (AttributeError, OSError):
         return
 
 
 def release_free_memory() -> None:
-    """Collect garbage, and hand the allocator's free pages to the kernel (glibc only; elsewhere nothing happens)."""
+    """Collect garbage and return the allocator's free pages to the kernel (glibc only)."""
     gc.collect()
     try:
         ctypes.CDLL(None).malloc_trim(0)

@@ -1,4 +1,4 @@
-"""Whether anybody changed a rule of the kernel's packet filter: one small question, no program."""
+"""Detect changes to the kernel's packet filter rules with one netlink query, without starting a process."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ _REQUEST = _HEADER.pack(20, GETGEN, 1, 1, 0) + b"\0\0\0\0"
 
 
 def generation() -> int | None:
-    """The number of the ruleset (nftables, and iptables that speaks to it): every change makes it another one.
+    """Return the generation of the nftables ruleset (including iptables-nft), which changes with every update.
 
-    None where the kernel does not tell. iptables-legacy does not count here.
+    Return None if the kernel does not report it. Changes made with iptables-legacy are not counted.
     """
     try:
         with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, NETLINK_NETFILTER) as netlink:
@@ -29,7 +29,7 @@ def generation() -> int | None:
 
 
 def has_legacy(root: Path = Path("/")) -> bool:
-    """Whether iptables-legacy or ip6tables-legacy has tables in this network."""
+    """Return whether iptables-legacy or ip6tables-legacy has tables in this network namespace."""
     return any(_read(root / "proc/net" / name).strip() for name in ("ip_tables_names", "ip6_tables_names"))
 
 
@@ -41,7 +41,7 @@ def _read(path: Path) -> str:
 
 
 def parse(answer: bytes) -> int | None:
-    """The generation that an answer of the kernel names, None where it is another answer."""
+    """Return the generation in a netlink response, or None for any other response."""
     if len(answer) < 28 or _HEADER.unpack_from(answer)[1] != NEWGEN:
         return None
     length, kind = struct.unpack_from("=HH", answer, 20)

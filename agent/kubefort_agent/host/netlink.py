@@ -1,4 +1,4 @@
-"""Routes: what the kernel has, and changes of our own ones."""
+"""Read the kernel's routing table and change Kubefort's routes."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _RTF_ADVERTISED = 0x00010000 | 0x00040000
 
 
 class Entry(NamedTuple):
-    """A route of the kernel's; `gateway` is "" where the network is the device's own."""
+    """A kernel route. `gateway` is empty for a directly connected network."""
 
     device: str
     network: ipaddress.IPv4Network | ipaddress.IPv6Network
@@ -28,7 +28,7 @@ class Entry(NamedTuple):
 
 
 def table(root: Path = Path("/")) -> Iterator[Entry]:
-    """/proc/net/route, where addresses are little-endian, and ipv6_route; all of it hexadecimal."""
+    """Yield the routes in /proc/net/route (hexadecimal, little-endian) and /proc/net/ipv6_route (hexadecimal)."""
     for line in _lines(root / "proc/net/route")[1:]:
         device, network, gateway, flags, _, _, _, mask, *_ = line.split()
         found = ipaddress.IPv4Network((_ipv4(network), str(_ipv4(mask))), strict=False)
@@ -40,24 +40,24 @@ def table(root: Path = Path("/")) -> Iterator[Entry]:
 
 
 def kernel_routes(root: Path = Path("/")) -> set[tuple[str, str]]:
-    """(destination, gateway) of the routes that have a gateway."""
+    """Return (destination, gateway) for each route that has a gateway."""
     return {(str(route.network), route.gateway) for route in table(root) if route.gateway}
 
 
 def host_networks(root: Path) -> set[str]:
-    """Every destination that the host has a route to; default routes, IPv6's own and link-local ones are left out."""
+    """Return the destinations of the host's routes, except default, local IPv6, link-local and multicast routes."""
     routes = (route for route in table(root) if route.network.prefixlen and not route.flags & _RTF_OWN)
     return {str(each.network) for each in routes if not (each.network.is_link_local or each.network.is_multicast)}
 
 
 def advertised_defaults(root: Path) -> set[str]:
-    """Devices with an IPv6 default route that the kernel has from a router's advertisement."""
+    """Return the devices whose IPv6 default route comes from a router advertisement."""
     defaults = (route for route in table(root) if not route.network.prefixlen)
     return {route.device for route in defaults if route.flags & _RTF_ADVERTISED == _RTF_ADVERTISED}
 
 
 def interface_of(address: str, root: Path) -> str:
-    """The interface whose network holds the address. Raises Unavailable when there is none (yet)."""
+    """Return the interface whose subnet contains the address. Raises Unavailable if there is none yet."""
     wanted = ipaddress.ip_address(address)
     if wanted.version == 6:
         rows = (line.split() for line in _lines(root / "proc/net/if_inet6"))
@@ -67,7 +67,7 @@ def interface_of(address: str, root: Path) -> str:
         found = [route.device for route in sorted(direct, key=lambda route: -route.network.prefixlen)]
     if not found:
         raise Unavailable(
-            f"no interface of this host has a network with {address}", "set vip.interface in cluster.yaml"
+            f"no interface on this host has a subnet that contains {address}", "set vip.interface in cluster.yaml"
         )
     return found[0]
 
@@ -84,9 +84,9 @@ def _ipv4(hexadecimal: str) -> ipaddress.IPv4Address:
 
 
 class Routes:
-    """Changes through netlink, made by a child (netlink_child).
+    """Changes routes through netlink, in a child process (netlink_child).
 
-    The kernel's routes are remembered until `forget` or a change: every route of ours asks for all of them.
+    The routing table is cached until `clear_cache` or a change, because every Route resource reads the whole table.
     """
 
     def __init__(self) -> None:
@@ -97,7 +97,7 @@ class Routes:
         self._known = None
 
     def known(self, root: Path) -> set[tuple[str, str]]:
-        """What `kernel_routes` found."""
+        """Return the cached result of `kernel_routes`."""
         if self._known is None:
             self._known = kernel_routes(root)
         return self._known
@@ -106,15 +106,15 @@ class Routes:
         await self._change("replace", destination, via)
 
     async def remove(self, destination: str) -> None:
-        """Remove our route, wherever it leads; one that is gone, or another's, is left."""
+        """Remove Kubefort's route to `destination` if it exists, whatever its gateway. Other routes are kept."""
         await self._change("del", destination)
 
     async def remove_link(self, name: str) -> None:
-        """Remove a network device, if there is one of that name."""
+        """Remove a network device if it exists."""
         await self._change("unlink", name)
 
     async def _change(self, command: str, target: str, via: str = "") -> None:
-        why_not = await self._child.ask((command, target, via))
+        error = await self._child.ask((command, target, via))
         self.clear_cache()
-        if why_not:
-            raise KubefortError(why_not)
+        if error:
+            raise KubefortError(error)

@@ -1,4 +1,4 @@
-"""Changes of routes and devices: what `netlink` asks of a child. Only this file and kubefort-vip import pyroute2."""
+"""The child process that changes routes and devices for `netlink`. Only this file and kubefort-vip import pyroute2."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ from pyroute2 import AsyncIPRoute, NetlinkError
 from kubefort_agent.host.child import serve
 
 PROTOCOL = 75
-"""Routing protocol number of our routes, none of /etc/iproute2/rt_protos: only these are ours to change."""
+"""The protocol number of Kubefort's routes, unused in /etc/iproute2/rt_protos. The agent changes only these routes."""
 
 
 async def change(changes: list[tuple[str, str, str]]) -> list[str]:
-    """Make the changes: (replace, destination, gateway), (del, destination, "") or (unlink, device, "").
+    """Apply the changes: (replace, destination, gateway), (del, destination, "") or (unlink, device, "").
 
-    Why each could not be made, "" where it was: one host that is not reached keeps no other's route away.
+    Return an error message for each change, empty on success, so that one unreachable host does not block other routes.
     """
     async with AsyncIPRoute() as netlink:
         return [await _change(netlink, *each) for each in changes]
@@ -32,14 +32,14 @@ async def _change(netlink: AsyncIPRoute, command: str, target: str, via: str) ->
             await netlink.route(command, dst=target, proto=PROTOCOL, **gateway)
     except NetlinkError as error:
         if command != "del" or error.code != errno.ESRCH:
-            return _sentence(command, target, via, error)
+            return _error_message(command, target, via, error)
     return ""
 
 
-def _sentence(command: str, target: str, via: str, error: NetlinkError) -> str:
+def _error_message(command: str, target: str, via: str, error: NetlinkError) -> str:
     if error.code in (errno.ENETUNREACH, errno.EHOSTUNREACH):
-        return f"no route to {target} via {via}: the pod network `routed` wants all hosts on one network"
-    return f"route {command} {target} {via}: {error}"
+        return f"cannot add route to {target} via {via}: pod network `routed` requires all hosts on the same subnet"
+    return f"netlink request `{f'{command} {target} {via}'.strip()}` failed: {error}"
 
 
 if __name__ == "__main__":

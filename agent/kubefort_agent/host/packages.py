@@ -1,4 +1,4 @@
-"""The distribution's package manager: apt, dnf or zypper, with the sources that the host has."""
+"""Install packages with apt, dnf or zypper, from the repositories that are configured on the host."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from kubefort.system.process import run
 TIMEOUT_S = 900.0
 _APT = ("apt-get", "--yes", "--quiet", "-o", "DPkg::Lock::Timeout=300", "-o", "Dpkg::Options::=--force-confold")
 _UNIT = ("systemd-run", "--wait", "--pipe", "--quiet", "--collect", "--setenv=DEBIAN_FRONTEND=noninteractive")
-"""Not our child: it needs more than the agent may do, and must not end half way with it."""
+"""Run in a transient unit: the package manager needs more privileges than the agent, and must survive its exit."""
 
 
 async def installed(family: str, names: Sequence[str]) -> dict[str, str]:
-    """Name → version, of those of these packages that are there whole; `family` as in HostFacts."""
+    """Return {name: version} for those of the packages that are fully installed. See HostFacts for `family`."""
     if family == "debian":
         query = ("dpkg-query", "--show", "--showformat=${db:Status-Status} ${Package} ${Version}\\n")
     else:
@@ -23,9 +23,9 @@ async def installed(family: str, names: Sequence[str]) -> dict[str, str]:
 
 
 async def install(family: str, name: str, version: str) -> None:
-    """Just that version, also an older one; its files of settings stay. Raises CommandFailed."""
+    """Install exactly this version, even if it is older, and keep the configuration files. Raises CommandFailed."""
     if family == "debian":
-        # A source that is away may not be the one that is needed.
+        # Ignore failures: an unreachable repository may not be the one that has the package.
         await run(*_UNIT, *_APT, "update", timeout=TIMEOUT_S, check=False)
         words = [*_APT, "install", "--allow-downgrades", "--no-remove", f"{name}={version}"]
     elif family == "suse":

@@ -1,4 +1,4 @@
-"""Keys, requests and looks at certificates, by a child (pki_child)."""
+"""Generate keys and CSRs and inspect certificates, in a child process (pki_child)."""
 
 from __future__ import annotations
 
@@ -11,19 +11,19 @@ from kubefort.kubeadm.certificates import Certificate
 from kubefort_agent.host.child import Child
 
 SPREAD = 0.05
-"""Certificates of one age are renewed within this share of their life (18 days of a year), not all at once: some of
-what reads them is restarted then."""
+"""Renewals of certificates of the same age are spread over this fraction of their lifetime (18 days of a year),
+because a renewal restarts some components."""
 
 
 def renewal_share(certificate: Certificate, pem: bytes) -> float:
-    """The share of its life that a certificate must have left. Kubelet renews its own at 10 to 30 %: we come after."""
+    """Return the remaining fraction of the lifetime at which to renew. kubelet renews its own first, at 10 to 30%."""
     if certificate.name == "kubelet":
         return 0.05
     return 1 / 3 + SPREAD * int.from_bytes(hashlib.sha256(pem).digest()[:4], "big") / 2**32
 
 
 class Pki:
-    """Requests made together are answered together."""
+    """A client of the PKI child process. Concurrent requests are batched."""
 
     def __init__(self) -> None:
         self._child = Child("kubefort_agent.host.pki_child")
@@ -31,9 +31,10 @@ class Pki:
     async def faults(
         self, pem: bytes, key: bytes, ca: bytes, wanted: Certificate, share: float | None = None
     ) -> tuple[str, ...]:
-        """What is wrong with a certificate: unreadable, another key's, another signer's, other names, soon expired.
+        """Return a certificate's problems: unreadable, key mismatch, wrong issuer, wrong names or due for renewal.
 
-        share  of its life that must be left; without it, what renewals want
+        Args:
+            share: The fraction of the lifetime that must remain. Defaults to `renewal_share`.
         """
         return tuple(
             await self._ask(
@@ -47,18 +48,20 @@ class Pki:
         )
 
     async def key_and_request(self, wanted: Certificate, algorithm: str) -> tuple[bytes, str]:
-        """A new key (PEM, traditional form) and the request (PEM) for its certificate."""
+        """Return a new key (PEM, traditional format) and a CSR (PEM) for it."""
         key, request = await self._ask("request", wanted, algorithm=algorithm)
         return key.encode(), request
 
     async def sign(self, request: str, ca: bytes, key: bytes, wanted: Certificate) -> str:
-        """The certificate (PEM) for a request (PEM), signed with an authority's key that this host holds."""
+        """Sign a CSR (PEM) with a CA key that is on this host, and return the certificate (PEM)."""
         return str(await self._ask("sign", wanted, request=request, ca=ca.decode(), key=key.decode()))
 
     async def describe(self, pem: bytes) -> tuple[str, str, float, float]:
-        """Who signed a certificate (common name, beginning of the key id), and from when to when it is good."""
-        signer, key, begins, ends = await self._child.ask({"do": "describe", "pem": pem.decode(errors="replace")})
-        return signer, key, begins, ends
+        """Return the issuer's common name and key ID prefix, and not_before and not_after as Unix times."""
+        signer, key, not_before, not_after = await self._child.ask(
+            {"do": "describe", "pem": pem.decode(errors="replace")}
+        )
+        return signer, key, not_before, not_after
 
-    async def _ask(self, do: str, wanted: Certificate, **more: object) -> Any:
-        return await self._child.ask({"do": do, "wanted": msgspec.to_builtins(wanted, enc_hook=str), **more})
+    async def _ask(self, do: str, wanted: Certificate, **fields: object) -> Any:
+        return await self._child.ask({"do": do, "wanted": msgspec.to_builtins(wanted, enc_hook=str), **fields})

@@ -1,4 +1,4 @@
-"""Keys, requests and looks at certificates: what `pki` asks of a child. Only this file imports cryptography."""
+"""The child process that handles keys, CSRs and certificates for `pki`. Only this file imports cryptography."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from kubefort_agent.host.child import serve
 
 
 def key_and_request(wanted: Certificate, algorithm: str) -> tuple[str, str]:
-    """A new key (PEM in the traditional form, as kubeadm writes keys) and the request (PEM) for its certificate."""
+    """Return a new key (PEM, in the traditional format that kubeadm writes) and a CSR (PEM) for it."""
     key = identity.new_key(algorithm)
     pem = serialization.load_pem_private_key(key.encode(), None).private_bytes(
         serialization.Encoding.PEM, serialization.PrivateFormat.TraditionalOpenSSL, serialization.NoEncryption()
@@ -28,17 +28,17 @@ def key_and_request(wanted: Certificate, algorithm: str) -> tuple[str, str]:
 
 
 def sign(request: str, ca: str, key: str, wanted: Certificate) -> str:
-    """The certificate (PEM) for a request, by an authority whose key this host holds, with the names of `wanted`.
+    """Sign a CSR with a CA key that is on this host, and return a certificate (PEM) with the names of `wanted`.
 
-    Raises KubefortError where the clock is outside the authority's own life: then it is the clock that is wrong.
+    Raises KubefortError if the current time is outside the CA's validity period, which suggests that the clock is wrong.
     """
     signer = x509.load_pem_x509_certificate(ca.encode())
-    begins, ends = signer.not_valid_before_utc, signer.not_valid_after_utc
+    not_before, not_after = signer.not_valid_before_utc, signer.not_valid_after_utc
     now = datetime.datetime.now(datetime.timezone.utc)
-    if not begins <= now <= ends:
+    if not not_before <= now <= not_after:
         raise KubefortError(
-            f"it is {now:%Y-%m-%d} by this host's clock, and {signer.subject.rfc4514_string()} lives from "
-            f"{begins:%Y-%m-%d} to {ends:%Y-%m-%d}: nothing is signed with it"
+            f"cannot sign with CA {signer.subject.rfc4514_string()}: it is valid from {not_before:%Y-%m-%d} to "
+            f"{not_after:%Y-%m-%d}, but this host's clock shows {now:%Y-%m-%d}"
         )
     return CertificateAuthority(ca, key).sign(
         request,
@@ -47,19 +47,21 @@ def sign(request: str, ca: str, key: str, wanted: Certificate) -> str:
         wanted.usages,
         wanted.dns_names,
         wanted.ip_addresses,
-        min(CERTIFICATE_LIFETIME, ends - now),
+        min(CERTIFICATE_LIFETIME, not_after - now),
     )
 
 
 def lifetime_remaining(pem: bytes) -> float:
-    """The share of a certificate's life that is left by our clock, from 1 to 0 and below."""
+    """Return the remaining fraction of a certificate's lifetime: 1 when new, negative after it expires."""
     found = x509.load_pem_x509_certificate(pem)
-    begins, ends = found.not_valid_before_utc, found.not_valid_after_utc
-    return (ends - datetime.datetime.now(datetime.timezone.utc)) / max(ends - begins, datetime.timedelta(seconds=1))
+    not_before, not_after = found.not_valid_before_utc, found.not_valid_after_utc
+    return (not_after - datetime.datetime.now(datetime.timezone.utc)) / max(
+        not_after - not_before, datetime.timedelta(seconds=1)
+    )
 
 
 def describe(pem: bytes) -> tuple[str, str, float, float]:
-    """The signer's common name and the first digits of its key id, begin and end; nothing where it is none."""
+    """Return the issuer's common name and key ID prefix, not_before and not_after. All are empty for invalid PEM."""
     try:
         found = x509.load_pem_x509_certificate(pem)
     except ValueError:
@@ -76,7 +78,7 @@ def describe(pem: bytes) -> tuple[str, str, float, float]:
 
 
 def faults(pem: bytes, key: bytes, ca: bytes, wanted: Certificate, share: float) -> tuple[str, ...]:
-    """What is wrong with a certificate: unreadable, another key's, another signer's, other names, soon expired."""
+    """Return a certificate's problems: unreadable, key mismatch, wrong issuer, wrong names or due for renewal."""
     try:
         found = x509.load_pem_x509_certificate(pem)
         private = serialization.load_pem_private_key(key, None)
@@ -85,16 +87,16 @@ def faults(pem: bytes, key: bytes, ca: bytes, wanted: Certificate, share: float)
         return ("certificate or key cannot be read",)
     lines = []
     if found.public_key() != private.public_key():
-        lines.append("certificate and key do not belong together")
+        lines.append("certificate does not match its key")
     try:
         found.verify_directly_issued_by(signer)
     except (ValueError, TypeError, InvalidSignature):
         lines.append(f"is not signed by {signer.subject.rfc4514_string()}")
     lines += _wrong_names(found, wanted)
     if lifetime_remaining(pem) < share:
-        lines.append(f"ends at {found.not_valid_after_utc:%Y-%m-%dT%H:%M:%SZ}, wanted a new one")
+        lines.append(f"expires at {found.not_valid_after_utc:%Y-%m-%dT%H:%M:%SZ} and is due for renewal")
     if issued_before(found.not_valid_before_utc.timestamp(), wanted.issued_after):
-        lines.append(f"was made at {found.not_valid_before_utc:%Y-%m-%dT%H:%M:%SZ}, wanted a new one")
+        lines.append(f"was issued at {found.not_valid_before_utc:%Y-%m-%dT%H:%M:%SZ}, before the requested renewal")
     if found.not_valid_before_utc > datetime.datetime.now(datetime.timezone.utc):
         lines.append(f"is not valid before {found.not_valid_before_utc:%Y-%m-%dT%H:%M:%SZ}")
     return tuple(lines)
@@ -109,21 +111,21 @@ def _wrong_names(found: x509.Certificate, wanted: Certificate) -> list[str]:
     expected = {"CN": {wanted.common_name}, "O": set(wanted.organizations)}
     for field, values in expected.items():
         if subject[field] != values:
-            lines.append(f"{field} is {sorted(subject[field])}, wanted {sorted(values)}")
+            lines.append(f"{field} is {sorted(subject[field])}, expected {sorted(values)}")
     try:
         names = found.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
         dns, addresses = set(names.get_values_for_type(x509.DNSName)), set(names.get_values_for_type(x509.IPAddress))
     except x509.ExtensionNotFound:
         dns, addresses = set(), set()
     if dns != set(wanted.dns_names):
-        lines.append(f"DNS names are {sorted(dns)}, wanted {sorted(wanted.dns_names)}")
+        lines.append(f"DNS names are {sorted(dns)}, expected {sorted(wanted.dns_names)}")
     if addresses != {ipaddress.ip_address(address) for address in wanted.ip_addresses}:
-        lines.append(f"IP addresses are {sorted(map(str, addresses))}, wanted {sorted(wanted.ip_addresses)}")
+        lines.append(f"IP addresses are {sorted(map(str, addresses))}, expected {sorted(wanted.ip_addresses)}")
     return lines
 
 
 def answer(request: dict[str, Any]) -> object:
-    """The answer to one of `pki`'s requests."""
+    """Handle one request from `pki`."""
     if request["do"] == "describe":
         return describe(request["pem"].encode())
     wanted = Certificate(**request["wanted"])

@@ -1,4 +1,4 @@
-"""What runs on the host's own network, read from /proc: who listens, and processes by their program's name."""
+"""Find listening ports and processes in the host's network namespace, using /proc."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ POLL_INTERVAL_S = 0.1
 
 
 def listening(root: Path = Path("/")) -> set[int]:
-    """TCP ports that somebody listens on (/proc/net/tcp: address:port in hexadecimal, state)."""
+    """Return the listening TCP ports (/proc/net/tcp: address:port in hexadecimal, state)."""
     ports: set[int] = set()
     for table in ("tcp", "tcp6"):
         with contextlib.suppress(OSError):
@@ -28,25 +28,25 @@ def listening(root: Path = Path("/")) -> set[int]:
 
 
 def named(name: str, root: Path = Path("/")) -> list[int]:
-    """Processes of a program on the host's network; those in networks of their own are other people's."""
-    return [pid for pid, program in _programs(root) if program == name]
+    """Return the PIDs that run the binary `name`. Processes in other network namespaces are not Kubefort's."""
+    return [pid for pid, binary in _processes(root) if binary == name]
 
 
 def age(pid: int, root: Path = Path("/")) -> float:
-    """Seconds since a process began (proc(5): field 22, ticks since the boot). Raises OSError where there is none."""
+    """Return a process's age in seconds (proc(5): field 22, ticks since boot). Raises OSError if it has exited."""
     ticks = int((root / "proc" / str(pid) / "stat").read_text().rpartition(")")[2].split()[19])
     return float((root / "proc/uptime").read_text().split()[0]) - ticks / os.sysconf("SC_CLK_TCK")
 
 
-def _programs(root: Path) -> Iterator[tuple[int, str]]:
+def _processes(root: Path) -> Iterator[tuple[int, str]]:
     proc = root / "proc"
     own = _network(proc / "self")
     for directory in proc.iterdir():
         if directory.name.isdigit():
             with contextlib.suppress(OSError):
-                program = (directory / "cmdline").read_bytes().split(b"\0")[0].decode(errors="replace")
-                if program and _network(directory) == own:
-                    yield int(directory.name), os.path.basename(program)
+                binary = (directory / "cmdline").read_bytes().split(b"\0")[0].decode(errors="replace")
+                if binary and _network(directory) == own:
+                    yield int(directory.name), os.path.basename(binary)
 
 
 def _network(directory: Path) -> str:
@@ -57,13 +57,13 @@ def _network(directory: Path) -> str:
 
 
 def masters(name: str, argument: str, root: Path = Path("/")) -> list[int]:
-    """Processes of a program with that argument, without those that they started."""
-    found = {pid: _parent(root, pid) for pid, _ in _programs(root) if _runs(root, pid, name, argument)}
+    """Return the PIDs that run the binary `name` with this argument, excluding their worker processes."""
+    found = {pid: _parent(root, pid) for pid, _ in _processes(root) if _matches(root, pid, name, argument)}
     return [pid for pid, parent in found.items() if parent not in found]
 
 
-def _runs(root: Path, pid: int, name: str, argument: str) -> bool:
-    """nginx titles its process "nginx: master process nginx -c ...", so that there is one word only."""
+def _matches(root: Path, pid: int, name: str, argument: str) -> bool:
+    """Match the command line. Split at spaces too: nginx sets a single title, "nginx: master process nginx -c ..."."""
     try:
         words = (root / f"proc/{pid}/cmdline").read_bytes().decode(errors="replace").replace("\0", " ").split()
     except OSError:
@@ -72,7 +72,7 @@ def _runs(root: Path, pid: int, name: str, argument: str) -> bool:
 
 
 def _parent(root: Path, pid: int) -> int:
-    """0 where the process has ended meanwhile (/proc/PID/stat: the name stands in parentheses)."""
+    """Return the parent PID, or 0 if the process has exited (/proc/PID/stat: the name is in parentheses)."""
     try:
         return int((root / f"proc/{pid}/stat").read_text().rpartition(")")[2].split()[1])
     except OSError:
@@ -80,17 +80,17 @@ def _parent(root: Path, pid: int) -> int:
 
 
 async def wait_until_gone(name: str, ports: tuple[int, ...], argument: str, root: Path, timeout: float = 90.0) -> None:
-    """Wait until nobody listens on the ports and, where there is an `argument`, no process of that name has it.
+    """Wait until the ports are free and, if `argument` is set, no process called `name` runs with it.
 
     Raises KubefortError after `timeout` seconds.
     """
-    end = time.monotonic() + timeout
+    deadline = time.monotonic() + timeout
     while True:
-        busy = [f"port {port} is still listened on" for port in ports if port in listening(root)]
+        busy = [f"port {port} is still in use" for port in ports if port in listening(root)]
         if argument:
-            busy += [f"process {pid} still runs" for pid in masters(name, argument, root)]
+            busy += [f"process {pid} is still running" for pid in masters(name, argument, root)]
         if not busy:
             return
-        if time.monotonic() >= end:
-            raise KubefortError(f"{name} does not stop: {', '.join(busy)}", f"Look at it: `crictl ps --name {name}`.")
+        if time.monotonic() >= deadline:
+            raise KubefortError(f"{name} did not stop: {', '.join(busy)}", f"run `crictl ps --name {name}`")
         await asyncio.sleep(POLL_INTERVAL_S)

@@ -1,4 +1,4 @@
-"""The kernel says that a route was removed (rtnetlink(7))."""
+"""Watch for route deletions with rtnetlink(7)."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ _HEADER = struct.Struct("=IHHII")
 
 
 class RouteWatch:
-    """Calls `removed` when routes were. Where the kernel does not tell, nobody is called."""
+    """Calls `removed` when routes are deleted. Does nothing if the netlink socket cannot be opened."""
 
     def __init__(self, removed: Callable[[], None]) -> None:
         self._removed = removed
@@ -31,7 +31,7 @@ class RouteWatch:
             found = self._socket.recv(1 << 16) if self._socket is not None else b""
         except BlockingIOError:
             return
-        except OSError:  # ENOBUFS: there were more than it could tell
+        except OSError:  # ENOBUFS: the kernel dropped events
             self._removed()
             return
         if RTM_DELROUTE in kinds(found):
@@ -44,7 +44,7 @@ class RouteWatch:
 
 
 def kinds(messages: bytes) -> Iterator[int]:
-    """The type of each of netlink's messages."""
+    """Yield the type of each netlink message."""
     at = 0
     while at + _HEADER.size <= len(messages):
         length, kind, *_ = _HEADER.unpack_from(messages, at)

@@ -1,4 +1,4 @@
-"""Swap areas: in use, in fstab, and as units of systemd."""
+"""Disable and restore swap: active areas, fstab entries and systemd units."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ MARK = "# kubefort: swap is off # "
 
 
 def areas(root: Path) -> list[str]:
-    """Devices and files that the kernel swaps to."""
+    """Return the active swap devices and files."""
     try:
         paths = [line.split()[0] for line in (root / "proc/swaps").read_text().splitlines()[1:] if line.split()]
     except OSError:
@@ -28,7 +28,7 @@ def areas(root: Path) -> list[str]:
 
 
 def fstab_lines(fstab: Path) -> list[str]:
-    """Lines that would turn swap on at boot."""
+    """Return the fstab lines that enable swap at boot."""
     try:
         lines = _text(fstab).splitlines()
     except OSError:
@@ -37,7 +37,7 @@ def fstab_lines(fstab: Path) -> list[str]:
 
 
 async def units(root: Path, systemd: Systemd) -> tuple[str, ...]:
-    """Swap units that are there for another reason than fstab (zram, GPT partitions, an operator's own)."""
+    """Return the loaded swap units if swap is active. They cover swap outside fstab (zram, GPT partitions, custom)."""
     if not areas(root):
         return ()
     return tuple(unit for unit in await systemd.list("swap") if unit.endswith(".swap"))
@@ -85,7 +85,7 @@ async def restore(
 
 
 def _text(fstab: Path) -> str:
-    """Its comments may be in any encoding, and stay as they are."""
+    """Read fstab so that comments in any encoding are written back unchanged."""
     return fstab.read_text(errors="surrogateescape")
 
 

@@ -1,4 +1,4 @@
-"""systemd, through systemctl: one call shows all units asked for so far."""
+"""Query and control systemd units with systemctl."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ _PROPERTIES = ("Id", "LoadState", "ActiveState", "SubState", "UnitFileState", "N
 
 @dataclass(frozen=True)
 class UnitState:
-    """Properties of a unit, in systemd's own words."""
+    """The properties of a unit, with the values that systemd reports."""
 
     load: str
     active: str
@@ -47,7 +47,7 @@ _ABSENT = UnitState("not-found", "inactive", "dead", "", False)
 
 
 class Systemd:
-    """Looks are remembered until `forget` or a change; a new name looks all up again in one call."""
+    """A systemctl client. States are cached until `clear_cache` or a change; one call refreshes all known units."""
 
     def __init__(self) -> None:
         self._names: set[str] = set()
@@ -66,7 +66,7 @@ class Systemd:
         return self._states.get(name, _ABSENT)
 
     async def reload(self) -> None:
-        """Read unit files again."""
+        """Reload the unit files."""
         await self._change("daemon-reload")
 
     async def enable(self, name: str) -> None:
@@ -84,7 +84,7 @@ class Systemd:
         await self._change("restart", name)
 
     async def stop(self, name: str) -> None:
-        """Stop a unit; one that does not exist is stopped already."""
+        """Stop a unit. Do nothing if it does not exist."""
         try:
             await self._change("stop", name)
         except CommandFailed as error:
@@ -98,7 +98,7 @@ class Systemd:
         await self._change("unmask", "--quiet", name)
 
     async def list(self, kind: str) -> tuple[str, ...]:
-        """Names of the loaded units of a type, such as "swap"."""
+        """Return the names of the loaded units of a type, such as "swap"."""
         output = await run("systemctl", "list-units", f"--type={kind}", "--all", "--plain", "--no-legend", timeout=30)
         return tuple(line.split()[0] for line in output.stdout.splitlines() if line.split())
 
@@ -108,13 +108,15 @@ class Systemd:
 
 
 def watched_paths(name: str) -> tuple[Path, ...]:
-    """Files that change when a unit is stopped, started, enabled, disabled or edited: the link that systemd keeps while
-    it runs, the one that starts it at boot, and its own."""
+    """Return the files that change when a unit is stopped, started, enabled, disabled or edited.
+
+    These are the invocation link that exists while the unit runs, the link that starts it at boot, and the unit file.
+    """
     return RUNNING / f"invocation:{name}", UNITS / "multi-user.target.wants" / name, UNITS / name
 
 
 def change_token(name: str, root: Path) -> object:
-    """Another one whenever a unit was stopped, started, enabled, disabled or edited; None where it does not run."""
+    """Return a value that changes when a unit is restarted, enabled, disabled or edited, or None if it is stopped."""
     units = root / str(UNITS).lstrip("/")
     try:
         invocation = os.readlink(root / str(RUNNING).lstrip("/") / f"invocation:{name}")

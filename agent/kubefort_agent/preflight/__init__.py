@@ -1,4 +1,4 @@
-"""Checks of a host before anything is changed on it, under kubeadm's names where kubeadm has one."""
+"""Preflight checks, run before the agent changes a host. They use kubeadm's check names if kubeadm has them."""
 
 from __future__ import annotations
 

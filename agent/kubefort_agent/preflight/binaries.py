@@ -1,4 +1,4 @@
-"""Programs that kubelet, kube-proxy, the pod network and we call."""
+"""Check for the binaries that kubelet, kube-proxy, the pod network and the agent run."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from kubefort.model.versions import parse
 from kubefort_agent.host import Host, facts
 from kubefort_agent.preflight.packages import install
 
-NEEDED = ("iptables", "ip", "mount", "nsenter", "umount", "modprobe", "sysctl", "systemctl")
-"""kubeadm's FileExisting (preflight/checks.go), and our own: error without."""
+REQUIRED = ("iptables", "ip", "mount", "nsenter", "umount", "modprobe", "sysctl", "systemctl")
+"""Those of kubeadm's FileExisting check (preflight/checks.go) and the agent's own. A missing one is an error."""
 
-USEFUL = ("conntrack", "ethtool", "socat", "tc", "touch")
-"""Without these single features are missing: kubeadm warns."""
+OPTIONAL = ("conntrack", "ethtool", "socat", "tc", "touch")
+"""Only individual features need these. A missing one is a warning, as in kubeadm."""
 
 PACKAGES = {
     "conntrack": {"el": "conntrack-tools"},
@@ -33,31 +33,31 @@ CNI_PLUGINS = ("bridge", "host-local", "loopback", "portmap")
 
 
 async def existing(host: Host, spec: NodeSpec) -> list[Check]:
-    """kubeadm's FileExisting-NAME. conntrack is needed by kube-proxy before 1.32 only, so a warning from there on."""
-    needed = (*NEEDED, "conntrack") if parse(spec.cluster.kubernetes_version).minor < 32 else NEEDED
-    # Without it, connections end when the virtual IP moves.
-    useful = (*USEFUL, "nft") if spec.cluster.vip and spec.is_control_plane else USEFUL
+    """Check that the binaries exist (kubeadm: FileExisting-NAME). kube-proxy requires conntrack only before 1.32."""
+    required = (*REQUIRED, "conntrack") if parse(spec.cluster.kubernetes_version).minor < 32 else REQUIRED
+    # Without nft, connections break when the virtual IP moves.
+    optional = (*OPTIONAL, "nft") if spec.cluster.vip and spec.is_control_plane else OPTIONAL
     return [
         Check(
             f"FileExisting-{name}",
-            "error" if name in needed else "warning",
-            f"{name} is not found in PATH",
+            "error" if name in required else "warning",
+            f"{name} not found in PATH",
             install(host, name, **PACKAGES.get(name, {})),
         )
-        for name in dict.fromkeys((*needed, *useful))
+        for name in dict.fromkeys((*required, *optional))
         if shutil.which(name) is None
     ]
 
 
 async def network_plugins(host: Host, spec: NodeSpec) -> list[Check]:
-    """The plugins that the pod network of our own calls."""
+    """Check for the CNI plugins that the built-in pod network uses."""
     if spec.cluster.pod_network != "routed":
         return []
     directory = (await facts.gather(host.root)).cni_bin_dir
     missing = [name for name in CNI_PLUGINS if not host.path(f"{directory}/{name}").exists()]
     if not missing:
         return []
-    message = f"the CNI plugins {', '.join(missing)} are not in {directory}"
+    message = f"CNI plugins not found in {directory}: {', '.join(missing)}"
     return [Check("CNI", "error", message, install(host, "containernetworking-plugins"))]
 
 

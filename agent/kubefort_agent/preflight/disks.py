@@ -1,4 +1,4 @@
-"""Folders that must be empty, room, and how fast etcd's disk makes writes durable."""
+"""Check for leftover cluster files, free disk space, and the fsync latency of etcd's disk."""
 
 from __future__ import annotations
 
@@ -17,54 +17,53 @@ from kubefort.model.status import Check
 from kubefort_agent.host import Host, etcdcopies
 
 KUBELET_KUBECONFIG = "/etc/kubernetes/kubelet.conf"
-ROOM = {"/var/lib": 5 * 2**30, "/etc": 20 * 2**20}
+MIN_FREE_BYTES = {"/var/lib": 5 * 2**30, "/etc": 20 * 2**20}
 SLOW_FSYNC = 0.010
-"""etcd's own advice: the 99th percentile of wal_fsync below 10 ms."""
+"""In seconds. etcd recommends a 99th percentile of wal_fsync below 10 ms."""
 
 
 async def empty_directories(host: Host, spec: NodeSpec) -> list[Check]:
-    """kubeadm's DirAvailable: another cluster's manifests or data are not ours to overwrite."""
+    """Check that no manifests or data of another cluster would be overwritten (kubeadm: DirAvailable)."""
     wanted = ["/etc/kubernetes/manifests", *(["/var/lib/etcd"] if "etcd" in run_modes(spec) else [])]
     found = []
     for directory in wanted:
-        place = host.path(directory)
-        names = sorted(child.name for child in place.iterdir() if child.name != "lost+found") if place.is_dir() else []
+        path = host.path(directory)
+        names = sorted(child.name for child in path.iterdir() if child.name != "lost+found") if path.is_dir() else []
         if directory == "/var/lib/etcd":  # old copies, such as the one that a reset leaves, are not in the way
-            names = etcdcopies.in_use(place)
+            names = etcdcopies.in_use(path)
         if names:
             name = "DirAvailable-" + re.sub(r"[^a-z0-9]", "-", directory)
-            message = f"{directory} holds {', '.join(names[:5])}: it seems to belong to another cluster"
-            found.append(
-                Check(name, "error", message, f"Look at it, then move it away: mv {directory} {directory}.old")
-            )
+            message = f"{directory} is not empty (found {', '.join(names[:5])}); it may belong to another cluster"
+            hint = f"mv {directory} {directory}.old   # check its contents first"
+            found.append(Check(name, "error", message, hint))
     return found
 
 
 async def no_membership(host: Host, spec: NodeSpec) -> list[Check]:
-    """kubeadm's FileAvailable: a node of another cluster leaves that one first."""
+    """Check that the host is not a node of another cluster (kubeadm: FileAvailable)."""
     if not host.path(KUBELET_KUBECONFIG).exists():
         return []
     name = "FileAvailable-" + KUBELET_KUBECONFIG.replace("/", "-")
-    message = f"{KUBELET_KUBECONFIG} is there: this host seems to be a node of another cluster"
-    return [Check(name, "error", message, "kubeadm reset   # or, where another tool made it, what that one has for it")]
+    message = f"{KUBELET_KUBECONFIG} already exists; this host may be a node of another cluster"
+    return [Check(name, "error", message, "kubeadm reset   # or the reset command of the tool that set up this host")]
 
 
-async def room(host: Host, spec: NodeSpec) -> list[Check]:
-    """DiskSpace: what the bundle, its images and etcd need."""
+async def disk_space(host: Host, spec: NodeSpec) -> list[Check]:
+    """Check that there is enough disk space for the bundle, its images and etcd (DiskSpace)."""
     found = []
-    for directory, least in ROOM.items():
-        place = host.path(directory)
-        needed = least + (3 * sum(artifact.size for artifact in spec.artifacts) if directory == "/var/lib" else 0)
-        free = shutil.disk_usage(place).free if place.is_dir() else needed
+    for directory, minimum in MIN_FREE_BYTES.items():
+        path = host.path(directory)
+        needed = minimum + (3 * sum(artifact.size for artifact in spec.artifacts) if directory == "/var/lib" else 0)
+        free = shutil.disk_usage(path).free if path.is_dir() else needed
         if free < needed:
-            message = f"{free // 2**20} MiB are free in {directory}, needed are {needed // 2**20} MiB"
-            hint = f"df -h {directory}   # make room, or mount a bigger disk"
+            message = f"{directory} has {free // 2**20} MiB free (requires {needed // 2**20} MiB)"
+            hint = f"df -h {directory}   # free up disk space, or mount a larger disk"
             found.append(Check("DiskSpace", "error" if free < needed // 4 else "warning", message, hint))
     return found
 
 
 async def etcd_latency(host: Host, spec: NodeSpec) -> list[Check]:
-    """EtcdDiskLatency: the slowest but one of 50 small durable writes."""
+    """Check the second-highest latency of 50 small synced writes (EtcdDiskLatency)."""
     if not spec.is_control_plane:
         return []
     directory = next(each for each in ("/var/lib/etcd", "/var/lib") if host.path(each).is_dir())
@@ -72,22 +71,22 @@ async def etcd_latency(host: Host, spec: NodeSpec) -> list[Check]:
     if worst <= SLOW_FSYNC:
         return []
     took, wanted = f"{worst * 1000:.0f} ms", f"{SLOW_FSYNC * 1000:.0f} ms"
-    message = f"a small durable write in {directory} takes up to {took}, etcd wants below {wanted}"
-    return [Check("EtcdDiskLatency", "warning", message, "Put /var/lib/etcd on a faster disk (SSD).")]
+    message = f"fsync in {directory} takes up to {took} (etcd recommends less than {wanted})"
+    return [Check("EtcdDiskLatency", "warning", message, "move /var/lib/etcd to a faster disk (SSD)")]
 
 
 def _fsync_latency(directory: Path, writes: int = 50) -> float:
-    """Seconds of the slowest but one; ends after two seconds at the latest."""
+    """Return the second-highest fsync latency in seconds. Stop measuring after two seconds."""
     took = []
     with tempfile.TemporaryFile(dir=directory) as file:
-        ends = time.monotonic() + 2.0
+        deadline = time.monotonic() + 2.0
         for _ in range(writes):
             file.write(b"\0" * 2300)
             file.flush()
             before = time.monotonic()
             os.fdatasync(file.fileno())
             took.append(time.monotonic() - before)
-            if time.monotonic() > ends:
+            if time.monotonic() > deadline:
                 break
     return sorted(took)[-2] if len(took) > 1 else took[0]
 
@@ -95,6 +94,6 @@ def _fsync_latency(directory: Path, writes: int = 50) -> float:
 CHECKS = {
     "DirAvailable": empty_directories,
     "FileAvailable": no_membership,
-    "DiskSpace": room,
+    "DiskSpace": disk_space,
     "EtcdDiskLatency": etcd_latency,
 }

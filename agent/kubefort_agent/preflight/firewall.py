@@ -1,4 +1,4 @@
-"""Firewalls that keep hosts or pods from each other."""
+"""Check for firewalls that block traffic between hosts or pods."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from kubefort_agent.host import Host
 
 
 async def services(host: Host, spec: NodeSpec) -> list[Check]:
-    """kubeadm's Firewalld, and ufw: they close what is not opened by name."""
+    """Warn if firewalld or ufw is active, because they block ports by default (kubeadm: Firewalld)."""
     active = {}
     if (await host.systemd.show("firewalld.service")).running:
         active["firewalld"] = "systemctl disable --now firewalld"
@@ -22,7 +22,7 @@ async def services(host: Host, spec: NodeSpec) -> list[Check]:
     ports = "TCP 6443, 2379, 2380 and 10250" if spec.is_control_plane else "TCP 10250"
     if spec.is_control_plane and spec.cluster.vip:
         ports += ", IP protocol 112 (VRRP)"
-    message = f"is active; the other hosts must reach {ports} here, and pods each other"
+    message = f"is active; make sure that it allows pod-to-pod traffic, and {ports} from the other hosts"
     return [Check("Firewalld", "warning", f"{name} {message}", hint) for name, hint in active.items()]
 
 
@@ -31,18 +31,18 @@ def has_ipv6(spec: NodeSpec) -> bool:
 
 
 async def forward_policy(host: Host, spec: NodeSpec) -> list[Check]:
-    """ForwardDrop: not where the pod network is ours, for then a chain of ours accepts pods' packets."""
+    """Warn if the FORWARD policy is DROP (ForwardDrop). The built-in pod network adds its own ACCEPT rules."""
     if spec.cluster.pod_network == "routed":
         return []
     found = []
-    for program in ("iptables", *(("ip6tables",) if has_ipv6(spec) else ())):
+    for binary in ("iptables", *(("ip6tables",) if has_ipv6(spec) else ())):
         try:
-            policy = (await run(program, "-w", "-S", "FORWARD", timeout=10)).stdout
+            policy = (await run(binary, "-w", "-S", "FORWARD", timeout=10)).stdout
         except CommandFailed:
             continue
         if "-P FORWARD DROP" in policy:
-            message = f"the policy of {program}' chain FORWARD is DROP (Docker sets it): pods may not reach other hosts"
-            found.append(Check("ForwardDrop", "warning", message, f"{program} -P FORWARD ACCEPT"))
+            message = f"the {binary} FORWARD policy is DROP (Docker sets this); pods may not reach other hosts"
+            found.append(Check("ForwardDrop", "warning", message, f"{binary} -P FORWARD ACCEPT"))
     return found
 
 

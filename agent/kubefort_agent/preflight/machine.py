@@ -1,4 +1,4 @@
-"""The machine itself: processors, memory, kernel, clock, swap, privileges."""
+"""Check the machine: CPUs, memory, kernel, clock, swap and privileges."""
 
 from __future__ import annotations
 
@@ -23,16 +23,16 @@ CONTROLLERS = ("cpu", "cpuset", "memory", "pids")
 
 
 async def privileges(host: Host, spec: NodeSpec) -> list[Check]:
-    """kubeadm's IsPrivilegedUser."""
+    """Check that the agent runs as root (kubeadm: IsPrivilegedUser)."""
     user = os.geteuid()
     if user == 0:
         return []
-    message = f"the agent runs as user {user}, needed is root"
+    message = f"the agent is running as UID {user} (requires root)"
     return [Check("IsPrivilegedUser", "error", message, "systemctl edit kubefort-agent   # remove User=")]
 
 
 async def processors(host: Host, spec: NodeSpec) -> list[Check]:
-    """kubeadm's NumCPU: two on a control plane."""
+    """Check that a control-plane host has two CPUs (kubeadm: NumCPU)."""
     found = len(os.sched_getaffinity(0))
     if not spec.is_control_plane or found >= CONTROL_PLANE_CPUS:
         return []
@@ -40,40 +40,39 @@ async def processors(host: Host, spec: NodeSpec) -> list[Check]:
         Check(
             "NumCPU",
             "error",
-            f"{found} processor, a control-plane host needs {CONTROL_PLANE_CPUS}",
-            "Give the machine another processor.",
+            f"found {found} CPU (a control-plane host requires {CONTROL_PLANE_CPUS})",
+            "add a CPU to the machine",
         )
     ]
 
 
 async def memory(host: Host, spec: NodeSpec) -> list[Check]:
-    """kubeadm's Mem: 1700 MB on a control plane."""
+    """Check the amount of memory: 1700 MB on a control-plane host (kubeadm: Mem)."""
     found = facts.memory(host.root)
     needed = CONTROL_PLANE_MEMORY if spec.is_control_plane else WORKER_MEMORY
     if found >= needed:
         return []
-    message = f"{found // 10**6} MB of memory, needed are {needed // 10**6} MB"
-    return [Check("Mem", "error" if spec.is_control_plane else "warning", message, "Give the machine more memory.")]
+    message = f"found {found // 10**6} MB of memory (requires {needed // 10**6} MB)"
+    return [Check("Mem", "error" if spec.is_control_plane else "warning", message, "add memory to the machine")]
 
 
 async def system(host: Host, spec: NodeSpec) -> list[Check]:
-    """kubeadm's SystemVerification: kernel and control groups."""
+    """Check the kernel version and the cgroup controllers (kubeadm: SystemVerification)."""
     found = []
     release = platform.release()
     version = tuple(int(part) for part in re.findall(r"\d+", release)[:2])
     if version < OLDEST_KERNEL:
         wanted = ".".join(map(str, OLDEST_KERNEL))
-        found.append(
-            Check("SystemVerification", "error", f"kernel {release}, needed is {wanted}", "Upgrade the kernel.")
-        )
+        message = f"kernel {release} is too old (requires {wanted} or later)"
+        found.append(Check("SystemVerification", "error", message, "upgrade the kernel"))
     missing = [name for name in CONTROLLERS if name not in _controllers(host.root)]
     if missing:
         found.append(
             Check(
                 "SystemVerification",
                 "error",
-                f"the kernel's control groups lack {', '.join(missing)}",
-                "Enable them on the kernel's command line, e.g. cgroup_enable=memory.",
+                f"missing cgroup controllers: {', '.join(missing)}",
+                "enable them on the kernel command line, for example with cgroup_enable=memory",
             )
         )
     return found
@@ -91,30 +90,30 @@ def _controllers(root: Path) -> set[str]:
 
 
 async def time_sync(host: Host, spec: NodeSpec) -> list[Check]:
-    """Somebody keeps the clock right. The coordinator checks how far it is off."""
+    """Check that the clock is synchronized with NTP. The coordinator checks the clock skew."""
     try:
         output = await run("timedatectl", "show", "--property=NTPSynchronized", "--value", timeout=10)
         if output.stdout.strip() == "yes":
             return []
-        said = "timedatectl says that the clock is not synchronised"
+        message = "timedatectl reports that the clock is not synchronized"
     except CommandFailed:
-        said = "timedatectl does not answer"
-    return [Check("TimeSync", "warning", said, f"{install(host, 'chrony')}   # or another NTP client")]
+        message = "cannot check clock synchronization: timedatectl failed"
+    return [Check("TimeSync", "warning", message, f"{install(host, 'chrony')}   # or another NTP client")]
 
 
 async def swap_areas(host: Host, spec: NodeSpec) -> list[Check]:
-    """Only told: swap is turned off at the next stage."""
+    """Warn about active swap. The next stage disables it."""
     areas = swap.areas(host.root)
-    return [Check("Swap", "warning", f"{', '.join(areas)} is in use and will be turned off")] if areas else []
+    return [Check("Swap", "warning", f"swap is active on {', '.join(areas)} and will be disabled")] if areas else []
 
 
 async def modules(host: Host, spec: NodeSpec) -> list[Check]:
-    """Modules are loaded at the next stage; one of which nothing is found is told now."""
+    """Check that the required kernel modules are available. The next stage loads them."""
     found = []
     for name in MODULES:
         if not kernel.has_module(name, host.root) and not await _can_load(name):
-            hint = "Install the kernel's modules; on Debian: apt-get install linux-image-$(uname -r)"
-            found.append(Check(f"Module-{name}", "error", f"the kernel has no module {name}", hint))
+            hint = "install the kernel modules; on Debian, run `apt-get install linux-image-$(uname -r)`"
+            found.append(Check(f"Module-{name}", "error", f"kernel module {name} not found", hint))
     return found
 
 

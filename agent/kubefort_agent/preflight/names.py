@@ -1,4 +1,4 @@
-"""The host's name: one that a node can have, and that leads to this host."""
+"""Check that the hostname is a valid node name and resolves to this host."""
 
 from __future__ import annotations
 
@@ -14,40 +14,40 @@ from kubefort.system.process import CommandFailed, run
 
 from kubefort_agent.host import Host, facts
 
-MAX_LINE_LENGTH = 63
-"""The node's name is the value of its label kubernetes.io/hostname."""
+MAX_NAME_LENGTH = 63
+"""The limit for a label value. The node name is the value of the kubernetes.io/hostname label."""
 
 
 async def host_name(host: Host, spec: NodeSpec) -> list[Check]:
-    """kubeadm's Hostname: a DNS name in lower case that resolves to an address which others reach."""
+    """Check that the hostname is a lowercase DNS name that resolves to a reachable address (kubeadm: Hostname)."""
     name, actual = spec.node.name, socket.gethostname()
-    if not is_name(name) or len(name) > MAX_LINE_LENGTH:
-        message = f"{name!r} is not a DNS name in lower case of at most {MAX_LINE_LENGTH} characters"
+    if not is_name(name) or len(name) > MAX_NAME_LENGTH:
+        message = f"invalid node name {name!r}: must be a lowercase DNS name of at most {MAX_NAME_LENGTH} characters"
         return [Check("Hostname", "error", message, f"hostnamectl set-hostname {_suggestion(name)}")]
     found = await _resolution(host, spec, actual)
     if actual.lower() != name:
-        message = f"this host calls itself {actual}, and joined as {name}"
+        message = f"the hostname is {actual}, but this host joined as {name}"
         found.append(Check("Hostname", "warning", message, f"hostnamectl set-hostname {name}"))
     return found
 
 
 def _suggestion(name: str) -> str:
-    return re.sub(r"[^a-z0-9.]+", "-", name.lower())[:MAX_LINE_LENGTH].strip("-.") or "node-1"
+    return re.sub(r"[^a-z0-9.]+", "-", name.lower())[:MAX_NAME_LENGTH].strip("-.") or "node-1"
 
 
 async def _resolution(host: Host, spec: NodeSpec, name: str) -> list[Check]:
     entry = f"{spec.node.address} {name}"
     answers = _in_hosts_file(host.path("/etc/hosts"), name)
-    # The first entry counts.
+    # The first matching entry wins.
     hint = f"sed -i '1i {entry}' /etc/hosts" if answers else f"echo '{entry}' >> /etc/hosts"
-    answers = answers or await _looked_up(name)
+    answers = answers or await _resolve(name)
     if {spec.node.address, *facts.addresses(host.root)} & set(answers):
         return []
-    said = f"{name} resolves to {', '.join(answers)}" if answers else f"neither /etc/hosts nor DNS knows {name}"
+    message = f"{name} resolves to {', '.join(answers)}" if answers else f"{name} not found in /etc/hosts or DNS"
     if answers:
         loopback = all(ipaddress.ip_address(answer.partition("%")[0]).is_loopback for answer in answers)
-        said += ", where nobody else reaches it" if loopback else ", which is not this host"
-    return [Check("Hostname", "warning", f"{said}; needed is {spec.node.address}", hint)]
+        message += ", which is a loopback address" if loopback else ", which is not this host"
+    return [Check("Hostname", "warning", f"{message} (expected {spec.node.address})", hint)]
 
 
 def _in_hosts_file(path: Path, name: str) -> list[str]:
@@ -59,8 +59,8 @@ def _in_hosts_file(path: Path, name: str) -> list[str]:
     return next(([words[0]] for words in entries if name in words[1:]), [])
 
 
-async def _looked_up(name: str) -> list[str]:
-    """What the name service says, DNS too; a name server that does not answer may not hold up the other checks."""
+async def _resolve(name: str) -> list[str]:
+    """Resolve a name with NSS, including DNS. The timeout keeps a dead name server from delaying other checks."""
     try:
         output = await run("getent", "ahosts", name, timeout=2)
     except CommandFailed:

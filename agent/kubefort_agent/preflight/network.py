@@ -1,4 +1,4 @@
-"""Addresses and the way of packets: the host's own address, the cluster's subnets, forwarding."""
+"""Check the host's address, the cluster's subnets and IP forwarding."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from kubefort_agent.preflight.firewall import has_ipv6
 
 
 async def subnets(host: Host, spec: NodeSpec) -> list[Check]:
-    """SubnetOverlap: pods and Services do not take addresses that the host already routes elsewhere."""
+    """Check that the pod and service subnets do not overlap the host's routes (SubnetOverlap)."""
     found = []
     own = {cidr for node in (spec.node, *spec.peers) for cidr in node.pod_cidrs}
     for kind, wanted in (("pod", spec.cluster.pod_subnets), ("service", spec.cluster.service_subnets)):
@@ -22,24 +22,24 @@ async def subnets(host: Host, spec: NodeSpec) -> list[Check]:
             for text in sorted(host_networks(host.root) - own):
                 route = ipaddress.ip_network(text)
                 if route.version == subnet.version and route.overlaps(subnet):
-                    message = f"the {kind} subnet {subnet} overlaps {route}, to which this host has a route"
-                    hint = f"choose another {kind} subnet in cluster.yaml; the host's routes: ip -{route.version} route"
+                    message = f"the {kind} subnet {subnet} overlaps the host's route to {route}"
+                    hint = f"choose another {kind} subnet in cluster.yaml; `ip -{route.version} route` lists the routes"
                     found.append(Check("SubnetOverlap", "error", message, hint))
     return found
 
 
 async def own_address(host: Host, spec: NodeSpec) -> list[Check]:
-    """Address: the address that others shall reach us at is ours."""
+    """Check that the advertise address is assigned to this host (Address)."""
     address = spec.node.address
     if address in facts.addresses(host.root):
         return []
-    has = ", ".join(facts.addresses(host.root)) or "none"
-    message = f"this host shall be reached at {address}, and its addresses are {has}"
-    return [Check("Address", "error", message, "Join again with the right --advertise-address.")]
+    assigned = ", ".join(facts.addresses(host.root)) or "none"
+    message = f"advertise address {address} is not assigned to this host (found {assigned})"
+    return [Check("Address", "error", message, "join again with the correct --advertise-address")]
 
 
 async def ip_forwarding(host: Host, spec: NodeSpec) -> list[Check]:
-    """kubeadm's FileContent: forwarding is turned on at the next stage, so what matters is that it can be."""
+    """Check that IP forwarding can be enabled. The next stage enables it (kubeadm: FileContent)."""
     wanted = ["net.ipv4.ip_forward"]
     if has_ipv6(spec):
         wanted.append("net.ipv6.conf.all.forwarding")
@@ -48,24 +48,26 @@ async def ip_forwarding(host: Host, spec: NodeSpec) -> list[Check]:
         path = kernel.sysctl_path(name, host.root)
         check = "FileContent--proc-sys-" + name.replace(".", "-")
         if not path.exists():
-            message = f"the kernel has no {name}, and the cluster's pods need it"
-            hint = "take ipv6.disable=1 from the kernel's command line (/etc/default/grub), then: update-grub; reboot"
+            message = f"kernel parameter {name} does not exist, but pod networking requires it"
+            hint = (
+                "remove ipv6.disable=1 from the kernel command line (/etc/default/grub), run `update-grub`, and reboot"
+            )
             found.append(Check(check, "error", message, hint))
         elif kernel.read_sysctl(name, host.root) != "1" and not os.access(path, os.W_OK):
-            message = f"{name} is not 1 and cannot be changed: /proc/sys is read-only here"
+            message = f"cannot set {name} to 1: /proc/sys is read-only"
             found.append(Check(check, "error", message, "mount -o remount,rw /proc/sys"))
     return found
 
 
 async def router_advertisements(host: Host, spec: NodeSpec) -> list[Check]:
-    """RouterAdvertisement: a host that forwards forgets what routers told it, unless accept_ra is 2."""
+    """Check that accept_ra is 2. Otherwise, enabling forwarding drops advertised routes (RouterAdvertisement)."""
     if not has_ipv6(spec):
         return []
     found = []
     for device in sorted(advertised_defaults(host.root)):
         name = f"net/ipv6/conf/{device}/accept_ra"
         if kernel.read_sysctl(name, host.root) != "2":
-            message = f"the IPv6 default route of {device} will be gone once pods' packets are forwarded"
+            message = f"the IPv6 default route of {device} will be lost when IP forwarding is enabled"
             hint = f"echo '{name} = 2' > /etc/sysctl.d/90-accept-ra-{device}.conf; sysctl --system"
             found.append(Check("RouterAdvertisement", "error", message, hint))
     return found

@@ -1,4 +1,4 @@
-"""How a missing package is installed on this host."""
+"""Suggest the command that installs a missing package on this host."""
 
 from __future__ import annotations
 
@@ -8,6 +8,6 @@ _INSTALL = {"debian": "apt-get install", "el": "dnf install", "suse": "zypper in
 
 
 def install(host: Host, package: str, **by_family: str) -> str:
-    """The command; `by_family` has the package's name where a family of distributions has another one."""
+    """Return the install command. `by_family` overrides the package name for a distribution family."""
     family = facts.os_family(facts.os_release(host.root))
     return f"{_INSTALL.get(family, 'install the package')} {by_family.get(family, package)}"

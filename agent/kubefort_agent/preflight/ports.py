@@ -1,4 +1,4 @@
-"""Ports that our components will listen on."""
+"""Check the ports that the components will listen on."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ EVERYWHERE = (10248, 10249, 10250, 10256)
 
 
 async def free(host: Host, spec: NodeSpec) -> list[Check]:
-    """kubeadm's Port-NUMBER."""
+    """Check that the ports are free (kubeadm: Port-NUMBER)."""
     taken = listening(host.root)
     wanted = (*(port for name in run_modes(spec) for port in PORTS.get(name, ())), *EVERYWHERE)
     if spec.balancer is not None:
@@ -26,8 +26,8 @@ async def free(host: Host, spec: NodeSpec) -> list[Check]:
         Check(
             f"Port-{port}",
             "error",
-            f"port {port} is in use by {await _owner(port)}, needed is that it is free",
-            f"ss -ltnp 'sport = :{port}'   # shows who listens; stop it",
+            f"port {port} is in use by {await _owner(port)}",
+            f"ss -ltnp 'sport = :{port}'   # find the process, then stop it",
         )
         for port in wanted
         if port in taken
@@ -38,9 +38,9 @@ async def _owner(port: int) -> str:
     try:
         output = await run("ss", "-H", "-l", "-t", "-n", "-p", f"sport = :{port}", timeout=10)
     except CommandFailed:
-        return "another program"
+        return "another process"
     match = re.search(r'users:\(\("([^"]+)",pid=(\d+)', output.stdout)
-    return f"{match[1]} (process {match[2]})" if match else "another program"
+    return f"{match[1]} (process {match[2]})" if match else "another process"
 
 
 CHECKS = {"Port": free}

@@ -1,4 +1,4 @@
-"""Every check, and how they are run."""
+"""List and run the preflight checks."""
 
 from __future__ import annotations
 
@@ -16,34 +16,34 @@ Checker = Callable[[Host, NodeSpec], Awaitable[Iterable[Check]]]
 
 
 MODULES = ("machine", "names", "binaries", "runtime", "ports", "disks", "network", "firewall", "virtualip")
-OF_BARE_HOSTS = ("DirAvailable", "FileAvailable", "Port", "SubnetOverlap")
-OF_NEWCOMERS = (*OF_BARE_HOSTS, "VirtualIP")
-"""A member would find nothing but itself there."""
+BARE_HOST_CHECKS = ("DirAvailable", "FileAvailable", "Port", "SubnetOverlap")
+NEW_HOST_CHECKS = (*BARE_HOST_CHECKS, "VirtualIP")
+"""Checks that are skipped on a cluster member, because they would only detect the member itself."""
 
 
 def checkers() -> dict[str, Checker]:
-    """All checks by name; each yields what does not pass, under that name or one that begins with it: Port-6443."""
+    """Return all checks by name. Each reports failures under that name, optionally with a suffix, as in Port-6443."""
     modules = [import_module(f"kubefort_agent.preflight.{name}") for name in MODULES]
     return {name: checker for module in modules for name, checker in module.CHECKS.items()}
 
 
 async def preflight(host: Host, spec: NodeSpec) -> tuple[Check, ...]:
-    """Run all checks at once; errors that the operator ignores become warnings. Changes nothing."""
-    left_out = OF_NEWCOMERS if spec.reaches("prepared") else OF_BARE_HOSTS if spec.adopted else ()
-    chosen = {name: checker for name, checker in checkers().items() if name not in left_out}
+    """Run all checks concurrently, without changing the host. Errors that the operator ignores become warnings."""
+    skipped = NEW_HOST_CHECKS if spec.reaches("prepared") else BARE_HOST_CHECKS if spec.adopted else ()
+    chosen = {name: checker for name, checker in checkers().items() if name not in skipped}
     results = await asyncio.gather(*(_run(name, checker, host, spec) for name, checker in chosen.items()))
-    found = [_weighed(check, spec.ignored_checks) for checks in results for check in checks]
+    found = [_downgrade_if_ignored(check, spec.ignored_checks) for checks in results for check in checks]
     return tuple(sorted(found, key=lambda check: (check.severity, check.name)))
 
 
 async def _run(name: str, checker: Checker, host: Host, spec: NodeSpec) -> list[Check]:
     try:
         return list(await checker(host, spec))
-    except Exception as error:  # noqa: BLE001 - the others still tell what they found
-        return [Check(name, "warning", f"this check itself failed: {error or type(error).__name__}")]
+    except Exception as error:  # noqa: BLE001 - the other checks must still report their results
+        return [Check(name, "warning", f"cannot run this check: {error or type(error).__name__}")]
 
 
-def _weighed(check: Check, ignored: tuple[str, ...]) -> Check:
+def _downgrade_if_ignored(check: Check, ignored: tuple[str, ...]) -> Check:
     names = {name.lower() for name in ignored}
     if check.severity == "error" and names & {check.name.lower(), "all"}:
         return msgspec.structs.replace(check, severity="warning")

@@ -1,4 +1,4 @@
-"""The virtual IP, before this host may ever hold it: are the address and its group's number free here?"""
+"""Check that the virtual IP and its VRID are unused on this network before the host can claim them."""
 
 from __future__ import annotations
 
@@ -15,21 +15,22 @@ from kubefort_agent.host import Host, facts
 from kubefort_agent.host.netlink import interface_of
 
 LISTEN_S = 1.3
-"""Seconds: most routers speak once a second, ours ten times."""
+"""How long to listen. Most VRRP routers advertise once a second, and kubefort-vip ten times a second."""
 
 
 async def virtual_ip(host: Host, spec: NodeSpec) -> list[Check]:
-    """VirtualIP: listens for VRRP and asks for the address, both until nothing was found once."""
+    """Listen for VRRP advertisements and probe the address (VirtualIP). The probe is not repeated once it passes."""
     vip = spec.cluster.vip
     if vip is None or not spec.is_control_plane:
         return []
     address = vip.address.partition("/")[0]
     if address in facts.addresses(host.root):
-        message = f"the virtual IP {address} is an address of this host already"
+        message = f"virtual IP {address} is already assigned to this host"
         return [Check("VirtualIP-Address", "error", message, f"ip address del {address} dev DEVICE")]
     if (":" in address) != (":" in spec.node.address):
-        message = f"the virtual IP {address} and this host's address {spec.node.address} are not of one family"
-        return [Check("VirtualIP-Address", "error", message, "kfctl init --vip=ADDRESS   # one of the hosts' network")]
+        message = f"virtual IP {address} and host address {spec.node.address} are in different IP families"
+        hint = "kfctl init --vip=ADDRESS   # use an address in the hosts' subnet"
+        return [Check("VirtualIP-Address", "error", message, hint)]
     try:
         interface = vip.interface or interface_of(spec.node.address, host.root)
         return [*await host.cached_check(address, (vip, interface), lambda: _listen(spec, vip, interface))]
@@ -38,41 +39,40 @@ async def virtual_ip(host: Host, spec: NodeSpec) -> list[Check]:
 
 
 async def _listen(spec: NodeSpec, vip: VirtualIP, interface: str) -> tuple[Check, ...]:
-    from kubefort_agent.vip.probe import probe  # only here, for it costs memory
+    from kubefort_agent.vip.probe import probe  # imported lazily to save memory
 
-    heard = await asyncio.to_thread(probe, vip_file(spec, vip, interface, {}), LISTEN_S)
-    return (*foreign_routers(spec, vip, heard), *holder(spec, vip, heard))
+    observed = await asyncio.to_thread(probe, vip_file(spec, vip, interface, {}), LISTEN_S)
+    return (*foreign_routers(spec, vip, observed), *holder(spec, vip, observed))
 
 
-def foreign_routers(spec: NodeSpec, vip: VirtualIP, heard: VipProbe) -> list[Check]:
-    """Routers that speak with our VRID and are no members of the cluster."""
+def foreign_routers(spec: NodeSpec, vip: VirtualIP, observed: VipProbe) -> list[Check]:
+    """Report VRRP routers outside the cluster that use the cluster's VRID."""
     members = {peer.address for peer in spec.peers}
-    taken = {speaker.vrid for speaker in heard.speakers}
+    taken = {router.vrid for router in observed.speakers}
     free = next((number for number in range(vip.vrid + 1, 256) if number not in taken), 1)
     hint = (
-        "give that one another VRID (keepalived: virtual_router_id)"
+        "change the VRID of that router (keepalived: virtual_router_id)"
         if members
-        else f"write `vrid: {free}` below `vip:` into cluster.yaml, then: kfctl init --config=cluster.yaml"
+        else f"set `vrid: {free}` under `vip:` in cluster.yaml, then run `kfctl init --config=cluster.yaml`"
     )
     return [
         Check(
             "VirtualIP-VRID",
             "error",
-            f"{speaker.address} speaks VRRP here with the VRID {vip.vrid}, for {', '.join(speaker.addresses)}; "
-            "needed is one that nobody else has",
+            f"VRID {vip.vrid} is already in use by VRRP router {router.address} for {', '.join(router.addresses)}",
             hint,
         )
-        for speaker in heard.speakers
-        if speaker.vrid == vip.vrid and speaker.address not in members
+        for router in observed.speakers
+        if router.vrid == vip.vrid and router.address not in members
     ]
 
 
-def holder(spec: NodeSpec, vip: VirtualIP, heard: VipProbe) -> list[Check]:
-    """Somebody who has the address. Where the cluster runs, that is one of its hosts, and they watch for others."""
-    if not heard.in_use or len(spec.control_planes()) > 1:
+def holder(spec: NodeSpec, vip: VirtualIP, observed: VipProbe) -> list[Check]:
+    """Report a host that has the address. Skipped in a running cluster, whose members hold and monitor it."""
+    if not observed.in_use or len(spec.control_planes()) > 1:
         return []
-    hint = "kfctl init --vip=ADDRESS   # one that nobody has, or take it from that host"
-    return [Check("VirtualIP-Address", "error", f"the virtual IP {heard.in_use}, needed is a free one", hint)]
+    hint = "kfctl init --vip=ADDRESS   # use a free address, or remove this one from that host"
+    return [Check("VirtualIP-Address", "error", f"virtual IP {observed.in_use}", hint)]
 
 
 CHECKS = {"VirtualIP": virtual_ip}

@@ -1,4 +1,4 @@
-"""Resources: things of a host, each with an expected state, a diff that a person can read, an apply and an undo."""
+"""Resources: the parts of a host that the agent manages. Each has a desired state, a diff, an apply and an undo."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from kubefort_agent.resources.masquerade import Masquerade
 from kubefort_agent.resources.module import Module
 from kubefort_agent.resources.package_version import PackageVersion
 from kubefort_agent.resources.packages import Installed, Packages
-from kubefort_agent.resources.program import RequiredBinary
+from kubefort_agent.resources.required_binary import RequiredBinary
 from kubefort_agent.resources.route import Route
 from kubefort_agent.resources.secret import Secret
 from kubefort_agent.resources.snapshot import Snapshot

@@ -1,4 +1,4 @@
-"""What a resource is."""
+"""The base class of all resources."""
 
 from __future__ import annotations
 
@@ -22,16 +22,17 @@ class ResourceError(KubefortError):
 
 
 class Resource(ABC):
-    """One thing of a host in its expected state. Frozen dataclasses; equal arguments mean equal expectations.
+    """The desired state of one part of a host. Subclasses are frozen dataclasses, so equal fields mean equal state.
 
         diff ──empty──▶ in sync
-          └──lines────▶ undo (once, kept on disk before the first apply) ─▶ apply ─▶ diff again
+          └──lines────▶ undo (once, saved to disk before the first apply) ─▶ apply ─▶ diff again
 
-    key       names it on its host, unique, the same in every generation
-    every     seconds between two looks for drift: small where a look costs little
-    watched   files whose change is a sign of drift, after which it is looked at soon; FOLDER/*: all in a folder
-    replaces  keys of resources in whose place this one comes: they are undone right before it is applied
-    late      when it is not wanted any more, it is undone only after everything wanted is there
+    Attributes:
+        key: Identifies the resource on its host. Unique, and the same in every generation.
+        check_interval_s: Seconds between drift checks. Short if the check is cheap.
+        watched: Files whose change triggers an early drift check. DIRECTORY/* matches all entries of a directory.
+        replaces: Keys of the resources that this one replaces. They are undone just before it is applied.
+        late: If the resource is no longer desired, undo it only after all desired resources are in sync.
     """
 
     check_interval_s: ClassVar[float] = 5.0
@@ -48,7 +49,7 @@ class Resource(ABC):
 
     @abstractmethod
     async def diff(self, host: Host) -> tuple[str, ...]:
-        """How the host differs, in lines a person can read; empty: in sync. Changes nothing."""
+        """Return readable lines that describe how the host differs, or nothing if it is in sync. Changes nothing."""
 
     def diff_reason(self, host: Host) -> str:
         """Return the reason to report with the first line of a non-empty diff (see kubefort.model.reasons)."""
@@ -56,12 +57,12 @@ class Resource(ABC):
 
     @abstractmethod
     async def apply(self, host: Host) -> None:
-        """Put it right. May be cut off anywhere and run again. Raises KubefortError or OSError."""
+        """Bring the host to the desired state. Safe to interrupt and repeat. Raises KubefortError or OSError."""
 
     async def stop(self, host: Host) -> None:
-        """End the program that it runs, until it is applied again. Raises KubefortError where that does not end."""
-        raise AssertionError(f"{self.key} runs no program")
+        """Stop the resource's process until the next apply. Raises KubefortError if it does not stop."""
+        raise AssertionError(f"{self.key} has no process to stop")
 
     async def undo(self, host: Host) -> tuple[Undo, ...]:
-        """What takes it away again and brings back what was there; asked before the first apply."""
+        """Return the steps that remove the resource and restore the previous state. Called before the first apply."""
         return ()

@@ -1,4 +1,4 @@
-"""A program of a bundle."""
+"""A binary from a bundle."""
 
 from __future__ import annotations
 
@@ -24,17 +24,17 @@ DIRECTORY = Path("/opt/kubefort/bin")
 LINKS = Path("/usr/local/bin")
 
 TOOLS = ("crictl", "etcdctl", "etcdutl", "kubeadm", "kubectl")
-"""Nothing on the host runs by itself with these: when one is damaged, the coordinator can be waited for. Of every other
-program the artifact stays (60 MB for kubelet), so that it is mended while nobody answers."""
+"""No service on the host runs these, so repairing one can wait for the coordinator. For all other binaries, the
+artifact stays cached (60 MB for kubelet) so that they can be repaired while the coordinator is unreachable."""
 
 BOOTING_S = 60.0
-"""So long after a boot a tool of the right size is not read (200 MB in all): the control plane needs the disk,
-and the pods their routes, which come later in the same pass."""
+"""For this long after boot, tools of the right size are not hashed (200 MB in total). The control plane needs the
+disk, and pods need their routes, which are applied later in the same pass."""
 
 
 @dataclass(frozen=True)
 class Binary(Resource):
-    """The program lies below FOLDER by version; `link` makes it the one that is found in PATH."""
+    """A binary installed as DIRECTORY/VERSION/NAME. `link` is the resource that puts it on the PATH."""
 
     artifact: Artifact
     version: str
@@ -57,25 +57,25 @@ class Binary(Resource):
         return (self.path,)
 
     async def diff(self, host: Host) -> tuple[str, ...]:
-        if self._can_wait(host):
+        if self._can_defer_check(host):
             return ()
-        mark = (fingerprint(host.path(self.path)), self.artifact.sha256)
-        return await host.cached_check(self.key, mark, lambda: self._look(host.path(self.path)))
+        token = (fingerprint(host.path(self.path)), self.artifact.sha256)
+        return await host.cached_check(self.key, token, lambda: self._check(host.path(self.path)))
 
-    def _can_wait(self, host: Host) -> bool:
+    def _can_defer_check(self, host: Host) -> bool:
         with contextlib.suppress(OSError):
             if self.artifact.name in TOOLS and self.key not in host.check_cache:
                 booting = processes.age(1, host.root) < BOOTING_S
                 return booting and host.path(self.path).stat().st_size == self.artifact.size
         return False
 
-    async def _look(self, place: Path) -> tuple[str, ...]:
-        if not place.exists():
+    async def _check(self, local: Path) -> tuple[str, ...]:
+        if not local.exists():
             return (f"{self.path}: is missing",)
-        found = await asyncio.to_thread(sha256, place)
+        found = await asyncio.to_thread(sha256, local)
         if found != self.artifact.sha256:
-            return (f"{self.path}: sha256 is {found}, wanted {self.artifact.sha256}",)
-        return () if os.access(place, os.X_OK) else (f"{self.path}: cannot be executed",)
+            return (f"{self.path}: sha256 is {found}, expected {self.artifact.sha256}",)
+        return () if os.access(local, os.X_OK) else (f"{self.path}: is not executable",)
 
     async def apply(self, host: Host) -> None:
         source = await host.source.artifact(self.artifact)
@@ -87,18 +87,18 @@ class Binary(Resource):
         return RestoreFile(str(self.path)), RestoreFile(str(ARTIFACTS / self.artifact.sha256))
 
 
-def _install(source: Path, place: Path) -> None:
-    """A durable copy, never in whole in memory; the running program keeps its old file."""
-    files.make_directory(place.parent)
-    temporary = place.with_name(f".{place.name}.tmp")
+def _install(source: Path, local: Path) -> None:
+    """Copy the file atomically and durably, in chunks. A running process keeps its old binary."""
+    files.make_directory(local.parent)
+    temporary = local.with_name(f".{local.name}.tmp")
     try:
         with source.open("rb") as reader, temporary.open("wb") as writer:
             shutil.copyfileobj(reader, writer, 1 << 20)
             os.fchmod(writer.fileno(), 0o755)
             writer.flush()
             os.fsync(writer.fileno())
-        os.replace(temporary, place)
-    except BaseException:  # a disk that is full does not get better by half a program
+        os.replace(temporary, local)
+    except BaseException:  # do not leave a partial file on a full disk
         temporary.unlink(missing_ok=True)
         raise
-    files.sync_directory(place.parent)
+    files.sync_directory(local.parent)

@@ -1,4 +1,4 @@
-"""A certificate and its key on this host: the key is made here, the coordinator signs."""
+"""A certificate and its key. The key is generated on this host, and the coordinator signs the CSR."""
 
 from __future__ import annotations
 
@@ -20,9 +20,9 @@ from kubefort_agent.resources.undo import RemoveDirectory, RestoreFile, Undo
 
 @dataclass(frozen=True)
 class CertificateFiles(Resource):
-    """certificate.path and its .key beside it; for kubelet one dated PEM with both, behind kubelet's own link.
+    """A certificate file with a .key file next to it. kubelet gets one timestamped PEM file with both, and a symlink.
 
-    A new one is made before the old one expires, and when names, subject or authority change.
+    The certificate is reissued before it expires, and when its SANs, subject or CA change.
     """
 
     certificate: Certificate
@@ -36,7 +36,7 @@ class CertificateFiles(Resource):
     def path(self) -> Path:
         if self.certificate.path is None:
             raise ValueError(f"certificate {self.certificate.name} has no file of its own")
-        return self.certificate.path
+        raise ValueError(f"certificate {self.certificate.name} has no file path")
 
     @property
     def is_kubelets(self) -> bool:
@@ -52,21 +52,21 @@ class CertificateFiles(Resource):
 
     async def diff(self, host: Host) -> tuple[str, ...]:
         ca = CA_FILES[self.certificate.ca]
-        prints = tuple(fingerprint(host.resolve(path)) for path in (self.path, self.key_path, ca))
-        mark = (prints, self.certificate, jittered_hour(prints[0]))
-        return await host.cached_check(self.key, mark, lambda: self._look(host, ca))
+        fingerprints = tuple(fingerprint(host.resolve(path)) for path in (self.path, self.key_path, ca))
+        token = (fingerprints, self.certificate, jittered_hour(fingerprints[0]))
+        return await host.cached_check(self.key, token, lambda: self._check(host, ca))
 
-    async def _look(self, host: Host, ca: Path) -> tuple[str, ...]:
+    async def _check(self, host: Host, ca: Path) -> tuple[str, ...]:
         return (*await self._faults(host, ca), *self._modes(host))
 
     def _modes(self, host: Host) -> tuple[str, ...]:
-        """Whether others may read the key, or change the certificate."""
+        """Return diff lines if other users can read the key or write the certificate."""
         lines = []
         for path, wanted in ((self.path, 0o644), (self.key_path, 0o600)):
-            place = host.resolve(path)
-            found = place.stat().st_mode & 0o7777 if place.exists() else wanted
+            local = host.resolve(path)
+            found = local.stat().st_mode & 0o7777 if local.exists() else wanted
             if found & ~wanted:
-                lines.append(f"{path}: mode is {found:04o}, wanted {wanted:04o}")
+                lines.append(f"{path}: mode is {found:04o}, expected {wanted:04o}")
         return tuple(lines)
 
     async def _faults(self, host: Host, ca: Path) -> tuple[str, ...]:
@@ -76,8 +76,8 @@ class CertificateFiles(Resource):
             signer = host.path(ca).read_bytes()
         except FileNotFoundError as error:
             return (f"{self.path}: {error.filename} is missing",)
-        wrong = await host.pki.faults(certificate, key, signer, self.certificate)
-        return tuple(f"{self.path}: {fault}" for fault in wrong)
+        faults = await host.pki.faults(certificate, key, signer, self.certificate)
+        return tuple(f"{self.path}: {fault}" for fault in faults)
 
     async def apply(self, host: Host) -> None:
         ca = CA_FILES[self.certificate.ca]
@@ -91,13 +91,13 @@ class CertificateFiles(Resource):
             dated = self.path.with_name(time.strftime("kubelet-client-%Y-%m-%d-%H-%M-%S.pem", time.gmtime()))
             files.write(host.path(dated), signed + key, 0o600)
             files.link(host.path(self.path), str(dated))
-            forget_start(host, "kubelet.service")  # it would go on with the one that it has in memory
+            forget_start(host, "kubelet.service")  # without a restart, kubelet keeps using the old certificate
         else:
             files.write(host.path(self.key_path), key, 0o600)
             files.write(host.path(self.path), signed, 0o644)
 
     async def undo(self, host: Host) -> tuple[Undo, ...]:
-        kept = RestoreFile(str(stored_pair(self.certificate)))
+        cached = RestoreFile(str(stored_pair(self.certificate)))
         if self.is_kubelets:
-            return (RemoveDirectory(str(self.path.parent), recursive=True), kept)
-        return (before(host, self.path), before(host, self.key_path), kept)
+            return (RemoveDirectory(str(self.path.parent), recursive=True), cached)
+        return (before(host, self.path), before(host, self.key_path), cached)

@@ -1,4 +1,4 @@
-"""A container of Docker's own, restarted by Docker."""
+"""A container that Docker runs and restarts."""
 
 from __future__ import annotations
 
@@ -15,11 +15,15 @@ from kubefort_agent.resources.undo import RemoveContainer, Undo
 
 @dataclass(frozen=True)
 class Container(Resource):
-    """A container on the host's network with --restart=always.
+    """A Docker container on the host network, with --restart=always.
 
-    `mounts` are (host path, path inside, read-only); `read_at_start` files whose change it does not notice; `score`
-    is its oom_score_adj, None for Docker's own; `user` who runs it, "" for the image's; `capabilities` are those beside
-    Docker's own; another `restarted` asks for another container.
+    Attributes:
+        mounts: (host path, container path, read-only) for each bind mount.
+        read_at_start: Files that the process reads only at startup. A change recreates the container.
+        score: The oom_score_adj, or None for Docker's default.
+        user: The user to run as, or "" for the image's default.
+        restarted: Changing this value recreates the container.
+        capabilities: Capabilities to add to Docker's defaults.
     """
 
     name: str
@@ -43,17 +47,17 @@ class Container(Resource):
         return f"container {self.name}"
 
     def digest(self, host: Host) -> str:
-        """Of all that makes another container of it."""
+        """Return a digest of all the settings that require a new container when they change."""
         read = digest_of(host, self.read_at_start) if self.read_at_start else ""
         text = repr((self.image, self.command, self.environment, self.mounts, self.score, read))
         text = f"{text}{self.user}{self.restarted}{' '.join(self.capabilities)}"
         return hashlib.sha256(text.encode()).hexdigest()
 
     async def diff(self, host: Host) -> tuple[str, ...]:
-        """Asks Docker when any container of its has started or ended, and once a minute."""
-        digest, trace = self.digest(host), docker.change_token(host.root)
-        mark = trace and (trace, digest, time.monotonic() // 60)
-        return await host.cached_check(self.key, mark, lambda: docker.difference(self.name, digest))
+        """Query Docker only after a container has started or exited, and once a minute."""
+        digest, changes = self.digest(host), docker.change_token(host.root)
+        token = changes and (changes, digest, time.monotonic() // 60)
+        return await host.cached_check(self.key, token, lambda: docker.difference(self.name, digest))
 
     async def apply(self, host: Host) -> None:
         await docker.run(
@@ -62,7 +66,7 @@ class Container(Resource):
             self.image,
             self.command,
             environment=dict(self.environment),
-            volumes=[f"{source}:{target}:{'ro' if fixed else 'rw'}" for source, target, fixed in self.mounts],
+            volumes=[f"{source}:{target}:{'ro' if read_only else 'rw'}" for source, target, read_only in self.mounts],
             oom_score_adj=self.score,
             user=self.user or None,
             cap_add=list(self.capabilities),

@@ -1,4 +1,4 @@
-"""What one of several coordinators needs of its host: its service, and the bundles."""
+"""The resources of a coordinator replica: its systemd unit and the bundles."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from kubefort_agent.resources.unit import Unit
 
 @dataclass(frozen=True)
 class CoordinatorUnit(Unit):
-    """When it is not wanted any more, it goes on where the record was left, wherever it ran before."""
+    """The coordinator's unit. On undo, it keeps running only on the host that has the coordinator's database."""
 
     async def undo(self, host: Host) -> tuple[Undo, ...]:
         return (RemoveCoordinator(self.name),)
@@ -27,7 +27,7 @@ class CoordinatorUnit(Unit):
 
 @dataclass(frozen=True)
 class BundleCopy(Resource):
-    """A bundle in the coordinator's folder. It counts once the last of `parts` is there, its manifest."""
+    """A bundle in the coordinator's directory. It is complete once the last of `parts`, the manifest, exists."""
 
     version: str
     parts: tuple[Artifact, ...]
@@ -44,10 +44,10 @@ class BundleCopy(Resource):
     async def diff(self, host: Host) -> tuple[str, ...]:
         manifest = self.parts[-1]
         same = digest_of(host, [self.directory / manifest.name]) == manifest.sha256
-        return () if same else (f"{self.directory}: is missing, or not the leading coordinator's",)
+        return () if same else (f"{self.directory}: is missing or differs from the leader's bundle",)
 
     async def apply(self, host: Host) -> None:
-        """Nothing is touched before all is fetched: where this is the leader's own folder, it may be the newer one."""
+        """Fetch all parts before changing anything: on the leader, this directory may hold a newer bundle."""
         fetched = [await host.source.artifact(each) for each in self.parts]
         directory = host.path(self.directory)
         files.make_directory(host.path(COORDINATOR), 0o700)

@@ -1,4 +1,4 @@
-"""A folder."""
+"""A directory."""
 
 from __future__ import annotations
 
@@ -14,30 +14,30 @@ from kubefort_agent.resources.undo import RemoveDirectory, Undo
 
 @dataclass(frozen=True)
 class Directory(Resource):
-    """A folder with a mode; what lies in it is not our business."""
+    """A directory with a mode. Its contents are not managed."""
 
     path: Path
     mode: int = 0o755
 
     @property
     def key(self) -> str:
-        return f"folder {self.path}"
+        return f"directory {self.path}"
 
     @property
     def watched(self) -> tuple[Path, ...]:
         return (self.path,)
 
     async def diff(self, host: Host) -> tuple[str, ...]:
-        place = host.path(self.path)
-        if not place.is_dir():
+        local = host.path(self.path)
+        if not local.is_dir():
             return (f"{self.path}: is missing",)
-        found = place.stat().st_mode & 0o7777
-        return () if found == self.mode else (f"{self.path}: mode is {found:04o}, wanted {self.mode:04o}",)
+        found = local.stat().st_mode & 0o7777
+        return () if found == self.mode else (f"{self.path}: mode is {found:04o}, expected {self.mode:04o}",)
 
     async def apply(self, host: Host) -> None:
-        place = host.path(self.path)
-        files.make_directory(place, self.mode)
-        place.chmod(self.mode)
+        local = host.path(self.path)
+        files.make_directory(local, self.mode)
+        local.chmod(self.mode)
 
     async def undo(self, host: Host) -> tuple[Undo, ...]:
         return () if host.path(self.path).is_dir() else (RemoveDirectory(str(self.path)),)

@@ -1,4 +1,4 @@
-"""A container image of a bundle in Docker's store."""
+"""A container image from a bundle, in Docker's image store."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from kubefort_agent.resources.undo import DOCKER_RECORDS, RemoveDockerImage, Und
 
 @dataclass(frozen=True)
 class DockerImage(Resource):
-    """The image is in Docker, and all of it reached the disk: a record of ours says so, written after that."""
+    """An image that is loaded into Docker. The `record` file is written after the image is synced to disk."""
 
     artifact: Artifact
     check_interval_s = 60.0
@@ -32,18 +32,18 @@ class DockerImage(Resource):
         return DOCKER_RECORDS / self.artifact.ref.replace("/", "_")
 
     async def diff(self, host: Host) -> tuple[str, ...]:
-        trace = docker.images_change_token(host.root)
-        mark = trace and (trace, self.artifact.sha256, fingerprint(host.path(self.record)))
-        return await host.cached_check(self.key, mark, lambda: self._look(host))
+        changes = docker.images_change_token(host.root)
+        token = changes and (changes, self.artifact.sha256, fingerprint(host.path(self.record)))
+        return await host.cached_check(self.key, token, lambda: self._check(host))
 
-    async def _look(self, host: Host) -> tuple[str, ...]:
+    async def _check(self, host: Host) -> tuple[str, ...]:
         if not await docker.has_image(self.artifact.ref):
             return (f"docker image {self.artifact.ref}: is missing",)
         try:
             loaded = host.path(self.record).read_text()
         except FileNotFoundError:
             loaded = ""
-        return () if loaded == self.artifact.sha256 else (f"docker image {self.artifact.ref}: is not the bundle's",)
+        return () if loaded == self.artifact.sha256 else (f"{self.key}: was not loaded from the bundle",)
 
     async def apply(self, host: Host) -> None:
         await docker.load(await host.source.artifact(self.artifact), self.artifact.ref)
@@ -52,6 +52,6 @@ class DockerImage(Resource):
     async def undo(self, host: Host) -> tuple[Undo, ...]:
         try:
             present = await docker.has_image(self.artifact.ref)
-        except KubefortError:  # Docker does not run yet
+        except KubefortError:  # Docker is not running yet
             present = False
         return () if present else (RemoveDockerImage(self.artifact.ref),)

@@ -25,9 +25,9 @@ LOG = MEMBER / "wal" / FIRST
 
 @dataclass(frozen=True)
 class EtcdData(Resource):
-    """A member whose power was cut before it promised anything begins anew: by itself etcd never gets over that.
+    """Resets a member that lost power before its first vote or acknowledged entry. etcd cannot recover from that.
 
-    Data that hold a promise are never touched, whatever is wrong with them.
+    Data with a vote or an acknowledged entry is never changed, however damaged it is.
     """
 
     @property
@@ -36,41 +36,41 @@ class EtcdData(Resource):
 
     async def diff(self, host: Host) -> tuple[str, ...]:
         inode = (fingerprint(host.path(LOG)) or (0,))[0]
-        if host.check_cache.get(self.key) == inode:  # a promise stays one
+        if host.check_cache.get(self.key) == inode:  # a committed WAL stays committed
             return ()
         if not await asyncio.to_thread(is_uncommitted, host.path(MEMBER)):
             host.check_cache[self.key] = inode
             return ()
-        return (f"{MEMBER}: its log was cut off before its first entry",) if await _is_left_over(host) else ()
+        return (f"{MEMBER}: the WAL is truncated before its first entry",) if await _is_left_over(host) else ()
 
     async def apply(self, host: Host) -> None:
-        """etcd stands still while it is looked at once more, and then dies: who runs it starts it again."""
+        """Suspend etcd, check the WAL again, rename the data and kill etcd. Its supervisor restarts it."""
         if len([*host.path(ETCD_DATA).glob(f"{etcdcopies.TORN}*")]) >= LIMIT:
             raise KubefortError(
-                f"etcd's log was cut off before its first entry again, and {LIMIT} such copies are already kept",
-                f"Check the disk (`journalctl -k`), then delete the copies: `rm -r {ETCD_DATA / etcdcopies.TORN}*`.",
+                f"etcd's WAL is truncated before its first entry again, and {LIMIT} such copies already exist",
+                f"check the disk with `journalctl -k`, then run `rm -r {ETCD_DATA / etcdcopies.TORN}*`",
             )
-        running = _ours(host)
+        running = _etcd_pids(host)
         _signal(running, signal.SIGSTOP)
         try:
             if is_uncommitted(host.path(MEMBER)):
                 etcdcopies.set_aside(host.path(ETCD_DATA), etcdcopies.TORN)
-                _signal(_ours(host), signal.SIGKILL)
+                _signal(_etcd_pids(host), signal.SIGKILL)
         finally:
             _signal(running, signal.SIGCONT)
 
 
-def _ours(host: Host) -> list[int]:
-    """The processes that have this data: a host may run an etcd for something else."""
+def _etcd_pids(host: Host) -> list[int]:
+    """Return the etcd processes that use this data directory. The host may also run an unrelated etcd."""
     return processes.masters("etcd", f"--data-dir={host.path(ETCD_DATA)}", host.root)
 
 
 async def _is_left_over(host: Host) -> bool:
-    """Whether the log is older than every etcd that runs: the one that made it is about to write its first entry."""
-    born = int((await run("stat", "--format=%W", str(host.path(LOG)))).stdout)  # 0 where the file system does not say
-    log = time.time() - born if born else 0.0
+    """Return whether the WAL predates every running etcd. If not, etcd is about to write its first entry."""
+    created = int((await run("stat", "--format=%W", str(host.path(LOG)))).stdout)  # 0 if the birth time is unknown
+    wal_age = time.time() - created if created else 0.0
     with contextlib.suppress(OSError):
-        return all(processes.age(pid, host.root) < log - 1 for pid in _ours(host))
+        return all(processes.age(pid, host.root) < wal_age - 1 for pid in _etcd_pids(host))
     return False
 
 

@@ -1,4 +1,4 @@
-"""Whose data this host's etcd has: of the membership that it shall have, or of one before."""
+"""Track which etcd membership the data on this host belongs to."""
 
 from __future__ import annotations
 
@@ -25,9 +25,10 @@ MARK = ETCD_DATA / etcdcopies.MARKER
 
 @dataclass(frozen=True)
 class EtcdOrigin(Resource):
-    """The data are of the membership with this token; those of the one before are put aside.
+    """Ensures that the etcd data belongs to the membership with this token. Data of an earlier membership is renamed.
 
-    restore  what they are made from by `tool`; None: the member begins without any, and the others bring it up to date
+    Attributes:
+        restore: The source that `tool` restores the data from. If None, the member starts empty and catches up.
     """
 
     token: str
@@ -49,7 +50,7 @@ class EtcdOrigin(Resource):
             found = host.path(MARK).read_text()
         except FileNotFoundError:
             found = ""
-        return () if found == self.token else (f"{MEMBER}: is not of the membership {self.token}",)
+        return () if found == self.token else (f"{MEMBER}: does not belong to etcd membership {self.token}",)
 
     async def apply(self, host: Host) -> None:
         """Replace the data of an earlier membership, then write the marker. Safe to interrupt and repeat.
@@ -79,8 +80,8 @@ class EtcdOrigin(Resource):
     async def _replace(self, host: Host) -> None:
         if running := processes.masters("etcd", f"--data-dir={host.path(ETCD_DATA)}", host.root):
             raise KubefortError(
-                f"etcd (process {running[0]}) still runs on data that are to be put aside",
-                "it is stopped by itself; where it is not, stop whatever starts it",
+                f"cannot replace the etcd data: etcd (process {running[0]}) is still using it",
+                "wait for the agent to stop etcd; if etcd keeps running, stop the service that starts it",
             )
         member, aside = host.path(MEMBER), host.path(self.aside)
         restored = await self._restored(host, aside if aside.exists() else member)
@@ -89,7 +90,7 @@ class EtcdOrigin(Resource):
             os.replace(restored / "member", member)
 
     async def _restored(self, host: Host, own: Path) -> Path | None:
-        """A folder with the data that the member begins with; None where it begins without."""
+        """Restore the member's initial data into a scratch directory. Return it, or None if the member starts empty."""
         if self.restore is None or self.tool is None:
             return None
         fresh = host.path(ETCD_DATA / etcdcopies.SCRATCH)
@@ -103,7 +104,7 @@ class EtcdOrigin(Resource):
             return await host.source.artifact(self.restore.snapshot)
         if not (own / "snap/db").exists():
             raise KubefortError(
-                f"{self.name} has no data of etcd from which the cluster could be restored",
-                "restore a snapshot: `kfctl etcd snapshot list`",
+                f"cannot restore the cluster from {self.name}: it has no etcd data",
+                "restore from a snapshot instead; run `kfctl etcd snapshot list` to find one",
             )
         return own / "snap/db"

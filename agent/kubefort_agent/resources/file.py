@@ -1,4 +1,4 @@
-"""A file with a content and a mode."""
+"""A file with a given content and mode."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ MAX_LINES = 40
 
 @dataclass(frozen=True)
 class File(Resource):
-    """A file; a folder that is missing above it is made. `unit` reads it only at its start, and is restarted after."""
+    """A file. Missing parent directories are created. `unit` is restarted after the file changes."""
 
     path: Path
     content: bytes
@@ -34,13 +34,13 @@ class File(Resource):
         return (self.path,)
 
     async def diff(self, host: Host) -> tuple[str, ...]:
-        """What only root may read, or might before us (a registry's password), goes into no log and no event."""
-        place = host.path(self.path)
-        private = not self.mode & 0o077 or (place.exists() and not place.stat().st_mode & 0o077)
-        return difference(place, self.path, self.content, self.mode, secret=private)
+        """Hide the content if the old or new file is private, to keep registry passwords out of logs and events."""
+        actual = host.path(self.path)
+        private = not self.mode & 0o077 or (actual.exists() and not actual.stat().st_mode & 0o077)
+        return difference(actual, self.path, self.content, self.mode, secret=private)
 
     async def apply(self, host: Host) -> None:
-        if self.unit:  # before the file: what was started with another content must not count as started with ours
+        if self.unit:  # do this first, so that a crash after the write cannot lose the restart
             forget_start(host, self.unit)
         files.write(host.path(self.path), self.content, self.mode)
 
@@ -48,23 +48,23 @@ class File(Resource):
         return (before(host, self.path),)
 
 
-def difference(place: Path, name: Path, content: bytes, mode: int, *, secret: bool = False) -> tuple[str, ...]:
-    """How the file at `place` differs, in unified-diff lines where it is text and no secret."""
+def difference(actual: Path, name: Path, content: bytes, mode: int, *, secret: bool = False) -> tuple[str, ...]:
+    """Return how the file at `actual` differs, labelled with `name`. Non-secret text is shown as a unified diff."""
     try:
-        found = place.read_bytes()
-        found_mode = place.stat().st_mode & 0o7777
+        found = actual.read_bytes()
+        found_mode = actual.stat().st_mode & 0o7777
     except FileNotFoundError:
         return (f"{name}: is missing",)
     lines: list[str] = []
     if found != content:
         lines += text_difference(name, found, content) if not secret else [f"{name}: content differs"]
     if found_mode != mode:
-        lines.append(f"{name}: mode is {found_mode:04o}, wanted {mode:04o}")
+        lines.append(f"{name}: mode is {found_mode:04o}, expected {mode:04o}")
     return tuple(lines)
 
 
 def text_difference(name: Path, found: bytes, wanted: bytes) -> list[str]:
-    """Lines of a unified diff, each after the file's name."""
+    """Return the lines of a unified diff, each prefixed with the file name."""
     try:
         old, new = found.decode(), wanted.decode()
     except UnicodeDecodeError:
@@ -75,15 +75,15 @@ def text_difference(name: Path, found: bytes, wanted: bytes) -> list[str]:
         if not line.startswith(("---", "+++", "@@"))
     ]
     if len(lines) > MAX_LINES:
-        lines = [*lines[:MAX_LINES], f"{name}: and {len(lines) - MAX_LINES} lines more"]
+        lines = [*lines[:MAX_LINES], f"{name}: and {len(lines) - MAX_LINES} more lines"]
     return lines or [f"{name}: line endings differ"]
 
 
 def before(host: Host, path: Path) -> RestoreFile:
-    """What brings back the file that lies at `path` now, and takes away the folders that will be made for it."""
-    place = host.path(path)
+    """Return the step that restores the current file at `path` and removes any directories created for it."""
+    actual = host.path(path)
     try:
-        return RestoreFile(str(path), place.read_bytes(), place.stat().st_mode & 0o7777)
+        return RestoreFile(str(path), actual.read_bytes(), actual.stat().st_mode & 0o7777)
     except OSError:
-        made = tuple(str(parent) for parent in path.parents if not host.path(parent).exists())
-        return RestoreFile(str(path), created=made)
+        missing = tuple(str(parent) for parent in path.parents if not host.path(parent).exists())
+        return RestoreFile(str(path), created=missing)

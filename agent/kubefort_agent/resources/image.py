@@ -1,4 +1,4 @@
-"""A container image of a bundle."""
+"""A container image from a bundle, in containerd."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from kubefort_agent.resources.undo import RemoveImage, Undo
 
 @dataclass(frozen=True)
 class Image(Resource):
-    """The image is in containerd and pinned; the archive is fetched only where it is not."""
+    """An image that is imported into containerd and pinned. The archive is fetched only if an import is needed."""
 
     artifact: Artifact
     check_interval_s = 20.0
@@ -28,27 +28,27 @@ class Image(Resource):
         return f"image {self.artifact.ref}"
 
     async def diff(self, host: Host) -> tuple[str, ...]:
-        """Asks containerd when its records were written to, once a minute where they are elsewhere, and every ten
-        minutes anyway: that costs a process.
+        """Query containerd, which costs a process, only after its database changes and every ten minutes.
 
-        Not at every pass: while pods start the records are written to all the time.
+        If the database is not at the default path, query once a minute. `check_interval_s` limits the rate, because the
+        database changes constantly while pods start.
         """
-        trace = host.containerd.change_token(host.root)
-        mark = (trace, time.monotonic() // (600 if trace else 60))
-        return await host.cached_check(self.key, mark, lambda: self._look(host))
+        changes = host.containerd.change_token(host.root)
+        token = (changes, time.monotonic() // (600 if changes else 60))
+        return await host.cached_check(self.key, token, lambda: self._check(host))
 
-    async def _look(self, host: Host) -> tuple[str, ...]:
-        kept = (await host.containerd.images()).get(full_reference(self.artifact.ref))
-        if kept is None:
+    async def _check(self, host: Host) -> tuple[str, ...]:
+        pinned = (await host.containerd.images()).get(full_reference(self.artifact.ref))
+        if pinned is None:
             return (f"image {self.artifact.ref}: is missing",)
-        wrong = ""
+        problem = ""
         if await host.containerd.damaged(self.artifact.ref, host.root):
-            wrong = "its content on disk is damaged"
-        elif not kept:
-            wrong = "its import was cut off, or it is not pinned against garbage collection"
-        if wrong:
+            problem = "its content on disk is corrupt"
+        elif not pinned:
+            problem = "its import was interrupted, or it is not pinned against garbage collection"
+        if problem:
             host.containerd.mark_interrupted(self.artifact.ref)
-        return (f"image {self.artifact.ref}: {wrong}",) if wrong else ()
+        return (f"image {self.artifact.ref}: {problem}",) if problem else ()
 
     async def apply(self, host: Host) -> None:
         await host.containerd.load(await host.source.artifact(self.artifact), self.artifact.ref)
@@ -56,7 +56,7 @@ class Image(Resource):
     async def undo(self, host: Host) -> tuple[Undo, ...]:
         try:
             present = full_reference(self.artifact.ref) in await host.containerd.images()
-        except CommandFailed:  # containerd does not run yet
+        except CommandFailed:  # containerd is not running yet
             present = False
         archive = str(ARTIFACTS / self.artifact.sha256)
         return () if present else (RemoveImage(self.artifact.ref, archive),)

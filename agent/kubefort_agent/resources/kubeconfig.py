@@ -1,4 +1,4 @@
-"""A kubeconfig with a certificate of its own."""
+"""A kubeconfig with its own client certificate."""
 
 from __future__ import annotations
 
@@ -21,8 +21,10 @@ from kubefort_agent.resources.undo import RestoreFile, Undo
 
 @dataclass(frozen=True)
 class Kubeconfig(Resource):
-    """A kubeconfig as kubeadm writes it (phases/kubeconfig, util/kubeconfig): key and certificate inside, except
-    kubelet's, which names kubelet's PEM."""
+    """A kubeconfig as kubeadm writes it (phases/kubeconfig, util/kubeconfig).
+
+    The key and certificate are embedded, except in kubelet's kubeconfig, which refers to kubelet's PEM file.
+    """
 
     certificate: Certificate
     algorithm: str
@@ -41,7 +43,7 @@ class Kubeconfig(Resource):
         return self.certificate.kubeconfig
 
     @property
-    def names_a_file(self) -> bool:
+    def uses_pem_file(self) -> bool:
         return self.certificate.path is not None
 
     @property
@@ -50,10 +52,10 @@ class Kubeconfig(Resource):
 
     async def diff(self, host: Host) -> tuple[str, ...]:
         file = fingerprint(host.path(self.path))
-        mark = (file, fingerprint(host.path(self.ca)), self, jittered_hour(file))
-        return await host.cached_check(self.key, mark, lambda: self._look(host))
+        token = (file, fingerprint(host.path(self.ca)), self, jittered_hour(file))
+        return await host.cached_check(self.key, token, lambda: self._check(host))
 
-    async def _look(self, host: Host) -> tuple[str, ...]:
+    async def _check(self, host: Host) -> tuple[str, ...]:
         try:
             found, certificate, key = parsed(host.path(self.path).read_bytes())
             ca = host.path(self.ca).read_bytes()
@@ -65,16 +67,16 @@ class Kubeconfig(Resource):
         if host.path(self.path).stat().st_mode & 0o777 != 0o600:
             lines.append(f"{self.path}: mode is not 0600")
         if found != self.document(ca, certificate, key):
-            lines.append(f"{self.path}: cluster, context or user differ (wanted server {self.server})")
-        if not self.names_a_file:
+            lines.append(f"{self.path}: cluster, context or user differs (expected server {self.server})")
+        if not self.uses_pem_file:
             faults = await host.pki.faults(certificate, key, ca, self.certificate)
             lines += [f"{self.path}: {fault}" for fault in faults]
         return tuple(lines)
 
     def document(self, ca: bytes, certificate: bytes, key: bytes) -> dict[str, Any]:
-        """The kubeconfig's content; kubeadm's names of user and context (kubelet's: default-auth)."""
+        """Return the content of the kubeconfig, with user and context names in kubeadm's format."""
         user = self.certificate.common_name
-        if self.names_a_file:
+        if self.uses_pem_file:
             pem = str(self.certificate.path)
             credentials: dict[str, str] = {"client-certificate": pem, "client-key": pem}
         else:
@@ -98,13 +100,13 @@ class Kubeconfig(Resource):
     async def apply(self, host: Host) -> None:
         ca = host.path(self.ca).read_bytes()
         certificate, key = b"", b""
-        if not self.names_a_file:
+        if not self.uses_pem_file:
             certificate, key = await self._credentials(host, ca)
         text = yaml.safe_dump(self.document(ca, certificate, key), sort_keys=False)
         files.write(host.path(self.path), text, 0o600)
 
     async def _credentials(self, host: Host, ca: bytes) -> tuple[bytes, bytes]:
-        """Certificate and key of the file as it is where they are still good, else those that we keep, or new ones."""
+        """Return a valid certificate and key: from the current file, from the cache, or newly issued."""
         try:
             _, certificate, key = parsed(host.path(self.path).read_bytes())
         except (OSError, ValueError):
@@ -114,19 +116,19 @@ class Kubeconfig(Resource):
         return certificate, key
 
     async def undo(self, host: Host) -> tuple[Undo, ...]:
-        kept = () if self.names_a_file else (RestoreFile(str(stored_pair(self.certificate))),)
-        return (before(host, self.path), *kept)
+        cached = () if self.uses_pem_file else (RestoreFile(str(stored_pair(self.certificate))),)
+        return (before(host, self.path), *cached)
 
 
 def parsed(text: bytes) -> tuple[object, bytes, bytes]:
-    """A kubeconfig, and the certificate and key in it (PEM, empty where it has none). Raises ValueError."""
+    """Return a parsed kubeconfig and its embedded certificate and key (PEM, or empty). Raises ValueError."""
     try:
         found = yaml.safe_load(text)
         user = found["users"][0]["user"]
         certificate, key = (base64.b64decode(user.get(f"client-{name}-data", "")) for name in ("certificate", "key"))
         return found, certificate, key
     except (yaml.YAMLError, LookupError, TypeError, ValueError, AttributeError) as error:
-        raise ValueError("is no kubeconfig with a user") from error
+        raise ValueError("is not a valid kubeconfig with a user entry") from error
 
 
 def _base64(data: bytes) -> str:

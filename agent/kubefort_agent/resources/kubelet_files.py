@@ -1,4 +1,4 @@
-"""Files that kubelet writes for itself without fsync: where a power cut emptied them, it never starts again."""
+"""Files that kubelet writes without fsync. If a power failure truncates them, kubelet cannot start."""
 
 from __future__ import annotations
 
@@ -14,23 +14,23 @@ from kubefort_agent.host import Host
 from kubefort_agent.resources.base import Resource
 
 PAIR = (KUBELET / "pki" / "kubelet.crt", KUBELET / "pki" / "kubelet.key")
-"""Its self-signed serving certificate. Kubelet makes both anew where both are missing (seen with v1.20.2: it exits with
-"failed to find any PEM data in certificate input" where they are empty, at every start)."""
+"""kubelet's self-signed serving certificate, which it regenerates if both files are missing. If they are empty, it
+exits at every start with "failed to find any PEM data in certificate input" (seen with v1.20.2)."""
 
 STATES = ("cpu_manager_state", "memory_manager_state", "dra_manager_state")
-"""Checkpoints: JSON, or kubelet's container manager refuses to start (pkg/kubelet/cm/*/state/state_checkpoint.go)."""
+"""Checkpoints. kubelet does not start unless they are valid JSON (pkg/kubelet/cm/*/state/state_checkpoint.go)."""
 
 
 @dataclass(frozen=True)
 class KubeletFiles(Resource):
-    """What kubelet keeps for itself is whole or not there."""
+    """Removes truncated kubelet state files, so that kubelet recreates them."""
 
     @property
     def key(self) -> str:
         return "kubelet's own files"
 
     async def diff(self, host: Host) -> tuple[str, ...]:
-        return tuple(f"{path}: is cut off, wanted whole or not there" for path in self._broken(host))
+        return tuple(f"{path}: is truncated or incomplete, and will be removed" for path in self._broken(host))
 
     async def apply(self, host: Host) -> None:
         for path in self._broken(host):

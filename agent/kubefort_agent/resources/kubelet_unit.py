@@ -1,4 +1,4 @@
-"""kubelet's unit."""
+"""The systemd unit of kubelet."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from kubefort_agent.resources.unit import Unit
 
 @dataclass(frozen=True)
 class KubeletUnit(Unit):
-    """Is not restarted while it starts the control plane's pods: they would have to wait for the next kubelet."""
+    """Delays a restart while kubelet is starting the control-plane pods, because a restart would delay them."""
 
     async def apply(self, host: Host) -> None:
         await staticpods.wait_until_started(host)

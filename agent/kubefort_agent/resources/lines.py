@@ -1,4 +1,4 @@
-"""Files of ours that several resources share, a line each."""
+"""Configuration files that several resources share, with one line for each resource."""
 
 from __future__ import annotations
 
@@ -20,6 +20,6 @@ def has_line(path: Path, line: str) -> bool:
 
 
 def with_line(path: Path, line: str, start: str) -> str:
-    """The file's text with `line` in it, in the place of any that begins with `start`."""
+    """Return the file's text with `line` added, replacing any line whose first word is `start`."""
     others = [old for old in _lines(path) if old and old != HEADER and old != line and not old.startswith(start + " ")]
     return "\n".join([HEADER, *sorted([*others, line])]) + "\n"

@@ -17,7 +17,7 @@ ASIDE = ".before-kubefort"
 
 @dataclass(frozen=True)
 class Link(Resource):
-    """`path` points to `target`; a file that lay there before us is moved aside."""
+    """A symlink from `path` to `target`. An existing file at `path` is renamed, and restored on undo."""
 
     path: Path
     target: str
@@ -31,23 +31,25 @@ class Link(Resource):
         return (self.path,)
 
     async def diff(self, host: Host) -> tuple[str, ...]:
-        place = host.path(self.path)
-        if place.is_symlink():
-            found = os.readlink(place)
-            return () if found == self.target else (f"{self.path}: points to {found}, wanted {self.target}",)
+        local = host.path(self.path)
+        if local.is_symlink():
+            found = os.readlink(local)
+            return () if found == self.target else (f"{self.path}: points to {found}, expected {self.target}",)
         return (
-            f"{self.path}: is a file, wanted a link to {self.target}" if place.exists() else f"{self.path}: is missing",
+            f"{self.path}: is a file, expected a link to {self.target}"
+            if local.exists()
+            else f"{self.path}: is missing",
         )
 
     async def apply(self, host: Host) -> None:
-        place = host.path(self.path)
-        aside = place.with_name(place.name + ASIDE)
-        if place.exists() and not place.is_symlink() and not aside.exists():  # what lay there first is what comes back
-            place.rename(aside)
-        files.link(place, self.target)
+        local = host.path(self.path)
+        aside = local.with_name(local.name + ASIDE)
+        if local.exists() and not local.is_symlink() and not aside.exists():  # never overwrite the original backup
+            local.rename(aside)
+        files.link(local, self.target)
 
     async def undo(self, host: Host) -> tuple[Undo, ...]:
-        place = host.path(self.path)
-        if place.is_symlink():
-            return (RestoreLink(str(self.path), os.readlink(place)),)
-        return (RestoreLink(str(self.path), aside=f"{self.path}{ASIDE}" if place.exists() else ""),)
+        local = host.path(self.path)
+        if local.is_symlink():
+            return (RestoreLink(str(self.path), os.readlink(local)),)
+        return (RestoreLink(str(self.path), aside=f"{self.path}{ASIDE}" if local.exists() else ""),)

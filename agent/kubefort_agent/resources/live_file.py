@@ -1,4 +1,4 @@
-"""A configuration that a running program reads again when it is told to, without losing a connection."""
+"""A configuration file that a running process reloads on a signal, without dropping connections."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from kubefort_agent.resources.undo import RestoreFile, Undo
 
 @dataclass(frozen=True)
 class LiveFile(Resource):
-    """The file, and that `program`, however it runs on this host, was sent `signal` after its last change."""
+    """A file. After each change, `signal` is sent to `process`, in any run mode."""
 
     path: Path
     content: bytes
@@ -42,11 +42,11 @@ class LiveFile(Resource):
     async def diff(self, host: Host) -> tuple[str, ...]:
         lines = difference(host.path(self.path), self.path, self.content, 0o644)
         if not lines and started_with(host, self.path.name) != self.digest:
-            return (f"{self.path}: {self.process} was not told yet that it is another one",)
+            return (f"{self.path}: has changed, and {self.process} has not reloaded it yet",)
         return lines
 
     async def apply(self, host: Host) -> None:
-        """A program that starts after the write reads the new one anyway."""
+        """Write the file and signal the running processes. A process that starts later reads the new file anyway."""
         files.write(host.path(self.path), self.content, 0o644)
         for pid in processes.masters(self.process, str(self.path), host.root):
             with contextlib.suppress(ProcessLookupError):

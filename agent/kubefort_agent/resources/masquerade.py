@@ -1,4 +1,4 @@
-"""Pods' traffic that leaves the pod network takes the host's address, and is let through; but none to no Service."""
+"""Source NAT and forwarding for traffic that leaves the pod network."""
 
 from __future__ import annotations
 
@@ -12,11 +12,12 @@ from kubefort_agent.resources.undo import RemoveMasquerade, Undo
 
 @dataclass(frozen=True)
 class Masquerade(Resource):
-    """Source NAT for pods, except between them; forwarding is accepted for them as well. What they send to a Service is
-    refused until kube-proxy leads it to a pod, so that they ask again at once and not after a time-out.
+    """Forwards pod traffic, and applies source NAT unless the traffic goes to another pod.
 
-    The programs that list rules are asked when a rule of anybody's has changed; every minute where iptables-legacy has
-    rules, which tells nobody, and every ten minutes anyway.
+    Traffic to a Service is rejected until kube-proxy has rules for it, so that clients retry without a timeout.
+
+    The rules are listed only after the nftables ruleset changes, and every ten minutes. If iptables-legacy has rules,
+    changes cannot be detected, so the rules are listed every minute.
     """
 
     pods: tuple[str, ...]
@@ -28,9 +29,9 @@ class Masquerade(Resource):
 
     async def diff(self, host: Host) -> tuple[str, ...]:
         generation = netfilter.generation()
-        every = 60 if generation is None or netfilter.has_legacy(host.root) else 600
-        mark = (generation, self.pods, self.services, time.monotonic() // every)
-        return await host.cached_check(self.key, mark, lambda: firewall.difference(self.pods, self.services))
+        interval = 60 if generation is None or netfilter.has_legacy(host.root) else 600
+        token = (generation, self.pods, self.services, time.monotonic() // interval)
+        return await host.cached_check(self.key, token, lambda: firewall.difference(self.pods, self.services))
 
     async def apply(self, host: Host) -> None:
         await firewall.apply(self.pods, self.services)

@@ -18,7 +18,7 @@ PATH = Path("/etc/modules-load.d/kubefort.conf")
 
 @dataclass(frozen=True)
 class Module(Resource):
-    """A module is loaded or built in, now and after a reboot. It stays loaded when we leave: others may use it."""
+    """A module that is loaded or built in, also after a reboot. Undo leaves it loaded, because it may be in use."""
 
     name: str
 
@@ -41,11 +41,11 @@ class Module(Resource):
     async def apply(self, host: Host) -> None:
         files.write(host.path(PATH), with_line(host.path(PATH), self.name, self.name))
         if not kernel.has_module(self.name, host.root):
-            said = await kernel.load_module(self.name, host.root)
-            if said:
+            error = await kernel.load_module(self.name, host.root)
+            if error:
                 raise KubefortError(
-                    f"the kernel module {self.name} cannot be loaded: {said}",
-                    f"Install the kernel's modules (Debian: linux-image-$(uname -r)) and try `modprobe {self.name}`.",
+                    f"cannot load kernel module {self.name}: {error}",
+                    f"install the kernel modules (Debian: linux-image-$(uname -r)), then run `modprobe {self.name}`",
                 )
 
     async def undo(self, host: Host) -> tuple[Undo, ...]:

@@ -1,4 +1,4 @@
-"""A package of the distribution in a certain version."""
+"""A distribution package at a specific version."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from kubefort_agent.resources.base import Resource, ResourceError
 
 @dataclass(frozen=True)
 class PackageVersion(Resource):
-    """Of `names`, which it goes by in several distributions, the one that the host has. It is never undone."""
+    """Sets the version of an installed package. `names` are its names in different distributions. Has no undo."""
 
     names: tuple[str, ...]
     version: str
@@ -26,15 +26,18 @@ class PackageVersion(Resource):
     async def diff(self, host: Host) -> tuple[str, ...]:
         found = (await packages.installed(self.family, self.names)).values()
         return (
-            () if self.version in found else (f"{self.key}: is {', '.join(found) or 'missing'}, wanted {self.version}",)
+            ()
+            if self.version in found
+            else (f"{self.key}: is {', '.join(found) or 'missing'}, expected {self.version}",)
         )
 
     async def apply(self, host: Host) -> None:
-        failed = f"{self.version} could not be installed"
+        failed = f"cannot install version {self.version}"
         name = next(iter(await packages.installed(self.family, self.names)), "")
         if not name:
             raise ResourceError(
-                PACKAGE_INSTALL_FAILED, f"{failed}: it did not come from a package, or its installation was cut off"
+                PACKAGE_INSTALL_FAILED,
+                f"{failed}: the current version is not from a package, or its installation was interrupted",
             )
         try:
             await packages.install(self.family, name, self.version)
@@ -42,5 +45,5 @@ class PackageVersion(Resource):
             raise ResourceError(
                 PACKAGE_INSTALL_FAILED, f"{failed}: {error.stderr.strip()[-300:] or error.message}"
             ) from error
-        if left := await self.diff(host):
-            raise ResourceError(PACKAGE_INSTALL_FAILED, f"{failed}: {left[0]}")
+        if remaining := await self.diff(host):
+            raise ResourceError(PACKAGE_INSTALL_FAILED, f"{failed}: {remaining[0]}")

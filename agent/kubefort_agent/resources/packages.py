@@ -1,4 +1,4 @@
-"""Kubefort's own packages: laid ready for a trial, and what has become of that."""
+"""Kubefort's own packages, staged for a self-upgrade, and the result of installing them."""
 
 from __future__ import annotations
 
@@ -17,9 +17,10 @@ from kubefort_agent.resources.undo import RemoveDirectory, Undo
 
 @dataclass(frozen=True)
 class Packages(Resource):
-    """They lie below the folder `trial`, each with the checksum that the spec names.
+    """Packages staged in the `self_upgrade` directory, each with the checksum from the spec.
 
-    All of that folder goes with them, and so after the installer: one that found its state gone would begin anew.
+    Undo removes that whole directory, so it must follow the installer's undo: without its state, the installer would
+    start over.
     """
 
     self_upgrade: Path
@@ -53,7 +54,7 @@ class Packages(Resource):
 
 @dataclass(frozen=True)
 class Installed(Resource):
-    """The installer says so in the file `state`: a word, and after it why."""
+    """The result of a self-upgrade. The installer writes a status word and a reason to the file `state`."""
 
     state: Path
 
@@ -62,23 +63,23 @@ class Installed(Resource):
         return f"installation {self.state}"
 
     def _read(self, host: Host) -> tuple[str, str]:
-        place = host.path(self.state)
-        word, _, why = (place.read_text().strip() if place.exists() else "").partition(" ")
-        return word, why
+        local = host.path(self.state)
+        status, _, reason = (local.read_text().strip() if local.exists() else "").partition(" ")
+        return status, reason
 
     def diff_reason(self, host: Host) -> str:
-        word, _ = self._read(host)
-        return reasons.SELF_UPGRADE_ROLLED_BACK if word == "returned" else reasons.OUT_OF_SYNC
+        status, _ = self._read(host)
+        return reasons.SELF_UPGRADE_ROLLED_BACK if status == "returned" else reasons.OUT_OF_SYNC
 
     async def diff(self, host: Host) -> tuple[str, ...]:
-        word, why = self._read(host)
-        if word == "installed":
+        status, reason = self._read(host)
+        if status == "installed":
             return ()
-        told = {
-            "returning": f"goes back to its former packages: {why}",
-            "returned": f"went back to its former packages: {why}",
+        messages = {
+            "returning": f"rolling back to the previous packages: {reason}",
+            "returned": f"rolled back to the previous packages: {reason}",
         }
-        return (told.get(word, "the new packages are being installed"),)
+        return (messages.get(status, "the new packages are being installed"),)
 
     async def apply(self, host: Host) -> None:
-        """The installer's work, which outlives this agent."""
+        """Do nothing. The installer does the work, and it outlives this agent process."""

@@ -1,4 +1,4 @@
-"""A certificate and its key together, kept in one file: whatever is cut off after that, they are not lost."""
+"""Cache a certificate and its key in one file, so that a later interrupted write cannot lose the pair."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ from kubefort_agent.resources.secret import CACHE_DIRECTORY
 CERTIFICATES = CACHE_DIRECTORY / "certificates"
 HOUR_NS = 3_600_000_000_000
 
-LAST = 0.02
-"""With less of its life left (a week of a year), a certificate does not wait for the coordinator any longer."""
+LOCAL_SIGNING_THRESHOLD = 0.02
+"""Below this fraction of its lifetime (a week of a year), a certificate is signed locally if that is possible."""
 
 _log = log.get("certificates")
 
@@ -28,51 +28,57 @@ def stored_pair(certificate: Certificate) -> Path:
 
 
 async def valid_pair(host: Host, wanted: Certificate, algorithm: str, ca: bytes) -> tuple[bytes, bytes]:
-    """Certificate and key (PEM): the kept ones where they are good, else new ones, kept before anything uses them.
+    """Return a valid certificate and key (PEM): the cached pair, or a new pair that is cached before it is used.
 
-    The key is made here, the coordinator signs. While it is away, this host does where it holds the authority's key and
-    has nothing that is good for another while: a control plane that was off for a year asks nobody. Raises Unavailable
-    where nobody can sign, KubefortError where what was signed is not what we want.
+    The key is generated here, and the coordinator signs the CSR. If the coordinator is unreachable, this host signs the
+    CSR itself, provided that it has the CA key and the cached certificate is missing, invalid or about to expire. A
+    control plane that was off for a year can therefore recover by itself.
+
+    Raises:
+        Unavailable: Neither the coordinator nor this host can sign.
+        KubefortError: The signed certificate does not match `wanted`.
     """
-    kept = host.path(stored_pair(wanted))
+    cached = host.path(stored_pair(wanted))
     try:
-        pem = kept.read_bytes()
+        pem = cached.read_bytes()
     except FileNotFoundError:
         pem = b""
     if pem and not await host.pki.faults(pem, pem, ca, wanted):
         middle = pem.rfind(b"-----BEGIN ")
         return pem[:middle], pem[middle:]
-    # A request that is signed outside may wait for days, and must stay the same one.
-    asked = kept.with_suffix(f".{hashlib.sha256(repr(wanted).encode()).hexdigest()[:8]}.request")
-    if asked.exists():
-        key, request = decode(asked.read_bytes(), tuple[bytes, str], str(asked))
+    # An external CA may take days to sign, so the CSR must stay the same between attempts.
+    pending = cached.with_suffix(f".{hashlib.sha256(repr(wanted).encode()).hexdigest()[:8]}.request")
+    if pending.exists():
+        key, request = decode(pending.read_bytes(), tuple[bytes, str], str(pending))
     else:
         key, request = await host.pki.key_and_request(wanted, algorithm)
     try:
         signed = (await host.source.sign(wanted.name, request)).encode()
     except Unavailable as error:
-        own = host.path(CA_FILES[wanted.ca].with_suffix(".key"))
-        if not own.exists() or (pem and not await host.pki.faults(pem, pem, ca, wanted, share=LAST)):
-            if not asked.exists():
+        ca_key = host.path(CA_FILES[wanted.ca].with_suffix(".key"))
+        if not ca_key.exists() or (
+            pem and not await host.pki.faults(pem, pem, ca, wanted, share=LOCAL_SIGNING_THRESHOLD)
+        ):
+            if not pending.exists():
                 files.make_directory(host.path(CACHE_DIRECTORY), 0o700)
-                files.write(asked, encode((key, request)), 0o600)
+                files.write(pending, encode((key, request)), 0o600)
             raise
-        _log.warning("signed on this host", certificate=wanted.name, because=error.message)
-        signed = (await host.pki.sign(request, ca, own.read_bytes(), wanted)).encode()
+        _log.warning("signed a certificate locally", certificate=wanted.name, reason=error.message)
+        signed = (await host.pki.sign(request, ca, ca_key.read_bytes(), wanted)).encode()
     faults = await host.pki.faults(signed, key, ca, wanted)
     if faults:
-        files.remove(asked)  # the next try asks anew
+        files.remove(pending)  # the next attempt creates a new CSR
         raise KubefortError(
-            f"the certificate {wanted.name} was signed, but it {'; '.join(faults)}",
-            "Compare this host's clock with the coordinator's: `timedatectl`.",
+            f"the newly signed certificate {wanted.name} is unusable: {'; '.join(faults)}",
+            "run `timedatectl` on this host and on the coordinator, and compare the clocks",
         )
     files.make_directory(host.path(CACHE_DIRECTORY), 0o700)
-    files.write(kept, signed + key, 0o600)
-    for answered in kept.parent.glob(f"{kept.stem}.*.request"):
-        files.remove(answered)
+    files.write(cached, signed + key, 0o600)
+    for obsolete in cached.parent.glob(f"{cached.stem}.*.request"):
+        files.remove(obsolete)
     return signed, key
 
 
 def jittered_hour(fingerprint: tuple[int, ...] | None) -> int:
-    """The hour, beginning at a minute of the file's own: hosts with certificates of one age do not look at once."""
+    """Return an hour counter offset by the file's mtime, so that hosts do not check certificates at the same time."""
     return (time.time_ns() + (fingerprint[2] if fingerprint else 0)) // HOUR_NS

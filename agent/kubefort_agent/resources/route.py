@@ -12,7 +12,7 @@ from kubefort_agent.resources.undo import RemoveRoute, Undo
 
 @dataclass(frozen=True)
 class Route(Resource):
-    """Traffic to the network `destination` goes via the address `via`."""
+    """A route to the subnet `destination` through the gateway `via`."""
 
     destination: str
     via: str
@@ -27,7 +27,9 @@ class Route(Resource):
         if wanted in routes:
             return ()
         others = ", ".join(via for destination, via in routes if destination == wanted[0])
-        return (f"route {self.destination}: {f'goes via {others}' if others else 'is missing'}, wanted via {self.via}",)
+        return (
+            f"route {self.destination}: {f'goes via {others}' if others else 'is missing'}, expected via {self.via}",
+        )
 
     async def apply(self, host: Host) -> None:
         await host.routes.replace(self.destination, self.via)

@@ -1,4 +1,4 @@
-"""A secret of the cluster: fetched once, and again when it was replaced; kept on this host's disk."""
+"""A cluster secret that is cached on this host and fetched again only after it is replaced."""
 
 from __future__ import annotations
 
@@ -19,9 +19,10 @@ CACHE_DIRECTORY = Path("/var/lib/kubefort/secrets")
 
 @dataclass(frozen=True)
 class Secret(Resource):
-    """The file of a secret. A copy below KEPT brings it back when the coordinator is away.
+    """A file that contains a secret. A copy in CACHE_DIRECTORY restores it while the coordinator is unreachable.
 
-    sha256   of the content, "" where whatever was fetched first is right
+    Attributes:
+        sha256: The digest of the expected content. If empty, the first content that was fetched is kept.
     """
 
     path: Path
@@ -45,22 +46,25 @@ class Secret(Resource):
         try:
             content = host.path(self.cache_path).read_bytes()
         except FileNotFoundError:
-            return (f"{self.path}: the secret {self.name} was not fetched yet",)
-        if self._is_old(content):
-            return (f"{self.path}: the secret {self.name} was replaced",)
+            return (f"{self.path}: secret {self.name} has not been fetched yet",)
+        if self._is_stale(content):
+            return (f"{self.path}: secret {self.name} has been replaced",)
         return difference(host.path(self.path), self.path, content, self.mode, secret=True)
 
     async def apply(self, host: Host) -> None:
-        kept = host.path(self.cache_path)
-        if not kept.exists() or self._is_old(kept.read_bytes()):
+        cached = host.path(self.cache_path)
+        if not cached.exists() or self._is_stale(cached.read_bytes()):
             content = await host.source.secret(self.name)
-            if self._is_old(content):
-                raise Unavailable(f"the coordinator has another secret {self.name} by now", "It goes on by itself.")
+            if self._is_stale(content):
+                raise Unavailable(
+                    f"secret {self.name} has changed on the coordinator since this spec was published",
+                    "wait for the agent to retry with the next spec",
+                )
             files.make_directory(host.path(CACHE_DIRECTORY), 0o700)
-            files.write(kept, content, 0o600)
-        files.write(host.path(self.path), kept.read_bytes(), self.mode)
+            files.write(cached, content, 0o600)
+        files.write(host.path(self.path), cached.read_bytes(), self.mode)
 
-    def _is_old(self, content: bytes) -> bool:
+    def _is_stale(self, content: bytes) -> bool:
         return bool(self.sha256) and hashlib.sha256(content).hexdigest() != self.sha256
 
     async def undo(self, host: Host) -> tuple[Undo, ...]:

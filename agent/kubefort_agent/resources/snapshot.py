@@ -1,4 +1,4 @@
-"""An encrypted copy of etcd's data, kept for the coordinator, which may lose its own."""
+"""An encrypted etcd snapshot, stored on this host in case the coordinator loses its copy."""
 
 from __future__ import annotations
 
@@ -22,15 +22,16 @@ from kubefort_agent.resources.base import Resource
 from kubefort_agent.resources.undo import RestoreFile, Undo
 
 RETRY_INTERVAL_S = 3600.0
-SPARE = 1 << 30
-"""Bytes that stay free: etcd ends when it cannot write."""
+RESERVED_BYTES = 1 << 30
+"""Bytes to keep free, because etcd exits if it cannot write."""
 
 
 @dataclass(frozen=True)
 class Snapshot(Resource):
-    """The file lies below SNAPSHOTS. Older ones go when the newest is there.
+    """A file in SNAPSHOTS. Older snapshots are removed after the newest has arrived.
 
-    One that the coordinator has not got keeps nothing up: it died with the one before. It is asked for again later.
+    If the coordinator does not have the snapshot (it was lost with the previous leader), that does not block
+    convergence. The download is retried after RETRY_INTERVAL_S.
     """
 
     artifact: Artifact
@@ -50,27 +51,27 @@ class Snapshot(Resource):
         return (self.path,)
 
     async def diff(self, host: Host) -> tuple[str, ...]:
-        again = host.check_cache.get(f"{self.key} is lost")
-        if isinstance(again, float) and time.monotonic() < again:
+        retry_at = host.check_cache.get(f"{self.key} is lost")
+        if isinstance(retry_at, float) and time.monotonic() < retry_at:
             return ()
-        mark = (fingerprint(host.path(self.path)), self.artifact.sha256)
-        return await host.cached_check(self.key, mark, lambda: self._look(host.path(self.path)))
+        token = (fingerprint(host.path(self.path)), self.artifact.sha256)
+        return await host.cached_check(self.key, token, lambda: self._check(host.path(self.path)))
 
-    async def _look(self, place: Path) -> tuple[str, ...]:
-        if not place.exists():
+    async def _check(self, local: Path) -> tuple[str, ...]:
+        if not local.exists():
             return (f"{self.path}: is missing",)
-        right = await asyncio.to_thread(sha256, place) == self.artifact.sha256
-        return () if right else (f"{self.path}: is damaged",)
+        matches = await asyncio.to_thread(sha256, local) == self.artifact.sha256
+        return () if matches else (f"{self.path}: is corrupt",)
 
     async def apply(self, host: Host) -> None:
         directory = host.path(SNAPSHOTS)
         files.make_directory(directory, 0o700)
         free = shutil.disk_usage(directory).free
-        if free < self.artifact.size + SPARE:
+        if free < self.artifact.size + RESERVED_BYTES:
             raise KubefortError(
-                f"{free >> 20} MiB are free in {SNAPSHOTS}, and a copy of etcd's data needs "
-                f"{(self.artifact.size + SPARE) >> 20} MiB",
-                f"make room: `df -h {SNAPSHOTS}`; it goes on by itself",
+                f"cannot store the etcd snapshot: {SNAPSHOTS} has {free >> 20} MiB free "
+                f"(requires {(self.artifact.size + RESERVED_BYTES) >> 20} MiB)",
+                f"free up disk space (see `df -h {SNAPSHOTS}`); the agent retries automatically",
             )
         try:
             os.replace(await host.source.artifact(self.artifact), host.path(self.path))

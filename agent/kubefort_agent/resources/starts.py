@@ -1,5 +1,4 @@
-"""Under which configuration a unit was last started: on disk, so that a restart is neither lost nor repeated; and the
-digest of what a program reads at its start."""
+"""Record the configuration digest that each unit last started with, so that no restart is lost or repeated."""
 
 from __future__ import annotations
 
@@ -16,7 +15,7 @@ RECORDS = Path("/var/lib/kubefort/units")
 
 
 def started_with(host: Host, unit: str) -> str:
-    """The digest that was recorded at the unit's last start by us, "" where none was."""
+    """Return the digest that was recorded when the agent last started the unit, or "" if there is none."""
     try:
         return host.path(RECORDS / unit).read_text()
     except FileNotFoundError:
@@ -28,14 +27,14 @@ def record_start(host: Host, unit: str, digest: str) -> None:
 
 
 def forget_start(host: Host, unit: str) -> None:
-    """Whatever the unit was started with, it is to be started anew."""
+    """Delete the recorded digest, so that the next apply restarts the unit."""
     record = host.path(RECORDS / unit)
     if record.exists():
         files.remove(record)
 
 
 def digest_of(host: Host, paths: Iterable[Path]) -> str:
-    """SHA-256 of the files' contents, in hexadecimal; those that are missing count as empty."""
+    """Return the hexadecimal SHA-256 of the files' contents. Missing files count as empty."""
     digest = hashlib.sha256()
     for path in paths:
         with contextlib.suppress(FileNotFoundError):

@@ -1,4 +1,4 @@
-"""A static pod: a manifest that kubelet picks up from its folder."""
+"""A static pod: a manifest in kubelet's manifest directory."""
 
 from __future__ import annotations
 
@@ -21,11 +21,12 @@ from kubefort_agent.resources.undo import StopStaticPod, Undo
 
 @dataclass(frozen=True)
 class StaticPod(Resource):
-    """STAMP in the manifest stands for the digest of the files of `read_at_start`: another text makes another pod.
+    """A static pod. STAMP in the manifest becomes the digest of the `read_at_start` files, so changes restart the pod.
 
-    ports  what the pod listens on: taken away means that they are free again
-    data   and that no process of its name has this argument any more
-    adopts a manifest of kubeadm's that says the same stays, and its pod runs on, until either of the two changes
+    Attributes:
+        ports: The ports that the pod listens on. The pod has stopped only when they are free.
+        data: A command-line argument. If set, the pod has stopped only when no process called `name` has it.
+        adopts: Keep an equivalent kubeadm manifest, and its running pod, until either manifest changes.
     """
 
     name: str
@@ -52,34 +53,37 @@ class StaticPod(Resource):
 
     async def diff(self, host: Host) -> tuple[str, ...]:
         manifest = self._stamped(host)
-        if theirs := self._theirs(host):
-            if essence(theirs) == essence(manifest):
-                return (f"{self.path}: matches, and will be kept as it is",)
-            summary = f"{self.path}: is not as Kubefort would write it, and will be restarted"
-            return (summary, *text_difference(self.path, essence(theirs), essence(manifest)))
-        if self.adopts and started_with(host, self.path.name) == self._both(host):
+        if existing := self._existing_manifest(host):
+            if essence(existing) == essence(manifest):
+                return (f"{self.path}: matches Kubefort's manifest and will be kept",)
+            summary = f"{self.path}: differs from Kubefort's manifest, so the pod will be restarted"
+            return (summary, *text_difference(self.path, essence(existing), essence(manifest)))
+        if self.adopts and started_with(host, self.path.name) == self._adoption_digest(host):
             return ()
         return difference(host.path(self.path), self.path, manifest, 0o600)
 
     def diff_reason(self, host: Host) -> str:
-        theirs = self._theirs(host)
-        restarts = theirs and essence(theirs) != essence(self._stamped(host))
+        existing = self._existing_manifest(host)
+        restarts = existing and essence(existing) != essence(self._stamped(host))
         return reasons.POD_WILL_RESTART if restarts else reasons.OUT_OF_SYNC
 
-    def _theirs(self, host: Host) -> bytes:
-        """The manifest that was there before us, until it is kept or replaced."""
+    def _existing_manifest(self, host: Host) -> bytes:
+        """Return the manifest that predates adoption, or b"" once it has been kept or replaced."""
         place = host.path(self.path)
         return place.read_bytes() if self.adopts and place.exists() and not started_with(host, place.name) else b""
 
-    def _both(self, host: Host) -> str:
+    def _adoption_digest(self, host: Host) -> str:
         return f"{hashlib.sha256(self._stamped(host)).hexdigest()} {digest_of(host, [self.path])}"
 
     async def apply(self, host: Host) -> None:
-        """A pod that we replace has ended before, so that whatever answers at its ports afterwards is the new one:
-        kubelet tells the API of that up to a minute later. A manifest that is only put back waits for nothing."""
+        """Stop the old pod before writing a new manifest. Restoring an unchanged manifest does not wait.
+
+        Anything that responds on the ports afterwards is then the new pod. The API server is no help with this, because
+        kubelet may report the change up to a minute later.
+        """
         manifest = self._stamped(host)
-        if (theirs := self._theirs(host)) and essence(theirs) == essence(manifest):
-            record_start(host, self.path.name, self._both(host))
+        if (existing := self._existing_manifest(host)) and essence(existing) == essence(manifest):
+            record_start(host, self.path.name, self._adoption_digest(host))
             return
         digest = hashlib.sha256(manifest).hexdigest()
         if started_with(host, self.path.name) != digest:
@@ -88,7 +92,7 @@ class StaticPod(Resource):
         files.write(host.path(self.path), manifest, 0o600)
 
     async def stop(self, host: Host) -> None:
-        """The note of its start goes last: a stop that failed, or was cut off, is taken up again."""
+        """Stop the pod. The start record is removed last, so that a failed or interrupted stop is retried."""
         if host.path(self.path).exists() or started_with(host, self.path.name):
             await StopStaticPod(self.name, self.ports, self.data).run(host)
 

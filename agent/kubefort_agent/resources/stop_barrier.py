@@ -1,4 +1,4 @@
-"""Programs that must not run while something else changes."""
+"""Stop processes that must not run during a change."""
 
 from __future__ import annotations
 
@@ -18,8 +18,10 @@ _log = log.get("stop_barrier")
 
 @dataclass(frozen=True)
 class StopBarrier(Resource):
-    """When `name` gets another `value` than it had, `stopped` stop, all at once. They come later in the host's list
-    than what changes, and so start again when it has."""
+    """Stops all `stopped` resources concurrently when `value` changes.
+
+    They come after the changing resources in the host's resource list, so they start again after the change.
+    """
 
     name: str
     value: str
@@ -31,8 +33,10 @@ class StopBarrier(Resource):
         return f"stop-barrier-for-{self.name}"
 
     async def diff(self, host: Host) -> tuple[str, ...]:
-        was = started_with(host, self.key)
-        return () if was == self.value else (f"{self.name}: is {was or 'not noted'}, wanted {self.value}",)
+        recorded = started_with(host, self.key)
+        return (
+            () if recorded == self.value else (f"{self.name}: is {recorded or 'not recorded'}, expected {self.value}",)
+        )
 
     async def apply(self, host: Host) -> None:
         if started_with(host, self.key):
@@ -44,9 +48,9 @@ class StopBarrier(Resource):
 
 
 async def _stop(host: Host, resource: Resource) -> None:
-    """What does not stop keeps nothing up: the kubelet that fails to stop it may be what is to be replaced next."""
+    """Stop a resource, and only log a failure: the kubelet that fails to stop it may be replaced next."""
     try:
         await resource.stop(host)
     except KubefortError as error:
-        _log.warning("does not stop", resource=resource.key, error=error.message)
+        _log.warning("cannot stop resource", resource=resource.key, error=error.message)
     host.check_cache.pop(resource.key, None)

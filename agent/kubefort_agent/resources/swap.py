@@ -1,4 +1,4 @@
-"""No swap."""
+"""Keep swap disabled."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ FSTAB = Path("/etc/fstab")
 
 @dataclass(frozen=True)
 class NoSwap(Resource):
-    """No swap area is in use, and none returns at boot: fstab's lines commented out, systemd's swap units masked."""
+    """Disables swap now and at boot, by commenting out fstab entries and masking systemd swap units."""
 
     @property
     def key(self) -> str:
@@ -25,7 +25,7 @@ class NoSwap(Resource):
         return (FSTAB,)
 
     async def diff(self, host: Host) -> tuple[str, ...]:
-        lines = [f"swap {area}: is in use, wanted off" for area in swap.areas(host.root)]
+        lines = [f"swap {area}: is in use, expected off" for area in swap.areas(host.root)]
         unwanted = swap.fstab_lines(host.path(FSTAB))
         lines += [f"{FSTAB}: - {line.encode(errors='replace').decode()}" for line in unwanted]
         return tuple(lines)

@@ -18,7 +18,7 @@ PATH = Path("/etc/sysctl.d/99-kubefort.conf")
 
 @dataclass(frozen=True)
 class Sysctl(Resource):
-    """A parameter has a value, now and after a reboot."""
+    """A kernel parameter that is set now and at every boot."""
 
     name: str
     value: str
@@ -39,7 +39,7 @@ class Sysctl(Resource):
         lines = []
         found = kernel.read_sysctl(self.name, host.root)
         if found != " ".join(self.value.split()):
-            lines.append(f"sysctl {self.name}: is {found if found is not None else 'unknown'}, wanted {self.value}")
+            lines.append(f"sysctl {self.name}: is {found if found is not None else 'unknown'}, expected {self.value}")
         if not has_line(host.path(PATH), self.line):
             lines.append(f"{PATH}: + {self.line}")
         return tuple(lines)
@@ -52,8 +52,8 @@ class Sysctl(Resource):
             kernel.write_sysctl(self.name, self.value, host.root)
         except OSError as error:
             raise KubefortError(
-                f"the kernel parameter {self.name} cannot be set to {self.value}: {error}",
-                f"Try `sysctl -w {self.name}={self.value}`; an unknown parameter often wants its kernel module loaded.",
+                f"cannot set kernel parameter {self.name} to {self.value}: {error}",
+                f"run `sysctl -w {self.name}={self.value}`; if the parameter is unknown, load its kernel module",
             ) from error
 
     async def undo(self, host: Host) -> tuple[Undo, ...]:

@@ -1,6 +1,6 @@
-"""What takes a resource away again: small documents, kept on disk before the resource is first applied.
+"""Undo steps: small documents that are saved to disk before a resource is first applied.
 
-Each `run` brings back what was there before, and may be run twice.
+Each `run` restores the previous state and is safe to repeat.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ class _Undo(msgspec.Struct, frozen=True, tag=True, omit_defaults=True):
 
 
 class RestoreFile(_Undo, frozen=True):
-    """The file as it was; `content` None: there was none. `made`: folders made for it, the deepest first."""
+    """Restores a file, or removes it if `content` is None. `created` lists directories to remove, deepest first."""
 
     path: str
     content: bytes | None = None
@@ -35,18 +35,18 @@ class RestoreFile(_Undo, frozen=True):
     created: tuple[str, ...] = ()
 
     async def run(self, host: Host) -> None:
-        place = host.path(self.path)
+        local = host.path(self.path)
         if self.content is not None:
-            files.write(place, self.content, self.mode)
-        elif place.parent.is_dir():
-            files.remove(place)
+            files.write(local, self.content, self.mode)
+        elif local.parent.is_dir():
+            files.remove(local)
         for directory in self.created:
             with contextlib.suppress(OSError):
                 host.path(directory).rmdir()
 
 
 class RestoreLink(_Undo, frozen=True):
-    """The link as it was (`target` "": none); what a file was moved aside to comes back."""
+    """Restores a symlink, or removes it if `target` is empty. A file that was renamed to `aside` is moved back."""
 
     path: str
     target: str = ""
@@ -64,7 +64,7 @@ class RestoreLink(_Undo, frozen=True):
 
 
 class RemoveDirectory(_Undo, frozen=True):
-    """A folder that we made; `everything`: also what others put into it."""
+    """Removes a directory that the agent created: only if it is empty, unless `recursive` is set."""
 
     path: str
     recursive: bool = False
@@ -79,7 +79,7 @@ class RemoveDirectory(_Undo, frozen=True):
 
 
 class RemoveLine(_Undo, frozen=True):
-    """A line of a file of ours that several resources share; the last one takes the file along."""
+    """Removes a line from a shared configuration file, and removes the file with its last line."""
 
     path: str
     line: str
@@ -102,8 +102,12 @@ class RestoreSysctl(_Undo, frozen=True):
 
 
 class RemoveUnit(_Undo, frozen=True):
-    """A unit of ours: stopped, disabled, its file gone; `theirs` is what lay in its place. `enabled`: one of that name
-    that somebody else has was."""
+    """Stops, disables and removes a unit that the agent wrote.
+
+    Attributes:
+        enabled: Whether a unit of the same name was enabled before.
+        original: The unit file that the agent replaced, if any.
+    """
 
     name: str
     enabled: bool = False
@@ -122,7 +126,7 @@ class RemoveUnit(_Undo, frozen=True):
 
 
 class RestoreUnit(_Undo, frozen=True):
-    """A unit of another package: as enabled and running as before."""
+    """Disables and stops a unit from another package, unless it was enabled or running before."""
 
     name: str
     enabled: bool
@@ -137,7 +141,7 @@ class RestoreUnit(_Undo, frozen=True):
 
 
 class RemoveCoordinator(_Undo, frozen=True):
-    """One of several coordinators ends, and its keys and its copy of the record go; not so one that is left alone.
+    """Stops a coordinator replica and removes its keys and state, unless it is now the only one and has the database.
 
     The keys and snapshots of earlier clusters (retired-*) stay: no other coordinator has them.
     """
@@ -157,7 +161,7 @@ class RemoveCoordinator(_Undo, frozen=True):
 
 
 class UnmaskUnit(_Undo, frozen=True):
-    """A unit that we masked."""
+    """Unmasks a unit that the agent masked."""
 
     name: str
 
@@ -166,7 +170,7 @@ class UnmaskUnit(_Undo, frozen=True):
 
 
 class RemoveImage(_Undo, frozen=True):
-    """An image that we imported, and the archive that it came from."""
+    """Removes an image that the agent imported, and its archive."""
 
     ref: str
     archive: str = ""
@@ -177,7 +181,7 @@ class RemoveImage(_Undo, frozen=True):
         try:
             await host.containerd.remove_image(self.ref)
         except CommandFailed as error:
-            if error.code != 127:  # containerd itself is gone, and its images with it
+            if error.code != 127:  # 127: containerd was uninstalled, along with its images
                 raise
 
 
@@ -194,9 +198,9 @@ class RemoveMasquerade(_Undo, frozen=True):
 
 
 class SwapOn(_Undo, frozen=True):
-    """Swap as it was: fstab's swap lines are active again, and so are the areas that were in use.
+    """Restores the swap entries in fstab and the swap areas that were in use.
 
-    `enabled` and `active` are the swap units that were so.
+    `enabled` and `active` list the swap units that were in those states.
     """
 
     areas: tuple[str, ...]
@@ -208,7 +212,7 @@ class SwapOn(_Undo, frozen=True):
 
 
 class StopStaticPod(_Undo, frozen=True):
-    """A static pod: its manifest goes, and kubelet has stopped it (see StaticPod for `ports` and `data`)."""
+    """Removes a static pod's manifest and waits for the pod to stop. See StaticPod for `ports` and `data`."""
 
     name: str
     ports: tuple[int, ...] = ()
@@ -220,7 +224,7 @@ class StopStaticPod(_Undo, frozen=True):
 
 
 class RemoveContainer(_Undo, frozen=True):
-    """A container of Docker's."""
+    """Removes a Docker container."""
 
     name: str
 
@@ -230,7 +234,7 @@ class RemoveContainer(_Undo, frozen=True):
 
 
 class RemoveDockerImage(_Undo, frozen=True):
-    """An image in Docker's store, and our record of it."""
+    """Removes an image from Docker, and the file that records its import."""
 
     ref: str
 
@@ -243,12 +247,12 @@ class RemoveDockerImage(_Undo, frozen=True):
 
 
 async def _docker_exists(host: Host) -> bool:
-    """A host whose Docker was uninstalled has nothing of it left to remove."""
+    """Return whether Docker is installed. If it is not, there is nothing to remove."""
     return (await host.systemd.show("docker.service")).exists
 
 
 class WipeCluster(_Undo, frozen=True):
-    """What kubelet, etcd and pods leave: folders that were empty or missing before us, devices, chains."""
+    """Removes what kubelet, etcd and pods leave: devices, chains, and directories that were unused before the join."""
 
     directories: tuple[str, ...]
 
@@ -256,7 +260,7 @@ class WipeCluster(_Undo, frozen=True):
         await cleanup.wipe(host, self.directories)
 
 
-Undo = Union[  # noqa: UP007 - msgspec wants the names at run time
+Undo = Union[  # noqa: UP007 - msgspec needs the types at run time
     RestoreFile,
     RestoreLink,
     RemoveDirectory,

@@ -1,4 +1,4 @@
-"""A unit of systemd."""
+"""A systemd unit."""
 
 from __future__ import annotations
 
@@ -20,11 +20,14 @@ from kubefort_agent.resources.undo import RemoveUnit, RestoreUnit, Undo
 
 @dataclass(frozen=True)
 class Unit(Resource):
-    """A unit with our content, or (content "") one of another package that is only kept enabled and running.
+    """A unit that is kept enabled and running. If `content` is empty, another package provides the unit file.
 
-    `restart_on` are strings such as digests of the files that the program reads at its start; `read_at_start` are such
-    files, looked at on the host. The digest of all that under which the unit was last started is kept on disk: another
-    one, or none, asks for a restart, unless there is nothing that we could have changed.
+    The digest of the configuration that the unit last started with is saved to disk. If it differs or is missing, the
+    unit is restarted, unless both `content` and `restart_on` are empty.
+
+    Attributes:
+        restart_on: Values whose change requires a restart, such as digests of configuration files.
+        read_at_start: Files that the process reads only at startup. Their content on the host is part of the digest.
     """
 
     name: str
@@ -51,22 +54,22 @@ class Unit(Resource):
         return watched_paths(self.name)
 
     async def diff(self, host: Host) -> tuple[str, ...]:
-        """Asks systemd when there is a sign of a change, and every ten minutes: that costs a process."""
-        sign = change_token(self.name, host.root)
-        mark = sign and (sign, self, self._started_as_wanted(host), time.monotonic() // 600)
-        return await host.cached_check(self.key, mark, lambda: self._look(host))
+        """Query systemd, which costs a process, only if the change token differs and every ten minutes."""
+        changes = change_token(self.name, host.root)
+        token = changes and (changes, self, self._started_as_wanted(host), time.monotonic() // 600)
+        return await host.cached_check(self.key, token, lambda: self._check(host))
 
-    async def _look(self, host: Host) -> tuple[str, ...]:
+    async def _check(self, host: Host) -> tuple[str, ...]:
         lines: list[str] = []
         if self.content:
             lines += difference(host.path(self.path), self.path, self.content.encode(), 0o644)
         state = await host.systemd.show(self.name)
         if self.content and state.needs_reload and not lines:
-            lines.append(f"{self.name}: systemd knows an older version of the unit")
+            lines.append(f"{self.name}: the unit file has changed, and systemd has not reloaded it")
         if not state.enabled:
-            lines.append(f"{self.name}: is {state.file or 'not enabled'}, wanted enabled")
+            lines.append(f"{self.name}: is {state.file or 'not enabled'}, expected enabled")
         if not state.running:
-            lines.append(f"{self.name}: is {state.active}, wanted active")
+            lines.append(f"{self.name}: is {state.active}, expected active")
         elif not self._started_as_wanted(host):
             lines.append(f"{self.name}: was started with an older configuration")
         return tuple(lines)
@@ -92,7 +95,7 @@ class Unit(Resource):
         state = await systemd.show(self.name)
         if not self.content and not state.exists:
             raise KubefortError(
-                f"there is no unit {self.name} on this host", f"Install the package that brings {self.name}."
+                f"unit {self.name} not found on this host", f"install the package that provides {self.name}"
             )
         if state.masked:
             await systemd.unmask(self.name)
@@ -111,7 +114,7 @@ class Unit(Resource):
     async def undo(self, host: Host) -> tuple[Undo, ...]:
         state = await host.systemd.show(self.name)
         if self.content:
-            theirs = before(host, self.path)
+            original = before(host, self.path)
             enabled = state.exists and state.enabled
-            return (RemoveUnit(self.name, enabled, theirs if theirs.content is not None else None),)
+            return (RemoveUnit(self.name, enabled, original if original.content is not None else None),)
         return (RestoreUnit(self.name, state.enabled, state.running),)

@@ -9,7 +9,7 @@ from pathlib import Path
 
 
 class FakeBinaries:
-    """Fakes on PATH. `add` gives one a body: Python that sees `argv` and `state` (a folder)."""
+    """Fake binaries on PATH. `add` creates one from Python code that can use `argv` and the `state` directory."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory / "bin"

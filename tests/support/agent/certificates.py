@@ -16,7 +16,7 @@ NOW = datetime.datetime.now(datetime.timezone.utc)
 
 
 class Signer(CoordinatorSource):
-    """A certificate authority that signs what the table says, for `days`."""
+    """A CA that issues the given certificates, each expiring in `days` days."""
 
     def __init__(self, *certificates: Certificate) -> None:
         self.table = {certificate.name: certificate for certificate in certificates}

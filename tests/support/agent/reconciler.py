@@ -1,4 +1,4 @@
-"""A reconciler over a desired state that tests change."""
+"""Provide a reconciler with a desired state that tests can change."""
 
 from __future__ import annotations
 

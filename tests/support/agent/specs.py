@@ -1,4 +1,4 @@
-"""Specs that the tests of components are made from."""
+"""Provide sample specs for the component tests."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A host below a temporary folder, and fake programs that record how they are called."""
+"""Provide a host rooted in a temporary directory, and fake binaries that record their arguments."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def host(tmp_path: Path, binaries: FakeBinaries) -> Host:
 
 @pytest.fixture
 def place(host: Host) -> Callable[[str, str], Path]:
-    """Put a file of the host."""
+    """Return a function that writes a file on the test host."""
 
     def put(path: str, text: str) -> Path:
         file = host.path(path)

@@ -28,7 +28,7 @@ elif words[:2] == ['images', 'label']:
 """
 
 
-async def test_imports_at_the_same_time_do_not_see_each_others_old_list(binaries: FakeBinaries, tmp_path: Path) -> None:
+async def test_concurrent_imports_do_not_use_a_stale_image_list(binaries: FakeBinaries, tmp_path: Path) -> None:
     binaries.add("ctr", SLOW)
     containerd = Containerd()
     for name in ("image-slow", "image-fast"):
@@ -38,12 +38,12 @@ async def test_imports_at_the_same_time_do_not_see_each_others_old_list(binaries
     assert pinned == {"docker.io/library/image-slow:latest": True, "docker.io/library/image-fast:latest": True}
 
 
-@pytest.mark.parametrize("containerds_own", ["io.cri-containerd.image=managed", "io.cri-containerd.pinned=pinned"])
-async def test_an_import_that_was_cut_off_is_done_again_from_the_start(
-    binaries: FakeBinaries, tmp_path: Path, containerds_own: str
+@pytest.mark.parametrize("existing_label", ["io.cri-containerd.image=managed", "io.cri-containerd.pinned=pinned"])
+async def test_interrupted_import_is_removed_and_repeated(
+    binaries: FakeBinaries, tmp_path: Path, existing_label: str
 ) -> None:
     containerd = Containerd()
-    (binaries.state / "images.json").write_text(json.dumps({"docker.io/library/etcd:1": [containerds_own]}))
+    (binaries.state / "images.json").write_text(json.dumps({"docker.io/library/etcd:1": [existing_label]}))
     assert await containerd.images() == {"docker.io/library/etcd:1": False}
     (tmp_path / "archive").write_text("docker.io/library/etcd:1")
     await containerd.load(tmp_path / "archive", "etcd:1")
@@ -52,7 +52,7 @@ async def test_an_import_that_was_cut_off_is_done_again_from_the_start(
     assert words.index("rm") < words.index("import") < words.index("label")
 
 
-async def test_what_was_cut_off_is_removed_with_every_name_that_it_has(binaries: FakeBinaries, tmp_path: Path) -> None:
+async def test_interrupted_import_is_removed_under_all_its_names(binaries: FakeBinaries, tmp_path: Path) -> None:
     images = {name: ["io.cri-containerd.image=managed"] for name in ("docker.io/library/etcd:1", "sha256:1234")}
     (binaries.state / "images.json").write_text(json.dumps(images))
     (tmp_path / "archive").write_text("docker.io/library/etcd:1")
@@ -61,7 +61,7 @@ async def test_what_was_cut_off_is_removed_with_every_name_that_it_has(binaries:
 
 
 def blob(root: Path, document: object) -> str:
-    """Put a document where containerd keeps its content; its digest."""
+    """Write a document to containerd's content store and return its digest."""
     content = json.dumps(document).encode()
     name = hashlib.sha256(content).hexdigest()
     (root / BLOBS / "sha256").mkdir(parents=True, exist_ok=True)
@@ -71,7 +71,7 @@ def blob(root: Path, document: object) -> str:
 
 @pytest.mark.parametrize("torn", ["index", "manifest", "configuration"])
 @pytest.mark.parametrize("empty", [True, False])
-async def test_an_image_whose_content_is_not_on_disk_is_damaged(
+async def test_image_with_missing_or_empty_blob_is_damaged(
     binaries: FakeBinaries, tmp_path: Path, torn: str, empty: bool
 ) -> None:
     digests = {"configuration": blob(tmp_path, {"config": {"Cmd": ["etcd"]}})}
@@ -92,7 +92,7 @@ if words[:2] == ['leases', 'ls']:
 """
 
 
-async def test_before_the_first_import_goes_all_that_may_share_a_layer(binaries: FakeBinaries, tmp_path: Path) -> None:
+async def test_stale_leases_and_interrupted_images_are_removed_before_first_import(binaries: FakeBinaries, tmp_path: Path) -> None:
     binaries.add("ctr", CTR + LEASES)
     images: dict[str, list[str]] = {f"docker.io/library/{name}:1": [] for name in ("etcd", "pause")}
     (binaries.state / "images.json").write_text(json.dumps(images))

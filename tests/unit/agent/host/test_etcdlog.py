@@ -1,4 +1,4 @@
-"""What a write-ahead log of etcd says about promises, record by record."""
+"""Detect an etcd write-ahead log that has no vote, acknowledged entry or snapshot."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ SIZE = 5 << 20
 
 
 def record(kind: int, data: bytes) -> bytes:
-    """A record with a checksum that nobody looks at, framed and padded as etcd does."""
+    """Return a record with a dummy checksum, framed and padded as etcd does."""
     body = bytes((0x08, kind, 0x10, 0x2A, 0x1A, len(data))) + data
     padding = -len(body) % 8
     frame = len(body) | (((0x80 | padding) << 56) if padding else 0)
@@ -27,7 +27,7 @@ TERM, VOTE, COMMIT = (
 
 
 @pytest.mark.parametrize(
-    ("log", "nothing"),
+    ("log", "uncommitted"),
     [
         (b"", True),
         (HEAD, True),
@@ -47,13 +47,13 @@ TERM, VOTE, COMMIT = (
         *("damaged far behind", "damaged first record", "damaged entry before a commit"),
     ],
 )
-def test_a_promise_is_an_entry_with_a_state_or_a_vote_or_a_snapshot(tmp_path: Path, log: bytes, nothing: bool) -> None:
+def test_wal_is_uncommitted_without_acknowledged_entry_vote_or_snapshot(tmp_path: Path, log: bytes, uncommitted: bool) -> None:
     (tmp_path / "wal").mkdir()
     (tmp_path / "wal" / FIRST).write_bytes(log + bytes(SIZE - len(log)))
-    assert is_uncommitted(tmp_path) is nothing
+    assert is_uncommitted(tmp_path) is uncommitted
 
 
-def test_where_there_is_no_log_or_a_later_one_nothing_is_claimed(tmp_path: Path) -> None:
+def test_missing_or_rotated_wal_is_not_uncommitted(tmp_path: Path) -> None:
     assert not is_uncommitted(tmp_path)
     (tmp_path / "wal").mkdir()
     (tmp_path / "wal" / "0000000000000001-0000000000000100.wal").write_bytes(HEAD)

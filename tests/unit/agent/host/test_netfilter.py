@@ -13,7 +13,7 @@ def answer(kind: int, attribute: int = netfilter.GEN_ID, number: int = 77) -> by
     return struct.pack("=IHHII", 16 + len(body), kind, 0, 1, 0) + body
 
 
-def test_the_generation_is_read_from_the_kernels_answer() -> None:
+def test_generation_is_parsed_from_netlink_response() -> None:
     assert netfilter.parse(answer(netfilter.NEWGEN)) == 77
     assert netfilter.parse(answer(netfilter.NEWGEN, attribute=2)) is None
     assert netfilter.parse(answer(2)) is None, "NLMSG_ERROR"
@@ -37,12 +37,12 @@ async def test_rules_are_listed_again_only_when_some_rule_has_changed(
     assert await resource.diff(host) == ()
     assert len(asked) == 1
     assert await resource.diff(host) == ("flushed",)
-    assert await resource.diff(host) == (), "what differs is looked at again, whatever the number"
+    assert await resource.diff(host) == (), "a failed check is repeated even if the generation is unchanged"
     assert len(asked) == 3
 
 
 @pytest.mark.parametrize(("generation", "legacy", "listed"), [(None, "", 2), (1, "nat\n", 2), (1, "", 1), (1, None, 1)])
-async def test_a_minute_later_they_are_listed_where_nobody_counts(
+async def test_rules_are_listed_every_minute_if_changes_cannot_be_detected(
     host: Host, monkeypatch: pytest.MonkeyPatch, generation: int | None, legacy: str | None, listed: int
 ) -> None:
     if legacy is not None:

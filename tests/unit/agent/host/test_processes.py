@@ -25,13 +25,13 @@ def listen(host: Host, *ports: int) -> None:
     host.path("/proc/net/tcp6").write_text(HEAD + f"   0: {'0' * 32}:192B {'0' * 32}:0000 0A\n")  # 6443
 
 
-def test_listening_ports_of_both_families(host: Host) -> None:
+def test_listening_ports_include_ipv4_and_ipv6(host: Host) -> None:
     assert listening(host.root) == set()
     listen(host, 2379, 2380)
     assert listening(host.root) == {2379, 2380, 6443}
 
 
-def test_a_program_is_found_on_the_hosts_network_only(host: Host) -> None:
+def test_process_is_found_only_in_host_network_namespace(host: Host) -> None:
     process(host, "self", "1", "agent")
     process(host, "7", "1", "/usr/local/bin/etcd", "--name=cp1")
     process(host, "8", "2", "etcd")
@@ -41,30 +41,30 @@ def test_a_program_is_found_on_the_hosts_network_only(host: Host) -> None:
 
 
 @pytest.mark.parametrize(
-    ("data", "said"),
-    [("", r"port 2379 is still listened on$"), ("--data-dir=/var/lib/etcd", r"port 2379 .*, process 7 still runs$")],
+    ("data", "pattern"),
+    [("", r"port 2379 [^,]*$"), ("--data-dir=/var/lib/etcd", r"port 2379 .*, process 7 [^,]*$")],
 )
-async def test_what_does_not_stop_is_named(host: Host, data: str, said: str) -> None:
+async def test_stop_timeout_reports_busy_ports_and_processes(host: Host, data: str, pattern: str) -> None:
     process(host, "self", "1", "agent")
     process(host, "7", "1", "etcd", "--data-dir=/var/lib/etcd")
     process(host, "8", "1", "etcd", "--data-dir=/srv/patroni/etcd")
     listen(host, 2379)
     with pytest.raises(KubefortError) as caught:
         await wait_until_gone("etcd", (2379,), data, host.root, timeout=0)
-    assert re.search(said, caught.value.message)
+    assert re.search(pattern, caught.value.message)
 
 
-async def test_an_etcd_of_somebody_else_is_not_waited_for(host: Host) -> None:
+async def test_stop_does_not_wait_for_unrelated_etcd(host: Host) -> None:
     process(host, "self", "1", "agent")
     process(host, "8", "1", "etcd", "--data-dir=/srv/patroni/etcd")
     (undo,) = await StaticPod("etcd", b"", data="--data-dir=/var/lib/etcd").undo(host)
     await within(5, undo.run(host))
 
 
-async def test_a_static_pod_is_gone_when_its_ports_are_free(host: Host) -> None:
+async def test_static_pod_has_stopped_when_its_ports_are_free(host: Host) -> None:
     pod = StaticPod("etcd", b"kind: Pod\n", ports=(2379,))
     (undo,) = await pod.undo(host)
-    await undo.run(host)  # no folder of manifests yet
+    await undo.run(host)  # the manifest directory does not exist yet
     await pod.apply(host)
     listen(host, 2380)
     await undo.run(host)
@@ -78,8 +78,8 @@ def ended(pid: str) -> bool:
         return True
 
 
-async def test_nothing_of_a_program_that_is_given_up_lives_on(tmp_path: Path) -> None:
-    """Not even what it left in the background, holding on to its output."""
+async def test_cancelling_a_command_kills_its_background_processes(tmp_path: Path) -> None:
+    """The background process keeps the command's output pipe open after the shell has exited."""
     pids = tmp_path / "pids"
     work = asyncio.ensure_future(run("sh", "-c", f"sleep 3600 & echo $$ $! > {pids}.new; mv {pids}.new {pids}"))
     await within(50, until(pids.exists))

@@ -27,7 +27,7 @@ from tests.support.waiting import until
 Place = Callable[[str, str], Path]
 
 
-async def test_facts_of_a_version_2_host(host: Host, place: Place, binaries: FakeBinaries) -> None:
+async def test_facts_of_cgroup_v2_host(host: Host, place: Place, binaries: FakeBinaries) -> None:
     binaries.add("containerd", "print('containerd github.com/containerd/containerd v1.7.24 abc')")
     place("/sys/fs/cgroup/cgroup.controllers", "cpu memory")
     host.path("/run/systemd/system").mkdir(parents=True)
@@ -41,7 +41,7 @@ async def test_facts_of_a_version_2_host(host: Host, place: Place, binaries: Fak
     assert found == facts.HostFacts("systemd", 2, containerd_version="1.7.24", cni_bin_dir="/usr/lib/cni")
 
 
-async def test_facts_of_a_lean_version_1_host(host: Host, place: Place) -> None:
+async def test_facts_of_minimal_cgroup_v1_host(host: Host, place: Place) -> None:
     place("/etc/os-release", 'ID="rocky"\nID_LIKE="rhel centos fedora"\n')
     place("/etc/resolv.conf", "nameserver 127.0.0.11\n")
     place("/proc/self/status", "CapBnd:\t00000000a80425fb\n")
@@ -50,7 +50,7 @@ async def test_facts_of_a_lean_version_1_host(host: Host, place: Place) -> None:
     assert (found.resolv_conf, found.oom_restricted, found.containerd_version) == ("", True, "")
 
 
-async def test_a_containerd_that_does_not_answer_is_not_taken_for_an_old_one(
+async def test_gather_fails_if_containerd_version_command_fails(
     host: Host, binaries: FakeBinaries
 ) -> None:
     binaries.add("containerd", "sys.exit('the disk is busy')")
@@ -58,13 +58,13 @@ async def test_a_containerd_that_does_not_answer_is_not_taken_for_an_old_one(
         await facts.gather(host.root)
 
 
-async def test_systemd_resolved_knows_the_real_servers(host: Host, place: Place) -> None:
+async def test_resolv_conf_of_systemd_resolved_is_used_for_stub_resolver(host: Host, place: Place) -> None:
     place("/etc/resolv.conf", "nameserver 127.0.0.53\n")
     place("/run/systemd/resolve/resolv.conf", "nameserver 192.0.2.53\n")
     assert (await facts.gather(host.root)).resolv_conf == "/run/systemd/resolve/resolv.conf"
 
 
-async def test_name_servers_that_come_late_at_boot_change_nothing_for_pods(host: Host, place: Place) -> None:
+async def test_resolv_conf_is_kept_if_name_servers_arrive_late_at_boot(host: Host, place: Place) -> None:
     place("/etc/resolv.conf", "nameserver 127.0.0.53\n")
     place("/run/systemd/resolve/resolv.conf", "# No DNS servers known.\n")
     assert (await facts.gather(host.root)).resolv_conf == ""
@@ -74,7 +74,7 @@ async def test_name_servers_that_come_late_at_boot_change_nothing_for_pods(host:
     assert (await facts.gather(host.root)).resolv_conf == ""
 
 
-def test_modules_that_are_built_in(host: Host, place: Place, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_built_in_module_is_detected(host: Host, place: Place, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("platform.release", lambda: "6.1")
     assert not kernel.has_module("br_netfilter", host.root)
     place("/lib/modules/6.1/modules.builtin", "kernel/net/bridge/br_netfilter.ko\n")
@@ -95,7 +95,7 @@ COMMIT
 """
 
 
-def test_kubernetes_chains_go_and_others_stay() -> None:
+def test_only_kubernetes_chains_are_removed() -> None:
     kept = firewall.without_kubernetes(SAVED)
     assert kept.splitlines() == [
         "*nat",
@@ -107,7 +107,7 @@ def test_kubernetes_chains_go_and_others_stay() -> None:
     ]
 
 
-async def test_masquerade_leaves_out_the_pods_themselves(binaries: FakeBinaries) -> None:
+async def test_masquerade_excludes_pod_to_pod_traffic(binaries: FakeBinaries) -> None:
     binaries.add("iptables")
     subnets = ("10.244.0.0/16",), ("10.96.0.0/12",)
     missing = await firewall.difference(*subnets)
@@ -153,7 +153,7 @@ def server() -> Iterator[tuple[ThreadingHTTPServer, list[int]]]:
     httpd.server_close()
 
 
-async def test_a_probe_keeps_its_connection_and_names_what_failed(server: tuple[Any, list[int]]) -> None:
+async def test_probe_reuses_its_connection_and_reports_failed_checks(server: tuple[Any, list[int]]) -> None:
     httpd, answers = server
     probe, prober = Probe("thing", f"http://127.0.0.1:{httpd.server_port}/readyz"), Prober()
     assert [condition.ok for _ in range(3) for condition in await prober.check([probe])] == [True] * 3
@@ -164,7 +164,7 @@ async def test_a_probe_keeps_its_connection_and_names_what_failed(server: tuple[
     prober.close()
 
 
-async def test_a_probe_of_nobody_says_so() -> None:
+async def test_probe_reports_closed_port() -> None:
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
         prober = Prober()
@@ -174,24 +174,24 @@ async def test_a_probe_of_nobody_says_so() -> None:
     assert "connection refused at http://127.0.0.1:" in condition.message
 
 
-async def test_a_full_disk_is_told_apart_from_other_reasons(
+async def test_probe_reports_full_disk(
     server: tuple[Any, list[int]], host: Host, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     httpd, answers = server
     answers[0] = 503
     host.path("/var/lib/etcd").mkdir(parents=True)
     probe, prober = Probe("etcd", f"http://127.0.0.1:{httpd.server_port}/health"), Prober(host.root)
-    for free, told in (
+    for free, prefix in (
         (65, "http://127.0.0.1:"),
         (63, "no space left for /var/lib/etcd (`df -h /var/lib/etcd`): http"),
     ):
         monkeypatch.setattr(os, "statvfs", lambda _, free=free: SimpleNamespace(f_bfree=free, f_frsize=2**20))
         (condition,) = await prober.check([probe])
-        assert condition.message.startswith(told)
+        assert condition.message.startswith(prefix)
     prober.close()
 
 
-def test_systemd_is_told(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_notify_sends_state_to_systemd(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as listener:
         listener.bind(str(tmp_path / "notify"))
         monkeypatch.setenv("NOTIFY_SOCKET", str(tmp_path / "notify"))
@@ -199,7 +199,7 @@ def test_systemd_is_told(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Non
         assert listener.recv(100) == b"READY=1\nSTATUS=in sync"
 
 
-def test_the_identitys_name_and_life(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_client_certificate_name_and_remaining_lifetime(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     from tests.support.agent.certificates import Signer
 
     (tmp_path / "tls.crt").write_bytes(Signer().certificate)
@@ -213,7 +213,7 @@ def test_the_identitys_name_and_life(tmp_path: Path, monkeypatch: pytest.MonkeyP
         common_name(tmp_path / "tls.crt")
 
 
-def test_the_configuration(tmp_path: Path) -> None:
+def test_agent_configuration_is_loaded_and_validated(tmp_path: Path) -> None:
     path = tmp_path / "agent.yaml"
     assert config.load(path).coordinator == ()
     path.write_text("# nothing\n")
@@ -226,17 +226,17 @@ def test_the_configuration(tmp_path: Path) -> None:
             config.load(path)
 
 
-async def test_a_reset_does_not_empty_what_is_still_mounted(host: Host, place: Place, binaries: FakeBinaries) -> None:
+async def test_reset_does_not_delete_mounted_volumes(host: Host, place: Place, binaries: FakeBinaries) -> None:
     place("/proc/self/mounts", "server:/x /var/lib/kubelet/pods/a/volumes/my\\040data nfs rw 0 0\n")
     data = place("/var/lib/kubelet/pods/a/volumes/my data/precious", "x")
     await cleanup.stop(host)
     assert binaries.calls("umount") == [["--lazy", "/var/lib/kubelet/pods/a/volumes/my data"]]
-    with pytest.raises(KubefortError, match=r"still mounted.*my data.*\n.*umount"):
+    with pytest.raises(KubefortError, match=r"my data.*\n.*umount"):
         await cleanup.wipe(host, ("/var/lib/kubelet",))
     assert data.exists()
 
 
-async def test_a_reset_ends_where_an_operator_linked_the_data_to_another_disk(
+async def test_reset_handles_data_directories_linked_to_another_disk(
     host: Host, place: Place, binaries: FakeBinaries
 ) -> None:
     for name in ("kubelet", "etcd"):
@@ -246,7 +246,7 @@ async def test_a_reset_ends_where_an_operator_linked_the_data_to_another_disk(
     data = place("/data/kubelet/pods/a/volumes/x/precious", "x")
     await cleanup.stop(host)
     assert binaries.calls("umount") == [["--lazy", "/data/kubelet/pods/a/volumes/x"]]
-    with pytest.raises(KubefortError, match="still mounted"):
+    with pytest.raises(KubefortError, match="umount /data/kubelet/pods/a/volumes/x"):
         await cleanup.wipe(host, ("/var/lib/kubelet", "/var/lib/etcd"))
     assert data.exists()
     place("/proc/self/mounts", "")
@@ -256,14 +256,14 @@ async def test_a_reset_ends_where_an_operator_linked_the_data_to_another_disk(
     assert host.path("/data/etcd/member/snap/db").exists()
 
 
-async def test_a_mount_point_that_is_no_utf_8_stops_no_reset(host: Host, binaries: FakeBinaries) -> None:
+async def test_reset_tolerates_non_utf8_mount_point(host: Host, binaries: FakeBinaries) -> None:
     host.path("/proc/self").mkdir()
     host.path("/proc/self/mounts").write_bytes(b"/dev/sdb /mnt/caf\xe9 ext4 rw 0 0\n")
     await cleanup.stop(host)
     await cleanup.wipe(host, ("/var/lib/kubelet",))
 
 
-async def test_a_pod_networks_configuration_does_not_wait_for_the_next_cluster(host: Host, place: Place) -> None:
+async def test_reset_removes_cni_configuration(host: Host, place: Place) -> None:
     directories = cleanup.unused_directories(host)
     left = place("/etc/cni/net.d/10-calico.conflist", "{}")
     await cleanup.wipe(host, directories)
@@ -277,7 +277,7 @@ from kubefort_agent.host.child import serve
 
 def answer(requests):
     if "fail" in requests:
-        raise KubefortError("it cannot be done")
+        raise KubefortError("request failed")
     if "hang" in requests:
         signal.pause()
     return [] if "drop" in requests else [f"{request}!" if request != "pid" else os.getpid() for request in requests]
@@ -294,7 +294,7 @@ def echo(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Child:
     return Child("echo_child")
 
 
-async def test_a_child_answers_each_and_imports_nothing_of_the_folder_that_one_is_in(
+async def test_child_responds_to_each_request_and_ignores_working_directory(
     echo: Child, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "json.py").write_text("raise SystemExit('taken over')")
@@ -303,7 +303,7 @@ async def test_a_child_answers_each_and_imports_nothing_of_the_folder_that_one_i
     assert list(await asyncio.gather(echo.ask("a"), echo.ask("b"))) == ["a!", "b!"]
 
 
-async def test_a_child_stays_for_the_next_question_and_not_for_ever(
+async def test_child_is_reused_until_idle_timeout(
     echo: Child, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(child, "IDLE_TIMEOUT_S", 0.01)
@@ -317,7 +317,7 @@ async def test_a_child_stays_for_the_next_question_and_not_for_ever(
     assert await echo.ask("a") == "a!"
 
 
-async def test_a_child_that_does_not_answer_is_killed(echo: Child, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_unresponsive_child_is_killed(echo: Child, monkeypatch: pytest.MonkeyPatch) -> None:
     pid = await echo.ask("pid")
     monkeypatch.setattr(echo, "_timeout", 0.05)
     with pytest.raises(KubefortError, match="did not end in time"):
@@ -326,8 +326,8 @@ async def test_a_child_that_does_not_answer_is_killed(echo: Child, monkeypatch: 
 
 
 @pytest.mark.parametrize(
-    ("request_", "said"), [("fail", "^it cannot be done$"), ("drop", "echo_child answered 0 of 1 requests")]
+    ("request_", "pattern"), [("fail", "^request failed$"), ("drop", "echo_child .*0 .*1")]
 )
-async def test_a_child_that_fails_says_why(echo: Child, request_: str, said: str) -> None:
-    with pytest.raises(KubefortError, match=said):
+async def test_child_failure_is_reported(echo: Child, request_: str, pattern: str) -> None:
+    with pytest.raises(KubefortError, match=pattern):
         await echo.ask(request_)

@@ -1,4 +1,4 @@
-"""docs/reference/preflight-checks.md names the checks that there are."""
+"""docs/reference/preflight-checks.md lists every check."""
 
 from __future__ import annotations
 
@@ -12,6 +12,6 @@ from tests.support.paths import REPOSITORY
 PAGE = REPOSITORY / "docs/reference/preflight-checks.md"
 
 
-def test_the_tables_and_the_registries_name_the_same_checks() -> None:
+def test_documented_checks_match_the_registries() -> None:
     named = re.findall(r"^\| `(\w+)", PAGE.read_text(), re.MULTILINE)
     assert list(dict.fromkeys(named)) == [*checkers(), *COMPARISONS]

@@ -23,7 +23,7 @@ def own_name(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize(
-    ("name", "better"),
+    ("name", "suggestion"),
     [
         ("Node1", "node1"),
         ("node_1", "node-1"),
@@ -32,41 +32,41 @@ def own_name(monkeypatch: pytest.MonkeyPatch) -> None:
         (f"{'a' * 40}.{'b' * 40}", f"{'a' * 40}.{'b' * 22}"),
     ],
 )
-async def test_names_that_a_node_cannot_have(host: Host, name: str, better: str) -> None:
+async def test_invalid_node_name_is_an_error_with_a_suggestion(host: Host, name: str, suggestion: str) -> None:
     spec = msgspec.structs.replace(SPEC, node=Node(name, "192.0.2.1", "worker"))
     (check,) = await host_name(host, spec)
-    assert (check.severity, check.hint) == ("error", f"hostnamectl set-hostname {better}")
+    assert (check.severity, check.hint) == ("error", f"hostnamectl set-hostname {suggestion}")
 
 
-async def test_a_host_that_was_renamed_since(host: Host, place: Place, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_hostname_changed_after_join_is_a_warning(host: Host, place: Place, monkeypatch: pytest.MonkeyPatch) -> None:
     place("/etc/hosts", "192.0.2.1 other\n")
     monkeypatch.setattr("socket.gethostname", lambda: "other")
     (check,) = await host_name(host, SPEC)
     assert (check.severity, check.hint) == ("warning", "hostnamectl set-hostname n1.example.org")
 
 
-async def test_a_name_that_debians_installer_gave_to_loopback(host: Host, place: Place) -> None:
+async def test_hostname_that_resolves_to_loopback_is_a_warning(host: Host, place: Place) -> None:
     place("/etc/hosts", "127.0.0.1 localhost\n127.0.1.1 n1.example.org n1  # installer\n")
     (check,) = await host_name(host, SPEC)
     assert check.severity == "warning"
-    assert "127.0.1.1, where nobody else reaches it; needed is 192.0.2.1" in check.message
+    assert all(fact in check.message for fact in ("127.0.1.1", "loopback", "192.0.2.1"))
     assert check.hint == "sed -i '1i 192.0.2.1 n1.example.org' /etc/hosts"
 
 
 @pytest.mark.parametrize(
-    ("answer", "says"),
+    ("answer", "expected"),
     [
         ("192.0.2.1", ""),
         ("2001:db8::1", ""),
-        ("192.0.2.9", "resolves to 192.0.2.9, which is not this host"),
-        ("", "neither /etc/hosts nor DNS knows n1.example.org"),
+        ("192.0.2.9", "192.0.2.9"),
+        ("", "n1.example.org not found"),
     ],
 )
-async def test_what_the_name_service_says_of_the_own_name(
-    host: Host, place: Place, binaries: FakeBinaries, answer: str, says: str
+async def test_hostname_must_resolve_to_this_host(
+    host: Host, place: Place, binaries: FakeBinaries, answer: str, expected: str
 ) -> None:
     place("/proc/net/if_inet6", "20010db8000000000000000000000001 02 40 00 80 eth0\n")
     binaries.add("getent", f"print('{answer}   STREAM n1.example.org') if {answer!r} else sys.exit(2)")
     found = await host_name(host, SPEC)
-    assert [check.hint for check in found] == (["echo '192.0.2.1 n1.example.org' >> /etc/hosts"] if says else [])
-    assert says in "".join(check.message for check in found)
+    assert [check.hint for check in found] == (["echo '192.0.2.1 n1.example.org' >> /etc/hosts"] if expected else [])
+    assert expected in "".join(check.message for check in found)

@@ -38,36 +38,36 @@ def route6(network: str, length: int, flags: int = 1, device: str = "eth0") -> s
     return f"{packed} {length:02x} {'0' * 32} 00 {'0' * 32} 00000100 00000001 00000000 {flags:08x} {device}\n"
 
 
-async def test_subnets_that_the_host_routes_elsewhere(host: Host, place: Place) -> None:
+async def test_subnet_that_overlaps_a_route_is_reported(host: Host, place: Place) -> None:
     place("/proc/net/route", ROUTES + "eth0 0000600A 00000000 0001 0 0 0 0000FFFF 0 0 0\n")
     (check,) = await network.subnets(host, WORKER)
-    assert "service subnet 10.96.0.0/12 overlaps 10.96.0.0/16" in check.message
+    assert all(fact in check.message for fact in ("service subnet 10.96.0.0/12", "10.96.0.0/16"))
     place("/proc/net/route", ROUTES + "eth0 00000000 0102000A 0003 0 0 0 00000000 0 0 0\n")
     assert await network.subnets(host, WORKER) == []
 
 
-async def test_ipv6_subnets_that_the_host_routes_elsewhere(host: Host, place: Place) -> None:
+async def test_ipv6_subnet_that_overlaps_a_route_is_reported(host: Host, place: Place) -> None:
     usual = route6("0", 0) + route6("fe80", 64) + route6("ff00", 8) + route6("fd00:2", 128, 0x80200001, "lo")
     place("/proc/net/ipv6_route", usual)
     assert await network.subnets(host, DUAL) == []
     place("/proc/net/ipv6_route", usual + route6("fd00:1", 64))
     (check,) = await network.subnets(host, DUAL)
-    assert "pod subnet fd00:1::/56 overlaps fd00:1::/64" in check.message
+    assert all(fact in check.message for fact in ("pod subnet fd00:1::/56", "fd00:1::/64"))
     assert "ip -6 route" in check.hint
 
 
-async def test_an_address_that_is_not_ours(host: Host, place: Place) -> None:
+async def test_advertise_address_must_be_assigned_to_host(host: Host, place: Place) -> None:
     place("/proc/net/fib_trie", "           |-- 192.0.2.1\n              /32 host LOCAL\n")
     assert await network.own_address(host, WORKER) == []
     place("/proc/net/fib_trie", "           |-- 192.0.2.7\n              /32 host LOCAL\n")
     place("/proc/net/if_inet6", f"{'0' * 31}1 01 80 10 80 lo\n20010db8{'0' * 23}1 02 40 00 80 eth0\n")
     (check,) = await network.own_address(host, WORKER)
-    assert "its addresses are 192.0.2.7, 2001:db8::1" in check.message
+    assert "192.0.2.7, 2001:db8::1" in check.message
     over_ipv6 = msgspec.structs.replace(WORKER, node=Node("n1", "2001:db8::1", "worker"))
     assert await network.own_address(host, over_ipv6) == []
 
 
-async def test_forwarding_that_cannot_be_turned_on(host: Host, place: Place, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_forwarding_that_cannot_be_enabled_is_an_error(host: Host, place: Place, monkeypatch: pytest.MonkeyPatch) -> None:
     place("/proc/sys/net/ipv4/ip_forward", "0\n")
     assert await network.ip_forwarding(host, WORKER) == []
     (off,) = await network.ip_forwarding(host, DUAL)
@@ -78,7 +78,7 @@ async def test_forwarding_that_cannot_be_turned_on(host: Host, place: Place, mon
     assert (fixed.name, fixed.severity) == ("FileContent--proc-sys-net-ipv4-ip_forward", "error")
 
 
-async def test_a_default_route_that_would_go_when_the_host_forwards(host: Host, place: Place) -> None:
+async def test_advertised_default_route_requires_accept_ra_2(host: Host, place: Place) -> None:
     place("/proc/net/ipv6_route", route6("0", 0, 0x00450003, "ens3.7") + route6("0", 0, 0x3))
     place("/proc/sys/net/ipv6/conf/ens3.7/accept_ra", "1\n")
     assert await network.router_advertisements(host, WORKER) == []
@@ -89,26 +89,26 @@ async def test_a_default_route_that_would_go_when_the_host_forwards(host: Host, 
     assert await network.router_advertisements(host, DUAL) == []
 
 
-async def test_a_firewall_that_drops_what_is_forwarded(host: Host, binaries: FakeBinaries) -> None:
-    for program in ("iptables", "ip6tables"):
-        binaries.add(program, "print('-P FORWARD DROP')")
+async def test_forward_drop_policy_is_reported(host: Host, binaries: FakeBinaries) -> None:
+    for name in ("iptables", "ip6tables"):
+        binaries.add(name, "print('-P FORWARD DROP')")
     found = await firewall.forward_policy(host, DUAL)
     assert [check.hint for check in found] == ["iptables -P FORWARD ACCEPT", "ip6tables -P FORWARD ACCEPT"]
     assert await firewall.forward_policy(host, WORKER) == []
 
 
-async def test_firewalls_that_close_ports(host: Host, place: Place) -> None:
+async def test_active_firewalls_are_reported_with_required_ports(host: Host, place: Place) -> None:
     place("/etc/ufw/ufw.conf", "# ENABLED=yes\nENABLED=no\n")
     assert await firewall.services(host, MASTER) == []
     await host.systemd.start("firewalld.service")
     place("/etc/ufw/ufw.conf", "ENABLED=yes\n")
     found = await firewall.services(host, MASTER)
     assert [check.hint for check in found] == ["systemctl disable --now firewalld", "ufw disable"]
-    assert "2379, 2380 and 10250, IP protocol 112 (VRRP) here" in found[0].message
+    assert "2379, 2380 and 10250, IP protocol 112 (VRRP)" in found[0].message
     assert "6443" not in (await firewall.services(host, WORKER))[0].message
 
 
-def speaker(address: str, vrid: int) -> ObservedRouter:
+def router(address: str, vrid: int) -> ObservedRouter:
     return ObservedRouter(
         address=address,
         vrid=vrid,
@@ -120,31 +120,31 @@ def speaker(address: str, vrid: int) -> ObservedRouter:
     )
 
 
-def test_strangers_with_our_vrid_are_named_with_a_free_one() -> None:
-    heard = VipProbe(speakers=(speaker("192.0.2.8", 51), speaker("192.0.2.9", 52), speaker("192.0.2.2", 51)), in_use="")
-    first, second = virtualip.foreign_routers(MASTER, VIP, heard)
-    assert "192.0.2.8 speaks VRRP here with the VRID 51, for 192.0.2.200" in first.message
+def test_foreign_routers_with_same_vrid_are_reported_with_a_free_vrid() -> None:
+    observed = VipProbe(speakers=(router("192.0.2.8", 51), router("192.0.2.9", 52), router("192.0.2.2", 51)), in_use="")
+    first, second = virtualip.foreign_routers(MASTER, VIP, observed)
+    assert all(fact in first.message for fact in ("192.0.2.8", "VRID 51", "192.0.2.200"))
     assert "`vrid: 53`" in first.hint
-    assert "192.0.2.2 speaks" in second.message
-    (stranger,) = virtualip.foreign_routers(msgspec.structs.replace(MASTER, peers=(MEMBER,)), VIP, heard)
-    assert "192.0.2.8" in stranger.message
+    assert "router 192.0.2.2 for" in second.message
+    (foreign,) = virtualip.foreign_routers(msgspec.structs.replace(MASTER, peers=(MEMBER,)), VIP, observed)
+    assert "192.0.2.8" in foreign.message
 
 
-def test_the_address_may_be_held_by_a_member_only() -> None:
-    heard = VipProbe(speakers=(), in_use="192.0.2.100 is in use by 02:00:00:00:00:01")
-    (check,) = virtualip.holder(MASTER, VIP, heard)
+def test_only_a_member_may_hold_the_virtual_ip() -> None:
+    observed = VipProbe(speakers=(), in_use="192.0.2.100 is in use by 02:00:00:00:00:01")
+    (check,) = virtualip.holder(MASTER, VIP, observed)
     assert (check.severity, "in use by 02:00:00:00:00:01" in check.message) == ("error", True)
-    assert virtualip.holder(msgspec.structs.replace(MASTER, peers=(MEMBER,)), VIP, heard) == []
+    assert virtualip.holder(msgspec.structs.replace(MASTER, peers=(MEMBER,)), VIP, observed) == []
 
 
-async def test_a_virtual_ip_that_cannot_be_held_here(host: Host, place: Place) -> None:
+async def test_unusable_virtual_ip_is_reported(host: Host, place: Place) -> None:
     place("/proc/net/route", ROUTES)
     (nowhere,) = await virtualip.virtual_ip(host, MASTER)
     assert (nowhere.name, "vip.interface" in nowhere.hint) == ("VirtualIP-Interface", True)
     place("/proc/net/fib_trie", "           |-- 192.0.2.100\n              /32 host LOCAL\n")
     (own,) = await virtualip.virtual_ip(host, MASTER)
-    assert "an address of this host already" in own.message
+    assert "already assigned" in own.message
     other = msgspec.structs.replace(MASTER, cluster=Cluster("v1.36.2", vip=VirtualIP("2001:db8::100")))
     (family,) = await virtualip.virtual_ip(host, other)
-    assert "not of one family" in family.message
+    assert "IP families" in family.message
     assert await virtualip.virtual_ip(host, WORKER) == []

@@ -19,7 +19,7 @@ Place = Callable[[str, str], Path]
 
 
 class Files:
-    """Supplies of artifacts that lie in a folder already."""
+    """A fake coordinator source that serves artifacts from a directory."""
 
     def __init__(self, directory: Path) -> None:
         self.directory, self.asked = directory, 0
@@ -41,9 +41,9 @@ def supply(host: Host, kind: Any, name: str, content: bytes, ref: str = "") -> A
     return Artifact(kind, name, digest, len(content), ref)
 
 
-async def test_a_units_configuration_decides_about_a_restart(host: Host, binaries: FakeBinaries) -> None:
+async def test_unit_restarts_when_its_configuration_changes(host: Host, binaries: FakeBinaries) -> None:
     unit = Unit("kubelet.service", "[Service]\nExecStart=/bin/true\n", restart_on=("one",))
-    assert "kubelet.service: is inactive, wanted active" in await unit.diff(host)
+    assert "kubelet.service: is inactive, expected active" in await unit.diff(host)
     await unit.apply(host)
     assert await unit.diff(host) == ()
     changed = Unit("kubelet.service", unit.content, restart_on=("two",))
@@ -64,7 +64,7 @@ async def test_a_stopped_unit_is_started_and_not_restarted(host: Host, binaries:
     assert [call[0] for call in binaries.calls("systemctl")].count("start") == 1
 
 
-async def test_undo_of_a_unit_stops_it_and_takes_its_file(host: Host) -> None:
+async def test_undo_stops_unit_and_removes_its_file(host: Host) -> None:
     unit = Unit("kubelet.service", "[Service]\n")
     undo = await unit.undo(host)
     await unit.apply(host)
@@ -74,8 +74,8 @@ async def test_undo_of_a_unit_stops_it_and_takes_its_file(host: Host) -> None:
     assert not (await host.systemd.show("kubelet.service")).running
 
 
-async def test_an_operators_own_unit_comes_back_enabled_also_when_undone_twice(host: Host) -> None:
-    """Twice: we were killed after the undo, and before it was noted down."""
+async def test_undo_restores_operator_unit_and_is_idempotent(host: Host) -> None:
+    """The undo runs twice if the agent is killed before it updates the ledger."""
     file = host.path("/etc/systemd/system/kubelet.service")
     file.parent.mkdir(parents=True)
     file.write_text("theirs")
@@ -89,7 +89,7 @@ async def test_an_operators_own_unit_comes_back_enabled_also_when_undone_twice(h
         assert (await host.systemd.show("kubelet.service")).enabled
 
 
-async def test_another_packages_unit_is_kept_running_and_stays(host: Host) -> None:
+async def test_undo_restores_state_of_packaged_unit(host: Host) -> None:
     await host.systemd.start("containerd.service")
     unit = Unit("containerd.service", "")
     undo = await unit.undo(host)
@@ -101,7 +101,7 @@ async def test_another_packages_unit_is_kept_running_and_stays(host: Host) -> No
     assert (state.running, state.enabled) == (True, False)
 
 
-async def test_another_packages_unit_that_runs_is_not_restarted_for_nothing(host: Host, binaries: FakeBinaries) -> None:
+async def test_running_packaged_unit_is_not_restarted(host: Host, binaries: FakeBinaries) -> None:
     await host.systemd.start("docker.service")
     unit = Unit("docker.service", "")
     await unit.apply(host)
@@ -109,8 +109,8 @@ async def test_another_packages_unit_that_runs_is_not_restarted_for_nothing(host
     assert "restart" not in [call[0] for call in binaries.calls("systemctl")]
 
 
-async def test_a_unit_that_no_package_brought_is_named(host: Host) -> None:
-    with pytest.raises(KubefortError, match=r"there is no unit containerd\.service"):
+async def test_missing_packaged_unit_is_an_error(host: Host) -> None:
+    with pytest.raises(KubefortError, match=r"containerd\.service not found"):
         await Unit("containerd.service", "").apply(host)
 
 
@@ -134,13 +134,13 @@ async def test_an_image_is_imported_once_and_pinned(host: Host, binaries: FakeBi
     assert await image.undo(host) == ()
 
 
-async def test_an_archive_that_brings_another_image_is_named(host: Host) -> None:
+async def test_import_fails_if_archive_has_another_image(host: Host) -> None:
     image = Image(supply(host, "image", "pause", b"registry.k8s.io/other:1", "registry.k8s.io/pause:3.10"))
-    with pytest.raises(KubefortError, match=r"pause:3\.10, and brought registry\.k8s\.io/other:1"):
+    with pytest.raises(KubefortError, match=r"pause:3\.10.*registry\.k8s\.io/other:1"):
         await image.apply(host)
 
 
-async def test_an_image_of_ours_goes(host: Host) -> None:
+async def test_undo_removes_imported_image(host: Host) -> None:
     image = Image(supply(host, "image", "pause", b"registry.k8s.io/pause:3.10", "registry.k8s.io/pause:3.10"))
     undo = await image.undo(host)
     await image.apply(host)
@@ -159,7 +159,7 @@ async def test_an_image_of_ours_goes(host: Host) -> None:
         ("host:5000/x:1", "host:5000/x:1"),
     ],
 )
-def test_references_are_completed(short: str, full: str) -> None:
+def test_full_reference_adds_default_registry_and_tag(short: str, full: str) -> None:
     assert full_reference(short) == full
 
 
@@ -173,13 +173,13 @@ async def test_a_binary_is_installed_by_version_and_linked(host: Host) -> None:
 
 
 @pytest.mark.parametrize(("name", "stays"), [("kubelet", True), ("kubectl", False)])
-async def test_the_artifact_of_what_runs_by_itself_stays(host: Host, name: str, stays: bool) -> None:
+async def test_artifact_stays_cached_except_for_tools(host: Host, name: str, stays: bool) -> None:
     binary = Binary(supply(host, "binary", name, b"#!/bin/true"), "v1.36.2")
     await binary.apply(host)
     assert (host.root.parent / "source" / binary.artifact.sha256).exists() == stays
 
 
-async def test_half_a_program_does_not_stay(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_failed_install_leaves_no_partial_binary(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
     def full(*arguments: object) -> None:
         raise OSError(28, "No space left on device")
 
@@ -190,7 +190,7 @@ async def test_half_a_program_does_not_stay(host: Host, monkeypatch: pytest.Monk
     assert list(host.path("/opt/kubefort/bin/v1.36.2").iterdir()) == []
 
 
-async def test_a_damaged_binary_is_noticed(host: Host) -> None:
+async def test_corrupt_binary_is_detected(host: Host) -> None:
     binary = Binary(supply(host, "binary", "kubelet", b"#!/bin/true"), "v1.36.2")
     await binary.apply(host)
     assert await binary.diff(host) == ()
@@ -198,7 +198,7 @@ async def test_a_damaged_binary_is_noticed(host: Host) -> None:
     assert "sha256 is" in (await binary.diff(host))[0]
 
 
-async def test_a_file_that_is_put_back_restarts_the_unit_that_read_it(host: Host, binaries: FakeBinaries) -> None:
+async def test_repairing_a_file_restarts_the_unit_that_reads_it(host: Host, binaries: FakeBinaries) -> None:
     config = File(Path("/var/lib/kubelet/config.yaml"), b"ours", unit="kubelet.service")
     unit = Unit("kubelet.service", "[Service]\n", restart_on=("ours",))
     await config.apply(host)
@@ -212,7 +212,7 @@ async def test_a_file_that_is_put_back_restarts_the_unit_that_read_it(host: Host
     assert [call[0] for call in binaries.calls("systemctl")].count("restart") == 2
 
 
-async def test_another_packages_kubelet_is_hidden_and_comes_back(host: Host, binaries: FakeBinaries) -> None:
+async def test_packaged_kubelet_is_overridden_and_restored(host: Host, binaries: FakeBinaries) -> None:
     await host.systemd.enable("kubelet.service")
     drop_in = File(Path("/etc/systemd/system/kubelet.service.d/10-kubeadm.conf"), b"", unit="kubelet.service")
     unit = Unit("kubelet.service", "[Service]\n")
@@ -235,7 +235,7 @@ async def test_a_masked_unit_is_unmasked(host: Host, binaries: FakeBinaries) -> 
     units["containerd.service"] = {"active": "inactive", "file": "masked"}
     (binaries.state / "units.json").write_text(json.dumps(units))
     host.systemd.clear_cache()
-    assert "containerd.service: is masked, wanted enabled" in await unit.diff(host)
+    assert "containerd.service: is masked, expected enabled" in await unit.diff(host)
     await unit.apply(host)
     assert ["unmask", "--quiet", "containerd.service"] in binaries.calls("systemctl")
     assert await unit.diff(host) == ()
@@ -245,7 +245,7 @@ def shows(binaries: FakeBinaries) -> int:
     return [call[0] for call in binaries.calls("systemctl")].count("show")
 
 
-async def test_systemd_is_asked_when_a_file_says_that_something_changed(
+async def test_systemd_is_queried_only_if_change_token_differs(
     host: Host, binaries: FakeBinaries, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     now = 600.0
@@ -258,7 +258,7 @@ async def test_systemd_is_asked_when_a_file_says_that_something_changed(
     assert await unit.diff(host) == ()
     asked = shows(binaries)
 
-    async def asks() -> bool:
+    async def queries_systemd() -> bool:
         nonlocal asked
         before = asked
         host.systemd.clear_cache()
@@ -266,29 +266,29 @@ async def test_systemd_is_asked_when_a_file_says_that_something_changed(
         asked = shows(binaries)
         return asked > before
 
-    assert not await asks()
+    assert not await queries_systemd()
     link.unlink()
     link.symlink_to("bbbb")
-    assert await asks()
+    assert await queries_systemd()
     wants = host.path("/etc/systemd/system/multi-user.target.wants/kubelet.service")
     wants.parent.mkdir()
     wants.symlink_to("../kubelet.service")
-    assert await asks()
-    assert not await asks()
+    assert await queries_systemd()
+    assert not await queries_systemd()
     host.path("/etc/systemd/system/kubelet.service.d").mkdir()
-    assert await asks()
+    assert await queries_systemd()
     now += 600
-    assert await asks()
+    assert await queries_systemd()
     link.unlink()
-    assert await asks()
-    assert await asks()
+    assert await queries_systemd()
+    assert await queries_systemd()
 
 
 @pytest.mark.parametrize(
     ("name", "size", "uptime", "found"),
     [("kubeadm", 5, 10, False), ("kubeadm", 5, 70, True), ("kubeadm", 6, 10, True), ("kubelet", 5, 10, True)],
 )
-async def test_only_tools_of_the_right_size_are_not_read_while_the_host_boots(
+async def test_only_tools_of_the_right_size_skip_hashing_during_boot(
     host: Host, place: Callable[[str, str], Path], name: str, size: int, uptime: int, found: bool
 ) -> None:
     binary = Binary(Artifact("binary", name, "0" * 64, size), "v1.36.2")

@@ -26,7 +26,7 @@ def signer(host: Host) -> Signer:
     return signer
 
 
-async def test_key_and_certificate_lie_beside_each_other(host: Host, signer: Signer) -> None:
+async def test_key_is_written_next_to_certificate(host: Host, signer: Signer) -> None:
     files = CertificateFiles(CLIENT, "ECDSA-P256")
     assert await files.diff(host) == (
         f"/etc/kubernetes/pki/front.crt: {host.path('/etc/kubernetes/pki/front.crt')} is missing",
@@ -36,8 +36,8 @@ async def test_key_and_certificate_lie_beside_each_other(host: Host, signer: Sig
     assert host.path("/etc/kubernetes/pki/front.key").stat().st_mode & 0o777 == 0o600
 
 
-def grow_old(host: Host, signer: Signer, days: int) -> None:
-    """The certificate in place, and the one that is kept, has only so many days left."""
+def age_certificate(host: Host, signer: Signer, days: int) -> None:
+    """Replace the installed and the cached certificate with one that expires in `days` days."""
     key = host.path("/etc/kubernetes/pki/front.key").read_bytes()
     private = serialization.load_pem_private_key(key, None)
     assert isinstance(private, ec.EllipticCurvePrivateKey)
@@ -49,33 +49,33 @@ def grow_old(host: Host, signer: Signer, days: int) -> None:
     host.path("/var/lib/kubefort/secrets/certificates/front.pem").write_bytes(old + key)
 
 
-async def test_a_certificate_near_its_end_is_replaced(host: Host, signer: Signer) -> None:
+async def test_certificate_near_expiry_is_renewed(host: Host, signer: Signer) -> None:
     files = CertificateFiles(CLIENT, "ECDSA-P256")
     await files.apply(host)
-    grow_old(host, signer, 100)
+    age_certificate(host, signer, 100)
     (line,) = await files.diff(host)
-    assert "wanted a new one" in line
+    assert "expires" in line
     await files.apply(host)
     assert await files.diff(host) == ()
     assert signer.signed == 2
 
 
-def test_certificates_of_one_age_are_renewed_at_different_times() -> None:
+def test_certificates_of_same_age_are_renewed_at_different_times() -> None:
     shares = {renewal_share(CLIENT, bytes([number])) for number in range(20)}
     assert len(shares) == 20
     assert all(1 / 3 <= share < 1 / 3 + SPREAD for share in shares)
     assert renewal_share(KUBELET, b"") < 0.1
 
 
-async def test_a_certificate_that_is_old_at_once_is_not_taken(host: Host, signer: Signer) -> None:
+async def test_new_certificate_that_is_already_due_is_rejected(host: Host, signer: Signer) -> None:
     files = CertificateFiles(CLIENT, "ECDSA-P256")
     signer.days = 10
-    with pytest.raises(KubefortError, match=r"certificate front was signed, but it ends at .*\n.*timedatectl"):
+    with pytest.raises(KubefortError, match=r"certificate front .*expires.*\n.*timedatectl"):
         await files.apply(host)
     assert not host.path("/etc/kubernetes/pki/front.key").exists()
 
 
-async def test_half_a_pair_is_made_whole_while_the_coordinator_is_away(host: Host, signer: Signer) -> None:
+async def test_corrupt_key_is_restored_from_cache_without_coordinator(host: Host, signer: Signer) -> None:
     files = CertificateFiles(CLIENT, "ECDSA-P256")
     await files.apply(host)
     before = host.path("/etc/kubernetes/pki/front.key").read_bytes()
@@ -90,19 +90,19 @@ async def test_half_a_pair_is_made_whole_while_the_coordinator_is_away(host: Hos
     assert host.path("/var/lib/kubefort/secrets").stat().st_mode & 0o777 == 0o700
 
 
-async def test_a_key_that_others_may_read_is_closed_and_not_replaced(host: Host, signer: Signer) -> None:
+async def test_key_mode_is_fixed_without_reissuing(host: Host, signer: Signer) -> None:
     files = CertificateFiles(CLIENT, "ECDSA-P256")
     await files.apply(host)
     assert await files.diff(host) == ()
     host.path("/etc/kubernetes/pki/front.key").chmod(0o644)
-    assert await files.diff(host) == ("/etc/kubernetes/pki/front.key: mode is 0644, wanted 0600",)
+    assert await files.diff(host) == ("/etc/kubernetes/pki/front.key: mode is 0644, expected 0600",)
     await files.apply(host)
     assert await files.diff(host) == ()
     assert host.path("/etc/kubernetes/pki/front.key").stat().st_mode & 0o777 == 0o600
     assert signer.signed == 1
 
 
-async def test_a_lost_kubeconfig_comes_back_as_it_was(host: Host, signer: Signer) -> None:
+async def test_deleted_kubeconfig_is_restored_unchanged(host: Host, signer: Signer) -> None:
     config = Kubeconfig(ADMIN, "ECDSA-P256", "https://192.0.2.1:6443", "kubernetes", CA)
     await config.apply(host)
     place = host.path("/etc/kubernetes/admin.conf")
@@ -117,7 +117,7 @@ async def test_a_lost_kubeconfig_comes_back_as_it_was(host: Host, signer: Signer
     assert (await config.diff(host), place.read_bytes()) == ((), before)
 
 
-async def test_a_pod_is_made_anew_for_a_new_kubeconfig_only(host: Host) -> None:
+async def test_pod_restarts_only_if_kubeconfig_content_changes(host: Host) -> None:
     config = host.path("/etc/kubernetes/scheduler.conf")
     config.parent.mkdir(parents=True)
     pod = StaticPod("kube-scheduler", f"a: {StaticPod.STAMP}".encode(), (Path("/etc/kubernetes/scheduler.conf"),))
@@ -132,15 +132,15 @@ async def test_a_pod_is_made_anew_for_a_new_kubeconfig_only(host: Host) -> None:
     assert await pod.diff(host) == ()
 
 
-async def test_another_key_another_name_another_authority(host: Host, signer: Signer) -> None:
+async def test_wrong_names_issuer_and_key_are_detected(host: Host, signer: Signer) -> None:
     files = CertificateFiles(CLIENT, "ECDSA-P256")
     await files.apply(host)
     renamed = CertificateFiles(
         Certificate("front", "kubernetes", "front", ("others",), dns_names=("x",), path=CLIENT.path), "ECDSA-P256"
     )
     wrong = await renamed.diff(host)
-    assert any("O is ['people'], wanted ['others']" in line for line in wrong)
-    assert any("DNS names are [], wanted ['x']" in line for line in wrong)
+    assert any("O is ['people'], expected ['others']" in line for line in wrong)
+    assert any("DNS names are [], expected ['x']" in line for line in wrong)
     host.path(CA).write_bytes(Signer().certificate)
     assert any("is not signed by" in line for line in await files.diff(host))
     host.path("/etc/kubernetes/pki/front.key").write_bytes(
@@ -148,10 +148,10 @@ async def test_another_key_another_name_another_authority(host: Host, signer: Si
             serialization.Encoding.PEM, serialization.PrivateFormat.TraditionalOpenSSL, serialization.NoEncryption()
         )
     )
-    assert any("do not belong together" in line for line in await files.diff(host))
+    assert any("does not match its key" in line for line in await files.diff(host))
 
 
-async def test_kubelets_pem_is_dated_and_linked(host: Host, signer: Signer) -> None:
+async def test_kubelet_pem_is_timestamped_and_linked(host: Host, signer: Signer) -> None:
     files = CertificateFiles(KUBELET, "ECDSA-P256")
     await files.apply(host)
     link = host.path("/var/lib/kubelet/pki/kubelet-client-current.pem")
@@ -162,7 +162,7 @@ async def test_kubelets_pem_is_dated_and_linked(host: Host, signer: Signer) -> N
     assert "BEGIN EC PRIVATE KEY" in text
 
 
-async def test_a_kubeconfig_holds_its_certificate_and_keeps_it(host: Host, signer: Signer) -> None:
+async def test_kubeconfig_keeps_its_certificate_if_server_changes(host: Host, signer: Signer) -> None:
     config = Kubeconfig(ADMIN, "ECDSA-P256", "https://192.0.2.1:6443", "kubernetes", CA)
     await config.apply(host)
     assert await config.diff(host) == ()
@@ -175,7 +175,7 @@ async def test_a_kubeconfig_holds_its_certificate_and_keeps_it(host: Host, signe
     assert document["current-context"] == "admin@kubernetes"
 
 
-async def test_kubelets_kubeconfig_names_its_pem(host: Host, signer: Signer) -> None:
+async def test_kubelet_kubeconfig_refers_to_pem_file(host: Host, signer: Signer) -> None:
     config = Kubeconfig(KUBELET, "ECDSA-P256", "https://192.0.2.1:6443", "kubernetes", CA)
     await config.apply(host)
     assert await config.diff(host) == ()
@@ -184,15 +184,15 @@ async def test_kubelets_kubeconfig_names_its_pem(host: Host, signer: Signer) -> 
     assert signer.signed == 0
 
 
-async def test_a_kubeconfig_that_is_no_yaml_is_written_anew(host: Host, signer: Signer) -> None:
+async def test_invalid_kubeconfig_is_rewritten(host: Host, signer: Signer) -> None:
     config = Kubeconfig(ADMIN, "ECDSA-P256", "https://192.0.2.1:6443", "kubernetes", CA)
     host.path("/etc/kubernetes/admin.conf").write_bytes(b"\x00{")
-    assert await config.diff(host) == ("/etc/kubernetes/admin.conf: is no kubeconfig with a user",)
+    assert await config.diff(host) == ("/etc/kubernetes/admin.conf: is not a valid kubeconfig with a user entry",)
     await config.apply(host)
     assert await config.diff(host) == ()
 
 
-async def test_what_is_taken_away_leaves_no_key_behind(host: Host, signer: Signer) -> None:
+async def test_undo_leaves_no_private_keys(host: Host, signer: Signer) -> None:
     config = Kubeconfig(ADMIN, "ECDSA-P256", "https://192.0.2.1:6443", "kubernetes", CA)
     for resource in (config, CertificateFiles(CLIENT, "ECDSA-P256"), CertificateFiles(KUBELET, "ECDSA-P256")):
         undo = await resource.undo(host)

@@ -1,4 +1,4 @@
-"""The coordinator is away, and certificates have ended: a host that holds the authority's key signs for itself."""
+"""A host that has the CA key renews its expired certificates while the coordinator is unreachable."""
 
 from __future__ import annotations
 
@@ -42,22 +42,22 @@ FOREIGN = Certificate("etcd/peer", "etcd", "cp1", path=Path("/etc/kubernetes/pki
 
 
 class CertificateAuthority:
-    def __init__(self, begins: datetime.datetime, ends: datetime.datetime) -> None:
+    def __init__(self, not_before: datetime.datetime, not_after: datetime.datetime) -> None:
         self.key = ec.generate_private_key(ec.SECP256R1())
         self.name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "kubernetes")])
-        self.pem = self.certificate(self.name, self.key.public_key(), begins, ends)
+        self.pem = self.certificate(self.name, self.key.public_key(), not_before, not_after)
 
     def certificate(
-        self, name: x509.Name, key: ec.EllipticCurvePublicKey, begins: datetime.datetime, ends: datetime.datetime
+        self, name: x509.Name, key: ec.EllipticCurvePublicKey, not_before: datetime.datetime, not_after: datetime.datetime
     ) -> bytes:
-        builder = x509.CertificateBuilder(self.name, name, key, x509.random_serial_number(), begins, ends)
+        builder = x509.CertificateBuilder(self.name, name, key, x509.random_serial_number(), not_before, not_after)
         builder = builder.add_extension(x509.SubjectKeyIdentifier.from_public_key(self.key.public_key()), False)
         return builder.sign(self.key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM)
 
-    def pair(self, wanted: Certificate, begins: datetime.datetime, ends: datetime.datetime) -> bytes:
-        """Certificate and key in one, as they are kept; for certificates without other names."""
+    def pair(self, wanted: Certificate, not_before: datetime.datetime, not_after: datetime.datetime) -> bytes:
+        """Return a certificate without SANs and its key in one PEM, as the agent caches them."""
         key = ec.generate_private_key(ec.SECP256R1())
-        pem = self.certificate(subject(wanted.common_name, wanted.organizations), key.public_key(), begins, ends)
+        pem = self.certificate(subject(wanted.common_name, wanted.organizations), key.public_key(), not_before, not_after)
         return pem + key.private_bytes(
             serialization.Encoding.PEM, serialization.PrivateFormat.TraditionalOpenSSL, serialization.NoEncryption()
         )
@@ -82,13 +82,13 @@ def ca(host: Host) -> CertificateAuthority:
     return ca
 
 
-def keep(host: Host, name: str, pem: bytes) -> None:
+def cache_pair(host: Host, name: str, pem: bytes) -> None:
     kept = host.path(f"/var/lib/kubefort/secrets/certificates/{name}.pem")
     kept.parent.mkdir(parents=True, exist_ok=True)
     kept.write_bytes(pem)
 
 
-async def test_a_certificate_is_signed_here_with_all_its_names(host: Host, ca: CertificateAuthority) -> None:
+async def test_certificate_is_signed_locally_with_all_its_names(host: Host, ca: CertificateAuthority) -> None:
     files = CertificateFiles(SERVER, "ECDSA-P256")
     await files.apply(host)
     assert await files.diff(host) == ()
@@ -98,53 +98,53 @@ async def test_a_certificate_is_signed_here_with_all_its_names(host: Host, ca: C
     assert datetime.timedelta(days=364) < found.not_valid_after_utc - NOW < datetime.timedelta(days=366)
 
 
-async def test_after_a_year_without_the_coordinator_an_ended_one_is_renewed(
+async def test_expired_certificate_is_renewed_without_coordinator(
     host: Host, ca: CertificateAuthority
 ) -> None:
     config = Kubeconfig(SCHEDULER, "ECDSA-P256", "https://192.0.2.1:6443", "kubernetes", CA)
-    keep(host, "scheduler.conf", ca.pair(SCHEDULER, NOW - 400 * DAY, NOW - 35 * DAY))
+    cache_pair(host, "scheduler.conf", ca.pair(SCHEDULER, NOW - 400 * DAY, NOW - 35 * DAY))
     await config.apply(host)
     assert await config.diff(host) == ()
 
 
-async def test_one_that_is_only_due_waits_for_the_coordinator(host: Host, ca: CertificateAuthority) -> None:
+async def test_certificate_that_is_only_due_waits_for_coordinator(host: Host, ca: CertificateAuthority) -> None:
     config = Kubeconfig(SCHEDULER, "ECDSA-P256", "https://192.0.2.1:6443", "kubernetes", CA)
-    keep(host, "scheduler.conf", ca.pair(SCHEDULER, NOW - 300 * DAY, NOW + 65 * DAY))
+    cache_pair(host, "scheduler.conf", ca.pair(SCHEDULER, NOW - 300 * DAY, NOW + 65 * DAY))
     with pytest.raises(Unavailable):
         await config.apply(host)
 
 
-async def test_kubelets_of_a_host_with_a_long_name(host: Host, ca: CertificateAuthority) -> None:
+async def test_kubelet_certificate_is_renewed_for_long_host_name(host: Host, ca: CertificateAuthority) -> None:
     files = CertificateFiles(KUBELET, "ECDSA-P256")
-    keep(host, "kubelet", ca.pair(KUBELET, NOW - 400 * DAY, NOW - 35 * DAY))
+    cache_pair(host, "kubelet", ca.pair(KUBELET, NOW - 400 * DAY, NOW - 35 * DAY))
     await files.apply(host)
     assert await files.diff(host) == ()
 
 
-async def test_without_the_authoritys_key_it_waits(host: Host) -> None:
+async def test_signing_waits_for_coordinator_without_ca_key(host: Host) -> None:
     CertificateAuthority(NOW - 500 * DAY, NOW + 3000 * DAY).install(host, with_key=False)
     host.source = CoordinatorSource()
     with pytest.raises(Unavailable):
         await CertificateFiles(SERVER, "ECDSA-P256").apply(host)
 
 
-async def test_another_authoritys_key_does_not_do(host: Host, ca: CertificateAuthority) -> None:
-    """etcd's authority is with the coordinator only."""
+async def test_key_of_another_ca_is_not_used(host: Host, ca: CertificateAuthority) -> None:
+    """Only the coordinator has the key of the etcd CA."""
     with pytest.raises(Unavailable):
         await CertificateFiles(FOREIGN, "ECDSA-P256").apply(host)
     assert not host.path("/etc/kubernetes/pki/etcd/peer.key").exists()
 
 
-@pytest.mark.parametrize(("begins", "ends"), [(10, 3650), (-3650, -10)], ids=["clock behind", "clock ahead"])
-async def test_a_clock_outside_the_authoritys_life_signs_nothing(host: Host, begins: int, ends: int) -> None:
-    CertificateAuthority(NOW + begins * DAY, NOW + ends * DAY).install(host)
+@pytest.mark.parametrize(("not_before", "not_after"), [(10, 3650), (-3650, -10)], ids=["clock behind", "clock ahead"])
+async def test_signing_fails_if_clock_is_outside_ca_validity(host: Host, not_before: int, not_after: int) -> None:
+    CertificateAuthority(NOW + not_before * DAY, NOW + not_after * DAY).install(host)
     host.source = CoordinatorSource()
-    with pytest.raises(KubefortError, match=r"by this host's clock.*nothing is signed"):
+    with pytest.raises(KubefortError, match=r"CN=kubernetes.*clock"):
         await CertificateFiles(SERVER, "ECDSA-P256").apply(host)
     assert not host.path("/etc/kubernetes/pki/apiserver.crt").exists()
 
 
-async def test_one_from_a_clock_that_was_ahead_is_seen(host: Host, ca: CertificateAuthority) -> None:
+async def test_certificate_that_is_not_yet_valid_is_detected(host: Host, ca: CertificateAuthority) -> None:
     pem = ca.pair(SCHEDULER, NOW + 5 * DAY, NOW + 370 * DAY)
     faults = await host.pki.faults(pem, pem, ca.pem, SCHEDULER)
     assert len(faults) == 1

@@ -1,4 +1,4 @@
-"""Docker's edge and the resources behind it, over a daemon that is only remembered."""
+"""The Docker interface and its resources, tested against an in-memory daemon."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import pytest
 from kubefort.errors import KubefortError, Unavailable
 from kubefort.model.spec import Artifact
 from kubefort_agent.host import Host
-from kubefort_agent.host import docker as edge
+from kubefort_agent.host import docker as host_docker
 from kubefort_agent.resources import Container, DockerImage
 
 from tests.support.agent.binaries import FakeBinaries
@@ -42,7 +42,7 @@ class FakeContainer:
 
 
 class Daemon:
-    """Its own client: `containers` and `images` are itself."""
+    """A fake Docker daemon that also acts as the SDK client."""
 
     def __init__(self) -> None:
         self.made: dict[str, FakeContainer] = {}
@@ -116,7 +116,7 @@ def image(host: Host, tmp_path: Path) -> DockerImage:
 ETCD = Container("kubefort-etcd", REF, ("etcd", "--name=cp1"), mounts=(("/var/lib/etcd", "/var/lib/etcd", False),))
 
 
-async def test_a_container_is_made_once(host: Host, daemon: Daemon) -> None:
+async def test_container_is_created_with_expected_options(host: Host, daemon: Daemon) -> None:
     assert await ETCD.diff(host) == ("container kubefort-etcd: is missing",)
     await ETCD.apply(host)
     assert await ETCD.diff(host) == ()
@@ -128,17 +128,17 @@ async def test_a_container_is_made_once(host: Host, daemon: Daemon) -> None:
     assert options["log_config"]["Config"] == {"max-size": "10m", "max-file": "3"}
 
 
-async def test_docker_is_asked_when_a_container_of_its_has_started_or_ended(
+async def test_docker_is_queried_after_a_container_starts_or_exits(
     host: Host, daemon: Daemon, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     now = 600.0
     monkeypatch.setattr("kubefort_agent.resources.container.time.monotonic", lambda: now)
-    task = host.path(edge.TASKS[0] / "0123")
+    task = host.path(host_docker.TASKS[0] / "0123")
     task.mkdir(parents=True)
     await ETCD.apply(host)
     assert await ETCD.diff(host) == ()
     daemon.made["kubefort-etcd"].status = "paused"
-    assert await ETCD.diff(host) == (), "nothing of containerd's speaks for a change"
+    assert await ETCD.diff(host) == (), "containerd's task directory has not changed"
     task.rmdir()
     assert await ETCD.diff(host) == ("container kubefort-etcd: is paused",)
     daemon.made["kubefort-etcd"].status = "running"
@@ -148,17 +148,17 @@ async def test_docker_is_asked_when_a_container_of_its_has_started_or_ended(
     assert await ETCD.diff(host) == ("container kubefort-etcd: is paused",)
 
 
-async def test_another_configuration_takes_the_old_container_away_first(host: Host, daemon: Daemon) -> None:
+async def test_configuration_change_removes_old_container_first(host: Host, daemon: Daemon) -> None:
     await ETCD.apply(host)
     changed = Container("kubefort-etcd", REF, ("etcd", "--name=cp2"))
-    assert await changed.diff(host) == ("container kubefort-etcd: was made with an older configuration",)
+    assert await changed.diff(host) == ("container kubefort-etcd: was created with an older configuration",)
     daemon.log.clear()
     await changed.apply(host)
     assert daemon.log == ["stop kubefort-etcd", "remove kubefort-etcd", "run kubefort-etcd"]
     assert await changed.diff(host) == ()
 
 
-async def test_a_container_that_somebody_stopped_is_started_again(host: Host, daemon: Daemon) -> None:
+async def test_stopped_container_is_started_again(host: Host, daemon: Daemon) -> None:
     await ETCD.apply(host)
     daemon.made["kubefort-etcd"].status = "exited"
     assert await ETCD.diff(host) == ("container kubefort-etcd: is exited",)
@@ -167,7 +167,7 @@ async def test_a_container_that_somebody_stopped_is_started_again(host: Host, da
     assert daemon.log == ["start kubefort-etcd"]
 
 
-async def test_a_container_that_a_power_cut_tore_is_made_anew(
+async def test_container_corrupted_by_power_failure_is_recreated(
     host: Host, daemon: Daemon, binaries: FakeBinaries
 ) -> None:
     await ETCD.apply(host)
@@ -178,10 +178,10 @@ async def test_a_container_that_a_power_cut_tore_is_made_anew(
     assert await ETCD.diff(host) == ()
 
 
-async def test_undo_removes_the_container_where_docker_is(host: Host, daemon: Daemon) -> None:
+async def test_undo_removes_container_if_docker_is_installed(host: Host, daemon: Daemon) -> None:
     (undo,) = await ETCD.undo(host)
     await ETCD.apply(host)
-    await undo.run(host)  # no docker.service on this host: nothing can be left of it
+    await undo.run(host)  # no docker.service on this host: there is nothing to remove
     assert "kubefort-etcd" in daemon.made
     await host.systemd.start("docker.service")
     await undo.run(host)
@@ -189,25 +189,25 @@ async def test_undo_removes_the_container_where_docker_is(host: Host, daemon: Da
     assert daemon.made == {}
 
 
-async def test_an_image_counts_once_it_is_on_disk(
+async def test_image_is_in_sync_only_after_it_is_synced_to_disk(
     host: Host, daemon: Daemon, image: DockerImage, binaries: FakeBinaries
 ) -> None:
     assert await image.diff(host) == (f"docker image {REF}: is missing",)
     daemon.refs.add(REF)
-    assert await image.diff(host) == (f"docker image {REF}: is not the bundle's",)
+    assert await image.diff(host) == (f"docker image {REF}: was not loaded from the bundle",)
     await image.apply(host)
     assert daemon.log == [f"remove image {REF}", "load"]
     assert binaries.calls("sync") == [["-f", "/srv/docker"]]
     assert await image.diff(host) == ()
 
 
-async def test_an_archive_with_another_image_is_named(host: Host, daemon: Daemon, image: DockerImage) -> None:
+async def test_load_fails_if_archive_has_another_image(host: Host, daemon: Daemon, image: DockerImage) -> None:
     other = DockerImage(Artifact("image", "etcd", "a" * 64, 1, "registry.k8s.io/etcd:other"))
-    with pytest.raises(KubefortError, match=r"should bring the image registry\.k8s\.io/etcd:other"):
+    with pytest.raises(KubefortError, match=r"registry\.k8s\.io/etcd:other"):
         await other.apply(host)
 
 
-async def test_an_image_of_ours_goes_and_one_that_was_there_stays(
+async def test_undo_removes_loaded_image_but_not_existing_image(
     host: Host, daemon: Daemon, image: DockerImage
 ) -> None:
     await host.systemd.start("docker.service")
@@ -220,18 +220,18 @@ async def test_an_image_of_ours_goes_and_one_that_was_there_stays(
     assert await image.undo(host) == ()
 
 
-async def test_a_daemon_that_is_down_is_named(host: Host, daemon: Daemon, image: DockerImage) -> None:
+async def test_unreachable_daemon_raises_unavailable(host: Host, daemon: Daemon, image: DockerImage) -> None:
     daemon.down = True
-    with pytest.raises(Unavailable, match="Docker does not answer: connection refused"):
+    with pytest.raises(Unavailable, match="connection refused"):
         await ETCD.diff(host)
     assert len(await image.undo(host)) == 1
     with pytest.raises(Unavailable):
-        await edge.has_image(REF)
+        await host_docker.has_image(REF)
 
 
-async def test_a_restart_that_was_asked_for_makes_another_container(host: Host, daemon: Daemon) -> None:
+async def test_requested_restart_recreates_container(host: Host, daemon: Daemon) -> None:
     await ETCD.apply(host)
     asked = replace(ETCD, restarted="2026-01-31T12:00:00Z")
-    assert await asked.diff(host) == ("container kubefort-etcd: was made with an older configuration",)
+    assert await asked.diff(host) == ("container kubefort-etcd: was created with an older configuration",)
     await asked.apply(host)
     assert await asked.diff(host) == ()

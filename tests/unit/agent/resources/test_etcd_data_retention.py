@@ -72,7 +72,7 @@ async def test_copies_with_a_torn_log_are_kept_up_to_the_limit(host: Host, place
     assert (last.exists(), databases(host)) == (True, [*"012"])
 
 
-async def test_reset_of_a_worker_leaves_etcd_data_that_came_after_the_join(host: Host, place: Place) -> None:
+async def test_reset_of_a_worker_keeps_etcd_data_created_after_the_join(host: Host, place: Place) -> None:
     life = Life(host, Wanted(file("a")))
     await life.cycle(SPEC)
     theirs = place(DB, "theirs")
@@ -91,7 +91,7 @@ async def test_reset_of_a_control_plane_renames_its_member_each_time(host: Host,
     assert databases(host) == ["0", "1"]
 
 
-@pytest.mark.parametrize("entry", ["folder /var/lib/etcd", "etcd-data", "cluster"])
+@pytest.mark.parametrize("entry", ["directory /var/lib/etcd", "etcd-data", "cluster"])
 async def test_an_interrupted_reset_renames_the_member_and_leaves_other_files(
     host: Host, place: Place, monkeypatch: pytest.MonkeyPatch, entry: str
 ) -> None:
@@ -113,7 +113,7 @@ async def test_an_interrupted_reset_renames_the_member_and_leaves_other_files(
 
 
 @pytest.mark.parametrize("directory", ["/etc/kubernetes", "/etc/cni/net.d", "/usr/libexec/kubernetes"])
-async def test_reset_moves_the_files_of_others_out_of_shared_directories(
+async def test_reset_moves_foreign_files_out_of_shared_directories(
     host: Host, place: Place, directory: str
 ) -> None:
     life = Life(host, Wanted(file("kubernetes/ours")))
@@ -124,7 +124,7 @@ async def test_reset_moves_the_files_of_others_out_of_shared_directories(
     assert (theirs.exists(), [path.read_text() for path in kept]) == (False, ["theirs"])
 
 
-async def test_reset_of_an_adopted_host_keeps_its_data_but_not_kubeadm_s_credentials(host: Host, place: Place) -> None:
+async def test_reset_of_an_adopted_host_keeps_its_data_but_not_kubeadm_credentials(host: Host, place: Place) -> None:
     for name in ("admin.conf", "pki/ca.key", "pki/etcd/peer.key", "tmp/kubeadm-backup-etcd/db"):
         place(f"/etc/kubernetes/{name}", name)
     place(DB, "kubeadm's")
@@ -135,7 +135,7 @@ async def test_reset_of_an_adopted_host_keeps_its_data_but_not_kubeadm_s_credent
     assert (host.path(DB).exists(), databases(host)) == (False, ["kubeadm's"])
 
 
-async def test_a_dismissed_coordinator_keeps_the_keys_of_earlier_clusters(host: Host, place: Place) -> None:
+async def test_removed_coordinator_keeps_the_keys_of_earlier_clusters(host: Host, place: Place) -> None:
     current, retired = (place(f"/var/lib/kubefort/coordinator/{name}/ca.key", "") for name in ("pki", "retired-1"))
     await RemoveCoordinator("kubefort-coordinator.service").run(host)
     assert (current.exists(), retired.exists()) == (False, True)

@@ -11,7 +11,7 @@ Place = Callable[[str, str], Path]
 
 
 async def undone(host: Host, resource: Resource) -> None:
-    """Apply and undo."""
+    """Apply the resource, check that it is in sync, and undo it."""
     undo = await resource.undo(host)
     await resource.apply(host)
     assert await resource.diff(host) == ()
@@ -27,39 +27,39 @@ async def test_a_missing_file_is_written_with_its_mode(host: Host) -> None:
     assert host.path("/etc/x/y").stat().st_mode & 0o777 == 0o640
 
 
-async def test_a_files_diff_shows_lines(host: Host, place: Place) -> None:
+async def test_file_diff_shows_changed_lines(host: Host, place: Place) -> None:
     place("/etc/x", "a\nold\n").chmod(0o664)
     diff = await File(Path("/etc/x"), b"a\nnew\n").diff(host)
-    assert diff == ("/etc/x: -old", "/etc/x: +new", "/etc/x: mode is 0664, wanted 0644")
+    assert diff == ("/etc/x: -old", "/etc/x: +new", "/etc/x: mode is 0664, expected 0644")
 
 
-async def test_a_private_files_diff_shows_no_content(host: Host, place: Place) -> None:
+async def test_private_file_diff_hides_content(host: Host, place: Place) -> None:
     place("/etc/x", "password").chmod(0o600)
     diff = await File(Path("/etc/x"), b"another", 0o600).diff(host)
     assert diff == ("/etc/x: content differs",)
 
 
-async def test_undo_brings_the_file_of_before_back(host: Host, place: Place) -> None:
+async def test_undo_restores_previous_file(host: Host, place: Place) -> None:
     place("/etc/x", "theirs").chmod(0o600)
     await undone(host, File(Path("/etc/x"), b"ours"))
     assert host.path("/etc/x").read_text() == "theirs"
     assert host.path("/etc/x").stat().st_mode & 0o777 == 0o600
 
 
-async def test_what_only_root_could_read_is_not_told(host: Host, place: Place) -> None:
+async def test_diff_hides_content_if_existing_file_is_private(host: Host, place: Place) -> None:
     place("/etc/containerd/config.toml", 'password = "sesame"').chmod(0o600)
     assert await File(Path("/etc/containerd/config.toml"), b"ours").diff(host) == (
         "/etc/containerd/config.toml: content differs",
-        "/etc/containerd/config.toml: mode is 0600, wanted 0644",
+        "/etc/containerd/config.toml: mode is 0600, expected 0644",
     )
 
 
-async def test_undo_removes_a_file_that_was_not_there(host: Host) -> None:
+async def test_undo_removes_a_created_file(host: Host) -> None:
     await undone(host, File(Path("/etc/x"), b"ours"))
     assert not host.path("/etc/x").exists()
 
 
-async def test_a_folder_that_was_there_stays(host: Host) -> None:
+async def test_undo_removes_only_a_created_directory(host: Host) -> None:
     host.path("/etc/theirs").mkdir()
     await undone(host, Directory(Path("/etc/theirs"), 0o700))
     assert host.path("/etc/theirs").is_dir()
@@ -68,7 +68,7 @@ async def test_a_folder_that_was_there_stays(host: Host) -> None:
 
 
 @pytest.mark.parametrize("before", ["nothing", "link", "file"])
-async def test_a_link_and_what_was_in_its_place(host: Host, place: Place, before: str) -> None:
+async def test_undo_restores_what_a_link_replaced(host: Host, place: Place, before: str) -> None:
     path = host.path("/usr/local/bin/kubectl")
     path.parent.mkdir(parents=True)
     if before == "link":
@@ -82,7 +82,7 @@ async def test_a_link_and_what_was_in_its_place(host: Host, place: Place, before
     assert path.exists() == (before == "file")
 
 
-async def test_a_static_pod_lies_in_kubelets_folder(host: Host) -> None:
+async def test_static_pod_is_written_to_manifest_directory(host: Host) -> None:
     pod = StaticPod("etcd", b"kind: Pod\n", ())
     await pod.apply(host)
     assert host.path("/etc/kubernetes/manifests/etcd.yaml").read_bytes() == b"kind: Pod\n"
@@ -98,7 +98,7 @@ class OneSecret:
         return b"top secret"
 
 
-async def test_a_secret_is_fetched_once_and_comes_back_without_the_coordinator(host: Host) -> None:
+async def test_secret_is_fetched_once_and_restored_from_cache(host: Host) -> None:
     source = OneSecret()
     host.source = source  # type: ignore[assignment]
     secret = Secret(Path("/etc/kubernetes/pki/sa.key"), "pki/sa.key")
@@ -113,9 +113,9 @@ async def test_a_secret_is_fetched_once_and_comes_back_without_the_coordinator(h
     assert not host.path("/var/lib/kubefort/secrets/pki/sa.key").exists()
 
 
-async def test_keys_that_lay_there_before_us_come_back(host: Host, place: Place) -> None:
-    """An authority's key is nowhere else: whoever ran another cluster on this host may still want it."""
+async def test_undo_restores_existing_keys(host: Host, place: Place) -> None:
+    """The CA key of an earlier cluster on this host may be the only copy."""
     host.source = OneSecret()  # type: ignore[assignment]
-    place("/etc/kubernetes/pki/ca.key", "their authority")
+    place("/etc/kubernetes/pki/ca.key", "existing CA key")
     await undone(host, Secret(Path("/etc/kubernetes/pki/ca.key"), "pki/ca.key"))
-    assert host.path("/etc/kubernetes/pki/ca.key").read_text() == "their authority"
+    assert host.path("/etc/kubernetes/pki/ca.key").read_text() == "existing CA key"

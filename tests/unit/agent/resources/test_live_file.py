@@ -1,4 +1,4 @@
-"""Settings that a running program reads again: it is told once for every change, however it runs."""
+"""A process that reloads its configuration gets one signal for each change, in any run mode."""
 
 from __future__ import annotations
 
@@ -21,13 +21,13 @@ def run(host: Host, pid: int, parent: int, *words: str) -> None:
 
 
 @pytest.fixture
-def told(monkeypatch: pytest.MonkeyPatch) -> list[tuple[int, int]]:
+def signals(monkeypatch: pytest.MonkeyPatch) -> list[tuple[int, int]]:
     found: list[tuple[int, int]] = []
     monkeypatch.setattr(os, "kill", lambda pid, number: found.append((pid, number)))
     return found
 
 
-async def test_the_master_is_told_after_each_change_and_only_then(host: Host, told: list[tuple[int, int]]) -> None:
+async def test_master_process_is_signalled_once_per_change(host: Host, signals: list[tuple[int, int]]) -> None:
     run(host, 10, 1, "/usr/sbin/haproxy", "-W", "-f", str(PATH))
     run(host, 11, 10, "/usr/sbin/haproxy", "-W", "-f", str(PATH))
     run(host, 12, 1, "haproxy", "-f", "/etc/haproxy/haproxy.cfg")
@@ -37,21 +37,21 @@ async def test_the_master_is_told_after_each_change_and_only_then(host: Host, to
         assert await resource.diff(host)
         await resource.apply(host)
         assert await resource.diff(host) == ()
-        assert told.pop() == (10, signal.SIGUSR2)
-        assert told == []
+        assert signals.pop() == (10, signal.SIGUSR2)
+        assert signals == []
 
 
-async def test_a_change_that_was_cut_off_before_the_signal_is_seen(host: Host, told: list[tuple[int, int]]) -> None:
+async def test_write_interrupted_before_the_signal_is_detected(host: Host, signals: list[tuple[int, int]]) -> None:
     resource = LiveFile(PATH, b"one", "haproxy", signal.SIGUSR2)
     place = host.path(PATH)
     place.parent.mkdir(parents=True)
     place.write_bytes(b"one")
     place.chmod(0o644)
     (line,) = await resource.diff(host)
-    assert "was not told yet" in line
+    assert "haproxy has not reloaded" in line
 
 
-async def test_its_undo_leaves_nothing(host: Host, told: list[tuple[int, int]]) -> None:
+async def test_undo_removes_file_and_directory(host: Host, signals: list[tuple[int, int]]) -> None:
     resource = LiveFile(PATH, b"one", "haproxy", signal.SIGUSR2)
     undo = await resource.undo(host)
     await resource.apply(host)
@@ -61,7 +61,7 @@ async def test_its_undo_leaves_nothing(host: Host, told: list[tuple[int, int]]) 
     assert await resource.diff(host) == (f"{PATH}: is missing",)
 
 
-def test_nginx_names_its_processes_itself(host: Host) -> None:
+def test_nginx_master_is_found_by_process_title(host: Host) -> None:
     run(host, 10, 1, "nginx: master process nginx -c /etc/kubernetes/nginx/nginx.conf -g daemon off;")
     run(host, 11, 10, "nginx: worker process")
     assert processes.masters("nginx", "/etc/kubernetes/nginx/nginx.conf", host.root) == [10]

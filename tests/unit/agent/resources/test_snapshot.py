@@ -1,4 +1,4 @@
-"""Copies of etcd's data on a control-plane host."""
+"""etcd snapshots on a control-plane host."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from kubefort_agent.host import Host
 from kubefort_agent.host.host import CoordinatorSource
 from kubefort_agent.resources import Snapshot
 
-CONTENT = b"sealed"
+CONTENT = b"encrypted"
 SNAPSHOT = Snapshot(Artifact("snapshot", "etcd-1.db.gz.age", hashlib.sha256(CONTENT).hexdigest(), len(CONTENT)))
 
 
@@ -35,7 +35,7 @@ def coordinator(host: Host, tmp_path: Path) -> Coordinator:
     return made
 
 
-async def test_it_is_fetched_once_and_again_when_it_is_damaged(host: Host, coordinator: Coordinator) -> None:
+async def test_snapshot_is_fetched_again_only_if_corrupt(host: Host, coordinator: Coordinator) -> None:
     assert await SNAPSHOT.diff(host) == ("/var/lib/kubefort/snapshots/etcd-1.db.gz.age: is missing",)
     undo = await SNAPSHOT.undo(host)
     await SNAPSHOT.apply(host)
@@ -43,7 +43,7 @@ async def test_it_is_fetched_once_and_again_when_it_is_damaged(host: Host, coord
     place = host.path(SNAPSHOT.path)
     assert (place.read_bytes(), place.stat().st_mode & 0o777) == (CONTENT, 0o600)
     place.write_bytes(b"broken")
-    assert await SNAPSHOT.diff(host) == (f"{SNAPSHOT.path}: is damaged",)
+    assert await SNAPSHOT.diff(host) == (f"{SNAPSHOT.path}: is corrupt",)
     await SNAPSHOT.apply(host)
     assert (await SNAPSHOT.diff(host), coordinator.asked) == ((), 2)
     for each in undo:
@@ -51,17 +51,17 @@ async def test_it_is_fetched_once_and_again_when_it_is_damaged(host: Host, coord
     assert not place.exists()
 
 
-async def test_it_never_takes_the_room_that_etcd_needs(
+async def test_snapshot_is_not_fetched_if_disk_space_is_low(
     host: Host, coordinator: Coordinator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     usage = namedtuple("usage", "total used free")
     monkeypatch.setattr(shutil, "disk_usage", lambda _: usage(10 << 30, 9 << 30, 1 << 30))
-    with pytest.raises(KubefortError, match="1024 MiB are free"):
+    with pytest.raises(KubefortError, match="1024 MiB free"):
         await SNAPSHOT.apply(host)
     assert coordinator.asked == 0
 
 
-async def test_a_copy_that_died_with_its_coordinator_keeps_nothing_up(
+async def test_snapshot_lost_with_its_coordinator_does_not_block_convergence(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def lost(_: Artifact) -> Path:

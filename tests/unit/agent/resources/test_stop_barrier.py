@@ -1,4 +1,4 @@
-"""When a static pod is stopped, and when one of kubeadm's is left to run."""
+"""When the agent stops a static pod, and when it keeps a kubeadm pod running."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from kubefort_agent.reconcile.ledger import Ledger
 from kubefort_agent.resources import StaticPod, StopBarrier
 
 POD = StaticPod("etcd", b"command: [etcd, --a=1, --b=2]\n")
-KUBEADMS = b"command: [etcd, --b=2, --a=1, --initial-cluster=x]\nstatus: {}\n"
+KUBEADM_MANIFEST = b"command: [etcd, --b=2, --a=1, --initial-cluster=x]\nstatus: {}\n"
 
 
 @pytest.fixture
@@ -39,7 +39,7 @@ def stops(host: Host, monkeypatch: pytest.MonkeyPatch) -> list[str]:
     return found
 
 
-async def test_a_pod_that_we_replace_ends_first_and_drift_waits_for_nothing(host: Host, stops: list[str]) -> None:
+async def test_pod_is_stopped_for_a_new_manifest_but_not_for_drift(host: Host, stops: list[str]) -> None:
     await POD.apply(host)
     files.write(host.path(POD.path), "edited")
     await POD.apply(host)
@@ -48,26 +48,26 @@ async def test_a_pod_that_we_replace_ends_first_and_drift_waits_for_nothing(host
     assert (stops, host.path(POD.path).read_bytes()) == (["etcd"], b"new")
 
 
-async def test_a_manifest_of_kubeadms_stays_until_either_changes(host: Host, stops: list[str]) -> None:
+async def test_kubeadm_manifest_is_kept_until_either_manifest_changes(host: Host, stops: list[str]) -> None:
     pod = replace(POD, adopts=True)
-    files.write(host.path(pod.path), KUBEADMS)
+    files.write(host.path(pod.path), KUBEADM_MANIFEST)
     await pod.apply(host)
-    assert (await pod.diff(host), stops, host.path(pod.path).read_bytes()) == ((), [], KUBEADMS)
+    assert (await pod.diff(host), stops, host.path(pod.path).read_bytes()) == ((), [], KUBEADM_MANIFEST)
     assert await replace(pod, manifest=pod.manifest + b"kubefort.io/read-at-start: other\n").diff(host)
-    files.write(host.path(pod.path), KUBEADMS + b"edited: 1\n")
+    files.write(host.path(pod.path), KUBEADM_MANIFEST + b"edited: 1\n")
     assert await pod.diff(host)
 
 
-async def test_of_one_that_differs_only_the_difference_is_shown(host: Host) -> None:
-    files.write(host.path(POD.path), KUBEADMS.replace(b"--a=1", b"--a=1, --c=3"))
+async def test_diff_of_kubeadm_manifest_shows_only_relevant_lines(host: Host) -> None:
+    files.write(host.path(POD.path), KUBEADM_MANIFEST.replace(b"--a=1", b"--a=1, --c=3"))
     summary, line = (await observe(host, [replace(POD, adopts=True)], Ledger(host.root / "owned.json"))).pending
     assert (summary.resource, summary.reason) == (POD.key, reasons.POD_WILL_RESTART)
     assert (line.reason, line.message) == (reasons.OUT_OF_SYNC, f"{POD.path}: -- --c=3")
-    files.write(host.path(POD.path), KUBEADMS)
+    files.write(host.path(POD.path), KUBEADM_MANIFEST)
     assert replace(POD, adopts=True).diff_reason(host) == reasons.OUT_OF_SYNC
 
 
-async def test_a_standstill_stops_once_and_only_for_another_value(host: Host, stops: list[str]) -> None:
+async def test_barrier_stops_pods_only_when_value_changes(host: Host, stops: list[str]) -> None:
     await POD.apply(host)
     await StopBarrier("version", "old", (POD,)).apply(host)
     assert stops == []
@@ -75,9 +75,9 @@ async def test_a_standstill_stops_once_and_only_for_another_value(host: Host, st
     assert (stops, await new.diff(host)) == (["etcd"], ())
 
 
-async def test_a_kubelet_that_stops_nothing_can_still_be_replaced(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_barrier_converges_if_a_pod_does_not_stop(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
     async def stays(*_: object) -> None:
-        raise KubefortError("etcd does not stop")
+        raise KubefortError("etcd did not stop")
 
     monkeypatch.setattr(processes, "wait_until_gone", stays)
     for resource in (POD, StopBarrier("version", "new", (POD,)), StopBarrier("version", "old", (POD,))):
@@ -85,7 +85,7 @@ async def test_a_kubelet_that_stops_nothing_can_still_be_replaced(host: Host, mo
         assert await resource.diff(host) == ()
 
 
-async def test_a_pod_that_kubelet_forgot_is_ended_after_its_restart(
+async def test_pod_that_kubelet_missed_is_killed_after_kubelet_restart(
     host: Host, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     done: list[object] = []
@@ -100,29 +100,29 @@ async def test_a_pod_that_kubelet_forgot_is_ended_after_its_restart(
     for pid, directory in ((7, "ours"), (8, "theirs")):
         files.write(host.path(f"/proc/{pid}/cmdline"), f"etcd\0--data-dir={directory}")
         files.write(host.path(f"/proc/{pid}/cgroup"), "0::/kubepods/burstable")
-    monkeypatch.setattr(staticpods, "USUAL_S", 0.0)
+    monkeypatch.setattr(staticpods, "STOP_TIMEOUT_S", 0.0)
     monkeypatch.setattr(host.systemd, "restart", restart)
     monkeypatch.setattr(os, "kill", kill)
     await staticpods.stop(host, "etcd", (), "--data-dir=ours")
     assert done == ["kubelet.service", 7]
 
 
-def started(host: Host, pid: int, program: str, at: int) -> None:
-    """`at`: seconds after the boot."""
-    files.write(host.path(f"/proc/{pid}/cmdline"), program)
-    files.write(host.path(f"/proc/{pid}/stat"), f"{pid} ({program}) {'0 ' * 19}{at * os.sysconf('SC_CLK_TCK')}")
+def started(host: Host, pid: int, binary: str, at: int) -> None:
+    """Add a fake process that started `at` seconds after boot."""
+    files.write(host.path(f"/proc/{pid}/cmdline"), binary)
+    files.write(host.path(f"/proc/{pid}/stat"), f"{pid} ({binary}) {'0 ' * 19}{at * os.sysconf('SC_CLK_TCK')}")
 
 
-@pytest.mark.parametrize("then", ["the pod starts", "kubelet ends"])
-async def test_a_kubelet_is_left_to_start_its_pods(host: Host, monkeypatch: pytest.MonkeyPatch, then: str) -> None:
+@pytest.mark.parametrize("then", ["the pod starts", "kubelet exits"])
+async def test_kubelet_restart_waits_for_pods_to_start(host: Host, monkeypatch: pytest.MonkeyPatch, then: str) -> None:
     files.write(host.path("/proc/7/cmdline"), "kubelet")
     await POD.apply(host)
-    monkeypatch.setattr(staticpods, "START_S", 3600.0)
+    monkeypatch.setattr(staticpods, "START_TIMEOUT_S", 3600.0)
     a_minute_ago = time.time() - 60
     os.utime(host.path(POD.path), (a_minute_ago, a_minute_ago))
     files.write(host.path("/proc/uptime"), "1000.0 0.0")
-    started(host, 8, "etcd", at=100)  # of the former manifest, and still ending
-    started(host, 9, "etcd", at=1000)  # kubelet has not heard of it yet
+    started(host, 8, "etcd", at=100)  # from the previous manifest, still terminating
+    started(host, 9, "etcd", at=1000)  # kubelet has not seen it yet
     waiting = asyncio.create_task(staticpods.wait_until_started(host))
     await asyncio.sleep(3 * processes.POLL_INTERVAL_S)
     assert not waiting.done()

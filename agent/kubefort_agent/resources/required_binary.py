@@ -1,4 +1,4 @@
-"""A program that a package of the distribution brings."""
+"""A binary that a distribution package provides."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from kubefort_agent.resources.base import Resource
 
 @dataclass(frozen=True)
 class RequiredBinary(Resource):
-    """It is there; where it is not, its absence is told: installing packages is the operator's business."""
+    """Reports a missing binary. The operator is responsible for installing the package."""
 
     path: str
     package: str
@@ -21,13 +21,13 @@ class RequiredBinary(Resource):
 
     @property
     def key(self) -> str:
-        return f"program {self.path}"
+        return f"required binary {self.path}"
 
     async def diff(self, host: Host) -> tuple[str, ...]:
         return () if os.access(host.path(self.path), os.X_OK) else (f"{self.path}: is missing",)
 
     async def apply(self, host: Host) -> None:
         raise KubefortError(
-            f"{self.path} is not on this host",
-            f"Install it (on Debian: `apt-get install {self.package}`); it goes on by itself.",
+            f"{self.path} is not installed on this host",
+            f"install it (on Debian: `apt-get install {self.package}`); the agent retries automatically",
         )
