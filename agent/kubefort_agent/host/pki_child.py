@@ -30,7 +30,7 @@ def key_and_request(wanted: Certificate, algorithm: str) -> tuple[str, str]:
 def sign(request: str, ca: str, key: str, wanted: Certificate) -> str:
     """Sign a CSR with a CA key that is on this host, and return a certificate (PEM) with the names of `wanted`.
 
-    Raises KubefortError if the current time is outside the CA's validity period, which suggests that the clock is wrong.
+    Raises KubefortError if the current time is outside the CA's validity period, which suggests a wrong clock.
     """
     signer = x509.load_pem_x509_certificate(ca.encode())
     not_before, not_after = signer.not_valid_before_utc, signer.not_valid_after_utc
@@ -69,7 +69,7 @@ def describe(pem: bytes) -> tuple[str, str, float, float]:
     names = found.issuer.get_attributes_for_oid(NameOID.COMMON_NAME)
     id = b""
     for extension in found.extensions:
-        if isinstance(extension.value, x509.AuthorityKeyIdentifier):
+        if isinstance(extension.value, x509.AuthorityKeyIdentifier):  # glossary: allow
             id = extension.value.key_identifier or b""
         elif isinstance(extension.value, x509.SubjectKeyIdentifier) and found.issuer == found.subject:
             id = extension.value.digest

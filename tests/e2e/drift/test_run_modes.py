@@ -73,7 +73,7 @@ CASES = (
         "flushed route",
         f'for route in $({ROUTES}); do ip route flush $route; done; test -z "$({ROUTES})"',
         f"{ROUTES} | grep -q .",
-        "is missing, wanted via",
+        "is missing, expected via",
     ),
 )
 

@@ -62,7 +62,7 @@ def test_upgrade_only_containerd_after_unavailable_version_fails(operator: Opera
     each(lambda host: host.run("sh", "-ec", REPOSITORY, timeout=120), operator.hosts)
     wrong = ("kfctl", "upgrade", "component", "containerd", "9.9")
     code, output = operator.first.run_coded(*wrong, check=False, timeout=300)
-    assert (code, "9.9 could not be installed" in output) == (1, True), output
+    assert (code, "cannot install version 9.9" in output) == (1, True), output
     package = operator.first.run("dpkg-deb", "--field", "/srv/repository/new.deb", "Version").strip()
     assert containerd_minors(operator) == {"1.6"}
     with web.no_downtime(operator, "containerd"):

@@ -61,7 +61,7 @@ async def test_etcd_is_reinitialised_only_if_its_wal_has_no_entries(tmp_path: Pa
         host.check_cache.clear()  # as after a boot
         await asyncio.sleep(2.5)  # the log is older than the next etcd, also in whole seconds
         process = member.start()
-        assert await data.diff(host) == ("/var/lib/etcd/member: its log was cut off before its first entry",)
+        assert await data.diff(host) == ("/var/lib/etcd/member: the WAL is truncated before its first entry",)
         await data.apply(host)
         await eventually(lambda: ended(process), seconds=30)
         process = member.start()

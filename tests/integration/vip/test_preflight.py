@@ -47,7 +47,7 @@ def test_foreign_router_with_the_same_vrid_and_address_is_reported_but_a_member_
     lab.wait_holder(1, address=address)
     found = check(new, address)
     assert set(found) == {"VirtualIP-VRID", "VirtualIP-Address"}
-    assert f"{source} speaks VRRP here with the VRID 51, for {address}" in found["VirtualIP-VRID"]
+    assert all(fact in found["VirtualIP-VRID"] for fact in ("VRID 51", f"{source} for {address}"))
     assert f"{address} is in use by" in found["VirtualIP-Address"]
     assert check(new, address, member=foreign) == {}
 

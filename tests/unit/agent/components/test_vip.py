@@ -40,7 +40,7 @@ def test_interface_is_chosen_by_the_network_of_the_address(root: Path, address: 
 
 @pytest.mark.parametrize("address", ["192.0.2.1", "fd00::12"])
 def test_address_outside_all_networks_has_no_interface(root: Path, address: str) -> None:
-    with pytest.raises(Unavailable, match="no interface of this host"):
+    with pytest.raises(Unavailable, match=r"vip\.interface"):
         interface_of(address, root)
 
 

@@ -92,7 +92,9 @@ if words[:2] == ['leases', 'ls']:
 """
 
 
-async def test_stale_leases_and_interrupted_images_are_removed_before_first_import(binaries: FakeBinaries, tmp_path: Path) -> None:
+async def test_stale_leases_and_interrupted_images_are_removed_before_first_import(
+    binaries: FakeBinaries, tmp_path: Path
+) -> None:
     binaries.add("ctr", CTR + LEASES)
     images: dict[str, list[str]] = {f"docker.io/library/{name}:1": [] for name in ("etcd", "pause")}
     (binaries.state / "images.json").write_text(json.dumps(images))

@@ -47,7 +47,9 @@ TERM, VOTE, COMMIT = (
         *("damaged far behind", "damaged first record", "damaged entry before a commit"),
     ],
 )
-def test_wal_is_uncommitted_without_acknowledged_entry_vote_or_snapshot(tmp_path: Path, log: bytes, uncommitted: bool) -> None:
+def test_wal_is_uncommitted_without_acknowledged_entry_vote_or_snapshot(
+    tmp_path: Path, log: bytes, uncommitted: bool
+) -> None:
     (tmp_path / "wal").mkdir()
     (tmp_path / "wal" / FIRST).write_bytes(log + bytes(SIZE - len(log)))
     assert is_uncommitted(tmp_path) is uncommitted

@@ -50,9 +50,7 @@ async def test_facts_of_minimal_cgroup_v1_host(host: Host, place: Place) -> None
     assert (found.resolv_conf, found.oom_restricted, found.containerd_version) == ("", True, "")
 
 
-async def test_gather_fails_if_containerd_version_command_fails(
-    host: Host, binaries: FakeBinaries
-) -> None:
+async def test_gather_fails_if_containerd_version_command_fails(host: Host, binaries: FakeBinaries) -> None:
     binaries.add("containerd", "sys.exit('the disk is busy')")
     with pytest.raises(KubefortError, match="the disk is busy"):
         await facts.gather(host.root)
@@ -303,9 +301,7 @@ async def test_child_responds_to_each_request_and_ignores_working_directory(
     assert list(await asyncio.gather(echo.ask("a"), echo.ask("b"))) == ["a!", "b!"]
 
 
-async def test_child_is_reused_until_idle_timeout(
-    echo: Child, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_child_is_reused_until_idle_timeout(echo: Child, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(child, "IDLE_TIMEOUT_S", 0.01)
     first = await echo.ask("pid")
     await until(lambda: not Path(f"/proc/{first}").exists())
@@ -325,9 +321,7 @@ async def test_unresponsive_child_is_killed(echo: Child, monkeypatch: pytest.Mon
     assert not Path(f"/proc/{pid}").exists()
 
 
-@pytest.mark.parametrize(
-    ("request_", "pattern"), [("fail", "^request failed$"), ("drop", "echo_child .*0 .*1")]
-)
+@pytest.mark.parametrize(("request_", "pattern"), [("fail", "^request failed$"), ("drop", "echo_child .*0 .*1")])
 async def test_child_failure_is_reported(echo: Child, request_: str, pattern: str) -> None:
     with pytest.raises(KubefortError, match=pattern):
         await echo.ask(request_)

@@ -29,7 +29,9 @@ def named(checks: Iterable[Check]) -> dict[str, Check]:
     ("spec", "size", "severity"),
     [(MASTER, 1500, "error"), (MASTER, 1800, ""), (WORKER, 500, "warning"), (WORKER, 800, "")],
 )
-async def test_memory_minimum_depends_on_role(host: Host, place: Place, spec: NodeSpec, size: int, severity: str) -> None:
+async def test_memory_minimum_depends_on_role(
+    host: Host, place: Place, spec: NodeSpec, size: int, severity: str
+) -> None:
     place("/proc/meminfo", f"MemTotal:       {size * 10**6 // 1024} kB\n")
     found = named(await machine.memory(host, spec))
     assert (found["Mem"].severity if found else "") == severity
@@ -132,9 +134,7 @@ async def test_conntrack_is_required_only_by_old_versions(host: Host) -> None:
     assert named(await binary_checks.existing(host, WORKER))["FileExisting-conntrack"].severity == "warning"
 
 
-async def test_ignored_errors_and_crashed_checks_are_warnings(
-    host: Host, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_ignored_errors_and_crashed_checks_are_warnings(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
     async def bad(host: Host, spec: NodeSpec) -> list[Check]:
         return [Check("NumCPU", "error", "1"), Check("Mem", "error", "2")]
 
@@ -165,9 +165,7 @@ async def test_all_checks_run_on_any_host_and_all_errors_come_with_a_hint(
     assert not [check for check in found if "cannot run this check" in check.message]
 
 
-async def test_new_host_checks_are_skipped_on_cluster_member(
-    host: Host, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_new_host_checks_are_skipped_on_cluster_member(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
     def failing(name: str) -> registry.Checker:
         async def check(host: Host, spec: NodeSpec) -> list[Check]:
             return [Check(name, "error", "failed")]
@@ -181,9 +179,7 @@ async def test_new_host_checks_are_skipped_on_cluster_member(
     assert skipped == {"DirAvailable", "FileAvailable", "Port", "SubnetOverlap", "VirtualIP"}
 
 
-async def test_crashed_check_does_not_hide_other_results(
-    host: Host, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_crashed_check_does_not_hide_other_results(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
     async def odd(host: Host, spec: NodeSpec) -> list[Check]:
         raise ValueError("an odd file")
 

@@ -38,7 +38,9 @@ async def test_invalid_node_name_is_an_error_with_a_suggestion(host: Host, name:
     assert (check.severity, check.hint) == ("error", f"hostnamectl set-hostname {suggestion}")
 
 
-async def test_hostname_changed_after_join_is_a_warning(host: Host, place: Place, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_hostname_changed_after_join_is_a_warning(
+    host: Host, place: Place, monkeypatch: pytest.MonkeyPatch
+) -> None:
     place("/etc/hosts", "192.0.2.1 other\n")
     monkeypatch.setattr("socket.gethostname", lambda: "other")
     (check,) = await host_name(host, SPEC)

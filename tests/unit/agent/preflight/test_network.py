@@ -67,7 +67,9 @@ async def test_advertise_address_must_be_assigned_to_host(host: Host, place: Pla
     assert await network.own_address(host, over_ipv6) == []
 
 
-async def test_forwarding_that_cannot_be_enabled_is_an_error(host: Host, place: Place, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_forwarding_that_cannot_be_enabled_is_an_error(
+    host: Host, place: Place, monkeypatch: pytest.MonkeyPatch
+) -> None:
     place("/proc/sys/net/ipv4/ip_forward", "0\n")
     assert await network.ip_forwarding(host, WORKER) == []
     (off,) = await network.ip_forwarding(host, DUAL)

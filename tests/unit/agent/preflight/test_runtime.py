@@ -99,7 +99,7 @@ root = "/var/lib/containerd"
 async def test_cri_drop_in_is_an_error_before_containerd_2(
     host: Host, place: Place, binaries: FakeBinaries, version: str, found: list[str]
 ) -> None:
-    """Seen with containerd 1.6.20: `config dump` shows the default pause image, cgroup driver and CNI directory again."""
+    """Seen with containerd 1.6.20: `config dump` shows the default pause image, cgroup driver and CNI path."""
     binaries.add("containerd", f"print('containerd github.com/containerd/containerd v{version} abc')")
     place(DROP_IN, f"version = 2\n{MIRROR}\n")
     assert [check.severity for check in await own_settings(host, WORKER)] == found

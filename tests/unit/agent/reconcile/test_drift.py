@@ -92,13 +92,13 @@ CASES = (
         "stopped unit",
         (UNIT,),
         systemd(lambda units: units["kubelet.service"].update(active="inactive")),
-        {UNIT.key: "kubelet.service: is inactive, wanted active"},
+        {UNIT.key: "kubelet.service: is inactive, expected active"},
     ),
     Case(
         "disabled unit",
         (UNIT,),
         systemd(lambda units: units["kubelet.service"].update(file="disabled")),
-        {UNIT.key: "kubelet.service: is disabled, wanted enabled"},
+        {UNIT.key: "kubelet.service: is disabled, expected enabled"},
     ),
     Case(
         "deleted certificate",
@@ -110,7 +110,7 @@ CASES = (
         "chmod on a key",
         (CertificateFiles(CLIENT, "ECDSA-P256"),),
         lambda host, binaries: host.path("/etc/kubernetes/pki/front.key").chmod(0o644),
-        {"certificate front": "/etc/kubernetes/pki/front.key: mode is 0644, wanted 0600"},
+        {"certificate front": "/etc/kubernetes/pki/front.key: mode is 0644, expected 0600"},
     ),
     Case(
         "deleted kubeconfig",
@@ -128,7 +128,7 @@ CASES = (
         "lost sysctl",
         (Sysctl("net.ipv4.ip_forward", "1"),),
         edit("/proc/sys/net/ipv4/ip_forward", "0\n"),
-        {"sysctl net.ipv4.ip_forward": "sysctl net.ipv4.ip_forward: is 0, wanted 1"},
+        {"sysctl net.ipv4.ip_forward": "sysctl net.ipv4.ip_forward: is 0, expected 1"},
     ),
     Case(
         "returned swap",
@@ -140,7 +140,7 @@ CASES = (
         "flushed route",
         (Route("10.244.1.0/24", "192.0.2.2"),),
         edit("/proc/net/route", "Iface\n"),
-        {"route 10.244.1.0/24": "route 10.244.1.0/24: is missing, wanted via 192.0.2.2"},
+        {"route 10.244.1.0/24": "route 10.244.1.0/24: is missing, expected via 192.0.2.2"},
     ),
     Case(
         "removed image",

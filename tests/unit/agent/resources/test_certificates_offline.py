@@ -48,7 +48,11 @@ class CertificateAuthority:
         self.pem = self.certificate(self.name, self.key.public_key(), not_before, not_after)
 
     def certificate(
-        self, name: x509.Name, key: ec.EllipticCurvePublicKey, not_before: datetime.datetime, not_after: datetime.datetime
+        self,
+        name: x509.Name,
+        key: ec.EllipticCurvePublicKey,
+        not_before: datetime.datetime,
+        not_after: datetime.datetime,
     ) -> bytes:
         builder = x509.CertificateBuilder(self.name, name, key, x509.random_serial_number(), not_before, not_after)
         builder = builder.add_extension(x509.SubjectKeyIdentifier.from_public_key(self.key.public_key()), False)
@@ -57,7 +61,9 @@ class CertificateAuthority:
     def pair(self, wanted: Certificate, not_before: datetime.datetime, not_after: datetime.datetime) -> bytes:
         """Return a certificate without SANs and its key in one PEM, as the agent caches them."""
         key = ec.generate_private_key(ec.SECP256R1())
-        pem = self.certificate(subject(wanted.common_name, wanted.organizations), key.public_key(), not_before, not_after)
+        pem = self.certificate(
+            subject(wanted.common_name, wanted.organizations), key.public_key(), not_before, not_after
+        )
         return pem + key.private_bytes(
             serialization.Encoding.PEM, serialization.PrivateFormat.TraditionalOpenSSL, serialization.NoEncryption()
         )
@@ -98,9 +104,7 @@ async def test_certificate_is_signed_locally_with_all_its_names(host: Host, ca: 
     assert datetime.timedelta(days=364) < found.not_valid_after_utc - NOW < datetime.timedelta(days=366)
 
 
-async def test_expired_certificate_is_renewed_without_coordinator(
-    host: Host, ca: CertificateAuthority
-) -> None:
+async def test_expired_certificate_is_renewed_without_coordinator(host: Host, ca: CertificateAuthority) -> None:
     config = Kubeconfig(SCHEDULER, "ECDSA-P256", "https://192.0.2.1:6443", "kubernetes", CA)
     cache_pair(host, "scheduler.conf", ca.pair(SCHEDULER, NOW - 400 * DAY, NOW - 35 * DAY))
     await config.apply(host)

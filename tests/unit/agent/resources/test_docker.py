@@ -207,9 +207,7 @@ async def test_load_fails_if_archive_has_another_image(host: Host, daemon: Daemo
         await other.apply(host)
 
 
-async def test_undo_removes_loaded_image_but_not_existing_image(
-    host: Host, daemon: Daemon, image: DockerImage
-) -> None:
+async def test_undo_removes_loaded_image_but_not_existing_image(host: Host, daemon: Daemon, image: DockerImage) -> None:
     await host.systemd.start("docker.service")
     (undo,) = await image.undo(host)
     await image.apply(host)

@@ -113,9 +113,7 @@ async def test_an_interrupted_reset_renames_the_member_and_leaves_other_files(
 
 
 @pytest.mark.parametrize("directory", ["/etc/kubernetes", "/etc/cni/net.d", "/usr/libexec/kubernetes"])
-async def test_reset_moves_foreign_files_out_of_shared_directories(
-    host: Host, place: Place, directory: str
-) -> None:
+async def test_reset_moves_foreign_files_out_of_shared_directories(host: Host, place: Place, directory: str) -> None:
     life = Life(host, Wanted(file("kubernetes/ours")))
     await life.cycle(SPEC)
     theirs = place(f"{directory}/policy/audit.yaml", "theirs")

@@ -41,7 +41,5 @@ async def check(host: Host, contents: dict[str, str], gone: set[str]) -> None:
         ({"cpu_manager_state": '{"polic', "dra_manager_state": "\0\0"}, {"cpu_manager_state", "dra_manager_state"}),
     ],
 )
-async def test_only_truncated_files_are_removed(
-    host: Host, contents: dict[str, str], gone: set[str]
-) -> None:
+async def test_only_truncated_files_are_removed(host: Host, contents: dict[str, str], gone: set[str]) -> None:
     await check(host, contents, gone)

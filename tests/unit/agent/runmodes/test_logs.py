@@ -208,7 +208,7 @@ async def test_binary_or_oversized_entry_does_not_affect_others(binaries: FakeBi
     binaries.add(
         "journalctl",
         f"def say(message): print(json.dumps({{{OF_AN_ENTRY}, 'MESSAGE': message}}))\n"
-        f"say([104, 255, 105]); say('x' * {2 * journal.MAX_ENTRIES}); say(None); say('after')",
+        f"say([104, 255, 105]); say('x' * {2 * journal.MAX_ENTRY_BYTES}); say(None); say('after')",
     )
     assert await texts(journal.read("etcd.service", LogQuery("etcd"))) == ["h\N{REPLACEMENT CHARACTER}i", "after"]
 
