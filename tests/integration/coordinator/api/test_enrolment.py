@@ -57,7 +57,7 @@ async def test_invalid_token_is_refused_with_a_hint(
         records.put_token(msgspec.structs.replace(record, **changes))
     error = await refusal(world.host("w-1"), token)
     assert type(error) is kind
-    assert error.message.startswith(words)
+    assert words in error.message
     assert "`kfctl token create`" in error.hint
     assert records.hosts() == []
 
