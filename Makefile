@@ -106,11 +106,11 @@ lint-schemas: $(READY)
 
 # Limit each test process to 4 GiB, so that a memory leak fails the test instead of the machine.
 PYTEST := ulimit -S -d 4194304 && $(BIN)/pytest -q
-BESIDE := -n 2 --dist worksteal
+PARALLEL := -n 2 --dist worksteal
 
 .PHONY: unit
 unit: $(READY) apt-unit ## Run the unit tests
-	$(PYTEST) $(BESIDE) tests/unit
+	$(PYTEST) $(PARALLEL) tests/unit
 
 .PHONY: integration
 integration: $(READY) apt-test ## Run the integration tests, with real binaries and network namespaces (root)

@@ -1,6 +1,6 @@
-"""Python code, stubs and gRPC services from every .proto file below this folder, written beside it.
+"""Generate Python code, type stubs and gRPC services next to every .proto file under this directory.
 
-`python proto/generate.py` writes what differs; with `--check` it writes nothing and ends with 1 where something does.
+`python proto/generate.py` updates stale files. With `--check` it writes nothing and exits with 1 if any file is stale.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ SUFFIXES = ("_pb2.py", "_pb2.pyi", "_pb2_grpc.py", "_pb2_grpc.pyi")
 
 
 def compile_into(directory: Path, sources: list[Path]) -> None:
-    """Run protoc with mypy-protobuf's plugins (found beside this interpreter) into `folder`."""
+    """Run protoc with the mypy-protobuf plugins of this interpreter's environment, writing into `directory`."""
     os.environ["PATH"] = f"{Path(sys.executable).parent}{os.pathsep}{os.environ.get('PATH', '')}"
     well_known = next(iter(_proto.__path__))
     outputs = [f"--{kind}_out={directory}" for kind in ("python", "grpc_python")]
@@ -28,7 +28,7 @@ def compile_into(directory: Path, sources: list[Path]) -> None:
 
 
 def generated_below(directory: Path) -> dict[Path, bytes]:
-    """Generated files below `folder`: relative path → content."""
+    """Return the generated files under `directory` as a map from relative path to content."""
     return {
         path.relative_to(directory): path.read_bytes()
         for path in sorted(directory.rglob("*_pb2*"))

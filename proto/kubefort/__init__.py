@@ -1,3 +1,3 @@
-"""What agent, coordinator and kfctl share: documents, wire protocol, and the few edges all three need."""
+"""Code shared by the agent, the coordinator and kfctl: documents, the wire protocol and system helpers."""
 
 __version__ = "0.1.0"

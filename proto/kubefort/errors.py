@@ -1,17 +1,17 @@
-"""Errors that a person sees.
+"""User-facing errors.
 
-KubefortError            what was found, and (hint) what to type next
-├── InvalidInput         a file, flag or message is not what it should be
-├── CommandFailed        a program ended with another exit code than 0 (run.py)
-├── Refused              the caller may not do this, or not now
-└── Unavailable          somebody we need does not answer: trying again makes sense
+KubefortError            a message that says what was found, and a hint that says what to run next
+├── InvalidInput         a file, flag or message is invalid
+├── CommandFailed        a subprocess failed or timed out (kubefort.system.process)
+├── Refused              the request is not permitted, or not in the current state
+└── Unavailable          a required service does not respond; the caller can retry
 """
 
 from __future__ import annotations
 
 
 class KubefortError(Exception):
-    """An error with one sentence about what was found, and a hint: what the reader can do about it."""
+    """An error with a one-sentence message and an optional hint that says how to fix it."""
 
     def __init__(self, message: str, hint: str = "") -> None:
         super().__init__(message)
@@ -23,12 +23,12 @@ class KubefortError(Exception):
 
 
 class InvalidInput(KubefortError):
-    """A file, a flag or a message is not what it should be."""
+    """A file, flag or message is invalid."""
 
 
 class Refused(KubefortError):
-    """The caller may not do this, or not now."""
+    """The request is not permitted, or not in the current state."""
 
 
 class Unavailable(KubefortError):
-    """Somebody we need does not answer; trying again makes sense."""
+    """A required service does not respond. The caller can retry."""

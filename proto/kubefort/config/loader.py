@@ -1,6 +1,6 @@
-"""cluster.yaml: reading it with the place of every mistake, and its defaults.
+"""Load cluster.yaml, apply its defaults, and report the position of every error.
 
-What its values must mean is in kubefort.config.validation, which the coordinator uses as well.
+The semantic checks are in kubefort.config.validation, which the coordinator also uses.
 """
 
 from __future__ import annotations
@@ -36,9 +36,9 @@ HINT = "see docs/reference/cluster-yaml.md, or `kfctl config print-defaults` for
 
 
 class ClusterFile(Cluster, frozen=True, kw_only=True):
-    """cluster.yaml: a cluster and the hosts that shall be its members.
+    """The cluster.yaml file: the cluster's settings and its expected hosts.
 
-    Without hosts, every host with a token may join. An empty kubernetesVersion means the newest bundle at hand.
+    If hosts is empty, any host with a token may join. An empty kubernetesVersion selects the newest available bundle.
     """
 
     api_version: Literal["kubefort.dev/v1"]
@@ -47,25 +47,25 @@ class ClusterFile(Cluster, frozen=True, kw_only=True):
     hosts: tuple[HostEntry, ...] = ()
 
     def cluster(self, kubernetes_version: str = "") -> Cluster:
-        """The cluster's settings alone, with `kubernetes_version` where the file names none."""
+        """Return only the cluster settings, using `kubernetes_version` if the file does not set one."""
         values = {name: getattr(self, name) for name in Cluster.__struct_fields__}
         values["kubernetes_version"] = self.kubernetes_version or kubernetes_version
         return Cluster(**values)
 
 
-def _placed(source: strict_yaml.Source, problem: Problem, name: str) -> str:
+def _with_position(source: strict_yaml.Source, problem: Problem, name: str) -> str:
     place = source.keys.get(problem.path) if problem.at_key else source.position(problem.path)
     where = f"{name}:{place.line}:{place.column}" if place else name
     return f"{where}: {problem}"
 
 
 def problems(
-    content: bytes | str, name: str, living: Cluster | None = None
+    content: bytes | str, name: str, current: Cluster | None = None
 ) -> tuple[ClusterFile | None, list[str], list[str]]:
-    """Read cluster.yaml: (the file, or None where its form is wrong; errors; warnings), lines `name:line:column: ...`.
+    """Check cluster.yaml and return (file, errors, warnings). Each message starts with `name:line:column: `.
 
-    With a `living` cluster, what the file does not name is as it is there, and it need not name all hosts. Raises
-    InvalidInput where it is not YAML at all.
+    The file is None if it does not match the schema. If `current` (a running cluster) is given, omitted settings keep
+    their current values and the file need not list every host. Raises InvalidInput if the content is not valid YAML.
     """
     source = strict_yaml.parse(content, name)
     found = schema_check.problems(source.data, ClusterFile)
@@ -73,20 +73,20 @@ def problems(
     if not found:
         try:
             file = msgspec.convert(source.data, ClusterFile)
-        except msgspec.ValidationError as error:  # what the walk above does not know
+        except msgspec.ValidationError as error:  # an error that schema_check does not detect
             found = [Problem("", str(error))]
     if file is not None:
-        found = validate(_laid_over(living, file, source.data) if living else file.cluster("v1.36.0"), file.hosts)
-        found = [each for each in found if living is None or each.path != "hosts"]
-    errors = [_placed(source, p, name) for p in found if p.severity == "error"]
-    warnings = [_placed(source, p, name) for p in found if p.severity == "warning"]
+        found = validate(_overlay(current, file, source.data) if current else file.cluster("v1.36.0"), file.hosts)
+        found = [each for each in found if current is None or each.path != "hosts"]
+    errors = [_with_position(source, p, name) for p in found if p.severity == "error"]
+    warnings = [_with_position(source, p, name) for p in found if p.severity == "warning"]
     return file, errors, warnings
 
 
-def _laid_over(living: Cluster, file: ClusterFile, said: Named) -> Cluster:
-    named = [each.name for each in msgspec.structs.fields(Cluster) if each.encode_name in said]
-    values = {name: getattr(file, name) or getattr(living, name) for name in named}
-    return msgspec.structs.replace(living, **values | {"components": {**living.components, **file.components}})
+def _overlay(current: Cluster, file: ClusterFile, explicit: Named) -> Cluster:
+    named = [each.name for each in msgspec.structs.fields(Cluster) if each.encode_name in explicit]
+    values = {name: getattr(file, name) or getattr(current, name) for name in named}
+    return msgspec.structs.replace(current, **values | {"components": {**current.components, **file.components}})
 
 
 def read(path: Path) -> bytes:
@@ -95,14 +95,14 @@ def read(path: Path) -> bytes:
         with path.open("rb") as stream:
             return stream.read(strict_yaml.MAX_BYTES + 1)
     except OSError as error:
-        raise InvalidInput(f"{path} cannot be read: {error.strerror}", "name an existing file") from error
+        raise InvalidInput(f"cannot read {path}: {error.strerror}", "check the path and its permissions") from error
 
 
-def parse(content: bytes, name: str, living: Cluster | None = None) -> tuple[ClusterFile, list[str]]:
+def parse(content: bytes, name: str, current: Cluster | None = None) -> tuple[ClusterFile, list[str]]:
     """Validate cluster.yaml and return it with its warnings. Raises InvalidInput with all errors. See `problems`."""
-    file, errors, warnings = problems(content, name, living)
+    file, errors, warnings = problems(content, name, current)
     if file is None or errors:
-        raise InvalidInput("\n".join(errors) or f"{name}: empty", HINT)
+        raise InvalidInput("\n".join(errors) or f"{name}: file is empty", HINT)
     return file, warnings
 
 
@@ -119,7 +119,7 @@ def explicit_settings(content: bytes, name: str) -> Named:
 
 
 def schema() -> bytes:
-    """JSON Schema of cluster.yaml, pretty, as docs/reference/cluster.schema.json holds it."""
+    """Return the formatted JSON Schema of cluster.yaml, as stored in docs/reference/cluster.schema.json."""
     described: dict[str, Any] = msgspec.json.schema(ClusterFile, schema_hook=lambda _: {"description": "any value"})
     described = {
         "$schema": "https://json-schema.org/draft/2020-12/schema",

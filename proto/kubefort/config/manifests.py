@@ -1,4 +1,4 @@
-"""Kubernetes manifests as operators give them: YAML files with one or many objects."""
+"""Read operator-supplied Kubernetes manifests: YAML files with one or more objects."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ Object = dict[str, Any]
 
 
 def objects(content: str, name: str) -> list[Object]:
-    """The objects of a manifest in order, those of a List one by one; `name` stands in the InvalidInput it raises."""
+    """Return the objects of a manifest in order, with Lists expanded. Raises InvalidInput that mentions `name`."""
     try:
         documents = list(yaml.safe_load_all(content))
     except yaml.YAMLError as error:
-        raise InvalidInput(f"{name} is not YAML: {error}", "see whether the download was complete") from error
+        raise InvalidInput(f"{name} is not valid YAML: {error}", "check that the download is complete") from error
     found: list[Object] = []
     for document in documents:
         if isinstance(document, dict) and document.get("kind") == "List":
@@ -26,19 +26,22 @@ def objects(content: str, name: str) -> list[Object]:
             found.append(document)
     for each in found:
         if not _is_object(each):
-            raise InvalidInput(f"{name}: a document of it is no Kubernetes object", "each has apiVersion, kind, name")
+            raise InvalidInput(
+                f"{name} contains a document that is not a Kubernetes object",
+                "set apiVersion, kind and metadata.name in every document",
+            )
     if not found:
-        raise InvalidInput(f"{name} has no Kubernetes object in it", "name another file in podNetworkManifests")
+        raise InvalidInput(f"{name} contains no Kubernetes objects", "check the path in podNetworkManifests")
     return found
 
 
 def read(path: Path) -> str:
-    """The content of a manifest, checked; raises InvalidInput."""
+    """Validate a manifest file and return its content. Raises InvalidInput."""
     try:
         content = path.read_text()
     except (OSError, UnicodeDecodeError) as error:
-        why = error.strerror if isinstance(error, OSError) else "not text"
-        raise InvalidInput(f"{path} cannot be read: {why}", "name an existing file in podNetworkManifests") from error
+        reason = error.strerror if isinstance(error, OSError) else "not a text file"
+        raise InvalidInput(f"cannot read {path}: {reason}", "check the path in podNetworkManifests") from error
     objects(content, str(path))
     return content
 

@@ -1,4 +1,4 @@
-"""Does plain data have the shape of a document? All mistakes, each with its path; msgspec stops at the first."""
+"""Check plain data against a document type and report every error with its path (msgspec stops at the first)."""
 
 from __future__ import annotations
 
@@ -12,31 +12,32 @@ from msgspec import inspect
 from kubefort.config.strict_yaml import child
 from kubefort.config.validation import Problem
 
-_WORDS: dict[type, str] = {
-    str: "text",
+_TYPE_NAMES: dict[type, str] = {
+    str: "a string",
     bool: "true or false",
-    int: "a whole number",
+    int: "an integer",
     float: "a number",
     dict: "a mapping (key: value)",
     list: "a list",
-    type(None): "nothing",
+    type(None): "null",
 }
 
 
 def problems(data: Any, kind: type[msgspec.Struct]) -> list[Problem]:
-    """What is wrong with `data` as a `kind`, in the order of the document."""
+    """Return the schema errors of `data` as a `kind`, in document order."""
     return list(_walk(data, inspect.type_info(kind), ""))
 
 
-def _wrong(data: Any, path: str, expected: str) -> Problem:
-    found = _WORDS.get(type(data), type(data).__name__)
+def _type_error(data: Any, path: str, expected: str) -> Problem:
+    found = _TYPE_NAMES.get(type(data), type(data).__name__)
     if isinstance(data, bool):
         found = "true" if data else "false"
     elif isinstance(data, (int, float)):
         found = f"the number {data}"
     elif isinstance(data, str):
-        found = f'the text "{data}"' if len(data) < 40 else "text"
-    quote = '; put it in quotes: "..."' if expected == "text" and not isinstance(data, (dict, list, type(None))) else ""
+        found = f'the string "{data}"' if len(data) < 40 else "a string"
+    needs_quotes = expected == _TYPE_NAMES[str] and not isinstance(data, (dict, list, type(None)))
+    quote = '; put it in quotes: "..."' if needs_quotes else ""
     return Problem(path, f"expected {expected}, found {found}{quote}")
 
 
@@ -45,13 +46,13 @@ def _walk(data: Any, kind: inspect.Type, path: str) -> Iterator[Problem]:
         yield from _struct(data, kind, path)
     elif isinstance(kind, inspect.DictType):
         if not isinstance(data, dict):
-            yield _wrong(data, path, _WORDS[dict])
+            yield _type_error(data, path, _TYPE_NAMES[dict])
             return
         for key, value in data.items():
             yield from _walk(value, kind.value_type, child(path, key))
     elif isinstance(kind, (inspect.VarTupleType, inspect.ListType)):
         if not isinstance(data, list):
-            yield _wrong(data, path, _WORDS[list])
+            yield _type_error(data, path, _TYPE_NAMES[list])
             return
         for number, value in enumerate(data):
             yield from _walk(value, kind.item_type, child(path, number))
@@ -59,7 +60,7 @@ def _walk(data: Any, kind: inspect.Type, path: str) -> Iterator[Problem]:
         yield from _union(data, kind, path)
     elif isinstance(kind, inspect.LiteralType):
         if data not in kind.values or isinstance(data, bool):
-            yield _wrong(data, path, "one of " + ", ".join(str(value) for value in kind.values))
+            yield _type_error(data, path, "one of " + ", ".join(str(value) for value in kind.values))
     elif not isinstance(kind, inspect.AnyType):
         yield from _scalar(data, kind, path)
 
@@ -75,7 +76,7 @@ def _scalar(data: Any, kind: inspect.Type, path: str) -> Iterator[Problem]:
     elif isinstance(kind, inspect.FloatType):
         accepted = (float, int)
     if accepted and (not isinstance(data, accepted) or (isinstance(data, bool) and accepted[0] is not bool)):
-        yield _wrong(data, path, _WORDS[accepted[0]])
+        yield _type_error(data, path, _TYPE_NAMES[accepted[0]])
 
 
 def _union(data: Any, kind: inspect.UnionType, path: str) -> Iterator[Problem]:
@@ -88,14 +89,14 @@ def _union(data: Any, kind: inspect.UnionType, path: str) -> Iterator[Problem]:
 
 def _struct(data: Any, kind: inspect.StructType, path: str) -> Iterator[Problem]:
     if not isinstance(data, dict):
-        yield _wrong(data, path, _WORDS[dict])
+        yield _type_error(data, path, _TYPE_NAMES[dict])
         return
     fields = {field.encode_name: field for field in kind.fields}
     for key, value in data.items():
         field = fields.get(key)
         if field is None:
             near = difflib.get_close_matches(key, fields, 1, 0.6)
-            hint = f"; did you mean {near[0]}?" if near else f"; known are {', '.join(fields)}"
+            hint = f"; did you mean {near[0]}?" if near else f"; valid keys: {', '.join(fields)}"
             yield Problem(child(path, key), f"unknown key{hint}", at_key=True)
         else:
             yield from _walk(value, field.type, child(path, key))

@@ -1,7 +1,7 @@
-"""YAML as plain data with the place of every value, and nothing that lets a small file become a large one.
+"""Parse YAML into plain data with the position of every value, without features that can expand a small file.
 
-Refused, with line and column: aliases, duplicate keys, merge keys, tags, keys that are not text, several documents,
-more than 1 MiB, deep nesting.
+These are rejected, with line and column: aliases, duplicate keys, merge keys, tags, non-scalar keys, multiple
+documents, files over 1 MiB, and deep nesting.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ _PLAIN = {f"tag:yaml.org,2002:{name}" for name in ("null", "bool", "int", "float
 
 
 class Position(NamedTuple):
-    """Line and column, both from 1."""
+    """A line and column, both starting at 1."""
 
     line: int
     column: int
@@ -29,14 +29,14 @@ class Position(NamedTuple):
 
 @dataclass(frozen=True)
 class Source:
-    """A document's plain data; `values` and `keys` map paths such as hosts[2].role to where they stand."""
+    """A parsed document. `values` and `keys` map paths such as hosts[2].role to their positions."""
 
     data: Any
     values: dict[str, Position] = field(default_factory=dict)
     keys: dict[str, Position] = field(default_factory=dict)
 
     def position(self, path: str) -> Position | None:
-        """Where the value at `path` stands, or the nearest value around it."""
+        """Return the position of the value at `path`, or of its nearest ancestor."""
         while path not in self.values:
             if not path:
                 return None
@@ -45,7 +45,7 @@ class Source:
 
 
 def child(path: str, key: str | int) -> str:
-    """The path of a part of what is at `path`."""
+    """Return the path of the item `key` under `path`."""
     if isinstance(key, int):
         return f"{path}[{key}]"
     if re.fullmatch(r"[\w-]+", key):
@@ -54,9 +54,9 @@ def child(path: str, key: str | int) -> str:
 
 
 def parse(content: bytes | str, name: str) -> Source:
-    """Read one document; `name` (a file's name) begins the message of the InvalidInput that anything wrong raises."""
+    """Parse one YAML document. Raises InvalidInput with a message that starts with the file name `name`."""
     if len(content) > MAX_BYTES:
-        raise InvalidInput(f"{name}: larger than {MAX_BYTES >> 20} MiB", "give the file that describes the cluster")
+        raise InvalidInput(f"{name}: larger than {MAX_BYTES >> 20} MiB", "check that this is the cluster.yaml file")
     try:
         text = content.decode() if isinstance(content, bytes) else content
     except UnicodeDecodeError as error:
@@ -68,11 +68,11 @@ def parse(content: bytes | str, name: str) -> Source:
             return _Reader(name, loader).read(node)
         finally:
             loader.dispose()
-    except _Refusal as error:
+    except _Rejected as error:
         raise InvalidInput(_at(name, error.mark) + error.text, error.hint) from error
     except yaml.MarkedYAMLError as error:
-        said = ", ".join(part for part in (error.context, error.problem) if part)
-        raise InvalidInput(_at(name, error.problem_mark or error.context_mark) + said) from error
+        detail = ", ".join(part for part in (error.context, error.problem) if part)
+        raise InvalidInput(_at(name, error.problem_mark or error.context_mark) + detail) from error
     except yaml.YAMLError as error:
         raise InvalidInput(f"{name}: {' '.join(str(error).split())}") from error
 
@@ -81,7 +81,7 @@ def _at(name: str, mark: Any) -> str:
     return f"{name}:{mark.line + 1}:{mark.column + 1}: " if mark is not None else f"{name}: "
 
 
-class _Refusal(Exception):
+class _Rejected(Exception):
     def __init__(self, mark: Any, text: str, hint: str = "") -> None:
         super().__init__(text)
         self.mark, self.text, self.hint = mark, text, hint
@@ -93,9 +93,9 @@ class _Loader(yaml.SafeLoader):
     def compose_node(self, parent: yaml.Node | None, index: int) -> yaml.Node | None:
         event = self.peek_event()  # type: ignore[no-untyped-call]
         if isinstance(event, yaml.AliasEvent):
-            raise _Refusal(event.start_mark, f"the alias *{event.anchor} is not allowed", "write the value out")
+            raise _Rejected(event.start_mark, f"alias *{event.anchor} is not allowed", "repeat the value instead")
         if self.depth >= MAX_DEPTH:
-            raise _Refusal(event.start_mark, f"nested more than {MAX_DEPTH} levels deep")
+            raise _Rejected(event.start_mark, f"nested more than {MAX_DEPTH} levels deep")
         self.depth += 1
         try:
             return super().compose_node(parent, index)
@@ -116,7 +116,7 @@ class _Reader:
     def value(self, node: yaml.Node, path: str) -> Any:
         self.values[path] = Position(node.start_mark.line + 1, node.start_mark.column + 1)
         if node.tag not in _PLAIN:
-            raise _Refusal(node.start_mark, f"the tag {node.tag} is not allowed")
+            raise _Rejected(node.start_mark, f"tag {node.tag} is not allowed")
         if isinstance(node, yaml.MappingNode):
             return self.mapping(node, path)
         if isinstance(node, yaml.SequenceNode):
@@ -126,21 +126,21 @@ class _Reader:
         try:
             return self.loader.construct_object(node)
         except ValueError as error:
-            raise _Refusal(node.start_mark, f"not a value that can be read: {error}") from error
+            raise _Rejected(node.start_mark, f"invalid value: {error}") from error
 
     def mapping(self, node: yaml.MappingNode, path: str) -> dict[str, Any]:
         result: dict[str, Any] = {}
         for key_node, value_node in node.value:
             if key_node.tag == "tag:yaml.org,2002:merge":
-                raise _Refusal(key_node.start_mark, "merge keys (<<) are not allowed", "write the values out")
+                raise _Rejected(key_node.start_mark, "merge keys (<<) are not allowed", "repeat the values instead")
             if not isinstance(key_node, yaml.ScalarNode):
-                raise _Refusal(key_node.start_mark, "a key must be text")
+                raise _Rejected(key_node.start_mark, "a key must be a string")
             key = str(key_node.value)
             here = child(path, key)
             place = Position(key_node.start_mark.line + 1, key_node.start_mark.column + 1)
             if key in result:
                 first = self.keys[here].line
-                raise _Refusal(key_node.start_mark, f"the key {here} stands twice, first in line {first}")
+                raise _Rejected(key_node.start_mark, f"duplicate key {here} (first set in line {first})")
             self.keys[here] = place
             result[key] = self.value(value_node, here)
         return result

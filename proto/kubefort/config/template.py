@@ -1,72 +1,78 @@
-"""cluster.yaml with every default, and what each line means: what `kfctl config print-defaults` prints."""
+"""The commented cluster.yaml with every default, printed by `kfctl config print-defaults`."""
 
 DEFAULTS = """\
-# Kubefort's cluster.yaml. Every value here is the default; leave out what you do not change.
+# Kubefort cluster.yaml. Every value shown is the default, so you can omit any setting that you do not change.
 apiVersion: kubefort.dev/v1
 kind: Cluster
 
-# Like v1.36.2; empty: the newest bundle that is at hand. Minors 1.20 to 1.37 are known, newer ones work with a warning.
+# Kubernetes version, such as v1.36.2. If empty, the newest available bundle is used.
+# Versions 1.20 to 1.37 are supported; newer versions are accepted with a warning.
 kubernetesVersion: ""
 
-# The cluster's name in kubeconfigs, and the DNS domain of Services.
+# Cluster name in kubeconfigs, and the DNS domain of Services.
 name: kubernetes
 domain: cluster.local
 
-# host:port of the API for everybody outside the control plane, where a load balancer or a DNS name of your own leads
-# to the API servers. Empty: the virtual IP on port 6443, or the first control-plane host without one.
+# Control-plane endpoint (host:port). Set it if your own load balancer or DNS name points to the API servers.
+# If empty, the virtual IP is used, or the first control-plane host if there is no virtual IP.
 endpoint: ""
 
-# An address that one healthy control-plane host holds (VRRP). No interface: the one that leads to the other hosts.
+# Virtual IP, held by one healthy control-plane host at a time (VRRP).
 vip: null
 # vip:
 #   address: 10.0.0.100
-#   interface: ""
+#   interface: ""        # if empty, the interface that routes to the other hosts
 #   vrid: 51             # 1 to 255, unique in the network
-#   intervalMs: 100      # how often the holder says that it is there; a multiple of 10
+#   intervalMs: 100      # advertisement interval; a multiple of 10
 #   transport: unicast   # or multicast
 
-# What stands before the API servers: none (the virtual IP leads to one), haproxy or nginx (on every control-plane host,
-# on loadBalancerPort), local (haproxy on each worker's own loopback, which needs no virtual IP), or external (endpoint
-# is an address that somebody else balances).
+# Load balancer in front of the API servers:
+#   none            clients reach one API server through the virtual IP
+#   haproxy, nginx  runs on every control-plane host and listens on loadBalancerPort
+#   local           haproxy runs on each worker's loopback address; needs no virtual IP
+#   external        your own load balancer, at endpoint
 loadBalancer: none
 loadBalancerPort: 8443
 
-# Subnets of pods and of Services: one, or one IPv4 and one IPv6. Every host gets a /24 (IPv6: a /64) of the pods'.
+# Pod and Service subnets: one each, or one IPv4 and one IPv6. Each host gets a /24 (IPv6: /64) of the pod subnet.
 podSubnets: [10.244.0.0/16]
 serviceSubnets: [10.96.0.0/12]
 
-# routed: routes between the hosts, which must be in one network. manifest: podNetworkManifests are applied in order.
-# external: you install one yourself; no node is Ready before that.
+# Pod network:
+#   routed    host routes; all hosts must be in the same subnet
+#   manifest  apply podNetworkManifests in order
+#   external  install a network plugin yourself; nodes are not Ready until you do
 podNetwork: routed
 podNetworkManifests: []
 
-# ECDSA-P256 or RSA-2048, for every key.
+# Algorithm of all private keys: ECDSA-P256 or RSA-2048.
 keyAlgorithm: ECDSA-P256
 
-# Certificate authorities of your own (kubernetes, etcd, front-proxy): files on the coordinator's host. One without
-# keyFile is an external CA: you sign what `kfctl certs csr` gives you.
+# Your own CAs (kubernetes, etcd, front-proxy), as files on the coordinator host. A CA without keyFile is an
+# external CA: you sign the CSRs that `kfctl certs csr` exports.
 certificateAuthorities: {}
 # certificateAuthorities:
 #   kubernetes: {certFile: /root/ca.crt}
 
-# An etcd that you run yourself, in the place of ours; its authority must be named above.
+# Client URLs of an external etcd cluster, used instead of stacked etcd. Requires certificateAuthorities.etcd.
 externalEtcd: []
 # externalEtcd: ["https://10.0.0.21:2379", "https://10.0.0.22:2379", "https://10.0.0.23:2379"]
 
-# Where the coordinator keeps its record. sqlite: on its host. etcd: each of three or more control-plane hosts runs a
-# coordinator, and one of them leads.
+# Store for the coordinator state:
+#   sqlite  a database on the coordinator host
+#   etcd    every control-plane host (at least 3) runs a coordinator, and they elect a leader
 store: sqlite
 
-# Secrets are encrypted before they are written to etcd.
+# Encrypt Secrets before they are written to etcd.
 encryptionAtRest: false
 
-# Copies of etcd's data, each restored in a test before it counts: one every so many hours (0: only when you ask for
-# it); so many are kept, encrypted, by the coordinator and by each control-plane host.
+# Scheduled etcd snapshots (intervalHours: 0 disables them). Each snapshot is verified by a test restore. The
+# coordinator and every control-plane host keep the newest `retention` snapshots, encrypted.
 etcdSnapshots: {intervalHours: 6, retention: 12, s3: null}
 # etcdSnapshots:
-#   s3: {bucket: backups, endpoint: "https://s3.amazonaws.com", region: "", prefix: ""}   # and there as well
+#   s3: {bucket: backups, endpoint: "https://s3.amazonaws.com", region: "", prefix: ""}   # also upload to S3
 
-# More names and addresses for the API servers' certificates.
+# Extra Subject Alternative Names (DNS names or IP addresses) for the API server certificates.
 certSans: []
 
 # Settings per component: etcd, kube-apiserver, kube-controller-manager, kube-scheduler, kube-proxy, kubelet, coredns,
@@ -74,19 +80,19 @@ certSans: []
 components: {}
 # components:
 #   kube-apiserver:
-#     runMode: static-pod          # or systemd, docker; of etcd, a control plane's three kube-*, haproxy, nginx
+#     runMode: static-pod          # or systemd, docker; not for kubelet and coredns
 #     extraArgs: {audit-log-maxage: "30"}
 #     extraVolumes:
 #       - {name: audit, hostPath: /var/log/kubernetes, mountPath: /var/log/kubernetes, readOnly: false}
 #     patch: {}                    # merged into the manifest
 
-# Hosts that the bootstrap waits for; empty: the first host alone, others join with tokens.
+# Hosts that `kfctl init` waits for. If empty, it sets up only the first host, and others join later with tokens.
 hosts: []
 # hosts:
-#   - name: cp1                    # its host name
+#   - name: cp1                    # the host name
 #     role: control-plane          # or worker
-#     address: 10.0.0.1            # empty: what the host finds out
+#     address: 10.0.0.1            # if empty, detected on the host
 #     labels: {}
 #     taints: []                   # - {key: dedicated, value: db, effect: NoSchedule}
-#     runModes: {}                 # {etcd: docker}: other than components.etcd.runMode, on this control-plane host
+#     runModes: {}                 # per-host override of components.*.runMode, such as {etcd: docker}
 """

@@ -1,4 +1,4 @@
-"""What a cluster's settings must mean beyond their shape. kfctl asks before it sends, the coordinator before it acts.
+"""Semantic validation of cluster settings. kfctl runs it before sending a request, the coordinator before acting.
 
 Limits are those of kube-apiserver 1.36 (`--service-cluster-ip-range`: at most 20 bits of addresses), of kubeadm (at
 least 10 Service addresses; a node's pod subnet is a /24 or /64), of RFC 1123 names, and of RFC 9568 (VRRP).
@@ -15,6 +15,7 @@ from typing import Literal
 
 from kubefort.errors import InvalidInput
 from kubefort.kubeadm.names import BALANCERS, PORTS, PROXY, PROXY_PORTS, components_of
+from kubefort.kubeadm.upgrades import untested_version_warning
 from kubefort.model.cluster import CONTROL_PLANE, Cluster, ComponentSettings, EtcdSnapshots, HostEntry, Taint, VirtualIP
 from kubefort.model.versions import NEWEST, parse
 
@@ -23,7 +24,7 @@ RESERVED_PORTS = {7443, 7444, 8404, 10250}.union(PROXY_PORTS, *PORTS.values())
 NODE_PREFIX = {4: 24, 6: 64}
 _NO_RUN_MODE = {
     "coredns": "runs as a Deployment",
-    "kubelet": "is a service of systemd always",
+    "kubelet": "always runs as a systemd service",
 }
 
 COMPONENTS = (*PORTS, PROXY, *_NO_RUN_MODE, *BALANCERS)
@@ -37,7 +38,7 @@ _LABEL_NAME = re.compile(r"[A-Za-z0-9]([-A-Za-z0-9_.]{0,61}[A-Za-z0-9])?")
 
 @dataclass(frozen=True)
 class Problem:
-    """A mistake at `path` such as hosts[2].role; `at_key`: the key itself is what is wrong."""
+    """An error or warning at `path`, such as hosts[2].role. `at_key` is true if the key is wrong, not its value."""
 
     path: str
     message: str
@@ -49,7 +50,7 @@ class Problem:
 
 
 def is_name(text: str) -> bool:
-    """Whether `text` is an RFC 1123 subdomain: labels of lower-case letters, digits and '-', joined by dots."""
+    """Return whether `text` is an RFC 1123 subdomain: dot-separated labels of lower-case letters, digits and '-'."""
     return 0 < len(text) <= 253 and all(_LABEL.fullmatch(part) for part in text.split("."))
 
 
@@ -57,29 +58,29 @@ HOST_NAME = 'lower-case letters, digits, "-" and dots, at most 63 characters'
 
 
 def is_host_name(text: str) -> bool:
-    """Whether a host of that name can be a node: the node has the same name, and it is a label's value as well."""
+    """Return whether `text` is valid both as a node name and as a label value."""
     return is_name(text) and len(text) <= 63 and text.split(".")[0] != "localhost"
 
 
 def suggest_host_name(text: str) -> str:
-    """The nearest host name that can be a node's."""
+    """Return the valid node name that is closest to `text`."""
     name = re.sub(r"[^a-z0-9.]+", "-", text.lower())[:63]
     name = ".".join(part.strip("-") for part in name.split(".") if part.strip("-"))
     return name if is_host_name(name) else "node-1"
 
 
 def check_host_name(text: str) -> str:
-    """`text` where a host of that name can be a node; raises InvalidInput otherwise."""
+    """Return `text` if it is a valid node name. Raises InvalidInput otherwise."""
     if not is_host_name(text):
         raise InvalidInput(
-            f'the host name "{text}" cannot be a node\'s name: {HOST_NAME}',
-            f"type `hostnamectl set-hostname {suggest_host_name(text)}`, then the same command again",
+            f'host name "{text}" is not a valid node name (expected {HOST_NAME})',
+            f"run `hostnamectl set-hostname {suggest_host_name(text)}`, then re-run the command",
         )
     return text
 
 
 def address(text: str) -> Address | None:
-    """The IP address that `text` is, or None."""
+    """Parse an IP address. Return None if `text` is not one."""
     try:
         return ipaddress.ip_address(text)
     except ValueError:
@@ -87,13 +88,13 @@ def address(text: str) -> Address | None:
 
 
 def validate(cluster: Cluster, hosts: Iterable[HostEntry] = ()) -> list[Problem]:
-    """All mistakes in a cluster's settings and its hosts' entries; paths as in cluster.yaml."""
+    """Return all problems in the cluster settings and host entries, with cluster.yaml paths."""
     hosts = tuple(hosts)
     pods, pod_problems = _subnets("podSubnets", cluster.pod_subnets)
     services, service_problems = _subnets("serviceSubnets", cluster.service_subnets)
     found = list(_version(cluster.kubernetes_version))
     if not _LABEL.fullmatch(cluster.name):
-        found.append(Problem("name", f'"{cluster.name}" must be lower-case letters, digits and "-", at most 63'))
+        found.append(Problem("name", f'"{cluster.name}" must be at most 63 lower-case letters, digits and "-"'))
     if not is_name(cluster.domain):
         found.append(Problem("domain", f'"{cluster.domain}" is not a DNS domain'))
     found += _endpoint(cluster.endpoint)
@@ -106,7 +107,7 @@ def validate(cluster: Cluster, hosts: Iterable[HostEntry] = ()) -> list[Problem]
     found += _sizes(pods, services, len(hosts))
     found += _overlaps(pods, services)
     if len(pods) > 1 and re.match(r"v1\.20\.", cluster.kubernetes_version):
-        found.append(Problem("podSubnets", "IPv4 and IPv6 together need Kubernetes 1.21 or newer"))
+        found.append(Problem("podSubnets", "dual-stack requires Kubernetes 1.21 or newer"))
     found += _outside(cluster, hosts, {**pods, **services})
     found += _pod_network(cluster)
     found += _sans(cluster.cert_sans)
@@ -119,14 +120,14 @@ def validate(cluster: Cluster, hosts: Iterable[HostEntry] = ()) -> list[Problem]
 def _external(cluster: Cluster) -> Iterator[Problem]:
     for name, given in cluster.certificate_authorities.items():
         if not all(path.startswith("/") for path in (given.cert_file, given.key_file or "/")):
-            yield Problem(f"certificateAuthorities.{name}", "needs absolute paths, of files on the coordinator's host")
+            yield Problem(f"certificateAuthorities.{name}", "file paths must be absolute paths on the coordinator host")
     for number, url in enumerate(cluster.external_etcd):
         if not re.fullmatch(r"https://[-\w.:\[\]]+:\d+", url):
-            yield Problem(f"externalEtcd[{number}]", f'"{url}" is not like https://10.0.0.21:2379')
+            yield Problem(f"externalEtcd[{number}]", f'"{url}" must be a URL such as https://10.0.0.21:2379')
     if cluster.external_etcd and "etcd" not in cluster.certificate_authorities:
-        yield Problem("externalEtcd", "needs the authority of its certificates: certificateAuthorities.etcd.certFile")
+        yield Problem("externalEtcd", "requires the etcd CA certificate; set certificateAuthorities.etcd.certFile")
     if cluster.external_etcd and "etcd" in cluster.components:
-        yield Problem("components.etcd", "says nothing with externalEtcd: leave it out", at_key=True)
+        yield Problem("components.etcd", "has no effect with externalEtcd; remove it", at_key=True)
 
 
 def _version(text: str) -> Iterator[Problem]:
@@ -136,11 +137,9 @@ def _version(text: str) -> Iterator[Problem]:
         yield Problem("kubernetesVersion", f"{error.message}; {error.hint}")
         return
     if not text.startswith("v"):
-        yield Problem("kubernetesVersion", f'"{text}" needs a v before it: v{text}')
+        yield Problem("kubernetesVersion", f'"{text}" must start with "v": v{text}')
     elif version.minor > NEWEST:
-        yield Problem(
-            "kubernetesVersion", f"{text} is newer than what is known (1.{NEWEST}); its rules are taken", "warning"
-        )
+        yield Problem("kubernetesVersion", untested_version_warning(version), "warning")
 
 
 def _endpoint(endpoint: str) -> Iterator[Problem]:
@@ -154,33 +153,35 @@ def _endpoint(endpoint: str) -> Iterator[Problem]:
             "endpoint", f'"{endpoint}" must be host:port, for example {endpoint.strip(":") or "api.example"}:6443'
         )
     elif (literal is not None and literal.version == 6) != (bare != host):
-        yield Problem("endpoint", f'"{endpoint}": an IPv6 address, and only that, stands in brackets: [fd00::1]:6443')
+        yield Problem("endpoint", f'"{endpoint}" must use brackets if and only if it is IPv6, as in [fd00::1]:6443')
     elif literal is None and not is_name(bare):
         yield Problem("endpoint", f'"{host}" is neither an IP address nor a DNS name')
 
 
 def _snapshots(settings: EtcdSnapshots) -> Iterator[Problem]:
     if not 0 <= settings.interval_hours <= 720:
-        yield Problem("etcdSnapshots.intervalHours", f"{settings.interval_hours} is not within 0 (never) to 720")
+        yield Problem("etcdSnapshots.intervalHours", f"{settings.interval_hours} must be between 0 (disabled) and 720")
     if not 1 <= settings.retention <= 100:
-        yield Problem("etcdSnapshots.retention", f"{settings.retention} is not within 1 to 100")
+        yield Problem("etcdSnapshots.retention", f"{settings.retention} must be between 1 and 100")
     if (s3 := settings.s3) is None:
         return
     if not (is_name(s3.bucket) and 3 <= len(s3.bucket) <= 63):
         yield Problem("etcdSnapshots.s3.bucket", f'"{s3.bucket}" must be 3 to 63 lower-case letters, digits, "-", dots')
     if not re.fullmatch(r"https?://[^/@?#\s]+/?", s3.endpoint):
-        yield Problem("etcdSnapshots.s3.endpoint", "must be like https://s3.example:9000, without a path or a password")
+        yield Problem(
+            "etcdSnapshots.s3.endpoint", "must be a URL such as https://s3.example:9000, without a path or password"
+        )
 
 
 def _load_balancer(cluster: Cluster) -> Iterator[Problem]:
     if cluster.load_balancer == "external" and not cluster.endpoint:
-        yield Problem("loadBalancer", "external needs endpoint: the host:port that somebody else balances")
+        yield Problem("loadBalancer", "external requires endpoint; set it to the host:port of your load balancer")
     port = cluster.load_balancer_port
     if not 1024 <= port <= 65535 or port in RESERVED_PORTS:
-        yield Problem("loadBalancerPort", f"{port} is not within 1024 to 65535, or is a port that others here need")
+        yield Problem("loadBalancerPort", f"{port} must be between 1024 and 65535 and not used by another component")
     for name in BALANCERS:
         if cluster.component(name).extra_args:
-            yield Problem(f"components.{name}.extraArgs", f"{name} knows no such flags")
+            yield Problem(f"components.{name}.extraArgs", f"{name} does not support extra flags")
 
 
 def _vip(vip: VirtualIP, hosts: Sequence[HostEntry]) -> Iterator[Problem]:
@@ -188,16 +189,16 @@ def _vip(vip: VirtualIP, hosts: Sequence[HostEntry]) -> Iterator[Problem]:
     if parsed is None:
         yield Problem("vip.address", f'"{vip.address}" is not an IP address')
     elif not _usable(parsed):
-        yield Problem("vip.address", f"{vip.address} cannot be an address of a host")
+        yield Problem("vip.address", f"{vip.address} is not a usable unicast address")
     for host in hosts:
         if parsed is not None and address(host.address) == parsed:
-            yield Problem("vip.address", f"{vip.address} is the address of host {host.name}; take one that nobody has")
+            yield Problem("vip.address", f"{vip.address} is the address of host {host.name}; choose an unused address")
     if not 1 <= vip.vrid <= 255:
-        yield Problem("vip.vrid", f"{vip.vrid} is not within 1 to 255")
+        yield Problem("vip.vrid", f"{vip.vrid} must be between 1 and 255")
     if not 10 <= vip.interval_ms <= 40950 or vip.interval_ms % 10:
-        yield Problem("vip.intervalMs", f"{vip.interval_ms} is not a multiple of 10 within 10 to 40950")
+        yield Problem("vip.intervalMs", f"{vip.interval_ms} must be a multiple of 10 between 10 and 40950")
     if vip.interface and not re.fullmatch(r"[^\s/:]{1,15}", vip.interface):
-        yield Problem("vip.interface", f'"{vip.interface}" is not an interface\'s name')
+        yield Problem("vip.interface", f'"{vip.interface}" is not a valid interface name')
 
 
 def _usable(parsed: Address) -> bool:
@@ -212,18 +213,18 @@ def _subnets(path: str, texts: Sequence[str]) -> tuple[dict[str, Network], list[
         try:
             loose = ipaddress.ip_network(text, strict=False)
         except ValueError:
-            found.append(Problem(here, f'"{text}" is not a subnet like 10.244.0.0/16'))
+            found.append(Problem(here, f'"{text}" is not a subnet in CIDR notation, such as 10.244.0.0/16'))
             continue
         if "/" not in text:
             found.append(Problem(here, f'"{text}" has no prefix length, such as /16'))
         elif ipaddress.ip_address(text.split("/")[0]) != loose.network_address:
-            found.append(Problem(here, f'"{text}" has bits set behind its prefix; you may mean {loose}'))
+            found.append(Problem(here, f'"{text}" has host bits set; did you mean {loose}?'))
         else:
             networks[here] = loose
     if not texts:
-        found.append(Problem(path, "at least one subnet is needed"))
+        found.append(Problem(path, "at least one subnet is required"))
     elif len(texts) > 2 or (len(networks) == 2 and len({n.version for n in networks.values()}) == 1):
-        found.append(Problem(path, "at most one IPv4 and one IPv6 subnet"))
+        found.append(Problem(path, "at most one IPv4 and one IPv6 subnet are allowed"))
     return networks, found
 
 
@@ -231,27 +232,29 @@ def _sizes(pods: dict[str, Network], services: dict[str, Network], hosts: int) -
     for path, network in pods.items():
         bits = NODE_PREFIX[network.version] - network.prefixlen
         if bits < 0 or 2**bits < max(hosts, 1):
-            need = f"a /{NODE_PREFIX[network.version]} for each of {max(hosts, 1)} hosts"
-            yield Problem(path, f"{network} is too small: {need}")
+            required = f"a /{NODE_PREFIX[network.version]} for each of {max(hosts, 1)} hosts"
+            yield Problem(path, f"{network} is too small: it must hold {required}")
         elif bits > 16:
             widest = NODE_PREFIX[network.version] - 16
-            yield Problem(path, f"{network} is too large: kube-controller-manager takes at most a /{widest}")
+            yield Problem(path, f"{network} is too large: kube-controller-manager accepts at most a /{widest}")
     for path, network in services.items():
         bits = network.max_prefixlen - network.prefixlen
         if bits < 4:
-            yield Problem(path, f"{network} is too small: at least 16 addresses (DNS has the tenth)")
+            yield Problem(path, f"{network} is too small: it must hold at least 16 addresses (DNS uses the tenth)")
         elif bits > 20:
-            yield Problem(path, f"{network} is too large: kube-apiserver takes at most a /{network.max_prefixlen - 20}")
+            yield Problem(
+                path, f"{network} is too large: kube-apiserver accepts at most a /{network.max_prefixlen - 20}"
+            )
     families = [{n.version for n in networks.values()} for networks in (pods, services)]
     if families[0] and families[1] and families[0] != families[1]:
-        yield Problem("serviceSubnets", "pods and Services need subnets of the same families (IPv4, IPv6 or both)")
+        yield Problem("serviceSubnets", "must have the same IP families as podSubnets (IPv4, IPv6 or both)")
 
 
 def _overlaps(pods: dict[str, Network], services: dict[str, Network]) -> Iterator[Problem]:
     for path, service in services.items():
         for other, pod in pods.items():
             if service.version == pod.version and service.overlaps(pod):
-                yield Problem(path, f"{service} overlaps {other}, which is {pod}")
+                yield Problem(path, f"{service} overlaps {other} ({pod})")
 
 
 def _outside(cluster: Cluster, hosts: Sequence[HostEntry], networks: dict[str, Network]) -> Iterator[Problem]:
@@ -263,14 +266,14 @@ def _outside(cluster: Cluster, hosts: Sequence[HostEntry], networks: dict[str, N
         parsed = address(text)
         for other, network in networks.items():
             if parsed is not None and parsed in network:
-                yield Problem(path, f"{text} lies inside {other}, which is {network}: take other subnets")
+                yield Problem(path, f"{text} is inside {other} ({network}); choose a different subnet")
 
 
 def _pod_network(cluster: Cluster) -> Iterator[Problem]:
     if cluster.pod_network == "manifest" and not cluster.pod_network_manifests:
-        yield Problem("podNetwork", "manifest needs podNetworkManifests: files that are applied in order")
+        yield Problem("podNetwork", "manifest requires podNetworkManifests; list the files to apply")
     if cluster.pod_network != "manifest" and cluster.pod_network_manifests:
-        yield Problem("podNetworkManifests", f"not used: podNetwork is {cluster.pod_network}", "warning")
+        yield Problem("podNetworkManifests", f"ignored because podNetwork is {cluster.pod_network}", "warning")
 
 
 def _sans(sans: Sequence[str]) -> Iterator[Problem]:
@@ -282,17 +285,15 @@ def _sans(sans: Sequence[str]) -> Iterator[Problem]:
 def _component(name: str, settings: ComponentSettings) -> Iterator[Problem]:
     path = f"components.{name}"
     if name not in COMPONENTS:
-        yield Problem(path, f"no such component; known are {', '.join(COMPONENTS)}", at_key=True)
+        yield Problem(path, f"unknown component (expected one of {', '.join(COMPONENTS)})", at_key=True)
     if settings.run_mode != "static-pod":
         if name in _NO_RUN_MODE:
-            yield Problem(f"{path}.runMode", f"{name} {_NO_RUN_MODE[name]}: it has no other run mode")
+            yield Problem(f"{path}.runMode", f"cannot be changed: {name} {_NO_RUN_MODE[name]}")
         if settings.patch and name != PROXY:
-            message = f"not used: a patch changes a manifest, and runMode is {settings.run_mode}"
+            message = f"ignored because patches apply only to static pods, and runMode is {settings.run_mode}"
             yield Problem(f"{path}.patch", message, "warning")
     if (name, settings.run_mode, settings.patch.get("mode")) == (PROXY, "docker", "ipvs"):
-        message = (
-            "kube-proxy writes kernel parameters in the mode ipvs, and cannot in Docker: take systemd or static-pod"
-        )
+        message = "kube-proxy in ipvs mode cannot set kernel parameters from Docker; use systemd or static-pod"
         yield Problem(f"{path}.runMode", message)
     for flag in settings.extra_args:
         if not re.fullmatch(r"[a-z0-9][A-Za-z0-9-]*", flag):
@@ -305,8 +306,8 @@ def _component(name: str, settings: ComponentSettings) -> Iterator[Problem]:
         for key, value in (("hostPath", volume.host_path), ("mountPath", volume.mount_path)):
             if not value.startswith("/") or ".." in value.split("/") or ":" in value:
                 yield Problem(f"{here}.{key}", f'"{value}" must be an absolute path without ".." and ":"')
-    for twice, _ in (item for item in Counter(v.name for v in volumes).items() if item[1] > 1):
-        yield Problem(f"{path}.extraVolumes", f"two volumes are named {twice}")
+    for duplicate, _ in (item for item in Counter(v.name for v in volumes).items() if item[1] > 1):
+        yield Problem(f"{path}.extraVolumes", f"duplicate volume name {duplicate}")
 
 
 def _key(key: str) -> bool:
@@ -318,21 +319,21 @@ def _hosts(hosts: Sequence[HostEntry]) -> Iterator[Problem]:
     for number, host in enumerate(hosts):
         path = f"hosts[{number}]"
         if not is_host_name(host.name):
-            mend = f"{HOST_NAME}, for example {suggest_host_name(host.name)}"
-            yield Problem(f"{path}.name", f'"{host.name}" cannot be a node\'s name: {mend}')
+            expected = f"expected {HOST_NAME}, for example {suggest_host_name(host.name)}"
+            yield Problem(f"{path}.name", f'"{host.name}" is not a valid node name ({expected})')
         parsed = address(host.address)
         if host.address and (parsed is None or not _usable(parsed)):
             yield Problem(f"{path}.address", f'"{host.address}" is not an address that other hosts can reach')
         yield from check_labels_and_taints(path, host.labels, host.taints)
         for component in host.run_modes:
             if component not in components_of(host.role):
-                known = f"it chooses for {', '.join(components_of(host.role))}"
-                yield Problem(f"{path}.runModes.{component}", f"no such choice for a {host.role}: {known}", at_key=True)
-    yield from _together(hosts)
+                message = f"not configurable on a {host.role} host (expected {', '.join(components_of(host.role))})"
+                yield Problem(f"{path}.runModes.{component}", message, at_key=True)
+    yield from _across_hosts(hosts)
 
 
 def check_labels_and_taints(path: str, labels: Mapping[str, str], taints: Sequence[Taint]) -> Iterator[Problem]:
-    """What is wrong with a node's labels and taints."""
+    """Yield a problem for each invalid label or taint."""
     for key, value in labels.items():
         if not _key(key) or (value and not _LABEL_NAME.fullmatch(value)):
             yield Problem(f"{path}.labels", f'"{key}={value}" is not a valid label')
@@ -341,16 +342,16 @@ def check_labels_and_taints(path: str, labels: Mapping[str, str], taints: Sequen
             yield Problem(f"{path}.taints[{index}]", f'"{taint.key}={taint.value}" is not a valid taint')
 
 
-def _together(hosts: Sequence[HostEntry]) -> Iterator[Problem]:
+def _across_hosts(hosts: Sequence[HostEntry]) -> Iterator[Problem]:
     first: dict[str, int] = {}
     for number, host in enumerate(hosts):
         parsed = address(host.address)
         for key, value in (("name", host.name.lower()), ("address", str(parsed) if parsed else "")):
             earlier = first.setdefault(f"{key} {value}", number) if value else number
             if earlier != number:
-                yield Problem(f"hosts[{number}].{key}", f"{value} is the {key} of hosts[{earlier}] as well")
+                yield Problem(f"hosts[{number}].{key}", f"duplicate {key} {value} (also used by hosts[{earlier}])")
     planes = sum(host.role == CONTROL_PLANE for host in hosts)
     if hosts and not planes:
         yield Problem("hosts", "no host has the role control-plane")
     elif planes and planes % 2 == 0:
-        yield Problem("hosts", f"{planes} control-plane hosts survive no more failures than {planes - 1}", "warning")
+        yield Problem("hosts", f"{planes} control-plane hosts tolerate no more failures than {planes - 1}", "warning")

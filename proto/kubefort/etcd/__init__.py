@@ -1,1 +1,1 @@
-"""The part of etcd's own gRPC interface that we call: rpc.proto trimmed, with the real package and service names."""
+"""The subset of etcd's gRPC API that Kubefort calls, with the upstream package and service names."""

@@ -1,4 +1,4 @@
-"""Addresses that follow from a cluster's settings: Services', the API's endpoint."""
+"""Addresses derived from the cluster settings: Service IPs and the control-plane endpoint."""
 
 from __future__ import annotations
 
@@ -11,29 +11,29 @@ from kubefort.model.spec import Node
 
 (API_PORT,) = PORTS["kube-apiserver"]
 LOOPBACK = "127.0.0.1"
-"""Where a worker's own load balancer listens, and a control-plane host's API server."""
+"""The address of a worker's local load balancer, and of the API server on a control-plane host."""
 
 
 def service_address(cluster: Cluster, index: int) -> str:
-    """The address at `index` of the first service subnet: 1 is the API server's, 10 is DNS'. Raises InvalidInput."""
+    """Return address `index` of the first Service subnet (1: API server, 10: DNS). Raises InvalidInput."""
     subnet = ipaddress.ip_network(cluster.service_subnets[0])
     if index >= subnet.num_addresses - 1:
-        raise InvalidInput(f"service subnet {subnet} is too small", "give at least a /28 (IPv4) or /108 (IPv6)")
+        raise InvalidInput(f"service subnet {subnet} is too small", "use at least a /28 (IPv4) or /108 (IPv6)")
     return str(subnet[index])
 
 
 def dns_address(cluster: Cluster) -> str:
-    """The cluster DNS Service's address."""
+    """Return the address of the cluster DNS Service."""
     return service_address(cluster, 10)
 
 
 def host_port(address: str, port: int = API_PORT) -> str:
-    """address:port, brackets around IPv6."""
+    """Return address:port, with brackets around an IPv6 address."""
     return f"[{address}]:{port}" if ":" in address else f"{address}:{port}"
 
 
 def split_endpoint(endpoint: str) -> tuple[str, int]:
-    """Host and port of an endpoint; port 6443 where none is given."""
+    """Return the host and port of an endpoint. The port defaults to 6443."""
     if endpoint.startswith("["):
         host, _, rest = endpoint[1:].partition("]")
         return host, int(rest[1:] or API_PORT)
@@ -44,9 +44,9 @@ def split_endpoint(endpoint: str) -> tuple[str, int]:
 
 
 def endpoint(cluster: Cluster, node: Node, peers: tuple[Node, ...] = ()) -> str:
-    """host:port of the API for everybody outside the control plane.
+    """Return the control-plane endpoint as host:port.
 
-    The one that is set, or the virtual IP's, or the first control plane's by name.
+    This is the configured endpoint, else the virtual IP, else the control-plane host whose name sorts first.
     """
     if cluster.endpoint:
         return host_port(*split_endpoint(cluster.endpoint))
@@ -59,15 +59,15 @@ def endpoint(cluster: Cluster, node: Node, peers: tuple[Node, ...] = ()) -> str:
 
 
 def public_port(cluster: Cluster) -> int:
-    """The port of the API on the addresses of control-plane hosts: a load balancer's, or the API server's own."""
+    """Return the port on which control-plane hosts serve clients: the load balancer's, or the API server's."""
     return cluster.load_balancer_port if cluster.load_balancer in BALANCERS else API_PORT
 
 
 def node_api(cluster: Cluster, endpoint: str) -> str:
-    """URL of the API for what runs on every node: `endpoint`, or the same loopback address everywhere."""
+    """Return the API URL for components that run on every node: `endpoint`, or the local load balancer."""
     return f"https://{host_port(LOOPBACK) if cluster.load_balancer == 'local' else endpoint}"
 
 
 def local_api(node: Node) -> str:
-    """URL of the API server on a control-plane host itself."""
+    """Return the URL of a control-plane host's own API server."""
     return f"https://{host_port(node.address)}"

@@ -1,6 +1,6 @@
-"""Every certificate a host has, as kubeadm makes them (cmd/kubeadm/app/phases/certs/certlist.go, pki_helpers.go).
+"""The certificates of a host, as kubeadm issues them (cmd/kubeadm/app/phases/certs/certlist.go, pki_helpers.go).
 
-The agent makes key and request from this table, the coordinator signs by its own copy of it.
+The agent creates keys and CSRs from this table. The coordinator signs according to its own copy of the table.
 """
 
 from __future__ import annotations
@@ -33,18 +33,19 @@ CA_COMMON_NAMES: dict[CertificateAuthority, str] = {
 }
 
 CA_NAMES = tuple(str(path.relative_to(PKI).with_suffix("")) for path in CA_FILES.values())
-"""As certificates are named after their files."""
+"""The certificate names of the CAs, derived from their file paths."""
 
 KUBELET_PEM = KUBELET / "pki/kubelet-client-current.pem"
 
 
 @dataclass(frozen=True)
 class Certificate:
-    """A certificate's subject, names and place.
+    """The subject, SANs and location of a certificate.
 
-    path         the .crt (its .key lies beside it), or kubelet's PEM with both; None: only in a kubeconfig
-    kubeconfig   the kubeconfig that uses it
-    made_after   seconds since 1970: an older one is renewed
+    Attributes:
+        path: The .crt file (the .key is next to it), or kubelet's combined PEM. None if embedded in a kubeconfig.
+        kubeconfig: The kubeconfig that uses the certificate.
+        issued_after: A certificate issued before this Unix time is renewed.
     """
 
     name: str
@@ -60,7 +61,7 @@ class Certificate:
 
 
 def certificates(cluster: Cluster, node: Node, peers: tuple[Node, ...] = ()) -> tuple[Certificate, ...]:
-    """All certificates that the host `node` may have."""
+    """Return all certificates that the host `node` is entitled to."""
     kubelet = Certificate(
         "kubelet",
         "kubernetes",
@@ -78,7 +79,7 @@ def certificates(cluster: Cluster, node: Node, peers: tuple[Node, ...] = ()) -> 
 
 
 def certificate(name: str, cluster: Cluster, node: Node, peers: tuple[Node, ...] = ()) -> Certificate | None:
-    """The certificate of that name, None where the host has none."""
+    """Return the named certificate, or None if the host is not entitled to it."""
     return next((c for c in certificates(cluster, node, peers) if c.name == name), None)
 
 
@@ -144,7 +145,7 @@ def _kubeconfigs(table: Rules) -> Iterable[Certificate]:
 
 
 def _proxy() -> Certificate:
-    """kube-proxy's where the host runs it: Kubernetes binds this user to system:node-proxier by itself."""
+    """Return the certificate of a host-run kube-proxy. Kubernetes binds this user to system:node-proxier."""
     name = f"{PROXY}.conf"
     return Certificate(name, "kubernetes", "system:kube-proxy", kubeconfig=KUBERNETES / name)
 
@@ -154,7 +155,7 @@ def _organization(name: str) -> tuple[str, ...]:
 
 
 def _split(names: Iterable[str]) -> tuple[tuple[str, ...], tuple[str, ...]]:
-    """DNS names and IP addresses apart, each once, in order."""
+    """Split `names` into DNS names and IP addresses, in order and without duplicates."""
     dns: dict[str, None] = {}
     addresses: dict[str, None] = {}
     for name in names:

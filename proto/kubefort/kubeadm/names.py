@@ -1,4 +1,4 @@
-"""Names and ports that several programs must agree on."""
+"""Names and ports shared by the agent, the coordinator and kfctl."""
 
 from __future__ import annotations
 
@@ -13,40 +13,40 @@ PORTS: dict[str, tuple[int, ...]] = {
     "kube-controller-manager": (10257,),
     "kube-scheduler": (10259,),
 }
-"""Components that run on control-plane hosts, in the order they start in, and what they listen on."""
+"""The control-plane components in start order, with their ports."""
 
 CONTROL_PLANE_COMPONENTS = tuple(PORTS)
 
 PROXY = "kube-proxy"
-"""On every node: a pod of the cluster's DaemonSet, which is what static-pod means for it, or run by the host itself."""
+"""Runs on every node. For kube-proxy, the run mode static-pod means a pod of the cluster's DaemonSet."""
 PROXY_PORTS = (10256, 10249)
 OWN_PROXY = "kubefort.io/own-kube-proxy"
-"""Label of a node that runs its own; the DaemonSet keeps away from it."""
+"""The label of a node that runs kube-proxy itself. The DaemonSet does not schedule pods on such a node."""
 
 BALANCERS: tuple[BalancerKind, ...] = ("haproxy", "nginx")
-"""Programs that can stand before the API servers."""
+"""The supported load balancers for the API servers."""
 
 BALANCER_IMAGES: dict[BalancerKind, str] = {
     "haproxy": "docker.io/library/haproxy:3.2-alpine",
     "nginx": "docker.io/library/nginx:1.28-alpine",
 }
-"""Their makers' images, which a bundle has where they shall run as containers."""
+"""The official images, included in a bundle so that load balancers can run as containers."""
 
 READ_AT_START = "kubefort.io/read-at-start"
-"""Annotation with the digest of what the component reads only at its start: kubelet makes the pod anew for another."""
+"""Annotation with a digest of the files a component reads only at startup. If it changes, kubelet recreates the pod."""
 
 RESTARTED_AT = "kubefort.io/restarted-at"
-"""Annotation of a static pod, as `kubectl rollout restart` has one: another value makes another pod."""
+"""Static pod annotation that works like that of `kubectl rollout restart`: a new value recreates the pod."""
 
 RUN_MODES: tuple[RunMode, ...] = get_args(RunMode)
-"""Ways to run the components of a control-plane host, and kube-proxy. kubelet is a unit always."""
+"""The run modes of the control-plane components and kube-proxy. kubelet is always a systemd unit."""
 
 
 def components_of(role: str) -> tuple[str, ...]:
-    """What a host of that role can run in any run mode, beside a load balancer."""
+    """Return the components with a configurable run mode on a host of this role, excluding load balancers."""
     return (*(CONTROL_PLANE_COMPONENTS if role == "control-plane" else ()), PROXY)
 
 
 def unit_name(component: str) -> str:
-    """The service that runs it. haproxy's and nginx' own belong to who uses these programs for something else."""
+    """Return the component's systemd unit name. Load balancers get a prefix to avoid the distribution's units."""
     return f"kubefort-{component}" if component in BALANCERS else component

@@ -1,4 +1,4 @@
-"""kube-proxy's configuration (cmd/kubeadm/app/phases/addons/proxy), for whoever runs it."""
+"""The kube-proxy configuration for all run modes (cmd/kubeadm/app/phases/addons/proxy)."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ from kubefort.model.cluster import Cluster
 
 
 def proxy_configuration(cluster: Cluster, kubeconfig: str) -> dict[str, Any]:
-    """KubeProxyConfiguration; `patch` of the component kube-proxy is merged into it.
+    """Return the KubeProxyConfiguration, with the kube-proxy component's `patch` merged in.
 
-    The connection-tracking limits are the host's (0: leave alone), not kube-proxy's as with kubeadm: where /proc/sys
-    cannot be written, a container say, kube-proxy would end instead of serving.
+    Unlike kubeadm, this leaves the host's conntrack limits unchanged (0). Otherwise kube-proxy would exit if /proc/sys
+    is read-only, for example in a container.
     """
     document: dict[str, Any] = {
         "apiVersion": "kubeproxy.config.k8s.io/v1alpha1",
@@ -28,7 +28,7 @@ def proxy_configuration(cluster: Cluster, kubeconfig: str) -> dict[str, Any]:
 
 
 def merged(document: Mapping[str, object], patch: Mapping[str, object]) -> dict[str, Any]:
-    """JSON merge patch (RFC 7386): null removes, objects merge, everything else replaces."""
+    """Apply a JSON merge patch (RFC 7386): null removes a key, objects merge, and other values replace."""
     result: dict[str, Any] = dict(document)
     for key, value in patch.items():
         present = result.get(key)

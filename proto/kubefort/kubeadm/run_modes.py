@@ -1,4 +1,4 @@
-"""What runs on a host, and how."""
+"""The components that a host runs, and their run modes."""
 
 from __future__ import annotations
 
@@ -8,13 +8,13 @@ from kubefort.model.cluster import Cluster, RunMode
 from kubefort.model.spec import NodeSpec
 
 SERVICES = ("containerd", "kubelet", "kubefort-agent")
-"""Units on every host; these have no other run mode."""
+"""The systemd units on every host. They have no other run mode."""
 
 VIP = "kubefort-vip"
 
 
 def run_modes(spec: NodeSpec) -> dict[str, RunMode]:
-    """Component's name → run mode, of everything that a host runs and that is not an ordinary pod."""
+    """Return the run mode of each component on the host, by name. Ordinary pods are not included."""
     chosen = [*(control_plane_of(spec.cluster) if spec.is_control_plane else ())]
     chosen += [PROXY] if runs_proxy(spec) else []
     chosen += [spec.balancer.kind] if spec.balancer else []
@@ -24,21 +24,21 @@ def run_modes(spec: NodeSpec) -> dict[str, RunMode]:
 
 
 def control_plane_of(cluster: Cluster) -> tuple[str, ...]:
-    """The components that only control-plane hosts run."""
+    """Return the components that run only on control-plane hosts."""
     return tuple(name for name in CONTROL_PLANE_COMPONENTS if name != "etcd" or not cluster.external_etcd)
 
 
 def runs_proxy(spec: NodeSpec) -> bool:
-    """Whether a host runs kube-proxy itself, and the cluster's DaemonSet does not."""
+    """Return whether the host runs kube-proxy itself instead of through the DaemonSet."""
     return spec.cluster.component(PROXY).run_mode != "static-pod"
 
 
 def require_run_mode(spec: NodeSpec, component: str) -> RunMode:
-    """How a host runs a component. Raises InvalidInput where it does not."""
+    """Return the run mode of a component. Raises InvalidInput if the host does not run it."""
     modes = run_modes(spec)
     if component not in modes:
         raise InvalidInput(
-            f"{component} is no component of {spec.node.name}",
-            f"there are {', '.join(modes)}; a pod's log shows `kubectl logs`",
+            f"{spec.node.name} does not run {component}",
+            f"choose one of {', '.join(modes)}; for other pods, use `kubectl logs`",
         )
     return modes[component]

@@ -1,1 +1,1 @@
-"""Documents that travel and are kept: the cluster, a host's desired state and its status, events, operations."""
+"""Documents that are sent and stored: the cluster, host specs and statuses, events and operations."""

@@ -1,4 +1,4 @@
-"""Bundles: folders with a manifest, and the binaries and images of one Kubernetes version that it names."""
+"""Bundles: directories with a manifest and the binaries and images of one Kubernetes version."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ MANIFEST = "manifest.json"
 
 
 class BundleArtifact(Document, frozen=True):
-    """A file of a bundle: `file` is relative to its folder, `size` in bytes, `ref` an image's reference."""
+    """A file in a bundle. `file` is relative to the bundle, `size` is in bytes, and `ref` is an image reference."""
 
     kind: Literal["binary", "image"]
     name: str
@@ -26,12 +26,12 @@ class BundleArtifact(Document, frozen=True):
 
     @property
     def artifact(self) -> Artifact:
-        """What agents are told of it."""
+        """Return the artifact as it appears in a NodeSpec."""
         return Artifact(kind=self.kind, name=self.name, sha256=self.sha256, size=self.size, ref=self.ref)
 
 
 class Manifest(Document, frozen=True):
-    """manifest.json."""
+    """The content of manifest.json."""
 
     kubernetes_version: str
     etcd_version: str
@@ -39,22 +39,23 @@ class Manifest(Document, frozen=True):
 
     @property
     def size(self) -> int:
-        """Bytes of all files."""
+        """Return the total size of the artifacts in bytes."""
         return sum(each.size for each in self.artifacts)
 
 
 def read_manifest(directory: Path) -> Manifest:
-    """The manifest of a bundle; raises InvalidInput where there is none, or one that is not to be trusted."""
+    """Read a bundle's manifest. Raises InvalidInput if it is missing, invalid, or points outside the bundle."""
     path = directory / MANIFEST
     try:
         manifest = document.decode(path.read_bytes(), Manifest, str(path))
     except OSError as error:
         raise InvalidInput(
-            f"{directory} is not a bundle: {path.name}: {error.strerror}", "make one: `kfctl bundle create v1.36.2`"
+            f"{directory} is not a bundle: {path.name}: {error.strerror}",
+            "run `kfctl bundle create v1.36.2` to create one",
         ) from error
     parse(manifest.kubernetes_version)
     for artifact in manifest.artifacts:
         file = PurePosixPath(artifact.file)
         if file.is_absolute() or ".." in file.parts:
-            raise InvalidInput(f'{path}: the file "{artifact.file}" lies outside of the bundle')
+            raise InvalidInput(f'{path}: file "{artifact.file}" is outside the bundle')
     return manifest

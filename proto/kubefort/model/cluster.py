@@ -1,4 +1,4 @@
-"""The cluster as its operator describes it: cluster.yaml, and the part of it that every host is told."""
+"""The cluster settings from cluster.yaml, which every host receives in its spec."""
 
 from __future__ import annotations
 
@@ -26,9 +26,9 @@ class Taint(Document, frozen=True):
 
 
 class HostEntry(Document, frozen=True):
-    """A host that the operator expects. `name` is its host name in lower case.
+    """A host that is expected to join. `name` is its host name in lower case.
 
-    run_modes   component's name → run mode, where the host has another than the cluster's settings say
+    `runModes` overrides the cluster-wide run mode of components on this host, by component name.
     """
 
     name: str
@@ -40,7 +40,7 @@ class HostEntry(Document, frozen=True):
 
 
 class Volume(Document, frozen=True):
-    """A folder or file of the host, mounted into a component."""
+    """A host directory or file that is mounted into a component."""
 
     name: str
     host_path: str
@@ -49,7 +49,7 @@ class Volume(Document, frozen=True):
 
 
 class ComponentSettings(Document, frozen=True):
-    """What an operator changes about one component. `extra_args`: flag without dashes → value."""
+    """The settings of one component. `extraArgs` maps flag names, without leading dashes, to values."""
 
     run_mode: RunMode = "static-pod"
     extra_args: dict[str, str] = {}
@@ -58,7 +58,7 @@ class ComponentSettings(Document, frozen=True):
 
 
 class VirtualIP(Document, frozen=True):
-    """The address that one healthy control-plane host holds. No interface: the one that leads to the other hosts."""
+    """The address held by one healthy control-plane host. `interface` defaults to the one that reaches the peers."""
 
     address: str
     interface: str = ""
@@ -68,7 +68,7 @@ class VirtualIP(Document, frozen=True):
 
 
 class S3(Document, frozen=True):
-    """A bucket of an S3-compatible store. `endpoint`: its URL; `region`: "" for the one that the store names."""
+    """A bucket in an S3-compatible store at the URL `endpoint`. If `region` is empty, it is detected."""
 
     bucket: str
     endpoint: str = "https://s3.amazonaws.com"
@@ -77,7 +77,7 @@ class S3(Document, frozen=True):
 
 
 class EtcdSnapshots(Document, frozen=True):
-    """Copies of etcd's data that are made by themselves: how often (0: never), how many are kept, where else."""
+    """Scheduled etcd snapshots: the interval (0 disables them), how many to keep, and an optional S3 bucket."""
 
     interval_hours: int = 6
     retention: int = 12
@@ -85,9 +85,9 @@ class EtcdSnapshots(Document, frozen=True):
 
 
 class ProvidedCA(Document, frozen=True):
-    """A certificate authority that is there already: PEM files on the coordinator's host, read once.
+    """An existing CA, as PEM files on the coordinator host. The files are read once.
 
-    Without its key it is an external CA: requests are signed outside (`kfctl certs csr`).
+    Without `keyFile` it is an external CA: you sign the CSRs that `kfctl certs csr` exports.
     """
 
     cert_file: str
@@ -95,18 +95,19 @@ class ProvidedCA(Document, frozen=True):
 
 
 class Cluster(Document, frozen=True):
-    """A cluster's settings, complete: what `kfctl init` was given, with defaults filled in.
+    """The complete cluster settings: the input of `kfctl init` with defaults applied.
 
-    kubernetes_version   like v1.36.2
-    endpoint             host:port of the API for everybody outside the control plane; "" until it is known
-    load_balancer        what stands before the API servers: nothing; a program on each control-plane host, on
-                         `load_balancer_port`; one on each worker's loopback; or an address that others balance
-    pod_network          routed: host routes of our own; manifest: `pod_network_manifests` are applied in order;
-                         external: somebody else installs one
-    components           component's name → settings; a component that is missing has the defaults
-    authorities          those that Kubefort does not make itself
-    external_etcd        client URLs of an etcd that others run; (): a member on each control-plane host
-    store                of the coordinator's record; with etcd, each control-plane host has a coordinator
+    Attributes:
+        kubernetes_version: For example v1.36.2.
+        endpoint: The control-plane endpoint as host:port, or "" until it is known.
+        load_balancer: "haproxy" and "nginx" run on each control-plane host, on `load_balancer_port`. "local" runs on
+            each worker's loopback address. "external" is managed by the operator.
+        pod_network: "routed" uses host routes. "manifest" applies `pod_network_manifests` in order. With "external"
+            the operator installs a network plugin.
+        components: Settings by component name. Omitted components use the defaults.
+        certificate_authorities: The CAs that the operator provides. Kubefort generates the others.
+        external_etcd: The client URLs of an external etcd. If empty, each control-plane host runs a member.
+        store: The store for the coordinator state. With "etcd", each control-plane host runs a coordinator.
     """
 
     kubernetes_version: str
@@ -131,9 +132,9 @@ class Cluster(Document, frozen=True):
 
     @property
     def external_cas(self) -> tuple[CAName, ...]:
-        """Those whose key nobody in the cluster has."""
+        """Return the CAs whose private key is not available in the cluster."""
         return tuple(name for name, given in self.certificate_authorities.items() if not given.key_file)
 
     def component(self, name: str) -> ComponentSettings:
-        """Settings of a component, defaults where none are given."""
+        """Return the settings of a component, or the defaults if it has none."""
         return self.components.get(name) or ComponentSettings()

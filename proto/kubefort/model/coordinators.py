@@ -1,4 +1,4 @@
-"""coordinators.json: what the agent tells coordinator and kfctl of its host where there are several coordinators."""
+"""coordinators.json, which the agent writes for the local coordinator and kfctl if the store is etcd."""
 
 from __future__ import annotations
 
@@ -8,12 +8,15 @@ from kubefort.model.document import Document, decode
 
 
 class Coordinators(Document, frozen=True):
-    """Files are named by their paths.
+    """The settings of a replicated coordinator.
 
-    epoch     another one each time that the record moves into etcd
-    address   this host's; `addresses`: those of all coordinators
-    key       what their record in etcd is encrypted with
-    etcd      client URLs; `etcd_files`: authority, certificate and key
+    Attributes:
+        epoch: Changes each time the coordinator state is migrated to etcd.
+        address: The address of this host.
+        addresses: The addresses of all coordinators.
+        key: The path of the key that encrypts the coordinator state in etcd.
+        etcd: The etcd client URLs.
+        etcd_files: The paths of the etcd CA certificate, client certificate and client key.
     """
 
     epoch: int
@@ -25,7 +28,7 @@ class Coordinators(Document, frozen=True):
 
 
 def load(path: Path) -> Coordinators | None:
-    """None where there is only one coordinator. Raises InvalidInput."""
+    """Read the file. Return None if it is missing (a single coordinator) or unreadable. Raises InvalidInput."""
     try:
         return decode(path.read_bytes(), Coordinators, str(path))
     except (FileNotFoundError, PermissionError):

@@ -1,4 +1,4 @@
-"""Documents to JSON and back, checked on the way in."""
+"""Encode documents as JSON, and decode them with validation."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ T = TypeVar("T")
 
 
 class Document(msgspec.Struct, frozen=True, forbid_unknown_fields=True, rename="camel", omit_defaults=True):
-    """What every document is: immutable, camelCase outside, unknown fields refused, defaults left out."""
+    """The base of all documents: immutable, with camelCase keys, unknown fields rejected and defaults omitted."""
 
 
 def encode(document: object) -> bytes:
-    """JSON of a document, with a stable order of keys. A file's name that is no UTF-8 gets question marks."""
+    """Encode a document as JSON with sorted keys. Bytes of file names that are not UTF-8 become question marks."""
     try:
         return msgspec.json.encode(document, order="sorted")
     except UnicodeEncodeError:
@@ -26,7 +26,7 @@ def encode(document: object) -> bytes:
 
 
 def decode(data: bytes | str, kind: type[T], what: str) -> T:
-    """A document from JSON; `what` names it in the InvalidInput that anything unexpected raises."""
+    """Decode a document from JSON. Raises InvalidInput with a message that starts with `what`."""
     try:
         return msgspec.json.decode(data, type=kind)
     except (msgspec.DecodeError, msgspec.ValidationError, UnicodeDecodeError) as error:

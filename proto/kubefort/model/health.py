@@ -48,7 +48,7 @@ class HostHealth(AgentReport, frozen=True):
 class Problem(AgentReport, frozen=True):
     """A failed check, or one that could not run.
 
-    reason    one CamelCase word for programs
+    reason    a machine-readable CamelCase word
     detail    the cause, such as a pod's state and its last log line
     command   what to run next, one command per line
     hosts     the affected hosts; empty if the problem concerns the whole cluster

@@ -1,9 +1,9 @@
-"""Keys that can be replaced while a cluster runs, and everybody who reads something of them.
+"""Keys that can be rotated in a running cluster, and the consumers of each key.
 
-    accept ─▶ use ─▶ drop       on one host after the other, each step everywhere before the next
+    accept ─▶ use ─▶ drop       host by host; each step completes on all hosts before the next starts
 
-At `accept` everybody takes what the old or the new key signed or sealed, at `use` the new one signs and seals, at
-`drop` the old one counts no more. A secret that holds several versions begins with the one in use.
+After `accept`, consumers trust both the old and the new key. After `use`, the new key signs and encrypts. After `drop`,
+the old key is no longer trusted. A secret that holds several versions lists the active one first.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ ReloadMethod = Literal["itself", "restart", "rewritten", "coordinator", "restart
 STEPS: tuple[KeyStep, ...] = ("", "accept", "use", "drop")
 
 SIGNING = "pki/ca-signing.crt"
-"""The authority in use alone, while there are two: the controller manager signs with no bundle (kubeadm#1350)."""
+"""Only the active CA, during a rotation: the controller manager cannot sign with a CA bundle (kubeadm#1350)."""
 
 SECRETS: dict[Key, tuple[str, ...]] = {
     "kubernetes": ("pki/ca.crt", "pki/ca.key", SIGNING),
@@ -32,14 +32,15 @@ SECRETS: dict[Key, tuple[str, ...]] = {
 
 @dataclass(frozen=True)
 class Reader:
-    """Somebody who reads a secret, for what, and how he learns of another one.
+    """A consumer of a secret, what it uses the secret for, and how it loads a new version.
 
-    itself          it looks at the file again and again
-    restart         it is restarted on its host
-    rewritten       the agent writes it anew
-    coordinator     the coordinator writes it anew, or waits until Kubernetes has
-    restarted pod   Kubernetes replaces the pod
-    operator        whoever has it must do something
+    The reload methods are:
+        itself: The consumer watches the file.
+        restart: The agent restarts the consumer.
+        rewritten: The agent rewrites the consumer's file.
+        coordinator: The coordinator updates the object, or waits until Kubernetes has updated it.
+        restarted pod: Kubernetes replaces the pod.
+        operator: The operator must distribute the new version.
     """
 
     name: str
@@ -49,32 +50,34 @@ class Reader:
 
 
 READERS: tuple[Reader, ...] = (
-    Reader("kube-apiserver", "pki/ca.crt", "clients' certificates", "itself"),
-    Reader("kube-apiserver", "pki/front-proxy-ca.crt", "requests through a proxy", "itself"),
-    Reader("kube-apiserver", "pki/etcd/ca.crt", "etcd's certificate", "restart"),
-    Reader("kube-apiserver", "pki/sa.pub", "pods' tokens", "restart"),
-    Reader("kube-apiserver", "pki/sa.key", "pods' tokens", "restart"),
-    Reader("kube-apiserver", "encryption-config", "Secrets in etcd", "restart"),
-    Reader("etcd", "pki/etcd/ca.crt", "clients and the other members", "restart"),
-    Reader("kube-controller-manager", "pki/ca.crt", "its kubeconfig, kube-root-ca.crt, signing", "restart"),
-    Reader("kube-controller-manager", "pki/sa.key", "tokens in Secrets", "restart"),
+    Reader("kube-apiserver", "pki/ca.crt", "verifying client certificates", "itself"),
+    Reader("kube-apiserver", "pki/front-proxy-ca.crt", "verifying proxied requests", "itself"),
+    Reader("kube-apiserver", "pki/etcd/ca.crt", "verifying etcd", "restart"),
+    Reader("kube-apiserver", "pki/sa.pub", "verifying service account tokens", "restart"),
+    Reader("kube-apiserver", "pki/sa.key", "signing service account tokens", "restart"),
+    Reader("kube-apiserver", "encryption-config", "encrypting Secrets in etcd", "restart"),
+    Reader("etcd", "pki/etcd/ca.crt", "verifying clients and peers", "restart"),
+    Reader("kube-controller-manager", "pki/ca.crt", "its kubeconfig, kube-root-ca.crt, signing CSRs", "restart"),
+    Reader("kube-controller-manager", "pki/sa.key", "signing token Secrets", "restart"),
     Reader("kube-scheduler", "pki/ca.crt", "its kubeconfig", "restart"),
-    Reader("kube-proxy", "pki/ca.crt", "its kubeconfig, where it is no pod", "restart"),
-    Reader("kubelet", "pki/ca.crt", "its kubeconfig, the API server's certificate", "restart"),
-    Reader("haproxy", "pki/ca.crt", "health checks of API servers", "restart"),
-    Reader("kubefort-vip", "pki/ca.crt", "health checks of the API server", "rewritten"),
-    Reader("/etc/kubernetes/*.conf", "pki/ca.crt", "the API server's certificate", "rewritten"),
-    Reader("ConfigMap cluster-info", "pki/ca.crt", "hosts that join with kubeadm", "coordinator"),
-    Reader("ConfigMap kube-root-ca.crt", "pki/ca.crt", "the API server's certificate, for pods", "coordinator"),
-    Reader("ConfigMap extension-apiserver-authentication", "pki/ca.crt", "clients of extensions", "coordinator"),
-    Reader("ConfigMap extension-apiserver-authentication", "pki/front-proxy-ca.crt", "the same", "coordinator"),
-    Reader("pods that use the API", "pki/ca.crt", "the API server's certificate", "restarted pod"),
-    Reader("kubeconfigs that you gave away", "pki/ca.crt", "the API server's certificate", "operator"),
+    Reader("kube-proxy", "pki/ca.crt", "its kubeconfig, if it does not run as a pod", "restart"),
+    Reader("kubelet", "pki/ca.crt", "its kubeconfig, verifying the API server", "restart"),
+    Reader("haproxy", "pki/ca.crt", "API server health checks", "restart"),
+    Reader("kubefort-vip", "pki/ca.crt", "API server health checks", "rewritten"),
+    Reader("/etc/kubernetes/*.conf", "pki/ca.crt", "verifying the API server", "rewritten"),
+    Reader("ConfigMap cluster-info", "pki/ca.crt", "discovery by kubeadm join", "coordinator"),
+    Reader("ConfigMap kube-root-ca.crt", "pki/ca.crt", "verifying the API server from pods", "coordinator"),
+    Reader("ConfigMap extension-apiserver-authentication", "pki/ca.crt", "verifying clients", "coordinator"),
+    Reader(
+        "ConfigMap extension-apiserver-authentication", "pki/front-proxy-ca.crt", "verifying proxies", "coordinator"
+    ),
+    Reader("pods that use the API", "pki/ca.crt", "verifying the API server", "restarted pod"),
+    Reader("kubeconfigs that you distributed", "pki/ca.crt", "verifying the API server", "operator"),
 )
 
 
 def restarted_for(keys: Iterable[Key]) -> tuple[str, ...]:
-    """The components that learn of other versions of these keys by a restart only."""
+    """Return the components that must restart to load new versions of `keys`."""
     secrets = {secret for key in keys for secret in SECRETS[key]}
     return tuple(
         dict.fromkeys(each.name for each in READERS if each.reload_method == "restart" and each.secret in secrets)

@@ -1,4 +1,4 @@
-"""Logs of components, as an operator asks for them and as their lines travel."""
+"""Queries for component logs, and the lines that they return."""
 
 from __future__ import annotations
 
@@ -6,12 +6,13 @@ from kubefort.model.document import Document
 
 
 class LogQuery(Document, frozen=True):
-    """Which lines of a component's log.
+    """A request for lines of a component's log.
 
-    follow     go on with what is said from now on, also when the component is started anew
-    tail       the last so many of those that there are; -1: all
-    since      only what was said after that time, seconds since 1970
-    previous   only what was said before the component's newest start
+    Attributes:
+        follow: Keep streaming new lines, also across restarts of the component.
+        tail: The number of most recent lines to return, or -1 for all.
+        since: Return only lines logged after this Unix time.
+        previous: Return only lines logged before the component last started.
     """
 
     component: str
@@ -22,7 +23,7 @@ class LogQuery(Document, frozen=True):
 
 
 class LogLine(Document, frozen=True):
-    """`time` in seconds since 1970, by the clock of the host."""
+    """A log line. `time` is a Unix time from the host's clock."""
 
     time: float
     text: str

@@ -1,4 +1,4 @@
-"""Operations as kfctl sees them, and what begins them."""
+"""The arguments of each kind of operation, and the operation state that kfctl receives."""
 
 from __future__ import annotations
 
@@ -22,8 +22,13 @@ OperationStatus = Literal["queued", "running", "succeeded", "failed", "aborted",
 
 
 class BootstrapArguments(Document, frozen=True):
-    """`kfctl init`: `hosts` are all that cluster.yaml names, each is waited for; `first` is the first one's name;
-    `manifests` are the contents (YAML) of podNetworkManifests, in order."""
+    """Create a cluster (`kfctl init`).
+
+    Attributes:
+        first: The name of the first control-plane host.
+        hosts: The hosts listed in cluster.yaml. The operation waits for each of them.
+        manifests: The YAML contents of podNetworkManifests, in order.
+    """
 
     cluster: Cluster
     first: str
@@ -33,14 +38,14 @@ class BootstrapArguments(Document, frozen=True):
 
 
 class AdoptArguments(BootstrapArguments, frozen=True):
-    """`kfctl adopt`. `cgroup_driver`: that of its kubelets; without `proceed`, hosts only say what would change."""
+    """Adopt a kubeadm cluster whose kubelets use `cgroup_driver`. Without `proceed`, hosts only report a diff."""
 
     cgroup_driver: str = "systemd"
     proceed: bool = False
 
 
 class JoinArguments(Document, frozen=True):
-    """A host becomes a member; begun by its enrolment."""
+    """Add a host to the cluster. The host's enrolment starts this operation."""
 
     host: str
     ignored_checks: tuple[str, ...] = ()
@@ -49,9 +54,10 @@ class JoinArguments(Document, frozen=True):
 class ConvertArguments(Document, frozen=True):
     """Change the run mode of components, one host at a time.
 
-    components   "all" stands for the control-plane components
-    hosts        empty: every host that runs one of the components, which implies `whole`
-    whole        convert every host, and make `to` the run mode of hosts that join later
+    Attributes:
+        components: Component names. "all" means the control-plane components.
+        hosts: If empty, every host that runs one of the components, which implies `cluster_wide`.
+        cluster_wide: Convert every host, and make `to` the run mode of hosts that join later.
     """
 
     components: tuple[str, ...]
@@ -68,8 +74,10 @@ class RestartArguments(Document, frozen=True):
 
 
 class NodeChange(Document, frozen=True):
-    """A node gets labels and taints, and loses others. `labels`: key → value, None for one that goes; `untaint`: as
-    kubectl names a taint, "key" or "key:effect"."""
+    """A change to a node's labels and taints.
+
+    A label value of None removes the label. `untaint` names taints to remove as kubectl does: "key" or "key:effect".
+    """
 
     labels: dict[str, str | None] = {}
     taints: tuple[Taint, ...] = ()
@@ -77,14 +85,15 @@ class NodeChange(Document, frozen=True):
 
 
 class ConfigureArguments(Document, frozen=True):
-    """Settings change on a live cluster.
+    """Change the settings of a running cluster.
 
-    components   component's name → its new settings; its run mode is not one of them
-    run_modes    component's name → how hosts run it that join later
-    cert_sans    further names for the API servers' certificates
-    nodes        host's name → what changes about its labels and taints
-    snapshots    how copies of etcd's data are made from now on; None: as before
-    hosts        set by the coordinator: all hosts, in rollout order
+    Attributes:
+        components: New settings by component name. Their run modes are ignored.
+        run_modes: The run modes of hosts that join later, by component name.
+        cert_sans: Additional SANs for the API server certificates.
+        nodes: Label and taint changes by host name.
+        snapshots: The new etcd snapshot settings, or None to keep the current ones.
+        hosts: All hosts in rollout order. Set by the coordinator.
     """
 
     components: dict[str, ComponentSettings] = {}
@@ -103,20 +112,24 @@ class ApplyArguments(Document, frozen=True):
 
 
 class RebuildEtcdArguments(Document, frozen=True):
-    """The etcd member of a host begins anew, with the data of the others. `force`: also where it is well."""
+    """Rebuild a host's etcd member from the other members. With `force`, do so even if the member is healthy."""
 
     host: str
     force: bool = False
 
 
 class DefragmentEtcdArguments(Document, frozen=True):
-    """etcd gives up old revisions and free space, and its alarm NOSPACE is cleared."""
+    """Compact and defragment etcd, and clear its NOSPACE alarm."""
 
 
 class LoadBalancerArguments(Document, frozen=True):
-    """What stands before the API servers becomes `to` where it is `was`; `endpoint`: host:port for clients, "" for the
-    one that follows from the cluster's settings; `run_mode`: of the program. The coordinator sets `hosts` to the
-    rollout order."""
+    """Change the load balancer of the API servers from `previous` to `to`.
+
+    Attributes:
+        endpoint: The host:port for clients, or "" to derive it from the cluster settings.
+        run_mode: The run mode of the load balancer.
+        hosts: All hosts in rollout order. Set by the coordinator.
+    """
 
     to: LoadBalancer
     previous: LoadBalancer
@@ -126,25 +139,29 @@ class LoadBalancerArguments(Document, frozen=True):
 
 
 class VipMoveArguments(Document, frozen=True):
-    """The virtual IP goes to `host`; "": to whichever host is fit and next."""
+    """Move the virtual IP to `host`, or to the next eligible host if `host` is empty."""
 
     host: str = ""
 
 
 class VipRotateKeyArguments(Document, frozen=True):
-    """The virtual IP's adverts get a new key."""
+    """Rotate the key that authenticates VRRP advertisements."""
 
 
 class SnapshotArguments(Document, frozen=True):
-    """A copy of etcd's data is made and checked; `name`: "" for one that says when; `file`: a snapshot on the
-    coordinator's disk that is taken instead."""
+    """Save and verify an etcd snapshot.
+
+    Attributes:
+        name: The snapshot name, or "" to derive it from the current time.
+        file: A snapshot file on the coordinator host to import instead of saving a new snapshot.
+    """
 
     name: str = ""
     file: str = ""
 
 
 class VerifySnapshotArguments(Document, frozen=True):
-    """A copy of etcd's data is restored in a test once more."""
+    """Verify an etcd snapshot again with a test restore."""
 
     name: str
 
@@ -156,17 +173,19 @@ class DeleteSnapshotArguments(Document, frozen=True):
 
 
 class FetchSnapshotArguments(Document, frozen=True):
-    """A copy of etcd's data comes back from the S3 store; `name`: "" for the newest."""
+    """Download the etcd snapshot `name` from the S3 store. An empty `name` means the newest."""
 
     name: str = ""
 
 
 class RestoreArguments(Document, frozen=True):
-    """etcd gets its data back, first on `host`, from a snapshot ("": from the data that this host has).
+    """Restore etcd, starting on `host`.
 
-    host      empty: the first control-plane host that takes part
-    hosts     the hosts that take part, including workers; empty: all hosts that pass the liveness check
-    discard   also where etcd works, and loses what was written since
+    Attributes:
+        host: If empty, the first participating control-plane host.
+        hosts: The participating hosts, including workers. If empty, all hosts that pass the liveness check.
+        snapshot: The snapshot name, or "" to restore from the data directory on `host`.
+        discard: Restore even if etcd is working, and discard all later writes.
     """
 
     host: str = ""
@@ -176,24 +195,26 @@ class RestoreArguments(Document, frozen=True):
 
 
 class StoreArguments(Document, frozen=True):
-    """The coordinator's record moves."""
+    """Migrate the coordinator state to another store."""
 
     to: StoreKind
 
 
 class ForceSyncArguments(Document, frozen=True):
-    """A host that has changed since the coordinator's backup was made becomes as the record says."""
+    """Force a diverged host to match the restored coordinator state, discarding changes made since the backup."""
 
     host: str
 
 
 class DrainSettings(Document, frozen=True):
-    """How pods leave a node.
+    """The settings for draining a node.
 
-    deadline_s    how long they have; then `late` says what happens: the operation stops, the rest is deleted whatever
-                  a PodDisruptionBudget says, or the host's turn comes with them on it
-    local_data    pods with an emptyDir volume may go, and their data with them
-    unmanaged     pods that nobody will start again may go
+    Attributes:
+        timeout_s: How long to wait for pods to be evicted.
+        on_timeout: "stop" stops the operation. "delete" deletes the remaining pods regardless of
+            PodDisruptionBudgets. "ignore" continues with the pods still on the node.
+        delete_emptydir_data: Also evict pods with emptyDir volumes, which deletes that data.
+        delete_unmanaged_pods: Also evict pods that no controller will recreate.
     """
 
     timeout_s: float = 600.0
@@ -203,17 +224,20 @@ class DrainSettings(Document, frozen=True):
 
 
 GateName = Literal["nodes", "etcd", "pods", "errors"]
-"""Nodes and API servers are ready; etcd's members are well; pods are ready as before; the API fails no more often."""
+"""The checks of a gate: nodes and API servers ready, etcd healthy, pod readiness and API error rate no worse."""
 
 
 class GateSettings(Document, frozen=True):
-    """What the cluster must be like before the next host's turn.
+    """The health gate that the cluster must pass before a rollout continues.
 
-    settle_s    how long it must stay so; soak_s: after the first group of workers
-    timeout_s   after so long without that, the operation pauses
-    ignored     what does not count
-    windows     when turns may begin, like "Sat,Sun 22:00-04:00" by the clock of the coordinator's host; (): always
-    command     a program on the coordinator's host, and its arguments, that must end with 0; (): none
+    Attributes:
+        settle_s: How long the cluster must stay healthy.
+        soak_s: How long it must stay healthy after the first group of workers.
+        timeout_s: The operation pauses if the gate has not passed within this time.
+        ignored: The checks to skip.
+        windows: Maintenance windows in which a batch may start, such as "Sat,Sun 22:00-04:00", in the coordinator
+            host's local time. If empty, any time.
+        command: An optional command with arguments that must exit with 0 on the coordinator host.
     """
 
     settle_s: float = 2.0
@@ -225,11 +249,12 @@ class GateSettings(Document, frozen=True):
 
 
 class ResetArguments(Document, frozen=True):
-    """A host leaves.
+    """Remove a host from the cluster.
 
-    force       also where it does not answer, or where quorum would be lost
-    drain       its pods leave before; None: they end with it
-    successor   the host that has its labels and taints when it joins; the one that leaves is dead
+    Attributes:
+        force: Remove it even if it does not respond or etcd would lose quorum.
+        drain: How to drain the node first. If None, its pods are not evicted.
+        successor: The replacement for a failed host. It inherits the labels and taints when it joins.
     """
 
     host: str
@@ -239,16 +264,17 @@ class ResetArguments(Document, frozen=True):
 
 
 class UpgradeArguments(Document, frozen=True):
-    """The cluster goes to another version of Kubernetes.
+    """Upgrade the cluster to another Kubernetes version.
 
-    hosts             all hosts of the cluster; if empty, the coordinator fills them in
-    max_unavailable   how many workers at once: "2", "25%"
-    groups            names or shell patterns of workers, upgraded group by group; all other workers go last
-    skipped           workers that stay as they are
-    back              the version is the one that the last upgrade came from
-    bandwidth         bytes a second at which each host fetches artifacts; 0: as fast as it can
-    ignored_checks    preflight checks whose errors do not stop it, beside those that were ignored when a host joined
-    skip_unreachable  also skip workers whose agent is not connected when the upgrade starts
+    Attributes:
+        hosts: All hosts of the cluster. If empty, the coordinator fills them in.
+        max_unavailable: How many workers to upgrade at once, such as "2" or "25%".
+        groups: Names or shell patterns of workers, upgraded group by group. All other workers go last.
+        skipped: Workers that are not upgraded.
+        rollback: `version` is the version from before the last upgrade.
+        bandwidth: The artifact download limit of each host in bytes per second, or 0 for no limit.
+        ignored_checks: Preflight checks whose errors are ignored, in addition to those ignored when a host joined.
+        skip_unreachable: Also skip workers whose agent is not connected when the upgrade starts.
     """
 
     version: str
@@ -268,17 +294,18 @@ UpgradableComponent = Literal["etcd", "kubelet", "containerd"]
 
 
 class ComponentUpgradeArguments(UpgradeArguments, frozen=True, kw_only=True):
-    """One component alone. `version`: of the bundle that has it; of containerd, as the package manager names it."""
+    """Upgrade one component. `version` names the bundle that contains it, or the package version for containerd."""
 
     component: UpgradableComponent
 
 
 class SelfUpgradeArguments(Document, frozen=True):
-    """Kubefort itself goes to another version on `hosts` (empty: all hosts).
+    """Upgrade Kubefort itself on `hosts`, or on all hosts if `hosts` is empty.
 
-    folders           on the coordinator's host, each with a version's packages and their SHA256SUMS
-    patience_s        how long a new agent has to report that its host is well
-    max_unavailable   how many workers at once: "2", "25%"
+    Attributes:
+        directories: Directories on the coordinator host, each with one version's packages and their SHA256SUMS.
+        rollback_timeout_s: A host rolls back unless its new agent reports it healthy within this time.
+        max_unavailable: How many workers to upgrade at once, such as "2" or "25%".
     """
 
     version: str
@@ -296,7 +323,7 @@ class NodeArguments(Document, frozen=True):
 
 
 class LabelArguments(Document, frozen=True):
-    """Labels and taints of a host's node change."""
+    """Change the labels and taints of a host's node."""
 
     host: str
     change: NodeChange
@@ -309,9 +336,13 @@ class RenewArguments(Document, frozen=True):
 
 
 class RotateArguments(Document, frozen=True):
-    """Keys get their next version, up to the step `until`. `pods`: whether workloads replace their pods, which learn
-    whom to trust only at their start. `tokens_s`: how long pods have to get tokens of a new key; kubelet renews one
-    after 80 % of its 3607 s, and clients read it again each minute."""
+    """Rotate `keys`, stopping after the step `until`.
+
+    Attributes:
+        pods: Whether to restart workloads, which load the CA bundle only at startup.
+        token_refresh_s: How long to wait for pods to get tokens signed with the new key. kubelet renews a token after
+            80% of its 3607 s lifetime, and clients reload it every minute.
+    """
 
     keys: tuple[Key, ...]
     until: KeyStep = "drop"
@@ -320,14 +351,19 @@ class RotateArguments(Document, frozen=True):
 
 
 class ImportArguments(Document, frozen=True):
-    """Certificates that an external CA has signed: file's name → PEM."""
+    """Import certificates signed by an external CA. `certificates` maps file names to PEM."""
 
     certificates: dict[str, str]
 
 
 class PhaseState(Document, frozen=True):
-    """A phase: times in seconds since 1970 (0: not yet); `waiting_for` one sentence while it waits; `warnings` what the
-    operator should read once it is done, in lines."""
+    """The state of one phase.
+
+    Attributes:
+        started: A Unix time, or 0 if the phase has not started. `ended` works the same way.
+        waiting_for: What the phase is currently waiting for.
+        warnings: Lines to show the operator after the phase finishes.
+    """
 
     name: str
     title: str
@@ -340,7 +376,7 @@ class PhaseState(Document, frozen=True):
 
 
 class OperationState(Document, frozen=True):
-    """An operation and its phases in order. `error` and `hint` where it failed; `warnings` before it begins.
+    """An operation and its phases in order. `error` and `hint` are set on failure; `warnings` come from planning.
 
     An empty `id` means that there was nothing to change, so no operation was journalled.
 

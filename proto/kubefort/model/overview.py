@@ -1,4 +1,4 @@
-"""All that the coordinator knows, as `kfctl status` is told it."""
+"""The coordinator's view of the cluster, as returned to `kfctl status`."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ IdentityState = Literal["valid", "expired", "revoked"]
 
 
 class SigningRequest(Document, frozen=True):
-    """What waits to be signed by an external CA. `name` is like cp1.apiserver; `request` is PEM."""
+    """A CSR that is waiting for an external CA. `name` looks like cp1.apiserver, and `csr` is PEM."""
 
     name: str
     ca: CAName
@@ -23,17 +23,20 @@ class SigningRequest(Document, frozen=True):
 
 
 class HostOverview(Document, frozen=True):
-    """A host as the coordinator knows it; `seen` is the time of the last sign of life, seconds since 1970.
+    """The coordinator's view of a host.
 
-    run_modes   of the components that it runs, by name
-    kubernetes_version   that it has, or leaves; upgrading_to: "" or the one it is on its way to
-    labels, taints   that an operator gave it
-    unfinished   components whose settings here are not the cluster's: a change of these stopped half way
-    paused_until   its agent changes nothing until then, seconds since 1970
-    identity    ended or revoked: the host is admitted again with a token only
-    refused     why a machine that shows its identity is not let in; `refused_hint` says what to do
-    strayed     fields of its spec that changed after the backup from which this record was restored: it keeps them
-    silent      it is not connected, and nothing at its address answers, not even with a refusal
+    Attributes:
+        last_seen: The Unix time of the last message from the agent.
+        run_modes: The run modes of the host's components, by name.
+        kubernetes_version: The current version. During an upgrade, the version being replaced.
+        upgrading_to: The target version during an upgrade, otherwise "".
+        identity: The state of the agent's client certificate. If expired or revoked, the host needs a token to rejoin.
+        paused_until: The agent makes no changes until this Unix time.
+        labels: The labels set by an operator. `taints` works the same way.
+        pending_settings: Components whose settings differ from the cluster's because a rollout did not finish.
+        refusal: Why an agent with this host's certificate is being rejected. `refused_hint` says how to fix it.
+        diverged: Spec fields that changed after the restored coordinator backup was made. The host keeps its values.
+        unreachable: The agent is disconnected and its address does not respond at all, not even with a TCP reset.
     """
 
     name: str
@@ -59,8 +62,16 @@ class HostOverview(Document, frozen=True):
 
 
 class SnapshotOverview(Document, frozen=True):
-    """A copy of etcd's data. `taken` and `checked`, when a restore of it last succeeded (0: it does not count), in
-    seconds since 1970; `size` in bytes, packed and encrypted; `revision` and `keys` of etcd's; `uploaded`: to S3."""
+    """An etcd snapshot.
+
+    Attributes:
+        created: A Unix time.
+        verified: The Unix time of the last successful test restore, or 0 if the snapshot is not verified.
+        size: The size in bytes, compressed and encrypted.
+        revision: The etcd revision.
+        keys: The number of etcd keys.
+        uploaded: The snapshot was uploaded to S3.
+    """
 
     name: str
     created: float
@@ -73,7 +84,7 @@ class SnapshotOverview(Document, frozen=True):
 
 
 class BackupOverview(Document, frozen=True):
-    """The last coordinator backup. `taken` is in seconds since 1970.
+    """The last coordinator backup. `created` is a Unix time.
 
     missing_keys   files in the coordinator's directory that a restore needs and that the backup lacks
     changed        parts of the coordinator's state that changed after the backup, such as "hosts"
@@ -85,10 +96,14 @@ class BackupOverview(Document, frozen=True):
 
 
 class Overview(Document, frozen=True):
-    """What the coordinator knows. `time` by its clock; `former_version`: where `kfctl upgrade rollback` would go.
+    """The coordinator's view of the cluster.
 
-    store     where its record lies now, whatever the cluster's settings say; `address`: of the one that answers
-    health    the result of a health check, if the caller requested one
+    Attributes:
+        time: The Unix time on the coordinator's clock.
+        previous_version: The version that `kfctl upgrade rollback` would restore.
+        store: The store that currently holds the coordinator state, which can differ from the cluster settings.
+        address: The address of the coordinator that responded.
+        health: The result of a health check, if the caller requested one.
     """
 
     version: str

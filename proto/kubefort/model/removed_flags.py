@@ -1,7 +1,7 @@
-"""What an operator may have told a component, and a newer minor no longer knows: with it, the component does not start.
+"""Flags and feature gates that newer minor versions removed. A component that is given one fails to start.
 
-Sources are Kubernetes' change logs and its list of removed feature gates. What we have not dated stands at the oldest
-minor that was seen to refuse it.
+The sources are the Kubernetes changelogs and the list of removed feature gates. If the exact version is unknown, an
+entry has the oldest minor version that was observed to reject it.
 """
 
 from __future__ import annotations
@@ -31,49 +31,55 @@ _LOGGING = dict.fromkeys(  # kubernetes#112120
 )
 
 
-def _gone(minor: int, names: str) -> dict[str, int]:
+def _removed(minor: int, names: str) -> dict[str, int]:
     return dict.fromkeys(names.split(), minor)
 
 
 REMOVED_FLAGS: Mapping[str, Mapping[str, int]] = {
-    # component → flag → the minor that ends at once when it is given
+    # component → flag → the first minor version that rejects the flag
     "kube-apiserver": {
         **_LOGGING,
-        **_gone(24, "insecure-port insecure-bind-address kubelet-https"),
-        **_gone(35, "cloud-config cloud-provider cloud-provider-gce-l7lb-src-cidrs experimental-logging-sanitization"),
-        **_gone(35, "identity-lease-duration-seconds identity-lease-renew-interval-seconds master-service-namespace"),
+        **_removed(24, "insecure-port insecure-bind-address kubelet-https"),
+        **_removed(
+            35, "cloud-config cloud-provider cloud-provider-gce-l7lb-src-cidrs experimental-logging-sanitization"
+        ),
+        **_removed(
+            35, "identity-lease-duration-seconds identity-lease-renew-interval-seconds master-service-namespace"
+        ),
     },
     "kube-controller-manager": {
         **_LOGGING,
-        **_gone(24, "port address"),
-        **_gone(25, "experimental-cluster-signing-duration"),
-        **_gone(27, "enable-taint-manager pod-eviction-timeout"),
-        **_gone(35, "deployment-controller-sync-period experimental-logging-sanitization"),
-        **_gone(35, "volume-host-allow-local-loopback volume-host-cidr-denylist"),
+        **_removed(24, "port address"),
+        **_removed(25, "experimental-cluster-signing-duration"),
+        **_removed(27, "enable-taint-manager pod-eviction-timeout"),
+        **_removed(35, "deployment-controller-sync-period experimental-logging-sanitization"),
+        **_removed(35, "volume-host-allow-local-loopback volume-host-cidr-denylist"),
     },
     "kube-scheduler": {
         **_LOGGING,
-        **_gone(23, "algorithm-provider policy-config-file policy-configmap policy-configmap-namespace"),
-        **_gone(23, "use-legacy-policy-config"),
-        **_gone(24, "port address"),
-        **_gone(35, "experimental-logging-sanitization hard-pod-affinity-symmetric-weight"),
-        **_gone(35, "lock-object-name lock-object-namespace scheduler-name"),
+        **_removed(23, "algorithm-provider policy-config-file policy-configmap policy-configmap-namespace"),
+        **_removed(23, "use-legacy-policy-config"),
+        **_removed(24, "port address"),
+        **_removed(35, "experimental-logging-sanitization hard-pod-affinity-symmetric-weight"),
+        **_removed(35, "lock-object-name lock-object-namespace scheduler-name"),
     },
     "kubelet": {
         **_LOGGING,
-        **_gone(24, "cni-bin-dir cni-cache-dir cni-conf-dir network-plugin network-plugin-mtu"),
-        **_gone(24, "dynamic-config-dir image-pull-progress-deadline"),
-        **_gone(27, "container-runtime"),
-        **_gone(35, "azure-container-registry-config chaos-chance cloud-config docker docker-endpoint"),
-        **_gone(35, "docker-env-metadata-whitelist docker-only docker-root docker-tls docker-tls-ca docker-tls-cert"),
-        **_gone(35, "docker-tls-key enable-cadvisor-json-endpoints experimental-bootstrap-kubeconfig"),
-        **_gone(35, "experimental-check-node-capabilities-before-mount experimental-kernel-memcg-notification"),
-        **_gone(35, "experimental-logging-sanitization iptables-drop-bit iptables-masquerade-bit"),
-        **_gone(35, "keep-terminated-pod-volumes master-service-namespace non-masquerade-cidr"),
-        **_gone(35, "pod-infra-container-image really-crash-for-testing redirect-container-streaming"),
-        **_gone(35, "register-schedulable seccomp-profile-root"),
+        **_removed(24, "cni-bin-dir cni-cache-dir cni-conf-dir network-plugin network-plugin-mtu"),
+        **_removed(24, "dynamic-config-dir image-pull-progress-deadline"),
+        **_removed(27, "container-runtime"),
+        **_removed(35, "azure-container-registry-config chaos-chance cloud-config docker docker-endpoint"),
+        **_removed(
+            35, "docker-env-metadata-whitelist docker-only docker-root docker-tls docker-tls-ca docker-tls-cert"
+        ),
+        **_removed(35, "docker-tls-key enable-cadvisor-json-endpoints experimental-bootstrap-kubeconfig"),
+        **_removed(35, "experimental-check-node-capabilities-before-mount experimental-kernel-memcg-notification"),
+        **_removed(35, "experimental-logging-sanitization iptables-drop-bit iptables-masquerade-bit"),
+        **_removed(35, "keep-terminated-pod-volumes master-service-namespace non-masquerade-cidr"),
+        **_removed(35, "pod-infra-container-image really-crash-for-testing redirect-container-streaming"),
+        **_removed(35, "register-schedulable seccomp-profile-root"),
     },
-    "kube-proxy": {**_LOGGING, **_gone(35, "proxy-port-range udp-timeout"), **_gone(36, "port cleanup-ipvs")},
+    "kube-proxy": {**_LOGGING, **_removed(35, "proxy-port-range udp-timeout"), **_removed(36, "port cleanup-ipvs")},
 }
 
 _FEATURE_GATES = {
@@ -163,7 +169,7 @@ def _by_name(table: Mapping[int, str]) -> dict[str, int]:
 
 
 REMOVED_VALUES: Mapping[str, Mapping[str, int]] = {
-    # flag that takes a list → what it may name → the minor that ends at once when it does
+    # list-valued flag → item → the first minor version that rejects the item
     "feature-gates": _by_name(_FEATURE_GATES),
     "enable-admission-plugins": _by_name(_ADMISSION_PLUGINS),
     "disable-admission-plugins": _by_name(_ADMISSION_PLUGINS),
@@ -171,14 +177,14 @@ REMOVED_VALUES: Mapping[str, Mapping[str, int]] = {
 
 
 def in_version(cluster: Cluster, version: str) -> Cluster:
-    """The cluster in a version of Kubernetes: without those of the operator's settings that it no longer knows."""
+    """Return the cluster at `version`, without the extra arguments that this version has removed."""
     minor = parse(version).minor
     components = {name: _known(name, settings, minor) for name, settings in cluster.components.items()}
     return msgspec.structs.replace(cluster, kubernetes_version=version, components=components)
 
 
 def unknown(cluster: Cluster, version: str) -> list[str]:
-    """The operator's settings that a version no longer knows, in words."""
+    """Describe each of the cluster's extra arguments that `version` has removed."""
     minor = parse(version).minor
     return [
         f"--{flag}{part and '='}{part} of {name}"
@@ -188,7 +194,7 @@ def unknown(cluster: Cluster, version: str) -> list[str]:
 
 
 def _unknown(component: str, settings: ComponentSettings, minor: int) -> Iterator[tuple[str, str]]:
-    """Flags, and parts of their lists, that are gone; "" stands for the whole flag."""
+    """Yield (flag, list item) for each removed argument. The item is "" if the whole flag was removed."""
     for flag, value in settings.extra_args.items():
         if REMOVED_FLAGS.get(component, {}).get(flag, minor + 1) <= minor:
             yield flag, ""
@@ -198,11 +204,11 @@ def _unknown(component: str, settings: ComponentSettings, minor: int) -> Iterato
 
 
 def _known(component: str, settings: ComponentSettings, minor: int) -> ComponentSettings:
-    gone = set(_unknown(component, settings, minor))
-    left = {
-        flag: ",".join(part for part in value.split(",") if (flag, part) not in gone)
+    removed = set(_unknown(component, settings, minor))
+    remaining = {
+        flag: ",".join(part for part in value.split(",") if (flag, part) not in removed)
         for flag, value in settings.extra_args.items()
-        if (flag, "") not in gone
+        if (flag, "") not in removed
     }
-    extra_args = {flag: value for flag, value in left.items() if value or not settings.extra_args[flag]}
+    extra_args = {flag: value for flag, value in remaining.items() if value or not settings.extra_args[flag]}
     return msgspec.structs.replace(settings, extra_args=extra_args)

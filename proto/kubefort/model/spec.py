@@ -1,4 +1,4 @@
-"""NodeSpec: the desired state of one host, as the coordinator sends it and the agent keeps it."""
+"""NodeSpec: the desired state of one host, sent by the coordinator and stored by the agent."""
 
 from __future__ import annotations
 
@@ -12,31 +12,31 @@ from kubefort.model.keys import Key
 from kubefort.model.removed_flags import in_version
 
 Stage = Literal["absent", "enrolled", "prepared", "etcd", "control-plane", "node"]
-"""How far a host shall be. Each includes the ones before it:
+"""How far a host is to be set up. Each stage includes the previous ones:
 
-absent         nothing of ours: reset
-enrolled       preflight checks are run and reported, nothing is changed
-prepared       swap, modules, sysctls, runtime, artifacts
+absent         the host is reset, and nothing managed by Kubefort remains
+enrolled       preflight checks run and are reported; nothing is changed
+prepared       swap, kernel modules, sysctls, container runtime and artifacts
 etcd           (control plane) certificates and kubelet; the etcd member once the spec has its membership
-control-plane  (control plane) API server, controller manager, scheduler
-node           (control plane) kubelet talks to its own API server; (worker) kubelet; routes; virtual IP
+control-plane  (control plane) API server, controller manager and scheduler
+node           (control plane) kubelet uses the local API server; (worker) kubelet; routes and the virtual IP
 """
 
 VipAuthMode = Literal["receive-only", "permissive", "enforce"]
 BalancerKind = Literal["haproxy", "nginx"]
 
 UpgradeStep = Literal["artifacts", "node"]
-"""How much of another version shall be on a host:
+"""How far a host is to be upgraded:
 
-artifacts    binaries and images lie ready, nothing is started from them
-node         everything runs from them; those of the former version still lie ready
+artifacts    the new binaries and images are downloaded but not used
+node         all components run the new version; the previous artifacts are kept
 """
 
 STAGES: tuple[Stage, ...] = ("absent", "enrolled", "prepared", "etcd", "control-plane", "node")
 
 
 class Artifact(Document, frozen=True):
-    """A file of a bundle, a copy of etcd's data, or a package. `ref`: an image's full reference; `size` in bytes."""
+    """A bundle file, etcd snapshot or package. `ref` is the full reference of an image, and `size` is in bytes."""
 
     kind: Literal["binary", "image", "snapshot", "package", "file"]
     name: str
@@ -46,9 +46,11 @@ class Artifact(Document, frozen=True):
 
 
 class Node(Document, frozen=True):
-    """One host as a Kubernetes node; pod_cidrs are empty where something else than us gives pods addresses.
+    """A host as a Kubernetes node.
 
-    second_address   of the other IP family, where pods have addresses of both
+    Attributes:
+        pod_cidrs: Empty if a network plugin, not Kubefort, assigns pod addresses.
+        second_address: The address of the other IP family in a dual-stack cluster.
     """
 
     name: str
@@ -60,23 +62,24 @@ class Node(Document, frozen=True):
     second_address: str = ""
 
     def address_towards(self, network: str) -> str:
-        """The address by which others reach a network of this node's pods: of the same family, "" where it has none."""
+        """Return the node's address in the same IP family as `network`, or "" if it has none."""
         own = (self.address, self.second_address)
         return next((each for each in own if each and (":" in each) == (":" in network)), "")
 
 
 class EtcdRestore(Document, frozen=True):
-    """What a restored cluster's first member is made from: a snapshot, or (None) the data that this host has."""
+    """The source for the first member of a restored cluster: a snapshot, or the host's own data if None."""
 
     snapshot: Artifact | None = None
 
 
 class EtcdMembership(Document, frozen=True):
-    """What etcd's first start needs: names and peer URLs, those of the cluster's first host first, and whether that
-    cluster is new.
+    """The settings for an etcd member's first start.
 
-    token     tells the data of this membership from those of another one that the host had; "": there was none
-    restore   what the data are made from, until the member has them
+    Attributes:
+        initial_cluster: (name, peer URL) pairs, starting with the cluster's first host.
+        token: Distinguishes this membership's data from that of an earlier one on the host; "" if there was none.
+        restore: The source of the member's data. Set only until the member has been restored.
     """
 
     initial_cluster: tuple[tuple[str, str], ...]
@@ -86,16 +89,16 @@ class EtcdMembership(Document, frozen=True):
 
 
 class VipKey(Document, frozen=True):
-    """A key for the authentication of adverts: its id, and the name of the secret that holds it."""
+    """A key that authenticates VRRP advertisements: its ID and the name of the secret that holds it."""
 
     id: int
     secret: str
 
 
 class Balancer(Document, frozen=True):
-    """A load balancer that a host runs: new connections go to the API servers at the addresses `servers`.
+    """A load balancer on a host, which sends new connections to the API servers at the addresses `servers`.
 
-    address   what it listens on beside `port`; "": every address of the host
+    It listens on `address` and `port`. An empty `address` means all addresses of the host.
     """
 
     kind: BalancerKind
@@ -105,12 +108,12 @@ class Balancer(Document, frozen=True):
 
 
 def minor_of(version: str) -> str:
-    """v1.36 of v1.36.2."""
+    """Return the minor version, for example v1.36 for v1.36.2."""
     return ".".join(version.split(".")[:2])
 
 
 class Upgrade(Document, frozen=True):
-    """Another version on its way onto a host, and how far it shall be there by now."""
+    """An upgrade in progress on a host: the target version and the step to reach."""
 
     version: str
     artifacts: tuple[Artifact, ...]
@@ -118,10 +121,11 @@ class Upgrade(Document, frozen=True):
 
 
 class SelfUpgradeSpec(Document, frozen=True):
-    """Another version of Kubefort itself, on trial: the host installs `packages`, and `former` again unless this has
-    left its spec within `patience_s` seconds. For that both the new agent and the coordinator must work.
+    """A self-upgrade with automatic rollback.
 
-    id   tells it from an earlier trial
+    The host installs `packages`. If the spec still has this self-upgrade after `rollback_timeout_s` seconds, the host
+    installs `rollback_packages`. Clearing it in time requires both the new agent and the coordinator to work.
+    `id` distinguishes this self-upgrade from earlier attempts.
     """
 
     id: int
@@ -132,26 +136,30 @@ class SelfUpgradeSpec(Document, frozen=True):
 
 
 class NodeSpec(Document, frozen=True):
-    """Desired state of the host `node`. Generations only grow.
+    """The desired state of the host `node`.
 
-    peers         the other control planes, and the workers where there are routes to their pods
-    vip_keys      every key that adverts may carry; `vip_send_key` the id of the one that ours do (0: the last)
-    vip_auth      as in kubefort.model.vip.VipAuth; off where there are no keys
-    vip_holder    the host that shall take the virtual IP now; "": whoever has it keeps it
-    upgrade       the version that shall follow the cluster's and `artifacts`; None: none
-    balancer      the load balancer that runs here; None: none
-    paused_until  the agent looks and reports, and changes nothing, until then; seconds since 1970
-    restarts      component → when its restart was asked for (RFC 3339), by an operator, or because of other keys or
-                  restored data: one that was started for another time, or for none, is started anew
-    secrets       name → SHA-256 of the secrets that were replaced since the cluster was made
-    two_keys      the keys of which two versions count at the moment, as in kubefort.model.keys
-    renew_before  certificates that were made before are renewed; seconds since 1970
-    snapshots     encrypted copies of etcd's data that this host keeps for the coordinator
-    etcd          None on a control plane that is further than "etcd": it stands still, for its member begins anew
-    containerd    the version of its package that is to be installed now; "": whichever the host has
-    adopted       kubeadm made this host a node: what it left there is ours, and in nobody's way
-    store_epoch   not 0: every control plane runs a coordinator (kubefort.model.coordinators), and keeps its `bundles`
-    term          of the coordinator: one that is restored from a backup has a later one than the one before
+    Attributes:
+        generation: Increases with every change.
+        peers: The other control-plane hosts, and also the workers if the pod network is routed.
+        etcd: None after the "etcd" stage means that the control plane is stopped while its etcd member is rebuilt.
+        vip_keys: The keys accepted in VRRP advertisements.
+        vip_send_key: The ID of the key that this host signs with, or 0 for the last key.
+        vip_auth: See kubefort.model.vip.VipAuth. Authentication is off if there are no keys.
+        vip_holder: The host that must take the virtual IP now, or "" to leave it with its current holder.
+        paused_until: Until this Unix time, the agent reports status but makes no changes.
+        upgrade: The version and artifacts that will replace `cluster.kubernetes_version` and `artifacts`, if any.
+        balancer: The load balancer that runs on this host, if any.
+        restarts: The time (RFC 3339) of the last requested restart, by component. An operator, a key rotation or an
+            etcd restore can request one. A component that was not started for this request is restarted.
+        secrets: The SHA-256 of each secret that was rotated since the cluster was created, by name.
+        rotating_keys: The keys that currently have two trusted versions. See kubefort.model.keys.
+        renew_before: Certificates issued before this Unix time are renewed.
+        snapshots: The encrypted etcd snapshots that this host stores for the coordinator.
+        term: The coordinator's term. A coordinator restored from a backup has a higher term than its predecessor.
+        containerd: The containerd package version to install now, or "" to keep the installed version.
+        adopted: kubeadm set up this host, and Kubefort takes over the existing files.
+        store_epoch: If not 0, every control-plane host runs a coordinator (kubefort.model.coordinators) and stores
+            `bundles` for it.
     """
 
     generation: int
@@ -182,17 +190,17 @@ class NodeSpec(Document, frozen=True):
     bundles: dict[str, tuple[Artifact, ...]] = {}
 
     def reaches(self, stage: Stage) -> bool:
-        """Whether the host shall be at least at `stage`."""
+        """Return whether the desired stage is `stage` or later."""
         return STAGES.index(self.stage) >= STAGES.index(stage)
 
     @property
     def running(self) -> NodeSpec:
-        """The spec with the version and artifacts that shall run now."""
+        """Return the spec with the version and artifacts that must run now."""
         return self.upgraded if self.upgrade is not None and self.upgrade.step == "node" else self
 
     @property
     def upgraded(self) -> NodeSpec:
-        """The spec with the version and artifacts that are to come; the same, where none are."""
+        """Return the spec with the upgrade's version and artifacts, or unchanged if there is no upgrade."""
         if self.upgrade is None:
             return self
         cluster = in_version(self.cluster, self.upgrade.version)
@@ -204,15 +212,15 @@ class NodeSpec(Document, frozen=True):
 
     @property
     def serves_api(self) -> bool:
-        """Whether API server, controller manager and scheduler shall run: not without an etcd."""
+        """Return whether the API server, controller manager and scheduler must run. They require etcd."""
         stored = self.etcd is not None or bool(self.cluster.external_etcd)
         return self.is_control_plane and self.reaches("control-plane") and stored
 
     @property
     def is_first(self) -> bool:
-        """Whether the cluster began on this host."""
+        """Return whether the cluster was bootstrapped on this host."""
         return self.etcd is not None and self.etcd.initial_cluster[0][0] == self.node.name
 
     def control_planes(self) -> tuple[Node, ...]:
-        """All control-plane nodes, this one among them, by name."""
+        """Return all control-plane nodes, including this one, sorted by name."""
         return tuple(sorted((n for n in (self.node, *self.peers) if n.role == CONTROL_PLANE), key=lambda n: n.name))

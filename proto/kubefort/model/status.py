@@ -1,4 +1,4 @@
-"""NodeStatus: what an agent says of its host; events; and what preflight found."""
+"""What an agent reports: NodeStatus, events and preflight results."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ from kubefort.model.document import Document
 
 
 class AgentReport(Document, frozen=True, forbid_unknown_fields=False):
-    """What an agent tells. A newer one may tell more than its coordinator knows of: that is passed over."""
+    """The base of documents sent by agents. Unknown fields are ignored, because an agent can be newer."""
 
 
 class Facts(AgentReport, frozen=True):
-    """What a host is. `time` in seconds since 1970 by its own clock; memory in bytes."""
+    """Facts about a host. `time` is a Unix time from the host's clock, and `memory` is in bytes."""
 
     hostname: str
     machine_id: str
@@ -29,7 +29,7 @@ class Facts(AgentReport, frozen=True):
 
 
 class Check(AgentReport, frozen=True):
-    """A preflight check that did not pass: kubeadm's name, what was found and needed, and the command that mends it."""
+    """A failed check: its name (kubeadm's, if it has one), what was found and expected, and how to fix it."""
 
     name: str
     severity: Literal["error", "warning"]
@@ -38,8 +38,12 @@ class Check(AgentReport, frozen=True):
 
 
 class Condition(AgentReport, frozen=True):
-    """One thing that is or is not as it should be, in words; named like the component. `since` when it is not ok,
-    seconds since 1970; `log` the lines that say why its program ended, where it did (see crash_signatures.py)."""
+    """The health of the component `name`.
+
+    Attributes:
+        since: The Unix time at which it became unhealthy.
+        log: If the component exited, the log lines that explain why. See kubefort.model.crash_signatures.
+    """
 
     name: str
     ok: bool
@@ -49,12 +53,14 @@ class Condition(AgentReport, frozen=True):
 
 
 class CertificateState(AgentReport, frozen=True):
-    """A certificate on a host, named like its file or kubeconfig; times in seconds since 1970.
+    """A certificate on a host, named after its file or kubeconfig. Times are Unix times.
 
-    authority     who signed it, by common name; `signer` begins that one's key id, which tells two of a name apart
-    served        what the program shows that serves with it: this one, another one, or nothing; "": no program does
-    served_ends   of the one that is served
-    bundled_with  for an additional CA in a CA bundle, the name of the bundle's first CA; otherwise ""
+    Attributes:
+        issuer: The common name of the issuing CA.
+        issuer_key_id: A prefix of the issuer's key ID, which distinguishes CAs with the same name.
+        served: Which certificate the component currently serves, or "" if this is not a serving certificate.
+        served_not_after: The expiry of the certificate that is currently served.
+        bundled_with: For an additional CA in a CA bundle, the name of the bundle's first CA; otherwise "".
     """
 
     name: str
@@ -70,9 +76,10 @@ class CertificateState(AgentReport, frozen=True):
 class Pending(AgentReport, frozen=True):
     """One reason why a host has not converged.
 
-    resource   the key of the agent's resource, such as "static-pod etcd"; "" if it is about the whole host
-    reason     one CamelCase word for programs; see kubefort.model.reasons
-    message    text for people, complete without `resource`
+    Attributes:
+        resource: The key of the agent's resource, such as "static-pod etcd", or "" for the whole host.
+        reason: A machine-readable CamelCase word. See kubefort.model.reasons.
+        message: Human-readable text that is complete without `resource`.
     """
 
     resource: str
@@ -81,12 +88,13 @@ class Pending(AgentReport, frozen=True):
 
 
 class NodeStatus(AgentReport, frozen=True):
-    """State of a host for generation `observed_generation`.
+    """The state of a host at generation `observed_generation`.
 
-    converged   everything the spec asks for was observed to be so
-    pending     why the host has not converged: an error first, then work in progress, then the remaining diff
-    preflight   at stage enrolled: the checks that did not pass; None: not yet run for this generation
-    warnings    what is well, and will not be for long
+    Attributes:
+        converged: The host was observed to match the spec.
+        pending: Why the host has not converged: an error first, then work in progress, then the remaining diff.
+        preflight: The failed checks at the stage "enrolled", or None if they have not run for this generation.
+        warnings: Problems that do not make the host unhealthy yet.
     """
 
     observed_generation: int
@@ -101,7 +109,7 @@ class NodeStatus(AgentReport, frozen=True):
     warnings: tuple[Check, ...] = ()
 
     def condition(self, name: str) -> Condition | None:
-        """The condition of that name."""
+        """Return the named condition, or None."""
         return next((c for c in self.conditions if c.name == name), None)
 
     def pending_with(self, reason: str) -> tuple[Pending, ...]:
@@ -114,7 +122,7 @@ class NodeStatus(AgentReport, frozen=True):
 
 
 class Event(AgentReport, frozen=True):
-    """Something happened. `time` in seconds since 1970; reason is one CamelCase word, like Kubernetes' events."""
+    """An event at the Unix time `time`. As in Kubernetes events, `reason` is one CamelCase word."""
 
     time: float
     host: str

@@ -1,8 +1,8 @@
-"""Kubernetes versions, and what kubeadm does differently from one minor to the next.
+"""Kubernetes versions, and the differences in kubeadm's behaviour between minor versions.
 
-Each row of ROWS holds from its minor on, until a later row says otherwise. A minor beyond the newest known one is
-accepted (`Rules.beyond_table`), by the newest row's rules. Sources are kubeadm's own output for 1.20 to 1.25 and
-1.29 to 1.36 (tests/conformance), and for the other minors, Kubernetes' pull requests by number.
+Each row of ROWS applies from its version until a later row overrides it. A minor version newer than NEWEST is accepted
+(`Rules.beyond_table`) and uses the newest rules. The sources are kubeadm's output for 1.20 to 1.25 and 1.29 to 1.36
+(tests/conformance), and the cited Kubernetes pull requests for the other versions.
 """
 
 from __future__ import annotations
@@ -31,10 +31,10 @@ class Version:
 
 
 def parse(text: str) -> Version:
-    """Version of a text like v1.36.2 or v1.37.0-rc.1; raises InvalidInput."""
+    """Parse a version such as v1.36.2 or v1.37.0-rc.1. Raises InvalidInput."""
     found = _VERSION.fullmatch(text)
     if found is None or found["major"] != "1":
-        raise InvalidInput(f"{text!r} is no Kubernetes version", "write it like v1.36.2")
+        raise InvalidInput(f"{text!r} is not a Kubernetes version", "use a version such as v1.36.2")
     version = Version(int(found["minor"]), int(found["patch"]), found["suffix"] or "")
     if version.minor < OLDEST:
         raise InvalidInput(f"Kubernetes {text} is older than v1.{OLDEST}", f"use v1.{OLDEST}.0 or newer")
@@ -43,12 +43,12 @@ def parse(text: str) -> Version:
 
 @dataclass(frozen=True)
 class Rules:
-    """What a version does, in kubeadm's words where it has them. Defaults are 1.20's."""
+    """The version-dependent behaviour, using kubeadm's terms. The defaults are those of 1.20."""
 
     minor: int
     beyond_table: bool
 
-    # certificates: the O of each subject, "" for none
+    # certificates: the organization (O) of each subject, or "" for none
     apiserver_kubelet_client_organization: str = "system:masters"
     etcd_client_organization: str = "system:masters"
     admin_organization: str = "system:masters"
@@ -56,7 +56,7 @@ class Rules:
 
     # static pods
     apiserver_shutdown: tuple[tuple[str, str], ...] = (("shutdown-delay-duration", "3s"),)
-    """Ours, not kubeadm's: first not ready, then no new connections, then the end, so that clients leave in time."""
+    """Not set by kubeadm. The API server fails readiness, then refuses connections, then exits, so clients can move."""
     apiserver_insecure_port: bool = True
     scheduler_port: bool = True
     """--port=0 of controller manager and scheduler."""
@@ -75,9 +75,9 @@ class Rules:
     container_runtime_flag: bool = True
     pod_infra_image_flag: bool = False
     runtime_endpoint_in_config: bool = False
-    """containerRuntimeEndpoint stands in config.yaml, and instance-config.yaml is written; before: a flag."""
+    """containerRuntimeEndpoint is set in config.yaml instead of by a flag, and instance-config.yaml is written."""
     fail_cgroup_v1: bool = False
-    """Kubelet knows failCgroupV1, which must be false on a host with cgroup v1."""
+    """kubelet supports failCgroupV1, which must be false on a host with cgroup v1."""
 
     # nodes and objects
     control_plane_labels: tuple[str, ...] = (
@@ -191,14 +191,14 @@ ROWS: tuple[tuple[tuple[int, int], dict[str, object]], ...] = (
         },
     ),
     ((35, 0), {"pod_infra_image_flag": False}),
-    # kubernetes#138957 is 1.37's, and came to 1.36.1 and to a late 1.35 as well. The binding serves 1.36.0 too.
+    # kubernetes#138957 (1.37) was backported to 1.36.1 and a late 1.35 patch. The binding also works for 1.36.0.
     ((35, 5), {"apiserver_kubelet_client_organization": ""}),
     ((36, 0), {"flexvolume_mount": False}),
 )
 
 
 def rules(version: Version) -> Rules:
-    """The table's rules for a version."""
+    """Return the rules for a version."""
     result = Rules(version.minor, beyond_table=version.minor > NEWEST)
     for since, changes in ROWS:
         if since <= (version.minor, version.patch):

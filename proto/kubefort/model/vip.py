@@ -1,7 +1,7 @@
-"""What the agent and kubefort-vip say to each other: the input file, and the documents on the status socket.
+"""The interface between the agent and kubefort-vip: the configuration file and the status socket documents.
 
-The agent writes VipFile to /etc/kubefort/vip.json (mode 0600, it carries keys) and kubefort-vip reads it again when it
-changes or on SIGHUP. kubefort-vip answers on a unix socket: one line with a VipRequest, one line back with a VipReply.
+The agent writes a VipFile to /etc/kubefort/vip.json (mode 0600, because it contains keys). kubefort-vip reloads it when
+it changes or on SIGHUP. On its Unix socket, kubefort-vip reads one VipRequest line and writes one VipReply line.
 """
 
 from __future__ import annotations
@@ -20,32 +20,37 @@ SOCKET_PATH = Path("/run/kubefort-vip/vip.sock")
 AuthMode = Literal["off", "receive-only", "permissive", "enforce"]
 
 
-def _need(condition: bool, message: str) -> None:
+def _require(condition: bool, message: str) -> None:
     if not condition:
         raise ValueError(message)
 
 
 class VipKey(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
-    """A secret that authenticates adverts; `secret` is 16 to 64 bytes in hexadecimal."""
+    """A key that authenticates advertisements. `secret` is 16 to 64 bytes in hexadecimal."""
 
     id: int
     secret: str
 
     def __post_init__(self) -> None:
-        _need(1 <= self.id <= 255, f"key id {self.id} is not within 1..255")
+        _require(1 <= self.id <= 255, f"key id {self.id} must be between 1 and 255")
         try:
             size = len(bytes.fromhex(self.secret))
         except ValueError:
             raise ValueError(f"the secret of key {self.id} is not hexadecimal") from None
-        _need(16 <= size <= 64, f"the secret of key {self.id} has {size} bytes, needed are 16 to 64")
+        _require(16 <= size <= 64, f"the secret of key {self.id} has {size} bytes (expected 16 to 64)")
 
 
 class VipAuth(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
-    """How adverts are authenticated (draft-cassen-vrrp-auth-hmac).
+    """The authentication of advertisements (draft-cassen-vrrp-auth-hmac).
 
-    off: neither sent nor accepted. receive-only: sent without, accepted with and without. permissive: sent with,
-    accepted with and without. enforce: sent with, accepted only with. A trailer that does not verify is refused always.
-    `freshness` is what a receiver demands of the sequence: growth, or growth within a window around its own clock.
+    The modes are:
+        off: Do not send or accept signed advertisements.
+        receive-only: Send unsigned; accept signed and unsigned.
+        permissive: Send signed; accept signed and unsigned.
+        enforce: Send signed; accept only signed.
+
+    An invalid signature is always rejected. With `freshness` "monotonic" the sequence number must increase; with
+    "time" it must also be within a window around the receiver's clock.
     """
 
     mode: AuthMode = "off"
@@ -55,21 +60,24 @@ class VipAuth(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=T
 
     def __post_init__(self) -> None:
         ids = [key.id for key in self.keys]
-        _need(len(set(ids)) == len(ids), "two keys have the same id")
-        _need(self.mode == "off" or bool(ids), f"authentication mode {self.mode} needs a key")
-        _need(
+        _require(len(set(ids)) == len(ids), "two keys have the same id")
+        _require(self.mode == "off" or bool(ids), f"authentication mode {self.mode} needs a key")
+        _require(
             self.send_key_id is None or self.send_key_id in ids, f"send_key_id {self.send_key_id} is not among the keys"
         )
         if self.mode in ("permissive", "enforce"):
-            _need(self.send_key_id is not None, f"authentication mode {self.mode} needs send_key_id")
+            _require(self.send_key_id is not None, f"authentication mode {self.mode} needs send_key_id")
 
 
 class VipHealth(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
-    """The check that makes this host fit to hold the address: an HTTP GET that answers 200.
+    """The health check that makes this host eligible for the virtual IP: an HTTP GET that must return 200.
 
-    `ca_file` empty: the server's certificate is not verified (sensible on loopback only); it is read again for another
-    `ca_digest`. `server_name` is the name to find in the certificate when it is not the URL's host. `rise` and `fall`:
-    results in a row that change the verdict.
+    Attributes:
+        ca_file: If empty, the server certificate is not verified, which is safe only on loopback.
+        ca_digest: `ca_file` is reloaded when this changes.
+        server_name: The name to expect in the certificate, if it is not the URL's host.
+        rise: The number of consecutive successes that make the host healthy.
+        fall: The number of consecutive failures that make the host unhealthy.
     """
 
     url: str
@@ -82,27 +90,29 @@ class VipHealth(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only
     fall: int = 2
 
     def __post_init__(self) -> None:
-        _need(self.url.startswith(("https://", "http://")), f"health url {self.url!r} is neither https:// nor http://")
-        _need(50 <= self.interval_ms <= 60_000, "health interval_ms is not within 50..60000")
-        _need(50 <= self.timeout_ms <= 60_000, "health timeout_ms is not within 50..60000")
-        _need(1 <= self.rise <= 100 and 1 <= self.fall <= 100, "health rise and fall are not within 1..100")
+        _require(
+            self.url.startswith(("https://", "http://")), f"health url {self.url!r} is neither https:// nor http://"
+        )
+        _require(50 <= self.interval_ms <= 60_000, "health interval_ms must be between 50 and 60000")
+        _require(50 <= self.timeout_ms <= 60_000, "health timeout_ms must be between 50 and 60000")
+        _require(1 <= self.rise <= 100 and 1 <= self.fall <= 100, "health rise and fall must be between 1 and 100")
 
 
 class VipAnnounce(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
-    """Gratuitous ARP or unsolicited neighbour advertisements: at once, then `repeat` more, then every `refresh_s`."""
+    """Gratuitous ARP or unsolicited neighbour advertisements: one at once, `repeat` more, then every `refresh_s`."""
 
     repeat: int = 5
     interval_ms: int = 200
     refresh_s: int = 60
 
     def __post_init__(self) -> None:
-        _need(0 <= self.repeat <= 100, "announce repeat is not within 0..100")
-        _need(10 <= self.interval_ms <= 60_000, "announce interval_ms is not within 10..60000")
-        _need(0 <= self.refresh_s <= 86_400, "announce refresh_s is not within 0..86400 (0: never)")
+        _require(0 <= self.repeat <= 100, "announce repeat must be between 0 and 100")
+        _require(10 <= self.interval_ms <= 60_000, "announce interval_ms must be between 10 and 60000")
+        _require(0 <= self.refresh_s <= 86_400, "announce refresh_s must be between 0 (disabled) and 86400")
 
 
 class VipRoute(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
-    """A route that follows the address: through `gateway` when there is one, else directly on the interface."""
+    """A route that moves with the virtual IP: through `gateway` if set, otherwise directly on the interface."""
 
     destination: str
     gateway: str = ""
@@ -114,14 +124,19 @@ class VipRoute(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=
 
 
 class VipFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
-    """/etc/kubefort/vip.json: everything kubefort-vip needs to know.
+    """The configuration of kubefort-vip, /etc/kubefort/vip.json.
 
-    `addresses` (CIDR, at most 20, one family, IPv6: a link-local one first when there is any) are those in the adverts;
-    `extra_addresses` and `routes` just follow. `source` is this host's own address on `interface`; `peers` empty means
-    multicast. `priority` 1..254: high and close (254, 253, ...) makes planned moves fast. `lifetime_s`: how long the
-    kernel keeps the address when the process stops renewing it (0: 1 s, or 2 s when adverts are a second apart).
-    `hold_s`: how long the former holder of a planned move does not take the address back. `drain_s`: how long it still
-    serves the connections it has, which the new holder forwards to it (needs `nft` there; 0: they end at the move).
+    Attributes:
+        addresses: The advertised addresses: at most 20 CIDRs of one IP family, an IPv6 link-local address first.
+        priority: 1 to 254. High, adjacent values (254, 253, ...) make planned moves fast.
+        source: This host's own address on `interface`.
+        peers: The unicast peers. If empty, multicast is used.
+        lifetime_s: How long the kernel keeps the address if the process stops renewing it. 0 means 1 s, or 2 s if
+            the advertisement interval is one second.
+        hold_s: How long after a planned move the previous holder does not take the address back.
+        drain_s: How long the previous holder keeps serving existing connections, which the new holder forwards to it
+            with `nft`. With 0, connections break at the move.
+        extra_addresses: Addresses that move with the virtual IP but are not advertised. `routes` also move with it.
     """
 
     interface: str
@@ -144,34 +159,36 @@ class VipFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=T
     routes: tuple[VipRoute, ...] = ()
 
     def __post_init__(self) -> None:
-        _need(
-            0 < len(self.interface) <= 15 and "/" not in self.interface, f"no interface can be named {self.interface!r}"
+        _require(
+            0 < len(self.interface) <= 15 and "/" not in self.interface, f"invalid interface name {self.interface!r}"
         )
-        _need(1 <= len(self.addresses) <= 20, "addresses needs 1 to 20 entries")
+        _require(1 <= len(self.addresses) <= 20, "addresses needs 1 to 20 entries")
         families = {ipaddress.ip_interface(address).version for address in self.addresses}
         families |= {ipaddress.ip_address(address).version for address in (self.source, *self.peers)}
-        _need(len(families) == 1, "addresses, source and peers mix IPv4 and IPv6: a group has one family")
+        _require(len(families) == 1, "addresses, source and peers must not mix IPv4 and IPv6")
         for address in self.extra_addresses:
             ipaddress.ip_interface(address)
-        _need(self.source not in self.peers, f"peers contains this host's own address {self.source}")
-        _need(1 <= self.vrid <= 255, f"vrid {self.vrid} is not within 1..255")
-        _need(1 <= self.priority <= 254, f"priority {self.priority} is not within 1..254")
-        _need(0 <= self.preempt_delay_s <= 3600, "preempt_delay_s is not within 0..3600")
-        _need(0 <= self.lifetime_s <= 60, "lifetime_s is not within 0..60")
-        _need(0 <= self.hold_s <= 86_400, "hold_s is not within 0..86400")
-        _need(0 <= self.drain_s <= 3600, "drain_s is not within 0..3600")
+        _require(self.source not in self.peers, f"peers contains this host's own address {self.source}")
+        _require(1 <= self.vrid <= 255, f"vrid {self.vrid} must be between 1 and 255")
+        _require(1 <= self.priority <= 254, f"priority {self.priority} must be between 1 and 254")
+        _require(0 <= self.preempt_delay_s <= 3600, "preempt_delay_s must be between 0 and 3600")
+        _require(0 <= self.lifetime_s <= 60, "lifetime_s must be between 0 and 60")
+        _require(0 <= self.hold_s <= 86_400, "hold_s must be between 0 and 86400")
+        _require(0 <= self.drain_s <= 3600, "drain_s must be between 0 and 3600")
         if self.version == 2:
-            _need(families == {4}, "VRRP version 2 knows IPv4 only")
-            _need(self.interval_ms % 1000 == 0 and 1000 <= self.interval_ms <= 255_000, "version 2 needs whole seconds")
+            _require(families == {4}, "VRRP version 2 supports IPv4 only")
+            _require(
+                self.interval_ms % 1000 == 0 and 1000 <= self.interval_ms <= 255_000, "version 2 needs whole seconds"
+            )
         else:
-            _need(
+            _require(
                 self.interval_ms % 10 == 0 and 10 <= self.interval_ms <= 40_950,
-                f"interval_ms {self.interval_ms} is not a multiple of 10 within 10..40950",
+                f"interval_ms {self.interval_ms} must be a multiple of 10 between 10 and 40950",
             )
 
 
 class PeerStatus(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
-    """A router of our group, as last heard; `ago_s` seconds since."""
+    """A router in the same VRRP group, as of its last advertisement `ago_s` seconds ago."""
 
     address: str
     priority: int
@@ -182,7 +199,7 @@ class PeerStatus(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_onl
 
 
 class HealthStatus(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
-    """The health check's verdict. `cause` is a word to count by, `reason` a sentence for people."""
+    """The result of the health check. `cause` is machine-readable, and `reason` is human-readable."""
 
     healthy: bool
     cause: Literal["", "unknown", "refused", "hung", "http", "tls", "error"] = ""
@@ -203,7 +220,7 @@ VipEventReason = Literal["Initialize", "Backup", "Active", "Waiting", "Healthy",
 
 
 class VipEvent(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
-    """A change in kubefort-vip, at `time` in seconds since 1970. `reason` is for programs; `message` is for people."""
+    """A change in kubefort-vip at the Unix time `time`. `reason` is machine-readable; `message` is for people."""
 
     time: float
     reason: VipEventReason
@@ -211,10 +228,10 @@ class VipEvent(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=
 
 
 class VipStatus(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
-    """What kubefort-vip knows; all counters since its start.
+    """The status of kubefort-vip. Counters start at 0 when the process starts.
 
-    `lost` counts adverts of an Active that came late or never. `rejected` is by cause: checksum, length, ttl, vrid,
-    version, source, addresses, interval, auth-missing, auth-key, auth-forged, auth-replayed, auth-clock, ...
+    `lost` counts late or missing advertisements of the active router. `rejected` is by cause: checksum, length, ttl,
+    vrid, version, source, addresses, interval, auth-missing, auth-key, auth-forged, auth-replayed, auth-clock, ...
     """
 
     state: Literal["initialize", "backup", "active"]
@@ -250,10 +267,13 @@ class VipStatus(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only
 
 
 class VipRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
-    """status: answer with a VipStatus. The others change who holds the address.
+    """A command on the status socket.
 
-    move: the holder lets `to` (or whoever is next) take over, and gives up when it hears it; answered at the end.
-    take: this host takes over now, though its priority may be lower. release: give up, and stay away for `hold_s`.
+    The commands are:
+        status: Return the VipStatus.
+        move: Let `to` (or the next router) take over, and release the address when it advertises. Replies when done.
+        take: Take over now, even with a lower priority.
+        release: Release the address and do not take it back for `hold_s` seconds.
     """
 
     command: Literal["status", "move", "take", "release"]
@@ -266,7 +286,7 @@ class VipRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_onl
 
 
 class VipReply(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
-    """The answer: `message` in words; `status` as it is after the command."""
+    """The reply to a VipRequest. `status` is the status after the command."""
 
     ok: bool
     message: str = ""
@@ -274,7 +294,7 @@ class VipReply(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=
 
 
 class ObservedRouter(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
-    """A VRRP router heard on the segment, of whatever group."""
+    """A VRRP router of any group that was observed on the network segment."""
 
     address: str
     vrid: int
@@ -286,14 +306,14 @@ class ObservedRouter(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw
 
 
 class VipProbe(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
-    """What `kubefort-vip probe` found before the address is ever claimed; `in_use` empty: nobody answers for it."""
+    """The result of `kubefort-vip probe`. `in_use` is empty if no host responds for the address."""
 
     speakers: tuple[ObservedRouter, ...]
     in_use: str
 
 
 def decode(content: bytes, name: str = "vip.json") -> VipFile:
-    """Parse and check a VipFile; raises InvalidInput that names what is wrong and where."""
+    """Parse and validate a VipFile. Raises InvalidInput that names the invalid field."""
     try:
         return msgspec.json.decode(content, type=VipFile)
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
@@ -301,14 +321,14 @@ def decode(content: bytes, name: str = "vip.json") -> VipFile:
 
 
 def encode(document: VipFile) -> bytes:
-    """The file's content, the same bytes for the same settings."""
+    """Encode the file deterministically."""
     return msgspec.json.format(msgspec.json.encode(document), indent=2) + b"\n"
 
 
 def load(path: Path) -> VipFile:
-    """Read and check the file; raises InvalidInput, also when it cannot be read."""
+    """Read and validate the file. Raises InvalidInput if it is invalid or unreadable."""
     try:
         content = path.read_bytes()
     except OSError as error:
-        raise InvalidInput(f"{path} cannot be read: {error.strerror}") from error
+        raise InvalidInput(f"cannot read {path}: {error.strerror}") from error
     return decode(content, str(path))

@@ -1,4 +1,4 @@
-"""kubefort-vip's status as it travels in NodeStatus.vip: read leniently, because hosts may run another version."""
+"""Decode the kubefort-vip status in NodeStatus.vip leniently, because hosts can run a different version."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from kubefort.model.vip import VipStatus
 
 
 def status_of(document: Mapping[str, object]) -> VipStatus | None:
-    """The status, without fields that are unknown here; None where there is none, or none that is understood."""
+    """Return the status without unknown fields, or None if it is empty or cannot be decoded."""
     known = {name: value for name, value in document.items() if name in VipStatus.__struct_fields__}
     try:
         return msgspec.convert(known, VipStatus)

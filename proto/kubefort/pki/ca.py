@@ -1,6 +1,6 @@
-"""Certificate authorities: the coordinator's, and those whose key a control-plane host holds while nobody else answers.
+"""CAs that sign certificates: on the coordinator, or on a control-plane host if the coordinator is unreachable.
 
-Imports cryptography, so it is imported where that is wanted anyway.
+This module imports cryptography, so import it lazily from code that does not otherwise need that.
 """
 
 from __future__ import annotations
@@ -24,20 +24,20 @@ CA_LIFETIME = datetime.timedelta(days=3650)
 CERTIFICATE_LIFETIME = datetime.timedelta(days=365)
 BACKDATED = datetime.timedelta(minutes=5)
 SKEW = datetime.timedelta(seconds=30)
-"""By how much hosts' clocks may differ (preflight fails above it)."""
+"""The maximum clock skew between hosts. Preflight fails above it."""
 _USAGES = {"server": ExtendedKeyUsageOID.SERVER_AUTH, "client": ExtendedKeyUsageOID.CLIENT_AUTH}
 
 
 @dataclass(frozen=True)
 class CertificateAuthority:
-    """A certificate authority: certificate and key, PEM. The key of an external one is ""."""
+    """A CA certificate and its key, both PEM. The key of an external CA is ""."""
 
     certificate: str
     key: str
 
     @classmethod
     def from_key(cls, key: str, common_name: str) -> CertificateAuthority:
-        """The authority of a key, with a new certificate for ten years that it signs itself."""
+        """Return a CA for `key` with a new self-signed certificate that is valid for ten years."""
         private: Any = serialization.load_pem_private_key(key.encode(), None)
         name, public = subject(common_name), private.public_key()
         builder = (
@@ -57,40 +57,40 @@ class CertificateAuthority:
         ip_addresses: Iterable[str] = (),
         lifetime: datetime.timedelta = CERTIFICATE_LIFETIME,
     ) -> str:
-        """A certificate (PEM) for the public key of `request`; nothing else of the request is taken.
+        """Issue a PEM certificate for the public key in the CSR `request`. The rest of the CSR is ignored.
 
-        Raises Refused where the authority is an external one.
+        Raises Refused if this is an external CA.
         """
         if not self.key:
             raise Refused(
-                "this authority is an external one: nothing is signed with it here",
-                "have a certificate signed there; each control-plane host has /etc/kubernetes/admin.conf",
+                "cannot sign certificates with an external CA: its private key is not available",
+                "sign the certificate with the external CA, or use /etc/kubernetes/admin.conf on a control-plane host",
             )
         public: Any = load_csr(request).public_key()
         issuer = x509.load_pem_x509_certificate(self.certificate.encode())
         identifier = _identifier(issuer)
-        builder = _builder(
-            subject(common_name, organizations), issuer.subject, public, lifetime, signs=False
-        ).add_extension(x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(identifier), critical=False)
+        issuer_id = x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(identifier)  # glossary: allow
+        builder = _builder(subject(common_name, organizations), issuer.subject, public, lifetime, signs=False)
+        builder = builder.add_extension(issuer_id, critical=False)
         for extension in _purposes(usages, dns_names, ip_addresses):
             builder = builder.add_extension(extension, critical=False)
         return _signed(builder, serialization.load_pem_private_key(self.key.encode(), None))
 
 
-def issued_before(begins: float, time: float) -> bool:
-    """Whether a certificate that is good from `begins` on was made before `time`, whichever host's clock said so."""
-    return begins + (BACKDATED + SKEW).total_seconds() < time
+def issued_before(not_before: float, time: float) -> bool:
+    """Return whether a certificate valid from `not_before` was issued before `time`, allowing for clock skew."""
+    return not_before + (BACKDATED + SKEW).total_seconds() < time
 
 
 def key_id(certificate: str) -> str:
-    """The first 8 digits of the key id of an authority: it stands in what it signs. The first of several counts."""
+    """Return the first 8 hex digits of a CA's subject key identifier. For a bundle, use the first certificate."""
     return _identifier(x509.load_pem_x509_certificate(certificate.encode())).digest.hex()[:8]
 
 
 def _identifier(ca: x509.Certificate) -> x509.SubjectKeyIdentifier:
     try:
         return ca.extensions.get_extension_for_class(x509.SubjectKeyIdentifier).value
-    except x509.ExtensionNotFound:  # kubeadm's before v1.19
+    except x509.ExtensionNotFound:  # a CA created by kubeadm before v1.19
         return x509.SubjectKeyIdentifier.from_public_key(ca.public_key())
 
 
@@ -102,7 +102,7 @@ def _purposes(usages: Iterable[str], dns_names: Iterable[str], ip_addresses: Ite
 
 
 def csr_for(key: str, wanted: Certificate) -> str:
-    """A request (PEM) that says all that somebody outside must know to sign it."""
+    """Return a PEM CSR with the subject, SANs and usages that an external CA needs to issue `wanted`."""
     private: Any = serialization.load_pem_private_key(key.encode(), None)
     builder = x509.CertificateSigningRequestBuilder().subject_name(subject(wanted.common_name, wanted.organizations))
     for extension in _purposes(wanted.usages, wanted.dns_names, wanted.ip_addresses):
@@ -111,7 +111,7 @@ def csr_for(key: str, wanted: Certificate) -> str:
 
 
 def csr_matches(request: str, wanted: Certificate) -> bool:
-    """Whether a request asks for just that, and nothing more. Raises InvalidInput where it is none."""
+    """Return whether a CSR requests exactly `wanted`. Raises InvalidInput if the CSR is invalid."""
     found = load_csr(request)
     purposes = _purposes(wanted.usages, wanted.dns_names, wanted.ip_addresses)
     named = found.subject == subject(wanted.common_name, wanted.organizations)
@@ -127,14 +127,14 @@ def subject(common_name: str, organizations: Iterable[str] = ()) -> x509.Name:
 
 
 def load_csr(request: str) -> x509.CertificateSigningRequest:
-    """A certificate request (PEM) whose signature is right; raises InvalidInput otherwise."""
+    """Parse a PEM CSR and verify its signature. Raises InvalidInput."""
     try:
         loaded = x509.load_pem_x509_csr(request.encode())
         valid = loaded.is_signature_valid
     except (ValueError, TypeError, InvalidSignature) as error:
-        raise InvalidInput(f"not a certificate request: {error}") from error
+        raise InvalidInput(f"invalid CSR: {error}") from error
     if not valid:
-        raise InvalidInput("the certificate request's signature is wrong")
+        raise InvalidInput("invalid CSR: the signature does not verify")
     return loaded
 
 

@@ -1,4 +1,4 @@
-"""What a host keeps of its membership in a fleet, how it is forgotten, and how a host comes back."""
+"""Clear the enrolment state of a host, and explain how to enrol it again."""
 
 from __future__ import annotations
 
@@ -9,14 +9,14 @@ from kubefort.system import files, paths
 
 
 def readmission_hint(host: str) -> str:
-    """What to type where a host's identity has ended or was revoked."""
-    return f"on the coordinator's host, `kfctl node readmit {host}` prints a command: type that on this host"
+    """Return the hint for a host whose client certificate has expired or was revoked."""
+    return f"run `kfctl node readmit {host}` on the coordinator host, then run the command that it prints on this host"
 
 
 def clear_enrolment(root: Path = Path("/")) -> None:
-    """Remove identity, spec, artifacts and what the agent noted down; agent.yaml becomes the package's again.
+    """Remove the client certificate, spec, artifacts and ledger, and restore the package's default agent.yaml.
 
-    The certificate goes last but for the spec: as long as it is there, the agent is started, and can do this again.
+    The certificate and spec are removed last: while the certificate exists, the agent starts and can retry.
     """
 
     def below(path: Path) -> Path:

@@ -1,6 +1,6 @@
-"""Who is who: keys, certificate requests, the pin of an authority, identities on disk, and channels that use them.
+"""Keys, CSRs, CA certificate hashes, client certificates on disk, and the gRPC channels that use them.
 
-cryptography and grpc are imported inside functions: an agent at rest shall not carry what it rarely needs.
+cryptography and grpc are imported inside functions to keep the memory use of an idle agent low.
 """
 
 from __future__ import annotations
@@ -25,8 +25,8 @@ AGENTS = "kubefort:agents"
 OPERATORS = "kubefort:operators"
 
 NO_RETRY_OPTIONS = ("grpc.enable_retries", 0)
-"""A call on a connection that its server is just closing is repeated by gRPC without a pause, without an end and on the
-same connection: gigabytes within seconds. Whoever calls tries again anyway, after a pause."""
+"""Disables gRPC's transparent retries. On a connection that the server is closing, gRPC retries a call endlessly and
+without delay, using gigabytes within seconds. Callers have their own retries with backoff."""
 
 _OPTIONS: tuple[tuple[str, int], ...] = (
     NO_RETRY_OPTIONS,
@@ -35,23 +35,23 @@ _OPTIONS: tuple[tuple[str, int], ...] = (
     ("grpc.keepalive_permit_without_calls", 1),
     ("grpc.http2.max_pings_without_data", 0),
     ("grpc.initial_reconnect_backoff_ms", 200),
-    # Also how long a connection may take to be made: a busy host needs more than a second for TLS.
+    # This is also the connect timeout: a busy host needs more than a second for the TLS handshake.
     ("grpc.min_reconnect_backoff_ms", 5_000),
     ("grpc.max_reconnect_backoff_ms", 5_000),
     ("grpc.max_receive_message_length", 16 << 20),
 )
 
-_SEVERAL = {
+_FAILOVER_OPTIONS = {
     "grpc.keepalive_time_ms": 3_000,
     "grpc.keepalive_timeout_ms": 4_000,
     "grpc.http2.ping_timeout_ms": 4_000,
     "grpc.max_reconnect_backoff_ms": 1_000,
 }
-"""Where another coordinator takes the place of a dead one, that is worth knowing soon."""
+"""Shorter timeouts for replicated coordinators, so that clients fail over quickly."""
 
 
 def new_key(algorithm: str = "ECDSA-P256") -> str:
-    """A new private key, PEM (PKCS #8); algorithm ECDSA-P256 or RSA-2048."""
+    """Generate a private key (PKCS #8, PEM). `algorithm` is ECDSA-P256 or RSA-2048."""
     from cryptography.hazmat.primitives import serialization
     from cryptography.hazmat.primitives.asymmetric import ec, rsa
 
@@ -69,20 +69,20 @@ def new_key(algorithm: str = "ECDSA-P256") -> str:
 
 
 def new_csr(key: str, common_name: str) -> str:
-    """A certificate request (PKCS #10, PEM) that proves the possession of `key`."""
+    """Return a CSR (PKCS #10, PEM) that proves possession of `key`."""
     from cryptography import x509
     from cryptography.hazmat.primitives import hashes, serialization
     from cryptography.x509.oid import NameOID
 
     private: Any = serialization.load_pem_private_key(key.encode(), None)
-    # The signer decides the subject: this one is a hint only, and x509 has no name for more than 64 characters.
+    # The signer sets the subject, so this one is only a hint. X.509 limits a common name to 64 characters.
     subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, common_name[:64])] if common_name else [])
     request = x509.CertificateSigningRequestBuilder().subject_name(subject).sign(private, hashes.SHA256())
     return request.public_bytes(serialization.Encoding.PEM).decode()
 
 
 def load_certificate(data: str | bytes) -> Certificate:
-    """A certificate of PEM (text) or DER; raises InvalidInput."""
+    """Parse a certificate from PEM (str) or DER (bytes). Raises InvalidInput."""
     from cryptography import x509
 
     try:
@@ -94,7 +94,7 @@ def load_certificate(data: str | bytes) -> Certificate:
 
 
 def public_key_hash(holder: Certificate | CertificateSigningRequest) -> str:
-    """The pin of a public key in kubeadm's form: sha256: and the hash of its SubjectPublicKeyInfo."""
+    """Return the public key's hash in kubeadm's format: "sha256:" and the digest of its SubjectPublicKeyInfo."""
     from cryptography.hazmat.primitives import serialization
 
     info = holder.public_key().public_bytes(serialization.Encoding.DER, serialization.PublicFormat.SubjectPublicKeyInfo)
@@ -102,7 +102,7 @@ def public_key_hash(holder: Certificate | CertificateSigningRequest) -> str:
 
 
 def subject_names(holder: Certificate | CertificateSigningRequest) -> tuple[str, str]:
-    """Organization and common name of a subject, "" for what it has not."""
+    """Return the subject's organization and common name, with "" for a missing attribute."""
     from cryptography.x509.oid import NameOID
 
     found = [holder.subject.get_attributes_for_oid(oid) for oid in (NameOID.ORGANIZATION_NAME, NameOID.COMMON_NAME)]
@@ -111,26 +111,28 @@ def subject_names(holder: Certificate | CertificateSigningRequest) -> tuple[str,
 
 
 def certificate_hash(certificate: str) -> str:
-    """The pin of a certificate's (PEM) public key."""
+    """Return the hash of a PEM certificate's public key, as used by --ca-cert-hash."""
     return public_key_hash(load_certificate(certificate))
 
 
 def not_after(certificate: str) -> float:
-    """End of a certificate's (PEM) validity, seconds since 1970."""
+    """Return the expiry of a PEM certificate as a Unix time."""
     return load_certificate(certificate).not_valid_after_utc.timestamp()
 
 
-def fetch_ca(address: str, pin: str, timeout: float = 10.0) -> str:
-    """The authority's certificate (PEM) that the server at `address` (host:port) shows and whose pin is `pin`.
+def fetch_ca(address: str, ca_cert_hash: str, timeout: float = 10.0) -> str:
+    """Fetch the PEM CA certificate with the hash `ca_cert_hash` from the server at `address` (host:port). Blocks.
 
-    Raises Refused where it shows none with this pin or our clock is far off, Unavailable without an answer. Blocks.
+    Raises:
+        Refused: No certificate of the server matches, or the local clock is outside their validity period.
+        Unavailable: The server does not respond.
     """
     from cryptography.hazmat.primitives import serialization
 
     host, _, port = address.rpartition(":")
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
-    context.verify_mode = ssl.CERT_NONE  # the pin is what is verified, below
+    context.verify_mode = ssl.CERT_NONE  # the hash is verified below instead
     context.set_alpn_protocols(["h2"])
     try:
         with (
@@ -141,36 +143,36 @@ def fetch_ca(address: str, pin: str, timeout: float = 10.0) -> str:
             chain = [bytes(ssl.PEM_cert_to_DER_cert(each.public_bytes())) for each in sslobj.get_unverified_chain()]
     except (OSError, ValueError) as error:
         raise Unavailable(
-            f"{address} does not answer: {error}",
-            "check the address, and `systemctl status kubefort-coordinator` there",
+            f"cannot connect to {address}: {error}",
+            "check the address, and run `systemctl status kubefort-coordinator` on that host",
         ) from error
     found = [load_certificate(der) for der in chain]
     for certificate in found:
-        if public_key_hash(certificate) == pin.lower():
+        if public_key_hash(certificate) == ca_cert_hash.lower():
             _check_time(found)
             return certificate.public_bytes(serialization.Encoding.PEM).decode()
     raise Refused(
-        f"{address} is not the coordinator you expect: none of its certificates has the pin {pin}",
-        "copy the join command again from `kfctl token create`; if it is right, somebody answers in its place",
+        f"cannot verify the coordinator at {address}: no certificate matches the CA certificate hash {ca_cert_hash}",
+        "copy the join command from `kfctl token create` again; if it is correct, another server is using this address",
     )
 
 
 def _check_time(chain: list[Certificate]) -> None:
-    """Raises Refused where our clock lies outside of a certificate's time; TLS would only say that it is bad."""
+    """Raise Refused if the local clock is outside a certificate's validity period. TLS would not give the reason."""
     now = datetime.datetime.now(datetime.timezone.utc)
     for certificate in chain:
         begin, end = certificate.not_valid_before_utc, certificate.not_valid_after_utc
         if not begin <= now <= end:
             raise Refused(
-                f"the clock of this host says {now:%Y-%m-%d %H:%M} UTC, and the coordinator's certificate is good "
+                f"the clock of this host is at {now:%Y-%m-%d %H:%M} UTC, but the coordinator's certificate is valid "
                 f"from {begin:%Y-%m-%d %H:%M} to {end:%Y-%m-%d %H:%M}",
-                "set the clock right, for instance with `systemctl restart systemd-timesyncd` or chrony",
+                "correct the clock, for example with `systemctl restart systemd-timesyncd` or chrony",
             )
 
 
 @dataclass(frozen=True)
 class Identity:
-    """A private key, its certificate and the authority that signed it, all PEM."""
+    """A client certificate with its private key and the issuing CA's certificate, all PEM."""
 
     key: str
     certificate: str
@@ -178,16 +180,16 @@ class Identity:
 
     @classmethod
     def load(cls, directory: Path) -> Identity:
-        """Read an identity that `save` wrote; raises Unavailable where there is none."""
+        """Read the files that `save` wrote. Raises Unavailable if they are missing."""
         try:
             return cls(*((directory / name).read_text() for name in ("tls.key", "tls.crt", "ca.crt")))
         except FileNotFoundError as error:
             raise Unavailable(
-                f"no identity in {directory}", "run `kfctl join` on a host, `kfctl init` on the first"
+                f"no client certificate in {directory}", "run `kfctl init` on the first host, or `kfctl join` on others"
             ) from error
 
     def save(self, directory: Path) -> None:
-        """Write durably as tls.key, tls.crt and ca.crt, for the owner's eyes only."""
+        """Write tls.key, tls.crt and ca.crt durably, readable only by the owner."""
         files.make_directory(directory, 0o700)
         files.write(directory / "ca.crt", self.ca, 0o600)
         files.write(directory / "tls.key", self.key, 0o600)
@@ -199,12 +201,12 @@ class Identity:
 
     @property
     def expires(self) -> datetime.datetime:
-        """End of the certificate's validity, with time zone UTC."""
+        """Return the certificate's expiry in UTC."""
         return load_certificate(self.certificate).not_valid_after_utc
 
     @property
     def lifetime_remaining(self) -> float:
-        """The share of the certificate's life that is left, 1 to 0 and below."""
+        """Return the remaining fraction of the certificate's lifetime: 1 when new, negative after it expires."""
         certificate = load_certificate(self.certificate)
         whole = certificate.not_valid_after_utc - certificate.not_valid_before_utc
         return (certificate.not_valid_after_utc - datetime.datetime.now(datetime.timezone.utc)) / whole
@@ -215,13 +217,16 @@ def _channel(address: str, credentials: Any) -> grpc.aio.Channel:
 
     options: tuple[tuple[str, object], ...]
     options = (*_OPTIONS, ("grpc.ssl_target_name_override", SERVER_NAME), ("grpc.enable_http_proxy", 0))
-    if "," in address:  # gRPC takes the first that answers
-        address, options = f"{'ipv6' if '[' in address else 'ipv4'}:{address}", (*(dict(options) | _SEVERAL).items(),)
+    if "," in address:  # gRPC uses the first address that responds
+        address, options = (
+            f"{'ipv6' if '[' in address else 'ipv4'}:{address}",
+            (*(dict(options) | _FAILOVER_OPTIONS).items(),),
+        )
     return grpc.aio.secure_channel(address, credentials, options=options)
 
 
 def channel(address: str, identity: Identity) -> grpc.aio.Channel:
-    """A channel with mutual TLS to FleetService and ControlService at `address`: host:port, or IP:port,IP:port."""
+    """Return an mTLS channel to FleetService and ControlService at `address`: host:port, or IP:port,IP:port."""
     import grpc
 
     credentials = grpc.ssl_channel_credentials(
@@ -231,14 +236,14 @@ def channel(address: str, identity: Identity) -> grpc.aio.Channel:
 
 
 def enrolment_channel(address: str, ca: str) -> grpc.aio.Channel:
-    """A channel to EnrolmentService at `address` (host:port) that checks the server by `authority` (PEM)."""
+    """Return a channel to EnrolmentService at `address` (host:port) that verifies the server with `ca` (PEM)."""
     import grpc
 
     return _channel(address, grpc.ssl_channel_credentials(ca.encode()))
 
 
 def as_error(error: grpc.aio.AioRpcError) -> KubefortError:
-    """The error that the server meant: message and hint from the details, kind from the status code."""
+    """Convert a gRPC error to a KubefortError. The details give message and hint; the status code gives the type."""
     import grpc
 
     code = error.code()

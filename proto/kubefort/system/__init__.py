@@ -1,1 +1,1 @@
-"""The edges to the operating system: files, subprocesses, logs and systemd."""
+"""Operating system helpers: files, subprocesses, logging and systemd."""

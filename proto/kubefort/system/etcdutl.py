@@ -1,4 +1,4 @@
-"""etcd's own tool that makes a member's data of a snapshot: etcdutl, or etcdctl where that still does it (3.4, 3.5)."""
+"""Restore and inspect etcd data with etcdutl, or with etcdctl for etcd 3.4 and 3.5."""
 
 from __future__ import annotations
 
@@ -11,17 +11,17 @@ from kubefort.errors import KubefortError
 from kubefort.system.process import run
 
 TOOLS = ("etcdutl", "etcdctl")
-"""Names of the programs, the one to prefer first. etcdctl 3.6 restores nothing any more."""
+"""The binaries in order of preference. etcdctl 3.6 can no longer restore snapshots."""
 
 BUMP = 1_000_000_000
-"""By how much revisions jump: nobody has seen a later one. etcd's own advice for Kubernetes (etcd#16028)."""
+"""The revision increase on restore, above any revision a client has seen. etcd's advice for Kubernetes (etcd#16028)."""
 
 TIMEOUT_S = 900.0
 
 
 @dataclass(frozen=True)
 class Content:
-    """What a database holds, as `snapshot status` counts it."""
+    """The revision and key count of a database, as reported by `snapshot status`."""
 
     revision: int
     keys: int
@@ -43,14 +43,16 @@ async def restore(
     copied: bool = False,
     bump: bool = True,
 ) -> None:
-    """Make the folder `target` the data of a cluster's first member, from a snapshot.
+    """Restore a snapshot into the data directory `target`, as the first member of a new cluster.
 
-    token    initial-cluster-token, by which members of the former cluster are told apart
-    copied   `source` is a member's database, not a snapshot: no checksum ends it
-    bump     revisions go on far behind the former ones, so that whoever watches lists anew, where the tool can do
-             that (etcd 3.6, and late patches of 3.4 and 3.5)
+    Args:
+        token: The initial-cluster-token, which keeps out members of the previous cluster.
+        copied: `source` is a member's database file, which has no trailing checksum, instead of a snapshot.
+        bump: Increase the revision so that watchers relist, if the tool supports it (etcd 3.6, and late patch
+            releases of 3.4 and 3.5).
 
-    Raises CommandFailed where the snapshot is damaged.
+    Raises:
+        CommandFailed: The snapshot is corrupt.
     """
     jump = (f"--bump-revision={BUMP}", "--mark-compacted") if bump and await can_bump(tool) else ()
     await run(
@@ -62,16 +64,20 @@ async def restore(
 
 
 async def can_bump(tool: Path) -> bool:
-    """Whether the tool knows how to keep revisions from going back."""
+    """Return whether the tool supports --bump-revision."""
     return "--bump-revision" in (await run(str(tool), "snapshot", "restore", "--help", check=False)).stdout
 
 
 async def content(tool: Path, database: Path) -> Content:
-    """What a member's database holds, read as a whole: every page is checked. Not for a snapshot: 3.4 writes into what
-    it reads, and spoils its checksum. Raises KubefortError where it is damaged."""
-    said = await run(str(tool), "snapshot", "status", str(database), "--write-out=json", timeout=TIMEOUT_S)
+    """Check every page of a member's database and return its status. Raises KubefortError if it is corrupt.
+
+    Do not pass a snapshot: etcd 3.4 writes to the file, which invalidates its checksum.
+    """
+    output = await run(str(tool), "snapshot", "status", str(database), "--write-out=json", timeout=TIMEOUT_S)
     try:
-        status = msgspec.json.decode(said.stdout, type=_Status)
+        status = msgspec.json.decode(output.stdout, type=_Status)
     except msgspec.MsgspecError as error:
-        raise KubefortError(f"`{tool.name} snapshot status` says {said.stdout[:200]!r}: {error}") from error
+        raise KubefortError(
+            f"cannot parse `{tool.name} snapshot status` output {output.stdout[:200]!r}: {error}"
+        ) from error
     return Content(status.revision, status.total_key)

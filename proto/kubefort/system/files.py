@@ -1,4 +1,4 @@
-"""The one place that writes files: whole or not at all, also through a power cut; and what they hold, as a digest."""
+"""Atomic, durable file operations that survive a power failure. All file writes go through this module."""
 
 from __future__ import annotations
 
@@ -11,16 +11,16 @@ from pathlib import Path
 
 
 def sha256(path: Path) -> str:
-    """SHA-256 of a file in hexadecimal, read in pieces."""
+    """Return the SHA-256 of a file in hexadecimal, reading it in chunks."""
     digest = hashlib.sha256()
     with path.open("rb") as file:
-        while piece := file.read(1 << 20):
-            digest.update(piece)
+        while chunk := file.read(1 << 20):
+            digest.update(chunk)
     return digest.hexdigest()
 
 
 def sync_directory(directory: Path) -> None:
-    """Make names in `folder` durable (fsync of the folder)."""
+    """Call fsync on `directory` to make its entries durable."""
     descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
     try:
         os.fsync(descriptor)
@@ -29,7 +29,7 @@ def sync_directory(directory: Path) -> None:
 
 
 def make_directory(directory: Path, mode: int = 0o755) -> None:
-    """Make `folder` and what is missing above it, durably; an existing folder keeps its mode."""
+    """Create `directory` and its missing parents durably. An existing directory keeps its mode."""
     if directory.is_dir():
         return
     if directory.parent != directory:
@@ -40,10 +40,10 @@ def make_directory(directory: Path, mode: int = 0o755) -> None:
 
 
 def write(path: Path, content: bytes | str, mode: int = 0o644, owner: tuple[int, int] | None = None) -> None:
-    """Write a file durably: dot-prefixed temporary file beside it, fsync, rename, fsync of the folder.
+    """Write a file atomically and durably: write a temporary file, fsync it, rename it, and fsync the directory.
 
-    The name begins with a dot because kubelet reads every other name in its manifest folder. `mode` holds whatever the
-    umask is; `owner` is (uid, gid).
+    The temporary name starts with a dot because kubelet reads all other files in its manifest directory. `mode` is
+    applied regardless of the umask. `owner` is (uid, gid).
     """
     data = content.encode() if isinstance(content, str) else content
     make_directory(path.parent)
@@ -66,7 +66,7 @@ def write(path: Path, content: bytes | str, mode: int = 0o644, owner: tuple[int,
 
 
 def link(path: Path, target: str) -> None:
-    """Make `path` a symbolic link to `target`, replacing atomically what was there, durably."""
+    """Make `path` a symbolic link to `target` atomically and durably, replacing any existing file."""
     make_directory(path.parent)
     temporary = path.parent / f".{path.name}.{os.getpid()}.tmp"
     with contextlib.suppress(FileNotFoundError):
@@ -77,7 +77,7 @@ def link(path: Path, target: str) -> None:
 
 
 def link_or_copy(source: Path, path: Path) -> None:
-    """Give a durable file a second name; on another file system, a copy."""
+    """Hard-link the durable file `source` to `path`, or copy it if they are on different file systems."""
     make_directory(path.parent)
     path.unlink(missing_ok=True)
     try:
@@ -100,7 +100,7 @@ def set_aside(path: Path, name: str) -> Path:
 
 
 def remove(path: Path) -> bool:
-    """Remove a file or a link durably; True when there was one."""
+    """Remove a file or link durably. Return whether it existed."""
     try:
         path.unlink()
     except FileNotFoundError:

@@ -1,4 +1,4 @@
-"""Logs to standard error: one line an entry with journald's priority prefix under systemd, readable text otherwise."""
+"""Log to standard error: one line per entry with a journald priority prefix under systemd, otherwise plain text."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import sys
 from collections.abc import MutableMapping
 from typing import Any
 
-# structlog takes rich along where it finds it: 5 MB for tracebacks in colour, which no journal shows.
+# structlog imports rich if it is installed, which costs 5 MB for coloured tracebacks that the journal cannot show.
 _hidden = "rich" not in sys.modules
 if _hidden:
     sys.modules["rich"] = None  # type: ignore[assignment]
@@ -29,7 +29,7 @@ def _journald(_: Any, __: str, event: MutableMapping[str, Any]) -> str:
 
 
 def setup(level: str = "info") -> None:
-    """Configure structlog once, at a program's start."""
+    """Configure structlog. Call this once at startup."""
     under_systemd = "JOURNAL_STREAM" in os.environ
     processors: list[Any] = [structlog.contextvars.merge_contextvars, structlog.processors.add_log_level]
     if under_systemd:
@@ -45,5 +45,5 @@ def setup(level: str = "info") -> None:
 
 
 def get(name: str) -> Any:
-    """A logger whose entries carry `part=name`."""
+    """Return a logger that adds `part=name` to its entries."""
     return structlog.get_logger(part=name)

@@ -1,4 +1,4 @@
-"""Where things lie on a host. Ours under kubefort's folders, Kubernetes' where kubeadm puts them."""
+"""Paths on a host. Kubefort uses its own directories, and kubeadm's paths for Kubernetes files."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ COORDINATORS = CONFIG / "coordinators.json"
 IDENTITY = STATE / "identity"
 COORDINATOR = STATE / "coordinator"
 DATABASE = COORDINATOR / "kubefort.db"
-"""Only on the host of a coordinator that works alone. One of several has REPLICA."""
+"""The state of a single coordinator. A replicated coordinator has REPLICA instead."""
 REPLICA = COORDINATOR / "replica.db"
-FORCE_TAKEOVER = COORDINATOR / "seize"
-"""Asks one of several coordinators to go on alone at its next start; it holds the host's address."""
+FORCE_TAKEOVER = COORDINATOR / "force-takeover"
+"""Makes a replicated coordinator continue as the only coordinator at its next start. Contains the host's address."""
 LOCAL_OPERATOR = "pki/operator"
-"""Below the folder of each of several coordinators: the identity of root on its host."""
+"""The client certificate of the local root user, relative to a replicated coordinator's state directory."""
 ARTIFACTS = STATE / "artifacts"
 SNAPSHOTS = STATE / "snapshots"
 SPEC = STATE / "spec.json"

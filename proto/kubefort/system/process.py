@@ -1,4 +1,4 @@
-"""The one place that runs other programs. No shell, always a deadline, always a typed error."""
+"""Run subprocesses without a shell, with timeouts and typed errors. All subprocesses start in this module."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ from kubefort.system.retry import within
 
 MAX_LINE_BYTES = 16 << 20
 CHUNK_BYTES = 1 << 16
-"""Bytes that `stream` gives at once, at most."""
+"""The maximum size of a chunk that `stream` yields."""
 
 
 @dataclass(frozen=True)
 class Output:
-    """What a program left: its exit code (negative: the signal), and both streams, decoded with replacement."""
+    """The result of a process: its exit code (negative for a signal) and its output, decoded with replacement."""
 
     code: int
     stdout: str
@@ -27,13 +27,13 @@ class Output:
 
 
 class CommandFailed(KubefortError):
-    """A program ended with another exit code than 0, or did not end in time (code is None then)."""
+    """A process exited with a non-zero code, or timed out. After a timeout, `code` is None."""
 
     def __init__(self, argv: Sequence[str], code: int | None, stdout: str, stderr: str) -> None:
         self.argv, self.code, self.stdout, self.stderr = tuple(argv), code, stdout, stderr
-        how = "did not end in time" if code is None else f"ended with exit code {code}"
-        said = (stderr.strip() or stdout.strip())[-2000:]
-        super().__init__(f"`{' '.join(argv)}` {how}" + (f": {said}" if said else ""))
+        how = "timed out" if code is None else f"failed with exit code {code}"
+        detail = (stderr.strip() or stdout.strip())[-2000:]
+        super().__init__(f"`{' '.join(argv)}` {how}" + (f": {detail}" if detail else ""))
 
 
 async def run(
@@ -43,10 +43,10 @@ async def run(
     env: Mapping[str, str] | None = None,
     check: bool = True,
 ) -> Output:
-    """Run a program to its end; `timeout` in seconds, after which its whole process group is killed.
+    """Run a command and return its output. After `timeout` seconds, kill its whole process group.
 
-    Raises CommandFailed when it ends with another code than 0 (unless check is False), when it does not end in time,
-    or (code 127) when there is no such program.
+    Raises CommandFailed if the command exits with a non-zero code (unless `check` is false), times out, or cannot be
+    executed (code 127).
     """
     process = await _start(argv, asyncio.subprocess.DEVNULL if stdin is None else asyncio.subprocess.PIPE, env)
     try:
@@ -64,40 +64,42 @@ async def run(
 
 
 async def stream(*argv: str) -> AsyncGenerator[bytes, None]:
-    """What a program prints, in pieces, as they are asked for: no more is read ahead than a pipe holds.
+    """Yield a command's output in chunks, buffering no more than the pipe holds.
 
-    It may run for ever, and is killed when the generator is closed (contextlib.aclosing). Raises CommandFailed as `run`
-    does.
+    There is no timeout. The process is killed when the generator is closed (contextlib.aclosing). Raises
+    CommandFailed as `run` does.
     """
     process = await _start(argv, asyncio.subprocess.DEVNULL)
     assert process.stdout is not None
     assert process.stderr is not None
     try:
-        while piece := await process.stdout.read(CHUNK_BYTES):
-            yield piece
-        code, said = await process.wait(), await process.stderr.read(CHUNK_BYTES)
+        while chunk := await process.stdout.read(CHUNK_BYTES):
+            yield chunk
+        code, detail = await process.wait(), await process.stderr.read(CHUNK_BYTES)
     finally:
         if process.returncode is None:
             await _kill(process)
     if code != 0:
-        raise CommandFailed(argv, code, "", said.decode(errors="replace"))
+        raise CommandFailed(argv, code, "", detail.decode(errors="replace"))
 
 
 class LineProtocolProcess:
-    """A program that answers each line of its input with one line, and ends with its input: started when it is asked
-    something, and ended by `close`. One question at a time."""
+    """A subprocess that writes one response line for each request line, and exits when its input is closed.
+
+    It starts on the first request and stops on `close`. Requests must not overlap.
+    """
 
     def __init__(self, *argv: str) -> None:
         self._argv = argv
         self._process: asyncio.subprocess.Process | None = None
 
     async def ask(self, line: bytes, timeout: float) -> bytes:
-        """Its answer. Raises CommandFailed when it ends instead, or does not answer in time: it is killed then."""
+        """Send a line and return the response. Raises CommandFailed on exit, or on timeout (after a kill)."""
         if self._process is None or self._process.returncode is not None:
             self._process = await _start(self._argv, asyncio.subprocess.PIPE, limit=MAX_LINE_BYTES)
         process = self._process
         try:
-            answer, said = await within(timeout, _exchange(process, line))
+            answer, detail = await within(timeout, _exchange(process, line))
         except BaseException as error:
             self._process = None
             await _kill(process)
@@ -106,7 +108,7 @@ class LineProtocolProcess:
             raise
         if not answer:
             self._process = None
-            raise CommandFailed(self._argv, process.returncode, "", said)
+            raise CommandFailed(self._argv, process.returncode, "", detail)
         return answer
 
     def close(self) -> None:
@@ -116,18 +118,18 @@ class LineProtocolProcess:
 
 
 async def _exchange(process: asyncio.subprocess.Process, line: bytes) -> tuple[bytes, str]:
-    """The answer; or b"" and what it said on stderr before it ended."""
+    """Return (response, ""), or (b"", stderr) if the process exited."""
     if process.stdin is None or process.stdout is None or process.stderr is None:
-        raise ValueError("not a dialogue: the program has no pipes")
-    with contextlib.suppress(ConnectionError):  # it has ended: its last words say why
+        raise ValueError("the process was started without pipes")
+    with contextlib.suppress(ConnectionError):  # the process has exited; stderr gives the reason
         process.stdin.write(line + b"\n")
         await process.stdin.drain()
     answer = await process.stdout.readline()
     if answer:
         return answer, ""
-    said = await process.stderr.read()
+    detail = await process.stderr.read()
     await process.wait()
-    return b"", said.decode(errors="replace")
+    return b"", detail.decode(errors="replace")
 
 
 async def _start(
@@ -148,7 +150,7 @@ async def _start(
 
 
 async def _kill(process: asyncio.subprocess.Process) -> None:
-    """The group may outlive its leader. What hangs in the kernel (a disk that is gone) is not waited for."""
+    """Kill the process group, which can outlive its leader. Wait at most 5 s: a process can hang in disk I/O."""
     with contextlib.suppress(ProcessLookupError):
         os.killpg(process.pid, signal.SIGKILL)
     with contextlib.suppress(TimeoutError):

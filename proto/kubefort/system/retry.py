@@ -1,4 +1,4 @@
-"""Waiting with a deadline that Python 3.10 has as well, and the pauses between tries."""
+"""Timeouts that also work on Python 3.10, and exponential backoff."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ async def within(seconds: float, work: Awaitable[T]) -> T:
 
 
 def backoff(first: float, most: float, factor: float = 2.0) -> Iterator[float]:
-    """Pauses in seconds: growing from `first` to `most`, each with "full jitter" in its upper half."""
+    """Yield delays in seconds that grow from `first` to `most`, each randomized to 50-100% of its value."""
     pause = first
     while True:
         yield pause * random.uniform(0.5, 1.0)  # noqa: S311 - jitter, not a secret

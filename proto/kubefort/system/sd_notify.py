@@ -1,4 +1,4 @@
-"""sd_notify(3): what systemd is told about us."""
+"""Report readiness and status to systemd. See sd_notify(3)."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from collections.abc import Callable
 
 
 def notify(*lines: str) -> None:
-    """Send lines such as READY=1 to systemd; without systemd nothing happens."""
+    """Send lines such as READY=1 to systemd. Do nothing if not running under systemd."""
     address = os.environ.get("NOTIFY_SOCKET", "")
     if not address:
         return
@@ -21,10 +21,10 @@ def notify(*lines: str) -> None:
         sender.send("\n".join(lines).encode())
 
 
-async def watchdog(sentence: Callable[[], str]) -> None:
-    """For ever: feed systemd's watchdog from the event loop, and say how we are."""
+async def watchdog(status: Callable[[], str]) -> None:
+    """Ping the systemd watchdog from the event loop and report the first line of `status()`, until cancelled."""
     microseconds = int(os.environ.get("WATCHDOG_USEC", "0") or 0)
     pause = min(microseconds / 3e6, 5.0) if microseconds else 5.0
     while True:
-        notify("WATCHDOG=1", f"STATUS={sentence().splitlines()[0]}")
+        notify("WATCHDOG=1", f"STATUS={status().splitlines()[0]}")
         await asyncio.sleep(pause)

@@ -1,4 +1,4 @@
-"""The published JSON Schema, as editors use it, takes and refuses what `kfctl config validate` does."""
+"""The published JSON Schema accepts and rejects the same documents as `kfctl config validate`."""
 
 from __future__ import annotations
 
@@ -46,14 +46,14 @@ hosts:
 
 
 def example() -> str:
-    """The example of docs/reference/cluster-yaml.md."""
+    """Return the example in docs/reference/cluster-yaml.md."""
     found = re.search(r"^```yaml\n(.*?)^```", (DOCS / "cluster-yaml.md").read_text(), re.DOTALL | re.MULTILINE)
     assert found is not None
     return found[1]
 
 
 @pytest.mark.parametrize("text", [DEFAULTS, example(), HEAD + EVERYTHING, HEAD])
-def test_what_the_parser_takes_the_schema_takes(text: str) -> None:
+def test_schema_accepts_valid_files(text: str) -> None:
     assert loader.problems(text, "c.yaml")[1] == []
     assert list(SCHEMA.iter_errors(strict_yaml.parse(text, "c.yaml").data)) == []
 
@@ -70,7 +70,7 @@ def test_what_the_parser_takes_the_schema_takes(text: str) -> None:
         HEAD + "vip: 1",
     ],
 )
-def test_what_the_parser_refuses_by_its_shape_the_schema_refuses(text: str) -> None:
+def test_schema_rejects_files_with_type_errors(text: str) -> None:
     data = strict_yaml.parse(text, "c.yaml").data
     assert schema_check.problems(data, ClusterFile) != []
     assert list(SCHEMA.iter_errors(data)) != []

@@ -18,34 +18,34 @@ def errors(text: str) -> list[str]:
 
 
 @pytest.mark.parametrize(("text", "expected"), SHAPES)
-def test_a_wrong_shape_is_named_with_line_column_and_path(text: str, expected: str) -> None:
+def test_schema_error_has_line_column_and_path(text: str, expected: str) -> None:
     found = errors(text)
     assert len(found) == 1
     assert found[0].startswith(expected)
 
 
-def test_all_mistakes_are_told_at_once() -> None:
+def test_all_errors_are_reported_together() -> None:
     found = errors("nonsense: 1\ndomain: 7\nhosts:\n- {name: a, role: x}\n")
     assert [line.split(": ")[0] for line in found] == ["c.yaml:3:1", "c.yaml:4:9", "c.yaml:6:19"]
 
 
-def test_a_rule_that_is_broken_is_placed_as_well() -> None:
+def test_semantic_error_has_line_and_column() -> None:
     found = errors("serviceSubnets:\n- 10.244.0.0/20\nhosts:\n- {name: a, role: control-plane, address: 10.244.3.4}\n")
     assert found[0].startswith("c.yaml:4:3: serviceSubnets[0]: 10.244.0.0/20 overlaps podSubnets[0]")
-    assert found[1].startswith("c.yaml:6:43: hosts[0].address: 10.244.3.4 lies inside podSubnets[0]")
+    assert found[1].startswith("c.yaml:6:43: hosts[0].address: 10.244.3.4 is inside podSubnets[0]")
 
 
 REFUSED = [
-    ("a: &x [1]\nb: *x\n", "f:2:4: the alias *x is not allowed"),
-    ("a: 1\na: 2\n", "f:2:1: the key a stands twice, first in line 1"),
+    ("a: &x [1]\nb: *x\n", "f:2:4: alias *x"),
+    ("a: 1\na: 2\n", "f:2:1: duplicate key a (first set in line 1)"),
     ("x: {<<: {a: 1}}", "f:1:5: merge keys (<<) are not allowed"),
-    ("a: !!python/object/apply:os.system [id]", "f:1:4: the tag tag:yaml.org,2002:python"),
-    ("a: !secret b", "f:1:4: the tag !secret is not allowed"),
+    ("a: !!python/object/apply:os.system [id]", "f:1:4: tag tag:yaml.org,2002:python"),
+    ("a: !secret b", "f:1:4: tag !secret"),
     ("a: 1\n---\nb: 2\n", "f:2:1: expected a single document in the stream"),
     ("a: [1\nb: 2\n", "f:2:"),
-    ("? [a]\n: 1\n", "f:1:3: a key must be text"),
+    ("? [a]\n: 1\n", "f:1:3: a key must be a string"),
     ("[" * 100, "f:1:41: nested more than 40 levels deep"),
-    ("a: " + "9" * 5000, "f:1:4: not a value that can be read"),
+    ("a: " + "9" * 5000, "f:1:4: invalid value"),
     (b"a: \xff", "f: not UTF-8"),
     ("a: \x07", "f: "),
     ("#" * (strict_yaml.MAX_BYTES + 1), "f: larger than 1 MiB"),
@@ -53,19 +53,19 @@ REFUSED = [
 
 
 @pytest.mark.parametrize(("text", "expected"), REFUSED, ids=range(len(REFUSED)))
-def test_what_is_not_plain_yaml_is_refused(text: str | bytes, expected: str) -> None:
+def test_unsupported_yaml_is_rejected(text: str | bytes, expected: str) -> None:
     with pytest.raises(InvalidInput) as caught:
         strict_yaml.parse(text, "f")
     assert str(caught.value).startswith(expected)
 
 
-def test_a_bomb_of_anchors_is_refused_at_its_first_alias() -> None:
+def test_alias_bomb_is_rejected_at_first_alias() -> None:
     lines = ["a0: &a0 [x, x]"] + [f"a{n}: &a{n} [*a{n - 1}, *a{n - 1}]" for n in range(1, 40)]
-    with pytest.raises(InvalidInput, match=r"f:2:10: the alias \*a0"):
+    with pytest.raises(InvalidInput, match=r"f:2:10: alias \*a0"):
         strict_yaml.parse("\n".join(lines), "f")
 
 
-def test_values_of_every_kind_come_through() -> None:
+def test_all_value_types_are_parsed() -> None:
     text = "a: 1\nb: 1.5\nc: yes\nd: ~\ne: 2026-11-30\nf: [x, {g: 'h: i'}]\n"
     assert strict_yaml.parse(text, "f").data == {
         "a": 1,
@@ -77,7 +77,7 @@ def test_values_of_every_kind_come_through() -> None:
     }
 
 
-def test_the_printed_defaults_are_the_defaults_and_name_every_setting() -> None:
+def test_template_lists_every_setting_with_its_default() -> None:
     file, wrong, warnings = loader.problems(DEFAULTS, "defaults")
     assert file == ClusterFile(api_version="kubefort.dev/v1", kind="Cluster")
     assert (wrong, warnings) == ([], [])
@@ -105,17 +105,17 @@ def test_the_commented_examples_in_the_defaults_are_valid() -> None:
 
 def test_the_published_schema_is_up_to_date() -> None:
     published = (REPOSITORY / "docs/reference/cluster.schema.json").read_bytes()
-    assert published == loader.schema(), "type: kfctl config schema > docs/reference/cluster.schema.json"
+    assert published == loader.schema(), "run: kfctl config schema > docs/reference/cluster.schema.json"
 
 
-def test_a_loaded_file_gives_the_cluster_with_a_version(tmp_path: Path) -> None:
+def test_load_returns_settings_and_warnings(tmp_path: Path) -> None:
     path = tmp_path / "cluster.yaml"
     path.write_text(HEAD + "name: prod\nhosts:\n- {name: a, role: control-plane}\n- {name: b, role: control-plane}\n")
     file, warnings = loader.load(path)
     assert file.cluster("v1.36.2").kubernetes_version == "v1.36.2"
     assert file.cluster("v1.36.2").name == "prod"
     assert len(warnings) == 1
-    assert "2 control-plane hosts survive no more failures than 1" in warnings[0]
+    assert "hosts: 2 control-plane hosts" in warnings[0]
 
 
 @pytest.mark.parametrize("content", [None, "", "[]"])

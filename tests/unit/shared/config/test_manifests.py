@@ -1,4 +1,4 @@
-"""Manifests of a pod network: read, checked, taken apart."""
+"""Reading and validating pod network manifests."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ items:
 """
 
 
-def test_objects_come_in_the_order_of_the_file_and_lists_are_taken_apart() -> None:
+def test_objects_keep_file_order_and_lists_are_expanded() -> None:
     found = objects(f"---\n{ONE}---\n# nothing\n---\n{LIST}", "f")
     assert [each["metadata"]["name"] for each in found] == ["kube-flannel", "a", "b"]
 
@@ -26,21 +26,21 @@ def test_objects_come_in_the_order_of_the_file_and_lists_are_taken_apart() -> No
 @pytest.mark.parametrize(
     ("content", "words"),
     [
-        ("", "no Kubernetes object in it"),
-        ("a: [", "is not YAML"),
-        ("<html>404</html>", "no Kubernetes object"),
-        ("kind: X\nmetadata: {name: a}\n", "no Kubernetes object"),
-        ("apiVersion: v1\nkind: X\nmetadata: {}\n", "no Kubernetes object"),
+        ("", "no Kubernetes objects"),
+        ("a: [", "YAML"),
+        ("<html>404</html>", "not a Kubernetes object"),
+        ("kind: X\nmetadata: {name: a}\n", "not a Kubernetes object"),
+        ("apiVersion: v1\nkind: X\nmetadata: {}\n", "not a Kubernetes object"),
     ],
 )
-def test_what_is_no_manifest_is_named(tmp_path: Path, content: str, words: str) -> None:
+def test_invalid_manifest_is_rejected(tmp_path: Path, content: str, expected: str) -> None:
     (tmp_path / "net.yaml").write_text(content)
-    with pytest.raises(InvalidInput, match=words) as caught:
+    with pytest.raises(InvalidInput, match=expected) as caught:
         read(tmp_path / "net.yaml")
     assert "net.yaml" in caught.value.message
     assert caught.value.hint
 
 
-def test_a_missing_file_is_named(tmp_path: Path) -> None:
-    with pytest.raises(InvalidInput, match=r"none\.yaml cannot be read: No such file"):
+def test_missing_file_error_has_the_path(tmp_path: Path) -> None:
+    with pytest.raises(InvalidInput, match=r"none\.yaml: No such file"):
         read(tmp_path / "none.yaml")

@@ -52,15 +52,15 @@ def test_endpoints_are_split(text: str, host: str, port: int) -> None:
         (Cluster("v1.36.2"), "10.30.0.11:6443"),
     ],
 )
-def test_the_endpoint_is_the_one_set_or_the_vip_or_the_first_control_plane(cluster: Cluster, expected: str) -> None:
+def test_endpoint_falls_back_to_vip_then_first_control_plane(cluster: Cluster, expected: str) -> None:
     assert endpoint(cluster, W1, (CP2, CP1)) == expected
 
 
-def test_without_any_control_plane_there_is_no_endpoint() -> None:
+def test_endpoint_requires_a_control_plane_host() -> None:
     with pytest.raises(InvalidInput, match="no endpoint"):
         endpoint(Cluster("v1.36.2"), W1)
 
 
-def test_the_local_api_server() -> None:
+def test_local_api_url() -> None:
     assert local_api(CP1) == "https://10.30.0.11:6443"
     assert local_api(Node("six", "fd00::11", "control-plane")) == "https://[fd00::11]:6443"

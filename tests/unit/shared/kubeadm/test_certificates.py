@@ -36,14 +36,14 @@ def test_before_1_29_there_is_no_super_admin() -> None:
     assert certificate("super-admin.conf", make_cluster("v1.28.0"), CP1) is None
 
 
-def test_a_worker_has_kubelets_certificate_only() -> None:
+def test_worker_has_only_the_kubelet_certificate() -> None:
     (kubelet,) = certificates(make_cluster(), W1, (CP1,))
     assert (kubelet.common_name, kubelet.organizations) == ("system:node:w1", ("system:nodes",))
     assert kubelet.usages == ("client",)
     assert certificate("apiserver", make_cluster(), W1) is None
 
 
-def test_names_of_the_api_server() -> None:
+def test_api_server_sans() -> None:
     found = named("apiserver", vip=VIP, endpoint="api.example.org:8443", cert_sans=("10.9.9.9", "k.example.org"))
     assert found.dns_names == (
         "cp1",
@@ -58,13 +58,13 @@ def test_names_of_the_api_server() -> None:
     assert found.usages == ("server",)
 
 
-def test_a_name_stands_once_and_ipv6_in_its_short_form() -> None:
+def test_sans_are_deduplicated_and_ipv6_is_normalized() -> None:
     found = named("apiserver", node=Node("six", "fd00:0:0::11", "control-plane"), endpoint="[fd00::11]:6443")
     assert found.ip_addresses == ("10.96.0.1", "fd00::11")
 
 
 @pytest.mark.parametrize("name", ["etcd/server", "etcd/peer"])
-def test_etcds_certificates_serve_and_call(name: str) -> None:
+def test_etcd_certificates_have_server_and_client_usage(name: str) -> None:
     found = named(name, node=CP2)
     assert (found.common_name, found.ca, found.organizations) == ("cp2", "etcd", ())
     assert found.usages == ("server", "client")
@@ -89,7 +89,7 @@ def test_organizations(name: str, version: str, organizations: tuple[str, ...]) 
     assert named(name, version).organizations == organizations
 
 
-def test_each_certificate_has_a_place_of_its_own() -> None:
+def test_certificate_paths_are_unique() -> None:
     every = certificates(make_cluster(), CP1)
     places = [str(c.path or c.kubeconfig) for c in every]
     assert len(set(places)) == len(places)
@@ -98,6 +98,6 @@ def test_each_certificate_has_a_place_of_its_own() -> None:
     assert str(named("scheduler.conf").kubeconfig) == "/etc/kubernetes/scheduler.conf"
 
 
-def test_front_proxys_client_has_an_authority_of_its_own() -> None:
+def test_front_proxy_client_uses_the_front_proxy_ca() -> None:
     found = named("front-proxy-client")
     assert str(CA_FILES[found.ca]) == "/etc/kubernetes/pki/front-proxy-ca.crt"

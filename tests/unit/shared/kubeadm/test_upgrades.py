@@ -1,4 +1,4 @@
-"""Which version may follow which; batches; flags that are gone."""
+"""Version skew rules, upgrade batches and removed flags."""
 
 from __future__ import annotations
 
@@ -23,15 +23,15 @@ from kubefort.model.versions import parse
         ("v1.35.6", "v1.35.5", (), "older than"),
         ("v1.36.0", "v1.36.0-rc.1", (), "older than"),
         ("v1.35.6", "v1.34.9", (), "older than"),
-        ("v1.34.1", "v1.36.2", (), "2 minor versions: one at a time"),
+        ("v1.34.1", "v1.36.2", (), "2 minor versions ahead"),
         ("v1.36.2", "v1.37.0", ("v1.34.0",), ""),
-        ("v1.36.2", "v1.37.0", ("v1.33.9",), "serve at most 3 minors back"),
-        ("v1.23.1", "v1.24.1", ("v1.21.3",), "serve at most 2 minors back"),
-        ("v1.35.6", "v1.36.2", ("v1.37.0",), "none may be newer than its API server"),
-        ("v1.35.6", "v1.36.1", ("v1.36.2",), "none may be newer than its API server"),
+        ("v1.36.2", "v1.37.0", ("v1.33.9",), "3 minor versions behind"),
+        ("v1.23.1", "v1.24.1", ("v1.21.3",), "2 minor versions behind"),
+        ("v1.35.6", "v1.36.2", ("v1.37.0",), "newer than the API server"),
+        ("v1.35.6", "v1.36.1", ("v1.36.2",), "newer than the API server"),
     ],
 )
-def test_one_minor_at_a_time_and_never_back(current: str, target: str, kubelets: tuple[str, ...], words: str) -> None:
+def test_version_skew_policy(current: str, target: str, kubelets: tuple[str, ...], words: str) -> None:
     found = blocker(parse(current), parse(target), [(f"w{n}", parse(v)) for n, v in enumerate(kubelets)])
     assert (words in found) if words else found == ""
 
@@ -64,23 +64,23 @@ def test_versions_sort_as_released() -> None:
         ("50%", 0, 1),
     ],
 )
-def test_per_cents_are_rounded_up_and_never_nothing(text: str, hosts: int, number: int) -> None:
+def test_max_unavailable_rounds_up_to_at_least_one(text: str, hosts: int, number: int) -> None:
     assert max_unavailable_count(text, hosts) == number
 
 
 @pytest.mark.parametrize("text", ["0", "0%", "-1", "101%", "half", "", "1.5"])
-def test_what_is_no_number_of_hosts_is_refused(text: str) -> None:
-    with pytest.raises(InvalidInput, match="no number of hosts"):
+def test_invalid_max_unavailable_is_rejected(text: str) -> None:
+    with pytest.raises(InvalidInput, match=repr(text)):
         max_unavailable_count(text, 3)
 
 
-def test_batches_keep_the_order_and_lose_nobody() -> None:
+def test_batches_contain_every_host_in_order() -> None:
     assert batches("abcde", "2") == (("a", "b"), ("c", "d"), ("e",))
     assert batches("abc", "10%") == (("a",), ("b",), ("c",))
     assert batches((), "25%") == ()
 
 
-def test_extra_arguments_that_are_gone_are_named() -> None:
+def test_removed_flags_are_reported_and_dropped() -> None:
     settings = {"kube-controller-manager": ComponentSettings(extra_args={"pod-eviction-timeout": "1m", "v": "2"})}
     cluster = Cluster("v1.26.1", components=settings)
     assert unknown(cluster, "v1.26.2") == []
@@ -90,7 +90,7 @@ def test_extra_arguments_that_are_gone_are_named() -> None:
     assert unknown(cluster, "v1.26.0") == ["--log-dir of kubelet"]
 
 
-def test_feature_gates_and_admission_plugins_that_are_gone_are_left_out_of_their_lists() -> None:
+def test_removed_feature_gates_and_admission_plugins_are_dropped() -> None:
     given = {
         "enable-admission-plugins": "NodeRestriction,PodSecurityPolicy",
         "feature-gates": "EphemeralContainers=true,NodeSwap=false",
@@ -108,6 +108,6 @@ def test_feature_gates_and_admission_plugins_that_are_gone_are_left_out_of_their
     assert "--feature-gates=EphemeralContainers=true of kube-apiserver" in unknown(cluster, "v1.27.0")
 
 
-def test_a_minor_that_nobody_knows_is_a_warning() -> None:
+def test_untested_minor_version_gives_a_warning() -> None:
     assert untested_version_warning(parse("v1.37.2")) == ""
-    assert "newer than all" in untested_version_warning(parse("v1.38.0"))
+    assert "v1.38.0" in untested_version_warning(parse("v1.38.0"))

@@ -17,13 +17,13 @@ from kubefort.model.versions import NEWEST, OLDEST, ROWS, Rules, Version, etcd_r
         ("v1.30.1+k0s.0", Version(30, 1, "+k0s.0")),
     ],
 )
-def test_versions_are_understood(text: str, version: Version) -> None:
+def test_valid_versions_are_parsed(text: str, version: Version) -> None:
     assert parse(text) == version
     assert str(version) == f"v{text.removeprefix('v')}"
 
 
 @pytest.mark.parametrize("text", ["", "latest", "v1.36", "v2.0.0", "1.36.2 ", "v1.36.x", "v1.36.2.1"])
-def test_what_is_no_version_is_refused_with_a_hint(text: str) -> None:
+def test_invalid_version_is_rejected_with_a_hint(text: str) -> None:
     with pytest.raises(InvalidInput) as caught:
         parse(text)
     assert caught.value.hint
@@ -60,7 +60,7 @@ def test_every_minor_of_the_table_has_rules(minor: int) -> None:
     assert table.kubelet_config_map == (f"kubelet-config-1.{minor}" if minor < 24 else "kubelet-config")
 
 
-def test_a_newer_minor_has_the_newest_rules_and_says_so() -> None:
+def test_newer_minor_uses_newest_rules_and_is_flagged() -> None:
     newest, newer = rules(Version(NEWEST, 9)), rules(Version(NEWEST + 3, 0))
     assert newer.beyond_table
     assert newer.etcd_flags == newest.etcd_flags
@@ -88,7 +88,7 @@ FIRST_MINOR: list[tuple[str, Any, int]] = [
 
 
 @pytest.mark.parametrize(("rule", "value", "first"), FIRST_MINOR)
-def test_a_rule_holds_from_its_minor_on(rule: str, value: object, first: int) -> None:
+def test_rule_applies_from_its_first_minor(rule: str, value: object, first: int) -> None:
     holding = [minor for minor in range(OLDEST, NEWEST + 1) if getattr(rules(Version(minor, 0)), rule) == value]
     assert holding == list(range(first, NEWEST + 1))
 
@@ -103,16 +103,16 @@ def test_a_rule_holds_from_its_minor_on(rule: str, value: object, first: int) ->
         ("v1.36.2", ""),
     ],
 )
-def test_kubelet_clients_group(text: str, organization: str) -> None:
+def test_apiserver_kubelet_client_organization(text: str, organization: str) -> None:
     assert rules(parse(text)).apiserver_kubelet_client_organization == organization
 
 
-def test_a_rule_may_go_again() -> None:
+def test_later_row_can_revert_a_rule() -> None:
     flagged = [minor for minor in range(OLDEST, NEWEST + 1) if rules(Version(minor, 0)).pod_infra_image_flag]
     assert flagged == list(range(21, 35))
 
 
-def test_a_rule_may_come_with_a_patch() -> None:
+def test_rule_can_start_at_a_patch_version() -> None:
     assert rules(parse("v1.35.4")).apiserver_kubelet_client_organization
     assert not rules(parse("v1.35.5")).apiserver_kubelet_client_organization
 

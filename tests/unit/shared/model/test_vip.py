@@ -23,14 +23,14 @@ def decode(**changes: Any) -> VipFile:
     return vip.decode(msgspec.json.encode({**GOOD, **changes}))
 
 
-def test_defaults_and_the_way_back() -> None:
+def test_defaults_and_round_trip() -> None:
     document = decode()
     assert (document.interval_ms, document.version, document.auth.mode, document.peers) == (100, 3, "off", ())
     assert vip.decode(vip.encode(document)) == document
 
 
 @pytest.mark.parametrize(
-    ("changes", "said"),
+    ("changes", "expected"),
     [
         ({"colour": "red"}, "colour"),
         ({"vrid": 0}, "vrid 0"),
@@ -52,18 +52,18 @@ def test_defaults_and_the_way_back() -> None:
         ({"routes": [{"destination": "nowhere"}]}, "nowhere"),
     ],
 )
-def test_what_is_wrong_is_named(changes: dict[str, Any], said: str) -> None:
+def test_error_identifies_the_invalid_field(changes: dict[str, Any], expected: str) -> None:
     with pytest.raises(InvalidInput, match=r"vip\.json") as caught:
         decode(**changes)
-    assert said in str(caught.value)
+    assert expected in str(caught.value)
 
 
-def test_a_file_that_is_not_there(tmp_path: Path) -> None:
-    with pytest.raises(InvalidInput, match="cannot be read"):
+def test_missing_file_is_invalid_input(tmp_path: Path) -> None:
+    with pytest.raises(InvalidInput, match=r"vip\.json: No such file"):
         vip.load(tmp_path / "vip.json")
 
 
-def test_a_key_never_shows_in_an_error() -> None:
+def test_errors_do_not_leak_keys() -> None:
     with pytest.raises(InvalidInput) as caught:
         decode(auth={"keys": [{"id": 300, "secret": "ab" * 32}]})
     assert "abab" not in str(caught.value)
@@ -72,5 +72,5 @@ def test_a_key_never_shows_in_an_error() -> None:
 def test_requests_and_replies_are_one_line() -> None:
     assert msgspec.json.decode(b'{"command": "move", "to": "10.0.0.2"}', type=VipRequest).to == "10.0.0.2"
     with pytest.raises(msgspec.ValidationError):
-        msgspec.json.decode(b'{"command": "move", "to": "nobody"}', type=VipRequest)
+        msgspec.json.decode(b'{"command": "move", "to": "not-an-address"}', type=VipRequest)
     assert b"\n" not in msgspec.json.encode(VipReply(ok=False, message="two\nlines"))

@@ -1,4 +1,4 @@
-"""Identities on disk, pins, and errors on their way back."""
+"""Client certificates on disk, CA certificate hashes, and gRPC error conversion."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from kubefort_coordinator.pki.keystore import Pki
 
 
 @pytest.mark.parametrize("algorithm", ["ECDSA-P256", "RSA-2048"])
-def test_an_identity_comes_back_from_disk_as_it_was(tmp_path: Path, algorithm: str) -> None:
+def test_identity_round_trips_through_disk(tmp_path: Path, algorithm: str) -> None:
     key = identity.new_key(algorithm)
     fleet = Pki(tmp_path / "pki").ensure_fleet_ca()
     certificate = fleet.sign(identity.new_csr(key, "anything"), "node-1", (identity.AGENTS,))
@@ -26,18 +26,18 @@ def test_an_identity_comes_back_from_disk_as_it_was(tmp_path: Path, algorithm: s
     assert Identity.load(tmp_path / "identity") == saved
     assert {path.stat().st_mode & 0o777 for path in (tmp_path / "identity").iterdir()} == {0o600}
     assert saved.common_name == "node-1"
-    left = saved.expires - datetime.datetime.now(datetime.timezone.utc)
-    assert datetime.timedelta(days=364) < left <= datetime.timedelta(days=365)
+    remaining = saved.expires - datetime.datetime.now(datetime.timezone.utc)
+    assert datetime.timedelta(days=364) < remaining <= datetime.timedelta(days=365)
 
 
-def test_without_an_identity_one_is_told_what_to_type(tmp_path: Path) -> None:
-    with pytest.raises(Unavailable, match="no identity") as caught:
+def test_missing_certificate_error_suggests_join(tmp_path: Path) -> None:
+    with pytest.raises(Unavailable, match=str(tmp_path)) as caught:
         Identity.load(tmp_path)
     assert "kfctl join" in caught.value.hint
 
 
-def test_the_pin_is_kubeadms(tmp_path: Path) -> None:
-    """The pin of a certificate is that of its public key: the same for a renewed certificate of the same key."""
+def test_certificate_hash_depends_only_on_the_public_key(tmp_path: Path) -> None:
+    """As in kubeadm, the hash covers only the public key, so it survives a renewal with the same key."""
     fleet = Pki(tmp_path).ensure_fleet_ca()
     (tmp_path / "pki/fleet-ca.crt").unlink()
     again = Pki(tmp_path).ensure_fleet_ca()
@@ -47,7 +47,7 @@ def test_the_pin_is_kubeadms(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("name", ["pki/ca.key", "pki/ca.crt", "pki/sa.key", "encryption-config"])
-def test_what_hosts_and_data_depend_on_is_never_replaced_when_it_is_lost(tmp_path: Path, name: str) -> None:
+def test_lost_secret_is_not_regenerated(tmp_path: Path, name: str) -> None:
     pki = Pki(tmp_path)
     pki.ensure_cluster_keys("ECDSA-P256")
     lost = next(path for path in tmp_path.rglob(Path(name).name) if "etcd" not in path.parts)
@@ -58,7 +58,7 @@ def test_what_hosts_and_data_depend_on_is_never_replaced_when_it_is_lost(tmp_pat
     assert not lost.exists()
 
 
-def test_a_second_setup_makes_no_key_in_the_place_of_a_lost_one(tmp_path: Path) -> None:
+def test_second_setup_does_not_replace_a_lost_ca_key(tmp_path: Path) -> None:
     Pki(tmp_path).ensure_fleet_ca()
     (tmp_path / "pki/fleet-ca.key").unlink()
     with pytest.raises(KubefortError, match=r"fleet-ca\.key is missing"):
@@ -72,21 +72,21 @@ def test_unknown_algorithms_and_damaged_certificates_are_invalid() -> None:
         identity.certificate_hash("nonsense")
 
 
-def test_a_silent_address_is_unavailable() -> None:
+def test_fetch_ca_raises_unavailable_if_nothing_listens() -> None:
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
         address = f"127.0.0.1:{taken.getsockname()[1]}"
-        with pytest.raises(Unavailable, match="does not answer"):
+        with pytest.raises(Unavailable, match=address):
             identity.fetch_ca(address, "sha256:0", 2.0)
 
 
 @pytest.mark.parametrize("years", [-1, 11])
-def test_a_clock_that_is_years_off_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, years: int) -> None:
+def test_wrong_clock_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, years: int) -> None:
     ca = identity.load_certificate(Pki(tmp_path).ensure_fleet_ca().certificate)
     moment = datetime.datetime.now(datetime.timezone.utc) + datetime.timedelta(days=366 * years)
     clock = SimpleNamespace(datetime=SimpleNamespace(now=lambda _: moment), timezone=datetime.timezone)
     monkeypatch.setattr(identity, "datetime", clock)
-    with pytest.raises(Refused, match=f"clock of this host says {moment:%Y-%m-%d}"):
+    with pytest.raises(Refused, match=f"clock .*{moment:%Y-%m-%d}"):
         identity._check_time([ca])
 
 
@@ -100,7 +100,7 @@ def test_a_clock_that_is_years_off_is_named(tmp_path: Path, monkeypatch: pytest.
         (grpc.StatusCode.INTERNAL, KubefortError),
     ],
 )
-def test_errors_come_back_with_message_and_hint(code: grpc.StatusCode, kind: type[KubefortError]) -> None:
+def test_grpc_error_keeps_type_message_and_hint(code: grpc.StatusCode, kind: type[KubefortError]) -> None:
     nothing = grpc.aio.Metadata()
     error = identity.as_error(grpc.aio.AioRpcError(code, nothing, nothing, details="it is so\ndo this"))
     assert type(error) is kind
