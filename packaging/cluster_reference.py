@@ -48,7 +48,8 @@ DESCRIPTIONS = {
         "components": "Settings by component: `etcd`, `kube-apiserver`, `kube-controller-manager`, `kube-scheduler`, "
         "`kube-proxy`, `kubelet`, `coredns`, `haproxy` or `nginx`.",
         "etcdSnapshots": "Automatic [etcd snapshots](../tasks/backups.md).",
-        "certificateAuthorities": "[Your own CAs](../tasks/external-ca-etcd.md), by name: `kubernetes`, `etcd` or `front-proxy`.",
+        "certificateAuthorities": "[Your own CAs](../tasks/external-ca-etcd.md), by name: `kubernetes`, `etcd` or "
+        "`front-proxy`.",
         "externalEtcd": "Client URLs of an etcd cluster that you run. Requires `certificateAuthorities.etcd`.",
         "store": "Store for the coordinator state. `etcd` runs [three coordinators](../tasks/three-coordinators.md).",
         "hosts": "Hosts that `kfctl init` waits for. If empty, the cluster starts with one host.",

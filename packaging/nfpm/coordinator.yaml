@@ -10,8 +10,8 @@ license: Apache-2.0
 description: |-
   Coordinator for Kubefort Kubernetes clusters
   The coordinator stores the cluster's desired state, acts as its
-  certificate authority, and runs operations such as bootstrap, join, upgrade and key
-  rotation.
+  certificate authority, and runs operations such as bootstrap, join, upgrade
+  and key rotation.
 depends:
   - kubefort-common (= ${KUBEFORT_VERSION})
 recommends:

@@ -1,4 +1,4 @@
-"""kubeadm's results, made once for each version."""
+"""Fixtures with kubeadm's output, generated once per version."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ def _binaries() -> None:
 @pytest.fixture(scope="session", params=VERSIONS)
 def theirs(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Stock:
     if os.geteuid() != 0:
-        pytest.fail("kubeadm changes its root folder, which only root may: run `make conformance` as root")
+        pytest.fail("kubeadm --rootfs requires root; run `make conformance` as root")
     return stock(request.param, tmp_path_factory.mktemp(request.param))
 
 
 @pytest.fixture
 def spec(theirs: Stock) -> NodeSpec:
-    """The same cluster, as our coordinator describes it to its first host."""
+    """Return the spec that the coordinator would send to the first host of the same cluster."""
     return NodeSpec(
         generation=1,
         cluster=Cluster(theirs.version, endpoint=ENDPOINT),

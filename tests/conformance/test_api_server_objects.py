@@ -1,4 +1,4 @@
-"""What real API servers make of our objects: accepted, applied again without a change, and read by real kubeadm."""
+"""Real API servers accept Kubefort's objects, applying them again changes nothing, and kubeadm can read them."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ async def stored(server: ApiServer, wanted: list[dict[str, Any]]) -> dict[str, d
     return found
 
 
-async def test_all_objects_are_accepted_and_a_second_time_changes_nothing(version: str, server: ApiServer) -> None:
+async def test_applying_all_objects_is_idempotent(version: str, server: ApiServer) -> None:
     assert await server.client.version() == version
     wanted = objects(version, server)
     await eventually(lambda: install(server.client, wanted), but=Unavailable)
@@ -68,7 +68,7 @@ async def test_all_objects_are_accepted_and_a_second_time_changes_nothing(versio
     assert changed == []
 
 
-async def test_what_the_operator_changed_stays(version: str, server: ApiServer) -> None:
+async def test_operator_changes_are_preserved(version: str, server: ApiServer) -> None:
     wanted = objects(version, server)
     await eventually(lambda: install(server.client, wanted), but=Unavailable)
     await server.client.patch("Deployment", "coredns", {"spec": {"replicas": 3}}, "kube-system", "apps/v1")
@@ -83,7 +83,7 @@ async def test_what_the_operator_changed_stays(version: str, server: ApiServer) 
 
 
 def kubeconfig(server: ApiServer, directory: Path) -> Path:
-    """An administrator's kubeconfig file."""
+    """Write an admin kubeconfig and return its path."""
     user = server.ca.issue("kubernetes-admin", "system:masters")
     ca = directory / "ca.crt"
     ca.write_bytes(server.ca.certificate)
@@ -102,14 +102,14 @@ def kubeconfig(server: ApiServer, directory: Path) -> Path:
 
 
 async def run_kubeadm(version: str, *arguments: str, **environment: str) -> str:
-    """What kubeadm of that version says; it must succeed."""
+    """Run kubeadm of this version, assert that it succeeds, and return its output."""
     kubeadm = fetch_binaries(version) / "kubeadm"
     done = await run(str(kubeadm), *arguments, timeout=120.0, env=environment, check=False)
     assert done.code == 0, f"{done.stdout[-2000:]}\n{done.stderr[-3000:]}"
     return done.stdout
 
 
-async def test_stock_kubeadm_makes_a_token_and_joins_with_it(version: str, server: ApiServer, tmp_path: Path) -> None:
+async def test_kubeadm_can_create_a_token_and_join(version: str, server: ApiServer, tmp_path: Path) -> None:
     address = server.url.removeprefix("https://")
     cluster = msgspec.structs.replace(sample.cluster(version), endpoint=address)
     artifacts = sample.artifacts(version)
@@ -136,22 +136,22 @@ async def test_stock_kubeadm_makes_a_token_and_joins_with_it(version: str, serve
         await eventually(signed, signer)
     arguments = ["join", command[1], "--token", command[2], "--discovery-token-ca-cert-hash", command[3]]
     if version == OLDEST:
-        # It has no --dry-run yet; its preflight does the discovery and reads every ConfigMap.
+        # This kubeadm has no `join --dry-run`. Its preflight phase runs discovery and reads every ConfigMap.
         arguments[1:1] = ["phase", "preflight"]
     else:
         arguments += ["--dry-run"]
-    said = await run_kubeadm(
+    output = await run_kubeadm(
         version, *arguments, "--ignore-preflight-errors=all", "--node-name=w9", KUBEADM_JOIN_DRYRUN_DIR=str(tmp_path)
     )
-    assert "[preflight] Reading configuration from the" in said
+    assert "[preflight] Reading configuration from the" in output
 
 
-async def test_a_bootstrap_token_reads_what_a_joining_host_needs(version: str, server: ApiServer) -> None:
+async def test_bootstrap_token_can_read_the_join_config_maps(version: str, server: ApiServer) -> None:
     await eventually(lambda: install(server.client, objects(version, server)), but=Unavailable)
     bootstrapper = server.client_of("system:bootstrap:abcdef", "system:bootstrappers:kubeadm:default-node-token")
     name = "kubelet-config-1.20" if version == OLDEST else "kubelet-config"
     for wanted in ("kubeadm-config", name, "kube-proxy"):
-        # An authorizer learns of a new role a moment later.
+        # The authorizer sees a new role only after a short delay.
         found = await eventually(lambda w=wanted: bootstrapper.get("ConfigMap", w, "kube-system"), but=ApiError)  # type: ignore[misc]
         assert found is not None
     with pytest.raises(ApiError) as refused:
@@ -159,7 +159,7 @@ async def test_a_bootstrap_token_reads_what_a_joining_host_needs(version: str, s
     assert (refused.value.code, refused.value.reason) == (403, "Forbidden")
 
 
-async def test_a_node_is_marked_once_and_keeps_what_it_had(version: str, server: ApiServer) -> None:
+async def test_node_labelling_is_idempotent_and_keeps_existing_values(version: str, server: ApiServer) -> None:
     present = {"key": "node.kubernetes.io/not-ready", "effect": "NoSchedule"}
     created = await server.client.create_if_missing(
         {"apiVersion": "v1", "kind": "Node", "metadata": {"name": "m1"}, "spec": {"taints": [present]}}
@@ -190,7 +190,7 @@ async def test_a_node_is_marked_once_and_keeps_what_it_had(version: str, server:
     assert await server.client.node_ready("m1") == (False, "the node m1 has not registered yet")
 
 
-async def test_kinds_that_are_not_in_the_table_are_asked_for(server: ApiServer) -> None:
+async def test_unknown_kinds_are_discovered(server: ApiServer) -> None:
     wanted = {
         "apiVersion": "storage.k8s.io/v1",
         "kind": "StorageClass",
@@ -204,7 +204,7 @@ async def test_kinds_that_are_not_in_the_table_are_asked_for(server: ApiServer) 
         await server.client.get("Widget", "w", "", "example.org/v1")
 
 
-async def test_a_dead_server_is_passed_over(server: ApiServer) -> None:
+async def test_client_fails_over_from_an_unreachable_server(server: ApiServer) -> None:
     (port,) = free_ports(1)
     dead = f"https://127.0.0.1:{port}"
     client = server.client_of("kubefort", "system:masters", dead, server.url)

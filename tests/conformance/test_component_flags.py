@@ -1,4 +1,4 @@
-"""The real programs parse every flag that we give them; what they do with it is seen in tests/e2e."""
+"""The real binaries accept every flag that Kubefort passes. tests/e2e covers the effect of the flags."""
 
 from __future__ import annotations
 
@@ -21,33 +21,33 @@ from tests.support.conformance.kubeadm_output import VERSIONS, Stock
 
 @pytest.mark.parametrize("name", [*CONTROL_PLANE_COMPONENTS, "kubelet"])
 def test_flags_are_known(name: str, theirs: Stock, spec: NodeSpec, facts: HostFacts) -> None:
-    program = fetch_binaries(theirs.version) / name
+    binary = fetch_binaries(theirs.version) / name
     context = Context(msgspec.structs.replace(spec, artifacts=sample.lab_artifacts(theirs.version)), facts)
     if name == "kubelet":
         given = tuple(f"--{flag}={value}" for flag, value in flags(context).items())
     else:
         given = component(name, context).command[1:]
-    assert ask(program, *given) == 0
-    assert ask(program, *given, "--no-such-flag=1") != 0
+    assert help_exit_code(binary, *given) == 0
+    assert help_exit_code(binary, *given, "--no-such-flag=1") != 0
 
 
 @pytest.mark.parametrize("name", REMOVED_FLAGS)
-def test_an_upgrade_knows_every_flag_that_is_gone(name: str) -> None:
-    """An operator's flag that the new version does not know would stop it at its first start."""
+def test_every_removed_flag_is_listed(name: str) -> None:
+    """A removed flag in extraArgs would prevent the new version from starting."""
     old, new = (fetch_binaries(version) / name for version in (VERSIONS[0], VERSIONS[-1]))
     before, after = (
-        set(re.findall(r"^ +(?:-\w, )?--([a-z0-9-]+)[ \n]", said(program, "--help"), re.MULTILINE))
-        for program in (old, new)
+        set(re.findall(r"^ +(?:-\w, )?--([a-z0-9-]+)[ \n]", output_of(binary, "--help"), re.MULTILINE))
+        for binary in (old, new)
     )
     unlisted = before - after - REMOVED_FLAGS[name].keys()  # some of them are only hidden
-    assert {flag for flag in unlisted if "unknown flag" in said(new, f"--{flag}=1", "--help")} == set()
+    assert {flag for flag in unlisted if "unknown flag" in output_of(new, f"--{flag}=1", "--help")} == set()
 
 
-def said(program: object, *arguments: str) -> str:
-    ran = subprocess.run((str(program), *arguments), capture_output=True, text=True, timeout=60, check=False)
+def output_of(binary: object, *arguments: str) -> str:
+    ran = subprocess.run((str(binary), *arguments), capture_output=True, text=True, timeout=60, check=False)
     return ran.stdout + ran.stderr
 
 
-def ask(program: object, *arguments: str) -> int:
-    """Exit code of a call that only prints the usage. Flags are parsed in order, so the question comes last."""
-    return subprocess.run((str(program), *arguments, "--help"), capture_output=True, timeout=60, check=False).returncode
+def help_exit_code(binary: object, *arguments: str) -> int:
+    """Return the exit code of a --help call. Flags are parsed in order, so --help comes last."""
+    return subprocess.run((str(binary), *arguments, "--help"), capture_output=True, timeout=60, check=False).returncode

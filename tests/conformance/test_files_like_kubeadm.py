@@ -1,4 +1,4 @@
-"""Files of a control-plane host: ours against the real kubeadm's, by meaning."""
+"""Compare the files of a control-plane host semantically with those that kubeadm writes."""
 
 from __future__ import annotations
 
@@ -78,7 +78,7 @@ def test_certificates(theirs: Stock, spec: NodeSpec) -> None:
         )
 
 
-def test_authorities(theirs: Stock) -> None:
+def test_cas(theirs: Stock) -> None:
     for ca, path in CA_FILES.items():
         parsed = x509.load_pem_x509_certificate(theirs.file(path).read_bytes())
         assert subject(parsed) == (CA_COMMON_NAMES[ca], ())
@@ -94,7 +94,7 @@ def test_kubeconfigs(theirs: Stock, spec: NodeSpec, facts: HostFacts) -> None:
         parsed = x509.load_pem_x509_certificate(decoded(credentials["client-certificate-data"]))
         ca = decoded(document["clusters"][0]["cluster"]["certificate-authority-data"])
         mine = kubeconfig.document(ca, b"certificate", b"key")
-        found = differences(essence(document), essence(mine))
+        found = differences(without_credentials(document), without_credentials(mine))
         assert set(found) == expected(theirs.version, path.name), found
         certificate = kubeconfig.certificate
         assert (certificate.common_name, certificate.organizations) == subject(parsed), path
@@ -110,8 +110,8 @@ def flags(environment: str) -> dict[str, str]:
     return dict(flag.removeprefix("--").split("=", 1) for flag in line.strip('"').split())
 
 
-def essence(kubeconfig: dict[str, Any]) -> dict[str, Any]:
-    """All of a kubeconfig but credentials."""
+def without_credentials(kubeconfig: dict[str, Any]) -> dict[str, Any]:
+    """Return a kubeconfig's settings without its credentials."""
     (cluster,), (context,), (user,) = kubeconfig["clusters"], kubeconfig["contexts"], kubeconfig["users"]
     return {
         "server": cluster["cluster"]["server"],

@@ -1,6 +1,6 @@
-"""A real API server, controller manager and etcd go through the steps of other keys.
+"""Rotate keys under a real API server, controller manager and etcd.
 
-The coordinator decides, the agent's resources write the files, and phases that speak with the API find what they want.
+The test uses the real coordinator, the agent's resources to write the files, and the phases that call the API.
 """
 
 from __future__ import annotations
@@ -44,8 +44,8 @@ VERSION, ADDRESS, NAME = CURRENT, "127.0.0.77", "cp1"
 TIMEOUT_S = 300.0
 
 
-class Answers(CoordinatorSource):
-    """The coordinator's answers without the wire between."""
+class LocalSource(CoordinatorSource):
+    """An in-process CoordinatorSource that calls the coordinator without gRPC."""
 
     def __init__(self, coordinator: Coordinator) -> None:
         self._coordinator = coordinator
@@ -62,7 +62,7 @@ class Answers(CoordinatorSource):
 
 
 class ControlPlane:
-    """One host's etcd, API server and controller manager, as its spec wants them."""
+    """The etcd, API server and controller manager of one host, configured from its spec."""
 
     def __init__(self, directory: Path) -> None:
         self.directory, self.root = directory, directory / "host"
@@ -76,7 +76,7 @@ class ControlPlane:
         etcd = EtcdMembership(((NAME, "https://127.0.0.1:2380"),), "new")
         facts = Facts(NAME, "m", ADDRESS)
         records.put_host(HostRecord(NAME, "control-plane", ADDRESS, facts, 0, "node", etcd=etcd, joined=True))
-        self.host = Host(root=self.root, source=Answers(self.coordinator))
+        self.host = Host(root=self.root, source=LocalSource(self.coordinator))
         self.images = sample.lab_artifacts(VERSION)
         self.processes: list[Process] = []
 
@@ -90,13 +90,13 @@ class ControlPlane:
         return self.coordinator.kubernetes()
 
     async def take(self, step: KeyStep = "") -> None:
-        """What the agent and kubelet do at a step: files, then programs."""
+        """Apply a rotation step as the agent and kubelet would: write the files, then restart the processes."""
         self.coordinator.publisher.update_host(NAME, key_step=step)
         resources = desired.resources(self.spec, HostFacts(containerd_version="1.7.24"))
         for kinds in ((Secret,), (CertificateFiles, Kubeconfig)):
             await asyncio.gather(*(self.put(each) for each in resources if isinstance(each, kinds)))
         self.stop()
-        client, peer, metrics = free_ports(3)  # others each time: who is killed leaves connections behind
+        client, peer, metrics = free_ports(3)  # new ports each time: a killed process leaves connections behind
         urls = {"client-urls": f"https://127.0.0.1:{client}", "peer-urls": f"https://127.0.0.1:{peer}"}
         here = {f"{prefix}{name}": url for name, url in urls.items() for prefix in ("listen-", "advertise-")}
         here["initial-advertise-peer-urls"] = here.pop("advertise-peer-urls")
@@ -143,7 +143,7 @@ class ControlPlane:
         return bool(found["status"].get("authenticated"))
 
     async def token(self) -> str:
-        """The one in the Secret, once there is one."""
+        """Wait for the token in the Secret and return it."""
 
         async def there() -> str:
             found = await self.api.get("Secret", "token", "default")
@@ -161,7 +161,7 @@ async def plane(tmp_path: Path) -> AsyncIterator[ControlPlane]:
     made.coordinator.close()
 
 
-async def test_a_real_control_plane_gets_other_keys(plane: ControlPlane) -> None:
+async def test_key_rotation_on_a_real_control_plane(plane: ControlPlane) -> None:
     await plane.take()
     coordinator, old = plane.coordinator, plane.coordinator.credentials.ca("kubernetes").certificate
     await eventually(
@@ -201,7 +201,7 @@ async def test_a_real_control_plane_gets_other_keys(plane: ControlPlane) -> None
 
 
 def _connect(port: int) -> None:
-    """Until somebody listens there."""
+    """Wait until the port accepts connections."""
     end = time.monotonic() + TIMEOUT_S
     while True:
         try:

@@ -1,4 +1,4 @@
-"""The real kubeadm understands a host that we made: the coordinator signs, the agent writes, kubeadm reads."""
+"""kubeadm can read the certificates that the coordinator signs and the agent writes."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ from tests.lab.shell import run
 from tests.support.conformance.kubeadm_output import Stock
 
 
-class Answers(CoordinatorSource):
-    """The coordinator's answers without the wire between."""
+class LocalSource(CoordinatorSource):
+    """An in-process CoordinatorSource that signs with a local PKI."""
 
     def __init__(self, spec: NodeSpec, pki: Pki) -> None:
         self._spec, self._pki = spec, pki
@@ -44,12 +44,12 @@ class Answers(CoordinatorSource):
 
 @pytest.fixture
 def root(spec: NodeSpec, facts: HostFacts, tmp_path: Path) -> Path:
-    """A host's files: secrets, certificates, kubeconfigs."""
+    """Write a host's secrets, certificates and kubeconfigs, and return their root directory."""
     place = tmp_path / "host"
     (place / "tmp").mkdir(parents=True)
     pki = Pki(tmp_path / "coordinator")
     pki.ensure_cluster_keys(spec.cluster.key_algorithm)
-    host = Host(root=place, source=Answers(spec, pki))
+    host = Host(root=place, source=LocalSource(spec, pki))
 
     async def make() -> None:
         for resource in desired.resources(spec, facts):
@@ -61,27 +61,27 @@ def root(spec: NodeSpec, facts: HostFacts, tmp_path: Path) -> Path:
     return place
 
 
-# kubeadm wants an interface with an address, and to be told at once that no API server answers there.
+# kubeadm needs an interface with an address, and connections to the API server must fail immediately.
 ALONE = 'ip link add eth0 type veth peer eth1 && ip addr add 10.30.0.11/24 dev eth0 && ip link set eth0 up && exec "$@"'
 
 
 def kubeadm(version: str, root: Path, *arguments: str) -> str:
-    """Run kubeadm on the host's files, in a network of its own; without a cluster it goes by the files alone."""
-    program = fetch_binaries(version) / "kubeadm"
+    """Run kubeadm on the host's files in a separate network namespace. Without a cluster it uses only the files."""
+    binary = fetch_binaries(version) / "kubeadm"
     alone = ("unshare", "--net", "sh", "-c", f"ip link set lo up && {ALONE}", "sh")
-    return run(*alone, program, *arguments, "--rootfs", root, timeout=120)
+    return run(*alone, binary, *arguments, "--rootfs", root, timeout=120)
 
 
 def test_check_expiration(theirs: Stock, spec: NodeSpec, root: Path) -> None:
-    said = kubeadm(theirs.version, root, "certs", "check-expiration")
-    assert "!MISSING!" not in said
-    left = dict(re.findall(r"^([a-z][\w.-]*) +\w+ \d+, \d+ [\d:]+ UTC +(\w+)", said, re.MULTILINE))
+    output = kubeadm(theirs.version, root, "certs", "check-expiration")
+    assert "!MISSING!" not in output
+    remaining = dict(re.findall(r"^([a-z][\w.-]*) +\w+ \d+, \d+ [\d:]+ UTC +(\w+)", output, re.MULTILINE))
     ours = {c.name.replace("/", "-") for c in certificates(spec.cluster, spec.node) if c.name != "kubelet"}
-    assert set(left) == ours | {"ca", "etcd-ca", "front-proxy-ca"}
-    assert {left[name] for name in ours} == {"364d"}
+    assert set(remaining) == ours | {"ca", "etcd-ca", "front-proxy-ca"}
+    assert {remaining[name] for name in ours} == {"364d"}
 
 
-def test_kubeadm_renews_what_the_hosts_own_authority_signs(theirs: Stock, root: Path) -> None:
+def test_kubeadm_renews_a_certificate_with_the_local_ca(theirs: Stock, root: Path) -> None:
     before = (root / "etc/kubernetes/pki/apiserver.crt").read_bytes()
     kubeadm(theirs.version, root, "certs", "renew", "apiserver")
     assert (root / "etc/kubernetes/pki/apiserver.crt").read_bytes() != before

@@ -1,4 +1,4 @@
-"""The cluster's objects: ours against those that the real kubeadm's dry run creates, by meaning."""
+"""Compare the cluster's objects semantically with those that kubeadm's dry run creates."""
 
 from __future__ import annotations
 
@@ -44,11 +44,11 @@ def test_control_plane_labels_and_taints(theirs: Stock) -> None:
 
 
 def by_key(objects: Iterable[Mapping[str, Any]]) -> dict[str, Any]:
-    return {f"{item['kind']} {item['metadata']['name']}": meaning(item) for item in objects}
+    return {f"{item['kind']} {item['metadata']['name']}": normalized(item) for item in objects}
 
 
-def meaning(item: Mapping[str, Any]) -> Any:
-    """An object without what says nothing: zero values, order, defaults, checksums, this run's authority."""
+def normalized(item: Mapping[str, Any]) -> Any:
+    """Normalize an object: ignore zero values, order, defaults, checksums and the generated CA."""
     result = dict(item)
     if item["kind"] == "ConfigMap":
         result["data"] = {name: parsed(text) for name, text in item["data"].items()}
@@ -73,7 +73,7 @@ def parsed(text: str) -> Any:
 
 
 def no_false(value: Any) -> Any:
-    """A configuration without what is false (nothing in these is true by default), and without this run's authority."""
+    """Drop false values (no setting here defaults to true) and the generated CA from a configuration."""
     if isinstance(value, Mapping):
         items = without(value, "certificate-authority-data").items()
         return {key: no_false(item) for key, item in items if item is not False}

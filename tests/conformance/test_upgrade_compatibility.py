@@ -1,4 +1,4 @@
-"""What a real API server tells before an upgrade: requests, APIs that go, objects written by them, pods that lack."""
+"""Pre-upgrade checks against a real API server: request errors, deprecated APIs and under-replicated workloads."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def version(request: pytest.FixtureRequest) -> str:
 
 @pytest.fixture(scope="module")
 async def server(version: str, tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[ApiServer]:
-    async with api_server(tmp_path_factory.mktemp(f"survey-{version}"), version) as made:
+    async with api_server(tmp_path_factory.mktemp(f"compatibility-{version}"), version) as made:
         yield made
 
 
@@ -32,7 +32,7 @@ def ingress(api_version: str) -> dict[str, Any]:
     return {"apiVersion": api_version, "kind": "Ingress", "metadata": metadata, "spec": {"rules": [{"host": "a.b"}]}}
 
 
-async def test_requests_are_counted_and_failed_ones_among_them(server: ApiServer) -> None:
+async def test_total_and_failed_requests_are_counted(server: ApiServer) -> None:
     before = metrics.requests(await server.client.metrics())
     for _ in range(5):
         await server.client.list("Node")
@@ -41,7 +41,7 @@ async def test_requests_are_counted_and_failed_ones_among_them(server: ApiServer
     assert passed.failed == 0
 
 
-async def test_who_uses_an_api_that_goes_is_found_out(version: str, server: ApiServer) -> None:
+async def test_use_of_a_deprecated_api_is_detected(version: str, server: ApiServer) -> None:
     old = version == OLDEST
     await server.client.apply(ingress("networking.k8s.io/v1beta1" if old else "networking.k8s.io/v1"))
     gone = metrics.DeprecatedApi("networking.k8s.io", "v1beta1", "ingresses", "1.22")
@@ -50,15 +50,15 @@ async def test_who_uses_an_api_that_goes_is_found_out(version: str, server: ApiS
     assert {api.api_version for api, names in kept.items() if names} == ({gone.api_version} if old else set())
 
 
-async def test_what_the_server_itself_keeps_is_nobody_s_mistake(version: str, server: ApiServer) -> None:
-    """Objects that a fresh cluster has: none is reported, whatever the versions are."""
+async def test_built_in_objects_are_not_reported(version: str, server: ApiServer) -> None:
+    """The built-in objects of a new cluster are never reported, for any version."""
     found = [
         name for api in apis.REMOVED if api.kind != "Ingress" for name in await apis.objects_using(server.client, api)
     ]
     assert found == []
 
 
-async def test_a_deployment_without_pods_is_short_of_them(server: ApiServer) -> None:
+async def test_deployment_without_pods_is_underreplicated(server: ApiServer) -> None:
     labels = {"app": "a"}
     template = {"metadata": {"labels": labels}, "spec": {"containers": [{"name": "a", "image": "a"}]}}
     spec = {"replicas": 2, "selector": {"matchLabels": labels}, "template": template}

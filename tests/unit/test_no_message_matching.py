@@ -110,7 +110,7 @@ def test_product_code_does_not_match_message_text() -> None:
 @pytest.mark.parametrize(
     ("code", "flagged"),
     [
-        ('"went back" in line', True),
+        ('"rolled back" in line', True),
         ('line == f"{host} is paused"', True),
         ('line.startswith(("ok", "not ready"))', True),
         ('re.search("timed out", line)', True),

@@ -36,7 +36,7 @@ def left_after(root: Path, names: set[str], argument: str) -> set[str]:
 
 
 @pytest.mark.parametrize("argument", ["purge", "remove", "upgrade", "0", "1"])  # dpkg's, then rpm's
-def test_no_removal_deletes_the_keys_or_data_of_a_live_cluster(tmp_path: Path, argument: str) -> None:
+def test_removal_keeps_the_keys_and_data_of_a_running_cluster(tmp_path: Path, argument: str) -> None:
     member = {f"{STATE}/{name}" for name in ("owned.json", "secrets/pki/ca.key", "snapshots/a.db.gz.age")}
     names = FLEET | CLUSTER | RETIRED | ENROLLED | member | {"var/lib/etcd/member/snap/db"}
     assert left_after(tmp_path, names, argument) == names

@@ -1,4 +1,4 @@
-"""A real kube-apiserver with a real etcd on loopback, for tests that ask what the API makes of our objects."""
+"""Run a real kube-apiserver and etcd on loopback, to test Kubefort's objects against the API."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ SECONDS_PER_REQUEST = 30.0
 
 @dataclass(frozen=True)
 class ApiServer:
-    """Where it is, who it trusts, and a client with all rights (system:masters)."""
+    """A running API server: its URL, its CA, and an admin client (system:masters)."""
 
     url: str
     ca: CertificateAuthority
@@ -33,7 +33,7 @@ class ApiServer:
 
 @contextlib.asynccontextmanager
 async def api_server(directory: Path, version: str) -> AsyncIterator[ApiServer]:
-    """A kube-apiserver of that version until the block ends."""
+    """Run a kube-apiserver of this version for the duration of the block."""
     binaries = fetch_binaries(version)
     ca = CertificateAuthority("kubernetes")
     (directory / "ca.crt").write_bytes(ca.certificate)

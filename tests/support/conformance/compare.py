@@ -1,4 +1,4 @@
-"""Comparison by meaning: documents become plain values in which order, spelling and zero values say nothing."""
+"""Compare documents semantically, ignoring order, formatting and zero values."""
 
 from __future__ import annotations
 
@@ -9,13 +9,13 @@ ZERO: tuple[object, ...] = ("0s", "0", 0, None, "", {}, [])
 
 
 def pod(document: Mapping[str, Any]) -> dict[str, Any]:
-    """A static pod: its command as a map of flags, volumes and mounts by name; what images are called is no matter."""
+    """Normalize a static pod: flags become a map, volumes and mounts are keyed by name, and images are ignored."""
     result = without(document, "status")
     result["metadata"] = without(result["metadata"], "creationTimestamp")
     (container,) = result["spec"]["containers"]
-    program, *flags = container["command"]
+    binary, *flags = container["command"]
     result["container"] = without(container, "image") | {
-        "command": program,
+        "command": binary,
         "args": dict(flag.removeprefix("--").split("=", 1) for flag in flags),
         "volumeMounts": by_name(container["volumeMounts"]),
     }
@@ -32,7 +32,7 @@ def without(document: Mapping[str, Any], *keys: str) -> dict[str, Any]:
 
 
 def pruned(value: Any) -> Any:
-    """A value without zero values, at every depth."""
+    """Remove zero values recursively."""
     if isinstance(value, Mapping):
         items = {key: pruned(item) for key, item in value.items()}
         return {key: item for key, item in items.items() if item is False or item not in ZERO}
@@ -42,7 +42,7 @@ def pruned(value: Any) -> Any:
 
 
 def differences(theirs: Any, ours: Any, path: str = "") -> dict[str, tuple[Any, Any]]:
-    """Path → (theirs, ours) of every leaf that differs; None stands for nothing."""
+    """Return (kubeadm's value, Kubefort's value) by path for every leaf that differs. None means absent."""
     if isinstance(theirs, Mapping) and isinstance(ours, Mapping):
         found: dict[str, tuple[Any, Any]] = {}
         for key in sorted({*theirs, *ours}):

@@ -1,4 +1,4 @@
-"""Where we differ from kubeadm on purpose: (what, path) → reason. Everything else must be the same."""
+"""The deliberate differences from kubeadm, as (subject, path) → reason. Everything else must be identical."""
 
 from __future__ import annotations
 
@@ -10,17 +10,15 @@ _STARTUP = {
     (
         component,
         f"/container/startupProbe/{field}",
-    ): "as patient as kubeadm, but a pod is ready the second it has started"
+    ): "same total timeout as kubeadm, but probes every second so that the pod is ready sooner"
     for component in CONTROL_PLANE_COMPONENTS
     for field in ("failureThreshold", "initialDelaySeconds", "periodSeconds")
 }
 
-_SHUTDOWN = (
-    "an API server that stops lets its clients leave first, and is not killed after half a minute of open watches"
-)
+_SHUTDOWN = "the API server drains its clients before it exits, instead of being killed after 30 s of open watches"
 
 _RESTARTED = {
-    (component, "/metadata/annotations"): "a new kubeconfig makes a new pod: kubeadm wants it restarted by hand"
+    (component, "/metadata/annotations"): "a changed kubeconfig recreates the pod; kubeadm needs a manual restart"
     for component in ("kube-controller-manager", "kube-scheduler")
 }
 
@@ -31,14 +29,14 @@ EVERY_VERSION: dict[tuple[str, str], str] = {
     ("kube-controller-manager", "/container/args/allocate-node-cidrs"): (
         "with routed pods the coordinator gives each node its pod CIDR, and the agents route them"
     ),
-    ("kubelet flags", "/node-ip"): "the address that the host was joined with, not the one its name resolves to",
-    ("kubelet flags", "/register-with-taints"): "no pod slips onto a control-plane host before it is marked",
-    ("kubelet", "/resolvConf"): "said aloud: kubelet's default, or a file without loopback name servers",
-    ("admin.conf", "/server"): "an administrator on a control-plane host reaches it without the virtual IP as well",
+    ("kubelet flags", "/node-ip"): "uses the address that the host joined with, not the one its name resolves to",
+    ("kubelet flags", "/register-with-taints"): "no pod is scheduled on a control-plane host before it is tainted",
+    ("kubelet", "/resolvConf"): "set explicitly: kubelet's default, or a file without loopback name servers",
+    ("admin.conf", "/server"): "uses the local API server, so it also works without the virtual IP",
     ("super-admin.conf", "/server"): "as admin.conf",
-    ("object DaemonSet kube-proxy", "/spec/template/spec/affinity"): "it keeps away from hosts that run their own",
+    ("object DaemonSet kube-proxy", "/spec/template/spec/affinity"): "avoids hosts that run kube-proxy themselves",
     ("object Deployment coredns", "/spec/template/spec/containers/0/readinessProbe/periodSeconds"): (
-        "it is not ready when first asked: then names are resolved 8 seconds sooner, after a power cut too"
+        "the first probe fails, so a shorter period makes DNS available 8 s sooner, also after a power failure"
     ),
 }
 

@@ -1,4 +1,4 @@
-"""What the real kubeadm makes of a cluster: its files below a folder of their own, its objects from a dry run."""
+"""Run the real kubeadm to get its files in a separate root directory, and its objects from a dry run."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ _ATTACHED = re.compile(
 
 @dataclass(frozen=True)
 class Stock:
-    """kubeadm's result. `objects` are what its dry run creates; `log` all that the dry run says."""
+    """The output of kubeadm. `objects` are the objects that its dry run creates, and `log` is that run's output."""
 
     version: str
     root: Path
@@ -50,7 +50,7 @@ class Stock:
 
 
 def configuration(version: str) -> str:
-    """kubeadm's configuration of the cluster that the tests describe to both."""
+    """Return the kubeadm configuration of the sample cluster."""
     api = rules(parse(version)).config_api
     documents: list[dict[str, Any]] = [
         {
@@ -76,14 +76,14 @@ def configuration(version: str) -> str:
 
 
 def stock(version: str, directory: Path) -> Stock:
-    """Run the kubeadm of that version, which changes its root to a folder (root needed)."""
-    program = fetch_binaries(version) / "kubeadm"
+    """Run kubeadm of this version. Requires root, because kubeadm calls chroot."""
+    binary = fetch_binaries(version) / "kubeadm"
     root = _root(directory / "files", version)
     for phase in _PHASES:
-        run(program, "init", "phase", *phase.split(), "--config", "/config.yaml", "--rootfs", root, timeout=120)
+        run(binary, "init", "phase", *phase.split(), "--config", "/config.yaml", "--rootfs", root, timeout=120)
     dry = _root(directory / "dry", version)
     arguments = ("--dry-run", "--ignore-preflight-errors=all", "--config", "/config.yaml", "--rootfs", dry)
-    log = run(program, "init", *arguments, timeout=120)
+    log = run(binary, "init", *arguments, timeout=120)
     objects = tuple(
         yaml.safe_load(textwrap.dedent(found["object"]))
         for found in _ATTACHED.finditer(log)

@@ -1,4 +1,4 @@
-"""The cluster that both the real kubeadm and we are asked to make."""
+"""The sample cluster that both kubeadm and Kubefort create."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The launcher: the package's modules and the standard library, on whichever Python the host has."""
+"""The launcher uses only the package's modules and the standard library, on any supported Python."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import pytest
 
 import build
 
-PROGRAM = """
+MAIN = """
 import sys
 def main():
     print(sys.argv[1:], binary.NAME, shared.NAME, [path for path in sys.path if "site-packages" in path])
@@ -22,7 +22,7 @@ import binary, shared
 
 
 def interpreters() -> list[str]:
-    """Every Python from 3.10 to 3.13 that is installed here: this one, the system's, pyenv's."""
+    """Return every installed Python from 3.10 to 3.13: the current one, the system's and pyenv's."""
     found = {f"{sys.version_info[0]}.{sys.version_info[1]}": sys.executable}
     for minor in (10, 11, 12, 13):
         places = [*Path("~/.pyenv/versions").expanduser().glob(f"3.{minor}.*/bin/python3.{minor}")]
@@ -35,18 +35,18 @@ def interpreters() -> list[str]:
 
 @pytest.fixture
 def root(tmp_path: Path) -> Path:
-    """A host's file tree with one program, shared modules, and binary modules for 3.10 to 3.13."""
+    """Create a file tree with one command, shared modules, and extension modules for 3.10 to 3.13."""
     home = tmp_path / "usr/lib/kubefort"
     for minor in (10, 11, 12, 13):
         (home / f"cp3{minor}").mkdir(parents=True)
         (home / f"cp3{minor}/binary.py").write_text(f"NAME = 'cp3{minor}'")
     (home / "common").mkdir()
     (home / "common/shared.py").write_text("NAME = 'shared'")
-    (home / "program").mkdir()
-    (home / "program/__init__.py").write_text("")
-    (home / "program/main.py").write_text(PROGRAM)
+    (home / "example").mkdir()
+    (home / "example/__init__.py").write_text("")
+    (home / "example/main.py").write_text(MAIN)
     (tmp_path / "usr/sbin").mkdir()
-    (tmp_path / "usr/sbin/prog").write_text(build.launcher("program.main"))
+    (tmp_path / "usr/sbin/prog").write_text(build.launcher("example.main"))
     return tmp_path
 
 
@@ -73,7 +73,7 @@ def test_ignores_the_environment_and_leaves_no_bytecode(root: Path, tmp_path: Pa
     assert not list(root.rglob("__pycache__"))
 
 
-def test_a_link_to_the_program_finds_the_same_modules(root: Path, tmp_path: Path) -> None:
+def test_symlink_to_the_launcher_finds_the_same_modules(root: Path, tmp_path: Path) -> None:
     link = tmp_path / "link"
     link.symlink_to(root / "usr/sbin/prog")
     ended = subprocess.run([sys.executable, "-IBS", str(link)], capture_output=True, text=True, check=False)
@@ -91,5 +91,5 @@ def test_an_unsupported_python_is_reported_with_the_supported_versions(root: Pat
     assert line.endswith(" python3.30")
 
 
-def test_first_line_isolates_from_the_hosts_python() -> None:
+def test_shebang_uses_isolated_mode() -> None:
     assert build.launcher("x.main").startswith("#!/usr/bin/python3 -IBS\n")

@@ -13,11 +13,11 @@ from pages import escaped, manual, markdown
 
 
 @click.group()
-def program() -> None:
+def app() -> None:
     """Does things."""
 
 
-@program.command()
+@app.command()
 @click.argument("host")
 @click.option("--dry-run", is_flag=True, help="Only say what would be done.")
 def join(host: str, dry_run: bool) -> None:
@@ -29,12 +29,12 @@ def join(host: str, dry_run: bool) -> None:
     """
 
 
-@program.command(hidden=True)
+@app.command(hidden=True)
 def secret() -> None:
     """Not for people."""
 
 
-@program.group()
+@app.group()
 def token() -> None:
     """Tokens."""
 
@@ -45,7 +45,7 @@ def list_tokens() -> None:
 
 
 def test_manual_has_each_visible_command_with_its_options() -> None:
-    page = manual(program, "prog", "1.2")
+    page = manual(app, "prog", "1.2")
     assert page.startswith('.TH PROG 1 "" "kubefort 1.2" "Kubefort"\n')
     sections = [line.removeprefix(".SS ") for line in page.splitlines() if line.startswith(".SS ")]
     assert sections == ["prog join", "prog token list"]
@@ -53,13 +53,13 @@ def test_manual_has_each_visible_command_with_its_options() -> None:
     assert "secret" not in page
 
 
-def test_text_never_becomes_a_request() -> None:
+def test_roff_control_characters_are_escaped() -> None:
     assert escaped(".so /etc/passwd\n'x\na-b\\c") == "\\&.so /etc/passwd\n\\&'x\na\\-b\\ec"
-    assert "\n\\&.prog is not a request" in manual(program, "prog", "1")
+    assert "\n\\&.prog is not a request" in manual(app, "prog", "1")
 
 
 def test_markdown_has_a_heading_and_an_options_table_per_visible_command() -> None:
-    page = markdown(program, "prog")
+    page = markdown(app, "prog")
     headings = [line for line in page.splitlines() if line.startswith("#")]
     assert headings == ["# prog", "## prog join", "## prog token", "### prog token list"]
     assert "| `--dry-run` | Only say what would be done. |" in page

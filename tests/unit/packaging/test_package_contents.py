@@ -1,4 +1,4 @@
-"""What the packages' configurations, units and scripts say."""
+"""The package configurations, systemd units and maintainer scripts."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def test_there_is_one_configuration_for_each_package() -> None:
 
 
 @pytest.mark.parametrize("path", CONFIGS, ids=lambda path: path.stem)
-def test_every_source_in_the_tree_exists_and_each_target_is_named_once(path: Path) -> None:
+def test_sources_exist_and_destinations_are_unique(path: Path) -> None:
     contents = yaml.safe_load(path.read_text())["contents"]
     sources = [entry["src"] for entry in contents if entry["src"].startswith("packaging/")]
     missing = [source for source in sources if not (build.TOP / source).exists()]
@@ -50,20 +50,20 @@ def test_every_source_in_the_tree_exists_and_each_target_is_named_once(path: Pat
 
 
 @pytest.mark.parametrize("path", CONFIGS, ids=lambda path: path.stem)
-def test_programs_are_executable(path: Path) -> None:
+def test_binaries_are_executable(path: Path) -> None:
     contents = yaml.safe_load(path.read_text())["contents"]
-    programs = [entry for entry in contents if re.match(r"/usr/s?bin/", entry["dst"])]
-    assert {entry["file_info"]["mode"] for entry in programs} <= {0o755}
-    assert len(programs) == len(build.LAUNCHERS.get(path.stem, {}))
+    binaries = [entry for entry in contents if re.match(r"/usr/s?bin/", entry["dst"])]
+    assert {entry["file_info"]["mode"] for entry in binaries} <= {0o755}
+    assert len(binaries) == len(build.LAUNCHERS.get(path.stem, {}))
 
 
 @pytest.mark.parametrize("name", ["agent", "coordinator", "kfctl"])
-def test_each_needs_the_common_modules_of_its_own_version(name: str) -> None:
+def test_packages_depend_on_the_same_version_of_common(name: str) -> None:
     assert "kubefort-common (= ${KUBEFORT_VERSION})" in config(name)["depends"]
     assert "kubefort-common = ${KUBEFORT_VERSION}" in config(name)["overrides"]["rpm"]["depends"]
 
 
-def test_the_default_configuration_of_the_agent_is_what_it_reads(tmp_path: Path) -> None:
+def test_agent_loads_the_packaged_default_configuration(tmp_path: Path) -> None:
     shipped = PACKAGING / "etc/agent.yaml"
     assert load(shipped) == AgentConfig()
     uncommented = tmp_path / "agent.yaml"
@@ -83,7 +83,7 @@ def test_maintainer_scripts_parse_and_stop_at_the_first_error(path: Path) -> Non
 
 
 @pytest.mark.parametrize("name", ["kubefort-agent", "kubefort-coordinator"])
-def test_services_notify_and_always_come_back(name: str) -> None:
+def test_services_use_notify_and_always_restart(name: str) -> None:
     service = unit(name)["Service"]
     expected = {"Type": "notify", "NotifyAccess": "main", "WatchdogSec": "60", "Restart": "always", "RestartSec": "1"}
     assert {key: service.get(key) for key in expected} == expected
@@ -91,7 +91,7 @@ def test_services_notify_and_always_come_back(name: str) -> None:
     assert service["SyslogIdentifier"] == name
 
 
-def test_the_agent_waits_for_no_network_and_has_no_mount_namespace() -> None:
+def test_agent_has_no_network_dependency_or_mount_namespace() -> None:
     agent = unit("kubefort-agent")
     for each in (agent, unit("kubefort-vip")):
         assert "network-online.target" not in f"{each['Unit']['After']} {each['Unit'].get('Wants')}".split()
@@ -100,7 +100,7 @@ def test_the_agent_waits_for_no_network_and_has_no_mount_namespace() -> None:
     assert private == set()
 
 
-def test_the_coordinator_writes_only_where_its_state_is() -> None:
+def test_coordinator_can_write_only_its_state_directory() -> None:
     service = unit("kubefort-coordinator")["Service"]
     assert service["ProtectSystem"] == "strict"
     assert {path.lstrip("-") for path in service["ReadWritePaths"].split()} == {
@@ -109,11 +109,11 @@ def test_the_coordinator_writes_only_where_its_state_is() -> None:
         "/run/kubefort",
     }
     assert service["CapabilityBoundingSet"] == ""
-    assert "PrivateTmp" not in service  # bundles are named by folders, below /tmp as well
+    assert "PrivateTmp" not in service  # a bundle directory can be under /tmp
 
 
 @pytest.mark.parametrize("name", ["kubefort-agent", "kubefort-coordinator"])
-def test_no_service_asks_for_what_a_container_host_cannot_give(name: str) -> None:
+def test_services_use_no_settings_that_fail_in_containers(name: str) -> None:
     service = unit(name)["Service"]
     needs_sys_resource = {"OOMScoreAdjust", "LimitNOFILE", "LimitMEMLOCK", "LimitCORE", "Nice", "IOSchedulingClass"}
     assert needs_sys_resource & set(service) == set()
@@ -123,7 +123,7 @@ def canonical(name: str) -> str:
     return re.sub(r"[-_.]+", "-", name).lower()
 
 
-def test_the_pinned_list_holds_all_that_our_distributions_need_and_nothing_else() -> None:
+def test_pinned_list_matches_the_dependencies_exactly() -> None:
     pending = ["kubefort-proto", "kubefort-agent", "kubefort-coordinator"]
     needed: set[str] = set()
     while pending:

@@ -1,4 +1,4 @@
-"""Which wheel goes into which folder, and which of its entries."""
+"""Classifying wheels, and selecting the entries to unpack."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def test_the_file_name_gives_project_and_compatibility(name: str, project: str, 
         ("x/module.pyi", False),
     ],
 )
-def test_only_what_runs_is_kept(entry: str, expected: bool) -> None:
+def test_only_runtime_files_are_kept(entry: str, expected: bool) -> None:
     assert wanted(entry) is expected
 
 
@@ -51,7 +51,7 @@ def test_only_what_runs_is_kept(entry: str, expected: bool) -> None:
         ("x-1.data/data/share/man/x.1", None),
     ],
 )
-def test_data_folders_are_dissolved(entry: str, expected: str | None) -> None:
+def test_data_directories_are_flattened(entry: str, expected: str | None) -> None:
     assert place(entry) == expected
 
 
@@ -66,7 +66,7 @@ def test_unpack_writes_the_modules_and_nothing_outside(tmp_path: Path) -> None:
     assert found == ["x/__init__.py", "y.py"]
 
 
-def test_a_wheel_that_climbs_out_is_refused(tmp_path: Path) -> None:
+def test_wheel_with_path_traversal_is_rejected(tmp_path: Path) -> None:
     path = tmp_path / "x-1.0-py3-none-any.whl"
     with zipfile.ZipFile(path, "w") as archive:
         archive.writestr("../outside.py", "")
