@@ -132,7 +132,7 @@ class ControlServiceServicer:
     """
 
     def StartOperation(self, request, context):
-        """Begin an operation: bootstrap, join, reset, ... With dry_run nothing is changed and the phases are returned.
+        """Start an operation, such as bootstrap, join or reset. With dry_run, only return its phases.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -146,42 +146,42 @@ class ControlServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def WatchOperation(self, request, context):
-        """States of an operation until it ends.
+        """Stream the state of an operation until it finishes.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def AbortOperation(self, request, context):
-        """End a running operation where that is safe.
+        """Abort a running operation, if that is safe.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ResumeOperation(self, request, context):
-        """Take a failed or paused operation up again.
+        """Resume a failed or paused operation.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetOverview(self, request, context):
-        """Everything known about cluster, hosts and operations.
+        """Return the state of the cluster, its hosts and its operations.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def WatchEvents(self, request, context):
-        """Events, oldest first; with follow, for ever.
+        """Stream events, oldest first. With follow, keep streaming new events.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ReadLog(self, request, context):
-        """Lines of a component's log on a host; with follow, for ever.
+        """Stream a component's log from a host. With follow, keep streaming new lines.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -212,35 +212,35 @@ class ControlServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def RevokeOperator(self, request, context):
-        """From now on, none of an operator's keys is good for anything.
+        """Revoke all client certificates of an operator.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RevokeHost(self, request, context):
-        """From now on, a host's key is good for nothing; the host keeps its place, and a token admits it again.
+        """Revoke a host's client certificate. The host stays in the cluster and can enrol again with a token.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def PauseHost(self, request, context):
-        """A host's agent looks and reports, and changes nothing, for some time. Answers when it has heard so.
+        """Stop a host's agent from making changes for some time. Returns when the agent has acknowledged the pause.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def IssueKubeconfig(self, request, context):
-        """The administrator's kubeconfig with a certificate for the caller's key.
+        """Issue an admin kubeconfig with a certificate for the caller's key.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def AddBundle(self, request, context):
-        """Tell the coordinator of a bundle folder on its own disk.
+        """Register a bundle directory on the coordinator's host.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -26,7 +26,7 @@ if _version_not_supported:
 
 
 class EnrolmentServiceStub:
-    """Served without a client certificate, on the enrolment port; the caller has checked the server by its pinned CA.
+    """Served on the enrolment port without a client certificate. The caller verifies the server by its CA certificate hash.
     """
 
     def __init__(self, channel):
@@ -43,11 +43,11 @@ class EnrolmentServiceStub:
 
 
 class EnrolmentServiceServicer:
-    """Served without a client certificate, on the enrolment port; the caller has checked the server by its pinned CA.
+    """Served on the enrolment port without a client certificate. The caller verifies the server by its CA certificate hash.
     """
 
     def Enrol(self, request, context):
-        """Exchange a token for an identity.
+        """Exchange a join token for a client certificate.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -70,7 +70,7 @@ def add_EnrolmentServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class EnrolmentService:
-    """Served without a client certificate, on the enrolment port; the caller has checked the server by its pinned CA.
+    """Served on the enrolment port without a client certificate. The caller verifies the server by its CA certificate hash.
     """
 
     @staticmethod
@@ -102,7 +102,7 @@ class EnrolmentService:
 
 
 class FleetServiceStub:
-    """Served to agents only, each for its own host.
+    """Served to agents only. Each agent can act only for its own host.
     """
 
     def __init__(self, channel):
@@ -164,53 +164,54 @@ class FleetServiceStub:
 
 
 class FleetServiceServicer:
-    """Served to agents only, each for its own host.
+    """Served to agents only. Each agent can act only for its own host.
     """
 
     def Connect(self, request_iterator, context):
-        """The one stream of an agent: status and events up, specs and questions down.
+        """The agent's session. The agent sends status and events; the coordinator sends specs and requests.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def SignCertificate(self, request, context):
-        """Sign one of the certificates that the caller's host has by the cluster's table of certificates.
+        """Sign a certificate that the caller's host is entitled to (kubefort.kubeadm.certificates).
+        glossary: allow
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def FetchSecret(self, request, context):
-        """Hand out a secret that the caller's role needs.
+        """Return a secret that the caller's role needs.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def FetchArtifact(self, request, context):
-        """Send an artifact from an offset on.
+        """Stream an artifact, starting at an offset.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RenewIdentity(self, request, context):
-        """Give the caller a new certificate of the same identity.
+        """Renew the caller's client certificate.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def SendLog(self, request_iterator, context):
-        """Answer a ReadLog. A call of its own on the same connection: a slow reader holds up this one and nothing else.
+        """Answer a ReadLog. This is a separate call so that a slow reader does not block the session.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Holding(self, request, context):
-        """Answer a HoldRequests: they are held. Returns when they may go on.
+        """Confirm a HoldRequests. Returns when the agent may release the traffic.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -231,7 +232,7 @@ class FleetServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def WatchOwnOperation(self, request, context):
-        """The operation that changes the caller's host, state by state until it ends.
+        """Stream the state of the operation that changes the caller's host, until it finishes.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -299,7 +300,7 @@ def add_FleetServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class FleetService:
-    """Served to agents only, each for its own host.
+    """Served to agents only. Each agent can act only for its own host.
     """
 
     @staticmethod

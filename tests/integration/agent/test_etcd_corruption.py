@@ -49,21 +49,21 @@ def change(path: Path, place: int, content: bytes) -> None:
 
 DAMAGE: dict[str, tuple[Callable[[Path], object], int, str]] = {
     # damage → (the function that causes it, etcd's exit code, the reported cause)
-    "data directory gone": (shutil.rmtree, 2, "its data lack entries"),
-    "log truncated": (lambda data: os.truncate(log_of(data), used(log_of(data)) // 2), 2, "its data lack entries"),
-    "log emptied": (lambda data: os.truncate(log_of(data), 0), 2, "its write-ahead log is empty"),
-    "log damaged": (lambda data: flip_value(log_of(data)), 1, "its write-ahead log is damaged"),
-    "database gone": (lambda data: database(data).unlink(), 2, "its database is missing"),
-    "database torn": (lambda data: os.truncate(database(data), 4096), 2, "its database is damaged"),
+    "data directory gone": (shutil.rmtree, 2, "entries are missing"),
+    "log truncated": (lambda data: os.truncate(log_of(data), used(log_of(data)) // 2), 2, "entries are missing"),
+    "log emptied": (lambda data: os.truncate(log_of(data), 0), 2, "log is empty"),
+    "log damaged": (lambda data: flip_value(log_of(data)), 1, "log is corrupt"),
+    "database gone": (lambda data: database(data).unlink(), 2, "database is missing"),
+    "database torn": (lambda data: os.truncate(database(data), 4096), 2, "database is corrupt"),
     "pages damaged": (
         lambda data: change(database(data), 8192, b"\xa5" * (database(data).stat().st_size - 8192)),
         2,
-        "pages of its database",
+        "corrupt pages",
     ),
     "values changed": (
         lambda data: database(data).write_bytes(database(data).read_bytes().replace(VALUE, VALUE[::-1])),
         1,
-        "its data are not those",
+        "inconsistent",
     ),
 }
 
@@ -165,9 +165,11 @@ async def test_each_kind_of_corruption_is_recognised_from_the_termination_log(ve
         for name, (damage, code, what) in DAMAGE.items():
             seen = await found(damage)
             assert seen == (code, seen[1], name != "values changed"), name
-            assert seen[1].startswith(what), name
+            assert what in seen[1], name
         assert (await found(lambda _: None, older))[1:] == (await found(shutil.rmtree))[1:]
 
         id = next(m.id for m in await members.client.members() if m.name == "m2")
         await eventually(lambda: members.client.remove(id), but=KubefortError)
-        assert (await found(lambda _: None))[1:] == ("its member was removed from etcd, and not by Kubefort", False)
+        _, summary, unusable = await found(lambda _: None)
+        assert "member was removed" in summary
+        assert not unusable

@@ -160,7 +160,7 @@ async def test_agent_disconnect_during_log_is_reported(world: World) -> None:
     ("component", "host", "words"),
     [
         ("etcd", "cp-9", "there is no host cp-9"),
-        ("coredns", "cp-1", "coredns is no component of cp-1"),
+        ("coredns", "cp-1", "cp-1 does not run coredns"),
         ("kubelet", "cp-1", "cp-1 is not connected"),
     ],
 )

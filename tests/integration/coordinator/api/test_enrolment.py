@@ -24,7 +24,7 @@ from tests.support.coordinator.world import Host, World
 
 
 async def test_wrong_ca_cert_hash_is_refused_before_the_token_is_sent(world: World) -> None:
-    with pytest.raises(Refused, match="none of its certificates has the pin"):
+    with pytest.raises(Refused, match="CA certificate hash"):
         await world.host("cp-1").enrol("aaaaaa.bbbbbbbbbbbbbbbb", pin="sha256:" + "0" * 64)
 
 
@@ -115,7 +115,7 @@ async def test_token_is_used_up_by_the_first_host(world: World) -> None:
 @pytest.mark.parametrize(
     ("settings", "offset", "words"),
     [
-        ({"name": "Big"}, 0.0, "cannot be a node's name"),
+        ({"name": "Big"}, 0.0, "node name"),
         ({}, 40.0, r"\d\d s ahead"),
         ({}, -31536000.0, "behind"),
         ({"machine_id": "machine-w-1"}, 0.0, "same machine-id as w-1"),

@@ -316,7 +316,7 @@ async def test_child_is_reused_until_idle_timeout(echo: Child, monkeypatch: pyte
 async def test_unresponsive_child_is_killed(echo: Child, monkeypatch: pytest.MonkeyPatch) -> None:
     pid = await echo.ask("pid")
     monkeypatch.setattr(echo, "_timeout", 0.05)
-    with pytest.raises(KubefortError, match="did not end in time"):
+    with pytest.raises(KubefortError, match="timed out"):
         await echo.ask("hang")
     assert not Path(f"/proc/{pid}").exists()
 

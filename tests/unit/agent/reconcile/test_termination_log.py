@@ -94,7 +94,7 @@ def test_each_new_cause_emits_one_event(monkeypatch: pytest.MonkeyPatch) -> None
         now[0] += after
         report.conditions((Condition("etcd", False, log=("before", line)),))
     assert [(event.reason, event.message) for event in report.events] == [
-        ("ComponentExited", "etcd exited: its write-ahead log is empty"),
+        ("ComponentExited", "etcd exited: the write-ahead log is empty"),
         ("ComponentExited", "etcd exited: who knows 17"),
         ("ComponentExited", "etcd exited: who knows 17"),
     ]

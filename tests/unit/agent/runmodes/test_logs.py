@@ -310,5 +310,5 @@ async def test_log_source_depends_on_the_run_mode(
         components = {"etcd": ComponentSettings(mode)}  # type: ignore[arg-type]
         output = await texts(runmodes.log(spec(components=components), LogQuery("etcd"), pods.root))
         assert output[0] == first, mode
-    with pytest.raises(InvalidInput, match="kube-proxy is no component of cp1"):
+    with pytest.raises(InvalidInput, match=r"cp1 .* kube-proxy"):
         runmodes.log(spec(), LogQuery("kube-proxy"), pods.root)

@@ -139,5 +139,5 @@ def test_node_name_may_exceed_the_x509_common_name_limit(ca: CertificateAuthorit
 
 
 def test_malformed_csr_is_rejected(ca: CertificateAuthority) -> None:
-    with pytest.raises(InvalidInput, match="not a certificate request"):
+    with pytest.raises(InvalidInput, match="invalid CSR"):
         ca.sign("nonsense", "x")

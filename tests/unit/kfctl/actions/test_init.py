@@ -231,7 +231,7 @@ async def test_flags_override_the_file(
 
 WRONG = [
     ({"kubernetes_version": "v1.35.0"}, "v1.35.0.*available: v1.36.2"),
-    ({"vip": "10.244.0.1"}, "vip.address: 10.244.0.1 lies inside podSubnets"),
+    ({"vip": "10.244.0.1"}, "vip.address: 10.244.0.1 is inside podSubnets"),
     ({"service_subnets": ("10.244.0.0/16",)}, "overlaps podSubnets"),
     ({"bundles": (Path("/nonexistent"),)}, "/nonexistent is not a bundle"),
 ]

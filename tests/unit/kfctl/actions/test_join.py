@@ -237,7 +237,7 @@ async def test_token_is_not_sent_if_ca_cert_hash_differs(
     coordinator: Running, fake: FakeCoordinator, calls: list[tuple[str, bool]]
 ) -> None:
     wrong = JoinOptions(JoinTarget("127.0.0.1", coordinator.enrolment_port, TOKEN, CA_CERT_HASH), "", ())
-    with pytest.raises(Refused, match="not the coordinator you expect"):
+    with pytest.raises(Refused, match="CA certificate hash"):
         await join(wrong, 30, "text")
     assert fake.asked == []
     assert not paths.IDENTITY.exists()

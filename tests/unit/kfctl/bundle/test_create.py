@@ -254,7 +254,7 @@ def test_a_manifest_that_points_outside_is_refused(tmp_path: Path, file: str) ->
     artifact = {"kind": "binary", "name": "x", "file": file, "sha256": sha(b""), "size": 0}
     manifest = {"kubernetesVersion": "v1.36.2", "etcdVersion": "3.6.13", "artifacts": [artifact]}
     (tmp_path / "manifest.json").write_text(json.dumps(manifest))
-    with pytest.raises(InvalidInput, match="lies outside of the bundle"):
+    with pytest.raises(InvalidInput, match="outside the bundle"):
         read_manifest(tmp_path)
 
 

@@ -110,7 +110,7 @@ def test_apply_dry_run_starts_nothing(kfctl: Kfctl, fake: FakeCoordinator) -> No
 def test_invalid_version_is_rejected(kfctl: Kfctl, wrong: tuple[str, ...]) -> None:
     result = kfctl(*wrong)
     assert result.exit_code == 1
-    assert "is no Kubernetes version" in result.output
+    assert "not a Kubernetes version" in result.output
 
 
 def test_rollout_flags_are_sent(kfctl: Kfctl, fake: FakeCoordinator) -> None:

@@ -139,7 +139,7 @@ def etcds(*logs: str) -> Overview:
 
 def test_crashed_component_finding_has_cause_and_fix() -> None:
     (found,) = findings(etcds("", LOST, ""))
-    assert found.detail.startswith("its data lack entries that it had acknowledged")
+    assert "entries are missing" in found.detail
     assert found.command.splitlines()[0] == "kfctl etcd rebuild cp2"
     (unknown,) = findings(etcds("", "who knows", ""))
     assert unknown.detail == "it does not run; last log line: who knows"

@@ -24,7 +24,7 @@ def test_objects_keep_file_order_and_lists_are_expanded() -> None:
 
 
 @pytest.mark.parametrize(
-    ("content", "words"),
+    ("content", "expected"),
     [
         ("", "no Kubernetes objects"),
         ("a: [", "YAML"),

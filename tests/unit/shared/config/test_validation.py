@@ -143,7 +143,7 @@ def test_invalid_host_is_reported_with_its_path(hosts: tuple[HostEntry, ...], ex
 
 
 @pytest.mark.parametrize(
-    ("name", "instead"),
+    ("name", "suggestion"),
     [
         ("ONE", "one"),
         ("W1.Rack2.Example", "w1.rack2.example"),

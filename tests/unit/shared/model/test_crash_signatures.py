@@ -31,9 +31,7 @@ ETCD_LOGS = {
         '{"level":"fatal","msg":"discovery failed","error":"proto: illegal wireType 7"}',
     ),
     "log is empty": ("panic: cannot use none as id",),
-    "snapshots are corrupt": (
-        '{"level":"fatal","msg":"failed to open WAL","error":"wal: file not found"}',
-    ),
+    "snapshots are corrupt": ('{"level":"fatal","msg":"failed to open WAL","error":"wal: file not found"}',),
     "database is missing": (
         '{"level":"panic","msg":"failed to recover v3 backend from snapshot","error":"failed to find database"}',
         "2026-12-22 14:46:12.975741 C | etcdserver: recovering backend from snapshot error: failed to find database",
@@ -81,7 +79,11 @@ def test_etcd_crash_is_recognized_despite_stack_trace(what: str, line: str) -> N
         ("kube-controller-manager", "stat none.conf: no such file or directory", "required file"),
         ("kube-scheduler", 'E1 "command failed" err="stat none.conf: no such file or directory"', "required file"),
         ("kube-scheduler", "failed to listen on 127.0.0.1:1: listen tcp: bind: address already in use", "the port"),
-        ("kubelet", 'err="failed to load kubelet config file, path: /a, error: open /a: no such file"', "configuration"),
+        (
+            "kubelet",
+            'err="failed to load kubelet config file, path: /a, error: open /a: no such file"',
+            "configuration",
+        ),
         ("kubelet", "F1 server.go:198] failed to load Kubelet config file torn.yaml, error failed", "configuration"),
         ("kubelet", "failed to run Kubelet: unable to load bootstrap kubeconfig: stat /a: no such", "kubeconfig"),
         ("kubelet", "kubelet is configured to not run on a host using cgroup v1.", "cgroup v2"),

@@ -58,8 +58,8 @@ async def test_restart_waits_if_etcd_would_lose_quorum(running: Running) -> None
     ("wanted", "words"),
     [
         (RestartArguments("kubefort-agent", ("w-1",)), "systemctl restart kubefort-agent"),
-        (RestartArguments("etcd", ("w-1",)), "etcd is no component of w-1"),
-        (RestartArguments("coredns", ("cp-1",)), "coredns is no component of cp-1"),
+        (RestartArguments("etcd", ("w-1",)), "w-1 does not run etcd"),
+        (RestartArguments("coredns", ("cp-1",)), "cp-1 does not run coredns"),
         (RestartArguments("kubelet", ("cp-9",)), "there is no host cp-9"),
         (RestartArguments("coredns"), "coredns"),
     ],

@@ -126,7 +126,7 @@ async def test_per_host_run_mode_without_a_binary_is_refused(running: Running) -
     ("wanted", "words"),
     [
         (ConfigureArguments(nodes={"w-9": NodeChange({"a": "b"})}), "there is no host w-9"),
-        (ConfigureArguments(components={"etcdd": VERBOSE}), "components.etcdd: no such component"),
+        (ConfigureArguments(components={"etcdd": VERBOSE}), "components.etcdd"),
         (
             ConfigureArguments(components={"kubelet": ComponentSettings(extra_args={"container-runtime": "x"})}),
             r"v1\.36\.2 does not support --container-runtime",

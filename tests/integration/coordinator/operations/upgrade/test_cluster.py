@@ -190,7 +190,7 @@ async def test_workers_are_upgraded_in_batches(running: Running) -> None:
         ({"version": OLD}, "already runs v1.35.6"),
         ({"version": "v1.34.1"}, "older than v1.35.6"),
         ({"hosts": ("cp-1", "cp-9")}, "no host cp-9"),
-        ({"max_unavailable": "0"}, "no number of hosts"),
+        ({"max_unavailable": "0"}, "percentage"),
     ],
 )
 async def test_invalid_upgrades_are_refused(running: Running, wanted: dict[str, Any], words: str) -> None:

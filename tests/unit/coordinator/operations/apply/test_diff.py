@@ -141,7 +141,7 @@ def test_validation_uses_the_current_values_of_omitted_settings() -> None:
     plane = msgspec.structs.replace(HOSTS[0], address="10.244.0.1")  # inside the default podSubnets
     hosts = [entry("cp1", address="10.244.0.1")]
     assert found(custom, (plane,), hosts=hosts) == Changes()
-    with pytest.raises(InvalidInput, match=r"10\.244\.0\.1 lies inside podSubnets"):
+    with pytest.raises(InvalidInput, match=r"10\.244\.0\.1 is inside podSubnets"):
         loader.parse(content(hosts=hosts), "cluster.yaml")
 
 
