@@ -89,10 +89,10 @@ def around_resources(crashes: CrashPoints) -> None:
 
     apply, lock = converge._apply, asyncio.Lock()
 
-    async def apply_with_crashes(host: Any, resource: Any, gate: Any, doing: Any) -> Any:
+    async def apply_with_crashes(host: Any, resource: Any, gate: Any, progress: Any) -> Any:
         async with lock:  # otherwise a crash at a concurrent resource hides that this one was reached
             crashes.trigger_once("before", resource.key)
-            pending = await apply(host, resource, gate, doing)
+            pending = await apply(host, resource, gate, progress)
             crashes.trigger_once("after", resource.key)
         return pending
 
