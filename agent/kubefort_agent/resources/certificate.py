@@ -35,8 +35,8 @@ class CertificateFiles(Resource):
     @property
     def path(self) -> Path:
         if self.certificate.path is None:
-            raise ValueError(f"certificate {self.certificate.name} has no file of its own")
-        raise ValueError(f"certificate {self.certificate.name} has no file path")
+            raise ValueError(f"certificate {self.certificate.name} has no file path")
+        return self.certificate.path
 
     @property
     def is_kubelets(self) -> bool:
