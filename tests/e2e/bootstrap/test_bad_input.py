@@ -218,7 +218,7 @@ def test_join_rejects_duplicate_machine_id(one: Host, two: Host, operator: Opera
 def test_commands_report_unreachable_coordinator(one: Host, two: Host, operator: Operator) -> None:
     command = operator.token()
     one.run("systemctl", "stop", "kubefort-coordinator", timeout=90)
-    fails(two, *command, code=UNREACHABLE, says=("cannot reach", "systemctl status kubefort-coordinator"))
+    fails(two, *command, code=UNREACHABLE, says=("cannot (connect|reach)", "systemctl status kubefort-coordinator"))
     fails(one, "kfctl", "status", code=UNREACHABLE, says=("kubefort-coordinator",))
     one.run("systemctl", "start", "kubefort-coordinator", timeout=90)
 

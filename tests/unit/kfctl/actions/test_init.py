@@ -296,6 +296,6 @@ async def test_host_unknown_to_coordinator_enrols_again(
     host: list[str], fake: FakeCoordinator, options: InitOptions
 ) -> None:
     await init(options, 30, "text")
-    fake.failures["WatchOwnOperation"] = Refused("cp1 is not known (any more)")
+    fake.failures["WatchOwnOperation"] = Refused("cp1 not found")
     await init(options, 30, "text")
     assert len(fake.requests("Enrol")) == 2

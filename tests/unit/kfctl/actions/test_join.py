@@ -182,7 +182,7 @@ async def test_host_unknown_to_coordinator_enrols_again(
 ) -> None:
     fake.states = [operation("succeeded")]
     await join(options(coordinator), 30, "text")
-    fake.failures["WatchOwnOperation"] = Refused("w1 is not known (any more)", "let it join again")
+    fake.failures["WatchOwnOperation"] = Refused("w1 not found", "join it again")
     with pytest.raises(Refused):
         await join(options(coordinator), 30, "text")
     assert len(fake.requests("Enrol")) == 2

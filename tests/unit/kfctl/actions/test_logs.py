@@ -65,12 +65,12 @@ def test_json_output_has_one_document_per_line(kfctl: Kfctl) -> None:
 
 
 def test_unreadable_host_does_not_hide_other_logs(kfctl: Kfctl, fake: FakeCoordinator) -> None:
-    fake.failures["ReadLog cp2"] = Refused("the agent of cp2 is not connected", "look at it")
+    fake.failures["ReadLog cp2"] = Refused("the agent of cp2 is not connected", "check the agent")
     result = kfctl("logs", "etcd")
     assert (result.exit_code, result.stdout) == (1, "[cp1] one\n[cp1] four\n[cp1] five\n")
-    assert result.stderr == "cp2: the agent of cp2 is not connected; look at it\n"
+    assert result.stderr == "cp2: the agent of cp2 is not connected; check the agent\n"
     alone = kfctl("logs", "etcd", "--host=cp2")
-    assert (alone.exit_code, alone.stderr) == (1, "error: the agent of cp2 is not connected\n  look at it\n")
+    assert (alone.exit_code, alone.stderr) == (1, "error: the agent of cp2 is not connected\n  check the agent\n")
 
 
 def test_empty_log_is_reported_on_stderr(kfctl: Kfctl) -> None:

@@ -91,7 +91,7 @@ async def test_expired_or_revoked_credentials_are_replaced(
         old = running.operator("root@cp1")
         credentials.save(config, old)
         if how == "revoked":
-            fake.failures["GetOverview"] = Refused("root@cp1 is not known (any more)")
+            fake.failures["GetOverview"] = Refused("root@cp1 not found")
         assert (await coordinator_setup.coordinator("10.0.0.1", config) == old) is (how == "good")
 
 

@@ -172,14 +172,14 @@ def world(fake: FakeCoordinator, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     modes = {"etcd": "static-pod"}
     host = HostOverview("cp1", "control-plane", "10.0.0.1", "node", 3, True, 1000.0, status, modes, "v1.36.2")  # type: ignore[arg-type]
     cluster = Cluster("v1.36.2", vip=VirtualIP("10.0.0.100"))
-    upgraded = operation("succeeded", kind="upgrade", warnings=("mind",))
+    upgraded = operation("succeeded", kind="upgrade", warnings=("a warning",))
     saved = SnapshotOverview("before", 900.0, 901.0, 4096, 21, 20, "v1.36.2")
     asked = SigningRequest("cp1.kubelet", "kubernetes", "PEM")
     fake.overview = Overview("9.9.9", 1000.0, cluster, (host,), (upgraded,), "v1.35.6", (saved,), (asked,))
     backup = BackupOverview(800.0, ("pki/snapshots.key",), ("hosts",))
     fake.overview = msgspec.structs.replace(fake.overview, backup=backup)
     fake.health = ClusterHealth((Problem("DNSTimeout", "no DNS", "no response", "ip route", ("cp1",)),))
-    fake.states = [operation("succeeded", warnings=("mind",))]
+    fake.states = [operation("succeeded", warnings=("a warning",))]
     fake.plan = Plan(tuple(fake.states), ("components.etcd.extraArgs: {} becomes {}",))
     fake.logs = {"cp1": [(LogLine(1000.0, "ready"),)]}
     fake.events = [Event(1000.0, "w1", "Drift", "put back", "Warning", ("- a",))]
@@ -211,7 +211,7 @@ def test_json_output_of_every_command_matches_documented_shape(
     build = request.config.rootpath / "build" / PUBLISHED.name
     build.parent.mkdir(exist_ok=True)
     build.write_text(text)
-    assert text == PUBLISHED.read_text(), f"where that is meant: cp {build} {PUBLISHED}"
+    assert text == PUBLISHED.read_text(), f"if the change is intended: cp {build} {PUBLISHED}"
 
 
 def test_every_exit_code_is_documented() -> None:
