@@ -29,7 +29,6 @@ HANGS_AFTER = 15.0
 
 EQUIVALENT = {
     r"vip/machine.py:\d+: [GL]tE? ->": "timestamps and router addresses are never equal",
-    r"runner.py:\d+: 100 ->": "the retention count is arbitrary",
     r"memory.trim": "it only releases memory",
     r"return None -> pass": "a function returns None by default",
 }

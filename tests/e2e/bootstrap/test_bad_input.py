@@ -127,7 +127,7 @@ def test_concurrent_init_is_rejected_and_interrupted_init_resumes(one: Host, two
         first.signal("INT")
         code, output = first.wait(30)
         assert code == INTERRUPTED, output
-        assert re.search("goes on|kfctl operation watch", output), output
+        assert re.search("kfctl operation watch", output), output
     with BackgroundCommand(one, *INIT, f"--config={CLUSTER_FILE}") as again:
         two.run(*command, timeout=400)
         again.succeed()

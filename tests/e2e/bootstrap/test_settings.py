@@ -114,7 +114,7 @@ def test_apply_finishes_after_kfctl_is_killed(operator: Operator) -> None:
     document = {"apiVersion": "kubefort.dev/v1", "kind": "Cluster", "components": components}
     operator.first.write("/root/changed.yaml", json.dumps(document))
     with BackgroundCommand(operator.first, "kfctl", "apply", "-f", "/root/changed.yaml") as applying:
-        applying.wait_for("Run kube-controller-manager", 120)
+        applying.wait_for("Convert kube-controller-manager", 120)
         applying.signal("KILL")
         assert "Restart kube-scheduler" not in applying.wait()[1], "kfctl was killed during the first operation"
     succeeded = {"convert": "succeeded", "configure": "succeeded"}
