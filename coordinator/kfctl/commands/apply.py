@@ -21,10 +21,12 @@ def command(context: click.Context, file: Path, timeout: float, dry_run: bool, o
     """Apply a changed cluster.yaml to the running cluster.
 
     Changes roll out to one host at a time. You can change run modes, component settings, node labels and taints, the
-    names in the API server certificate, and the load balancer. Settings that the file omits keep their current values.
-    If the file changes an immutable setting, the command fails before it changes anything.
+    names in the API server certificate, the load balancer, the etcd snapshot settings and the coordinator's store.
+    Settings that the file omits keep their current values. If the file changes an immutable setting, the command fails
+    before it changes anything.
 
-    The coordinator does the work and continues if you close kfctl. To follow it again, run `kfctl operation watch`.
+    The coordinator queues the operations that the file needs, and continues if you close kfctl. To follow them again,
+    run the same command or `kfctl operation watch`. If one stops, the rest stay queued until you resume it.
 
     \b
     Examples:

@@ -200,9 +200,9 @@ def rotate_ca(
     use     All certificates are reissued by the new CA.
     drop    Components stop trusting the old CA.
 
-    Kubeconfig files that you have distributed stop working during the rotation. To keep access without a gap, stop
-    twice and distribute new files from `kfctl kubeconfig` each time. Files issued after the accept step trust the new
-    CA. Files issued after the use step also have a client certificate that remains valid after the drop step.
+    Kubeconfig files that you have distributed stop working during the rotation. To keep access, replace them twice with
+    `kfctl kubeconfig`: after the accept step, so that they trust the new CA, and again after the use step, so that
+    their client certificates come from the new CA.
 
     \b
     Examples:

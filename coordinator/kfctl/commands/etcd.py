@@ -66,7 +66,8 @@ def defrag(context: click.Context, timeout: float, dry_run: bool, output: Output
     The command discards old revisions, defragments one member at a time, and clears the NOSPACE alarm. Current data is
     not affected.
 
-    The coordinator does this automatically when etcd raises the NOSPACE alarm and stops accepting writes.
+    A single coordinator does this automatically, at most once an hour, when etcd raises the NOSPACE alarm. If etcd is
+    full and stores the coordinator state, first run `kfctl coordinator store sqlite --force`.
 
     \b
     Examples:
@@ -306,7 +307,8 @@ def restore(
     2. If the coordinator state is stored in etcd, switch to SQLite. See
        `kfctl coordinator store --help`.
     3. If no control-plane host is left, join a new one. Its `kfctl join`
-       does not finish until you run the restore.
+       waits for etcd. Run the restore in another shell: it aborts the
+       waiting command and completes the join.
 
     The restore stops etcd and the API server on every connected control-plane host. One host starts a new etcd cluster
     from the restored data, and the others join it. Then every kubelet restarts. Pods keep running, but the Kubernetes

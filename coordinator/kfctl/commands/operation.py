@@ -21,6 +21,9 @@ def command() -> None:
 
     An operation is a change that the coordinator carries out in phases, such as a join or an upgrade. It continues if
     kfctl exits, and it resumes if the coordinator restarts.
+
+    `kfctl apply` and `kfctl upgrade apply --multi-minor` can create a queue of operations. Each has the status "queued"
+    until the one before it succeeds.
     """
 
 
@@ -29,6 +32,8 @@ def command() -> None:
 @click.pass_context
 def list_operations(context: click.Context, output: Output) -> None:
     """List operations, oldest first.
+
+    The output shows each operation's status, who requested it, and why it failed or what it is waiting for.
 
     \b
     Examples:
@@ -87,6 +92,8 @@ def abort(context: click.Context, id: str, dry_run: bool, output: Output) -> Non
 
     Completed phases are not undone. To continue the operation later, run `kfctl operation resume`.
 
+    Operations that are queued after it stay queued. To cancel them, abort each one.
+
     \b
     Examples:
       # Abort a join
@@ -141,7 +148,8 @@ def resume(
 ) -> None:
     """Resume a failed, paused or aborted operation.
 
-    The operation continues from the phase in which it stopped. The command shows its progress until it ends.
+    The operation continues where it stopped, followed by any operations that are queued after it. The command shows the
+    progress until they end.
 
     \b
     Examples:

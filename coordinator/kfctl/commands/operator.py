@@ -49,7 +49,7 @@ def revoke(context: click.Context, name: str, yes: bool, dry_run: bool, output: 
     """Revoke all client certificates of an operator.
 
     Every copy of that operator's kfctl.json stops working. Kubeconfig files are not affected. To regain access, run
-    `kfctl init` as root on the coordinator's host.
+    `kfctl init` as root on the coordinator's host. It writes a new kfctl.json and does not change the cluster.
 
     \b
     Examples:

@@ -46,8 +46,8 @@ def rollout_options(function: Callable[..., Any]) -> Callable[..., Any]:
         type=click.Choice(["wait", "skip"]),
         default="wait",
         show_default=True,
-        help="What to do with unreachable workers: wait for them before starting, or skip them and leave them "
-        "at their current version.",
+        help="What to do with unreachable workers: wait for them, or skip them and leave them at their current "
+        "version. An upgrade fails after waiting for 2 minutes.",
     )
     @click.option(
         "--bandwidth",
@@ -189,6 +189,9 @@ def apply(
 
     With a single control-plane host, the Kubernetes API is briefly unavailable.
 
+    With --multi-minor, the coordinator queues one upgrade for each minor version. If one stops, the rest stay queued
+    until you run `kfctl upgrade resume`.
+
     The coordinator does the work and continues if you close kfctl. To follow it again, run `kfctl operation watch`. If
     the upgrade fails, fix the cause and run the same command again, or run `kfctl upgrade rollback`.
 
@@ -265,8 +268,8 @@ def rollback(context: click.Context, rollout: UpgradeOptions, timeout: float, dr
     You can roll back an upgrade that failed, was paused or aborted, or has finished. Hosts return to the previous
     version in reverse order. Object fields that only the newer version supports are lost.
 
-    A rollback is not possible after all etcd members have moved to a new etcd minor version. In that case, the last
-    resort is the etcd snapshot that was saved before the upgrade.
+    A rollback is not possible after all etcd members have moved to a new etcd minor version. You can then still restore
+    the etcd snapshot from before the upgrade, but that reverts only the data, not the version.
 
     \b
     Examples:
