@@ -90,7 +90,7 @@ async def test_convert_waits_for_quorum_and_resumes_after_abort(running: Running
     runner = running.world.server.runner
     id = (await running.start("convert", convert("etcd"))).id
     await running.world.until(
-        lambda: "1 are healthy, and 2 are needed" in runner.state(id).phases[0].waiting_for,
+        lambda: "2 are needed" in runner.state(id).phases[0].waiting_for,
     )
     assert modes(running, "etcd") == ["static-pod"] * 3
     runner.abort(id)

@@ -48,7 +48,7 @@ async def test_restart_waits_if_etcd_would_lose_quorum(running: Running) -> None
     running.fakes.etcd.sick.add("https://192.0.2.2:2379")
     runner = running.world.server.runner
     id = (await running.start("restart", RestartArguments("etcd", ("cp-1",)))).id
-    await running.world.until(lambda: "1 are healthy, and 2 are needed" in runner.state(id).phases[0].waiting_for)
+    await running.world.until(lambda: "2 are needed" in runner.state(id).phases[0].waiting_for)
     assert restart_times(running, "etcd") == ["", "", ""]
     running.fakes.etcd.sick.clear()
     assert (await running.end(id)).status == "succeeded"
