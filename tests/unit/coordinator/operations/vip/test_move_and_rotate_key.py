@@ -61,7 +61,7 @@ async def test_move_waits_for_the_old_holder_to_release_the_address(fleet: Fleet
     id = fleet.runner.begin("vip-move", VipMoveArguments("cp2")).id
     await fleet.waits(id)
     fleet.report("cp2", holder=True)
-    await fleet.waits(id, "cp1 to release")
+    await fleet.waits(id, "cp1 to release the virtual IP")
     fleet.report("cp1", holder=False)
     assert (await fleet.end(id)).status == "succeeded"
 
