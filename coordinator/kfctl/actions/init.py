@@ -69,7 +69,7 @@ async def _init(
     last = await follow(lambda: client.states(operation.id), report, timeout)
     raise_unless_succeeded(last)
     commands = {role: await join_command(client, role) for role in (CONTROL_PLANE, WORKER)}
-    report.result(_finished(commands), status="made", host=host, joinCommands=commands)
+    report.result(_finished(commands), status="created", host=host, joinCommands=commands)
 
 
 async def print_join_commands(client: Client, others: Sequence[HostEntry], what: str, report: Reporter) -> None:

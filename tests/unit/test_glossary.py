@@ -1,0 +1,113 @@
+"""Keep non-standard terms out of everything that a user or a contributor reads.
+
+The product's messages, docstrings, comments and identifiers are checked, and so are the documentation, the man pages
+and the names of the tests. To quote a third party's wording, end the line with `# glossary: allow`.
+"""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).resolve().parents[2]
+ALLOW = "glossary: allow"
+
+TERMS = {
+    r"(?<!certificate[ -])authorit(y|ies)": "CA",
+    r"(?<!sign )certificate requests?": "CSR",
+    r"(identity|identities|certificates?) (ends?|ended|has ended|have ended|begins)": "expires, or is valid from",
+    r"worthless": "revoked",
+    r"ca[ -]pin|pin of": "CA certificate hash",
+    r"(un)?seal(s|ed|ing)?": "encrypt",
+    r"programs?": "binary, or process",
+    r"folders?": "directory",
+    r"room": "disk space",
+    r"unwell|(is|are|was|were|be|stays?|not) well(?![ -](known|formed|defined))": "healthy, unhealthy",
+    r"(un|is |are |not )fit|fitness": "eligible",
+    r"mend(s|ed|ing)?": "fix, repair",
+    r"anew|afresh": "restart, recreate, reissue",
+    r"(to type|typed? (it )?again)": "run",
+    r"mind:": "Warning:",
+    r"living": "running",
+    r"(copy|copies) of etcd's data": "etcd snapshot",
+    r"(coordinator's|our) record": "coordinator state",
+    r"(its|their|host's|hosts'|next|whose|a) turns?": "rollout order, batch",
+    r"legs?": "upgrade path",
+    r"patience": "timeout",
+    r"overrul(e|es|ed|ing)": "force-sync",
+    r"trials?": "self-upgrade",
+    r"(go|goes|going|went) back": "roll back",
+    r"beside": "concurrently, next to, compared with",
+    r"tenure": "leader election",
+    r"seiz(e|es|ed|ing)": "force takeover",
+    r"bequeath(s|ed)?": "hand over",
+    r"rivals?": "competing leader",
+    r"deposed": "lost the lease",
+    r"stray(s|ed)?": "diverged",
+    r"outnumber(s|ed)?": "bump the generation",
+    r"borrow(s|ed|ing)?": "version override",
+    r"linger(s|ed|ing)?": "stuck terminating",
+    r"standstill": "stop barrier",
+    r"last words": "termination log",
+    r"sieve": "BPF socket filter",
+    r"wish(es|ed)?": "options",
+    r"sight": "agent session",
+    r"survey": "compatibility check",
+    r"checkups?": "remote checks",
+    r"supplies": "coordinator client",
+    r"unsettled": "not converged",
+    r"obstacles?": "blocker",
+    r"makes? way": "shift traffic",
+    r"roll call|mute": "liveness check, unresponsive",
+    r"strangers?": "unknown host, foreign router",
+    r"(some|no|any|every)body|whoever": "the subject's name",
+    r"he|his|him": "the subject's name",
+    r"for ever": "forever",
+}
+"""A regular expression for whole words, in lower case → what to write instead."""
+
+PATTERN = re.compile(r"(?<![a-z])(?:" + "|".join(f"(?P<t{n}>{term})" for n, term in enumerate(TERMS)) + r")(?![a-z])")
+AREAS = {
+    "agent": ("agent/**/*.py",),
+    "coordinator": ("coordinator/kubefort_coordinator/**/*.py",),
+    "kfctl": ("coordinator/kfctl/**/*.py",),
+    "shared": ("proto/**/*.py", "proto/kubefort/v1/*.proto"),
+    "packaging": ("packaging/**/*", "Makefile"),
+    "docs": ("docs/**/*.md", "*.md"),
+    "tests": ("tests/**/*.py",),
+}
+
+
+def violations(line: str) -> list[str]:
+    """Return one description for each non-standard term in a line, also inside snake_case and CamelCase names."""
+    if ALLOW in line:
+        return []
+    words = re.sub(r"(?<=[a-z])(?=[A-Z])|_", " ", line).lower()
+    advice = list(TERMS.values())
+    return [f"{match[0]!r}: write {advice[int(str(match.lastgroup)[1:])]}" for match in PATTERN.finditer(words)]
+
+
+@pytest.mark.parametrize("line", ["make the folder", "need_room(size)", "class GivenAuthority:", "cp1 is not well"])
+def test_non_standard_terms_are_found(line: str) -> None:
+    assert len(violations(line)) == 1
+
+
+@pytest.mark.parametrize("line", ["certificate-authority-data", "the legacy flag", "a well-known port", "recommend"])
+def test_standard_terms_are_accepted(line: str) -> None:
+    assert violations(line) == []
+
+
+@pytest.mark.parametrize("area", AREAS)
+def test_text_uses_standard_terms(area: str) -> None:
+    paths = [path for pattern in AREAS[area] for path in sorted(ROOT.glob(pattern)) if path.is_file()]
+    assert paths
+    found = [
+        f"{path.relative_to(ROOT)}:{number}: {violation}"
+        for path in paths
+        if "_pb2" not in path.name and path.suffix != ".pyc" and path != Path(__file__).resolve()
+        for number, line in enumerate(path.read_text().splitlines(), 1)
+        for violation in violations(line)
+    ]
+    assert not found, "\n".join(found)
