@@ -31,7 +31,7 @@ async def apply(config: Path, file: Path, timeout: float, output: Output) -> Non
     async with connect(config) as client:
         plan = await _send(client, file, dry_run=False)
         if plan.operations:
-            await follow_queue(client, plan.operations[0].id, timeout, output)
+            await follow_queue(client, plan.operations[0].id, timeout, output, warn_first=True)
     status = "applied" if plan.operations else "unchanged"
     text = f"The cluster matches {file}." if plan.operations else f"The cluster already matches {file}."
     reporter(output).result(text, status=status, differences=plan.differences)

@@ -32,7 +32,8 @@ async def watch_operation(config: Path, id: str | None, timeout: float, output: 
 async def resume_operation(config: Path, id: str, ignored: tuple[str, ...], timeout: float, output: Output) -> None:
     """Resume a stopped operation and follow it."""
     async with connect(config) as client:
-        await follow_queue(client, (await client.resume(id, ignored)).id, timeout, output)
+        operation = await client.resume(id, ignored)
+        await follow_queue(client, operation.id, timeout, output, warn_first=not operation.phases)
 
 
 async def perform(
@@ -75,11 +76,18 @@ def _done(operation: OperationState) -> str:
 
 
 async def follow_queue(
-    client: Client, id: str, timeout: float, output: Output, result: Callable[[OperationState], str] = _done
+    client: Client,
+    id: str,
+    timeout: float,
+    output: Output,
+    result: Callable[[OperationState], str] = _done,
+    *,
+    warn_first: bool = False,
 ) -> None:
     """Follow an operation and those queued after it, each for up to `timeout` seconds. Raises if one fails.
 
-    `result` returns the sentence to print for the last one. The caller prints the warnings of the first one.
+    `result` returns the sentence to print for the last one. The warnings of the first one are printed only with
+    `warn_first`, because most callers have printed them already.
     """
 
     async def states(id: str, report: Reporter) -> AsyncIterator[OperationState]:
@@ -90,7 +98,7 @@ async def follow_queue(
                     report.note(f"warning: {warning}")
             yield state
 
-    warned = {id}
+    warned = set() if warn_first else {id}
     while id:
         report = reporter(output)
         try:

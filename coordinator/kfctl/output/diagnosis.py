@@ -196,11 +196,8 @@ def _vip(overview: Overview) -> Iterator[Finding]:
 
 
 def _operations(overview: Overview) -> Iterator[Finding]:
-    newest: dict[str, OperationState] = {}
     for operation in sorted(overview.operations, key=lambda o: o.created):
-        newest[operation.title] = operation  # a title names the subject, so a later run of the same work replaces it
-    for operation in newest.values():
-        if operation.status == "failed":
+        if operation.status == "failed" and not operation.superseded_by:
             where = next((phase.title for phase in operation.phases if phase.status == "failed"), "")
             why = f"{where}: {operation.error}" if where else operation.error
             commands = [operation.hint] if operation.hint else []

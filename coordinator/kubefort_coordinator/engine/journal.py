@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 import msgspec
@@ -40,13 +40,23 @@ def outdated(records: Records, record: OperationRecord) -> str:
     if not record.deferred and all(phase.status == "done" for phase in record.state.phases):
         return f"it has no phases left to run (status: {record.state.status})"
     for later in records.operations():
-        if later.deferred or _number(later) <= _number(record):  # by number, because a clock may be set back
-            continue
-        same_kind = later.state.kind == record.state.kind
-        common = later.hosts == record.hosts or {*later.hosts} & {*record.hosts}
-        if (same_kind and record.deferred) or (common and (same_kind or later.state.kind == "reset")):
+        if _supersedes(later, record):
             return f"it was superseded by {later.state.id} ({later.state.title})"
     return ""
+
+
+def superseded_by(record: OperationRecord, operations: Iterable[OperationRecord]) -> str:
+    """Return the ID of a later operation of the same kind that replaced `record`, or ""."""
+    same_kind = (each for each in operations if each.state.kind == record.state.kind)
+    return next((each.state.id for each in same_kind if _supersedes(each, record)), "")
+
+
+def _supersedes(later: OperationRecord, record: OperationRecord) -> bool:
+    if later.deferred or _number(later) <= _number(record):  # by number, because a clock may be set back
+        return False
+    same_kind = later.state.kind == record.state.kind
+    common = later.hosts == record.hosts or bool({*later.hosts} & {*record.hosts})
+    return (same_kind and record.deferred) or (common and (same_kind or later.state.kind == "reset"))
 
 
 def prune(records: Records) -> None:

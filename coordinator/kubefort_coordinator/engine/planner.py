@@ -54,9 +54,14 @@ async def preview(planner: Planner, arguments: Document, runner: Runner, coordin
     for name, step in steps.operations:
         kind = runner.kind(name)
         if states:
-            phases = kind.phases(kind.resolve(step, coordinator), coordinator) if planner.predictable else ()
-            listed = tuple(PhaseState(phase.name, phase.title, host=phase.host) for phase in phases)
-            states.append(OperationState("", name, kind.title(step), "queued", listed))
+            state = OperationState("", name, kind.title(step), "queued", ())
+            if planner.predictable:
+                resolved = kind.resolve(step, coordinator)
+                listed = (
+                    PhaseState(each.name, each.title, host=each.host) for each in kind.phases(resolved, coordinator)
+                )
+                state = msgspec.structs.replace(state, phases=(*listed,), warnings=kind.warnings(resolved, coordinator))
+            states.append(state)
         else:
             first = runner.begin(name, step, dry_run=True)
             warnings = (*first.warnings, *await kind.live_warnings(step, coordinator))
@@ -84,11 +89,11 @@ def start(
             )
         return Plan(_states(runner, coordinator, id))
     steps = planner.plan(arguments, coordinator)
-    titles = [runner.kind(name).title(step) for name, step in steps.operations]
+    replanned = [(name, journal.stored(step)) for name, step in steps.operations]
     with coordinator.publisher.transaction():
         for record in earlier:
             if record.deferred and records.operation(record.state.id) is not None:
-                queue.drop_after(coordinator, record.state.after, replanned=titles)
+                queue.drop_after(coordinator, record.state.after, replanned)
         first = _journal(steps, request, requested_by, runner, coordinator) if steps.operations else ""
     return Plan(_states(runner, coordinator, first), steps.differences, steps.warnings)
 

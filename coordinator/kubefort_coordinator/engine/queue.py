@@ -11,6 +11,8 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
+import msgspec
+
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.engine import journal
 from kubefort_coordinator.state.records import OperationRecord, Records
@@ -64,16 +66,25 @@ async def wait_for_agents(coordinator: Coordinator) -> None:
         await coordinator.changed.wait(seen, 1.0)
 
 
-def drop_after(coordinator: Coordinator, id: str, replanned: Collection[str] = ()) -> None:
-    """Delete the deferred operations after `id`, with an event for each whose title is not in `replanned`."""
+def drop_after(coordinator: Coordinator, id: str, replanned: Collection[tuple[str, dict[str, object]]] = ()) -> None:
+    """Delete the deferred operations after `id`, with an event for each whose (kind, arguments) is not in `replanned`.
+
+    What remains of the queue no longer fulfils its request, so a repeated request must not attach to it.
+    """
     records = coordinator.records
     first, *rest = starting_at(records, id)
+    if not rest:
+        return
     journal.update(records, first, next="")
-    for state in (each.state for each in rest):
+    for record in rest:
+        state = record.state
         records.delete_operation(state.id)
-        if state.title not in replanned:
+        if (state.kind, record.arguments) not in replanned:
             message = f"{state.title} ({state.id}) was removed from the queue: a newer request replaces it"
             coordinator.events.record("", "OperationDequeued", message, warning=True)
+    for record in records.operations():
+        if record.request == first.request:
+            records.put_operation(msgspec.structs.replace(record, request=first.request.partition(":")[0]))
 
 
 def drop_outdated(coordinator: Coordinator) -> None:

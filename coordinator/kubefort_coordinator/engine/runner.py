@@ -158,6 +158,8 @@ class Runner:
             )
         if not any(phase.status == "running" for phase in record.state.phases):
             self._end(record, status="paused", hint=journal.resume_hint(id))
+            if id in self._tasks:  # it has not reached a phase yet
+                self._tasks[id].cancel()
         elif not record.pausing:
             self._records.put_operation(msgspec.structs.replace(record, pausing=True))
         return self.state(id)
@@ -167,7 +169,14 @@ class Runner:
         return self._with_waiting(self._records.require_operation(id).state)
 
     def states(self) -> list[OperationState]:
-        return [self._with_waiting(record.state) for record in self._records.operations()]
+        """Return the states of all operations, including which later one superseded each that failed."""
+        records = self._records.operations()
+        return [
+            msgspec.structs.replace(record.state, superseded_by=journal.superseded_by(record, records))
+            if record.state.status == "failed"
+            else self._with_waiting(record.state)
+            for record in records
+        ]
 
     async def watch(self, id: str) -> AsyncIterator[OperationState]:
         """Yield the state of an operation whenever it changes, until the operation ends.
@@ -262,8 +271,6 @@ class Runner:
             kind = self.kind(record.state.kind)
             if record.deferred:
                 await queue.wait_for_agents(self._coordinator)
-                if self.state(id).status != "running":
-                    return
                 self._start_deferred(kind, self._records.require_operation(id))
                 record = self._records.require_operation(id)
             phases = kind.phases(msgspec.convert(record.arguments, kind.arguments), self._coordinator)

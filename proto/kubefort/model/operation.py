@@ -385,6 +385,9 @@ class OperationState(Document, frozen=True):
 
     `after` and `next` are the IDs of the operations before and after this one in its queue, or "". A queued operation
     starts when `after` has succeeded, and has no phases until then.
+
+    `superseded_by` is the ID of a later operation of the same kind that replaced this failed one, or "". Only the
+    overview sets it.
     """
 
     id: str
@@ -400,6 +403,7 @@ class OperationState(Document, frozen=True):
     requested_by: str = ""
     after: str = ""
     next: str = ""
+    superseded_by: str = ""
 
 
 class Plan(Document, frozen=True):

@@ -280,6 +280,7 @@ class OperationRecord(Document, frozen=True):
         pausing: Whether it stops after the current phase.
         deferred: Whether it is queued and not yet started: its arguments are unresolved and it has no hosts or phases.
         request: "<planner>:<digest>" of the request that its queue was planned for; "" if it was started on its own.
+            Only "<planner>" remains after operations were removed from the queue.
     """
 
     state: OperationState

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 import dataclasses
 
 import pytest
 from kubefort.errors import Refused
 from kubefort_coordinator.context import Coordinator
-from kubefort_coordinator.engine import journal, planner
+from kubefort_coordinator.engine import journal, planner, queue
 from kubefort_coordinator.engine.phase import Outcome, Wait
 from kubefort_coordinator.engine.planner import Planner, Steps
 from kubefort_coordinator.state.records import OperationRecord
@@ -179,3 +180,62 @@ async def test_a_stopped_queue_survives_unrelated_operations(bench: Bench, monke
         await bench.end(bench.runner.begin("etcd-snapshot", Arguments((host,))).id)
     bench.runner.resume(ids[0])
     await bench.until(lambda: bench.runner.state(ids[2]).status == "succeeded")
+
+
+async def test_pausing_an_operation_that_waits_for_agents_ends_its_task(
+    bench: Bench, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A task that outlived the pause crashed the runner if a newer request had removed its operation meanwhile."""
+    waiting, reconnected = asyncio.Event(), asyncio.Event()
+
+    async def wait_for_agents(_: Coordinator) -> None:
+        waiting.set()
+        await reconnected.wait()
+
+    monkeypatch.setattr(queue, "wait_for_agents", wait_for_agents)
+    ids = start(bench, "ab")
+    await waiting.wait()
+    task = bench.runner._tasks[ids[1]]
+    assert bench.runner.pause(ids[1]).status == "paused"
+    assert start(bench, "") == []
+    reconnected.set()
+    await asyncio.wait({task})
+    assert task.cancelled()
+    assert (await bench.end(bench.runner.begin("restart", Arguments(("x",))).id)).status == "succeeded"
+
+
+async def test_a_request_does_not_attach_to_its_queue_after_the_rest_was_removed(bench: Bench) -> None:
+    """Following only the first operation would report success for the whole request."""
+    ids = await failed_at_a(bench)
+    assert bench.runner.begin("restart", Arguments(("a",))).id == ids[0]
+    with pytest.raises(Refused, match=ids[0]):
+        start(bench, "abc")
+    await release_until(bench, "succeeded")
+
+
+async def test_a_replanned_operation_is_recognized_by_its_arguments_not_its_title(bench: Bench) -> None:
+    bench.runner._kinds["restart"] = dataclasses.replace(bench.runner.kind("restart"), title=lambda _: "Restart")  # type: ignore[index]
+    await failed_at_a(bench)
+    start(bench, "ab")
+    assert dequeued(bench) == 1
+
+
+async def test_a_dry_run_has_the_warnings_of_every_predictable_operation(bench: Bench) -> None:
+    kind = dataclasses.replace(bench.runner.kind("restart"), warnings=lambda arguments, _: arguments.hosts)
+    bench.runner._kinds["restart"] = kind  # type: ignore[index]
+    predictable = dataclasses.replace(RESTART_EACH, predictable=True)
+    plan = await planner.preview(predictable, Arguments(("a", "b")), bench.runner, bench.coordinator)
+    assert ([state.warnings for state in plan.operations], statuses(bench)) == ([("a",), ("b",)], [])
+
+
+@pytest.mark.parametrize(
+    ("kind", "hosts", "superseded"), [("restart", "ba", True), ("restart", "x", False), ("renew", "ab", False)]
+)
+async def test_a_failure_is_superseded_by_the_same_kind_on_the_same_hosts(
+    bench: Bench, kind: str, hosts: str, superseded: bool
+) -> None:
+    bench.steps["a"] = fail
+    await bench.end(bench.runner.begin("restart", Arguments(("a", "b", "c"))).id)
+    bench.steps.clear()
+    later = await bench.end(bench.runner.begin(kind, Arguments(tuple(hosts))).id)
+    assert [state.superseded_by for state in bench.runner.states()] == [later.id if superseded else "", ""]

@@ -45,3 +45,14 @@ def test_an_empty_plan_is_reported_as_unchanged(kfctl: Kfctl, fake: FakeCoordina
     assert kfctl("plan", "-f", file).exit_code == 0
     assert json.loads(kfctl("apply", "-f", file, "-o", "json").stdout)["status"] == "unchanged"
     assert fake.requests("WatchOperation") == []
+
+
+def test_apply_prints_the_warnings_of_the_first_operation_once(kfctl: Kfctl, fake: FakeCoordinator, file: str) -> None:
+    fake.states = [operation(status, warnings=("API downtime",)) for status in ("running", "succeeded")]
+    fake.plan = Plan((fake.states[0],))
+    assert kfctl("apply", "-f", file).stdout.count("API downtime") == 1
+
+
+def test_resuming_a_queued_operation_prints_the_warnings_it_starts_with(kfctl: Kfctl, fake: FakeCoordinator) -> None:
+    fake.states = [operation(phases=()), operation("succeeded", warnings=("API downtime",))]
+    assert kfctl("operation", "resume", "op-1").stdout.count("API downtime") == 1

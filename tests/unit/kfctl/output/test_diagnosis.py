@@ -110,7 +110,10 @@ def test_expired_or_revoked_host_suggests_readmit(state: str) -> None:
 
 def test_failure_superseded_by_later_success_is_not_reported() -> None:
     earlier, later = operation("failed", created=1.0), operation("succeeded", id="op-2", created=2.0)
-    assert summaries(overview(host("cp1"), vip=False, operations=(later, earlier))) == []
+    superseded = operation("failed", created=1.0, superseded_by=later.id)
+    assert summaries(overview(host("cp1"), vip=False, operations=(later, superseded))) == []
+    same_title = overview(host("cp1"), vip=False, operations=(later, earlier))
+    assert summaries(same_title) == ["error : Join w1 failed"]
     assert summaries(overview(host("cp1"), vip=False, operations=(earlier,))) == ["error : Join w1 failed"]
 
 
