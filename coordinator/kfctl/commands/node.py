@@ -117,7 +117,7 @@ def label(
     """
     from kfctl.actions.labels import labels_of
 
-    _perform(context, "mark", LabelArguments(host, NodeChange(labels_of(labels))), timeout, dry_run, output)
+    _perform(context, "label", LabelArguments(host, NodeChange(labels_of(labels))), timeout, dry_run, output)
 
 
 @command.command()
@@ -145,7 +145,7 @@ def taint(
     from kfctl.actions.labels import taints_of
 
     added, removed = taints_of(taints)
-    _perform(context, "mark", LabelArguments(host, NodeChange({}, added, removed)), timeout, dry_run, output)
+    _perform(context, "label", LabelArguments(host, NodeChange({}, added, removed)), timeout, dry_run, output)
 
 
 @command.command()

@@ -10,7 +10,7 @@ Interruption = Literal["concurrent", "queue", "refuse", "interrupt"]
 new operation does not start; interrupt: the running operation is aborted."""
 
 TABLE = """\
-| running / new | bootstrap | join | reset | upgrade | rolling | vip | drain | cordon | mark | snapshot | restore |
+| running / new | bootstrap | join | reset | upgrade | rolling | vip | drain | cordon | label | snapshot | restore |
 |---|---|---|---|---|---|---|---|---|---|---|---|
 | bootstrap | refuse | queue | refuse | refuse | refuse | refuse | queue | queue | queue | concurrent | refuse |
 | join | refuse, concurrent | queue, concurrent | interrupt, concurrent | refuse | refuse | concurrent | queue, concurrent | queue, concurrent | queue, concurrent | concurrent | interrupt |
@@ -20,7 +20,7 @@ TABLE = """\
 | vip | refuse | concurrent | interrupt | queue | queue | queue | concurrent | concurrent | concurrent | concurrent | interrupt |
 | drain | refuse | queue, concurrent | interrupt, concurrent | refuse | concurrent | concurrent | interrupt, concurrent | interrupt, concurrent | concurrent | concurrent | interrupt |
 | cordon | queue | queue, concurrent | queue, concurrent | queue | concurrent | concurrent | queue, concurrent | queue, concurrent | concurrent | concurrent | interrupt |
-| mark | queue | queue, concurrent | queue, concurrent | concurrent | concurrent | concurrent | concurrent | concurrent | queue, concurrent | concurrent | interrupt |
+| label | queue | queue, concurrent | queue, concurrent | concurrent | concurrent | concurrent | concurrent | concurrent | queue, concurrent | concurrent | interrupt |
 | snapshot | concurrent | concurrent | concurrent | concurrent | concurrent | concurrent | concurrent | concurrent | concurrent | concurrent | concurrent |
 | restore | refuse | queue | queue | refuse | refuse | queue | queue | queue | queue | concurrent | refuse |
 """  # noqa: E501

@@ -36,7 +36,7 @@ GROUPS: Mapping[str, tuple[Kind, ...]] = {
     "vip": (move.KIND, rotate_key.KIND),
     "drain": (drain.DRAIN,),
     "cordon": (drain.CORDON, drain.UNCORDON),
-    "mark": (labels.KIND,),
+    "label": (labels.KIND,),
     "snapshot": (
         snapshot.SAVE,
         snapshot.VERIFY,

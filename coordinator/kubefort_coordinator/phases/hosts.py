@@ -99,7 +99,8 @@ class PrepareHosts(Phase):
 
     @property
     def title(self) -> str:
-        return f"Prepare {_names(self.hosts)}" + (f", starting with {_names(self.needed)}" if self.needed else "")
+        first = f", starting with {_names(self.needed)}" if self.needed and self.needed != self.hosts else ""
+        return f"Prepare {_names(self.hosts)}{first}"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         version = coordinator.records.require_cluster().cluster.kubernetes_version

@@ -44,7 +44,7 @@ def title(arguments: LabelArguments) -> str:
 
 
 KIND = Kind(
-    name="mark",
+    name="label",
     arguments=LabelArguments,
     title=title,
     hosts=lambda arguments: (arguments.host,),

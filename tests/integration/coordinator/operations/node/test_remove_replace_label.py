@@ -62,7 +62,7 @@ async def test_labels_and_taints_survive_a_rejoin(running: Running) -> None:
     await running.bootstrap(WORKERS)
     gpu = Taint("gpu", "NoSchedule")
     change = LabelArguments("w-1", NodeChange({"disk": "ssd", "a": None}, (gpu,)))
-    state = await running.end((await running.start("mark", change)).id)
+    state = await running.end((await running.start("label", change)).id)
     assert (state.status, state.title.endswith("w-1: a- disk=ssd gpu:NoSchedule")) == ("succeeded", True)
     node = running.fakes.kubernetes.nodes["w-1"]
     assert node["metadata"]["labels"]["disk"] == "ssd"
@@ -89,14 +89,14 @@ async def test_labels_and_taints_survive_a_rejoin(running: Running) -> None:
 async def test_invalid_label_changes_are_refused(running: Running, change: LabelArguments, words: str) -> None:
     await running.bootstrap((ENTRIES[0], ENTRIES[3]))
     with pytest.raises(grpc.aio.AioRpcError, match=words):
-        await running.start("mark", change)
+        await running.start("label", change)
 
 
 async def test_a_dead_control_plane_is_replaced(running: Running, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kubefort_coordinator.operations.lifecycle.reset_phases.OFFLINE_AFTER_S", 0.0)
     await running.bootstrap()
     world, etcd = running.world, running.fakes.etcd
-    await running.end((await running.start("mark", LabelArguments("cp-3", NodeChange({"rack": "7"})))).id)
+    await running.end((await running.start("label", LabelArguments("cp-3", NodeChange({"rack": "7"})))).id)
     replace = ResetArguments("cp-3", successor="cp-4")
     with pytest.raises(grpc.aio.AioRpcError, match=r"cp-3.*still connected"):
         await running.start("reset", replace)
