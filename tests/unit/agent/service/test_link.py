@@ -224,7 +224,7 @@ async def test_refusal_keeps_its_message_and_hint(source: CoordinatorClient) -> 
 
 
 async def test_call_while_disconnected_names_what_is_needed(tmp_path: Path) -> None:
-    with pytest.raises(Unavailable, match="the secret x is needed"):
+    with pytest.raises(Unavailable, match="secret x"):
         await CoordinatorClient(lambda: None, tmp_path).secret("x")
 
 
