@@ -237,5 +237,7 @@ async def dry_init(options: InitOptions, output: Output) -> None:
     steps = [f"set up the coordinator on {host}: {host_port(address, paths.FLEET_PORT)}"] if not running else []
     steps += [f"add bundle {directory}" for directory in options.bundles]
     steps += [f"create cluster {cluster.name} with Kubernetes {cluster.kubernetes_version}", *phases]
-    text = "\n".join([*(f"warning: {w}" for w in warnings), "would:", *(f"  {step}" for step in steps)])
+    text = "\n".join(
+        [*(f"warning: {w}" for w in warnings), "Dry run. These steps would run:", *(f"  {step}" for step in steps)]
+    )
     report.result(text, status="dry-run", steps=steps, cluster=cluster)

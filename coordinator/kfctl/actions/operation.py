@@ -66,7 +66,7 @@ async def perform(
         elif output == "json":
             echo_json(operation)
         else:
-            click.echo("\n  ".join(["would:", *(phase.title for phase in operation.phases)]))
+            click.echo("\n  ".join(["Dry run. These steps would run:", *(phase.title for phase in operation.phases)]))
             for warning in operation.warnings:
                 click.echo(f"Warning: {warning}.")
 

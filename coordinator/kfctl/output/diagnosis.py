@@ -111,7 +111,7 @@ def _pending_csrs(overview: Overview) -> Iterator[Finding]:
 
 
 def _quorum(overview: Overview) -> Iterator[Finding]:
-    """Report a lost etcd quorum, which blocks automatic repair. A member counts as up unless it has exited."""
+    """Report a lost etcd quorum, which blocks automatic repair. A member is down if it exited or is unreachable."""
     reports = {
         host.name: host.status.condition("etcd") if host.connected and host.status else None
         for host in overview.hosts
@@ -120,6 +120,17 @@ def _quorum(overview: Overview) -> Iterator[Finding]:
     ended = {name: explain("etcd", each.log) for name, each in reports.items() if each and not each.ok and each.log}
     running, needed = len(reports) - len(ended), len(reports) // 2 + 1
     if not ended or running >= needed:
+        unreachable = [host.name for host in overview.hosts if host.name in reports and host.unreachable]
+        reachable, members = running - len(unreachable), [each for each in reports.values() if each]
+        # A healthy member proves that a quorum exists, even if the coordinator cannot reach the other hosts.
+        if reachable < needed and members and not any(each.ok for each in members):
+            names = ", ".join(unreachable)
+            yield Finding(
+                f"etcd has no quorum among reachable hosts: {reachable} of {len(reports)} members, {needed} required",
+                f"the coordinator cannot reach {names}",
+                f"restore power and network to {names}; etcd then recovers automatically\n"
+                "kfctl etcd restore --from-host HOST --dry-run    # only if they are permanently lost",
+            )
         return
     lost = [name for name, cause in ended.items() if cause is not None and cause.unusable]
     if len(reports) - len(lost) >= needed:

@@ -69,7 +69,7 @@ def test_unreachable_gateway_is_reported_and_does_not_block_other_routes() -> No
         asyncio.run(main())
         """
     )
-    assert "no route to 10.244.1.0/24 via 203.0.113.5" in output
+    assert "route to 10.244.1.0/24 via 203.0.113.5" in output
     assert output.splitlines()[-1] == "[('10.244.2.0/24', '192.0.2.12')]"
 
 

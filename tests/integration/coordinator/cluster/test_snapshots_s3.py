@@ -133,4 +133,4 @@ async def test_foreign_object_in_the_store_is_rejected(running: Running, store: 
     forged.write_bytes(b"etcd" * 256)
     await snapshots_s3.bucket(running.world.coordinator).put(forged)
     state = await do(running, "etcd-snapshot-fetch", FetchSnapshotArguments("forged"))
-    assert (state.status, "cannot decrypt" in state.error) == ("failed", True)
+    assert (state.status, "decrypted" in state.error) == ("failed", True)

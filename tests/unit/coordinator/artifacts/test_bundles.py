@@ -115,7 +115,11 @@ def test_crash_during_replacement_leaves_old_or_new_bundle(
 
 @pytest.mark.parametrize(
     ("settings", "words"),
-    [({"file": "../outside"}, "outside"), ({"file": "/etc/passwd"}, "outside"), ({"version": "../x"}, "Kubernetes version")],
+    [
+        ({"file": "../outside"}, "outside"),
+        ({"file": "/etc/passwd"}, "outside"),
+        ({"version": "../x"}, "Kubernetes version"),
+    ],
 )
 def test_manifest_with_path_outside_bundle_is_refused(
     bundles: Bundles, tmp_path: Path, settings: dict[str, str], words: str

@@ -107,7 +107,7 @@ async def test_the_only_member_is_never_rebuilt(cluster: Cluster) -> None:
     for _ in range(2):
         assert etcd_repair.member_to_rebuild(cluster.coordinator) is None
         cluster.passed += 3600
-    with pytest.raises(Refused, match="only etcd member.*cp1"):
+    with pytest.raises(Refused, match=r"only etcd member.*cp1"):
         cluster.runner.begin("rebuild-etcd", RebuildEtcdArguments("cp1", force=True))
 
 

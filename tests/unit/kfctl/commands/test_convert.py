@@ -43,7 +43,7 @@ def test_conversion_to_current_mode_is_unchanged(kfctl: Kfctl, fake: FakeCoordin
 def test_a_dry_run_lists_the_phases(kfctl: Kfctl, fake: FakeCoordinator) -> None:
     fake.states = [operation(phases=(PhaseState("convert", "Run etcd of cp1 as docker"),))]
     result = kfctl("convert", "--component", "etcd", "--to", "docker", "--dry-run")
-    assert "would:\n  Run etcd of cp1 as docker" in result.stdout
+    assert "Dry run. These steps would run:\n  Run etcd of cp1 as docker" in result.stdout
     assert fake.requests("StartOperation")[0].dry_run
 
 

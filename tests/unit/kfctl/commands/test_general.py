@@ -304,7 +304,7 @@ def test_reset_follows_its_operation(kfctl: Kfctl, fake: FakeCoordinator) -> Non
 def test_reset_dry_run_lists_phases_and_starts_nothing(kfctl: Kfctl, fake: FakeCoordinator) -> None:
     fake.states = [operation(kind="reset")]
     result = kfctl("reset", "w1", "--dry-run")
-    assert result.stdout == "would:\n  Check w1\n  Prepare w1\n"
+    assert result.stdout == "Dry run. These steps would run:\n  Check w1\n  Prepare w1\n"
     assert [request.dry_run for request in fake.requests("StartOperation")] == [True]
 
 

@@ -164,6 +164,20 @@ def test_lost_quorum_suggests_repair_or_restore(logs: tuple[str, ...], what: str
     assert all(what in each.summary and each.command.startswith(command) for each in found)
 
 
+@pytest.mark.parametrize(("healthy", "down", "reported"), [(False, 2, True), (False, 1, False), (True, 2, False)])
+def test_unreachable_majority_is_reported_as_lost_quorum(healthy: bool, down: int, reported: bool) -> None:
+    overview = etcds("", "", "")
+    first, *others = overview.hosts
+    assert first.status is not None
+    status = msgspec.structs.replace(first.status, conditions=(Condition("etcd", healthy, "no leader"),))
+    off = [msgspec.structs.replace(each, connected=False, unreachable=True) for each in others[:down]]
+    hosts = (msgspec.structs.replace(first, status=status), *off, *others[down:])
+    found = [each for each in findings(msgspec.structs.replace(overview, hosts=hosts)) if "quorum" in each.summary]
+    assert [("cp2, cp3" in each.detail, "kfctl etcd restore" in each.command) for each in found] == [
+        (True, True)
+    ] * reported
+
+
 @pytest.mark.parametrize(("time", "skew"), [(99.0 + 25, ""), (99.0 + 600, "10m ahead of"), (0.5, "98s behind")])
 def test_clock_skew_is_reported(time: float, skew: str) -> None:
     found = findings(overview(host("cp1", facts=Facts("cp1", "m", "10.0.0.1", time=time)), vip=False))

@@ -155,7 +155,7 @@ def test_move_and_rotate_key_start_and_follow_an_operation(
 def test_a_dry_run_lists_the_phases(kfctl: Kfctl, fake: FakeCoordinator, command: str) -> None:
     fake.states = [operation()]
     result = kfctl("vip", command, "--dry-run")
-    assert result.output == "would:\n  Check w1\n  Prepare w1\n"
+    assert result.output == "Dry run. These steps would run:\n  Check w1\n  Prepare w1\n"
     assert fake.requests("StartOperation")[0].dry_run
     assert fake.requests("WatchOperation") == []
 
