@@ -12,8 +12,9 @@ from tests.support.cluster.operator import BUNDLE, CLUSTER_FILE, Operator
 
 pytestmark = [pytest.mark.vm, pytest.mark.slow, pytest.mark.timeout(3600)]
 
-# On an emulated CPU the default leases of 15 s expire while the control plane starts.
-LEASES = {"extraArgs": {"leader-elect-lease-duration": "300s", "leader-elect-renew-deadline": "280s"}}
+# On an emulated CPU, a short lease expires while the control plane starts, and a long one delays a restarted
+# controller manager by its whole duration. A single control-plane host needs no leader election.
+NO_ELECTION = {"extraArgs": {"leader-elect": "false"}}
 
 
 def slow_probes(component: str) -> dict[str, object]:
@@ -30,8 +31,8 @@ def operator(lab: Lab) -> Iterator[Operator]:
     operator.settings["components"] = {
         "etcd": slow_probes("etcd"),
         "kube-apiserver": slow_probes("kube-apiserver"),
-        "kube-controller-manager": LEASES | slow_probes("kube-controller-manager"),
-        "kube-scheduler": LEASES | slow_probes("kube-scheduler"),
+        "kube-controller-manager": NO_ELECTION | slow_probes("kube-controller-manager"),
+        "kube-scheduler": NO_ELECTION | slow_probes("kube-scheduler"),
     }
     with operator.steps.step("first boot of cp1"):
         assert vm.wait_boot() == "running"
