@@ -18,6 +18,7 @@ from typing import Any, TypeVar
 import requests.utils
 import urllib3
 from kubefort.errors import InvalidInput, KubefortError, Refused, Unavailable
+from kubefort.system import tls
 
 from kfctl.bundle.redirects import Redirects
 from kfctl.bundle.verify import digest
@@ -68,10 +69,11 @@ def opened(
         raise InvalidInput(f"{url} is not an http or https URL")
     headers = {"User-Agent": "kfctl", **(headers or {})}  # some CDNs answer urllib's own name with 403
     redirects = Redirects(authorizations or {}, allow_downgrade=allow_downgrade)
+    https = urllib.request.HTTPSHandler(context=tls.host_context())
     try:
         try:
             request = urllib.request.Request(url, form, headers)  # noqa: S310 - scheme checked above
-            response = urllib.request.build_opener(_Proxies(), redirects).open(request, timeout=timeout)
+            response = urllib.request.build_opener(_Proxies(), https, redirects).open(request, timeout=timeout)
         except ValueError as error:
             raise InvalidInput(
                 f"{url} is not a valid URL, or redirects to an invalid one: {error}", "check the URL and its server"

@@ -12,6 +12,7 @@ from urllib.parse import urlsplit
 
 from kubefort.errors import KubefortError, Refused
 from kubefort.model.cluster import S3
+from kubefort.system import tls
 
 if TYPE_CHECKING:
     from minio import Minio
@@ -101,8 +102,9 @@ class Bucket:
                 return super().urlopen(method, url, redirect and method in ("GET", "HEAD"), **kw)
 
         retries = urllib3.Retry(total=2, backoff_factor=0.2, status_forcelist=(500, 502, 503, 504))
+        timeout = urllib3.Timeout(connect=CONNECT_S, read=READ_S)
         # A custom pool trusts the host's CAs, including corporate ones. minio's default trusts only public CAs.
-        with Pool(timeout=urllib3.Timeout(connect=CONNECT_S, read=READ_S), retries=retries) as pool:
+        with Pool(timeout=timeout, retries=retries, ssl_context=tls.host_context()) as pool:
             try:
                 return work(Minio(url.netloc, access, secret, secure=secure, region=region, http_client=pool))
             except (MinioException, urllib3.exceptions.HTTPError, OSError, ValueError, SyntaxError) as error:

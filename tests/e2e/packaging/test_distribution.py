@@ -118,7 +118,7 @@ def dnf(root: Path, repo: Path | None, *words: str | Path) -> bool:
 def calls(root: Path) -> list[str]:
     found = (root / "calls").read_text().splitlines()
     (root / "calls").unlink()
-    return [call for call in found if call != "daemon-reload"]
+    return [call for call in found if not call.startswith(("daemon-reload", "--quiet is-"))]
 
 
 def version(root: Path) -> str:

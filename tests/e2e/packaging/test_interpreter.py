@@ -31,6 +31,30 @@ for name in os.listdir(sys.path[0]):
         importlib.import_module(name.partition(".")[0])
 print(*{line.split()[-1] for line in open("/proc/self/maps") if ".so" in line})
 """
+FETCH_FROM_A_COMPANY_SERVER = """
+import asyncio, http.server, pathlib, ssl, threading
+from kfctl.bundle import download
+from kubefort.errors import KubefortError
+from kubefort.model.cluster import S3
+from kubefort_coordinator.clients.s3 import Bucket
+
+class Handler(http.server.BaseHTTPRequestHandler):
+    def do_GET(self):
+        self.wfile.write(b"HTTP/1.0 200 OK\\r\\n\\r\\n<ListBucketResult><Name>snapshots</Name></ListBucketResult>")
+
+server, context = http.server.HTTPServer(("127.0.0.1", 0), Handler), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+context.load_cert_chain("{directory}/server.crt", "{directory}/server.key")
+server.socket = context.wrap_socket(server.socket, server_side=True)
+threading.Thread(target=server.serve_forever, daemon=True).start()
+url = "https://{host}:%d" % server.server_port
+bucket = Bucket(S3(endpoint=url, bucket="snapshots", region="a"), "a", pathlib.Path("{directory}/credentials"))
+for fetch in (lambda: download.fetch(url), lambda: asyncio.run(bucket.contents())):
+    try:
+        fetch()
+        print("accepted")
+    except KubefortError:
+        print("refused")
+"""
 GLIBC = ("libc.", "libm.", "libdl.", "libpthread.", "librt.", "libutil.", "ld-linux", "ld.so.cache")
 
 
@@ -95,6 +119,23 @@ def test_tls_trusts_the_cas_of_the_host(root: Path) -> None:
     assert default == "/usr/lib/kubefort/ssl/cert.pem"
     assert os.readlink(f"{root}{default}") == certifi == "/etc/ssl/certs/ca-certificates.crt"
     assert os.readlink(root / "usr/lib/kubefort/ssl/certs") == "/etc/ssl/certs"
+
+
+@pytest.mark.parametrize(
+    ("ca", "host", "outcome"),
+    [("ca.crt", "127.0.0.1", "accepted"), ("other.crt", "127.0.0.1", "refused"), ("ca.crt", "localhost", "refused")],
+)
+def test_downloads_and_s3_accept_a_ca_without_a_key_usage(
+    root: Path, tmp_path: Path, ca: str, host: str, outcome: str
+) -> None:
+    """`openssl req -x509` makes such a CA. curl and Go accept it, but Python 3.13 by default does not."""
+    signed = ("-CA", tmp_path / "ca.crt", "-CAkey", tmp_path / "ca.key", "-addext", "subjectAltName=IP:127.0.0.1")
+    for name, options in (("ca", ()), ("other", ()), ("server", signed)):
+        key = ("-newkey", "ed25519", "-nodes", "-keyout", tmp_path / f"{name}.key")
+        run("openssl", "req", "-x509", *key, "-subj", f"/CN={name}", "-out", tmp_path / f"{name}.crt", *options)
+    (tmp_path / "credentials").write_text("[default]\naws_access_key_id=a\naws_secret_access_key=b\n")
+    code = FETCH_FROM_A_COMPANY_SERVER.format(directory=tmp_path, host=host)
+    assert python(root, code, SSL_CERT_FILE=str(tmp_path / ca)).split() == [outcome, outcome]
 
 
 def test_a_running_process_imports_its_own_version_after_an_upgrade(root: Path, tmp_path: Path) -> None:

@@ -58,6 +58,6 @@ def test_purge_keeps_what_may_still_be_needed(tmp_path: Path, names: set[str]) -
 
 
 def test_purge_after_a_reset_leaves_only_the_operator_s_files(tmp_path: Path) -> None:
-    names = FLEET | RETIRED | ENROLLED | OPERATORS | {"etc/kubefort/kfctl.json"}
+    names = FLEET | RETIRED | ENROLLED | OPERATORS | {"etc/kubefort/kfctl.json", f"{STATE}/incoming/v1.34.3/.a.part"}
     assert left_after(tmp_path, names, "purge") == OPERATORS
     assert not (tmp_path / STATE).exists()
