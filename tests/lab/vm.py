@@ -34,10 +34,11 @@ SSH_OPTIONS = (
 
 
 @dataclass(frozen=True)
-class Overlay:
-    """A virtual machine's disk: a qcow2 file on top of its image.
+class DiskFile:
+    """A virtual machine's disk: a sparse copy of its image.
 
     A power cut needs no help here. What the guest has not written back is in its page cache, which ends with QEMU.
+    The file is raw, because a qcow2 overlay keeps metadata in QEMU's memory, and once lost a synced write with it.
     """
 
     file: Path
@@ -53,8 +54,8 @@ class VirtualMachine(Host):
     """A host in a virtual machine; its suite is one of vm_image.SUITES, its image a name from vm_image.ensure."""
 
     @property
-    def disk(self) -> Overlay:
-        return Overlay(self._file("qcow2"))
+    def disk(self) -> DiskFile:
+        return DiskFile(self._file("disk"))
 
     @property
     def console(self) -> Path:
@@ -71,7 +72,7 @@ class VirtualMachine(Host):
         return 1.0 if self.accelerator == "kvm" else EMULATION_TIME_FACTOR
 
     def create(self) -> None:
-        run("qemu-img", "create", "-q", "-f", "qcow2", "-F", "raw", "-b", self._image / "root.ext4", self.disk.file)
+        run("cp", "--sparse=always", "--no-preserve=mode", self._image / "root.ext4", self.disk.file, timeout=300)
         with self._file("swap").open("wb") as swap:
             swap.truncate(SWAP_MIB * 2**20)
         run("mkswap", "--label=swap", self._file("swap"))
@@ -80,7 +81,7 @@ class VirtualMachine(Host):
     def remove(self) -> None:
         self.kill()
         self.wait_off()
-        for suffix in ("qcow2", "swap", "console", "pid"):
+        for suffix in ("disk", "swap", "console", "pid"):
             self._file(suffix).unlink(missing_ok=True)
         self._socket("qmp").unlink(missing_ok=True)
 
@@ -132,8 +133,7 @@ class VirtualMachine(Host):
             *qemu.boot_arguments(
                 self.accelerator,
                 self._image,
-                # Not cache=unsafe: QEMU must write its qcow2 metadata when the guest flushes, as it may be killed.
-                f"file={self.disk.file},format=qcow2,cache=writeback",
+                f"file={self.disk.file},format=raw,cache=unsafe",
                 f"systemd.hostname={self.name}",
                 f"ip={self.address}::{prefix}.1:255.255.255.0::eth0:none:{prefix}.1",
             ),

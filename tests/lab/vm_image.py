@@ -2,7 +2,7 @@
 
 An image is a directory in the lab's cache:
 
-root.ext4   the root file system; each host writes to its own qcow2 overlay of it
+root.ext4   the root file system; each host writes to its own copy
 vmlinuz     Debian's cloud kernel. NVMe and ext4 are built in, so it needs no initramfs
 key         the private SSH key that root accepts
 """
@@ -21,7 +21,6 @@ from tests.lab.shell import LabError, run, step
 
 TOOLS = {
     "qemu-system-x86_64": "qemu-system-x86",
-    "qemu-img": "qemu-utils",
     "ssh": "openssh-client",
 }
 PACKAGES = (
