@@ -14,6 +14,7 @@ from urllib.parse import urlsplit
 
 import msgspec
 from kubefort.model.status import Condition
+from kubefort.system import tls
 from kubefort.system.paths import ETCD_DATA
 
 from kubefort_agent.components.probes import Probe
@@ -88,8 +89,7 @@ class Prober:
         if url.scheme == "http":
             return http.client.HTTPConnection(host, url.port, timeout=TIMEOUT)
         if probe.ca:
-            context = ssl.create_default_context(cafile=str(self._rooted(probe.ca)))
-            context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # Python 3.13 requires more of a CA than Kubernetes does
+            context = tls.client_context(self._rooted(probe.ca))
         else:
             context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
             context.check_hostname = False

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import ssl
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
@@ -17,6 +16,7 @@ from kubefort.kubeadm.kubelet import dns_servers
 from kubefort.model import health
 from kubefort.model.cluster import Cluster
 from kubefort.model.status import Check
+from kubefort.system import tls
 from kubefort.system.retry import within
 
 from kubefort_agent.host import dns
@@ -68,8 +68,7 @@ async def _check_api(address: str, ca_file: Path) -> Check | None:
     """A TLS handshake, because the kernel also accepts TCP connections for a process that is frozen."""
 
     async def attempt() -> None:
-        context = ssl.create_default_context(cafile=str(ca_file))
-        context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # Python 3.13 requires more of a CA than Kubernetes does
+        context = tls.client_context(ca_file)
         _, writer = await asyncio.open_connection(address, HTTPS_PORT, ssl=context)
         writer.transport.abort()
 

@@ -69,7 +69,7 @@ def opened(
         raise InvalidInput(f"{url} is not an http or https URL")
     headers = {"User-Agent": "kfctl", **(headers or {})}  # some CDNs answer urllib's own name with 403
     redirects = Redirects(authorizations or {}, allow_downgrade=allow_downgrade)
-    https = urllib.request.HTTPSHandler(context=tls.host_context())
+    https = urllib.request.HTTPSHandler(context=tls.client_context())
     try:
         try:
             request = urllib.request.Request(url, form, headers)  # noqa: S310 - scheme checked above

@@ -104,7 +104,7 @@ class Bucket:
         retries = urllib3.Retry(total=2, backoff_factor=0.2, status_forcelist=(500, 502, 503, 504))
         timeout = urllib3.Timeout(connect=CONNECT_S, read=READ_S)
         # A custom pool trusts the host's CAs, including corporate ones. minio's default trusts only public CAs.
-        with Pool(timeout=timeout, retries=retries, ssl_context=tls.host_context()) as pool:
+        with Pool(timeout=timeout, retries=retries, ssl_context=tls.client_context()) as pool:
             try:
                 return work(Minio(url.netloc, access, secret, secure=secure, region=region, http_client=pool))
             except (MinioException, urllib3.exceptions.HTTPError, OSError, ValueError, SyntaxError) as error:

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from kubefort.errors import Unavailable
-from kubefort.system import syscalls
+from kubefort.system import syscalls, tls
 from kubefort.system.retry import within
 
 # httpx imports its own command line tool if click and rich are installed. That would cost 5 MB of memory.
@@ -47,10 +47,8 @@ def client_context(ca_pem: bytes, certificate_pem: bytes, key_pem: bytes) -> ssl
 
     The private key is never written to disk.
     """
-    context = ssl.create_default_context(cadata=ca_pem.decode())
+    context = tls.client_context(ca_pem.decode())
     context.minimum_version = ssl.TLSVersion.TLSv1_2
-    # Python 3.13 sets this flag by default. It requires extensions that certificates from Go and kubeadm may lack.
-    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
     # The ssl module loads keys only from files, so use a file that exists only in memory.
     descriptor = syscalls.memfd_create("kubernetes-client")
     try:

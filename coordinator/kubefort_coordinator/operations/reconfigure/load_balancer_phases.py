@@ -15,6 +15,7 @@ from kubefort.kubeadm.names import BALANCERS
 from kubefort.model.cluster import CONTROL_PLANE, Cluster
 from kubefort.model.operation import LoadBalancerArguments
 from kubefort.model.spec import BalancerKind
+from kubefort.system import tls
 from kubefort.system.retry import within
 
 from kubefort_coordinator.clients.kubernetes.workloads import rollout_status
@@ -79,8 +80,7 @@ async def wait_for_sans(coordinator: Coordinator, names: Iterable[str]) -> Outco
     waits = [host_health.not_converged(coordinator, host.name) for host in hosts]
     if any(waits):
         return wait_for_all(waits, POLL_INTERVAL_S)
-    context = ssl.create_default_context(cadata=coordinator.credentials.ca("kubernetes").certificate)
-    context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # as in kubernetes.http
+    context = tls.client_context(coordinator.credentials.ca("kubernetes").certificate)
     examples = [name.replace("*", "any") for name in needed]
     return wait_for_all(
         [await _check_san(context, host.address, name) for host in hosts for name in examples], POLL_INTERVAL_S
