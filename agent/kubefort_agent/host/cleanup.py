@@ -80,6 +80,8 @@ async def stop(host: Host) -> None:
     await host.systemd.stop("kubelet.service")
     with contextlib.suppress(CommandFailed):
         await host.containerd.remove_containers()
+    # containerd does not list a container that runc was still creating.
+    await host.systemd.kill(POD_SLICE)
     for point in mount_points(host.root):  # stacked mounts are listed once for each mount
         await run("umount", "--lazy", point, check=False)
         if "/netns/" in point:

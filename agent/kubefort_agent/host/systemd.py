@@ -72,6 +72,10 @@ class Systemd:
     async def enable(self, name: str) -> None:
         await self._change("enable", "--quiet", name)
 
+    async def kill(self, name: str) -> None:
+        """Send SIGKILL to all processes of a unit, if it has any."""
+        await run("systemctl", "kill", "--signal=SIGKILL", name, check=False)
+
     async def disable(self, name: str) -> None:
         await self._change("disable", "--quiet", name)
 

@@ -11,7 +11,6 @@ from kubefort.model import document
 from kubefort.model.spec import NodeSpec
 from kubefort.pki import enrolment_state
 from kubefort.system import files, paths
-from kubefort.system.process import CommandFailed, run
 from kubefort.system.retry import backoff, within
 
 from kfctl.local import coordinator_setup, this_host
@@ -21,7 +20,7 @@ from kfctl.local.enrolment import AGENT
 async def clean(timeout: float) -> None:
     """Give the agent an "absent" spec, wait until it has removed all its resources, then delete the enrolment."""
     this_host.require_root("reset --local")
-    await _stop()
+    await this_host.stop_service(AGENT)
     if _owns_something():
         _write_absent_spec()
         await this_host.start_service(AGENT)
@@ -32,16 +31,9 @@ async def clean(timeout: float) -> None:
                 f"timed out after {timeout:.0f}s: the agent has {_owned()} resource(s) left to remove",
                 "check `journalctl -u kubefort-agent -n 50`, then re-run the command",
             ) from error
-        await _stop()
+        await this_host.stop_service(AGENT)
     await coordinator_setup.close_ports()
     enrolment_state.clear_enrolment()
-
-
-async def _stop() -> None:
-    try:
-        await run("systemctl", "disable", "--now", AGENT, timeout=60)
-    except CommandFailed as error:
-        raise KubefortError(f"cannot stop {AGENT}: {error.message}", f"run `journalctl -u {AGENT} -n 50`") from error
 
 
 def _owned() -> int:

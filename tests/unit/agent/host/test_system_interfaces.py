@@ -240,6 +240,11 @@ async def test_reset_handles_data_directories_linked_to_another_disk(
     assert host.path("/data/etcd/member/snap/db").exists()
 
 
+async def test_reset_kills_containers_that_containerd_does_not_list(host: Host, binaries: FakeBinaries) -> None:
+    await cleanup.stop(host)
+    assert binaries.calls("systemctl")[-1] == ["kill", "--signal=SIGKILL", cleanup.POD_SLICE]
+
+
 async def test_reset_tolerates_non_utf8_mount_point(host: Host, binaries: FakeBinaries) -> None:
     host.path("/proc/self").mkdir()
     host.path("/proc/self/mounts").write_bytes(b"/dev/sdb /mnt/caf\xe9 ext4 rw 0 0\n")
