@@ -1,0 +1,15 @@
+"""Make text from a host, a client or the Kubernetes API safe to store, log and print."""
+
+ELLIPSIS = "..."
+
+
+def printable(text: str, limit: int = 1000) -> str:
+    r"""Return `text` as one line of at most `limit` characters that a terminal shows instead of obeying.
+
+    Line breaks, terminal escapes, bidirectional overrides and other invisible characters are written out as in Python
+    (`\n`, `\x1b`, `\u202e`). Longer text is cut and ends with "...". Applying the function twice changes nothing more.
+    """
+    text = text[: limit + 1]
+    if not text.isprintable():
+        text = "".join(each if each.isprintable() else each.encode("unicode_escape").decode() for each in text)
+    return text if len(text) <= limit else (text[: max(0, limit - len(ELLIPSIS))] + ELLIPSIS)[:limit]
