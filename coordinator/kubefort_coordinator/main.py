@@ -133,7 +133,7 @@ def setup(state_dir: Path, address: str, csr: Path | None, certificate_out: Path
             certificate = fleet.sign(text, name, (identity.OPERATORS,))
             known = coordinator.records.operator(name)
             hashes = dict.fromkeys((identity.certificate_hash(certificate), *(known.key_hashes if known else ())))
-            coordinator.records.put_operator(OperatorRecord(name, tuple(hashes)))
+            coordinator.records.put_operator(OperatorRecord(name, tuple(hashes), "admin"))
             files.write(certificate_out, certificate + fleet.certificate, 0o600)
     finally:
         coordinator.close()

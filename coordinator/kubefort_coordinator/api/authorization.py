@@ -1,4 +1,4 @@
-"""The access table for all RPCs, and the interceptor that enforces it and converts errors to gRPC statuses."""
+"""The interceptor that enforces the access table and converts errors to gRPC statuses."""
 
 from __future__ import annotations
 
@@ -11,47 +11,15 @@ from typing import Any
 import grpc
 import grpc.aio
 from kubefort.errors import InvalidInput, KubefortError, Refused, Unavailable
+from kubefort.model.access import OperatorRole, includes
 from kubefort.pki import identity
 from kubefort.pki.enrolment_state import readmission_hint
 from kubefort.system import log
 
+from kubefort_coordinator.api.access import ACCESS
 from kubefort_coordinator.state.records import Records
 
 LOG = log.get("access")
-
-ACCESS: dict[str, tuple[str, ...]] = {
-    # method: the certificate organizations that may call it; empty if it takes a token instead of a certificate
-    "/kubefort.v1.EnrolmentService/Enrol": (),
-    "/kubefort.v1.FleetService/Connect": (identity.AGENTS,),
-    "/kubefort.v1.FleetService/SignCertificate": (identity.AGENTS,),
-    "/kubefort.v1.FleetService/FetchSecret": (identity.AGENTS,),
-    "/kubefort.v1.FleetService/FetchArtifact": (identity.AGENTS,),
-    "/kubefort.v1.FleetService/Holding": (identity.AGENTS,),
-    "/kubefort.v1.FleetService/ReportChecks": (identity.AGENTS,),
-    "/kubefort.v1.FleetService/ReportHealth": (identity.AGENTS,),
-    "/kubefort.v1.FleetService/SendLog": (identity.AGENTS,),
-    "/kubefort.v1.FleetService/RenewIdentity": (identity.AGENTS, identity.OPERATORS),
-    "/kubefort.v1.FleetService/WatchOwnOperation": (identity.AGENTS,),
-    "/kubefort.v1.ControlService/StartOperation": (identity.OPERATORS,),
-    "/kubefort.v1.ControlService/StartPlan": (identity.OPERATORS,),
-    "/kubefort.v1.ControlService/WatchOperation": (identity.OPERATORS,),
-    "/kubefort.v1.ControlService/AbortOperation": (identity.OPERATORS,),
-    "/kubefort.v1.ControlService/ResumeOperation": (identity.OPERATORS,),
-    "/kubefort.v1.ControlService/GetOverview": (identity.OPERATORS,),
-    "/kubefort.v1.ControlService/WatchEvents": (identity.OPERATORS,),
-    "/kubefort.v1.ControlService/ReadLog": (identity.OPERATORS,),
-    "/kubefort.v1.ControlService/CreateToken": (identity.OPERATORS,),
-    "/kubefort.v1.ControlService/ListTokens": (identity.OPERATORS,),
-    "/kubefort.v1.ControlService/DeleteToken": (identity.OPERATORS,),
-    "/kubefort.v1.ControlService/ListOperators": (identity.OPERATORS,),
-    "/kubefort.v1.ControlService/RevokeOperator": (identity.OPERATORS,),
-    "/kubefort.v1.ControlService/RevokeHost": (identity.OPERATORS,),
-    "/kubefort.v1.ControlService/PauseHost": (identity.OPERATORS,),
-    "/kubefort.v1.ControlService/IssueKubeconfig": (identity.OPERATORS,),
-    "/kubefort.v1.ControlService/StoreFile": (identity.OPERATORS,),
-    "/kubefort.v1.ControlService/AddBundle": (identity.OPERATORS,),
-    "/kubefort.v1.ControlService/ListBundles": (identity.OPERATORS,),
-}
 
 
 @dataclass(frozen=True)
@@ -75,17 +43,32 @@ def authorise(method: str, certificate: str, address: str, records: Records) -> 
     allowed = ACCESS.get(method)
     if allowed is None:
         raise Refused(f"access denied: {method} is not in the access table")
-    if not allowed:
+    if allowed.token:
         return Caller("", "", address)
     if not certificate:
         raise Refused("a client certificate is required", "run `kfctl join`, or `kfctl init` on the first host")
     presented = identity.load_certificate(certificate)
     organization, name = identity.subject_names(presented)
-    if organization not in allowed:
+    if organization not in allowed.organizations:
         raise Refused(f"{name} ({organization}) may not call {method.rpartition('/')[2]}")
     caller = Caller(organization, name, address, identity.public_key_hash(presented))
     check_key(caller, records)
     return caller
+
+
+def role_of(caller: Caller, records: Records) -> OperatorRole | None:
+    """Return the caller's current role, or None if it is not an operator."""
+    operator = records.operator(caller.name) if caller.organization == identity.OPERATORS else None
+    return operator.role if operator and caller.key in operator.key_hashes else None
+
+
+def require_role(caller: Caller, required: OperatorRole, what: str, records: Records) -> None:
+    """Raise Refused unless the caller has at least the role `required`. `what` names the request."""
+    if not includes(role := role_of(caller, records), required):
+        raise Refused(
+            f"{what} needs the role {required}, but {caller.name} has the role {role or 'none'}",
+            f"ask an admin to do it, or to run `kfctl operator set-role {caller.name} {required}`",
+        )
 
 
 def check_key(caller: Caller, records: Records) -> None:

@@ -32,7 +32,6 @@ from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.engine.runner import Runner
 from kubefort_coordinator.pki import external_ca
 from kubefort_coordinator.pki.keystore import may_fetch
-from kubefort_coordinator.state.records import OperatorRecord
 
 PROTOCOL, OLDEST = 1, 1
 """The coordinator's protocol version, and the oldest agent protocol version that it supports."""
@@ -288,9 +287,11 @@ class Fleet(FleetServiceServicer):
         signed = coordinator.pki.fleet_ca.sign(request.csr, caller.name, (caller.organization,))
         key_hash = identity.certificate_hash(signed)
         if caller.organization == identity.OPERATORS:
-            operator = coordinator.records.operator(caller.name)
-            known = operator.key_hashes if operator else ()
-            coordinator.records.put_operator(OperatorRecord(caller.name, tuple(dict.fromkeys((key_hash, *known)))))
+            if key_hash != caller.key:  # otherwise a stolen key could add keys, or displace those of its owner
+                raise InvalidInput(
+                    "cannot renew an operator certificate for a different key",
+                    "run `kfctl operator request` to get a certificate for a new key",
+                )
         else:
             host = coordinator.records.require_host(caller.name)
             # The previous key stays valid until the agent has saved and presented the new one.

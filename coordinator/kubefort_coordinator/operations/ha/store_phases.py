@@ -30,7 +30,9 @@ class StartCoordinators(Phase):
     async def run(self, coordinator: Coordinator) -> Outcome:
         if not coordinator.records.require_cluster().store_epoch:
             epoch = int(coordinator.clock() * 1000)
-            coordinator.records.put_operator(OperatorRecord(ROOT, (coordinator.pki.ensure_ha_keys(epoch, ROOT),)))
+            coordinator.records.put_operator(
+                OperatorRecord(ROOT, (coordinator.pki.ensure_ha_keys(epoch, ROOT),), "admin")
+            )
             coordinator.publisher.update_cluster(store_epoch=epoch)
         waits = [host_health.healthy(coordinator, host.name) for host in coordinator.hosts.control_planes()]
         return wait_for_all(waits if any(waits) else [await health_gates.etcd(coordinator, HealthBaseline())])

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Annotated, Literal, TypeVar
 
+from kubefort.model.access import OperatorRole
 from kubefort.model.cluster import Cluster, ComponentSettings, HostEntry, HostKubelet, Role, RunMode, Taint
 from kubefort.model.document import Document
 from kubefort.model.keys import Key, KeyStep
@@ -255,16 +256,22 @@ class OperatorRecord(Document, frozen=True):
 
     name: str
     key_hashes: tuple[str, ...]
+    role: OperatorRole = "viewer"
+    created_by: str = ""
 
 
 class TokenRecord(Document, frozen=True):
-    """A join token: its public ID and the hash of its secret. `expires` is in seconds since 1970."""
+    """A join token: its public ID and the hash of its secret. `expires` is in seconds since 1970.
+
+    `created_by` is the name of the operator who created it.
+    """
 
     id: str
     secret_sha256: str
     role: Role
     uses_left: int
     expires: float
+    created_by: str = ""
 
 
 class SnapshotRecord(SnapshotOverview, frozen=True, kw_only=True):

@@ -11,7 +11,8 @@ from kubefort.model.status import Facts
 from kubefort.pki import identity
 from kubefort.pki.ca import CertificateAuthority
 from kubefort.v1 import control_pb2, fleet_pb2
-from kubefort_coordinator.api.authorization import ACCESS, address_of, authorise, status_of
+from kubefort_coordinator.api.access import ACCESS
+from kubefort_coordinator.api.authorization import address_of, authorise, status_of
 from kubefort_coordinator.pki.keystore import Pki, may_fetch
 from kubefort_coordinator.state.records import HostRecord, OperatorRecord, Records
 from kubefort_coordinator.state.store.sqlite import SqliteStore
@@ -41,7 +42,7 @@ def certificate(ca: CertificateAuthority, name: str, organization: str) -> str:
 
 def test_every_method_has_a_row_and_only_enrolment_needs_no_certificate() -> None:
     assert set(ACCESS) == methods()
-    assert [method for method, allowed in ACCESS.items() if not allowed] == ["/kubefort.v1.EnrolmentService/Enrol"]
+    assert [method for method, allowed in ACCESS.items() if allowed.token] == ["/kubefort.v1.EnrolmentService/Enrol"]
 
 
 @pytest.mark.parametrize("method", sorted(ACCESS))
@@ -53,9 +54,9 @@ def test_each_method_allows_exactly_the_organizations_in_the_table(
     records.put_host(HostRecord("x", "worker", "192.0.2.1", facts, 0, key_hashes=(identity.certificate_hash(agent),)))
     records.put_operator(OperatorRecord("x", (identity.certificate_hash(operator),)))
     for pem, organization in ((agent, identity.AGENTS), (operator, identity.OPERATORS)):
-        if organization in ACCESS[method]:
+        if organization in ACCESS[method].organizations:
             assert authorise(method, pem, "a", records).name == "x"
-        elif ACCESS[method]:
+        elif not ACCESS[method].token:
             with pytest.raises(Refused, match="may not call"):
                 authorise(method, pem, "a", records)
 

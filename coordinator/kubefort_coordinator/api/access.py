@@ -1,0 +1,64 @@
+"""The access table: who may call each RPC. api/permissions.py raises the required role for some requests."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from kubefort.model.access import OperatorRole
+from kubefort.pki import identity
+
+
+@dataclass(frozen=True)
+class Access:
+    """Who may call an RPC.
+
+    Attributes:
+        token: Anyone may call it without a client certificate, and the RPC checks a token.
+        hosts: Agents may call it.
+        role: The lowest role of an operator who may call it, or None if operators may not.
+        audited: Calls go into the audit log. Unset it only if the RPC changes nothing and issues no credential.
+    """
+
+    token: bool = False
+    hosts: bool = False
+    role: OperatorRole | None = None
+    audited: bool = True
+
+    @property
+    def organizations(self) -> tuple[str, ...]:
+        """The certificate organizations that may call the RPC."""
+        return (*((identity.AGENTS,) if self.hosts else ()), *((identity.OPERATORS,) if self.role else ()))
+
+
+ACCESS: dict[str, Access] = {
+    "/kubefort.v1.EnrolmentService/Enrol": Access(token=True),
+    "/kubefort.v1.FleetService/Connect": Access(hosts=True, audited=False),
+    "/kubefort.v1.FleetService/SignCertificate": Access(hosts=True),
+    "/kubefort.v1.FleetService/FetchSecret": Access(hosts=True),
+    "/kubefort.v1.FleetService/FetchArtifact": Access(hosts=True, audited=False),
+    "/kubefort.v1.FleetService/Holding": Access(hosts=True, audited=False),
+    "/kubefort.v1.FleetService/ReportChecks": Access(hosts=True, audited=False),
+    "/kubefort.v1.FleetService/ReportHealth": Access(hosts=True, audited=False),
+    "/kubefort.v1.FleetService/SendLog": Access(hosts=True, audited=False),
+    "/kubefort.v1.FleetService/RenewIdentity": Access(hosts=True, role="viewer"),
+    "/kubefort.v1.FleetService/WatchOwnOperation": Access(hosts=True, audited=False),
+    "/kubefort.v1.ControlService/StartOperation": Access(role="operator"),
+    "/kubefort.v1.ControlService/StartPlan": Access(role="operator"),
+    "/kubefort.v1.ControlService/WatchOperation": Access(role="viewer", audited=False),
+    "/kubefort.v1.ControlService/AbortOperation": Access(role="operator"),
+    "/kubefort.v1.ControlService/ResumeOperation": Access(role="operator"),
+    "/kubefort.v1.ControlService/GetOverview": Access(role="viewer", audited=False),
+    "/kubefort.v1.ControlService/WatchEvents": Access(role="viewer", audited=False),
+    "/kubefort.v1.ControlService/ReadLog": Access(role="operator", audited=False),
+    "/kubefort.v1.ControlService/CreateToken": Access(role="operator"),
+    "/kubefort.v1.ControlService/ListTokens": Access(role="operator", audited=False),
+    "/kubefort.v1.ControlService/DeleteToken": Access(role="operator"),
+    "/kubefort.v1.ControlService/ListOperators": Access(role="viewer", audited=False),
+    "/kubefort.v1.ControlService/RevokeOperator": Access(role="admin"),
+    "/kubefort.v1.ControlService/RevokeHost": Access(role="operator"),
+    "/kubefort.v1.ControlService/PauseHost": Access(role="operator"),
+    "/kubefort.v1.ControlService/IssueKubeconfig": Access(role="admin"),
+    "/kubefort.v1.ControlService/StoreFile": Access(role="admin"),
+    "/kubefort.v1.ControlService/AddBundle": Access(role="admin"),
+    "/kubefort.v1.ControlService/ListBundles": Access(role="viewer", audited=False),
+}
