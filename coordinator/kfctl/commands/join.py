@@ -2,14 +2,37 @@
 
 from __future__ import annotations
 
+import os
+from typing import BinaryIO
+
 import click
 
 from kfctl.cli.options import Output, ignore_option, mutating, output_option, run, timeout_option
 
+TOKEN_VARIABLE = "KUBEFORT_TOKEN"  # noqa: S105 - a name
+
+
+def read_token(given: str | None, file: BinaryIO | None) -> str:
+    """Return the token from a flag, or else from the environment. Child processes do not inherit the variable."""
+    inherited = os.environ.pop(TOKEN_VARIABLE, "").strip()
+    if given is not None and file is not None:
+        raise click.UsageError("--token and --token-file cannot be used together")
+    if file is not None:
+        return file.read(4096).decode("utf-8-sig", "replace").strip()
+    if given is None and not inherited:
+        raise click.UsageError(f"a join token is required: pass --token or --token-file, or set {TOKEN_VARIABLE}")
+    return inherited if given is None else given
+
 
 @click.command()
 @click.argument("address")
-@click.option("--token", required=True, metavar="TOKEN", help="Join token from `kfctl token create`.")
+@click.option(
+    "--token",
+    metavar="TOKEN",
+    help="Join token from `kfctl token create`. Other users of this host can see it in the process list; to prevent "
+    f"that, use --token-file or set {TOKEN_VARIABLE}.",
+)
+@click.option("--token-file", type=click.File("rb"), metavar="FILE", help="File with the join token, or - for stdin.")
 @click.option(
     "--ca-cert-hash",
     required=True,
@@ -27,7 +50,8 @@ from kfctl.cli.options import Output, ignore_option, mutating, output_option, ru
 @output_option
 def command(
     address: str,
-    token: str,
+    token: str | None,
+    token_file: BinaryIO | None,
     ca_cert_hash: str,
     advertise_address: str | None,
     ignored: tuple[str, ...],
@@ -47,9 +71,14 @@ def command(
     Examples:
       # Join the cluster whose coordinator is at 10.0.0.1
       kfctl join 10.0.0.1 --token abcdef.0123456789abcdef --ca-cert-hash sha256:1f2e...
+
+    \b
+      # Keep the token out of the process list and the shell's history
+      kfctl join 10.0.0.1 --token-file /root/token --ca-cert-hash sha256:1f2e...
     """
     from kfctl.actions.join import JoinOptions, dry_join, join
     from kfctl.local.enrolment import JoinTarget
 
-    options = JoinOptions(JoinTarget.parse(address, token, ca_cert_hash), advertise_address or "", ignored)
+    target = JoinTarget.parse(address, read_token(token, token_file), ca_cert_hash)
+    options = JoinOptions(target, advertise_address or "", ignored)
     run(dry_join(options, output) if dry_run else join(options, timeout, output))

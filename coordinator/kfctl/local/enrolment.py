@@ -5,9 +5,10 @@ from __future__ import annotations
 import asyncio
 import re
 import time
-from collections.abc import AsyncGenerator
-from dataclasses import dataclass, replace
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from dataclasses import dataclass, field, replace
 from pathlib import Path
+from typing import TypeVar
 
 import grpc
 import grpc.aio
@@ -21,15 +22,19 @@ from kubefort.pki import identity
 from kubefort.pki.enrolment_state import readmission_hint
 from kubefort.pki.identity import Identity
 from kubefort.system import files, paths
-from kubefort.system.retry import within
+from kubefort.system.retry import backoff, within
 from kubefort.v1 import fleet_pb2 as wire
 from kubefort.v1.fleet_pb2_grpc import EnrolmentServiceStub, FleetServiceStub
 
 from kfctl.api.client import as_user_error
 from kfctl.local import this_host
 
+T = TypeVar("T")
+
 AGENT = "kubefort-agent.service"
 REQUEST_TIMEOUT_S = 5.0
+BUSY_S = 120.0
+"""Seconds for which enrolment is retried while the coordinator listens but is too busy to answer."""
 _REQUEST_KEY = "request.key"
 
 
@@ -39,7 +44,7 @@ class JoinTarget:
 
     host: str
     port: int
-    token: str
+    token: str = field(repr=False)
     ca_cert_hash: str
 
     @classmethod
@@ -136,22 +141,17 @@ async def enrol(target: JoinTarget, address: str, ignored: tuple[str, ...]) -> M
     """
     facts = await this_host.facts(address)
     await this_host.stop_service(AGENT)  # an agent that is clearing an old enrolment must not delete the new one
-    ca = await asyncio.to_thread(identity.fetch_ca, target.address, target.ca_cert_hash)
+    ca = await _while_busy(lambda: asyncio.to_thread(identity.fetch_ca, target.address, target.ca_cert_hash))
     key = _key(paths.IDENTITY)
     request = wire.EnrolRequest(
         token=target.token,
         csr=identity.new_csr(key, facts.hostname),
         facts=document.encode(facts),
         version=__version__,
-        time=time.time(),
         ignored_checks=ignored,
         bare=not any(path.exists() for path in (paths.ETCD_DATA / "member", paths.KUBERNETES / "kubelet.conf")),
     )
-    async with identity.enrolment_channel(target.address, ca) as channel:
-        try:
-            answer = await EnrolmentServiceStub(channel).Enrol(request, timeout=60)
-        except grpc.aio.AioRpcError as error:
-            raise as_user_error(error, target.address) from error
+    answer = await _while_busy(lambda: _send(request, target.address, ca))
     fleet = answer.fleet_address or host_port(target.host, paths.FLEET_PORT)
     who = Identity(key, answer.certificate, answer.ca or ca)
     if not answer.member and enrolled() is None:
@@ -161,6 +161,33 @@ async def enrol(target: JoinTarget, address: str, ignored: tuple[str, ...]) -> M
     who.save(paths.IDENTITY)
     files.remove(paths.IDENTITY / _REQUEST_KEY)
     return Member(who, fleet, False, answer.member)
+
+
+async def _send(request: wire.EnrolRequest, address: str, ca: str) -> wire.EnrolResponse:
+    request.time = time.time()
+    async with identity.enrolment_channel(address, ca) as channel:
+        try:
+            answer: wire.EnrolResponse = await EnrolmentServiceStub(channel).Enrol(request, timeout=60)
+        except grpc.aio.AioRpcError as error:
+            raise as_user_error(error, address) from error
+    return answer
+
+
+async def _while_busy(attempt: Callable[[], Awaitable[T]]) -> T:
+    """Retry an attempt that a busy coordinator kept waiting or dropped. A wrong address fails at once."""
+    deadline, pauses = time.monotonic() + BUSY_S, backoff(0.5, 10.0)
+    while True:
+        try:
+            return await attempt()
+        except Unavailable as error:
+            if not _is_busy(error) or time.monotonic() > deadline:
+                raise
+        await asyncio.sleep(next(pauses))
+
+
+def _is_busy(error: Unavailable) -> bool:
+    # A call is made only after the CA certificate has come from the same address, so that address is right.
+    return isinstance(error, identity.NoHandshake) or isinstance(error.__cause__, grpc.aio.AioRpcError)
 
 
 def _set_coordinator_address(fleet: str) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import contextvars
+import urllib.parse
 from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass
 from typing import Any
@@ -18,8 +19,10 @@ from kubefort.system import log
 
 from kubefort_coordinator.api.access import ACCESS
 from kubefort_coordinator.state.records import Records
+from kubefort_coordinator.util.sampled_log import SampledLog
 
 LOG = log.get("access")
+_REFUSALS = SampledLog(LOG)
 
 
 @dataclass(frozen=True)
@@ -88,8 +91,8 @@ def check_key(caller: Caller, records: Records) -> None:
 
 
 def address_of(peer: str) -> str:
-    """Return the IP address in a gRPC peer string, such as ipv4:192.0.2.1:4711 or ipv6:%5B2001:db8::1%5D:4711."""
-    return peer.partition(":")[2].rpartition(":")[0].replace("%5B", "").replace("%5D", "").strip("[]")
+    """Return the client's IP address in a gRPC peer string, which is unix-abstract: and the name of a Connection."""
+    return urllib.parse.unquote(peer.partition(":")[2]).rpartition("_")[0]
 
 
 _CODES: tuple[tuple[type[KubefortError], grpc.StatusCode], ...] = (
@@ -127,7 +130,7 @@ class AuthorizationInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc
         try:
             CALLER.set(self._admit(method, context))
         except KubefortError as error:
-            LOG.warning("call refused", method=method, peer=context.peer(), error=error.message)
+            _REFUSALS.warning("call refused", address_of(context.peer()), method=method, error=error.message)
             await _abort(context, error)
 
     def _unary(self, method: str, inner: Handler) -> Handler:

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from typing import Any, cast
+from typing import cast
 
 import grpc
 import grpc.aio
-from kubefort.errors import KubefortError
 from kubefort.system import log
 from kubefort.v1.control_pb2_grpc import add_ControlServiceServicer_to_server
 from kubefort.v1.fleet_pb2_grpc import add_EnrolmentServiceServicer_to_server, add_FleetServiceServicer_to_server
@@ -17,26 +16,15 @@ from kubefort_coordinator.api.authorization import AuthorizationInterceptor
 from kubefort_coordinator.api.control import Control
 from kubefort_coordinator.api.enrolment import Enrolment
 from kubefort_coordinator.api.fleet import Fleet
+from kubefort_coordinator.api.limits import KIB, MIB, Limits
 from kubefort_coordinator.cluster import cordon, snapshots
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.controllers import kube_proxy_gc, scheduler
+from kubefort_coordinator.daemon.port import Port
 from kubefort_coordinator.engine.runner import Runner
 from kubefort_coordinator.operations.registry import KINDS, interruption
 
 LOG = log.get("server")
-
-_OPTIONS = (
-    ("grpc.keepalive_time_ms", 10_000),
-    ("grpc.keepalive_timeout_ms", 5_000),
-    ("grpc.keepalive_permit_without_calls", 1),
-    ("grpc.http2.min_recv_ping_interval_without_data_ms", 1_000),
-    ("grpc.http2.min_ping_interval_without_data_ms", 1_000),
-    ("grpc.http2.max_pings_without_data", 0),
-    ("grpc.so_reuseport", 0),
-)
-
-
-_LENGTH = "grpc.max_receive_message_length"
 
 RENEWED_S = 182 * 86400.0
 
@@ -44,16 +32,16 @@ RENEWED_S = 182 * 86400.0
 class Server:
     """Serves a coordinator and runs its operations. For port 0, the port that the kernel picks is written back."""
 
-    def __init__(self, coordinator: Coordinator) -> None:
+    def __init__(self, coordinator: Coordinator, limits: Limits | None = None) -> None:
         self._coordinator = coordinator
         self.runner = Runner(coordinator, KINDS, interruption)
         gate = AuthorizationInterceptor(coordinator.records)
-        # The enrolment port accepts unauthenticated clients, so it has a small message size limit.
-        self._enrolment = grpc.aio.server(interceptors=(gate,), options=(*_OPTIONS, (_LENGTH, 256 << 10)))
-        self._fleet = grpc.aio.server(interceptors=(gate,), options=(*_OPTIONS, (_LENGTH, 16 << 20)))
-        add_EnrolmentServiceServicer_to_server(Enrolment(coordinator, self.runner), self._enrolment)
-        add_FleetServiceServicer_to_server(Fleet(coordinator, self.runner), self._fleet)
-        add_ControlServiceServicer_to_server(Control(coordinator, self.runner), self._fleet)
+        limits = limits or Limits()
+        self._enrolment = Port(coordinator.records, (gate,), limits, streams=4, message_bytes=64 * KIB)
+        self._fleet = Port(coordinator.records, (gate,), limits, streams=64, message_bytes=16 * MIB)
+        add_EnrolmentServiceServicer_to_server(Enrolment(coordinator, self.runner), self._enrolment.server)
+        add_FleetServiceServicer_to_server(Fleet(coordinator, self.runner), self._fleet.server)
+        add_ControlServiceServicer_to_server(Control(coordinator, self.runner), self._fleet.server)
         self._loops: list[asyncio.Task[None]] = []
 
     async def start(self, listen: str = "[::]") -> None:
@@ -62,8 +50,8 @@ class Server:
         certificate = _ServerCertificate(coordinator)
         server_only = grpc.dynamic_ssl_server_credentials(certificate.configuration(), certificate.fetcher())
         mutual = grpc.dynamic_ssl_server_credentials(certificate.configuration(), certificate.fetcher(), True)
-        coordinator.enrolment_port = _bind(self._enrolment, listen, coordinator.enrolment_port, server_only)
-        coordinator.fleet_port = _bind(self._fleet, listen, coordinator.fleet_port, mutual)
+        coordinator.enrolment_port = self._enrolment.bind(listen, coordinator.enrolment_port, server_only)
+        coordinator.fleet_port = self._fleet.bind(listen, coordinator.fleet_port, mutual)
         coordinator.bundles.recover()
         snapshots.clear(coordinator)
         if snapshots.ensure_key(coordinator):  # older releases created it with the first snapshot
@@ -88,7 +76,7 @@ class Server:
             task.cancel()
         if self._loops:
             await asyncio.wait(self._loops)
-        await asyncio.gather(self._enrolment.stop(0.2), self._fleet.stop(0.2))
+        await asyncio.gather(self._enrolment.stop(), self._fleet.stop())
 
 
 class _ServerCertificate:
@@ -118,14 +106,3 @@ class _ServerCertificate:
             return self.configuration()
 
         return cast(Callable[[], grpc.ServerCertificateConfiguration], fetch)
-
-
-def _bind(server: grpc.aio.Server, listen: str, port: int, credentials: Any) -> int:
-    try:
-        bound = server.add_secure_port(f"{listen}:{port}", credentials)
-    except RuntimeError as error:
-        LOG.debug("bind failed", port=port, error=str(error))
-        bound = 0
-    if bound == 0:
-        raise KubefortError(f"cannot listen on port {port}", f"run `ss -ltnp sport = :{port}` to see what uses it")
-    return bound

@@ -15,8 +15,10 @@ from collections.abc import Callable
 import msgspec
 from kubefort.errors import InvalidInput, Refused
 from kubefort.model.cluster import Role
+from kubefort.system import log
 
 from kubefort_coordinator.state.records import Records, TokenRecord
+from kubefort_coordinator.util.sampled_log import SampledLog
 
 LIFETIME_S = 24 * 3600.0
 _FORM = re.compile(r"([a-z0-9]{6})\.([a-z0-9]{16})")
@@ -65,6 +67,7 @@ class Tokens:
         self._records = records
         self._clock = clock
         self._limit = RateLimit()
+        self._log = SampledLog(log.get("tokens"))
 
     def create(self, role: Role, lifetime_s: float = 0.0, uses: int = 0) -> str:
         """Return a new token, and delete long-expired ones. 0 selects the defaults: 24 hours and one use."""
@@ -83,12 +86,17 @@ class Tokens:
 
         With `spent_before`, accept a token that has no uses left: the caller is retrying after a lost response.
         """
-        id = token.partition(".")[0]
-        self._limit.check(address, id)
+        # Only a well-formed token has an ID. Any other text could be a secret, and is neither kept nor logged.
+        id = found[1] if (found := _FORM.fullmatch(token)) else ""
         try:
-            return self._check(token, spent_before)
-        except (Refused, InvalidInput):
-            self._limit.failed(address, id)
+            self._limit.check(address, id)
+            try:
+                return self._check(token, spent_before)
+            except (Refused, InvalidInput):
+                self._limit.failed(address, id)
+                raise
+        except (Refused, InvalidInput) as error:
+            self._log.warning("join token refused", address, token_id=id, error=error.message)
             raise
 
     def _check(self, token: str, spent_before: bool) -> TokenRecord:

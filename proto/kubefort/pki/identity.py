@@ -122,6 +122,10 @@ def not_after(certificate: str) -> float:
     return load_certificate(certificate).not_valid_after_utc.timestamp()
 
 
+class NoHandshake(Unavailable):
+    """The server accepted the connection, but closed it or stayed silent, as a busy coordinator does."""
+
+
 def fetch_ca(address: str, ca_cert_hash: str, timeout: float = 10.0) -> str:
     """Fetch the PEM CA certificate with the hash `ca_cert_hash` from the server at `address` (host:port). Blocks.
 
@@ -136,6 +140,7 @@ def fetch_ca(address: str, ca_cert_hash: str, timeout: float = 10.0) -> str:
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE  # the hash is verified below instead
     context.set_alpn_protocols(["h2"])
+    plain = None
     try:
         with (
             socket.create_connection((host.strip("[]"), int(port)), timeout) as plain,
@@ -144,7 +149,8 @@ def fetch_ca(address: str, ca_cert_hash: str, timeout: float = 10.0) -> str:
             sslobj: Any = secured._sslobj  # type: ignore[attr-defined]  # public from Python 3.13 on
             chain = [bytes(ssl.PEM_cert_to_DER_cert(each.public_bytes())) for each in sslobj.get_unverified_chain()]
     except (OSError, ValueError) as error:
-        raise Unavailable(
+        dropped = plain is not None and isinstance(error, (TimeoutError, ConnectionError, ssl.SSLEOFError))
+        raise (NoHandshake if dropped else Unavailable)(
             f"cannot connect to {address}: {error}",
             "check the address, and run `systemctl status kubefort-coordinator` on that host",
         ) from error

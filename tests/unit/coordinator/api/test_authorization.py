@@ -76,7 +76,8 @@ def test_unknown_methods_callers_and_keys_are_refused(records: Records, ca: Cert
 
 
 @pytest.mark.parametrize(
-    ("peer", "address"), [("ipv4:192.0.2.1:4711", "192.0.2.1"), ("ipv6:%5B2001:db8::1%5D:4711", "2001:db8::1")]
+    ("peer", "address"),
+    [("unix-abstract:192.0.2.1_0f", "192.0.2.1"), ("unix-abstract:2001%3Adb8%3A%3A1_0f", "2001:db8::1")],
 )
 def test_address_is_parsed_from_a_grpc_peer(peer: str, address: str) -> None:
     assert address_of(peer) == address

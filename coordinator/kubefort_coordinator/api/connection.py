@@ -1,0 +1,135 @@
+"""One client's connection, relayed to gRPC without decrypting it, and the account that it is charged to."""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+import socket
+from collections.abc import Callable
+
+from kubefort_coordinator.api.limits import KIB, READ_COST, Pace, Quota
+
+_INBOUND, _OUTBOUND = 32 * KIB, 256 * KIB
+"""Bytes per read."""
+
+
+class Account:
+    """What one host or operator, or the strangers at one address, are using."""
+
+    def __init__(self, name: str, quota: Quota) -> None:
+        self.name, self.quota = name, quota
+        self.connections: list[Connection] = []
+        self.calls = 0
+        self.downloads = asyncio.Semaphore(quota.downloads)
+        self.pace = Pace(quota.rate)
+
+
+class Connection:
+    """Copies bytes between a client and gRPC. Each direction holds at most one read.
+
+    Attributes:
+        name: The name of the socket to gRPC, which gRPC reports as the peer: the client's address, "_", and an ID.
+        member: Whether the client has made a call with a valid client certificate.
+        buffered: An upper bound of the client's bytes that are still in memory.
+        calls: Running calls.
+        answering: Running calls whose request has arrived.
+    """
+
+    def __init__(
+        self, client: socket.socket, address: str, account: Account, changed: Callable[[Connection], None]
+    ) -> None:
+        """`changed` is called after each read from the client, and when the connection closes."""
+        self.address, self.account = address, account
+        self.name = f"{address}_{secrets.token_hex(8)}"
+        self.member = self.closed = False
+        self.buffered = self.calls = self.answering = 0
+        self._loop = asyncio.get_running_loop()
+        self.opened = self._loop.time()
+        self._client, self._changed = client, changed
+        self._server = socket.socket(socket.AF_UNIX)
+        self._unsent: dict[socket.socket, memoryview] = {}
+        self._pause: asyncio.TimerHandle | None = None
+
+    def start(self, path: str) -> None:
+        """Connect to gRPC's Unix socket."""
+        try:
+            self._client.setblocking(False)
+            self._client.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            self._server.setblocking(False)
+            self._server.bind(f"\0{self.name}")
+            self._server.connect(path)
+        except OSError:
+            self.close()
+            return
+        self._listen(self._server)
+        self.resume()
+
+    def resume(self) -> None:
+        """Read from the client again, if its account allows."""
+        if self._pause is not None:
+            self._pause.cancel()
+        if not self.closed and self._server not in self._unsent:
+            self._listen(self._client)
+
+    def close(self) -> None:
+        if self.closed:
+            return
+        self.closed = True
+        if self._pause is not None:
+            self._pause.cancel()
+        self._unsent.clear()
+        for each in (self._client, self._server):
+            self._loop.remove_reader(each.fileno())
+            self._loop.remove_writer(each.fileno())
+            each.close()
+        self._changed(self)
+
+    def _listen(self, source: socket.socket) -> None:
+        self._loop.add_reader(source.fileno(), self._from_client if source is self._client else self._from_server)
+
+    def _from_server(self) -> None:
+        self._copy(self._server, self._client, _OUTBOUND)
+
+    def _from_client(self) -> None:
+        if not self.member and self.buffered >= self.account.quota.buffered:
+            self._loop.remove_reader(self._client.fileno())  # until its first call shows who it is
+        elif delay := self.account.pace.delay():
+            self._loop.remove_reader(self._client.fileno())
+            self._pause = self._loop.call_later(max(delay, 0.02), self.resume)
+        elif size := self._copy(self._client, self._server, _INBOUND):
+            self.buffered += size
+            self.account.pace.spend(max(size, READ_COST))
+            self._changed(self)
+
+    def _copy(self, source: socket.socket, target: socket.socket, most: int) -> int:
+        """Pass on one read. Return its size, or 0 if there was none or the connection has closed."""
+        try:
+            data = source.recv(most)
+        except BlockingIOError:
+            return 0
+        except OSError:
+            data = b""
+        if not data:
+            self.close()
+        elif not self._send(target, memoryview(data)) and not self.closed:
+            self._loop.remove_reader(source.fileno())
+            self._loop.add_writer(target.fileno(), self._flush, source, target)
+        return 0 if self.closed else len(data)
+
+    def _flush(self, source: socket.socket, target: socket.socket) -> None:
+        if self._send(target, self._unsent.pop(target)):
+            self._loop.remove_writer(target.fileno())
+            self._listen(source)
+
+    def _send(self, target: socket.socket, data: memoryview) -> bool:
+        """Return whether all of `data` was sent. The rest is kept."""
+        try:
+            data = data[target.send(data) :]
+        except BlockingIOError:
+            pass
+        except OSError:
+            self.close()
+            return False
+        if data:
+            self._unsent[target] = data
+        return not data

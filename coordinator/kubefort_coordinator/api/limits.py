@@ -1,0 +1,73 @@
+"""What one client may use of the coordinator: connections, calls, bytes and time."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+
+KIB, MIB = 1 << 10, 1 << 20
+
+READ_COST, MESSAGE_COST, CALL_COST = 512, 2 * KIB, 16 * KIB
+"""Bytes that a read from the socket, a message and a call count as, because small ones cost CPU too."""
+
+
+@dataclass(frozen=True)
+class Quota:
+    """The limits of one host or operator, or of the strangers at one address.
+
+    Attributes:
+        connections: Open connections.
+        calls: Running calls, over all connections.
+        downloads: Artifacts that are sent at once. Further downloads wait.
+        buffered: Bytes that were received and not yet handled. For a stranger, all that one connection may send.
+        rate: Bytes per second that the coordinator reads. Four seconds' worth can arrive at once.
+    """
+
+    connections: int
+    calls: int
+    downloads: int
+    buffered: int
+    rate: float
+
+
+@dataclass(frozen=True)
+class Limits:
+    """The limits of one port. A connection is a stranger's until it makes a call with a valid client certificate.
+
+    Attributes:
+        strangers: Strangers' connections from all addresses.
+        waiting: Connections that wait for one of those places. Each uses only a file descriptor.
+        members: Connections of all hosts.
+        turn_s: Least time for which a connection takes up its place. It bounds the rate of TLS handshakes.
+        stranger_s: Time to finish the TLS handshake and make a call.
+        answer_s: Age up to which a stranger's connection stays open while the coordinator works on its request.
+        request_s: Time to send the first message of a call.
+    """
+
+    stranger: Quota = Quota(connections=8, calls=32, downloads=1, buffered=96 * KIB, rate=512 * KIB)
+    host: Quota = Quota(connections=8, calls=48, downloads=4, buffered=4 * MIB, rate=4 * MIB)
+    operator: Quota = Quota(connections=128, calls=512, downloads=4, buffered=40 * MIB, rate=math.inf)
+    strangers: int = 64
+    waiting: int = 1024
+    members: int = 16_000
+    turn_s: float = 0.25
+    stranger_s: float = 10.0
+    answer_s: float = 60.0
+    request_s: float = 60.0
+
+
+class Pace:
+    """A token bucket that can go into debt, because the cost of received bytes is known only afterwards."""
+
+    def __init__(self, rate: float, clock: Callable[[], float] = time.monotonic) -> None:
+        self._rate, self._clock = rate, clock
+        self._paid_until = -math.inf
+
+    def spend(self, cost: int) -> None:
+        self._paid_until = max(self._paid_until, self._clock() - 4.0) + cost / self._rate
+
+    def delay(self) -> float:
+        """Return the seconds until the debt is paid."""
+        return max(0.0, self._paid_until - self._clock())

@@ -1,0 +1,192 @@
+"""Accept the connections of one port, and decide which of them reach gRPC.
+
+gRPC can limit only the total of its connections, which lets one client lock out all others, and it buffers a message
+of any size before it checks the size. So gRPC listens on a private Unix socket, and this listener relays to it.
+
+    accepted ──▶ waiting ──a place is free──▶ stranger ──a call with a valid certificate──▶ member
+"""
+
+from __future__ import annotations
+
+import asyncio
+import collections
+import socket
+
+from kubefort.system import log
+
+from kubefort_coordinator.api.connection import Account, Connection
+from kubefort_coordinator.api.limits import Limits, Quota
+from kubefort_coordinator.util.sampled_log import SampledLog
+
+_ACCEPTS = 32
+"""Connections to accept in one pass of the event loop."""
+
+
+class Listener:
+    """Shares a port fairly among source addresses, and then among hosts and operators."""
+
+    def __init__(self, listening: socket.socket, path: str, limits: Limits) -> None:
+        """Take over a listening socket. `path` is gRPC's Unix socket."""
+        self.limits = limits
+        self.port: int = listening.getsockname()[1]
+        self.connections: dict[str, Connection] = {}
+        self._socket, self._path = listening, path
+        self._loop = asyncio.get_running_loop()
+        self._log = SampledLog(log.get("listener"))
+        self._waiting: dict[str, collections.deque[socket.socket]] = {}
+        self._waiting_count = 0
+        self._strangers: dict[str, Account] = {}
+        self._members: dict[str, Account] = {}
+        self._places = 0
+
+    def start(self) -> None:
+        if self._socket.fileno() >= 0:
+            self._socket.setblocking(False)
+            self._loop.add_reader(self._socket.fileno(), self._accept)
+
+    def stop_accepting(self) -> None:
+        if self._socket.fileno() >= 0:
+            self._loop.remove_reader(self._socket.fileno())
+            self._socket.close()
+        while self._waiting:
+            for client in self._waiting.popitem()[1]:
+                client.close()
+
+    def close(self) -> None:
+        self.stop_accepting()
+        for connection in list(self.connections.values()):
+            connection.close()
+
+    def recognise(self, connection: Connection, name: str, quota: Quota) -> None:
+        """Charge a stranger's connection to the host or operator `name`. Closes it if that one has too many."""
+        account = self._members.get(name) or Account(name, quota)
+        full = quota is self.limits.host and len(self.connections) - self._places >= self.limits.members
+        if full or len(account.connections) >= quota.connections:
+            self._drop(connection, f"{'the coordinator' if full else name} has too many connections")
+            return
+        self._members[name] = account
+        account.connections.append(connection)
+        place, connection.account, connection.member = connection.account, account, True
+        connection.resume()
+        self._vacate(connection, place)
+
+    def _accept(self) -> None:
+        for _ in range(_ACCEPTS):
+            try:
+                client, peer = self._socket.accept()
+            except BlockingIOError:
+                break
+            except OSError as error:
+                self._log.warning("cannot accept a connection", "", port=self.port, error=error.strerror)
+                self._loop.remove_reader(self._socket.fileno())
+                self._loop.call_later(0.1, self.start)
+                break
+            self._enqueue(client, peer[0].removeprefix("::ffff:").partition("%")[0])
+        self._admit()
+
+    def _enqueue(self, client: socket.socket, address: str) -> None:
+        self._waiting.setdefault(address, collections.deque()).append(client)
+        self._waiting_count += 1
+        if self._waiting_count > self.limits.waiting:
+            own = len(self._waiting[address]) > self.limits.waiting // 8
+            busiest = address if own else max(self._waiting, key=lambda each: len(self._waiting[each]))
+            self._dequeue(busiest).close()
+            self._log.warning("connection closed", busiest, port=self.port, reason="too many connections are waiting")
+
+    def _dequeue(self, address: str) -> socket.socket:
+        """Return the address's oldest waiting socket, and move the address to the end of the line."""
+        queue = self._waiting.pop(address)
+        client = queue.popleft()
+        self._waiting_count -= 1
+        if queue:
+            self._waiting[address] = queue
+        return client
+
+    def _admit(self) -> None:
+        """Give free places to the waiting addresses in turn. If none is free, make one for an address without any."""
+        while self._places < self.limits.strangers:
+            most = self.limits.stranger.connections
+            address = next((each for each in self._waiting if self._places_of(each) < most), None)
+            if address is None:
+                return
+            self._open(address)
+        newcomer = next((each for each in self._waiting if each not in self._strangers), None)
+        if newcomer is not None:
+            busiest = max(self._strangers.values(), key=lambda each: len(each.connections))
+            if len(busiest.connections) > 1:
+                oldest = busiest.connections[0]
+                self._drop(oldest, "another address needs the place")
+                self._vacate(oldest, busiest, refill=False)
+                self._open(newcomer)
+
+    def _places_of(self, address: str) -> int:
+        return len(self._strangers[address].connections) if address in self._strangers else 0
+
+    def _open(self, address: str) -> None:
+        client = self._dequeue(address)
+        account = self._strangers.get(address) or Account(address, self.limits.stranger)
+        try:
+            connection = Connection(client, address, account, self._changed)
+        except OSError as error:
+            client.close()
+            self._log.warning("cannot accept a connection", address, port=self.port, error=error.strerror)
+            return
+        self.connections[connection.name] = connection
+        self._occupy(connection, account)
+        self._loop.call_later(self.limits.stranger_s, self._expire, connection.name)
+        connection.start(self._path)
+
+    def _occupy(self, connection: Connection, place: Account) -> None:
+        self._strangers[place.name] = place
+        place.connections.append(connection)
+        self._places += 1
+
+    def _vacate(self, connection: Connection, place: Account, refill: bool = True) -> None:
+        if connection in place.connections:
+            place.connections.remove(connection)
+            self._places -= 1
+            if not place.connections:
+                del self._strangers[place.name]
+            if refill:
+                self._admit()
+
+    def _expire(self, name: str) -> None:
+        connection = self.connections.get(name)
+        if connection is None or connection.member:
+            return
+        if connection.answering and self._loop.time() - connection.opened < self.limits.answer_s:
+            self._loop.call_later(1.0, self._expire, name)
+        else:
+            self._drop(connection, "the client did not authenticate in time")
+
+    def _changed(self, connection: Connection) -> None:
+        account = connection.account
+        if connection.closed:
+            self._closed(connection)
+        elif connection.member and sum(each.buffered for each in account.connections) > account.quota.buffered:
+            largest = max(account.connections, key=lambda each: each.buffered)
+            self._drop(largest, f"{account.name} has more than {account.quota.buffered} bytes of unfinished messages")
+
+    def _closed(self, connection: Connection) -> None:
+        """Forget a connection. A short one takes up a place until its turn ends, unless it was an operator's."""
+        del self.connections[connection.name]
+        place, left = connection.account, connection.opened + self.limits.turn_s - self._loop.time()
+        if connection.member:
+            account = connection.account
+            account.connections.remove(connection)
+            self._loop.call_later(account.pace.delay() + 4.0, self._forget, account)
+            if left <= 0 or account.quota is self.limits.operator:
+                return
+            place = self._strangers.get(connection.address) or Account(connection.address, self.limits.stranger)
+            self._occupy(connection, place)
+        self._loop.call_later(max(left, 0), self._vacate, connection, place)
+
+    def _forget(self, account: Account) -> None:
+        """Drop an unused account. It outlives its connections, so that reconnecting does not clear a debt."""
+        if not account.connections and not account.pace.delay() and self._members.get(account.name) is account:
+            del self._members[account.name]
+
+    def _drop(self, connection: Connection, reason: str) -> None:
+        if not connection.closed:
+            self._log.warning("connection closed", connection.address, port=self.port, reason=reason)
+            connection.close()

@@ -1,0 +1,151 @@
+"""The interceptor that charges calls and messages to their connection, before any of a request is read."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import urllib.parse
+from collections.abc import AsyncIterator, Awaitable, Callable
+from typing import Any, NoReturn
+
+import grpc
+import grpc.aio
+from google.protobuf.message import DecodeError
+from kubefort.errors import InvalidInput, KubefortError, Refused, Unavailable
+from kubefort.pki import identity
+
+from kubefort_coordinator.api.authorization import Caller, check_key, status_of
+from kubefort_coordinator.api.connection import Connection
+from kubefort_coordinator.api.limits import CALL_COST, MESSAGE_COST
+from kubefort_coordinator.api.listener import Listener
+from kubefort_coordinator.state.records import Records
+
+_DOWNLOAD = "/kubefort.v1.FleetService/FetchArtifact"
+
+
+class _Requests:
+    """The decoded messages of one call. The first one counts as buffered until the call ends: handlers keep it."""
+
+    def __init__(self, connection: Connection, context: Any, decode: Callable[[bytes], Any], timeout_s: float) -> None:
+        self._connection, self._context, self._decode, self._timeout_s = connection, context, decode, timeout_s
+        self._kept: int | None = None
+
+    def __aiter__(self) -> _Requests:
+        return self
+
+    async def __anext__(self) -> Any:
+        connection = self._connection
+        try:
+            async with asyncio.timeout(self._timeout_s if self._kept is None else None):
+                data = await self._context.read()
+        except TimeoutError as error:
+            raise Unavailable(f"the request did not arrive within {self._timeout_s:.0f} s", "try again") from error
+        if not isinstance(data, bytes):
+            raise StopAsyncIteration
+        connection.account.pace.spend(MESSAGE_COST)
+        if self._kept is None:
+            self._kept = len(data)
+            connection.answering += 1
+        elif connection.member:
+            # With one call, nothing else is in memory, so the bytes of pings and frame headers are written off too.
+            connection.buffered = self._kept if connection.calls == 1 else max(0, connection.buffered - len(data))
+        try:
+            return self._decode(data)
+        except DecodeError as error:
+            raise InvalidInput("the request is not a valid protobuf message") from error
+
+    async def only(self) -> Any:
+        """Return the request of a call that takes one."""
+        async for request in self:
+            return request
+        raise InvalidInput("the call has no request")
+
+    def finish(self) -> None:
+        connection = self._connection
+        connection.answering -= self._kept is not None
+        if connection.member:
+            connection.buffered = max(0, connection.buffered - (self._kept or 0)) if connection.calls else 0
+
+
+class MeteringInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc, unused-ignore]
+    """Tells the listener whose each connection is, and enforces that client's quota of calls."""
+
+    def __init__(self, records: Records, listener: Callable[[], Listener]) -> None:
+        self._records, self._listener = records, listener
+
+    def _connection(self, context: Any) -> Connection:
+        """Return the call's connection, and charge the call to it. Raises Unavailable if it is over its quota."""
+        listener = self._listener()
+        connection = listener.connections.get(urllib.parse.unquote(context.peer().partition(":")[2]))
+        if connection is not None and not connection.member:
+            self._recognise(listener, connection, context)
+        if connection is None or connection.closed:
+            raise Unavailable("the connection is closed", "try again")
+        account = connection.account
+        account.pace.spend(CALL_COST)
+        if account.calls >= account.quota.calls:
+            raise Unavailable(f"{account.name} has more than {account.quota.calls} unfinished calls", "try again")
+        return connection
+
+    def _recognise(self, listener: Listener, connection: Connection, context: Any) -> None:
+        for pem in context.auth_context().get("x509_pem_cert", ()):
+            certificate = identity.load_certificate(pem.decode())
+            organization, name = identity.subject_names(certificate)
+            key = identity.public_key_hash(certificate)
+            with contextlib.suppress(Refused):  # the holder of a revoked key stays a stranger
+                check_key(Caller(organization, name, connection.address, key), self._records)
+                if organization == identity.OPERATORS:
+                    listener.recognise(connection, f"operator/{name}", listener.limits.operator)
+                else:
+                    listener.recognise(connection, f"host/{name}", listener.limits.host)
+
+    @contextlib.asynccontextmanager
+    async def _call(self, method: str, handler: Any, context: Any) -> AsyncIterator[Any]:
+        """Count a running call, and yield the first argument of its handler."""
+        try:
+            connection = self._connection(context)
+            account = connection.account
+            requests = _Requests(connection, context, handler.request_deserializer, self._listener().limits.request_s)
+            account.calls += 1
+            connection.calls += 1
+            try:
+                request = requests if handler.request_streaming else await requests.only()
+                async with account.downloads if method == _DOWNLOAD else contextlib.nullcontext():
+                    yield request
+            finally:
+                account.calls -= 1
+                connection.calls -= 1
+                requests.finish()
+        except KubefortError as error:
+            await context.abort(*status_of(error))
+
+    async def _unknown(self, _: Any, context: Any) -> NoReturn:
+        with contextlib.suppress(Unavailable):
+            self._connection(context)
+        await context.abort(grpc.StatusCode.UNIMPLEMENTED, "Method not found!")
+        raise AssertionError("abort returned")
+
+    async def intercept_service(
+        self, continuation: Callable[[Any], Awaitable[Any]], handler_call_details: Any
+    ) -> grpc.RpcMethodHandler[Any, Any]:
+        """Return a handler with a request stream, because gRPC reads a single request before it calls a handler."""
+        handler: Any = await continuation(handler_call_details)
+        if handler is None:
+            return grpc.stream_unary_rpc_method_handler(self._unknown)
+        method = handler_call_details.method
+
+        async def unary(_: Any, context: Any) -> Any:
+            async with self._call(method, handler, context) as request:
+                return await (handler.unary_unary or handler.stream_unary)(request, context)
+
+        async def stream(_: Any, context: Any) -> None:
+            # Writing here, instead of yielding, ends the call's count as soon as its client has gone.
+            async with self._call(method, handler, context) as request:
+                inner = handler.unary_stream or handler.stream_stream
+                async with contextlib.aclosing(inner(request, context)) as answers:
+                    async for answer in answers:
+                        await context.write(answer)
+
+        if handler.response_streaming:
+            return grpc.stream_stream_rpc_method_handler(stream, response_serializer=handler.response_serializer)
+        return grpc.stream_unary_rpc_method_handler(unary, response_serializer=handler.response_serializer)

@@ -1,0 +1,36 @@
+"""Warnings that a client can cause at will, limited so that they cannot fill the journal or hide other entries."""
+
+from __future__ import annotations
+
+import collections
+import time
+from collections.abc import Callable
+from typing import Any
+
+WINDOW_S = 60.0
+PER_SOURCE = 10
+IN_TOTAL = 100
+
+
+class SampledLog:
+    """Logs up to PER_SOURCE warnings a minute for each source, and IN_TOTAL for all.
+
+    The next warning that is logged says in `omitted` how many were not.
+    """
+
+    def __init__(self, logger: Any, clock: Callable[[], float] = time.monotonic) -> None:
+        self._logger, self._clock = logger, clock
+        self._since = clock()
+        self._logged: collections.Counter[str] = collections.Counter()
+        self._omitted = 0
+
+    def warning(self, message: str, source: str, **fields: object) -> None:
+        if self._clock() - self._since >= WINDOW_S:
+            self._since = self._clock()
+            self._logged.clear()
+        if self._logged[source] >= PER_SOURCE or self._logged.total() >= IN_TOTAL:
+            self._omitted += 1
+            return
+        self._logged[source] += 1
+        self._logger.warning(message, source=source, **fields, **({"omitted": self._omitted} if self._omitted else {}))
+        self._omitted = 0
