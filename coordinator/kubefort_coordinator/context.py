@@ -74,7 +74,7 @@ class Coordinator:
         self.hosts = HostQueries(self.records, lambda: self.clock())
         self.credentials = Credentials(self.records, self.pki, lambda: self.clock())
         self.publisher = Publisher(self.records, self.bundles, self.pki)
-        self.fencing = Fencing(self.records, self.publisher, self.events)
+        self.fencing = Fencing(self.records, self.publisher, self.events, lambda: self.clock())
 
         self.sessions = AgentSessions(self.changed, clock)
         self.logs = LogRelay(self.publisher.notifier)

@@ -14,7 +14,7 @@ from kubefort.config import loader
 from kubefort.config.loader import ClusterFile
 from kubefort.errors import InvalidInput, Refused
 from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS
-from kubefort.model.cluster import CONTROL_PLANE
+from kubefort.model.cluster import CONTROL_PLANE, HostEntry
 from kubefort.model.document import Object
 from kubefort.model.operation import AdoptArguments
 from kubefort.system import paths
@@ -25,12 +25,12 @@ from kfctl.actions.adopt_config import KubeadmState, cluster_file, images, losse
 from kfctl.actions.adopt_fields import Loss
 from kfctl.actions.adopt_nodes import kubeadm_addons
 from kfctl.actions.adopt_pods import EDITS_CHECK
-from kfctl.actions.init import invite, join_first
+from kfctl.actions.init import join_command, join_first
 from kfctl.api.client import Client
 from kfctl.cli.options import Output
 from kfctl.local import coordinator_setup, this_host
 from kfctl.output.formatting import print_result
-from kfctl.output.progress import follow, raise_unless_succeeded, reporter
+from kfctl.output.progress import Reporter, follow, raise_unless_succeeded, reporter
 
 MAY_DIFFER = {"components", "cert_sans", "etcd_cert_sans", "etcd_snapshots", "key_algorithm", "pod_subnets", "kubelet"}
 """Fields in which the operator's cluster.yaml may differ from the discovered configuration."""
@@ -89,14 +89,21 @@ async def adopt(options: AdoptOptions, timeout: float, dry_run: bool, output: Ou
                 operation = await client.start("adopt", arguments)
                 await join_first(client, host, address, options.ignored, report)
                 enrolled = {each.name for each in (await client.overview()).hosts}
-                await invite(
-                    client, address, [each for each in file.hosts if each.name not in enrolled], "adoption", report
-                )
+                await _invite(client, address, [each for each in file.hosts if each.name not in enrolled], report)
                 raise_unless_succeeded(await follow(lambda: client.states(operation.id), report, timeout))
         done = "The cluster is adopted. Do not run kubeadm on its hosts any more. To check it, run: kfctl status"
         report.result(done if options.proceed else PLANNED, status="adopted" if options.proceed else "planned")
     finally:
         report.close()
+
+
+async def _invite(client: Client, address: str, others: Sequence[HostEntry], report: Reporter) -> None:
+    """Open the coordinator's ports, and print a join command for each node. No other token admits a Node's name."""
+    if others:
+        await coordinator_setup.open_ports(address)
+        report.note("the adoption also needs these hosts; on each one, run its own command:")
+        for each in others:
+            report.note(f"{each.name}: {await join_command(client, each.role, host=each.name)}")
 
 
 def _settings(text: str, own: Path | None) -> ClusterFile:

@@ -62,7 +62,7 @@ async def _init(
         if member is None:
             raise Refused(
                 f"the cluster already exists, and {host} is not a member",
-                "run `kfctl token create --role control-plane`, then run the printed join command on this host",
+                f"run `kfctl token create --role control-plane --host {host}`, then run the printed command here",
             )
         if member.identity.lifetime_remaining <= 0:
             await join_first(client, host, address, options.ignored, report)
@@ -74,7 +74,7 @@ async def _init(
     operation = await _operation(options, file, host, client, overview, report)
     await join_first(client, host, address, options.ignored, report)
     others = [entry for entry in file.hosts if entry.name != host]
-    await invite(client, address, others, "bootstrap", report)
+    await invite(client, address, others, report)
     last = await follow(lambda: client.states(operation.id), report, timeout)
     raise_unless_succeeded(last)
     await kubectl.set_up(report)
@@ -82,12 +82,12 @@ async def _init(
     report.result(_finished(last, commands), status="created", host=host, joinCommands=commands)
 
 
-async def invite(client: Client, address: str, others: Sequence[HostEntry], what: str, report: Reporter) -> None:
-    """Open the coordinator's ports at `address` for the hosts that an operation waits for, and print join commands."""
+async def invite(client: Client, address: str, others: Sequence[HostEntry], report: Reporter) -> None:
+    """Open the coordinator's ports at `address` for the hosts that the bootstrap waits for, and print join commands."""
     if others:
         await coordinator_setup.open_ports(address)
         names, roles = ", ".join(entry.name for entry in others), [entry.role for entry in others]
-        report.note(f"the {what} also needs {names}; on each host, run the command for its role:")
+        report.note(f"the bootstrap also needs {names}; on each host, run the command for its role:")
         for role in dict.fromkeys(roles):
             report.note(f"{role}: {await join_command(client, role, roles.count(role))}")
 
@@ -192,7 +192,7 @@ async def join_first(client: Client, host: str, address: str, ignored: tuple[str
             member = None
     if member is None:
         report.note(f"enrolling {host}")
-        token = (await client.create_token(CONTROL_PLANE, 3600.0, 1)).token
+        token = (await client.create_token(CONTROL_PLANE, 3600.0, 1, host)).token
         target = JoinTarget(
             address, paths.ENROLMENT_PORT, token, identity.certificate_hash(client.operator.identity.ca)
         )
@@ -200,9 +200,9 @@ async def join_first(client: Client, host: str, address: str, ignored: tuple[str
     await start_agent(member)
 
 
-async def join_command(client: Client, role: str, uses: int = 1) -> str:
-    """Create a token and return the join command for a host of `role`."""
-    return (await client.create_token(role, TOKEN_LIFETIME_S, uses)).join_command
+async def join_command(client: Client, role: str, uses: int = 1, host: str = "") -> str:
+    """Create a token and return the join command for a new host of `role`, or only for the one named `host`."""
+    return (await client.create_token(role, TOKEN_LIFETIME_S, uses, host)).join_command
 
 
 def _finished(last: OperationState, commands: dict[Role, str]) -> str:

@@ -79,6 +79,7 @@ async def ensure_enrolled(options: JoinOptions, name: str, report: Reporter) -> 
             state = await own_state(member)
         except Refused as error:
             report.note(f"the enrolment stored on this host is no longer valid: {error.message}")
+            await enrolment.wait_for_cleanup(report.note)
         else:
             report.note(f"{name} is already enrolled")
             return member, state

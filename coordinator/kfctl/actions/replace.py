@@ -22,7 +22,7 @@ async def replace(config: Path, arguments: ResetArguments, timeout: float, outpu
         operation, report = await client.start("reset", arguments), reporter(output)
         try:
             raise_unless_succeeded(await follow(lambda: client.states(operation.id), report, timeout))
-            command = await join_command(client, role)
+            command = await join_command(client, role, host=successor)
             text = f"{dead} was removed. To replace it, run on {successor}:\n\n    {command}"
             report.result(text, id=operation.id, status="succeeded", host=successor, joinCommand=command)
         finally:
@@ -30,13 +30,13 @@ async def replace(config: Path, arguments: ResetArguments, timeout: float, outpu
 
 
 async def readmit(config: Path, host: str, dry_run: bool, output: Output) -> None:
-    """Print the join command that gives a member a new client certificate, with a token for its role."""
+    """Print the join command that gives a member a new client certificate, with a token bound to its name."""
     async with connect(config) as client:
         role = await _role(client, host)
         if dry_run:
             print_result(output, f"would create a {role} token to readmit {host}", "dry-run", host=host)
             return
-        command = await join_command(client, role)
+        command = await join_command(client, role, host=host)
     print_result(output, f"Run on {host}, as root:\n\n    {command}", "succeeded", host=host, joinCommand=command)
 
 

@@ -51,7 +51,8 @@ def command(
     Warning: all containers and pod data on the host are deleted. Its etcd data is kept in /var/lib/etcd/member.reset-*.
     Resetting the last control-plane host destroys the cluster.
 
-    With --force, the command also removes a host in these cases:
+    With --force, the command revokes the host's key without waiting for the host, which cleans up in the background. It
+    also removes a host in these cases:
 
     \b
     - The host is unreachable. It is not cleaned up; run
@@ -86,6 +87,11 @@ def command(
         confirm(f"Remove {host} from the cluster? {DATA_LOSS_WARNING}.")
     arguments = ResetArguments(host=str(host), force=force)
     run(perform(config_of(context), "reset", arguments, timeout, dry_run, output))
+    if force and not dry_run:
+        from kfctl.local import enrolment, this_host
+
+        if host == this_host.hostname():
+            run(enrolment.wait_for_cleanup(lambda text: click.echo(text, err=True), timeout))
 
 
 def _reset_local(yes: bool, dry_run: bool, timeout: float, output: Output) -> None:

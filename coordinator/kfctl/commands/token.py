@@ -34,13 +34,20 @@ def command() -> None:
     metavar="COUNT",
     help="Number of hosts that can join with this token.",
 )
+@click.option(
+    "--host",
+    default="",
+    metavar="NAME",
+    help="Admit only the host with this name, even if a host or a Kubernetes Node already has the name.",
+)
 @mutating()
 @output_option
 @click.pass_context
-def create(context: click.Context, role: str, ttl: float, uses: int, dry_run: bool, output: Output) -> None:
+def create(context: click.Context, role: str, ttl: float, uses: int, host: str, dry_run: bool, output: Output) -> None:
     """Create a join token and print the join command.
 
-    Run the printed command as root on the new host. The token is shown only once.
+    Run the printed command as root on the new host. The token is shown only once. Without --host, it admits only
+    a name that no host and no Kubernetes Node has.
 
     \b
     Examples:
@@ -53,10 +60,12 @@ def create(context: click.Context, role: str, ttl: float, uses: int, dry_run: bo
     from kfctl.output.formatting import duration, echo_json, print_result
 
     if dry_run:
-        text = f"would create a {role} token, valid for {duration(ttl)} and {uses} use(s)"
+        text = (
+            f"would create a {role} token{f' for {host}' if host else ''}, valid for {duration(ttl)} and {uses} use(s)"
+        )
         print_result(output, text, "dry-run", role=role, uses=uses)
         return
-    response = call(config_of(context), lambda client: client.create_token(role, ttl, uses))
+    response = call(config_of(context), lambda client: client.create_token(role, ttl, uses, host))
     if output == "json":
         echo_json({"token": response.token, "joinCommand": response.join_command, "role": role, "uses": uses})
     else:
@@ -81,10 +90,15 @@ def list_tokens(context: click.Context, output: Output) -> None:
 
     tokens = call(config_of(context), lambda client: client.tokens())
     if output == "json":
-        echo_json([{"id": t.id, "role": t.role, "usesLeft": t.uses_left, "expires": t.expires} for t in tokens])
+        echo_json(
+            [
+                {"id": t.id, "role": t.role, "host": t.host, "usesLeft": t.uses_left, "expires": t.expires}
+                for t in tokens
+            ]
+        )
     else:
-        rows = [(t.id, t.role, str(t.uses_left), clock(t.expires)) for t in tokens]
-        click.echo(columns([("TOKEN", "ROLE", "USES LEFT", "EXPIRES"), *rows]))
+        rows = [(t.id, t.role, t.host or "-", str(t.uses_left), clock(t.expires)) for t in tokens]
+        click.echo(columns([("TOKEN", "ROLE", "HOST", "USES LEFT", "EXPIRES"), *rows]))
 
 
 @command.command()

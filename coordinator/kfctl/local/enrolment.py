@@ -14,10 +14,11 @@ import grpc
 import grpc.aio
 import yaml
 from kubefort import __version__
-from kubefort.errors import InvalidInput, Refused, Unavailable
+from kubefort.errors import InvalidInput, KubefortError, Refused, Unavailable
 from kubefort.kubeadm.addresses import host_port, split_endpoint
 from kubefort.model import document
 from kubefort.model.operation import OperationState
+from kubefort.model.spec import NodeSpec
 from kubefort.pki import identity
 from kubefort.pki.enrolment_state import readmission_hint
 from kubefort.pki.identity import Identity
@@ -35,6 +36,7 @@ AGENT = "kubefort-agent.service"
 REQUEST_TIMEOUT_S = 5.0
 BUSY_S = 120.0
 """Seconds for which enrolment is retried while the coordinator listens but is too busy to answer."""
+CLEANUP_TIMEOUT_S = 600.0
 _REQUEST_KEY = "request.key"
 
 
@@ -122,6 +124,32 @@ def check_valid(who: Identity) -> None:
             f"this host's client certificate expired at {who.expires:%Y-%m-%d %H:%M} UTC",
             readmission_hint(who.common_name),
         )
+
+
+async def wait_for_cleanup(note: Callable[[str], None], timeout: float = CLEANUP_TIMEOUT_S) -> None:
+    """Wait until the agent has finished a reset of this host. A forced reset leaves that to the agent.
+
+    Raises KubefortError after `timeout` seconds.
+    """
+    if not await _is_cleaning():
+        return
+    note("waiting for the agent to finish the reset of this host")
+    end = time.monotonic() + timeout
+    while await _is_cleaning():
+        if time.monotonic() > end:
+            raise KubefortError(
+                f"the agent has not finished the reset of this host after {timeout:.0f} s",
+                "check `journalctl -u kubefort-agent`, or run `kfctl reset --local`",
+            )
+        await asyncio.sleep(0.5)
+
+
+async def _is_cleaning() -> bool:
+    try:
+        spec = document.decode(paths.SPEC.read_bytes(), NodeSpec, "the stored spec")
+    except (OSError, InvalidInput):
+        return False
+    return spec.stage == "absent" and await this_host.is_active(AGENT)
 
 
 def _key(directory: Path) -> str:

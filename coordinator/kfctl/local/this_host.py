@@ -163,6 +163,15 @@ async def stop_service(unit: str) -> None:
         raise KubefortError(f"cannot stop {unit}: {error.message}", f"run `journalctl -u {unit} -n 50`") from error
 
 
+async def is_active(unit: str) -> bool:
+    """Return whether a systemd unit is running."""
+    try:
+        await run("systemctl", "is-active", "--quiet", unit, timeout=60)
+    except CommandFailed:
+        return False
+    return True
+
+
 async def wait_for_port(host: str, port: int, timeout: float, what: str, unit: str) -> None:
     """Wait until host:port accepts a TCP connection. Raises Unavailable after `timeout` seconds."""
 

@@ -18,11 +18,15 @@ from kubefort.pki.enrolment_state import readmission_hint
 from kubefort.system import log
 
 from kubefort_coordinator.api.access import ACCESS
+from kubefort_coordinator.api.live_calls import Call, LiveCalls
 from kubefort_coordinator.state.records import Records
 from kubefort_coordinator.util.sampled_log import SampledLog
 
 LOG = log.get("access")
 _REFUSALS = SampledLog(LOG)
+
+_WHILE_LEAVING = ("Connect", "Holding")
+"""What a host still needs during a forced reset: to hand over its roles, and to receive the order to clean up."""
 
 
 @dataclass(frozen=True)
@@ -56,6 +60,9 @@ def authorise(method: str, certificate: str, address: str, records: Records) -> 
         raise Refused(f"{name} ({organization}) may not call {method.rpartition('/')[2]}")
     caller = Caller(organization, name, address, identity.public_key_hash(presented))
     check_key(caller, records)
+    leaving = organization == identity.AGENTS and records.require_host(name).leaving
+    if leaving and method.rpartition("/")[2] not in _WHILE_LEAVING:
+        raise Refused(f"{name} is being removed from the cluster", "wait for the reset to finish, then join again")
     return caller
 
 
@@ -120,6 +127,7 @@ class AuthorizationInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc
 
     def __init__(self, records: Records) -> None:
         self._records = records
+        self._calls = LiveCalls(records)
 
     def _admit(self, method: str, context: Any) -> Caller:
         pems = context.auth_context().get("x509_pem_cert") or [b""]
@@ -133,11 +141,15 @@ class AuthorizationInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc
             _REFUSALS.warning("call refused", address_of(context.peer()), method=method, error=error.message)
             await _abort(context, error)
 
+    def _track(self, method: str, context: Any) -> contextlib.AbstractContextManager[Call]:
+        return self._calls.track(CALLER.get().name, lambda: self._admit(method, context))
+
     def _unary(self, method: str, inner: Handler) -> Handler:
         async def call(request: Any, context: Any) -> Any:
             await self._enter(method, context)
             try:
-                return await inner(request, context)
+                with self._track(method, context) as live:
+                    return await live.run(lambda: inner(request, context))
             except KubefortError as error:
                 await _abort(context, error)
 
@@ -147,10 +159,11 @@ class AuthorizationInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc
         async def call(request: Any, context: Any) -> AsyncIterator[Any]:
             await self._enter(method, context)
             try:
-                async with contextlib.aclosing(inner(request, context)) as answers:
-                    async for answer in answers:
-                        check_key(CALLER.get(), self._records)  # it may have been revoked since
-                        yield answer
+                with self._track(method, context) as live:
+                    async with contextlib.aclosing(live.stream(inner(request, context))) as answers:
+                        async for answer in answers:
+                            check_key(CALLER.get(), self._records)  # it may have been revoked just now
+                            yield answer
             except KubefortError as error:
                 await _abort(context, error)
 

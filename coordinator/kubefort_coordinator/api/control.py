@@ -10,6 +10,7 @@ from typing import Any, cast, get_args
 
 import kubefort
 import msgspec
+from kubefort.config.validation import check_host_name
 from kubefort.errors import InvalidInput, Refused, Unavailable
 from kubefort.kubeadm.certificates import certificate
 from kubefort.kubeadm.run_modes import require_run_mode, run_modes
@@ -169,7 +170,9 @@ class Control(ControlServiceServicer):
         if request.role not in get_args(Role):
             raise InvalidInput(f"role {request.role!r} is not one of {', '.join(get_args(Role))}")
         role = cast(Role, request.role)
-        token = self._coordinator.tokens.create(role, request.lifetime_s, request.uses)
+        if request.host:
+            check_host_name(request.host)
+        token = self._coordinator.tokens.create(role, request.lifetime_s, request.uses, host=request.host)
         settings, ca_cert_hash = self._coordinator.records.settings(), self._coordinator.pki.ca_cert_hash
         command = f"kfctl join {settings.address} --token {token} --ca-cert-hash {ca_cert_hash}"
         return wire.CreateTokenResponse(token=token, join_command=command)
@@ -178,7 +181,7 @@ class Control(ControlServiceServicer):
         now = self._coordinator.clock()
         return wire.ListTokensResponse(
             tokens=[
-                wire.Token(id=each.id, role=each.role, uses_left=each.uses_left, expires=each.expires)
+                wire.Token(id=each.id, role=each.role, uses_left=each.uses_left, expires=each.expires, host=each.host)
                 for each in self._coordinator.records.tokens()
                 if each.uses_left > 0 and each.expires > now
             ]
@@ -208,7 +211,11 @@ class Control(ControlServiceServicer):
 
     async def RevokeHost(self, request: wire.RevokeHostRequest, context: Any) -> wire.RevokeHostResponse:
         self._coordinator.records.require_host(request.name)
-        self._coordinator.publisher.update_host(request.name, key_hashes=())
+        with self._coordinator.publisher.transaction(request.name):
+            self._coordinator.publisher.update_host(request.name, key_hashes=())
+            for token in self._coordinator.records.tokens():
+                if token.host == request.name:  # the host may have seen it
+                    self._coordinator.records.delete_token(token.id)
         message = f"{CALLER.get().name} revoked the client certificate of {request.name}"
         self._coordinator.events.record(request.name, "HostRevoked", message, warning=True)
         return wire.RevokeHostResponse()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from functools import partial
 from typing import Any
 
 import msgspec
@@ -19,6 +18,7 @@ from kubefort.system.retry import within
 from kubefort.v1 import fleet_pb2 as wire
 from kubefort.v1.fleet_pb2_grpc import EnrolmentServiceServicer
 
+from kubefort_coordinator.api import claims, own_operation
 from kubefort_coordinator.api.authorization import CALLER
 from kubefort_coordinator.cluster.preflight import check_clock
 from kubefort_coordinator.context import Coordinator
@@ -71,36 +71,50 @@ class Enrolment(EnrolmentServiceServicer):
     async def Enrol(self, request: wire.EnrolRequest, context: Any) -> wire.EnrolResponse:
         coordinator = self._coordinator
         facts = document.decode(request.facts, Facts, "the host's facts")
-        # A caller with the key of an enrolled host missed the first response, so accept its used token again.
-        before = coordinator.records.host(facts.hostname)
         key_hash = identity.public_key_hash(load_csr(request.csr))
-        is_retry = before is not None and key_hash in before.key_hashes
-        check_token = partial(coordinator.tokens.check, request.token, CALLER.get().address, spent_before=is_retry)
-        check_token()
+        token, is_retry = self._authenticate(request.token, facts.hostname, key_hash)
         check_clock(facts.hostname, request.time, coordinator.clock())
         check_host_name(facts.hostname)
         version = coordinator.records.require_cluster().cluster.kubernetes_version
         for bundle in coordinator.bundles.all():  # after `kfctl coordinator restore`, there is none yet
             if bundle.kubernetes_version == version:
                 bundle.require_architecture(facts.hostname, facts.architecture)
-        if check_unique(facts, coordinator.records.hosts()) is not None and not is_retry:
+        known = check_unique(facts, coordinator.records.hosts())
+        if known is None:
+            await claims.check_no_node(coordinator, token, facts.hostname)
+        elif not is_retry:
+            claims.check_replacement(token, known)
             await self._wait_for_disconnect(facts.hostname)
         # No awaits from here on, so the state cannot change between the checks and the update.
-        token, cluster = check_token(), coordinator.records.require_cluster()
-        known = check_unique(facts, coordinator.records.hosts())
+        token, is_retry = self._authenticate(request.token, facts.hostname, key_hash)
+        cluster, known = coordinator.records.require_cluster(), check_unique(facts, coordinator.records.hosts())
+        if known is not None and not is_retry:
+            claims.check_replacement(token, known)
+        if known is not None and (known.leaving or known.stage == "absent"):
+            raise Refused(
+                f"cannot enrol {known.name}: it is being removed from the cluster",
+                f"finish the removal with `kfctl reset {known.name} --force`, then join again",
+            )
         certificate = coordinator.pki.fleet_ca.sign(request.csr, facts.hostname, (identity.AGENTS,))
         with coordinator.publisher.transaction():
-            if not is_retry:
+            if known is not None and is_retry:
+                host = known  # a retry repeats the response, and changes nothing that the first call recorded
+            else:
                 coordinator.tokens.consume(token)
-            host = self._record(facts, token, cluster, known, key_hash, tuple(request.ignored_checks))
+                host = self._record(facts, token, cluster, known, key_hash, tuple(request.ignored_checks))
+                check_families(cluster.cluster, host)
+                claims.check_addresses(cluster, host, coordinator.records.hosts())
             host = msgspec.structs.replace(host, certificate_not_after=identity.not_after(certificate))
-            check_families(cluster.cluster, host)
             replace_failed = request.bare and not is_retry and self._must_rejoin(cluster, host)
             if replace_failed:
                 host = msgspec.structs.replace(host, stage="enrolled", joined=False, etcd=None, adopted=False)
             coordinator.records.put_host(host)
-            operation = self._operation(cluster, host, replace_failed=replace_failed)
-        self._record_event(host, known, is_retry=is_retry)
+            if is_retry:
+                operation = self._same_operation(host, tuple(request.ignored_checks))
+            else:
+                operation = self._operation(cluster, host, replace_failed=replace_failed)
+        if not is_retry:
+            self._record_event(host, known)
         return wire.EnrolResponse(
             certificate=certificate,
             ca=coordinator.pki.fleet_ca.certificate,
@@ -109,9 +123,29 @@ class Enrolment(EnrolmentServiceServicer):
             member=host.joined and not operation,
         )
 
-    def _record_event(self, host: HostRecord, known: HostRecord | None, *, is_retry: bool) -> None:
+    def _authenticate(self, token: str, name: str, key_hash: str) -> tuple[TokenRecord, bool]:
+        """Return the token's record, and whether the call is a retry. Raises Refused or InvalidInput.
+
+        A caller with the valid key of an enrolled host missed the first response, so its used token is accepted again.
+        """
+        before = self._coordinator.records.host(name)
+        valid = before is not None and before.identity(self._coordinator.clock()) == "valid"
+        is_retry = valid and before is not None and key_hash in before.key_hashes
+        record = self._coordinator.tokens.check(token, CALLER.get().address, spent_before=is_retry)
+        claims.check_token_name(record, name)
+        return record, is_retry
+
+    def _same_operation(self, host: HostRecord, ignored: tuple[str, ...]) -> str:
+        """Return the ID of the join that the first call started, or "". A retry never starts an operation."""
+        latest = self._coordinator.records.operation_of(host.name)
+        if host.joined or latest is None or latest.state.kind != "join":
+            return ""
+        own_operation.resume_join(self._coordinator.records, self._runner, latest, ignored)
+        return latest.state.id
+
+    def _record_event(self, host: HostRecord, known: HostRecord | None) -> None:
         who, where = f"{host.name} ({host.role}, {host.address})", f"from {CALLER.get().address}"
-        if known is None or is_retry:
+        if known is None:
             self._coordinator.events.record(host.name, "HostEnrolled", f"{who} enrolled {where}")
         else:
             message = f"{who} re-enrolled {where} with a new key; its previous client certificate is revoked"
@@ -169,7 +203,7 @@ class Enrolment(EnrolmentServiceServicer):
             if known.role != token.role:
                 raise Refused(
                     f"{known.name} is already enrolled as a {known.role}, but this token is for a {token.role}",
-                    f"run `kfctl token create --role {known.role}`, or run `kfctl reset {known.name}` first",
+                    f"run `kfctl node readmit {known.name}`, or run `kfctl reset {known.name}` first",
                 )
             return msgspec.structs.replace(
                 known,
@@ -206,7 +240,5 @@ class Enrolment(EnrolmentServiceServicer):
             ).id
         if host.joined or (not cluster.bootstrapped and cluster.entry(host.name) is not None):
             return ""
-        latest = self._coordinator.records.operation_of(host.name)
-        if latest is not None and latest.state.kind == "join" and latest.state.status in ("failed", "aborted"):
-            return self._runner.resume(latest.state.id).id
+        # This resumes an unfinished join, even an aborted one: an operator created the token for this very host.
         return self._runner.begin("join", JoinArguments(host.name), requested_by=f"host/{host.name}").id

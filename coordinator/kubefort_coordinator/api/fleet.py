@@ -23,6 +23,7 @@ from kubefort.system import log
 from kubefort.v1 import fleet_pb2 as wire
 from kubefort.v1.fleet_pb2_grpc import FleetServiceServicer
 
+from kubefort_coordinator.api import own_operation
 from kubefort_coordinator.api.authorization import CALLER, check_key
 from kubefort_coordinator.artifacts import throttle
 from kubefort_coordinator.artifacts.bundles import CHUNK
@@ -127,7 +128,7 @@ class Fleet(FleetServiceServicer):
             record is not None
             and record.joined
             and status.converged
-            and status.observed_generation > record.observed_generation
+            and record.observed_generation < status.observed_generation <= self._coordinator.publisher.generation(host)
         ):
             self._coordinator.records.put_host(
                 msgspec.structs.replace(record, observed_generation=status.observed_generation)
@@ -245,6 +246,9 @@ class Fleet(FleetServiceServicer):
         coordinator = self._coordinator
         for record in coordinator.records.snapshots():
             if sha256 == record.sha256:
+                spec = coordinator.publisher.spec(CALLER.get().name)
+                if not (spec.is_control_plane and spec.reaches("prepared")):
+                    raise Refused(f"{spec.node.name} ({spec.node.role}) may not fetch etcd snapshots")
                 if not snapshots.path(coordinator, record).exists():
                     lost = f"the file of snapshot {record.name} is missing on this coordinator (another one saved it)"
                     coordinator.events.record(CALLER.get().name, "SnapshotMissing", lost, warning=True)
@@ -295,10 +299,17 @@ class Fleet(FleetServiceServicer):
         else:
             host = coordinator.records.require_host(caller.name)
             # The previous key stays valid until the agent has saved and presented the new one.
-            known = tuple(dict.fromkeys((key_hash, *host.key_hashes)))[:2]
-            coordinator.publisher.update_host(
-                host.name, key_hashes=known, certificate_not_after=identity.not_after(signed)
-            )
+            known = tuple(dict.fromkeys((key_hash, caller.key)))
+            with coordinator.publisher.transaction(host.name):
+                coordinator.publisher.update_host(
+                    host.name, key_hashes=known, certificate_not_after=identity.not_after(signed)
+                )
+                if {*known} != {*host.key_hashes}:
+                    message = (
+                        f"{host.name} changed its key to {key_hash} from {caller.address}. An agent keeps its key: "
+                        f"if you did not change it, run `kfctl node revoke {host.name}`"
+                    )
+                    coordinator.events.record(host.name, "HostKeyChanged", message, warning=True)
         return wire.RenewIdentityResponse(certificate=signed)
 
     async def WatchOwnOperation(
@@ -307,10 +318,10 @@ class Fleet(FleetServiceServicer):
         name = CALLER.get().name
         while (record := self._coordinator.records.operation_of(name)) is None:
             await self._coordinator.changed.wait(self._coordinator.changed.count)
-        if request.resume and record.state.kind == "join" and record.state.status in ("failed", "aborted"):
-            self._runner.resume(record.state.id, tuple(request.ignored_checks))
+        if request.resume:
+            own_operation.resume_join(self._coordinator.records, self._runner, record, tuple(request.ignored_checks))
         async for state in self._runner.watch(record.state.id):
-            yield wire.WatchOwnOperationResponse(operation=document.encode(state))
+            yield wire.WatchOwnOperationResponse(operation=document.encode(own_operation.visible(state)))
 
 
 async def _chunks(path: Path, offset: int) -> AsyncIterator[bytes]:

@@ -57,7 +57,7 @@ def member_to_rebuild(coordinator: Coordinator) -> RebuildEtcdArguments | None:
         if coordinator.timers.elapsed("etcd-data-lost", host.name, active=no_data) >= CONFIRM_S:
             lost.append(host.name)
     views = reported(coordinator)
-    if not lost or not views or _running(coordinator):
+    if not lost or not views or coordinator.hosts.are_changing():
         return None
     ids = {name: view.id for name, view in views.items()}
     free = (name for name in lost if name not in ids or not remove_blocker((*views.values(),), ids[name]))
@@ -113,10 +113,6 @@ def _retry_due(coordinator: Coordinator, kind: str, host: str = "") -> bool:
     since = takewhile(lambda each: (each.state.kind, each.state.status) != ("etcd-restore", "succeeded"), newest_first)
     last = next((each.state for each in since if each.state.kind == kind and (not host or host in each.hosts)), None)
     return last is None or not 0 <= coordinator.clock() - last.ended < RETRY_INTERVAL_S.get(last.status, float("inf"))
-
-
-def _running(coordinator: Coordinator) -> bool:
-    return any(each.state.status == "running" for each in coordinator.records.operations())
 
 
 def _hosts(coordinator: Coordinator) -> list[HostRecord]:

@@ -35,7 +35,7 @@ def rotation_due(coordinator: Coordinator) -> bool:
         return False
     if record.vip_keys and coordinator.clock() - record.vip_rotated < ROTATE_AFTER_S:
         return False
-    if any(each.state.status == "running" for each in coordinator.records.operations()):
+    if coordinator.hosts.are_changing():
         return False
     hosts = [each.name for each in vip.candidates(coordinator)]
     if any(coordinator.hosts.is_paused(name) for name in hosts):

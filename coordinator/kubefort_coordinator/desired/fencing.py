@@ -5,9 +5,13 @@ Restoring a coordinator from a backup increments its term. That leaves two cases
 - The old coordinator still runs. It sees a host with a higher term, and refuses the connection.
 - A host changed after the backup was taken. The host has diverged: the restored coordinator sends it no spec until the
   two specs match again, or until an operator forces a sync.
+
+Both rest on the host's word, so they affect only that host, and a host can diverge only once after each restore.
 """
 
 from __future__ import annotations
+
+from collections.abc import Callable
 
 from kubefort.errors import Refused
 from kubefort.model.spec import NodeSpec
@@ -21,7 +25,10 @@ from kubefort_coordinator.state.records import Records
 class Fencing:
     """Track diverged hosts. The state is in memory only, because every handshake rebuilds it."""
 
-    def __init__(self, records: Records, publisher: Publisher, events: EventRecorder) -> None:
+    def __init__(
+        self, records: Records, publisher: Publisher, events: EventRecorder, clock: Callable[[], float]
+    ) -> None:
+        self._clock = clock
         self._records = records
         self._publisher = publisher
         self._events = events
@@ -37,17 +44,20 @@ class Fencing:
         A host that rejoins after a forced reset gets a higher generation, because agents refuse a lower one. A host
         that changed after the backup from which this coordinator was restored is marked as diverged, and gets no spec.
         """
-        spec = self._publisher.spec(name)
+        spec, host = self._publisher.spec(name), self._records.require_host(name)
         self._diverged.pop(name, None)
         if term > spec.term:
             raise Refused(
-                f"this coordinator is out of date: {name} now follows one that was restored from a backup",
-                "stop this coordinator with `systemctl disable --now kubefort-coordinator`",
+                f"{name} reports that it follows a coordinator that was restored from a backup",
+                "if you restored one, stop this one with `systemctl disable --now kubefort-coordinator`; "
+                f"otherwise do not trust the host, and run `kfctl node revoke {name}`",
             )
+        if term == spec.term:
+            self._publisher.update_host(name, synced_term=term)
         if spec.stage == "enrolled":
             if spec.generation < generation:
                 self._publisher.bump_generation(name, generation)
-        elif term < spec.term and generation > self._records.require_host(name).restored_generation:
+        elif max(term, host.synced_term) < spec.term and generation > host.restored_generation:
             self._diverged[name] = (generation, held)
             if not self.may_send_spec(name):
                 self._events.record(name, "HostDiverged", f"waiting for {self.blocker(name)}", warning=True)
@@ -63,7 +73,7 @@ class Fencing:
         if name not in self._diverged:
             return []
         _, held = self._diverged[name]
-        return ["spec"] if held is None else changed_since(held, self._publisher.spec(name))
+        return ["spec"] if held is None else changed_since(held, self._publisher.spec(name), self._clock())
 
     def blocker(self, name: str) -> str:
         """Describe the operator decision that a diverged host waits for. Return "" for any other host."""
@@ -76,10 +86,14 @@ class Fencing:
     def force_sync(self, name: str) -> None:
         """Make the coordinator's state authoritative for a diverged host. Does nothing for any other host.
 
-        The HOST_OWNED_FIELDS are copied from the host first, because its values are the newer ones.
+        The HOST_OWNED_FIELDS are copied from the host first, because its values are the newer ones. A pause is not:
+        only an operator can pause a host.
         """
         if name in self._diverged:
             generation, held = self._diverged.pop(name)
-            if held is not None:
-                self._publisher.update_host(name, **{field: getattr(held, field) for field in HOST_OWNED_FIELDS})
-            self._publisher.bump_generation(name, generation)
+            spec = self._publisher.spec(name)
+            owned = [field for field in HOST_OWNED_FIELDS if field != "snapshots" or spec.is_control_plane]
+            copied = {field: getattr(held, field) for field in owned} if held is not None else {}
+            with self._records.transaction():
+                self._publisher.update_host(name, synced_term=spec.term, **copied)
+                self._publisher.bump_generation(name, generation)

@@ -10,7 +10,7 @@ from kubefort.model.cluster import CONTROL_PLANE
 from kubefort.model.spec import Stage
 
 from kubefort_coordinator.desired.render import reaches, running_version
-from kubefort_coordinator.state.records import HostRecord, Records
+from kubefort_coordinator.state.records import HostRecord, OperationRecord, Records
 
 
 class HostQueries:
@@ -28,6 +28,16 @@ class HostQueries:
         """Return the control-plane hosts at `stage` or later. For "etcd", return only the etcd members."""
         found = [host for host in self._records.hosts() if host.role == CONTROL_PLANE and reaches(host, stage)]
         return [host for host in found if host.etcd is not None] if stage == "etcd" else found
+
+    def is_worker_join(self, operation: OperationRecord) -> bool:
+        """Return whether an operation is the join of a worker."""
+        host = self._records.host(operation.hosts[0]) if operation.state.kind == "join" and operation.hosts else None
+        return host is not None and host.role != CONTROL_PLANE
+
+    def are_changing(self) -> bool:
+        """Return whether an operation is running that automatic repairs wait for: any but the join of a worker."""
+        running = (each for each in self._records.operations() if each.state.status == "running")
+        return not all(map(self.is_worker_join, running))
 
     def has_version(self, name: str, version: str) -> bool:
         """Return whether a host runs this Kubernetes version. A host keeps its old version until its upgrade ends."""

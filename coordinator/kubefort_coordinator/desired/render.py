@@ -18,6 +18,7 @@ from kubefort.model.spec import STAGES, Artifact, Node, NodeSpec, Stage, Upgrade
 
 from kubefort_coordinator.desired.key_versions import rotating_keys
 from kubefort_coordinator.desired.load_balancers import balancer_mode, balancer_of
+from kubefort_coordinator.desired.workers import worker_settings
 from kubefort_coordinator.state.records import ClusterRecord, HostRecord
 
 _WORKERS_BINARIES = ("kubelet", "kubectl", "kubeadm", "crictl")
@@ -183,9 +184,11 @@ def render(
         (other for other in hosts if other.name != host.name and reaches(other, "prepared")),
         key=lambda other: other.name,
     )
+    settings = with_run_modes(record.cluster, {**run_modes(record.cluster, host), **balancer_mode(host)})
+    balancer = balancer_of(record, host, hosts)
     return NodeSpec(
         generation=0,
-        cluster=with_run_modes(record.cluster, {**run_modes(record.cluster, host), **balancer_mode(host)}),
+        cluster=settings if host.role == CONTROL_PLANE else worker_settings(settings, balancer),
         node=node_of(record.cluster, host),
         stage=host.stage,
         peers=tuple(node_of(record.cluster, other) for other in peers),
@@ -193,7 +196,7 @@ def render(
         etcd=host.etcd if host.role == CONTROL_PLANE else None,
         artifacts=artifacts_for(record.cluster, host, artifacts),
         ignored_checks=tuple(dict.fromkeys((*record.ignored_checks, *host.ignored_checks))),
-        balancer=balancer_of(record, host, hosts),
+        balancer=balancer,
         paused_until=host.paused_until,
         restarts=host.restarts,
         secrets=dict(secrets or {}),
@@ -226,18 +229,20 @@ def _virtual_ip(record: ClusterRecord) -> dict[str, Any]:
     return {name: getattr(record, name) for name in ("vip_keys", "vip_send_key", "vip_auth", "vip_holder")}
 
 
-HOST_OWNED_FIELDS = ("paused_until", "renew_before", "restarts", "snapshots")
+HOST_OWNED_FIELDS = ("renew_before", "restarts", "snapshots")
 """Spec fields that a restored coordinator copies from a diverged host, whose values are newer."""
 
 
 _STORE = ("store_epoch", "bundles")
 
 
-def changed_since(held: NodeSpec, published: NodeSpec) -> list[str]:
+def changed_since(held: NodeSpec, published: NodeSpec, now: float) -> list[str]:
     """Return the fields in which the host's spec differs from the published one.
 
-    The generation, the term, the store fields and HOST_OWNED_FIELDS are ignored.
+    The generation, the term, the store fields and HOST_OWNED_FIELDS are ignored. So is a pause that is over at `now`.
     """
+    if held.paused_until <= now:
+        held = msgspec.structs.replace(held, paused_until=published.paused_until)
     fields = [
         name for name in NodeSpec.__struct_fields__ if name not in ("generation", "term", *_STORE, *HOST_OWNED_FIELDS)
     ]

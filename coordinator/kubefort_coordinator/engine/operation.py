@@ -37,6 +37,7 @@ class Kind:
         rechecks: The names of the phases that run again after a resume, although they were done.
         withdraw: Undoes `begin`, as far as the hosts have not changed, after a phase has raised Withdrawn.
         interrupts: Returns whether the new operation aborts a running one, whatever the concurrency table says.
+        yields: Returns whether a running operation is aborted in favor of a new one that it would otherwise forbid.
         ended: Updates the coordinator state when the operation ends, whether or not it succeeded.
         warnings: Returns what an operator should know before the operation starts.
         live_warnings: Returns additional warnings for a dry run, which require querying the cluster.
@@ -55,6 +56,7 @@ class Kind:
     rechecks: tuple[str, ...] = ()
     withdraw: Callable[[Coordinator], None] = lambda coordinator: None
     interrupts: Callable[[Any, OperationRecord], bool] = lambda arguments, running: False
+    yields: Callable[[OperationRecord, Coordinator], bool] = lambda running, coordinator: False
     ended: Callable[[Coordinator], None] = lambda coordinator: None
     warnings: Callable[[Any, Coordinator], tuple[str, ...]] = lambda arguments, coordinator: ()
     live_warnings: Callable[[Any, Coordinator], Awaitable[tuple[str, ...]]] = _nothing

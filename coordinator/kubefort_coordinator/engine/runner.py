@@ -148,7 +148,8 @@ class Runner:
             self._end(record, status="aborted", hint=journal.resume_hint(id))
             if id in self._tasks:
                 self._tasks[id].cancel()
-        elif record.state.status == "paused":
+        elif record.state.status == "paused" or (record.state.status, record.state.kind) == ("failed", "join"):
+            # A host can resume its failed join, but not an aborted one.
             journal.update(self._records, record, status="aborted", hint=journal.resume_hint(id))
         return self.state(id)
 
@@ -250,12 +251,13 @@ class Runner:
             what = (
                 "interrupt" if interrupts(running) else self._policy(running.state.kind, kind_name, same_host=same_host)
             )
-            if what == "refuse":
+            kind = self._kinds.get(running.state.kind)
+            if what == "refuse" and not (kind and kind.yields(running, self._coordinator)):
                 raise Refused(
                     f"another operation is running: {running.state.title} ({running.state.id})",
                     f"wait for it to finish, or run `kfctl operation abort {running.state.id}`",
                 )
-            if what == "interrupt":
+            if what in ("interrupt", "refuse"):
                 interrupted.append(running.state.id)
         return interrupted
 

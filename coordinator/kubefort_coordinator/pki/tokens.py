@@ -69,16 +69,18 @@ class Tokens:
         self._limit = RateLimit()
         self._log = SampledLog(log.get("tokens"))
 
-    def create(self, role: Role, lifetime_s: float = 0.0, uses: int = 0) -> str:
+    def create(self, role: Role, lifetime_s: float = 0.0, uses: int = 0, *, host: str = "") -> str:
         """Return a new token, and delete long-expired ones. 0 selects the defaults: 24 hours and one use."""
         if lifetime_s < 0 or uses < 0:
             raise InvalidInput("a token's lifetime and number of uses must not be negative")
+        if host and uses > 1:
+            raise InvalidInput(f"a token for the host {host} can be used only once", "omit --uses")
         for old in self._records.tokens():
             if old.expires < self._clock() - LIFETIME_S:
                 self._records.delete_token(old.id)
         id, secret = _random(6), _random(16)
         expires = self._clock() + (lifetime_s or LIFETIME_S)
-        self._records.put_token(TokenRecord(id, _hash(secret), role, uses or 1, expires))
+        self._records.put_token(TokenRecord(id, _hash(secret), role, uses or 1, expires, host=host))
         return f"{id}.{secret}"
 
     def check(self, token: str, address: str, *, spent_before: bool = False) -> TokenRecord:

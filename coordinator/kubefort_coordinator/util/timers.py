@@ -6,7 +6,14 @@ from collections.abc import Callable
 from typing import Literal
 
 Purpose = Literal[
-    "drain", "etcd-data-lost", "etcd-unreachable", "healthy", "import-failed", "paused-not-converged", "snapshot-copy"
+    "drain",
+    "etcd-data-lost",
+    "etcd-unreachable",
+    "forced-reset",
+    "healthy",
+    "import-failed",
+    "paused-not-converged",
+    "snapshot-copy",
 ]
 
 

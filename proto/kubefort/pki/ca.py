@@ -13,8 +13,9 @@ from dataclasses import dataclass
 from typing import Any
 
 from cryptography import x509
-from cryptography.exceptions import InvalidSignature
+from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from kubefort.errors import InvalidInput, Refused
@@ -127,15 +128,33 @@ def subject(common_name: str, organizations: Iterable[str] = ()) -> x509.Name:
 
 
 def load_csr(request: str) -> x509.CertificateSigningRequest:
-    """Parse a PEM CSR and verify its signature. Raises InvalidInput."""
+    """Parse a PEM CSR and verify its signature. Raises InvalidInput, also for a weak key."""
     try:
         loaded = x509.load_pem_x509_csr(request.encode())
+        _require_strong(loaded.public_key())
         valid = loaded.is_signature_valid
-    except (ValueError, TypeError, InvalidSignature) as error:
+    except (ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm, x509.InvalidVersion) as error:
         raise InvalidInput(f"invalid CSR: {error}") from error
     if not valid:
         raise InvalidInput("invalid CSR: the signature does not verify")
     return loaded
+
+
+def _require_strong(key: object) -> None:
+    """Raise InvalidInput unless a public key has at least 112 bits of security and Go's TLS accepts it."""
+    if isinstance(key, rsa.RSAPublicKey):
+        exponent = key.public_numbers().e
+        strong = 2048 <= key.key_size <= 8192 and 65537 <= exponent < 1 << 31
+        found = f"RSA-{key.key_size}" + ("" if exponent == 65537 else " with an unusual exponent")
+    elif isinstance(key, ec.EllipticCurvePublicKey):
+        strong, found = isinstance(key.curve, ec.SECP256R1 | ec.SECP384R1 | ec.SECP521R1), f"ECDSA on {key.curve.name}"
+    else:
+        strong, found = isinstance(key, ed25519.Ed25519PublicKey), type(key).__name__.removesuffix("PublicKey")
+    if not strong:
+        raise InvalidInput(
+            f"invalid CSR: its key is {found}, expected RSA-2048 to RSA-8192, ECDSA P-256, P-384 or P-521, or Ed25519",
+            "generate a new key, and create the CSR again",
+        )
 
 
 def _builder(

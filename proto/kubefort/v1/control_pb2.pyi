@@ -409,19 +409,23 @@ class CreateTokenRequest(_message.Message):
     ROLE_FIELD_NUMBER: _builtins.int
     LIFETIME_S_FIELD_NUMBER: _builtins.int
     USES_FIELD_NUMBER: _builtins.int
+    HOST_FIELD_NUMBER: _builtins.int
     role: _builtins.str
     lifetime_s: _builtins.float
     uses: _builtins.int
+    host: _builtins.str
+    """Bind the token to this host name. Only such a token admits a name that a host or a Node already has."""
     def __init__(
         self,
         *,
         role: _builtins.str = ...,
         lifetime_s: _builtins.float = ...,
         uses: _builtins.int = ...,
+        host: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["lifetime_s", b"lifetime_s", "role", b"role", "uses", b"uses"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["host", b"host", "lifetime_s", b"lifetime_s", "role", b"role", "uses", b"uses"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -493,11 +497,14 @@ class Token(_message.Message):
     ROLE_FIELD_NUMBER: _builtins.int
     USES_LEFT_FIELD_NUMBER: _builtins.int
     EXPIRES_FIELD_NUMBER: _builtins.int
+    HOST_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """The six-character public part of the token."""
     role: _builtins.str
     uses_left: _builtins.int
     expires: _builtins.float
+    host: _builtins.str
+    """The host name that the token is bound to, or ""."""
     def __init__(
         self,
         *,
@@ -505,10 +512,11 @@ class Token(_message.Message):
         role: _builtins.str = ...,
         uses_left: _builtins.int = ...,
         expires: _builtins.float = ...,
+        host: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["expires", b"expires", "id", b"id", "role", b"role", "uses_left", b"uses_left"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["expires", b"expires", "host", b"host", "id", b"id", "role", b"role", "uses_left", b"uses_left"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -640,7 +640,7 @@ class WatchOwnOperationRequest(_message.Message):
     RESUME_FIELD_NUMBER: _builtins.int
     IGNORED_CHECKS_FIELD_NUMBER: _builtins.int
     resume: _builtins.bool
-    """Resume the host's failed join."""
+    """Resume the host's failed join. Refused if the join was aborted or paused."""
     @_builtins.property
     def ignored_checks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """With resume: preflight checks whose errors are ignored. Replaces the previous list."""

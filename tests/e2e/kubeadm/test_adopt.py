@@ -60,7 +60,7 @@ def test_adopt_without_yes_only_plans(operator: Operator) -> None:
     with BackgroundCommand(operator.first, "kfctl", "adopt", f"--bundle={BUNDLE}", DROP_EDITS) as adopt:
 
         def join(host: Host) -> None:
-            host.run(*adopt.wait_for(rf"{operator.role(host)}: ({JOIN.pattern})", 120)[1].split(), timeout=200)
+            host.run(*adopt.wait_for(rf"{host.name}: ({JOIN.pattern})", 120)[1].split(), timeout=200)
 
         each(join, operator.hosts[1:])
         adopt.succeed()

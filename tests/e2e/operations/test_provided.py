@@ -124,7 +124,7 @@ def test_settings_take_effect_and_are_undone(operator: Operator, proxy: tuple[st
         "rm",
         *host.run("ctr", "-n", "k8s.io", "images", "ls", "-q", "name~=team").split(),
     )
-    operator.kfctl("reset", host.name, "--yes", "--force")
+    operator.force_reset(host)
     leftovers.delete_retained_etcd_data(host)
     assert leftovers.differences(before, leftovers.snapshot(host)) == []
     assert "PROXY" not in host.run("sh", "-c", 'cat /proc/"$(pidof containerd || echo 1)"/environ')

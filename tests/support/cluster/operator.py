@@ -106,6 +106,11 @@ class Operator:
         with self.steps.step(f"kfctl join on {host.name} ({self.role(host)})"):
             host.run(*self.token(self.role(host)), timeout=600)
 
+    def force_reset(self, host: Host) -> None:
+        """Run `kfctl reset --force`, and wait until the host has cleaned up in the background."""
+        self.first.run("kfctl", "reset", host.name, "--yes", "--force", timeout=300)
+        host.run("sh", "-c", "while test -e /var/lib/kubefort/spec.json; do sleep 0.5; done", timeout=300)
+
     def build(self) -> None:
         """Build the cluster from bare hosts, joining one host at a time."""
         self.install()

@@ -65,7 +65,7 @@ def bootstrap(operator: Operator) -> None:
 
 def reset(operator: Operator, hosts: Iterable[Host]) -> None:
     for host in hosts:
-        operator.first.run("kfctl", "reset", host.name, "--yes", "--force", timeout=300)
+        operator.force_reset(host)
         host.run("sh", "-c", "rm -rf /var/lib/etcd/member.*")  # each reset keeps a copy, and these tests reset often
 
 

@@ -200,6 +200,8 @@ class FakeKubernetes:
     async def get(self, kind: str, name: str, namespace: str = "", api_version: str = "v1") -> dict[str, Any] | None:
         if kind in ("Deployment", "DaemonSet"):
             return self.addons.get(name, workload(2))
+        if kind == "Node" and self.coordinators[-1].records.host(name) is None:
+            return self.nodes.get(name)
         return await self._node(name) if kind == "Node" else None
 
     async def pod_log(self, namespace: str, name: str, container: str) -> str:

@@ -257,9 +257,10 @@ class World:
         async with identity.channel(self.fleet_address, who or self.operator) as channel:
             yield ControlServiceStub(channel)
 
-    async def token(self, role: str = "control-plane", uses: int = 1) -> str:
+    async def token(self, role: str = "control-plane", uses: int = 1, host: str = "") -> str:
         async with self.control() as stub:
-            answer = await stub.CreateToken(control_pb2.CreateTokenRequest(role=role, uses=uses), timeout=LONG)
+            request = control_pb2.CreateTokenRequest(role=role, uses=uses, host=host)
+            answer = await stub.CreateToken(request, timeout=LONG)
         return str(answer.token)
 
     async def until(self, condition: Callable[[], bool]) -> None:

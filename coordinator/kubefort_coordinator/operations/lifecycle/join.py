@@ -13,6 +13,10 @@ from kubefort_coordinator.phases.control_plane import JoinEtcd, StartControlPlan
 from kubefort_coordinator.phases.hosts import Preflight, PrepareHosts
 from kubefort_coordinator.phases.nodes import RegisterNode, RegisterNodes, StartNodes
 from kubefort_coordinator.phases.objects import ApplyObjects
+from kubefort_coordinator.state.records import OperationRecord
+
+YIELDS_AFTER_S = 300.0
+"""Seconds from its first start for which a worker's join can keep an upgrade or a rollout from starting."""
 
 
 def phases(arguments: JoinArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
@@ -42,6 +46,11 @@ def check(arguments: JoinArguments, coordinator: Coordinator) -> None:
         coordinator.records.require_bootstrapped_cluster()
 
 
+def yields(running: OperationRecord, coordinator: Coordinator) -> bool:
+    """Return whether a worker has had its time. It decides itself how long its join takes, and when that resumes."""
+    return coordinator.hosts.is_worker_join(running) and coordinator.clock() - running.state.created > YIELDS_AFTER_S
+
+
 KIND = Kind(
     name="join",
     arguments=JoinArguments,
@@ -49,4 +58,5 @@ KIND = Kind(
     hosts=lambda arguments: (arguments.host,),
     phases=phases,
     check=check,
+    yields=yields,
 )

@@ -118,6 +118,21 @@ def _check_last(host: HostRecord, coordinator: Coordinator, *, force: bool) -> N
         )
 
 
+def begin(arguments: ResetArguments, coordinator: Coordinator) -> None:
+    """Take away the host's access at once if the reset is forced, even if the operation has to queue."""
+    if arguments.force and arguments.drain is None:
+        coordinator.publisher.update_host(arguments.host, leaving=True)
+
+
+def ended(coordinator: Coordinator) -> None:
+    """Give a host its access back if its reset has stopped early, for example because etcd would lose quorum."""
+    vip.clear_preferences(coordinator)
+    running = [each for each in coordinator.records.operations() if each.state.status == "running"]
+    for host in coordinator.records.hosts():
+        if host.leaving and not any(each.state.kind == "reset" and host.name in each.hosts for each in running):
+            coordinator.publisher.update_host(host.name, leaving=False)
+
+
 def title(arguments: ResetArguments) -> str:
     if arguments.successor:
         return f"Replace {arguments.host} with {arguments.successor}"
@@ -131,5 +146,6 @@ KIND = Kind(
     hosts=lambda arguments: (arguments.host,),
     phases=phases,
     check=check,
-    ended=vip.clear_preferences,
+    begin=begin,
+    ended=ended,
 )

@@ -16,12 +16,14 @@ from kubefort_coordinator.cluster.etcd_members import member_health, member_of, 
 from kubefort_coordinator.cluster.host_health import OFFLINE_AFTER_S, not_converged
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired.render import reaches
-from kubefort_coordinator.engine.phase import DONE, Outcome, Phase, Wait
+from kubefort_coordinator.engine.phase import DONE, Done, Outcome, Phase, Wait
 from kubefort_coordinator.phases.drain import POLL_INTERVAL_S
 from kubefort_coordinator.phases.shift_traffic import HandOverVirtualIP
 from kubefort_coordinator.state.records import HostRecord, LabelsAndTaints
 
 FORCE = "join another control-plane host first, or run `kfctl reset {} --force` to accept the risk"
+LAST_SPEC_S = 1.0
+"""Seconds for which a forced reset waits for the host to confirm that it will clean up."""
 
 
 @dataclass(frozen=True)
@@ -64,6 +66,8 @@ class RemoveEtcdMember(Phase):
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         host = coordinator.records.host(self.host)
+        if host is not None and self.force:  # also after a drain or a resume
+            coordinator.publisher.update_host(self.host, leaving=True)
         others = [each for each in coordinator.hosts.control_planes("etcd") if each.name != self.host]
         if host is None or (host.etcd is None and not (others and _may_have_member(coordinator, host))):
             return DONE
@@ -105,7 +109,7 @@ def _may_have_member(coordinator: Coordinator, host: HostRecord) -> bool:
 
 @dataclass(frozen=True)
 class ResetHost(Phase):
-    """Remove everything that Kubefort installed on the host. With `force`, skip a host that is offline."""
+    """Remove everything that Kubefort installed on the host. With `force`, do not wait for the host."""
 
     force: bool = False
     name: ClassVar[str] = "reset-host"
@@ -122,13 +126,24 @@ class ResetHost(Phase):
         if not self.force or coordinator.sessions.disconnected_for(self.host) <= OFFLINE_AFTER_S:
             await snapshots.collect(coordinator, host)
         coordinator.publisher.update_host(self.host, stage="absent", paused_until=0.0)
+        if self.force:
+            return self._revoke(coordinator)
         wait = not_converged(coordinator, self.host)
-        session = coordinator.sessions.session(self.host)
-        if wait and self.force and coordinator.sessions.disconnected_for(self.host) > OFFLINE_AFTER_S:
-            return DONE
-        if wait and not session.connections:
-            wait += "; if the host is permanently lost, run `kfctl reset --force`"
+        if wait:
+            wait += "; if the host is lost or does not respond, run `kfctl reset --force`"
         return Wait(wait) if wait else DONE
+
+    def _revoke(self, coordinator: Coordinator) -> Outcome:
+        """Revoke the host's key once it has stored its last spec, or after LAST_SPEC_S. It needs no key to clean up."""
+        status = coordinator.sessions.session(self.host).status
+        stored = status is not None and status.observed_generation == coordinator.publisher.generation(self.host)
+        if coordinator.timers.elapsed("forced-reset", self.host, active=not stored) < LAST_SPEC_S and not stored:
+            return Wait(f"{self.host} to receive the reset", 0.1)
+        coordinator.timers.reset("forced-reset", self.host)
+        coordinator.publisher.update_host(self.host, key_hashes=())
+        if status is None or not stored:
+            return Done(f"{self.host} did not confirm the reset; run `kfctl reset --local` on it before you reuse it")
+        return DONE if status.converged else Done(f"{self.host} finishes its cleanup in the background")
 
 
 @dataclass(frozen=True)

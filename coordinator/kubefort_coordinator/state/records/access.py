@@ -27,7 +27,7 @@ D = TypeVar("D", bound=Document)
 
 
 class Records:
-    """Typed access to the store. Calls `on_change` with the kind and name after every change.
+    """Typed access to the store. Calls `on_change` and all `watchers` with the kind and name after every change.
 
     A write that changes nothing is skipped, because every change re-runs the waiting phases.
     """
@@ -35,6 +35,7 @@ class Records:
     def __init__(self, store: Store, on_change: Callable[[str, str], None] = lambda kind, name: None) -> None:
         self.store = store
         self.on_change = on_change
+        self.watchers: list[Callable[[str, str], None]] = []
         self._hosts: dict[str, tuple[bytes, HostRecord]] = {}
 
     def transaction(self) -> AbstractContextManager[None]:
@@ -48,14 +49,18 @@ class Records:
         body = encode(document)
         if self.store.get(kind, name) != body:
             self.store.put(kind, name, body)
-            self.on_change(kind, name)
+            self._changed(kind, name)
+
+    def _changed(self, kind: str, name: str) -> None:
+        for notify in (self.on_change, *self.watchers):
+            notify(kind, name)
 
     def _all(self, kind: str, type_: type[D]) -> list[D]:
         return [decode(body, type_, f"record {kind}/{name}") for name, body in self.store.items(kind)]
 
     def _delete(self, kind: str, name: str) -> bool:
         found = self.store.delete(kind, name)
-        self.on_change(kind, name)
+        self._changed(kind, name)
         return found
 
     def settings(self) -> Settings:

@@ -95,3 +95,5 @@ class HostChanges(TypedDict, total=False):
     containerd: str
     adopted: bool
     restored_generation: int
+    synced_term: int
+    leaving: bool

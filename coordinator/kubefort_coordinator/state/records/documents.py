@@ -205,6 +205,8 @@ class HostRecord(Document, frozen=True):
         self_upgrade: The self-upgrade in progress. `self_upgrade_error` says why the last one failed.
         overrides: See kubefort_coordinator.desired.version_overrides.
         restored_generation: The spec generation when the coordinator was restored. A host beyond it may have diverged.
+        synced_term: The newest term in which the host has followed this coordinator. It cannot diverge again in it.
+        leaving: Whether a forced reset of the host is running. The host then gets no secrets or certificates.
     """
 
     name: str
@@ -243,6 +245,8 @@ class HostRecord(Document, frozen=True):
     containerd: HostLocal[str] = ""
     adopted: bool = False
     restored_generation: int = 0
+    synced_term: HostLocal[int] = 0
+    leaving: HostLocal[bool] = False
 
     def identity(self, now: float) -> IdentityState:
         """Return whether the host's client certificate is valid, expired or revoked."""
@@ -264,6 +268,8 @@ class TokenRecord(Document, frozen=True):
     """A join token: its public ID and the hash of its secret. `expires` is in seconds since 1970.
 
     `created_by` is the name of the operator who created it.
+
+    `host` is the only name that may enrol with the token, even if that name is in use; "" admits any unused name.
     """
 
     id: str
@@ -271,6 +277,7 @@ class TokenRecord(Document, frozen=True):
     role: Role
     uses_left: int
     expires: float
+    host: str = ""
     created_by: str = ""
 
 
@@ -317,6 +324,7 @@ class OperationRecord(Document, frozen=True):
         withdrawn: Whether it failed before it changed anything, so that resuming starts it from the beginning.
         request: "<planner>:<digest>" of the request that its queue was planned for; "" if it was started on its own.
             Only "<planner>" remains after operations were removed from the queue.
+        host_resumes: How often the joining host itself has resumed it.
     """
 
     state: OperationState
@@ -326,3 +334,4 @@ class OperationRecord(Document, frozen=True):
     deferred: bool = False
     withdrawn: bool = False
     request: str = ""
+    host_resumes: int = 0

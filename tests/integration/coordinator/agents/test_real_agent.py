@@ -79,7 +79,7 @@ async def test_agent_with_expired_certificate_shows_command_and_accepts_a_new_on
     running = asyncio.create_task(agent.run())
     assert "expired" in agent._status_line()
     assert "`kfctl node readmit " in agent._status_line()
-    await host.enrol(await world.token("worker"))
+    await host.enrol(await world.token("worker", host=host.name))
     host.identity.save(place)
     await world.until(lambda: not_converged(coordinator, "w-1") == "")
     assert "expired" not in agent._status_line()

@@ -83,13 +83,14 @@ async def test_dual_stack_cluster_requires_an_address_in_each_family(world: Worl
     assert world.coordinator.publisher.spec("w-1").node.second_address == "fd00::1"
 
 
-async def test_concurrent_duplicate_enrolments_share_one_join(world: World) -> None:
+async def test_only_one_of_two_concurrent_hosts_gets_a_name(world: World) -> None:
     world.coordinator.records.put_cluster(CLUSTER)
     token = await world.token("worker", uses=2)
-    host, again = world.host("w-1"), Host(world, "w-1", address="192.0.2.1")
-    answers = await asyncio.gather(host.enrol(token), again.enrol(token))
-    assert [answer.operation_id for answer in answers] == ["join-1", "join-1"]
-    assert len(world.coordinator.records.hosts()) == 1
+    hosts = world.host("w-1"), Host(world, "w-1", address="192.0.2.1")
+    await asyncio.gather(*(host.enrol(token) for host in hosts), return_exceptions=True)
+    (admitted,) = (host.identity for host in hosts if host.identity is not None)
+    (record,) = world.coordinator.records.hosts()
+    assert record.key_hashes == (identity.certificate_hash(admitted.certificate),)
 
 
 async def test_single_use_token_admits_one_of_several_concurrent_hosts(world: World) -> None:
@@ -141,7 +142,7 @@ async def test_enrolling_again_replaces_the_client_certificate(world: World) -> 
     host = world.host("w-1")
     await host.enrol(await world.token("worker"))
     old = host.identity
-    await host.enrol(await world.token("worker"))
+    await host.enrol(await world.token("worker", host="w-1"))
     async with host.stub() as stub:
         await stub.RenewIdentity(
             fleet_pb2.RenewIdentityRequest(csr=identity.new_csr(identity.new_key(), "root@anything"))

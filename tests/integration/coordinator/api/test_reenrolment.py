@@ -53,7 +53,7 @@ async def test_host_with_an_expired_certificate_reenrols_with_a_new_key(world: W
     assert caught.value.code() in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED)
     assert (await seen(world)).hosts[0].identity == "expired"
     before = world.coordinator.records.require_host("w-1")
-    answer = await host.enrol(await world.token("worker"))
+    answer = await host.enrol(await world.token("worker", host="w-1"))
     assert (answer.member, answer.operation_id) == (True, "")
     after = world.coordinator.records.require_host("w-1")
     assert persistent_fields(after) == persistent_fields(before)
@@ -69,8 +69,8 @@ async def test_host_with_an_expired_certificate_reenrols_with_a_new_key(world: W
 async def test_reenrolment_is_refused_with_a_token_for_another_role(world: World) -> None:
     host = await node(world)
     with pytest.raises(grpc.aio.AioRpcError, match="w-1 is already enrolled as a worker") as caught:
-        await host.enrol(await world.token("control-plane"))
-    assert "`kfctl token create --role worker`" in identity.as_error(caught.value).hint
+        await host.enrol(await world.token("control-plane", host="w-1"))
+    assert "`kfctl node readmit w-1`" in identity.as_error(caught.value).hint
 
 
 async def test_token_cannot_replace_a_connected_host(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -78,7 +78,7 @@ async def test_token_cannot_replace_a_connected_host(world: World, monkeypatch: 
     host = await node(world)
     host.start()
     await world.until(lambda: bool(host.specs))
-    thief, token = Host(world, "w-1", address=host.address), await world.token("worker")
+    thief, token = Host(world, "w-1", address=host.address), await world.token("worker", host="w-1")
     with pytest.raises(grpc.aio.AioRpcError, match=r"w-1.* still connected") as caught:
         await thief.enrol(token)
     assert "kfctl node revoke w-1" in identity.as_error(caught.value).hint
@@ -90,7 +90,7 @@ async def test_reenrolment_waits_for_the_old_connection_to_close(world: World) -
     host = await node(world)
     host.start()
     await world.until(lambda: bool(host.specs))
-    token, again = await world.token("worker"), Host(world, "w-1", address=host.address)
+    token, again = await world.token("worker", host="w-1"), Host(world, "w-1", address=host.address)
     assert host.task is not None
     world.coordinator.changed.notify()
     host.task.cancel()
@@ -110,5 +110,5 @@ async def test_revoked_host_is_disconnected_immediately_and_can_reenrol(world: W
     assert "replaced or revoked" in error.message
     assert "`kfctl node readmit " in error.hint
     assert (await seen(world)).hosts[0].identity == "revoked"
-    assert (await host.enrol(await world.token("worker"))).member
+    assert (await host.enrol(await world.token("worker", host="w-1"))).member
     await world.until(lambda: world.coordinator.sessions.session("w-1").connections == 1)

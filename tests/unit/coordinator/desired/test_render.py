@@ -156,6 +156,8 @@ HOST_LOCAL_VALUES: dict[str, Any] = {
     "key_step": "accept",
     "node_upgrade": NodeUpgradeState("v1.37.0", "node"),
     "observed_generation": 7,
+    "synced_term": 1,
+    "leaving": True,
     "renew_before": 1.0,
     "restarts": {"etcd": "2026-01-31T12:00:00Z"},
     "snapshots": (Artifact("snapshot", "a.db.gz.age", "0" * 64, 1),),

@@ -88,7 +88,7 @@ async def test_host_that_lost_its_data_replaces_its_old_etcd_member(running: Run
     host, generation = world.hosts[2], world.coordinator.publisher.spec("cp-3").generation
     etcd.sick.add("https://192.0.2.3:2379")
     etcd.log.clear()
-    answer = await host.enrol(await world.token("control-plane"), bare=True)
+    answer = await host.enrol(await world.token("control-plane", host="cp-3"), bare=True)
     assert (await running.end(answer.operation_id)).status == "succeeded"
     assert etcd.log == [f"{what} https://192.0.2.3:2380" for what in ("remove", "add", "promote")]
     spec = world.coordinator.publisher.spec("cp-3")
@@ -103,7 +103,7 @@ async def test_stale_member_is_kept_if_etcd_has_no_quorum(running: Running) -> N
     for address in ("192.0.2.2", "192.0.2.3"):
         running.fakes.etcd.sick.add(f"https://{address}:2379")
     running.fakes.etcd.log.clear()
-    answer = await running.world.hosts[2].enrol(await running.world.token("control-plane"), bare=True)
+    answer = await running.world.hosts[2].enrol(await running.world.token("control-plane", host="cp-3"), bare=True)
     ended = await running.end(answer.operation_id)
     assert ended.status == "failed"
     assert "stale etcd member" in ended.error
@@ -114,7 +114,7 @@ async def test_stale_member_is_kept_if_etcd_has_no_quorum(running: Running) -> N
 async def test_host_that_lost_only_its_client_certificate_does_not_rejoin(running: Running) -> None:
     await running.bootstrap()
     running.fakes.etcd.log.clear()
-    answer = await running.world.hosts[2].enrol(await running.world.token("control-plane"))
+    answer = await running.world.hosts[2].enrol(await running.world.token("control-plane", host="cp-3"))
     assert answer.operation_id == ""
     assert running.world.coordinator.publisher.spec("cp-3").stage == "node"
 
@@ -135,7 +135,7 @@ async def test_host_that_was_reset_while_offline_gets_a_newer_generation(running
 
 async def test_join_is_refused_if_the_only_etcd_data_is_lost(running: Running) -> None:
     await running.bootstrap((HostEntry("cp-1", "control-plane"),))
-    token = await running.world.token("control-plane")
+    token = await running.world.token("control-plane", host="cp-1")
     with pytest.raises(grpc.aio.AioRpcError, match="kfctl reset cp-1 --force"):
         await running.world.hosts[0].enrol(token, bare=True)
     record = running.world.coordinator.records.token(token[:6])
@@ -155,8 +155,7 @@ async def test_reset_that_removes_fault_tolerance_is_refused_up_front(running: R
     assert host.specs[-1].stage == "node"
 
 
-async def test_reset_waits_for_an_offline_host_unless_forced(running: Running, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kubefort_coordinator.operations.lifecycle.reset_phases.OFFLINE_AFTER_S", 0.0)
+async def test_reset_waits_for_an_offline_host_unless_forced(running: Running) -> None:
     await running.bootstrap()
     task = running.world.hosts[3].task
     assert task is not None
