@@ -15,9 +15,11 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
+from kfctl.actions.operators import Grant
 from kfctl.api.credentials import Operator
 from kubefort.config.loader import ClusterFile
 from kubefort.model import vip
+from kubefort.model.access import AuditEntry
 from kubefort.model.bundle import Manifest
 from kubefort.model.coordinators import Coordinators
 from kubefort.model.health import HostHealth
@@ -54,6 +56,8 @@ DOCUMENTS: dict[str, Any] = {
     "wire/overview": Overview,
     "wire/operation-state": OperationState,
     "wire/plan": Plan,
+    "wire/audit-entry": AuditEntry,  # also in the store
+    "files/operator-grant": Grant,
     **{f"plans/{name}": planner.arguments for name, planner in PLANNERS.items()},
     **{f"operations/{name}": kind.arguments for name, kind in KINDS.items()},
     "store/settings": records.Settings,

@@ -52,6 +52,7 @@ SECTIONS = {
     "Security": {
         "certs": "Manage certificates and keys.",
         "operator": "Manage who can use kfctl.",
+        "audit": "Show who changed the cluster or received a credential.",
     },
     "Other": {
         "completion": "Print a shell completion script.",

@@ -28,6 +28,7 @@ from kubefort_coordinator.desired.hosts import HostQueries
 from kubefort_coordinator.desired.publisher import Publisher
 from kubefort_coordinator.pki.keystore import Pki
 from kubefort_coordinator.pki.tokens import Tokens
+from kubefort_coordinator.state.audit import AuditLog
 from kubefort_coordinator.state.events import EventRecorder
 from kubefort_coordinator.state.records import HostRecord, Records
 from kubefort_coordinator.state.store import Store
@@ -66,6 +67,7 @@ class Coordinator:
         self.records = Records(store or SqliteStore(directory / DATABASE.name), self._on_record_change)
         migrate(self.records.store)
         self.events = EventRecorder(self.records, lambda: self.clock())
+        self.audit = AuditLog(self.records.store, directory)
         self.pki = Pki(directory)
         self.bundles = Bundles(directory / "bundles")
         self.packages = Packages(directory / "packages")

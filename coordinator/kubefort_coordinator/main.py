@@ -19,7 +19,9 @@ from kubefort_coordinator.cluster import snapshots
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.daemon import backup
 from kubefort_coordinator.daemon.leadership import LeaderElection
-from kubefort_coordinator.state.records import OperatorRecord, Settings
+from kubefort_coordinator.pki import operators
+from kubefort_coordinator.state import audit
+from kubefort_coordinator.state.records import Settings
 from kubefort_coordinator.util import encryption
 
 
@@ -92,7 +94,8 @@ def parser() -> argparse.ArgumentParser:
 
 def write_backup(state_dir: Path, file: Path, secret: str) -> None:
     """Write the state directory to `file`, encrypted with `secret` (a passphrase or an age public key)."""
-    backup.write(state_dir, file, secret)
+    with audit.local_command(state_dir, "Backup", file=str(file)):
+        backup.write(state_dir, file, secret)
 
 
 def restore_backup(state_dir: Path, file: Path, secret: str, address: str) -> str:
@@ -105,7 +108,8 @@ def restore_backup(state_dir: Path, file: Path, secret: str, address: str) -> st
     except OSError as error:
         raise InvalidInput(f"{file}: {error.strerror}", "pass a file from `kfctl coordinator backup`") from error
     backup.unpack(encryption.decrypt(content, secret), state_dir)
-    return backup.take_over(state_dir, address)
+    with audit.local_command(state_dir, "Restore", file=str(file)):
+        return backup.take_over(state_dir, address)
 
 
 def _read_secret() -> str:
@@ -131,10 +135,10 @@ def setup(state_dir: Path, address: str, csr: Path | None, certificate_out: Path
             text = csr.read_text()
             name = identity.subject_names(load_csr(text))[1] or "admin"
             certificate = fleet.sign(text, name, (identity.OPERATORS,))
-            known = coordinator.records.operator(name)
-            hashes = dict.fromkeys((identity.certificate_hash(certificate), *(known.key_hashes if known else ())))
-            coordinator.records.put_operator(OperatorRecord(name, tuple(hashes), "admin"))
-            files.write(certificate_out, certificate + fleet.certificate, 0o600)
+            serial = f"{identity.load_certificate(certificate).serial_number:x}"
+            with audit.local_command(state_dir, "CreateOperator", name=name, role="admin", serial=serial):
+                operators.add_local_admin(coordinator.records, name, identity.certificate_hash(certificate))
+                files.write(certificate_out, certificate + fleet.certificate, 0o600)
     finally:
         coordinator.close()
     return identity.certificate_hash(fleet.certificate)

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import click
 from kubefort.config import loader, provided
+from kubefort.errors import Refused
 from kubefort.model.operation import ApplyArguments, Plan
 
 from kfctl.actions.operation import follow_queue
@@ -39,7 +40,10 @@ async def apply(config: Path, file: Path, timeout: float, output: Output) -> Non
 
 async def _send(client: Client, file: Path, *, dry_run: bool) -> Plan:
     content = loader.read(file)
-    current = (await client.overview()).cluster
+    overview = await client.overview()
+    if overview.redacted:  # the file would be compared with incomplete settings
+        raise Refused(f"cannot compare or apply {file}: you need the role admin", "run `kfctl operator list`")
+    current = overview.cluster
     parsed, _ = loader.parse(content, str(file), current)
     stored = await client.store_files(provided.read(parsed, file.parent, current), dry_run)
     plan = await client.start_plan("apply", ApplyArguments(str(file), content, stored), dry_run)

@@ -13,6 +13,7 @@ import grpc.aio
 import msgspec
 from kubefort.errors import KubefortError, Refused, Unavailable
 from kubefort.model import document
+from kubefort.model.access import AuditEntry
 from kubefort.model.document import Document
 from kubefort.model.health import NOT_SUPPORTED, ClusterHealth, Problem
 from kubefort.model.log import LogLine, LogQuery
@@ -184,8 +185,31 @@ class Client:
         request = wire.ListOperatorsRequest()
         return list((await self._call(self._stub.ListOperators(request, timeout=REQUEST_TIMEOUT_S))).operators)
 
-    async def revoke_operator(self, name: str) -> None:
-        await self._call(self._stub.RevokeOperator(wire.RevokeOperatorRequest(name=name), timeout=REQUEST_TIMEOUT_S))
+    async def create_operator(self, name: str, role: str, csr: str, dry_run: bool) -> str:
+        """Create an operator, and return the client certificate (PEM)."""
+        request = wire.CreateOperatorRequest(name=name, role=role, csr=csr, dry_run=dry_run)
+        return (await self._call(self._stub.CreateOperator(request, timeout=REQUEST_TIMEOUT_S))).certificate
+
+    async def set_operator_role(self, name: str, role: str, force: bool, dry_run: bool) -> list[str]:
+        """Change an operator's role, and return the IDs of the tokens that this deletes."""
+        request = wire.SetOperatorRoleRequest(name=name, role=role, force=force, dry_run=dry_run)
+        return [*(await self._call(self._stub.SetOperatorRole(request, timeout=REQUEST_TIMEOUT_S))).deleted_tokens]
+
+    async def revoke_operator(self, name: str, force: bool, dry_run: bool) -> wire.RevokeOperatorResponse:
+        request = wire.RevokeOperatorRequest(name=name, force=force, dry_run=dry_run)
+        return await self._call(self._stub.RevokeOperator(request, timeout=REQUEST_TIMEOUT_S))
+
+    async def audit(self, user: str, since: float, limit: int) -> tuple[list[AuditEntry], bool]:
+        """Return the newest `limit` audit entries (0 for all), oldest first, and whether older ones exist."""
+        entries, page = list[AuditEntry](), b""
+        while True:
+            wanted = min(limit - len(entries), 1000) if limit else 0
+            request = wire.ReadAuditRequest(user=user, since=since, limit=wanted, page=page)
+            answer = await self._call(self._stub.ReadAudit(request, timeout=REQUEST_TIMEOUT_S))
+            entries += document.decode(answer.entries, list[AuditEntry], "the audit log")
+            page = answer.next_page
+            if not page or 0 < limit <= len(entries):
+                return entries[::-1], bool(page)
 
     async def revoke_host(self, name: str) -> None:
         await self._call(self._stub.RevokeHost(wire.RevokeHostRequest(name=name), timeout=REQUEST_TIMEOUT_S))
@@ -219,7 +243,7 @@ async def connect(config: Path) -> AsyncIterator[Client]:
         raise Refused(
             f"the operator certificate in {config} expired at {operator.identity.expires:%Y-%m-%d %H:%M} UTC",
             "run `kfctl init` as root on the coordinator's host to issue a new one; "
-            "on other machines, copy kfctl.json from that host",
+            "on other machines, remove the file and run `kfctl operator request`",
         )
     async with Client(operator) as client:
         if renewal_due:

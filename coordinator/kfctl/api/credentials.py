@@ -65,7 +65,7 @@ def read(path: Path) -> Operator:
     except FileNotFoundError as error:
         raise Unavailable(
             f"operator configuration {path} not found",
-            "run kfctl on the host where you ran `kfctl init`, or copy the file from there and set KUBEFORT_CONFIG",
+            "run kfctl on the host where you ran `kfctl init`, or set KUBEFORT_CONFIG and run `kfctl operator request`",
         ) from error
     except PermissionError as error:
         raise InvalidInput(f"cannot read {path}: permission denied", "run as root (sudo kfctl ...)") from error

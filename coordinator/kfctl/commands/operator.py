@@ -2,17 +2,24 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import click
 
 from kfctl.cli.options import SKIP_PROMPT, Output, config_of, confirm, mutating, output_option
+
+ROLES = ["viewer", "operator", "admin"]
+_FILE = click.Path(path_type=Path, dir_okay=False)
+_force_option = click.option("--force", is_flag=True, help="Continue even if no admin remains.")
 
 
 @click.group()
 def command() -> None:
     """Manage who can use kfctl.
 
-    An operator is an administrator who authenticates to the coordinator with the client certificate in a kfctl.json
-    file.
+    An operator authenticates to the coordinator with the client certificate in a kfctl.json file, and has one of three
+    roles. A viewer changes nothing and sees no secret. An operator also manages workers, upgrades and snapshots. An
+    admin can do everything.
     """
 
 
@@ -20,7 +27,7 @@ def command() -> None:
 @output_option
 @click.pass_context
 def list_operators(context: click.Context, output: Output) -> None:
-    """List the operators.
+    """List the operators and their roles.
 
     An asterisk marks the operator that you are authenticated as.
 
@@ -32,21 +39,131 @@ def list_operators(context: click.Context, output: Output) -> None:
     from kfctl.api.client import call
     from kfctl.output.formatting import columns, echo_json
 
-    operators = call(config_of(context), lambda client: client.operators())
+    found = call(config_of(context), lambda client: client.operators())
     if output == "json":
-        echo_json([{"name": each.name, "keys": each.keys, "caller": each.caller} for each in operators])
+        echo_json(
+            [
+                {"name": o.name, "role": o.role, "keys": o.keys, "createdBy": o.created_by, "caller": o.caller}
+                for o in found
+            ]
+        )
     else:
-        rows = [(each.name + ("*" if each.caller else ""), str(each.keys)) for each in operators]
-        click.echo(columns([("OPERATOR", "KEYS"), *rows]))
+        rows = [(o.name + ("*" if o.caller else ""), o.role, str(o.keys), o.created_by or "-") for o in found]
+        click.echo(columns([("OPERATOR", "ROLE", "KEYS", "CREATED BY"), *rows]))
+
+
+@command.command()
+@mutating()
+@output_option
+@click.pass_context
+def request(context: click.Context, dry_run: bool, output: Output) -> None:
+    """Create a private key and print a CSR for an admin to sign.
+
+    Run this command on your own machine. The key is saved next to the kfctl.json that `kfctl operator accept` will
+    write. Send the CSR, which is not secret, to an admin.
+
+    \b
+    Examples:
+      # Ask for access
+      kfctl operator request > alice.csr
+    """
+    from kfctl.actions import operators
+    from kfctl.output.formatting import print_result
+
+    config = config_of(context)
+    csr, key = operators.request(config, dry_run=dry_run), str(operators.key_file(config))
+    if dry_run:
+        print_result(output, f"would create {key}", "dry-run", keyFile=key, csr="")
+    else:
+        print_result(output, csr.rstrip(), "requested", keyFile=key, csr=csr)
 
 
 @command.command()
 @click.argument("name")
+@click.option("--role", type=click.Choice(ROLES), default="viewer", show_default=True, help="Role of the operator.")
+@click.option("--csr", type=_FILE, required=True, help="File with the output of `kfctl operator request`.")
+@mutating()
+@output_option
+@click.pass_context
+def create(context: click.Context, name: str, role: str, csr: Path, dry_run: bool, output: Output) -> None:
+    """Create an operator and print the certificate as JSON.
+
+    Send the output, which is not secret, to the new operator, who passes it to `kfctl operator accept`.
+
+    \b
+    Examples:
+      # Create an operator who can manage workers
+      kfctl operator create alice --role operator --csr alice.csr > alice.json
+    """
+    from kfctl.actions import operators
+    from kfctl.api.client import call
+    from kfctl.output.formatting import echo_json, print_result
+
+    grant = call(config_of(context), lambda client: operators.create(client, name, role, csr, dry_run=dry_run))
+    if dry_run:
+        print_result(output, f"would create {name} with the role {role}", "dry-run", operator=name)
+    else:
+        echo_json(grant)
+
+
+@command.command()
+@click.argument("file", type=_FILE)
+@mutating()
+@output_option
+@click.pass_context
+def accept(context: click.Context, file: Path, dry_run: bool, output: Output) -> None:
+    """Write kfctl.json from the certificate that an admin issued.
+
+    FILE is the output of `kfctl operator create`. Run this command where you ran `kfctl operator request`.
+
+    \b
+    Examples:
+      # Start using the certificate
+      kfctl operator accept alice.json
+    """
+    from kfctl.actions import operators
+    from kfctl.output.formatting import print_result
+
+    config = config_of(context)
+    name = operators.accept(config, file, dry_run=dry_run)
+    text = f"{'would write' if dry_run else 'wrote'} {config} for {name}"
+    print_result(output, text, "dry-run" if dry_run else "accepted", operator=name)
+
+
+@command.command("set-role")
+@click.argument("name")
+@click.argument("role", type=click.Choice(ROLES), metavar="ROLE")
+@_force_option
+@mutating()
+@output_option
+@click.pass_context
+def set_role(context: click.Context, name: str, role: str, force: bool, dry_run: bool, output: Output) -> None:
+    """Change the role of an operator.
+
+    ROLE is viewer, operator or admin. The change takes effect immediately. Lowering a role deletes the join tokens that
+    the operator created.
+
+    \b
+    Examples:
+      # Make an operator read-only
+      kfctl operator set-role alice viewer
+    """
+    from kfctl.api.client import call
+    from kfctl.output.formatting import print_result
+
+    tokens = call(config_of(context), lambda client: client.set_operator_role(name, role, force, dry_run))
+    text = f"{'would give' if dry_run else 'gave'} {name} the role {role}{_deleted(tokens, dry_run)}"
+    print_result(output, text, "dry-run" if dry_run else "changed", operator=name, role=role, deletedTokens=tokens)
+
+
+@command.command()
+@click.argument("name")
+@_force_option
 @mutating(yes=SKIP_PROMPT)
 @output_option
 @click.pass_context
-def revoke(context: click.Context, name: str, yes: bool, dry_run: bool, output: Output) -> None:
-    """Revoke all client certificates of an operator.
+def revoke(context: click.Context, name: str, force: bool, yes: bool, dry_run: bool, output: Output) -> None:
+    """Revoke the client certificates and join tokens of an operator.
 
     Every copy of that operator's kfctl.json stops working. Kubeconfig files are not affected. To regain access, run
     `kfctl init` as root on the coordinator's host. It writes a new kfctl.json and does not change the cluster.
@@ -56,18 +173,18 @@ def revoke(context: click.Context, name: str, yes: bool, dry_run: bool, output: 
       # Revoke an operator
       kfctl operator revoke admin@laptop
     """
-    from kubefort.errors import Refused
-
     from kfctl.api.client import call
     from kfctl.output.formatting import print_result
 
-    config = config_of(context)
-    if not dry_run:
-        if not yes:
-            confirm(f"Revoke operator {name}? Every copy of its kfctl.json will stop working.")
-        call(config, lambda client: client.revoke_operator(name))
-        print_result(output, f"revoked operator {name}", "revoked", operator=name)
-    elif name in {each.name for each in call(config, lambda client: client.operators())}:
-        print_result(output, f"would revoke {name}", "dry-run", operator=name)
-    else:
-        raise Refused(f"operator {name} not found", "run `kfctl operator list` to list the operators")
+    if not dry_run and not yes:
+        confirm(f"Revoke operator {name}? Every copy of its kfctl.json will stop working.")
+    response = call(config_of(context), lambda client: client.revoke_operator(name, force, dry_run))
+    if created := ", ".join(response.created_operators):
+        click.echo(f"warning: the operators that {name} created keep their access: {created}", err=True)
+    tokens = [*response.deleted_tokens]
+    text = f"{'would revoke' if dry_run else 'revoked operator'} {name}{_deleted(tokens, dry_run)}"
+    print_result(output, text, "dry-run" if dry_run else "revoked", operator=name, deletedTokens=tokens)
+
+
+def _deleted(tokens: list[str], dry_run: bool) -> str:
+    return f" and {'delete' if dry_run else 'deleted'} the tokens {', '.join(tokens)}" if tokens else ""

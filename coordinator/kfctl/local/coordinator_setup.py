@@ -80,15 +80,14 @@ async def _admit(address: str) -> Operator:
 
 
 async def _is_accepted(operator: Operator) -> bool:
-    """Return whether the coordinator still accepts this operator's certificate."""
+    """Return whether the coordinator still accepts this operator's certificate as an admin's."""
     if operator.identity.lifetime_remaining <= 0:
         return False
     try:
         async with Client(operator) as client:
-            await client.overview()
+            return not (await client.overview()).redacted
     except Refused:
         return False
-    return True
 
 
 def _known(config: Path) -> Operator | None:

@@ -7,7 +7,7 @@ import contextvars
 import urllib.parse
 from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, Protocol
 
 import grpc
 import grpc.aio
@@ -122,16 +122,30 @@ def status_of(error: KubefortError) -> tuple[grpc.StatusCode, str]:
 Handler = Callable[[Any, Any], Any]
 
 
+class Inspector(Protocol):
+    """What the interceptor needs of kubefort_coordinator.api.auditing."""
+
+    def rejected(self, method: str, certificate: str, address: str) -> None: ...
+
+    def wrap(self, method: str, handler: Any) -> Any: ...
+
+
 class AuthorizationInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc, unused-ignore]
     """Rejects the calls that ACCESS does not allow, and sets CALLER for the others."""
 
-    def __init__(self, records: Records) -> None:
+    def __init__(self, records: Records, auditor: Inspector) -> None:
         self._records = records
         self._calls = LiveCalls(records)
+        self._auditor = auditor
 
     def _admit(self, method: str, context: Any) -> Caller:
         pems = context.auth_context().get("x509_pem_cert") or [b""]
-        return authorise(method, pems[0].decode(), address_of(context.peer()), self._records)
+        certificate, address = pems[0].decode(), address_of(context.peer())
+        try:
+            return authorise(method, certificate, address, self._records)
+        except Refused:
+            self._auditor.rejected(method, certificate, address)
+            raise
 
     async def _enter(self, method: str, context: Any) -> None:
         """Set CALLER, or abort the call if it is not allowed."""
@@ -176,6 +190,7 @@ class AuthorizationInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc
         if handler is None:
             return None  # type: ignore[return-value]
         method = handler_call_details.method
+        handler = self._auditor.wrap(method, handler)
         serializers = {
             "request_deserializer": handler.request_deserializer,
             "response_serializer": handler.response_serializer,

@@ -21,10 +21,10 @@ from kubefort.model.log import LogQuery
 from kubefort.model.overview import HostOverview, Overview, SnapshotOverview
 from kubefort.system.retry import within
 from kubefort.v1 import control_pb2 as wire
-from kubefort.v1.control_pb2_grpc import ControlServiceServicer
 
 from kubefort_coordinator.agents.sessions import is_reachable
 from kubefort_coordinator.api.authorization import CALLER
+from kubefort_coordinator.api.operators import OperatorCalls
 from kubefort_coordinator.cluster import backup_coverage
 from kubefort_coordinator.cluster.health import cluster as cluster_health
 from kubefort_coordinator.context import Coordinator
@@ -40,7 +40,7 @@ LIVENESS_TIMEOUT_S = 20.0
 """Seconds that an agent has to acknowledge a pause. It finishes its current step first."""
 
 
-class Control(ControlServiceServicer):
+class Control(OperatorCalls):
     """The control service. Only operators may call it."""
 
     def __init__(self, coordinator: Coordinator, runner: Runner) -> None:
@@ -172,7 +172,9 @@ class Control(ControlServiceServicer):
         role = cast(Role, request.role)
         if request.host:
             check_host_name(request.host)
-        token = self._coordinator.tokens.create(role, request.lifetime_s, request.uses, host=request.host)
+        token = self._coordinator.tokens.create(
+            role, request.lifetime_s, request.uses, host=request.host, created_by=CALLER.get().name
+        )
         settings, ca_cert_hash = self._coordinator.records.settings(), self._coordinator.pki.ca_cert_hash
         command = f"kfctl join {settings.address} --token {token} --ca-cert-hash {ca_cert_hash}"
         return wire.CreateTokenResponse(token=token, join_command=command)
@@ -189,25 +191,8 @@ class Control(ControlServiceServicer):
 
     async def DeleteToken(self, request: wire.DeleteTokenRequest, context: Any) -> wire.DeleteTokenResponse:
         if not self._coordinator.records.delete_token(request.id.partition(".")[0]):
-            raise Refused(f"token {request.id} not found", "run `kfctl token list`")
+            raise Refused(f"token {request.id.partition('.')[0]} not found", "run `kfctl token list`")
         return wire.DeleteTokenResponse()
-
-    async def ListOperators(self, request: wire.ListOperatorsRequest, context: Any) -> wire.ListOperatorsResponse:
-        own = CALLER.get().name
-        return wire.ListOperatorsResponse(
-            operators=[
-                wire.Operator(name=each.name, keys=len(each.key_hashes), caller=each.name == own)
-                for each in self._coordinator.records.operators()
-            ]
-        )
-
-    async def RevokeOperator(self, request: wire.RevokeOperatorRequest, context: Any) -> wire.RevokeOperatorResponse:
-        if not self._coordinator.records.delete_operator(request.name):
-            raise Refused(f"operator {request.name} not found", "run `kfctl operator list`")
-        self._coordinator.events.record(
-            "", "OperatorRevoked", f"{CALLER.get().name} revoked {request.name}", warning=True
-        )
-        return wire.RevokeOperatorResponse()
 
     async def RevokeHost(self, request: wire.RevokeHostRequest, context: Any) -> wire.RevokeHostResponse:
         self._coordinator.records.require_host(request.name)

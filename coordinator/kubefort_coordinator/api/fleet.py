@@ -14,6 +14,7 @@ import msgspec
 from kubefort.errors import InvalidInput, Refused
 from kubefort.kubeadm.certificates import certificate
 from kubefort.model import document
+from kubefort.model.access import AuditEntry
 from kubefort.model.health import MAX_ANSWER_BYTES, HostHealth
 from kubefort.model.provided import secret_name, sources
 from kubefort.model.spec import EtcdRestore, NodeSpec
@@ -259,6 +260,7 @@ class Fleet(FleetServiceServicer):
                 return
             membership = coordinator.publisher.spec(CALLER.get().name).etcd
             if sha256 == record.data_sha256 and membership and membership.restore == EtcdRestore(record.data):
+                self._audit("FetchSnapshot", "name", record.name)
                 async with snapshots.decrypted(coordinator, record) as plain:
                     yield plain
                 return
@@ -320,8 +322,16 @@ class Fleet(FleetServiceServicer):
             await self._coordinator.changed.wait(self._coordinator.changed.count)
         if request.resume:
             own_operation.resume_join(self._coordinator.records, self._runner, record, tuple(request.ignored_checks))
+            if self._coordinator.records.operation(record.state.id) != record:
+                self._audit("ResumeOperation", "operation", record.state.id)
         async for state in self._runner.watch(record.state.id):
             yield wire.WatchOwnOperationResponse(operation=document.encode(own_operation.visible(state)))
+
+    def _audit(self, action: str, key: str, subject: str) -> None:
+        """Audit the rare call of an otherwise read-only RPC that changes something or returns a secret."""
+        caller, now = CALLER.get(), self._coordinator.clock()
+        entry = AuditEntry(now, f"host/{caller.name}", action, "succeeded", caller.address, {key: subject})
+        self._coordinator.audit.record_credential(entry, subject)
 
 
 async def _chunks(path: Path, offset: int) -> AsyncIterator[bytes]:

@@ -7,6 +7,7 @@ import contextlib
 from collections.abc import Awaitable, Callable
 
 from kubefort.errors import KubefortError, Unavailable
+from kubefort.model.access import AuditEntry
 from kubefort.model.document import Document
 from kubefort.model.etcd_operation import SnapshotArguments
 from kubefort.model.operation import VipRotateKeyArguments
@@ -86,12 +87,16 @@ async def run(coordinator: Coordinator, runner: Runner, every: float = POLL_INTE
     """Start the operations that are due, checking at intervals of `every` seconds. Runs until cancelled."""
     while True:
         await asyncio.sleep(every)
+        coordinator.audit.flush()  # collects the entries of local commands
         with contextlib.suppress(KubefortError):  # the health checks report an unreachable etcd
             await etcd_repair.compare_revision(coordinator)
         for kind, due in JOBS:
             try:
                 if (arguments := await due(coordinator)) is not None:
                     state = runner.begin(kind, arguments, requested_by="scheduler")
+                    details = {"kind": kind, "operation": state.id, "title": state.title}
+                    entry = AuditEntry(coordinator.clock(), "scheduler", "StartOperation", "succeeded", "", details)
+                    coordinator.audit.record(entry)
                     LOG.info("started scheduled operation", operation=state.id)
             except Unavailable as error:
                 LOG.debug("cannot determine whether an operation is due", operation=kind, error=error.message)

@@ -21,12 +21,19 @@ from kubefort.system import files, paths
 
 from kubefort_coordinator.cluster import backup_coverage, snapshots
 from kubefort_coordinator.context import Coordinator
+from kubefort_coordinator.state.audit import SPOOL
 from kubefort_coordinator.state.records import Records, Settings
 from kubefort_coordinator.state.store.sqlite import SqliteStore
 from kubefort_coordinator.util import encryption
 
 RECORD, REPLICA = paths.DATABASE.name, paths.REPLICA.name
-_EXCLUDED = {"bundles", "packages", "snapshots", *(a + b for a in (RECORD, REPLICA) for b in ("", "-wal", "-shm"))}
+_EXCLUDED = {
+    "bundles",
+    "packages",
+    "snapshots",
+    SPOOL,
+    *(a + b for a in (RECORD, REPLICA) for b in ("", "-wal", "-shm")),
+}
 
 
 def write(directory: Path, file: Path, secret: str) -> None:

@@ -12,6 +12,7 @@ from kubefort.system import log
 from kubefort.v1.control_pb2_grpc import add_ControlServiceServicer_to_server
 from kubefort.v1.fleet_pb2_grpc import add_EnrolmentServiceServicer_to_server, add_FleetServiceServicer_to_server
 
+from kubefort_coordinator.api.auditing import Auditor
 from kubefort_coordinator.api.authorization import AuthorizationInterceptor
 from kubefort_coordinator.api.control import Control
 from kubefort_coordinator.api.enrolment import Enrolment
@@ -35,7 +36,7 @@ class Server:
     def __init__(self, coordinator: Coordinator, limits: Limits | None = None) -> None:
         self._coordinator = coordinator
         self.runner = Runner(coordinator, KINDS, interruption)
-        gate = AuthorizationInterceptor(coordinator.records)
+        gate = AuthorizationInterceptor(coordinator.records, Auditor(coordinator))
         limits = limits or Limits()
         self._enrolment = Port(coordinator.records, (gate,), limits, streams=4, message_bytes=64 * KIB)
         self._fleet = Port(coordinator.records, (gate,), limits, streams=64, message_bytes=16 * MIB)
@@ -77,6 +78,7 @@ class Server:
         if self._loops:
             await asyncio.wait(self._loops)
         await asyncio.gather(self._enrolment.stop(), self._fleet.stop())
+        self._coordinator.audit.flush()
 
 
 class _ServerCertificate:

@@ -69,7 +69,9 @@ class Tokens:
         self._limit = RateLimit()
         self._log = SampledLog(log.get("tokens"))
 
-    def create(self, role: Role, lifetime_s: float = 0.0, uses: int = 0, *, host: str = "") -> str:
+    def create(
+        self, role: Role, lifetime_s: float = 0.0, uses: int = 0, *, host: str = "", created_by: str = ""
+    ) -> str:
         """Return a new token, and delete long-expired ones. 0 selects the defaults: 24 hours and one use."""
         if lifetime_s < 0 or uses < 0:
             raise InvalidInput("a token's lifetime and number of uses must not be negative")
@@ -80,7 +82,7 @@ class Tokens:
                 self._records.delete_token(old.id)
         id, secret = _random(6), _random(16)
         expires = self._clock() + (lifetime_s or LIFETIME_S)
-        self._records.put_token(TokenRecord(id, _hash(secret), role, uses or 1, expires, host=host))
+        self._records.put_token(TokenRecord(id, _hash(secret), role, uses or 1, expires, host, created_by))
         return f"{id}.{secret}"
 
     def check(self, token: str, address: str, *, spent_before: bool = False) -> TokenRecord:

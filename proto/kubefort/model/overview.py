@@ -104,6 +104,7 @@ class Overview(Document, frozen=True):
         store: The store that currently holds the coordinator state, which can differ from the cluster settings.
         address: The address of the coordinator that responded.
         health: The result of a health check, if the caller requested one.
+        redacted: The caller is not an admin, so `cluster` lacks the settings that can hold a secret.
     """
 
     version: str
@@ -118,3 +119,4 @@ class Overview(Document, frozen=True):
     address: str = ""
     backup: BackupOverview | None = None
     health: ClusterHealth | None = None
+    redacted: bool = False

@@ -47,3 +47,9 @@ def setup(level: str = "info") -> None:
 def get(name: str) -> Any:
     """Return a logger that adds `part=name` to its entries."""
     return structlog.get_logger(part=name)
+
+
+def verbatim(line: str) -> None:
+    """Log one line as it is, whatever the log level, so that programs can parse the journal's message."""
+    sys.stderr.write(f"<5>{line}\n" if "JOURNAL_STREAM" in os.environ else f"{line}\n")
+    sys.stderr.flush()

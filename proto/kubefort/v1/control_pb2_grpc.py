@@ -95,6 +95,21 @@ class ControlServiceStub:
                 request_serializer=kubefort_dot_v1_dot_control__pb2.ListOperatorsRequest.SerializeToString,
                 response_deserializer=kubefort_dot_v1_dot_control__pb2.ListOperatorsResponse.FromString,
                 _registered_method=True)
+        self.CreateOperator = channel.unary_unary(
+                '/kubefort.v1.ControlService/CreateOperator',
+                request_serializer=kubefort_dot_v1_dot_control__pb2.CreateOperatorRequest.SerializeToString,
+                response_deserializer=kubefort_dot_v1_dot_control__pb2.CreateOperatorResponse.FromString,
+                _registered_method=True)
+        self.SetOperatorRole = channel.unary_unary(
+                '/kubefort.v1.ControlService/SetOperatorRole',
+                request_serializer=kubefort_dot_v1_dot_control__pb2.SetOperatorRoleRequest.SerializeToString,
+                response_deserializer=kubefort_dot_v1_dot_control__pb2.SetOperatorRoleResponse.FromString,
+                _registered_method=True)
+        self.ReadAudit = channel.unary_unary(
+                '/kubefort.v1.ControlService/ReadAudit',
+                request_serializer=kubefort_dot_v1_dot_control__pb2.ReadAuditRequest.SerializeToString,
+                response_deserializer=kubefort_dot_v1_dot_control__pb2.ReadAuditResponse.FromString,
+                _registered_method=True)
         self.RevokeOperator = channel.unary_unary(
                 '/kubefort.v1.ControlService/RevokeOperator',
                 request_serializer=kubefort_dot_v1_dot_control__pb2.RevokeOperatorRequest.SerializeToString,
@@ -216,8 +231,29 @@ class ControlServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def CreateOperator(self, request, context):
+        """Create an operator, and issue a client certificate for the key in a CSR.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def SetOperatorRole(self, request, context):
+        """Change an operator's role. Lowering it deletes the tokens that the operator created.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ReadAudit(self, request, context):
+        """Return one page of the audit log, newest first.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def RevokeOperator(self, request, context):
-        """Revoke all client certificates of an operator.
+        """Revoke all client certificates of an operator, and delete the tokens that the operator created.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -326,6 +362,21 @@ def add_ControlServiceServicer_to_server(servicer, server):
                     servicer.ListOperators,
                     request_deserializer=kubefort_dot_v1_dot_control__pb2.ListOperatorsRequest.FromString,
                     response_serializer=kubefort_dot_v1_dot_control__pb2.ListOperatorsResponse.SerializeToString,
+            ),
+            'CreateOperator': grpc.unary_unary_rpc_method_handler(
+                    servicer.CreateOperator,
+                    request_deserializer=kubefort_dot_v1_dot_control__pb2.CreateOperatorRequest.FromString,
+                    response_serializer=kubefort_dot_v1_dot_control__pb2.CreateOperatorResponse.SerializeToString,
+            ),
+            'SetOperatorRole': grpc.unary_unary_rpc_method_handler(
+                    servicer.SetOperatorRole,
+                    request_deserializer=kubefort_dot_v1_dot_control__pb2.SetOperatorRoleRequest.FromString,
+                    response_serializer=kubefort_dot_v1_dot_control__pb2.SetOperatorRoleResponse.SerializeToString,
+            ),
+            'ReadAudit': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReadAudit,
+                    request_deserializer=kubefort_dot_v1_dot_control__pb2.ReadAuditRequest.FromString,
+                    response_serializer=kubefort_dot_v1_dot_control__pb2.ReadAuditResponse.SerializeToString,
             ),
             'RevokeOperator': grpc.unary_unary_rpc_method_handler(
                     servicer.RevokeOperator,
@@ -688,6 +739,87 @@ class ControlService:
             '/kubefort.v1.ControlService/ListOperators',
             kubefort_dot_v1_dot_control__pb2.ListOperatorsRequest.SerializeToString,
             kubefort_dot_v1_dot_control__pb2.ListOperatorsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def CreateOperator(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kubefort.v1.ControlService/CreateOperator',
+            kubefort_dot_v1_dot_control__pb2.CreateOperatorRequest.SerializeToString,
+            kubefort_dot_v1_dot_control__pb2.CreateOperatorResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def SetOperatorRole(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kubefort.v1.ControlService/SetOperatorRole',
+            kubefort_dot_v1_dot_control__pb2.SetOperatorRoleRequest.SerializeToString,
+            kubefort_dot_v1_dot_control__pb2.SetOperatorRoleResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ReadAudit(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kubefort.v1.ControlService/ReadAudit',
+            kubefort_dot_v1_dot_control__pb2.ReadAuditRequest.SerializeToString,
+            kubefort_dot_v1_dot_control__pb2.ReadAuditResponse.FromString,
             options,
             channel_credentials,
             insecure,

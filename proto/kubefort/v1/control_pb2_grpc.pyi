@@ -53,8 +53,14 @@ class ControlServiceStub:
     ListTokens: _grpc.UnaryUnaryMultiCallable[_control_pb2.ListTokensRequest, _control_pb2.ListTokensResponse]
     DeleteToken: _grpc.UnaryUnaryMultiCallable[_control_pb2.DeleteTokenRequest, _control_pb2.DeleteTokenResponse]
     ListOperators: _grpc.UnaryUnaryMultiCallable[_control_pb2.ListOperatorsRequest, _control_pb2.ListOperatorsResponse]
+    CreateOperator: _grpc.UnaryUnaryMultiCallable[_control_pb2.CreateOperatorRequest, _control_pb2.CreateOperatorResponse]
+    """Create an operator, and issue a client certificate for the key in a CSR."""
+    SetOperatorRole: _grpc.UnaryUnaryMultiCallable[_control_pb2.SetOperatorRoleRequest, _control_pb2.SetOperatorRoleResponse]
+    """Change an operator's role. Lowering it deletes the tokens that the operator created."""
+    ReadAudit: _grpc.UnaryUnaryMultiCallable[_control_pb2.ReadAuditRequest, _control_pb2.ReadAuditResponse]
+    """Return one page of the audit log, newest first."""
     RevokeOperator: _grpc.UnaryUnaryMultiCallable[_control_pb2.RevokeOperatorRequest, _control_pb2.RevokeOperatorResponse]
-    """Revoke all client certificates of an operator."""
+    """Revoke all client certificates of an operator, and delete the tokens that the operator created."""
     RevokeHost: _grpc.UnaryUnaryMultiCallable[_control_pb2.RevokeHostRequest, _control_pb2.RevokeHostResponse]
     """Revoke a host's client certificate. The host stays in the cluster and can enrol again with a token."""
     PauseHost: _grpc.UnaryUnaryMultiCallable[_control_pb2.PauseHostRequest, _control_pb2.PauseHostResponse]
@@ -92,8 +98,14 @@ class ControlServiceAsyncStub(ControlServiceStub):
     ListTokens: _aio.UnaryUnaryMultiCallable[_control_pb2.ListTokensRequest, _control_pb2.ListTokensResponse]  # type: ignore[assignment]
     DeleteToken: _aio.UnaryUnaryMultiCallable[_control_pb2.DeleteTokenRequest, _control_pb2.DeleteTokenResponse]  # type: ignore[assignment]
     ListOperators: _aio.UnaryUnaryMultiCallable[_control_pb2.ListOperatorsRequest, _control_pb2.ListOperatorsResponse]  # type: ignore[assignment]
+    CreateOperator: _aio.UnaryUnaryMultiCallable[_control_pb2.CreateOperatorRequest, _control_pb2.CreateOperatorResponse]  # type: ignore[assignment]
+    """Create an operator, and issue a client certificate for the key in a CSR."""
+    SetOperatorRole: _aio.UnaryUnaryMultiCallable[_control_pb2.SetOperatorRoleRequest, _control_pb2.SetOperatorRoleResponse]  # type: ignore[assignment]
+    """Change an operator's role. Lowering it deletes the tokens that the operator created."""
+    ReadAudit: _aio.UnaryUnaryMultiCallable[_control_pb2.ReadAuditRequest, _control_pb2.ReadAuditResponse]  # type: ignore[assignment]
+    """Return one page of the audit log, newest first."""
     RevokeOperator: _aio.UnaryUnaryMultiCallable[_control_pb2.RevokeOperatorRequest, _control_pb2.RevokeOperatorResponse]  # type: ignore[assignment]
-    """Revoke all client certificates of an operator."""
+    """Revoke all client certificates of an operator, and delete the tokens that the operator created."""
     RevokeHost: _aio.UnaryUnaryMultiCallable[_control_pb2.RevokeHostRequest, _control_pb2.RevokeHostResponse]  # type: ignore[assignment]
     """Revoke a host's client certificate. The host stays in the cluster and can enrol again with a token."""
     PauseHost: _aio.UnaryUnaryMultiCallable[_control_pb2.PauseHostRequest, _control_pb2.PauseHostResponse]  # type: ignore[assignment]
@@ -202,12 +214,36 @@ class ControlServiceServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_control_pb2.ListOperatorsResponse, _abc.Awaitable[_control_pb2.ListOperatorsResponse]]: ...
 
     @_abc_1.abstractmethod
+    def CreateOperator(
+        self,
+        request: _control_pb2.CreateOperatorRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_control_pb2.CreateOperatorResponse, _abc.Awaitable[_control_pb2.CreateOperatorResponse]]:
+        """Create an operator, and issue a client certificate for the key in a CSR."""
+
+    @_abc_1.abstractmethod
+    def SetOperatorRole(
+        self,
+        request: _control_pb2.SetOperatorRoleRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_control_pb2.SetOperatorRoleResponse, _abc.Awaitable[_control_pb2.SetOperatorRoleResponse]]:
+        """Change an operator's role. Lowering it deletes the tokens that the operator created."""
+
+    @_abc_1.abstractmethod
+    def ReadAudit(
+        self,
+        request: _control_pb2.ReadAuditRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_control_pb2.ReadAuditResponse, _abc.Awaitable[_control_pb2.ReadAuditResponse]]:
+        """Return one page of the audit log, newest first."""
+
+    @_abc_1.abstractmethod
     def RevokeOperator(
         self,
         request: _control_pb2.RevokeOperatorRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.RevokeOperatorResponse, _abc.Awaitable[_control_pb2.RevokeOperatorResponse]]:
-        """Revoke all client certificates of an operator."""
+        """Revoke all client certificates of an operator, and delete the tokens that the operator created."""
 
     @_abc_1.abstractmethod
     def RevokeHost(

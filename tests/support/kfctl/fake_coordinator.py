@@ -20,6 +20,7 @@ from cryptography.x509.oid import NameOID
 from kfctl.api.credentials import Operator
 from kubefort.errors import KubefortError
 from kubefort.model import document
+from kubefort.model.access import AuditEntry
 from kubefort.model.health import ClusterHealth
 from kubefort.model.log import LogLine
 from kubefort.model.operation import OperationState, PhaseState, Plan
@@ -207,14 +208,29 @@ class FakeCoordinator(ControlServiceServicer, EnrolmentServiceServicer, FleetSer
     async def ListOperators(self, request: Any, context: Any) -> control_pb2.ListOperatorsResponse:
         await self._note("ListOperators", request, context)
         operators = [
-            control_pb2.Operator(name="root@cp1", keys=2, caller=True),
-            control_pb2.Operator(name="admin@laptop", keys=1),
+            control_pb2.Operator(name="root@cp1", keys=2, caller=True, role="admin"),
+            control_pb2.Operator(name="admin@laptop", keys=1, role="viewer", created_by="root@cp1"),
         ]
         return control_pb2.ListOperatorsResponse(operators=operators)
 
     async def RevokeOperator(self, request: Any, context: Any) -> control_pb2.RevokeOperatorResponse:
         await self._note("RevokeOperator", request, context)
-        return control_pb2.RevokeOperatorResponse()
+        if request.name not in ("root@cp1", "admin@laptop"):
+            await context.abort(grpc.StatusCode.PERMISSION_DENIED, f"operator {request.name} not found\n")
+        return control_pb2.RevokeOperatorResponse(deleted_tokens=["abcdef"])
+
+    async def CreateOperator(self, request: Any, context: Any) -> control_pb2.CreateOperatorResponse:
+        await self._note("CreateOperator", request, context)
+        return control_pb2.CreateOperatorResponse(certificate=self.ca.sign(request.csr))
+
+    async def SetOperatorRole(self, request: Any, context: Any) -> control_pb2.SetOperatorRoleResponse:
+        await self._note("SetOperatorRole", request, context)
+        return control_pb2.SetOperatorRoleResponse(deleted_tokens=["abcdef"])
+
+    async def ReadAudit(self, request: Any, context: Any) -> control_pb2.ReadAuditResponse:
+        await self._note("ReadAudit", request, context)
+        entry = AuditEntry(1000.0, "operator/root@cp1", "RevokeHost", "succeeded", "192.0.2.1", {"name": "w1"})
+        return control_pb2.ReadAuditResponse(entries=document.encode([entry]))
 
     async def RevokeHost(self, request: Any, context: Any) -> control_pb2.RevokeHostResponse:
         await self._note("RevokeHost", request, context)

@@ -18,15 +18,19 @@ from kubefort.pki.identity import Identity
 from kubefort.v1 import control_pb2, fleet_pb2
 from kubefort.v1.control_pb2_grpc import ControlServiceStub
 from kubefort.v1.fleet_pb2_grpc import EnrolmentServiceStub, FleetServiceStub
+from kubefort_coordinator.pki.tokens import Tokens
 from kubefort_coordinator.state.records import OperatorRecord, TokenRecord
 
+from tests.support.coordinator.operators import add_operator
 from tests.support.coordinator.running import Running, events
 from tests.support.coordinator.world import LONG, World
 
 AGENTS, OPERATOR = {"worker", "control plane"}, {"operator"}
+WRITERS = {*OPERATOR, "role operator"}
+READERS = {*WRITERS, "role viewer"}
 ALL_CALLERS = {
     *AGENTS,
-    *OPERATOR,
+    *READERS,
     "anonymous",
     "revoked agent",
     "expired agent",
@@ -56,27 +60,30 @@ def table(joining: str, artifact: str) -> list[tuple[str, Any, set[str]]]:
         ("FleetService/ReportChecks", fleet_pb2.ReportChecksRequest(id="?", checks=b"[]"), AGENTS),
         ("FleetService/ReportHealth", fleet_pb2.ReportHealthRequest(id="?", health=b"{}"), AGENTS),
         ("FleetService/SendLog", fleet_pb2.SendLogRequest(id="?"), AGENTS),
-        ("FleetService/RenewIdentity", fleet_pb2.RenewIdentityRequest(csr=request), AGENTS | OPERATOR),
+        ("FleetService/RenewIdentity", fleet_pb2.RenewIdentityRequest(csr=request), AGENTS | READERS),
         ("FleetService/WatchOwnOperation", fleet_pb2.WatchOwnOperationRequest(), AGENTS),
         ("ControlService/StartOperation", control_pb2.StartOperationRequest(kind="?"), OPERATOR),
         ("ControlService/StartPlan", control_pb2.StartPlanRequest(kind="?"), OPERATOR),
-        ("ControlService/WatchOperation", control_pb2.WatchOperationRequest(id=joining), OPERATOR),
-        ("ControlService/AbortOperation", control_pb2.AbortOperationRequest(id=joining), OPERATOR),
-        ("ControlService/ResumeOperation", control_pb2.ResumeOperationRequest(id=joining), OPERATOR),
-        ("ControlService/GetOverview", control_pb2.GetOverviewRequest(), OPERATOR),
-        ("ControlService/WatchEvents", control_pb2.WatchEventsRequest(), OPERATOR),
+        ("ControlService/WatchOperation", control_pb2.WatchOperationRequest(id=joining), READERS),
+        ("ControlService/AbortOperation", control_pb2.AbortOperationRequest(id=joining), WRITERS),
+        ("ControlService/ResumeOperation", control_pb2.ResumeOperationRequest(id=joining), WRITERS),
+        ("ControlService/GetOverview", control_pb2.GetOverviewRequest(), READERS),
+        ("ControlService/WatchEvents", control_pb2.WatchEventsRequest(), READERS),
         ("ControlService/ReadLog", control_pb2.ReadLogRequest(host="cp-1", query=b'{"component": "?"}'), OPERATOR),
-        ("ControlService/CreateToken", control_pb2.CreateTokenRequest(role="worker"), OPERATOR),
-        ("ControlService/ListTokens", control_pb2.ListTokensRequest(), OPERATOR),
+        ("ControlService/CreateToken", control_pb2.CreateTokenRequest(role="worker"), WRITERS),
+        ("ControlService/ListTokens", control_pb2.ListTokensRequest(), WRITERS),
         ("ControlService/DeleteToken", control_pb2.DeleteTokenRequest(id="abcdef"), OPERATOR),
-        ("ControlService/ListOperators", control_pb2.ListOperatorsRequest(), OPERATOR),
+        ("ControlService/ListOperators", control_pb2.ListOperatorsRequest(), READERS),
         ("ControlService/RevokeOperator", control_pb2.RevokeOperatorRequest(name="other"), OPERATOR),
-        ("ControlService/RevokeHost", control_pb2.RevokeHostRequest(name="spare"), OPERATOR),
+        ("ControlService/CreateOperator", control_pb2.CreateOperatorRequest(name="new", role="?"), OPERATOR),
+        ("ControlService/SetOperatorRole", control_pb2.SetOperatorRoleRequest(name="other", role="?"), OPERATOR),
+        ("ControlService/ReadAudit", control_pb2.ReadAuditRequest(), OPERATOR),
+        ("ControlService/RevokeHost", control_pb2.RevokeHostRequest(name="spare"), WRITERS),
         ("ControlService/PauseHost", control_pb2.PauseHostRequest(name="cp-1"), OPERATOR),
         ("ControlService/IssueKubeconfig", control_pb2.IssueKubeconfigRequest(csr=request), OPERATOR),
         ("ControlService/StoreFile", control_pb2.StoreFileRequest(dry_run=True), OPERATOR),
         ("ControlService/AddBundle", control_pb2.AddBundleRequest(directory="relative"), OPERATOR),
-        ("ControlService/ListBundles", control_pb2.ListBundlesRequest(), OPERATOR),
+        ("ControlService/ListBundles", control_pb2.ListBundlesRequest(), READERS),
     ]
 
 
@@ -103,6 +110,8 @@ def callers(world: World) -> dict[str, Identity | None]:
         "anonymous": None,
         "worker": world.hosts[1].identity,
         "control plane": world.hosts[0].identity,
+        "role viewer": add_operator(world, "vera", "viewer"),
+        "role operator": add_operator(world, "otto", "operator"),
         "operator": world.operator,
         "revoked agent": signed(fleet, "w-1", identity.AGENTS),
         "expired agent": signed(fleet, "w-1", identity.AGENTS, lifetime=ended),
@@ -136,6 +145,7 @@ async def is_allowed(stubs: dict[str, Any], method: str, request: Any) -> bool:
 async def calls(world: World, who: Identity | None, rows: Iterable[tuple[str, Any, set[str]]]) -> list[bool]:
     """Return, for each row, whether the caller is allowed."""
     ca = world.operator.ca
+    world.coordinator.tokens = Tokens(world.coordinator.records)  # forget the wrong tokens of earlier callers
     fleet = identity.channel(world.fleet_address, who) if who else None
     async with identity.enrolment_channel(world.enrolment_address, ca) as open_to_all:
         other = fleet or identity.enrolment_channel(world.fleet_address, ca)
@@ -154,7 +164,7 @@ async def test_every_rpc_allows_exactly_the_expected_callers(running: Running) -
     joining = (await world.host("spare").enrol(await world.token("worker"))).operation_id
     records = world.coordinator.records
     records.put_operator(OperatorRecord("other", ()))
-    records.put_token(TokenRecord("abcdef", "", "worker", 1, time.time() + 3600))
+    records.put_token(TokenRecord("abcdef", "", "control-plane", 1, time.time() + 3600))
     rows = table(joining, world.coordinator.publisher.artifacts()[0].sha256)
     assert {method for method, _, _ in rows} == methods()
     who = callers(world)

@@ -168,19 +168,19 @@ async def test_agents_and_operators_cannot_call_each_others_rpcs(world: World) -
 
 
 async def test_revoking_an_operator_also_revokes_renewed_certificates(world: World) -> None:
-    request = identity.new_csr(identity.new_key(), "root@anything")
+    request = identity.new_csr(world.operator.key, "root@anything")
     async with identity.channel(world.fleet_address, world.operator) as channel:
         answer = await FleetServiceStub(channel).RenewIdentity(fleet_pb2.RenewIdentityRequest(csr=request))
     assert Identity("", answer.certificate, "").common_name == "admin"
     async with world.control() as stub:
         listed = (await stub.ListOperators(control_pb2.ListOperatorsRequest())).operators
-        assert [(each.name, each.keys, each.caller) for each in listed] == [("admin", 2, True)]
+        assert [(each.name, each.keys, each.caller) for each in listed] == [("admin", 1, True)]
         with pytest.raises(grpc.aio.AioRpcError, match="operator missing not found"):
             await stub.RevokeOperator(control_pb2.RevokeOperatorRequest(name="missing"))
         watching = stub.WatchEvents(control_pb2.WatchEventsRequest(follow=True))
         world.coordinator.events.record("", "Seen", "by an operator")
         assert b"Seen" in (await watching.read()).event
-        await stub.RevokeOperator(control_pb2.RevokeOperatorRequest(name="admin"))
+        await stub.RevokeOperator(control_pb2.RevokeOperatorRequest(name="admin", force=True))
         with pytest.raises(grpc.aio.AioRpcError, match="unknown"):
             await watching.read()
         with pytest.raises(grpc.aio.AioRpcError, match="kfctl init"):

@@ -10,9 +10,11 @@ from typing import Any
 
 import pytest
 from kubefort.errors import KubefortError, Refused, Unavailable
+from kubefort.model.access import AuditEntry
 from kubefort_coordinator.clients.etcd import election, keyspace
 from kubefort_coordinator.clients.etcd.election import LEADER, campaign
 from kubefort_coordinator.clients.etcd.keyspace import Keyspace
+from kubefort_coordinator.state.audit import AuditLog
 from kubefort_coordinator.state.store import Store, etcd, sqlite
 from kubefort_coordinator.state.store.etcd import EtcdStore
 from kubefort_coordinator.state.store.migrations import VERSION_KEY
@@ -191,3 +193,9 @@ def test_follower_refuses_a_log_with_a_newer_schema_version_and_keeps_its_copy(h
     with pytest.raises(Refused, match="999"):
         follower.catch_up()
     assert (follower.get("host", "a"), follower.get(*VERSION_KEY)) == (b"old", None)
+
+
+async def test_audit_log_reaches_the_next_leader(hosts: Hosts, tmp_path: Path) -> None:
+    log = AuditLog(hosts.leader(), tmp_path)
+    written = [log.record(AuditEntry(number, "operator/alice", "CreateToken", "succeeded")) for number in range(6)]
+    assert await AuditLog(hosts.leader(), tmp_path).read("", 0.0, (99.0, ""), 99) == written[::-1]

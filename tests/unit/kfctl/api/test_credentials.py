@@ -85,17 +85,17 @@ def test_node_revoke_requires_confirmation(kfctl: Kfctl, fake: FakeCoordinator) 
 
 def test_operator_list_marks_the_caller(kfctl: Kfctl) -> None:
     assert [line.split() for line in kfctl("operator", "list").stdout.splitlines()] == [
-        ["OPERATOR", "KEYS"],
-        ["root@cp1*", "2"],
-        ["admin@laptop", "1"],
+        ["OPERATOR", "ROLE", "KEYS", "CREATED", "BY"],
+        ["root@cp1*", "admin", "2", "-"],
+        ["admin@laptop", "viewer", "1", "root@cp1"],
     ]
     first = json.loads(kfctl("operator", "list", "-o", "json").stdout)[0]
-    assert first == {"name": "root@cp1", "keys": 2, "caller": True}
+    assert first == {"name": "root@cp1", "role": "admin", "keys": 2, "createdBy": "", "caller": True}
 
 
 def test_operator_revoke_requires_confirmation(kfctl: Kfctl, fake: FakeCoordinator) -> None:
     assert kfctl("operator", "revoke", "admin@laptop", input="n\n").exit_code == 1
     assert fake.requests("RevokeOperator") == []
     result = kfctl("operator", "revoke", "admin@laptop", "--yes", "-o", "json")
-    assert json.loads(result.stdout) == {"status": "revoked", "operator": "admin@laptop"}
+    assert json.loads(result.stdout) == {"status": "revoked", "operator": "admin@laptop", "deletedTokens": ["abcdef"]}
     assert [each.name for each in fake.requests("RevokeOperator")] == ["admin@laptop"]

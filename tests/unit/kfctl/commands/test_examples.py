@@ -25,6 +25,7 @@ READ_ONLY = {
     "status",
     "nodes",
     "events",
+    "audit",
     "logs",
     "vip status",
     "plan",
@@ -129,8 +130,9 @@ def test_dry_run_describes_the_change_without_making_it(
     fake.overview = Overview("1", 0.0, None, (), (operation("failed"),))
     result = kfctl(*arguments.split(), "--dry-run")
     assert (result.exit_code, fact in result.output) == (0, True), result.output
-    for name in ("CreateToken", "DeleteToken", "RevokeOperator", "AbortOperation", "ResumeOperation"):
+    for name in ("CreateToken", "DeleteToken", "AbortOperation", "ResumeOperation"):
         assert not fake.requests(name)
+    assert all(each.dry_run for each in fake.requests("RevokeOperator"))
     assert not list(tmp_path.glob("bundle-*"))
 
 

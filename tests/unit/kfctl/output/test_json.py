@@ -105,6 +105,11 @@ COMMANDS = {
     "restart": "etcd",
     "load-balancer set": "haproxy",
     "operator list": "",
+    "operator request": "",
+    "operator create": "alice --csr alice.csr",
+    "operator accept": "alice.json",
+    "operator set-role": "alice viewer",
+    "audit": "",
     "operator revoke": "admin@laptop --yes",
     "reset": "w1 --yes",
     "version": "",
@@ -202,7 +207,12 @@ def test_json_output_of_every_command_matches_documented_shape(
         typed = more.replace("PORT", str(coordinator.enrolment_port)).replace(
             "PIN", identity.certificate_hash(fake.ca.pem)
         )
-        result = kfctl(*command.split(), "-o", "json", *typed.split())
+        own = ("--kfctl-config", "new.json") if command in ("operator request", "operator accept") else ()
+        result = kfctl(*own, *command.split(), "-o", "json", *typed.split())
+        if command == "operator request":
+            Path("alice.csr").write_text(json.loads(result.stdout)["csr"])
+        elif command == "operator create":
+            Path("alice.json").write_text(result.stdout)
         assert result.exception is None or isinstance(result.exception, SystemExit), (command, result.exception)
         assert result.stdout, (command, result.stderr)
         shapes = dict.fromkeys(shape(each, seen) for each in documents(result.stdout))

@@ -1,0 +1,83 @@
+"""Give a new operator access. The private key is created on that operator's machine and never leaves it."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+from kubefort.errors import InvalidInput, Refused
+from kubefort.model import document
+from kubefort.pki import identity
+from kubefort.pki.ca import load_csr
+from kubefort.system import files
+
+from kfctl.api import credentials
+from kfctl.api.client import Client
+
+
+class Grant(document.Document, frozen=True):
+    """What an admin returns to a new operator: the coordinator's address and two PEM certificates. It is not secret."""
+
+    address: str
+    certificate: str
+    ca: str
+
+
+def key_file(config: Path) -> Path:
+    """Return the file that holds the private key between `request` and `accept`."""
+    return config.absolute().with_name(f"{config.name}.key")
+
+
+def request(config: Path, *, dry_run: bool) -> str:
+    """Return a CSR, and create its key unless an earlier request did. Raises Refused if `config` exists."""
+    _require_absent(config)
+    path = key_file(config)
+    if os.path.exists(path):
+        return identity.new_csr(_read(path), "operator")
+    key = identity.new_key()
+    if not dry_run:
+        try:
+            if not path.parent.is_dir():
+                files.make_directory(path.parent, 0o700)
+            files.write(path, key, 0o600)
+        except OSError as error:
+            hint = "set KUBEFORT_CONFIG to a file in a directory that you can write to"
+            raise InvalidInput(f"cannot write {path}: {error.strerror}", hint) from error
+    return identity.new_csr(key, "operator")
+
+
+async def create(client: Client, name: str, role: str, csr: Path, *, dry_run: bool) -> Grant:
+    """Create an operator for the key in the file `csr`. With `dry_run`, the grant has no certificate."""
+    certificate = await client.create_operator(name, role, _read(csr), dry_run)
+    return Grant(client.address, certificate, client.operator.identity.ca)
+
+
+def accept(config: Path, file: Path, *, dry_run: bool) -> str:
+    """Write `config` from a grant and the requested key, and return the operator's name."""
+    _require_absent(config)
+    grant, path = document.decode(_read(file), Grant, str(file)), key_file(config)
+    if not os.path.exists(path):
+        raise Refused(f"the private key {path} does not exist", "run `kfctl operator request` on this machine first")
+    key = _read(path)
+    if identity.certificate_hash(grant.certificate) != identity.public_key_hash(load_csr(identity.new_csr(key, ""))):
+        raise Refused(
+            f"the certificate in {file} is not for the key in {path}",
+            "run `kfctl operator request`, and send its output to an admin",
+        )
+    who = identity.Identity(key, grant.certificate, grant.ca)
+    if not dry_run:
+        credentials.save(config.absolute(), credentials.admitted(grant.address, who))
+        files.remove(path)
+    return who.common_name
+
+
+def _require_absent(config: Path) -> None:
+    if os.path.exists(config):
+        raise Refused(f"{config} already exists", "remove it, or set KUBEFORT_CONFIG to another file")
+
+
+def _read(path: Path) -> str:
+    try:
+        return path.read_text(errors="replace")
+    except OSError as error:
+        raise InvalidInput(f"cannot read {path}: {error.strerror}") from error

@@ -1,0 +1,62 @@
+"""kfctl audit: show who changed what, and who received which credential."""
+
+from __future__ import annotations
+
+import click
+
+from kfctl.cli.options import DURATION, Output, config_of, output_option
+
+
+@click.command()
+@click.option("--since", type=DURATION, help="Show only entries newer than this, such as 2h or 7d.")
+@click.option(
+    "--user",
+    default="",
+    metavar="USER",
+    help='Show only this user, such as "alice" or "host/w1", or this kind of user: operator, host, local, scheduler '
+    "or anonymous.",
+)
+@click.option(
+    "--limit",
+    type=click.IntRange(0),
+    default=100,
+    show_default=True,
+    metavar="COUNT",
+    help="Number of newest entries to show. Use 0 for all.",
+)
+@output_option
+@click.pass_context
+def command(context: click.Context, since: float | None, user: str, limit: int, output: Output) -> None:
+    """Show who changed the cluster or received a credential.
+
+    The audit log lists every change, issued credential and refused call, oldest first. Repeated calls of a host and
+    repeated refusals share one entry with a count. You need the role admin.
+
+    \b
+    Examples:
+      # Show what operators did in the last week
+      kfctl audit --user operator --since 7d
+      # Export the whole log
+      kfctl audit --limit 0 -o json
+    """
+    import time
+
+    from kubefort.model.text import printable
+
+    from kfctl.api.client import call
+    from kfctl.output.formatting import clock, columns, echo_json
+
+    start = time.time() - since if since else 0.0
+    entries, more = call(config_of(context), lambda client: client.audit(user, start, limit))
+    if more:
+        click.echo(f"Showing the newest {limit} entries. Pass --limit 0 to show all.", err=True)
+    if output == "json":
+        echo_json(entries)
+        return
+    rows = [("TIME", "USER", "FROM", "ACTION", "OUTCOME", "DETAILS")]
+    for each in entries:
+        details = [f"{key}={value}" for key, value in sorted(each.details.items())]
+        details += [f"({each.count} times since {clock(each.first_time)})"] if each.count > 1 else []
+        text = printable(" ".join(details))
+        rows.append((clock(each.time), printable(each.user), each.address or "-", each.action, each.outcome, text))
+    click.echo(columns(rows))

@@ -1,0 +1,97 @@
+"""The role that a request needs. Anything that can give root on a host, or a key of the cluster, needs admin.
+
+The lists here name what the role "operator" may do, so a new kind of operation or a new argument needs admin.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from kubefort.model import document
+from kubefort.model.access import OperatorRole
+from kubefort.model.cluster import WORKER
+
+from kubefort_coordinator.api.access import ACCESS
+from kubefort_coordinator.engine import journal, queue
+from kubefort_coordinator.operations.registry import KINDS, PLANNERS
+from kubefort_coordinator.state.records import Records
+
+_UPGRADE = "version hosts maxUnavailable drain gate groups skipped rollback bandwidth ignoredChecks skipUnreachable"
+
+OPERATOR_KINDS: Mapping[str, str] = {
+    # Kind of operation or plan: the arguments that the role "operator" may set. "host" must be an ordinary worker.
+    "cordon": "host drain",
+    "uncordon": "host drain",
+    "drain": "host drain",
+    "label": "host change",
+    "join": "host ignoredChecks",
+    "reset": "host force drain successor",
+    "restart": "component hosts",
+    "renew": "hosts",
+    "vip-move": "host",
+    "vip-rotate-key": "",
+    "etcd-snapshot": "name",
+    "etcd-snapshot-verify": "name",
+    "defragment-etcd": "",
+    "upgrade": _UPGRADE,
+    "multi-minor-upgrade": _UPGRADE,
+    "upgrade-component": f"{_UPGRADE} component",
+}
+
+_CONTROL_PLANE_LABELS = ("node-role.kubernetes.io/control-plane", "node-role.kubernetes.io/master")
+
+
+def role_for_request(method: str, request: Any, records: Records) -> OperatorRole:
+    """Return the lowest role that may send this request. Raises InvalidInput if its arguments cannot be decoded."""
+    name = method.rpartition("/")[2]
+    if name in ("StartOperation", "StartPlan"):
+        kind = (KINDS if name == "StartOperation" else PLANNERS).get(request.kind)
+        if kind is None or request.kind not in OPERATOR_KINDS:
+            return "admin"
+        arguments = document.decode(request.arguments, kind.arguments, f"arguments of {request.kind}")
+        return role_for_operation(request.kind, journal.stored(arguments), records)
+    if name in ("AbortOperation", "ResumeOperation"):
+        # Resuming an operation also resumes the one that it waits for, and lets the rest of the queue run.
+        affected = queue.starting_at(records, queue.blocker(records, request.id))
+        return _operator_if(
+            all(role_for_operation(each.state.kind, each.arguments, records) == "operator" for each in affected)
+        )
+    if name == "CreateToken":
+        fields = {field.name for field, _ in request.ListFields()}
+        return _operator_if(request.role == WORKER and fields <= {"role", "lifetime_s", "uses"})
+    if name == "DeleteToken":
+        token = records.token(request.id.partition(".")[0])
+        return _operator_if(token is None or token.role == WORKER)
+    if name in ("RevokeHost", "PauseHost", "ReadLog"):
+        return _operator_if(not _is_privileged(request.host if name == "ReadLog" else request.name, records))
+    return ACCESS[method].role or "admin"
+
+
+def role_for_operation(kind: str, arguments: Mapping[str, Any], records: Records) -> OperatorRole:
+    """Return the lowest role that may start, resume or abort an operation. `arguments` are as journalled."""
+    return _operator_if(
+        kind in OPERATOR_KINDS
+        and {*arguments} <= {*OPERATOR_KINDS[kind].split()}
+        and not arguments.get("gate", {}).get("command")  # it runs on the coordinator's host
+        and arguments.get("component" if kind == "upgrade-component" else "") != "containerd"  # not from a bundle
+        and not any(map(_is_privileged_label, arguments.get("change", {}).get("labels", ())))
+        and (kind == "vip-move" or not _is_privileged(arguments.get("host", ""), records))
+    )
+
+
+def _operator_if(allowed: bool) -> OperatorRole:
+    return "operator" if allowed else "admin"
+
+
+def _is_privileged(name: str, records: Records) -> bool:
+    """Return whether a host is a control plane, runs the coordinator, or is reserved for trusted pods."""
+    host = records.host(name)
+    return host is not None and (
+        host.role != WORKER or host.address == records.settings().address or any(map(_is_privileged_label, host.labels))
+    )
+
+
+def _is_privileged_label(key: str) -> bool:
+    """Return whether pods select this label to run only on trusted nodes."""
+    return key in _CONTROL_PLANE_LABELS or key.partition("/")[0].endswith("node-restriction.kubernetes.io")

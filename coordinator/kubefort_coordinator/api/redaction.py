@@ -1,0 +1,174 @@
+"""Remove secrets from what the coordinator sends to an operator who is not an admin.
+
+Settings that can hold a credential, diffs and log lines are left out. Messages stay, without the values of those
+settings.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from typing import Any
+
+import msgspec
+from kubefort.kubeadm.names import PORTS
+from kubefort.model import document, health
+from kubefort.model.cluster import WORKER, Cluster, ComponentSettings, ProvidedCA
+from kubefort.model.operation import OperationState, Plan
+from kubefort.model.overview import Overview
+from kubefort.model.status import Check, Event, NodeStatus
+from msgspec.structs import replace
+
+from kubefort_coordinator.api.permissions import role_for_operation
+from kubefort_coordinator.state.records import Records
+
+HIDDEN = "(hidden)"
+_ADMINS_ONLY = "(only an admin can see the details)"
+
+PUBLIC_SETTINGS = frozenset({
+    "kubernetes_version", "name", "domain", "endpoint", "vip", "load_balancer", "load_balancer_port", "pod_subnets",
+    "service_subnets", "pod_network", "container_runtime", "key_algorithm", "encryption_at_rest", "cert_sans", "store",
+    "kubelet_serving_certificates", "dns", "etcd_cert_sans", "profile",
+})  # fmt: skip
+"""The fields of Cluster that every role sees in full. A new field is hidden until it is listed here."""
+
+_SECRET_KEYS = frozenset(
+    {"extraArgs", "extraEnvs", "patch", "content", "kubeletExtraArgs", "flags", "username", "command"}
+)
+_HARMLESS = frozenset({"true", "false", "systemd", "kubelet", "kube-proxy", *PORTS})
+_URL_SECRET = re.compile(r"(?<=://)[^/\s]+(?=@)|(?<=\?)[\w.-]+=\S+")
+_WITH_OPERATION_ERROR = ("OperationFailed", "OperationPaused")
+
+
+def secret_values(data: Any, secret: bool = False) -> Iterator[str]:
+    """Yield the strings in JSON data that may be credentials, line by line, and their parts that look like one."""
+    if isinstance(data, dict):
+        for key, value in data.items():
+            yield from secret_values(value, secret or key in _SECRET_KEYS)
+    elif isinstance(data, list):
+        for value in data:
+            yield from secret_values(value, secret)
+    elif isinstance(data, str) and secret:
+        yield from (line for line in map(str.strip, data.splitlines()) if len(line) >= 4 and line not in _HARMLESS)
+        yield from (part for part in re.findall(r"""[^\s,=:@"']{8,}""", data) if not part.isalpha() and part != data)
+
+
+def public_settings(cluster: Cluster) -> Cluster:
+    """Return the cluster settings without any that can hold a credential."""
+    snapshots = cluster.etcd_snapshots
+    s3 = snapshots.s3 and replace(snapshots.s3, endpoint=_URL_SECRET.sub(HIDDEN, snapshots.s3.endpoint))
+    return Cluster(
+        **{name: getattr(cluster, name) for name in cluster.__struct_fields__ if name in PUBLIC_SETTINGS},
+        components={name: ComponentSettings(each.run_mode) for name, each in cluster.components.items()},
+        etcd_snapshots=replace(snapshots, s3=s3),
+        certificate_authorities={
+            name: ProvidedCA(HIDDEN, each.key_file and HIDDEN) for name, each in cluster.certificate_authorities.items()
+        },
+        external_etcd=tuple(_URL_SECRET.sub(HIDDEN, each) for each in cluster.external_etcd),
+        kube_proxy={name: value for name, value in cluster.kube_proxy.items() if name == "mode"},
+    )
+
+
+class Redactor:
+    """Redacts responses and error messages."""
+
+    def __init__(self, records: Records) -> None:
+        self._records = records
+        self._sources: object = None
+        self._secrets: list[str] = []
+
+    def response(self, response: Any) -> Any:
+        """Redact a response of ControlService in place, and return it."""
+        self._refresh()
+        documents: tuple[tuple[str, Any, Any], ...] = (
+            ("overview", Overview, self._overview),
+            ("operation", OperationState, self._operation),
+            ("plan", Plan, self._plan),
+            ("event", Event, self._event),
+        )
+        for field, kind, redact in documents:
+            if data := getattr(response, field, b""):
+                setattr(response, field, document.encode(redact(document.decode(data, kind, field))))
+        if hasattr(response, "tokens"):
+            return type(response)(tokens=[each for each in response.tokens if each.role == WORKER])
+        return response
+
+    def message(self, text: str) -> str:
+        """Return `text` without the values of secret settings."""
+        self._refresh()
+        return self._text(text)
+
+    def _refresh(self) -> None:
+        """Collect the secret values. Operations hold those that are being rolled out, and recent earlier ones."""
+        store = self._records.store
+        cluster, operations = store.get("cluster", "cluster") or b"{}", store.items("operation")
+        if (sources := (cluster, [name for name, _ in operations])) != self._sources:
+            data = [msgspec.json.decode(body) for body in (cluster, *(body for _, body in operations))]
+            self._sources, self._secrets = sources, sorted({*secret_values(data)} - _HARMLESS, key=len, reverse=True)
+
+    def _text(self, text: str) -> str:
+        for secret in self._secrets if text else ():
+            text = text.replace(secret, HIDDEN)
+        return _URL_SECRET.sub(HIDDEN, text)
+
+    def _overview(self, overview: Overview) -> Overview:
+        return replace(
+            overview,
+            redacted=True,
+            cluster=overview.cluster and public_settings(overview.cluster),
+            hosts=tuple(replace(each, status=each.status and self._status(each.status)) for each in overview.hosts),
+            operations=tuple(map(self._operation, overview.operations)),
+            health=overview.health
+            and replace(overview.health, problems=tuple(map(self._problem, overview.health.problems))),
+        )
+
+    def _problem(self, problem: health.Problem) -> health.Problem:
+        detail = _ADMINS_ONLY if problem.reason == health.ADDON_CRASH_LOOP else self._text(problem.detail)
+        return replace(problem, message=self._text(problem.message), detail=detail, command=self._text(problem.command))
+
+    def _status(self, status: NodeStatus) -> NodeStatus:
+        pending = (replace(each, message=f"{each.resource or 'host'}: {each.reason}") for each in status.pending)
+        return replace(
+            status,
+            conditions=tuple(replace(each, message=self._text(each.message), log=()) for each in status.conditions),
+            pending=tuple(dict.fromkeys(pending)),
+            preflight=status.preflight and tuple(map(self._check, status.preflight)),
+            warnings=tuple(map(self._check, status.warnings)),
+            kubelet=None,
+        )
+
+    def _check(self, check: Check) -> Check:
+        return replace(check, message=self._text(check.message), hint=self._text(check.hint))
+
+    def _operation(self, state: OperationState) -> OperationState:
+        """Redact an operation. The messages of one that needs admin can quote its arguments or a component's log."""
+        record = self._records.operation(state.id)
+        private = record is not None and role_for_operation(state.kind, record.arguments, self._records) == "admin"
+
+        def text(message: str) -> str:
+            return _ADMINS_ONLY if private and message else self._text(message)
+
+        phases = (
+            replace(
+                each, title=self._text(each.title), waiting_for=text(each.waiting_for), warnings=text(each.warnings)
+            )
+            for each in state.phases
+        )
+        return replace(
+            state,
+            title=self._text(state.title),
+            phases=tuple(phases),
+            error=text(state.error),
+            hint=self._text(state.hint),
+            warnings=tuple(dict.fromkeys(map(text, state.warnings))),
+        )
+
+    def _plan(self, plan: Plan) -> Plan:
+        operations = tuple(map(self._operation, plan.operations))
+        return Plan(operations, tuple(map(self._text, plan.differences)), tuple(map(self._text, plan.warnings)))
+
+    def _event(self, event: Event) -> Event:
+        message = _ADMINS_ONLY if event.reason in _WITH_OPERATION_ERROR else event.message
+        for line in event.diff[-1:]:  # the event for a component that exited quotes its last log line
+            message = message.replace(line, HIDDEN) if line.strip() else message
+        return replace(event, message=self._text(message), diff=())

@@ -1,0 +1,75 @@
+"""The role that each operation needs."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import pytest
+from kubefort.model.operation import OperationState
+from kubefort.model.status import Facts
+from kubefort.v1 import control_pb2
+from kubefort_coordinator.api.permissions import OPERATOR_KINDS, role_for_operation, role_for_request
+from kubefort_coordinator.operations.registry import KINDS, PLANNERS
+from kubefort_coordinator.state.records import HostRecord, OperationRecord, Records, Settings
+from kubefort_coordinator.state.store.sqlite import SqliteStore
+
+TRUSTED = "example.com.node-restriction.kubernetes.io/pci"
+
+
+@pytest.fixture(scope="module")
+def records(tmp_path_factory: pytest.TempPathFactory) -> Any:
+    directory: Path = tmp_path_factory.mktemp("permissions")
+    records, facts = Records(SqliteStore(directory / "state.db")), Facts("", "", "")
+    records.put_settings(Settings("192.0.2.4"))
+    records.put_host(HostRecord("cp", "control-plane", "192.0.2.1", facts, 0))
+    records.put_host(HostRecord("w", "worker", "192.0.2.2", facts, 1))
+    records.put_host(HostRecord("trusted", "worker", "192.0.2.3", facts, 2, labels={TRUSTED: "true"}))
+    records.put_host(HostRecord("coordinator", "worker", "192.0.2.4", facts, 3))
+    yield records
+    records.store.close()
+
+
+@pytest.mark.parametrize(
+    ("kind", "arguments", "role"),
+    [
+        ("drain", {"host": "w"}, "operator"),
+        ("reset", {"host": "w", "force": True}, "operator"),
+        ("vip-move", {"host": "cp"}, "operator"),
+        ("restart", {"component": "containerd"}, "operator"),
+        ("label", {"host": "w", "change": {"labels": {"disk": "ssd"}}}, "operator"),
+        ("upgrade", {"version": "v1.36.3", "gate": {"soakS": 1}}, "operator"),
+        ("upgrade-component", {"component": "etcd"}, "operator"),
+        ("etcd-snapshot", {"name": "a"}, "operator"),
+        *((kind, {"host": host}, "admin") for kind in ("reset", "join") for host in ("cp", "trusted", "coordinator")),
+        ("label", {"host": "w", "change": {"labels": {TRUSTED: "true"}}}, "admin"),
+        ("label", {"host": "w", "change": {"labels": {"node-role.kubernetes.io/control-plane": ""}}}, "admin"),
+        *((kind, {"gate": {"command": ["sh"]}}, "admin") for kind in OPERATOR_KINDS),
+        ("upgrade", {"aNewArgument": 1}, "admin"),
+        ("upgrade-component", {"component": "containerd"}, "admin"),
+        ("etcd-snapshot", {"file": "/etc/shadow"}, "admin"),
+        *((kind, {}, "admin") for kind in ("apply", "configure", "bootstrap", "adopt", "convert", "load-balancer")),
+        *((kind, {}, "admin") for kind in ("rotate", "import-certificates", "etcd-restore", "store", "self-upgrade")),
+        ("a-new-kind", {}, "admin"),
+    ],
+)
+def test_role_for_operation(records: Records, kind: str, arguments: dict[str, Any], role: str) -> None:
+    assert role_for_operation(kind, arguments, records) == role
+
+
+def test_table_names_only_existing_kinds_and_arguments() -> None:
+    for name, allowed in OPERATOR_KINDS.items():
+        arguments = (KINDS.get(name) or PLANNERS[name]).arguments
+        assert {*allowed.split()} <= {each.encode_name for each in msgspec.structs.fields(arguments)}
+
+
+def test_resuming_needs_the_role_for_the_whole_queue(records: Records) -> None:
+    first = OperationState("restart-1", "restart", "", "paused", (), next="configure-2")
+    second = OperationState("configure-2", "configure", "", "queued", (), after="restart-1", next="restart-3")
+    third = OperationState("restart-3", "restart", "", "queued", (), after="configure-2")
+    for state in (first, second, third):
+        records.put_operation(OperationRecord(state, {}))
+    for state in (first, third):
+        request = control_pb2.ResumeOperationRequest(id=state.id)
+        assert role_for_request("/kubefort.v1.ControlService/ResumeOperation", request, records) == "admin"
