@@ -132,6 +132,10 @@ test: lint unit integration ## Run lint, unit and integration (root, about 5 min
 mutate: $(READY) ## Run mutation tests on the pure logic; CORE=quorum selects one module
 	ulimit -S -d 4194304 && nice $(PYTHON) -m tests.tools.mutate
 
+.PHONY: fuzz
+fuzz: $(READY) ## Fuzz the RPCs and parsers; variables: INPUTS (1000000), SEED; the last line of its output is JSON
+	@$(PYTHON) -m tests.fuzz.campaign --inputs=$(or $(INPUTS),1000000) $(if $(SEED),--seed=$(SEED))
+
 .PHONY: conformance
 conformance: $(READY) ## Compare the generated files with kubeadm's, for each Kubernetes version (root)
 	$(NEEDS_ROOT)

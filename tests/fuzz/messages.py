@@ -1,0 +1,120 @@
+"""Build requests for every RPC from its protobuf descriptor, so that a new RPC or field is fuzzed too."""
+
+from __future__ import annotations
+
+import functools
+import math
+import time
+from typing import Any
+
+from google.protobuf import message_factory
+from google.protobuf.descriptor import FieldDescriptor
+from google.protobuf.message import DecodeError
+from kubefort.model.health import HostHealth
+from kubefort.model.log import LogLine, LogQuery
+from kubefort.model.spec import NodeSpec
+from kubefort.model.status import Check, Event, Facts, NodeStatus
+from kubefort.model.vip import VipStatus
+from kubefort.v1 import control_pb2, fleet_pb2
+from kubefort_coordinator.operations.registry import KINDS, PLANNERS
+from msgspec import inspect
+
+from tests.fuzz import parsers
+from tests.fuzz.inputs import FLOATS, INTEGERS, TEXTS, TOKENS, Inputs
+
+METHODS: list[Any] = [
+    method
+    for file in (control_pb2.DESCRIPTOR, fleet_pb2.DESCRIPTOR)
+    for service in file.services_by_name.values()
+    for method in service.methods
+]
+DOCUMENTS: dict[str, Any] = {
+    "facts": Facts,
+    "status": NodeStatus,
+    "event": Event,
+    "spec": NodeSpec,
+    "checks": tuple[Check, ...],
+    "health": HostHealth,
+    "lines": tuple[LogLine, ...],
+    "query": LogQuery,
+}
+"""The type of the JSON document in a field of bytes."""
+
+_type_info = functools.cache(inspect.type_info)
+
+
+def path(method: Any) -> str:
+    return f"/{method.containing_service.full_name}/{method.name}"
+
+
+def is_valid(method: Any, request: bytes) -> bool:
+    """Return whether a request is valid protobuf. gRPC rejects the others before any code of Kubefort runs."""
+    try:
+        message_factory.GetMessageClass(method.input_type).FromString(request)
+    except DecodeError:
+        return False
+    return True
+
+
+def requests(method: Any, inputs: Inputs) -> list[bytes]:
+    """Return the serialized messages of one call. A few are not valid protobuf."""
+    inputs.hostility = inputs.random.choice((0.0, 0.05, 0.3))
+    inputs.valid |= {
+        "time": (time.time(),),
+        "kind": tuple(PLANNERS if method.name == "StartPlan" else KINDS),
+        "content": (parsers.cluster_file(inputs),) if method.name == "StartPlan" else TOKENS,
+    }
+    count = inputs.random.choice((1, 4, 8)) if method.client_streaming else 1
+    messages = [_message(method.input_type, inputs, is_first=number == 0) for number in range(count)]
+    return [inputs.mutate_bytes(each) if inputs.chance(0.03) else each for each in messages]
+
+
+def _message(descriptor: Any, inputs: Inputs, *, is_first: bool) -> bytes:
+    message = message_factory.GetMessageClass(descriptor)()
+    fields = [each for each in descriptor.fields if each.containing_oneof is None and inputs.chance(0.95)]
+    for oneof in descriptor.oneofs:  # a session starts with its first alternative, and continues with the others
+        usual = oneof.fields[:1] if is_first else oneof.fields[1:]
+        fields.append(inputs.random.choice(usual if usual and inputs.chance(0.95) else oneof.fields))
+    for field in fields:
+        if field.type == FieldDescriptor.TYPE_MESSAGE:
+            target = getattr(message, field.name)
+            (target.add() if _is_repeated(target) else target).MergeFromString(
+                _message(field.message_type, inputs, is_first=True)
+            )
+        elif _is_repeated(target := getattr(message, field.name)):
+            target.extend(_value(field, message, inputs) for _ in range(inputs.random.choice((0, 0, 1, 3))))
+        else:
+            setattr(message, field.name, _value(field, message, inputs))
+    return bytes(message.SerializeToString())
+
+
+def _is_repeated(value: object) -> bool:
+    return hasattr(value, "extend")
+
+
+def _value(field: Any, message: Any, inputs: Inputs) -> Any:
+    match field.type:
+        case FieldDescriptor.TYPE_BYTES:
+            return _document(field.name, message, inputs)
+        case FieldDescriptor.TYPE_STRING:
+            text = str(inputs.named(field.name, TEXTS))
+            return inputs.mutate_bytes(text.encode()).decode(errors="replace") if inputs.chance(0.03) else text
+        case FieldDescriptor.TYPE_BOOL:
+            return inputs.chance(0.5)
+        case FieldDescriptor.TYPE_DOUBLE:
+            return inputs.named(field.name, (*FLOATS, math.nan, math.inf, -math.inf))
+    limit = 2**31 if field.type == FieldDescriptor.TYPE_INT32 else 2**63
+    return inputs.named(field.name, [each for each in INTEGERS if -limit <= each < limit])
+
+
+def _document(name: str, message: Any, inputs: Inputs) -> bytes:
+    kind = DOCUMENTS.get(name)
+    if name == "arguments" and (chosen := KINDS.get(message.kind) or PLANNERS.get(message.kind)):
+        kind = chosen.arguments
+    if kind is None or (name == "spec" and inputs.chance(0.7)):
+        return inputs.random.choice((b"", *TOKENS))
+    value = inputs.shaped(_type_info(kind))
+    if name == "status":
+        value["facts"] |= inputs.random.choice(inputs.valid["own facts"])
+        value |= {"vip": inputs.shaped(_type_info(VipStatus))} if inputs.chance(0.3) else {}
+    return inputs.encode(value)
