@@ -7,6 +7,7 @@ import asyncio
 import json
 import math
 import multiprocessing
+import os
 import random
 import sys
 import tempfile
@@ -37,6 +38,7 @@ def main() -> int:
     parser.add_argument("--seed", default=str(random.randrange(10**6)))
     parser.add_argument("--only", choices=SHARES, action="append", help="run only this target's share")
     options = parser.parse_args()
+    os.environ["GRPC_VERBOSITY"] = "NONE"  # gRPC logs every failed handshake
     parts = max(1, min(JOBS, options.inputs // 50_000))
     jobs = [
         (target, f"{options.seed}-{part}", math.ceil(options.inputs * SHARES[target] / parts))

@@ -6,11 +6,14 @@ A backup omits bundles, packages and etcd snapshots (control-plane hosts keep th
 from __future__ import annotations
 
 import contextlib
+import gzip
 import io
+import re
 import sqlite3
 import tarfile
 import tempfile
 import time
+import zlib
 from collections.abc import Iterator, Mapping
 from pathlib import Path, PurePosixPath
 
@@ -34,6 +37,9 @@ _EXCLUDED = {
     SPOOL,
     *(a + b for a in (RECORD, REPLICA) for b in ("", "-wal", "-shm")),
 }
+_NAME = re.compile(r"(?!\.\.?\Z)[^\0]{1,200}")
+MAX_BYTES = 1 << 30
+"""The size of a backup's files together. The state of thousands of hosts takes a small part of this."""
 
 
 def write(directory: Path, file: Path, secret: str) -> None:
@@ -113,6 +119,30 @@ def _copy_database(path: Path) -> bytes:
         return copy.read_bytes()
 
 
+def _members(archive: bytes) -> dict[str, bytes]:
+    """Return the files of a backup by name. Raises InvalidInput unless all of them can be written."""
+    problem, hint = "the file is not a coordinator backup", "create one with `kfctl coordinator backup`"
+    contents: dict[str, bytes] = {}
+    try:
+        with gzip.open(io.BytesIO(archive)) as stream:
+            plain = stream.read(MAX_BYTES + 1)  # reading to the end also verifies the checksum
+        if len(plain) > MAX_BYTES:
+            raise InvalidInput(f"{problem}: it contains more than {MAX_BYTES >> 20} MiB", hint)
+        with tarfile.open(fileobj=io.BytesIO(plain), mode="r:") as tar:
+            for each in tar:
+                if each.isreg() and not each.issparse() and (content := tar.extractfile(each)):
+                    contents[each.name] = content.read()
+    except (tarfile.TarError, zlib.error, EOFError, OSError, ValueError) as error:
+        raise InvalidInput(f"{problem}: {error}", hint) from error
+    if RECORD not in contents:
+        raise InvalidInput(f"{problem}: it has no {RECORD}", hint)
+    for name in contents:
+        is_below_a_file = any(str(each) in contents for each in PurePosixPath(name).parents)
+        if is_below_a_file or not all(_NAME.fullmatch(part) for part in name.split("/")):
+            raise InvalidInput(f"{problem}: it has a file with the invalid name {name!r:.200}", hint)
+    return contents
+
+
 def unpack(archive: bytes, directory: Path) -> None:
     """Extract a backup into `directory`. The database is written last, so a partial restore can be repeated."""
     if (directory / RECORD).exists() or (directory / REPLICA).exists():
@@ -120,14 +150,7 @@ def unpack(archive: bytes, directory: Path) -> None:
             f"{directory} already contains coordinator state",
             f"to replace it, run `systemctl stop kubefort-coordinator` and `mv {directory} {directory}.old`",
         )
-    try:
-        with tarfile.open(fileobj=io.BytesIO(archive), mode="r:gz") as tar:
-            found = {each.name: tar.extractfile(each) for each in tar}
-            contents = {name: stream.read() for name, stream in found.items() if stream is not None}
-    except (tarfile.TarError, EOFError, OSError) as error:
-        raise InvalidInput(f"the file is not a coordinator backup: {error}") from error
-    if RECORD not in contents or any(PurePosixPath(n).is_absolute() or ".." in n.split("/") for n in contents):
-        raise InvalidInput("the file is not a coordinator backup", "create one with `kfctl coordinator backup`")
+    contents = _members(archive)
     files.make_directory(directory, 0o700)
     with tempfile.TemporaryDirectory(dir=directory, prefix=".backup-") as temporary:
         files.write(Path(temporary) / RECORD, contents[RECORD], 0o600)

@@ -32,5 +32,5 @@ def decode(data: bytes | str, kind: type[T], what: str) -> T:
     """Decode a document from JSON. Raises InvalidInput with a message that starts with `what`."""
     try:
         return msgspec.json.decode(data, type=kind)
-    except (msgspec.DecodeError, msgspec.ValidationError, UnicodeDecodeError) as error:
+    except (msgspec.DecodeError, msgspec.ValidationError, UnicodeError, RecursionError) as error:
         raise InvalidInput(f"{what}: {error}") from error

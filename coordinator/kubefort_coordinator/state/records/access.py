@@ -48,6 +48,8 @@ class Records:
     def _put(self, kind: str, name: str, document: Document) -> None:
         body = encode(document)
         if self.store.get(kind, name) != body:
+            if b"null" in body:  # how NaN and infinity are encoded: never store a record that cannot be read
+                decode(body, type(document), f"cannot store {kind} {name}")
             self.store.put(kind, name, body)
             self._changed(kind, name)
 

@@ -1,0 +1,36 @@
+"""A short run of `make fuzz` with a fixed seed, and proof that the fuzzer notices what it looks for."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+from kubefort_coordinator.api import access
+from kubefort_coordinator.api.control import Control
+
+from tests.fuzz import parsers, rpcs
+
+
+@pytest.mark.parametrize("name", parsers.PARSERS)
+def test_a_parser_raises_only_its_own_errors(name: str, tmp_path: Path) -> None:
+    result = parsers.run(name, "short", 200 if name == "backup" else 1500, tmp_path)
+    assert (result.crashes, result.unauthorised) == ({}, {})
+    assert 0 < result.accepted[name] < result.inputs[name]
+
+
+async def test_no_caller_crashes_the_coordinator_or_exceeds_its_rights(tmp_path: Path) -> None:
+    result = await rpcs.run("short", 150, tmp_path)
+    assert (result.crashes, result.unauthorised) == ({}, {})
+    assert all(result.accepted[f"RPCs as {name}"] for name in ("viewer", "worker", "operator", "admin"))
+
+
+async def test_the_fuzzer_finds_planted_faults(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def crash(*arguments: object) -> None:
+        raise ZeroDivisionError
+
+    monkeypatch.setitem(access.ACCESS, "/kubefort.v1.ControlService/ListTokens", access.Access(hosts=True))
+    monkeypatch.setattr(Control, "ListBundles", crash)
+    monkeypatch.setattr(rpcs, "CALLERS", {name: rpcs.CALLERS[name] for name in ("viewer", "worker")})
+    result = await rpcs.run("short", 100, tmp_path)
+    assert any(each.startswith("ListBundles") for each in result.crashes)
+    assert any(each.startswith("ListTokens as worker") for each in result.unauthorised)
