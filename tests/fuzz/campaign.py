@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import contextlib
+import io
 import json
 import math
 import multiprocessing
@@ -26,7 +28,8 @@ JOBS = 20
 def run(job: tuple[str, str, int]) -> Result:
     target, seed, count = job
     # In memory if possible, because the coordinator syncs every write.
-    with tempfile.TemporaryDirectory(dir="/dev/shm" if Path("/dev/shm").is_dir() else None) as directory:
+    memory = "/dev/shm" if Path("/dev/shm").is_dir() else None
+    with tempfile.TemporaryDirectory(dir=memory) as directory, contextlib.redirect_stderr(io.StringIO()):
         if target == "RPCs":
             return asyncio.run(rpcs.run(seed, math.ceil(count / len(rpcs.CALLERS)), Path(directory)))
         return parsers.run(target, seed, count, Path(directory))

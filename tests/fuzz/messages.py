@@ -9,7 +9,6 @@ from typing import Any
 
 from google.protobuf import message_factory
 from google.protobuf.descriptor import FieldDescriptor
-from google.protobuf.message import DecodeError
 from kubefort.model.health import HostHealth
 from kubefort.model.log import LogLine, LogQuery
 from kubefort.model.spec import NodeSpec
@@ -45,15 +44,6 @@ _type_info = functools.cache(inspect.type_info)
 
 def path(method: Any) -> str:
     return f"/{method.containing_service.full_name}/{method.name}"
-
-
-def is_valid(method: Any, request: bytes) -> bool:
-    """Return whether a request is valid protobuf. gRPC rejects the others before any code of Kubefort runs."""
-    try:
-        message_factory.GetMessageClass(method.input_type).FromString(request)
-    except DecodeError:
-        return False
-    return True
 
 
 def requests(method: Any, inputs: Inputs) -> list[bytes]:

@@ -13,7 +13,7 @@ import logging
 import re
 import sys
 from collections.abc import Iterator, MutableMapping
-from dataclasses import dataclass
+from dataclasses import astuple, dataclass
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -31,6 +31,7 @@ from kubefort.pki import identity
 from kubefort.pki.ca import CertificateAuthority
 from kubefort.pki.identity import Identity
 from kubefort.v1 import control_pb2
+from kubefort_coordinator.api.limits import Limits
 from kubefort_coordinator.state.records import OperatorRecord
 
 from tests.fuzz import messages
@@ -50,6 +51,9 @@ REJECTED = (
     grpc.StatusCode.UNIMPLEMENTED,
     grpc.StatusCode.RESOURCE_EXHAUSTED,
 )
+_QUOTA = Limits().operator
+UNTHROTTLED = Limits(stranger=_QUOTA, host=_QUOTA, turn_s=0.0, stranger_s=3600.0, answer_s=3600.0)
+"""With the usual limits, most messages would wait instead of reaching the code. The limits have their own tests."""
 _UNSAFE = re.compile("[\0-\t\x0b-\x1f\x7f-\x9f\u202e]")
 
 
@@ -156,9 +160,11 @@ class _Turn:
                 answers.append(answer)
         code, details = await call.code(), await call.details() or ""
         self.result.accepted[f"RPCs as {self.caller}"] += bool(answers)
+        # gRPC's client reports this instead of the server's status if the call ends while it is still writing.
+        is_cut_off = code is grpc.StatusCode.INTERNAL and "\n" not in details
         if code is grpc.StatusCode.UNKNOWN:
             self.result.crashes.setdefault(f"{method.name}: {details:.60}", f"{details:.300} for {example}")
-        elif not self.is_allowed(method) and (answers or (code not in REJECTED and messages.is_valid(method, sent[0]))):
+        elif not self.is_allowed(method) and (answers or not (code in REJECTED or is_cut_off)):
             self.result.unauthorised.setdefault(f"{what} was not rejected ({code.name})", example)
         for text in CALLERS[self.caller].hidden:
             if text in details or any(text.encode() in answer for answer in answers):
@@ -183,7 +189,7 @@ async def _check_output(running: Running, result: Result) -> None:
         pages = [status.page(overview), status.hosts(overview), certificates.page(certificates.rows(overview), 0.0)]
         with contextlib.suppress(KubefortError):  # the cluster may have no virtual IP
             pages.append(vip.page(overview))
-        pages += [text for each in diagnosis.findings(overview) for text in msgspec.structs.astuple(each)]
+        pages += [text for each in diagnosis.findings(overview) for text in astuple(each)]
         await events(running)
     except Exception as error:  # noqa: BLE001 - any other exception is a finding
         result.crash("kfctl", error, "the state after a turn")
@@ -255,7 +261,7 @@ async def run(seed: str, count: int, directory: Path) -> Result:
         commands.append(argv)
 
     with _recording_exceptions(result), mock.patch("kubefort_coordinator.cluster.health_gates.run", run_gate):
-        async with serving(directory) as running:
+        async with serving(directory, UNTHROTTLED) as running:
             await _bootstrap(running)
             world = running.world
             inputs.valid["sha256"] = tuple(each.sha256 for each in world.coordinator.publisher.artifacts())

@@ -21,6 +21,19 @@ from kubefort_coordinator.api.listener import Listener
 from kubefort_coordinator.state.records import Records
 
 _DOWNLOAD = "/kubefort.v1.FleetService/FetchArtifact"
+_MAX_YEARS = 200
+"""The limit of every floating-point field of a request: each is a duration or a Unix time, in seconds."""
+
+
+def _parse(data: bytes, decode: Callable[[bytes], Any]) -> Any:
+    try:
+        request = decode(data)
+    except DecodeError as error:
+        raise InvalidInput("the request is not a valid protobuf message") from error
+    for field, value in request.ListFields():
+        if isinstance(value, float) and not abs(value) <= _MAX_YEARS * 365 * 86400:  # also true for NaN
+            raise InvalidInput(f"{field.name} is {value} seconds, expected at most {_MAX_YEARS} years")
+    return request
 
 
 class _Requests:
@@ -49,10 +62,7 @@ class _Requests:
         elif connection.member:
             # With one call, nothing else is in memory, so the bytes of pings and frame headers are written off too.
             connection.buffered = self._kept if connection.calls == 1 else max(0, connection.buffered - len(data))
-        try:
-            return self._decode(data)
-        except DecodeError as error:
-            raise InvalidInput("the request is not a valid protobuf message") from error
+        return _parse(data, self._decode)
 
     async def only(self) -> Any:
         """Return the request of a call that takes one."""

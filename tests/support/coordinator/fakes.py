@@ -74,6 +74,12 @@ class FakeEtcd:
     async def members(self) -> tuple[Member, ...]:
         return tuple(self.members_.values())
 
+    async def revision(self) -> int:
+        return 1
+
+    async def full_members(self) -> tuple[int, ...]:
+        return ()
+
     async def add_learner(self, peer_urls: Sequence[str]) -> Member:
         id = max(self.members_) + 1
         self.log.append(f"add {peer_urls[0]}")

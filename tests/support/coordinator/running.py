@@ -14,6 +14,7 @@ from kubefort.model.operation import BootstrapArguments, OperationState
 from kubefort.model.status import Event
 from kubefort.system.retry import within
 from kubefort.v1 import control_pb2
+from kubefort_coordinator.api.limits import Limits
 
 from tests.support.coordinator.fakes import Fakes, bundle
 from tests.support.coordinator.world import LONG, Host, World
@@ -74,10 +75,10 @@ async def events(running: Running) -> list[Event]:
 
 
 @contextlib.asynccontextmanager
-async def serving(directory: Path) -> AsyncIterator[Running]:
+async def serving(directory: Path, limits: Limits | None = None) -> AsyncIterator[Running]:
     """Run a coordinator that has a bundle but no hosts."""
     world, fakes = World(directory), Fakes()
-    world.patch = fakes.install
+    world.patch, world.limits = fakes.install, limits or Limits()
     await world.start()
     try:
         async with world.control() as stub:

@@ -27,6 +27,7 @@ from kubefort.system.retry import within
 from kubefort.v1 import control_pb2, fleet_pb2
 from kubefort.v1.control_pb2_grpc import ControlServiceStub
 from kubefort.v1.fleet_pb2_grpc import EnrolmentServiceStub, FleetServiceStub
+from kubefort_coordinator.api.limits import Limits
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.daemon.server import Server
 from kubefort_coordinator.main import setup
@@ -201,6 +202,7 @@ class World:
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
+        self.limits = Limits()
         self.patch: Callable[[Coordinator], None] = lambda coordinator: None
         key = identity.new_key()
         files.write(directory / "request", identity.new_csr(key, "admin"))
@@ -218,7 +220,7 @@ class World:
             self.directory / "state", enrolment_port=self.enrolment_port, fleet_port=self.fleet_port
         )
         self.patch(self.coordinator)
-        self.server = Server(self.coordinator)
+        self.server = Server(self.coordinator, self.limits)
         await self.server.start("127.0.0.1")
 
     async def stop(self) -> None:
