@@ -9,6 +9,7 @@ from typing import Any
 
 from google.protobuf import message_factory
 from google.protobuf.descriptor import FieldDescriptor
+from google.protobuf.message import DecodeError
 from kubefort.model.health import HostHealth
 from kubefort.model.log import LogLine, LogQuery
 from kubefort.model.spec import NodeSpec
@@ -44,6 +45,15 @@ _type_info = functools.cache(inspect.type_info)
 
 def path(method: Any) -> str:
     return f"/{method.containing_service.full_name}/{method.name}"
+
+
+def is_malformed(method: Any, request: bytes) -> bool:
+    """Return whether the coordinator rejects a request before it checks access: bad protobuf, or a huge number."""
+    try:
+        fields = message_factory.GetMessageClass(method.input_type).FromString(request).ListFields()
+    except DecodeError:
+        return True
+    return any(isinstance(value, float) and not abs(value) < 1e10 for _, value in fields)
 
 
 def requests(method: Any, inputs: Inputs) -> list[bytes]:

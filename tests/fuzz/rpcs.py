@@ -37,6 +37,7 @@ from kubefort_coordinator.state.records import OperatorRecord
 from tests.fuzz import messages
 from tests.fuzz.inputs import VALID, Inputs
 from tests.fuzz.result import Result
+from tests.support.coordinator.fakes import FakeEtcd, FakeKubernetes
 from tests.support.coordinator.running import Running, arguments, events, serving
 from tests.support.coordinator.world import LONG, World
 
@@ -162,9 +163,10 @@ class _Turn:
         self.result.accepted[f"RPCs as {self.caller}"] += bool(answers)
         # gRPC's client reports this instead of the server's status if the call ends while it is still writing.
         is_cut_off = code is grpc.StatusCode.INTERNAL and "\n" not in details
+        is_malformed = code is grpc.StatusCode.INVALID_ARGUMENT and messages.is_malformed(method, sent[0])
         if code is grpc.StatusCode.UNKNOWN:
             self.result.crashes.setdefault(f"{method.name}: {details:.60}", f"{details:.300} for {example}")
-        elif not self.is_allowed(method) and (answers or not (code in REJECTED or is_cut_off)):
+        elif not self.is_allowed(method) and (answers or not (code in REJECTED or is_cut_off or is_malformed)):
             self.result.unauthorised.setdefault(f"{what} was not rejected ({code.name})", example)
         for text in CALLERS[self.caller].hidden:
             if text in details or any(text.encode() in answer for answer in answers):
@@ -224,7 +226,9 @@ def _recording_exceptions(result: Result) -> Iterator[None]:
     """Record the exceptions that the coordinator, gRPC or asyncio log, and discard all other log entries."""
 
     def processor(logger: object, level: str, entry: MutableMapping[str, Any]) -> Any:
-        if (entry.get("exc_info") or level == "exception") and (error := sys.exception()):
+        error = sys.exception() if entry.get("exc_info") or level == "exception" else None
+        # An admin can start operations that need more of etcd or the API server than the fakes have.
+        if error and not (isinstance(error, AttributeError) and isinstance(error.obj, FakeEtcd | FakeKubernetes)):
             result.crash("coordinator", error, entry.get("event"))
         raise structlog.DropEvent
 
