@@ -180,7 +180,16 @@ async def test_host_sees_only_the_status_of_an_operation_on_the_cluster(world: W
 async def test_worker_cannot_fetch_a_snapshot(world: World) -> None:
     host = await node(world)
     record = SnapshotRecord(
-        name="s", verified=True, created=1.0, size=1, revision=1, sha256="a" * 64, data_size=1, data_sha256="b" * 64
+        name="s",
+        verified=1.0,
+        kubernetes_version="v1.36.2",
+        keys=1,
+        created=1.0,
+        size=1,
+        revision=1,
+        sha256="a" * 64,
+        data_size=1,
+        data_sha256="b" * 64,
     )
     world.coordinator.records.put_snapshot(record)
     async with host.stub() as stub:

@@ -37,10 +37,11 @@ def test_weak_key_is_not_signed(ca: CertificateAuthority, kind: str) -> None:
 
 
 def test_wrong_signature_is_not_signed(ca: CertificateAuthority) -> None:
-    der = load_csr(identity.new_csr(identity.new_key(), "w")).public_bytes(serialization.Encoding.DER)
+    lines = identity.new_csr(identity.new_key(), "w").splitlines()
+    der = load_csr("\n".join(lines)).public_bytes(serialization.Encoding.DER)
     body = base64.encodebytes(der[:-1] + bytes([der[-1] ^ 1])).decode()
     with pytest.raises(InvalidInput):
-        ca.sign(f"-----BEGIN CERTIFICATE REQUEST-----\n{body}-----END CERTIFICATE REQUEST-----\n", "w")
+        ca.sign(f"{lines[0]}\n{body}{lines[-1]}\n", "w")
 
 
 @pytest.mark.parametrize("algorithm", ["ECDSA-P256", "ECDSA-P384", "RSA-2048"])
