@@ -68,7 +68,7 @@ class Coordinator:
         migrate(self.records.store)
         self.events = EventRecorder(self.records, lambda: self.clock())
         self.audit = AuditLog(self.records.store, directory)
-        self.pki = Pki(directory)
+        self.pki = Pki(directory, self.records.fleet_ca)
         self.bundles = Bundles(directory / "bundles")
         self.packages = Packages(directory / "packages")
         self.tokens = Tokens(self.records, clock)

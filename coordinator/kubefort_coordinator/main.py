@@ -138,10 +138,10 @@ def setup(state_dir: Path, address: str, csr: Path | None, certificate_out: Path
             serial = f"{identity.load_certificate(certificate).serial_number:x}"
             with audit.local_command(state_dir, "CreateOperator", name=name, role="admin", serial=serial):
                 operators.add_local_admin(coordinator.records, name, identity.certificate_hash(certificate))
-                files.write(certificate_out, certificate + fleet.certificate, 0o600)
+                files.write(certificate_out, certificate + coordinator.pki.fleet_bundle, 0o600)
+        return coordinator.pki.ca_cert_hash
     finally:
         coordinator.close()
-    return identity.certificate_hash(fleet.certificate)
 
 
 async def run(state_dir: Path, listen: str, enrolment_port: int, fleet_port: int) -> None:

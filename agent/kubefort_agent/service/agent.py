@@ -34,7 +34,7 @@ from kubefort_agent.service import config
 from kubefort_agent.service.coordinator_client import CoordinatorClient
 from kubefort_agent.service.identity import common_name, validity_error
 from kubefort_agent.service.link import Link
-from kubefort_agent.service.renewal import keep_valid
+from kubefort_agent.service.renewal import follow, keep_valid
 
 _log = log.get("agent")
 
@@ -69,6 +69,7 @@ class Agent:
             lambda: hold.held(CLIENT_PORT),
             lambda upgrade: self._check(preflight, upgrade),
             lambda: self._check_health(desired),
+            lambda trust: follow(self._identity, self._source, trust),
         )
         host.source = self._source = CoordinatorClient(self._link.stub, host.path(paths.ARTIFACTS))
         self._root, self._ledger, self._stop = root, Ledger(host.path(paths.LEDGER)), asyncio.Event()

@@ -53,6 +53,7 @@ class Link:
         hold: Holds back the API server's requests to etcd while the context is open.
         check: Runs the preflight checks for another version.
         health: Checks the host's health now.
+        follow: Saves a new CA bundle and, if needed, a new key and client certificate.
     """
 
     def __init__(
@@ -68,11 +69,12 @@ class Link:
         hold: Callable[[], contextlib.AbstractAsyncContextManager[None]] | None = None,
         check: Callable[[Upgrade], Awaitable[tuple[Check, ...]]] | None = None,
         health: Callable[[], Awaitable[HostHealth]] | None = None,
+        follow: Callable[[fleet_pb2.Trust], Awaitable[None]] | None = None,
     ) -> None:
         self._addresses, self._identity, self._report = addresses, identity, report
         self._accept, self._held, self._read_log = accept, held, read_log
         self._refused, self._elsewhere, self._hold, self._check = refused, elsewhere, hold, check
-        self._health = health
+        self._health, self._follow = health, follow
         self._stub: FleetServiceAsyncStub | None = None
         self._last, self._last_contact = "", time.monotonic()
 
@@ -122,15 +124,18 @@ class Link:
 
     async def _stream(self, address: str) -> None:
         """Run one stream until it closes or fails, or the client certificate on disk changes."""
+        from kubefort.pki import fleet_ca
         from kubefort.pki.identity import Identity, channel
         from kubefort.v1.fleet_pb2_grpc import FleetServiceStub
 
         presented = fingerprint(self._identity / "tls.crt")
-        async with channel(address, Identity.load(self._identity)) as open_channel:
+        who = Identity.load(self._identity)
+        trusts = fleet_ca.digest(who.ca) if self._follow is not None else ""
+        async with channel(address, who) as open_channel:
             stub: FleetServiceAsyncStub = FleetServiceStub(open_channel)
             answers: set[asyncio.Task[None]] = set()
             with translated():
-                call = stub.Connect(self._requests(presented))
+                call = stub.Connect(self._requests(presented, trusts))
                 try:
                     async for answer in call:
                         if self._stub is None:
@@ -153,6 +158,9 @@ class Link:
     async def _answer(self, stub: FleetServiceAsyncStub, message: fleet_pb2.ConnectResponse) -> None:
         if message.HasField("log"):
             await logs.answer(stub, message.log, self._read_log)
+        elif message.HasField("trust") and self._follow is not None:
+            await self._follow(message.trust)
+            self._report.changed.set()  # makes `_requests` notice the new files, and reconnect
         elif message.HasField("hold") and self._hold is not None:
             try:
                 async with self._hold():
@@ -183,7 +191,7 @@ class Link:
             _log.error("spec refused", error=str(error))
             self._report.event("SpecRefused", str(error), kind="Warning")
 
-    async def _requests(self, identity: object) -> AsyncIterator[Request]:
+    async def _requests(self, identity: object, trusts: str = "") -> AsyncIterator[Request]:
         """Yield the hello, then the status on every change and every ten seconds, and the events."""
         report, held = self._report, self._held()
         yield Request(
@@ -198,6 +206,7 @@ class Link:
                 holds=self._hold is not None,
                 checks=self._check is not None,
                 checks_health=self._health is not None,
+                trusts=trusts,
             )
         )
         alone = not self._replicas()

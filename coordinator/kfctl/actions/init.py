@@ -55,7 +55,7 @@ async def _init(
 ) -> None:
     member = enrolled()
     if member is not None:
-        same_cluster(member, identity.certificate_hash(client.operator.identity.ca))
+        same_cluster(member, client.operator.identity.ca)
     overview = await client.overview()
     earlier = _bootstrap(overview)
     if earlier is not None and earlier.status == "succeeded" and overview.hosts:

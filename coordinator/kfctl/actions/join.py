@@ -13,7 +13,7 @@ from kubefort.pki import identity
 
 from kfctl.cli.options import Output
 from kfctl.local import enrolment, kubectl, this_host
-from kfctl.local.enrolment import JoinTarget, Member, enrol, enrolled, own_state, own_states, same_cluster, start_agent
+from kfctl.local.enrolment import JoinTarget, Member, can_verify, enrol, enrolled, own_state, own_states, start_agent
 from kfctl.output.formatting import print_result
 from kfctl.output.progress import Reporter, follow, raise_unless_succeeded, reporter
 
@@ -72,8 +72,7 @@ def needs_plugin(operation: OperationState) -> bool:
 async def ensure_enrolled(options: JoinOptions, name: str, report: Reporter) -> tuple[Member, OperationState | None]:
     """Enrol this host unless its stored enrolment is still valid. Return the member and its newest operation."""
     member = enrolled()
-    if member is not None:
-        same_cluster(member, options.target.ca_cert_hash)
+    if member is not None and await can_verify(member, options.target):
         member = await enrolment.follow(member, options.target)
         try:
             state = await own_state(member)
@@ -108,8 +107,7 @@ async def dry_join(options: JoinOptions, output: Output) -> None:
     address = await _own_address(options)
     name = this_host.hostname()
     member = enrolled()
-    if member is not None:
-        same_cluster(member, options.target.ca_cert_hash)
+    if member is not None and await can_verify(member, options.target):
         text = f"{name} is already enrolled; would start the agent and follow the host's operation"
         print_result(output, text, "dry-run", host=name, enrolled=True)
         return

@@ -36,6 +36,12 @@ REQUEST_TIMEOUT_S = 30.0
 START_S = 90.0
 """Before an etcd restore, the coordinator checks for up to 60 s which hosts are alive."""
 COPY_TIMEOUT_S = 900.0
+TRUST_TIMEOUT_S = 5.0
+FLEET_CA_ROTATION = "rotate-fleet-ca"
+
+
+class UnknownCA(Unavailable):
+    """The server's certificate is not signed by a CA that this client trusts."""
 
 
 def as_user_error(error: grpc.aio.AioRpcError, address: str) -> KubefortError:
@@ -44,9 +50,13 @@ def as_user_error(error: grpc.aio.AioRpcError, address: str) -> KubefortError:
     if error.code() is grpc.StatusCode.UNAVAILABLE and "\n" not in details:
         why = details.rpartition(": ")[2]  # gRPC puts the system's reason last
         if "CERTIFICATE_VERIFY" in details:
-            outside_validity = "has expired" in details or "not yet valid" in details
-            clock = "its certificate is expired or not yet valid; check this host's clock with `date`"
-            why = clock if outside_validity else "its certificate is not signed by the expected CA"
+            if "has expired" not in details and "not yet valid" not in details:
+                return UnknownCA(
+                    f"cannot verify the coordinator at {address}: its certificate is not signed by the expected CA",
+                    "if the fleet CA was rotated or the cluster was recreated, get new credentials: for kfctl.json, "
+                    "run `kfctl init` as root on the coordinator's host; for a host, run `kfctl node readmit HOST`",
+                )
+            why = "its certificate is expired or not yet valid; check this host's clock with `date`"
         if "," in address:
             return Unavailable(
                 f"cannot reach any of the coordinators at {address}",
@@ -64,9 +74,13 @@ def as_user_error(error: grpc.aio.AioRpcError, address: str) -> KubefortError:
 
 
 class Client:
-    """A connection to the coordinator; an asynchronous context manager."""
+    """A connection to the coordinator; an asynchronous context manager. `config` is the file that holds `operator`."""
 
-    def __init__(self, operator: Operator) -> None:
+    def __init__(self, operator: Operator, config: Path | None = None) -> None:
+        self._config = config
+        self._open(operator)
+
+    def _open(self, operator: Operator) -> None:
         self.operator, self.address = operator, operator.address
         self._channel = identity.channel(operator.address, operator.identity)
         self._stub = ControlServiceStub(self._channel)
@@ -82,6 +96,25 @@ class Client:
             return await call
         except grpc.aio.AioRpcError as error:
             raise as_user_error(error, self.address) from error
+
+    async def follow_fleet_ca(self) -> None:
+        """Update the configuration file if the fleet CA is being rotated or was rotated, and reconnect with it."""
+        if self._config is None or (trust := await self._trust()) is None:
+            return
+        updated = await renewal.follow(self.operator, trust, self.renew, self._config)
+        if updated != self.operator:
+            await self._channel.close()
+            self._open(updated)
+            await self._trust()  # tells the coordinator that the new key is saved
+
+    async def _trust(self) -> fleet_pb2.Trust | None:
+        try:
+            answer = await FleetServiceStub(self._channel).GetTrust(
+                fleet_pb2.GetTrustRequest(), timeout=TRUST_TIMEOUT_S
+            )
+        except grpc.aio.AioRpcError:
+            return None  # the command itself reports why the coordinator cannot be used
+        return answer.trust
 
     async def overview(self) -> Overview:
         answer = await self._call(self._stub.GetOverview(wire.GetOverviewRequest(), timeout=REQUEST_TIMEOUT_S))
@@ -130,8 +163,17 @@ class Client:
     async def states(self, id: str) -> AsyncIterator[OperationState]:
         """Yield the states of an operation until it finishes."""
         try:
-            async for answer in self._stub.WatchOperation(wire.WatchOperationRequest(id=id)):
-                yield _operation(answer.operation)
+            while True:
+                channel = self._channel
+                async for answer in self._stub.WatchOperation(wire.WatchOperationRequest(id=id)):
+                    state = _operation(answer.operation)
+                    if state.kind == FLEET_CA_ROTATION:
+                        await self.follow_fleet_ca()
+                    if self._channel is not channel:
+                        break
+                    yield state
+                else:
+                    return
         except grpc.aio.AioRpcError as error:
             raise as_user_error(error, self.address) from error
 
@@ -245,9 +287,10 @@ async def connect(config: Path) -> AsyncIterator[Client]:
             "run `kfctl init` as root on the coordinator's host to issue a new one; "
             "on other machines, remove the file and run `kfctl operator request`",
         )
-    async with Client(operator) as client:
-        if renewal_due:
-            await renewal.renew(operator, client.renew, config)
+    async with Client(operator, config) as client:
+        await client.follow_fleet_ca()
+        if client.operator.renew_from <= time.time():
+            await renewal.renew(client.operator, client.renew, config)
         yield client
 
 

@@ -50,6 +50,10 @@ def load(path: Path) -> Operator:
     else:
         who = read(path)
     known = coordinators.load(paths.COORDINATORS)
+    if known and os.path.exists(own / "ca.crt") and (own / "ca.crt").read_text() not in who.identity.ca:
+        local = Identity.load(own)
+        if who.identity.ca not in local.ca:  # the file missed a rotation of the fleet CA
+            who = admitted(who.address, local)
     address = ",".join(host_port(each, paths.FLEET_PORT) for each in known.addresses) if known else who.address
     if address != who.address:
         who = msgspec.structs.replace(who, address=address)

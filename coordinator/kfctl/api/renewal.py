@@ -1,4 +1,4 @@
-"""Renew the operator certificate automatically in the last third of its one-year lifetime."""
+"""Renew the operator certificate in the last third of its lifetime, and when the fleet CA is rotated."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from pathlib import Path
 import click
 from kubefort.errors import KubefortError, Unavailable
 from kubefort.pki import identity
+from kubefort.v1.fleet_pb2 import Trust
 
 from kfctl.api import credentials
 from kfctl.api.credentials import Operator
@@ -28,5 +29,30 @@ async def renew(operator: Operator, sign: Callable[[str], Awaitable[str]], confi
     except Unavailable:
         return  # the command itself reports that the coordinator is unavailable
     except (KubefortError, OSError) as error:
-        why = error.message if isinstance(error, KubefortError) else f"{config}: {error.strerror}"
-        click.echo(f"warning: cannot renew the operator certificate: {why}", err=True)
+        _warn(error, config)
+
+
+async def follow(operator: Operator, trust: Trust, sign: Callable[[str], Awaitable[str]], config: Path) -> Operator:
+    """Save the CAs in `trust`, and a certificate for a new key if it asks for one. A failure is only a warning."""
+    if operator.identity.ca == trust.ca and not trust.new_key:
+        return operator
+    try:
+        # Save the CAs first: the coordinator must not count a new key that this file cannot store.
+        operator = credentials.admitted(operator.address, dataclasses.replace(operator.identity, ca=trust.ca))
+        credentials.save(config, operator)
+        if trust.new_key:
+            key = identity.new_key()
+            certificate = await sign(identity.new_csr(key, operator.identity.common_name))
+            renewed = credentials.admitted(operator.address, identity.Identity(key, certificate, trust.ca))
+            credentials.save(config, renewed)
+            return renewed
+    except Unavailable:
+        return operator
+    except (KubefortError, OSError) as error:
+        _warn(error, config)
+    return operator
+
+
+def _warn(error: KubefortError | OSError, config: Path) -> None:
+    why = error.message if isinstance(error, KubefortError) else f"{config}: {error.strerror}"
+    click.echo(f"warning: cannot renew the operator certificate: {why}", err=True)

@@ -4,12 +4,22 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, Literal, TypeVar
 
 import click
 from kubefort.model.keys import STEPS, Key
 
-from kfctl.cli.options import DURATION, Output, config_of, mutating, output_option, run, timeout_option
+from kfctl.cli.options import (
+    DURATION,
+    SKIP_PROMPT,
+    Output,
+    config_of,
+    confirm,
+    mutating,
+    output_option,
+    run,
+    timeout_option,
+)
 
 F = TypeVar("F", bound=Callable[..., Any])
 CA_NAMES: tuple[Key, ...] = ("kubernetes", "etcd", "front-proxy")
@@ -41,7 +51,7 @@ def list_(context: click.Context, hosts: tuple[str, ...], output: Output) -> Non
     """List certificates and their expiration dates.
 
     For every certificate on every host, the output also shows the CA that signed it and whether the component is
-    serving the current certificate.
+    serving the current certificate. The fleet CA, which belongs to no host, is listed unless you use --host.
 
     \b
     Examples:
@@ -283,6 +293,49 @@ def rotate_encryption_key(context: click.Context, until: str, timeout: float, dr
       kfctl certs rotate-encryption-key
     """
     _rotate(context, ("encryption",), until, "leave", timeout, dry_run, output)
+
+
+@command.command("rotate-fleet-ca")
+@click.option(
+    "--until",
+    type=click.Choice(STEPS[2:]),
+    default="drop",
+    show_default=True,
+    help="Stop after this step. To finish the rotation, run the command again without this flag.",
+)
+@timeout_option("1h")
+@mutating(yes=SKIP_PROMPT)
+@output_option
+@click.pass_context
+def rotate_fleet_ca(
+    context: click.Context, until: Literal["use", "drop"], timeout: float, yes: bool, dry_run: bool, output: Output
+) -> None:
+    """Rotate the CA of the coordinator, agents and operators.
+
+    Kubernetes is not affected, and no component restarts. The rotation has two steps:
+
+    \b
+    use   Agents and operators trust both CAs, and get a new key and certificate.
+    drop  The coordinator switches to the new CA, and the old CA is no longer trusted.
+
+    The rotation waits for every host. To continue without one, run `kfctl node revoke`, and readmit the host later.
+
+    A kfctl.json is renewed when it is used between the two steps. Those that were not stop working at the drop step,
+    which also deletes all join tokens.
+
+    \b
+    Examples:
+      # Start the rotation, then ask every operator to run any kfctl command
+      kfctl certs rotate-fleet-ca --until use
+      # Finish the rotation
+      kfctl certs rotate-fleet-ca
+    """
+    from kubefort.model.operation import RotateFleetCAArguments
+
+    from kfctl.actions.operation import perform
+
+    ask = None if yes or dry_run or until == "use" else confirm
+    run(perform(config_of(context), "rotate-fleet-ca", RotateFleetCAArguments(until), timeout, dry_run, output, ask))
 
 
 def _rotate(

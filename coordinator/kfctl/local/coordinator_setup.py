@@ -9,7 +9,7 @@ from pathlib import Path
 from kubefort.errors import InvalidInput, KubefortError, Refused, Unavailable
 from kubefort.firewall import firewalls, rules
 from kubefort.kubeadm.addresses import host_port
-from kubefort.pki import identity
+from kubefort.pki import fleet_ca, identity
 from kubefort.pki.identity import Identity
 from kubefort.system import files, paths
 from kubefort.system.process import CommandFailed, run
@@ -107,12 +107,11 @@ def _error_message(stderr: str) -> str:
 
 
 def _operator(address: str, key: str, answer: Path) -> Operator:
-    """Build the credentials from the file that `setup` wrote: the operator certificate, then the CA certificate."""
-    end = "-----END CERTIFICATE-----\n"
-    parts = [part + end for part in answer.read_text().split(end) if part.strip()]
-    if len(parts) != 2:
+    """Build the credentials from the file that `setup` wrote: the operator certificate, then the CA bundle."""
+    parts = fleet_ca.certificates(answer.read_text())
+    if len(parts) < 2:
         raise KubefortError(
-            f"`{BINARY} setup` wrote {len(parts)} certificates, expected 2",
+            f"`{BINARY} setup` wrote {len(parts)} certificates, expected at least 2",
             f"check that kfctl and {BINARY} have the same version",
         )
-    return credentials.admitted(address, Identity(key, parts[0], parts[1]))
+    return credentials.admitted(address, Identity(key, parts[0], "".join(parts[1:])))

@@ -19,7 +19,7 @@ from kubefort.kubeadm.addresses import host_port, split_endpoint
 from kubefort.model import document
 from kubefort.model.operation import OperationState
 from kubefort.model.spec import NodeSpec
-from kubefort.pki import identity
+from kubefort.pki import fleet_ca, identity
 from kubefort.pki.enrolment_state import readmission_hint
 from kubefort.pki.identity import Identity
 from kubefort.system import files, paths
@@ -97,9 +97,20 @@ def enrolled() -> Member | None:
         return None
 
 
-def same_cluster(member: Member, ca_cert_hash: str) -> None:
-    """Raise Refused if the host belongs to a cluster whose CA certificate hash is not `ca_cert_hash`."""
-    if identity.certificate_hash(member.identity.ca) != ca_cert_hash:
+async def can_verify(member: Member, target: JoinTarget) -> bool:
+    """Return whether the host trusts the CA in `target`; False if it has another version of the same fleet's CA.
+
+    Raises Refused if the host belongs to another cluster.
+    """
+    if target.ca_cert_hash in map(identity.certificate_hash, fleet_ca.certificates(member.identity.ca)):
+        return True
+    same_cluster(member, await asyncio.to_thread(identity.fetch_ca, target.address, target.ca_cert_hash))
+    return False
+
+
+def same_cluster(member: Member, ca: str) -> None:
+    """Raise Refused if the host belongs to a cluster other than that of the fleet CA `ca` (PEM)."""
+    if fleet_ca.fleet_id(member.identity.ca) != fleet_ca.fleet_id(ca):
         raise Refused(
             f"this host is a member of another cluster, whose coordinator is {member.fleet_address}",
             "run `kfctl reset HOST` in that cluster; if it no longer exists, run `kfctl reset --local` on this host",

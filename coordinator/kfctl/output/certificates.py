@@ -23,6 +23,7 @@ def rows(overview: Overview, hosts: tuple[str, ...] = ()) -> list[tuple[str, Cer
         if host.status is not None and (not hosts or host.name in hosts)
         for each in host.status.certificates
     ]
+    found += [] if hosts else [("", each) for each in overview.fleet_cas]  # they belong to no host
     return sorted(found, key=lambda row: (row[1].not_after, row[0], row[1].name))
 
 
@@ -34,7 +35,14 @@ def page(found: list[tuple[str, CertificateState]], now: float) -> str:
     for host, each in found:
         remaining = duration(each.not_after - now) if each.not_after > now else "expired"
         table.append(
-            (host, each.name, clock(each.not_after), remaining, f"{each.issuer} {each.issuer_key_id}", served(each))
+            (
+                host or "-",
+                each.name,
+                clock(each.not_after),
+                remaining,
+                f"{each.issuer} {each.issuer_key_id}",
+                served(each),
+            )
         )
     return columns(table)
 

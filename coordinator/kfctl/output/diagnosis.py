@@ -22,6 +22,8 @@ MAX_CLOCK_SKEW_S = 30.0
 FIRST_SNAPSHOT_S = 1200.0
 """The age at which a new cluster must have a snapshot. The coordinator saves the first one after ten minutes."""
 
+FLEET_CA_WARNING_S = 365 * 86400.0
+
 LATE_SNAPSHOT_S = 2 * 3600.0
 """The grace period for a scheduled snapshot. A failed snapshot is retried after an hour."""
 
@@ -90,6 +92,7 @@ def _findings(overview: Overview) -> Iterator[Finding]:
     yield from _vip(overview)
     yield from _snapshots(overview)
     yield from _backup(overview)
+    yield from _fleet_ca(overview)
     planes = sum(host.role == CONTROL_PLANE and host.stage == "node" for host in overview.hosts)
     if planes and planes % 2 == 0 and not running(overview):
         why = f"etcd with {planes} members tolerates no more failures than with {planes - 1}"
@@ -101,6 +104,16 @@ def _problems(overview: Overview) -> Iterator[Finding]:
     for each in overview.health.problems if overview.health else ():
         host = each.hosts[0] if len(each.hosts) == 1 else ""
         yield Finding(each.message, each.detail, each.command, host, each.severity, each.reason)
+
+
+def _fleet_ca(overview: Overview) -> Iterator[Finding]:
+    cas, command = overview.fleet_cas, "kfctl certs rotate-fleet-ca"
+    if len(cas) > 1 and not any(each.kind == "rotate-fleet-ca" for each in running(overview)):
+        what, why = "the rotation of the fleet CA is not finished", "the old CA is still trusted"
+        yield Finding(what, why, command, severity="warning", reason="FleetCARotationUnfinished")
+    elif len(cas) == 1 and (left := cas[0].not_after - overview.time) < FLEET_CA_WARNING_S:
+        what, why = f"the fleet CA expires in {duration(left)}", "agents and kfctl cannot connect after that"
+        yield Finding(what, why, command, severity="warning", reason="FleetCAExpiring")
 
 
 def _pending_csrs(overview: Overview) -> Iterator[Finding]:

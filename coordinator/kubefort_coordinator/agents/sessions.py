@@ -29,6 +29,7 @@ class AgentSession:
         holds: Whether the agent can pause traffic to etcd.
         checks: Whether the agent runs preflight checks on request.
         checks_health: Whether the agent runs a health check on request.
+        trusts: The digest of the CA bundle with which the agent last connected.
     """
 
     disconnected_at: float
@@ -40,6 +41,7 @@ class AgentSession:
     holds: bool = False
     checks: bool = False
     checks_health: bool = False
+    trusts: str = ""
 
 
 async def is_reachable(address: str) -> bool:

@@ -41,6 +41,7 @@ ACCESS: dict[str, Access] = {
     "/kubefort.v1.FleetService/ReportHealth": Access(hosts=True, audited=False),
     "/kubefort.v1.FleetService/SendLog": Access(hosts=True, audited=False),
     "/kubefort.v1.FleetService/RenewIdentity": Access(hosts=True, role="viewer"),
+    "/kubefort.v1.FleetService/GetTrust": Access(role="viewer", audited=False),
     "/kubefort.v1.FleetService/WatchOwnOperation": Access(hosts=True, audited=False),
     "/kubefort.v1.ControlService/StartOperation": Access(role="operator"),
     "/kubefort.v1.ControlService/StartPlan": Access(role="operator"),

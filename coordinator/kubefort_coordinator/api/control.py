@@ -25,7 +25,7 @@ from kubefort.v1 import control_pb2 as wire
 from kubefort_coordinator.agents.sessions import is_reachable
 from kubefort_coordinator.api.authorization import CALLER
 from kubefort_coordinator.api.operators import OperatorCalls
-from kubefort_coordinator.cluster import backup_coverage
+from kubefort_coordinator.cluster import backup_coverage, fleet_ca
 from kubefort_coordinator.cluster.health import cluster as cluster_health
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired.render import node_of, running_version
@@ -138,6 +138,7 @@ class Control(OperatorCalls):
             store=coordinator.store_kind,
             address=coordinator.records.settings().address,
             csrs=external_ca.pending_csrs(coordinator.records),
+            fleet_cas=fleet_ca.certificates(coordinator),
         )
 
     async def WatchEvents(

@@ -117,7 +117,7 @@ class Enrolment(EnrolmentServiceServicer):
             self._record_event(host, known)
         return wire.EnrolResponse(
             certificate=certificate,
-            ca=coordinator.pki.fleet_ca.certificate,
+            ca=coordinator.pki.fleet_bundle,
             fleet_address=coordinator.fleet_address,
             operation_id=operation,
             member=host.joined and not operation,

@@ -28,7 +28,7 @@ from kubefort_coordinator.api import own_operation
 from kubefort_coordinator.api.authorization import CALLER, check_key
 from kubefort_coordinator.artifacts import throttle
 from kubefort_coordinator.artifacts.bundles import CHUNK
-from kubefort_coordinator.cluster import self_upgrade, snapshots
+from kubefort_coordinator.cluster import fleet_ca, self_upgrade, snapshots
 from kubefort_coordinator.cluster.preflight import check_clock
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.engine.runner import Runner
@@ -64,7 +64,8 @@ class Fleet(FleetServiceServicer):
         self._handshake(host, hello.hello)
         session = self._coordinator.sessions.session(host)
         session.holds, session.checks = hello.hello.holds, hello.hello.checks
-        session.checks_health = hello.hello.checks_health
+        session.checks_health, session.trusts = hello.hello.checks_health, hello.hello.trusts[:64]
+        fleet_ca.confirm_host(self._coordinator, host, CALLER.get().key)
         counted = self._coordinator.sessions.connected(host)
         reader = asyncio.create_task(self._read(host, request_iterator))
         try:
@@ -182,6 +183,9 @@ class Fleet(FleetServiceServicer):
             raise error
 
     def _pending_requests(self, host: str) -> Iterator[tuple[str, wire.ConnectResponse]]:
+        trusted = self._coordinator.sessions.session(host).trusts
+        if (trust := fleet_ca.trust_update(self._coordinator, CALLER.get().key, trusted)) is not None:
+            yield trust.ca, wire.ConnectResponse(trust=trust)
         for id in self._coordinator.holds.pending(host):
             yield id, wire.ConnectResponse(hold=wire.HoldRequests(id=id))
         for id, upgrade in self._coordinator.remote_checks.pending(host).items():
@@ -293,7 +297,9 @@ class Fleet(FleetServiceServicer):
         signed = coordinator.pki.fleet_ca.sign(request.csr, caller.name, (caller.organization,))
         key_hash = identity.certificate_hash(signed)
         if caller.organization == identity.OPERATORS:
-            if key_hash != caller.key:  # otherwise a stolen key could add keys, or displace those of its owner
+            if caller.key in coordinator.records.fleet_ca().old_keys:
+                fleet_ca.add_operator_key(coordinator, caller.name, key_hash)
+            elif key_hash != caller.key:  # otherwise a stolen key could add keys, or displace those of its owner
                 raise InvalidInput(
                     "cannot renew an operator certificate for a different key",
                     "run `kfctl operator request` to get a certificate for a new key",
@@ -301,18 +307,26 @@ class Fleet(FleetServiceServicer):
         else:
             host = coordinator.records.require_host(caller.name)
             # The previous key stays valid until the agent has saved and presented the new one.
-            known = tuple(dict.fromkeys((key_hash, caller.key)))
+            # During a rotation of the fleet CA, a routine renewal must not displace the key that the agent is saving.
+            asked = caller.key in coordinator.records.fleet_ca().old_keys
+            known = tuple(dict.fromkeys((key_hash, caller.key, *(host.key_hashes if asked else ()))))[:2]
             with coordinator.publisher.transaction(host.name):
                 coordinator.publisher.update_host(
                     host.name, key_hashes=known, certificate_not_after=identity.not_after(signed)
                 )
                 if {*known} != {*host.key_hashes}:
-                    message = (
-                        f"{host.name} changed its key to {key_hash} from {caller.address}. An agent keeps its key: "
-                        f"if you did not change it, run `kfctl node revoke {host.name}`"
+                    message = f"{host.name} changed its key to {key_hash} from {caller.address}" + (
+                        " for the new fleet CA"
+                        if asked
+                        else f". An agent keeps its key: if you did not change it, run `kfctl node revoke {host.name}`"
                     )
-                    coordinator.events.record(host.name, "HostKeyChanged", message, warning=True)
+                    coordinator.events.record(host.name, "HostKeyChanged", message, warning=not asked)
         return wire.RenewIdentityResponse(certificate=signed)
+
+    async def GetTrust(self, request: wire.GetTrustRequest, context: Any) -> wire.GetTrustResponse:
+        caller = CALLER.get()
+        fleet_ca.confirm_operator(self._coordinator, caller.name, caller.key)
+        return wire.GetTrustResponse(trust=fleet_ca.trust(self._coordinator, caller.key))
 
     async def WatchOwnOperation(
         self, request: wire.WatchOwnOperationRequest, context: Any

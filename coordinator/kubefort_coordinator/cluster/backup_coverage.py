@@ -34,6 +34,8 @@ def receipt(contents: Mapping[str, bytes], records: Records, now: float) -> Rece
     """Describe a coordinator by its files (relative path → content) and its stored state."""
     record = records.cluster()
     state: dict[str, object] = {"hosts": sorted(host.name for host in records.hosts())}
+    if (fleet_ca := records.fleet_ca().version) > 1:
+        state["fleet CA"] = fleet_ca
     if record is not None:
         state["Kubernetes version"] = record.cluster.kubernetes_version
         state["keys in use"] = (record.key_versions, record.rotation and (record.rotation.keys, record.rotation.done))

@@ -20,13 +20,13 @@ from kubefort_coordinator.state.records import SNAPSHOT_SUFFIX, SnapshotRecord
 def bucket(coordinator: Coordinator) -> Bucket:
     """Return this cluster's directory in the bucket. Raises Refused if no S3 store is configured.
 
-    The directory includes part of the CA certificate hash, so clusters with the same name can share a bucket without
+    The directory includes the ID of the fleet, so clusters with the same name can share a bucket without
     deleting each other's snapshots.
     """
     cluster = coordinator.records.require_cluster().cluster
     if cluster.etcd_snapshots.s3 is None:
         raise Refused("this cluster has no S3 store", "set etcdSnapshots.s3 and run `kfctl apply -f cluster.yaml`")
-    directory = f"{re.sub(r'[^A-Za-z0-9_.-]', '-', cluster.name)}-{coordinator.pki.ca_cert_hash[-12:]}"
+    directory = f"{re.sub(r'[^A-Za-z0-9_.-]', '-', cluster.name)}-{coordinator.pki.fleet_id}"
     return Bucket(cluster.etcd_snapshots.s3, directory, coordinator.directory / "s3-credentials")
 
 

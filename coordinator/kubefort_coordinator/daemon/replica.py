@@ -78,11 +78,15 @@ class Replica:
                     raise Refused(f"cannot lead: the coordinator at {address} is serving without a lease")
 
     def _serves(self, address: str, timeout: float) -> bool:
-        try:
-            identity.fetch_ca(host_port(address, paths.ENROLMENT_PORT), Pki(self._directory).ca_cert_hash, timeout)
-        except KubefortError:
-            return False
-        return True
+        for pin in Pki(self._directory).all_ca_cert_hashes():  # it may be before or after a rotation of the fleet CA
+            try:
+                identity.fetch_ca(host_port(address, paths.ENROLMENT_PORT), pin, timeout)
+            except Refused:
+                continue
+            except KubefortError:
+                return False
+            return True
+        return False
 
     def resign(self) -> None:
         if self.store.leadership is not None:

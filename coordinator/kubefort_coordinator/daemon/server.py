@@ -3,11 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
-from typing import cast
 
-import grpc
-import grpc.aio
 from kubefort.system import log
 from kubefort.v1.control_pb2_grpc import add_ControlServiceServicer_to_server
 from kubefort.v1.fleet_pb2_grpc import add_EnrolmentServiceServicer_to_server, add_FleetServiceServicer_to_server
@@ -22,12 +18,11 @@ from kubefort_coordinator.cluster import cordon, snapshots
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.controllers import kube_proxy_gc, scheduler
 from kubefort_coordinator.daemon.port import Port
+from kubefort_coordinator.daemon.server_certificate import ServerCertificate
 from kubefort_coordinator.engine.runner import Runner
 from kubefort_coordinator.operations.registry import KINDS, interruption
 
 LOG = log.get("server")
-
-RENEWED_S = 182 * 86400.0
 
 
 class Server:
@@ -48,9 +43,9 @@ class Server:
     async def start(self, listen: str = "[::]") -> None:
         """Listen on both ports. Raises KubefortError if a port is in use."""
         coordinator = self._coordinator
-        certificate = _ServerCertificate(coordinator)
-        server_only = grpc.dynamic_ssl_server_credentials(certificate.configuration(), certificate.fetcher())
-        mutual = grpc.dynamic_ssl_server_credentials(certificate.configuration(), certificate.fetcher(), True)
+        certificate = ServerCertificate(coordinator)
+        server_only = certificate.credentials(mutual=False)
+        mutual = certificate.credentials(mutual=True)
         coordinator.enrolment_port = self._enrolment.bind(listen, coordinator.enrolment_port, server_only)
         coordinator.fleet_port = self._fleet.bind(listen, coordinator.fleet_port, mutual)
         coordinator.bundles.recover()
@@ -62,7 +57,7 @@ class Server:
         await self._enrolment.start()
         await self._fleet.start()
         loops = (scheduler.run(coordinator, self.runner), cordon.run(coordinator), kube_proxy_gc.run(coordinator))
-        self._loops = [asyncio.create_task(each) for each in (self.runner.run(), *loops)]
+        self._loops = [asyncio.create_task(each) for each in (self.runner.run(), certificate.run(), *loops)]
         LOG.info("listening", enrolment=coordinator.enrolment_port, fleet=coordinator.fleet_port)
 
     async def wait(self) -> None:
@@ -79,32 +74,3 @@ class Server:
             await asyncio.wait(self._loops)
         await asyncio.gather(self._enrolment.stop(), self._fleet.stop())
         self._coordinator.audit.flush()
-
-
-class _ServerCertificate:
-    """The server certificate of both ports, reissued every six months."""
-
-    def __init__(self, coordinator: Coordinator) -> None:
-        self._coordinator = coordinator
-        self._address = coordinator.records.settings().address
-
-    def _period(self) -> int:
-        return int(self._coordinator.clock() // RENEWED_S)
-
-    def configuration(self) -> grpc.ServerCertificateConfiguration:
-        key, chain = self._coordinator.pki.server(self._address)
-        ca = self._coordinator.pki.fleet_ca.certificate.encode()
-        return grpc.ssl_server_certificate_configuration([(key.encode(), chain.encode())], ca)
-
-    def fetcher(self) -> Callable[[], grpc.ServerCertificateConfiguration]:
-        """Return the callback that gRPC calls on every handshake. It returns None to keep the current certificate."""
-        last = self._period()
-
-        def fetch() -> grpc.ServerCertificateConfiguration | None:
-            nonlocal last
-            if self._period() == last:
-                return None
-            last = self._period()
-            return self.configuration()
-
-        return cast(Callable[[], grpc.ServerCertificateConfiguration], fetch)

@@ -8,7 +8,7 @@ from kubefort_coordinator.engine.concurrency import INTERRUPTIONS, Interruption
 from kubefort_coordinator.engine.operation import Kind
 from kubefort_coordinator.engine.planner import Planner
 from kubefort_coordinator.operations.apply import planner as apply
-from kubefort_coordinator.operations.certs import import_signed, renew, rotate
+from kubefort_coordinator.operations.certs import import_signed, renew, rotate, rotate_fleet_ca
 from kubefort_coordinator.operations.etcd import defragment, rebuild, restore, snapshot
 from kubefort_coordinator.operations.ha import force_sync, store
 from kubefort_coordinator.operations.lifecycle import adopt, bootstrap, join, reset
@@ -30,6 +30,7 @@ GROUPS: Mapping[str, tuple[Kind, ...]] = {
         load_balancer.KIND,
         renew.KIND,
         rotate.KIND,
+        rotate_fleet_ca.KIND,
         self_upgrade.KIND,
         store.KIND,
     ),

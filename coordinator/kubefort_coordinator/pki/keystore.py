@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+import dataclasses
 import hmac
 import ipaddress
 import os
@@ -10,7 +11,6 @@ import re
 import secrets
 import socket
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from functools import cached_property
 from pathlib import Path
 from typing import Any
 
@@ -22,11 +22,12 @@ from kubefort.kubeadm.certificates import CertificateAuthority as CAName
 from kubefort.model import provided
 from kubefort.model.cluster import CONTROL_PLANE, KeyAlgorithm, Role
 from kubefort.model.keys import SECRETS, SIGNING, Key
-from kubefort.pki import identity
+from kubefort.pki import fleet_ca, identity
 from kubefort.pki.ca import CA_LIFETIME, CertificateAuthority
 from kubefort.system import files
 from kubefort.system.paths import LOCAL_OPERATOR
 
+from kubefort_coordinator.state.records import FleetCARecord
 from kubefort_coordinator.util import encryption
 
 _FLEET = "pki/fleet-ca"
@@ -60,12 +61,20 @@ class Pki:
     read. A missing file raises KubefortError, because a silently regenerated key would be worse than none.
     """
 
-    def __init__(self, directory: Path) -> None:
-        self._directory = directory
+    def __init__(self, directory: Path, fleet: Callable[[], FleetCARecord] = FleetCARecord) -> None:
+        self._directory, self._fleet = directory, fleet
+        self._fleet_cas: dict[int, CertificateAuthority] = {}
 
     def ensure_fleet_ca(self) -> CertificateAuthority:
-        """Return the CA that signs agent, operator and coordinator certificates. Create it if it is missing."""
-        return self._make_ca(_FLEET, "kubefort-fleet-ca")
+        """Return `fleet_ca`. Create the first version if it is missing."""
+        if self._fleet().version == 1:
+            self._make_ca(_FLEET, fleet_ca.FIRST_NAME)
+        return self.fleet_ca
+
+    def ensure_next_fleet_ca(self) -> None:
+        """Create the next version of the fleet CA if it is missing. Nothing uses it until a rotation is recorded."""
+        version = self._fleet().version + 1
+        self._make_ca(_versioned(_FLEET, version), fleet_ca.common_name(version, self.fleet_id))
 
     def ensure_cluster_keys(
         self, algorithm: KeyAlgorithm, given: Mapping[CAName, CertificateAuthority] | None = None
@@ -105,13 +114,37 @@ class Pki:
             stem = _path_of(f"pki/{_CLUSTER[key]}", version)
             self._make_ca(stem, CA_COMMON_NAMES[key], algorithm)
 
-    @cached_property
+    def _trusted(self) -> list[CertificateAuthority]:
+        """Return the fleet CA that signs the server certificate, followed by its successor during a rotation."""
+        record = self._fleet()
+        versions = (record.version, record.version + 1) if record.step == "use" else (record.version,)
+        for version in {*versions} - self._fleet_cas.keys():
+            self._fleet_cas[version] = self._ca(_versioned(_FLEET, version))
+        return [self._fleet_cas[version] for version in versions]
+
+    @property
     def fleet_ca(self) -> CertificateAuthority:
-        return self._ca(_FLEET)
+        """The CA that signs the certificates of agents and operators."""
+        return self._trusted()[-1]
+
+    @property
+    def fleet_bundle(self) -> str:
+        """The CA certificates (PEM) that the coordinator and its clients trust. The first one signs the server's."""
+        return "".join(each.certificate for each in self._trusted())
 
     @property
     def ca_cert_hash(self) -> str:
-        return identity.certificate_hash(self.fleet_ca.certificate)
+        """The hash with which a joining host verifies the server certificate."""
+        return identity.certificate_hash(self._trusted()[0].certificate)
+
+    @property
+    def fleet_id(self) -> str:
+        """Identifies this fleet. A rotation of the fleet CA does not change it."""
+        return fleet_ca.fleet_id(self.fleet_ca.certificate)
+
+    def all_ca_cert_hashes(self) -> list[str]:
+        """Return the `ca_cert_hash` of every version of the fleet CA on disk, without using the store."""
+        return [identity.certificate_hash(path.read_text()) for path in self._directory.glob(f"{_FLEET}*.crt")]
 
     def cluster_ca(self, name: CAName, versions: Sequence[int] = (1,)) -> CertificateAuthority:
         """Return a cluster CA with the key of the first of `versions` and the certificates of all of them."""
@@ -137,8 +170,9 @@ class Pki:
 
     def server(self, address: str) -> tuple[str, str]:
         """Return the key and certificate chain (PEM) for the gRPC servers. Only the key is stored on disk."""
-        self._make("pki/server.key", identity.new_key)
-        key = self._read("pki/server.key").decode()
+        ca, name = self._trusted()[0], f"{_versioned('pki/server', self._fleet().version)}.key"
+        self._make(name, identity.new_key)
+        key = self._read(name).decode()
         dns = [identity.SERVER_NAME, "localhost", socket.gethostname().lower()]
         addresses = ["127.0.0.1", "::1"]
         try:
@@ -146,10 +180,10 @@ class Pki:
         except ValueError:
             dns.append(address)
         request = identity.new_csr(key, identity.SERVER_NAME)
-        leaf = self.fleet_ca.sign(
+        leaf = ca.sign(
             request, identity.SERVER_NAME, usages=("server",), dns_names=dict.fromkeys(dns), ip_addresses=addresses
         )
-        return key, leaf + self.fleet_ca.certificate
+        return key, leaf + ca.certificate
 
     def secret(self, name: str, versions: Sequence[int] = (1,)) -> bytes:
         """Return a cluster secret (see `may_fetch` for the names). The first of `versions` is the active one."""
@@ -180,8 +214,30 @@ class Pki:
         request = identity.new_csr(key, operator)
         certificate = self.fleet_ca.sign(request, operator, (identity.OPERATORS,), lifetime=CA_LIFETIME)
         if not (self._directory / LOCAL_OPERATOR / "tls.crt").exists():
-            identity.Identity(key, certificate, self.fleet_ca.certificate).save(self._directory / LOCAL_OPERATOR)
+            self.save_local_operator(identity.Identity(key, certificate, self.fleet_bundle))
         return identity.certificate_hash(identity.Identity.load(self._directory / LOCAL_OPERATOR).certificate)
+
+    def _local_operator(self) -> identity.Identity | None:
+        directory = self._directory / LOCAL_OPERATOR
+        return identity.Identity.load(directory) if (directory / "tls.crt").exists() else None
+
+    def next_local_operator(self) -> identity.Identity | None:
+        """Return root's identity (see `ensure_ha_keys`) for the next fleet CA, or None if root has none."""
+        if (current := self._local_operator()) is None:
+            return None
+        name = f"{_versioned('pki/operator', self._fleet().version + 1)}.key"
+        self._make(name, identity.new_key)
+        key, operator = self._read(name).decode(), current.common_name
+        request = identity.new_csr(key, operator)
+        certificate = self.fleet_ca.sign(request, operator, (identity.OPERATORS,), lifetime=CA_LIFETIME)
+        return identity.Identity(key, certificate, self.fleet_bundle)
+
+    def save_local_operator(self, who: identity.Identity) -> None:
+        who.save(self._directory / LOCAL_OPERATOR)
+
+    def update_local_operator_ca(self) -> None:
+        if (current := self._local_operator()) is not None:
+            self.save_local_operator(dataclasses.replace(current, ca=self.fleet_bundle))
 
     def prune_vip_keys(self, id: int) -> None:
         """Delete every VRRP authentication key except `id`, so that a reused ID gets a new secret."""
@@ -252,6 +308,11 @@ def _path_of(name: str, version: int) -> str:
     """Return the relative path of a version of a secret. Version 1 has no directory of its own."""
     directory, rest = ("pki/cluster", name[4:]) if name.startswith("pki/") else ("secrets", name)
     return f"{directory}/{rest}" if version == 1 else f"{directory}/version-{version}/{rest}"
+
+
+def _versioned(stem: str, version: int) -> str:
+    """Return the stem of a file that belongs to a version of the fleet CA."""
+    return stem if version == 1 else f"{stem}.v{version}"
 
 
 def _public(key: bytes) -> bytes:

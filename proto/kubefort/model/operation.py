@@ -306,6 +306,12 @@ class RotateArguments(Document, frozen=True):
     token_refresh_s: float = 3900.0
 
 
+class RotateFleetCAArguments(Document, frozen=True):
+    """Rotate the fleet CA, stopping after the step `until`."""
+
+    until: Literal["use", "drop"] = "drop"
+
+
 class ImportArguments(Document, frozen=True):
     """Import certificates signed by an external CA. `certificates` maps file names to PEM."""
 

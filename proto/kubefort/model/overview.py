@@ -9,7 +9,7 @@ from kubefort.model.document import Document
 from kubefort.model.health import ClusterHealth
 from kubefort.model.operation import OperationState
 from kubefort.model.spec import Stage
-from kubefort.model.status import NodeStatus
+from kubefort.model.status import CertificateState, NodeStatus
 
 IdentityState = Literal["valid", "expired", "revoked"]
 
@@ -103,6 +103,7 @@ class Overview(Document, frozen=True):
         previous_version: The version that `kfctl upgrade rollback` would restore.
         store: The store that currently holds the coordinator state, which can differ from the cluster settings.
         address: The address of the coordinator that responded.
+        fleet_cas: The fleet CA, followed by its successor during a rotation.
         health: The result of a health check, if the caller requested one.
         redacted: The caller is not an admin, so `cluster` lacks the settings that can hold a secret.
     """
@@ -120,3 +121,4 @@ class Overview(Document, frozen=True):
     backup: BackupOverview | None = None
     health: ClusterHealth | None = None
     redacted: bool = False
+    fleet_cas: tuple[CertificateState, ...] = ()

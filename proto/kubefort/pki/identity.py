@@ -5,8 +5,10 @@ cryptography and grpc are imported inside functions to keep the memory use of an
 
 from __future__ import annotations
 
+import contextlib
 import datetime
 import hashlib
+import json
 import socket
 import ssl
 from dataclasses import dataclass
@@ -23,6 +25,8 @@ if TYPE_CHECKING:
 SERVER_NAME = "kubefort-coordinator"
 AGENTS = "kubefort:agents"
 OPERATORS = "kubefort:operators"
+PENDING = "pending.json"
+"""The file that holds a whole identity while its three files are being replaced."""
 
 NO_RETRY_OPTIONS = ("grpc.enable_retries", 0)
 """Disables gRPC's transparent retries. On a connection that the server is closing, gRPC retries a call endlessly and
@@ -161,7 +165,8 @@ def fetch_ca(address: str, ca_cert_hash: str, timeout: float = 10.0) -> str:
             return certificate.public_bytes(serialization.Encoding.PEM).decode()
     raise Refused(
         f"cannot verify the coordinator at {address}: no certificate matches the CA certificate hash {ca_cert_hash}",
-        "copy the join command from `kfctl token create` again; if it is correct, another server is using this address",
+        "copy the join command from `kfctl token create` again; a rotation of the fleet CA changes the hash. "
+        "If it is current, another server is using this address",
     )
 
 
@@ -180,7 +185,7 @@ def _check_time(chain: list[Certificate]) -> None:
 
 @dataclass(frozen=True)
 class Identity:
-    """A client certificate with its private key and the issuing CA's certificate, all PEM."""
+    """A client certificate with its private key and the certificates of the CAs that it trusts, all PEM."""
 
     key: str
     certificate: str
@@ -190,7 +195,10 @@ class Identity:
     def load(cls, directory: Path) -> Identity:
         """Read the files that `save` wrote. Raises Unavailable if they are missing."""
         try:
-            return cls(*((directory / name).read_text() for name in ("tls.key", "tls.crt", "ca.crt")))
+            found = [(directory / name).read_text() for name in ("tls.key", "tls.crt", "ca.crt")]
+            with contextlib.suppress(FileNotFoundError):
+                found = json.loads((directory / PENDING).read_text())
+            return cls(*found)
         except FileNotFoundError as error:
             raise Unavailable(
                 f"no client certificate in {directory}", "run `kfctl init` on the first host, or `kfctl join` on others"
@@ -202,6 +210,16 @@ class Identity:
         files.write(directory / "ca.crt", self.ca, 0o600)
         files.write(directory / "tls.key", self.key, 0o600)
         files.write(directory / "tls.crt", self.certificate, 0o600)
+        files.remove(directory / PENDING)
+
+    def replace(self, directory: Path) -> None:
+        """Like `save`, but after a crash `load` returns either the previous identity or this one, never a mixture."""
+        files.write(directory / PENDING, json.dumps([self.key, self.certificate, self.ca]), 0o600)
+        self.save(directory)
+
+    @property
+    def key_hash(self) -> str:
+        return certificate_hash(self.certificate)
 
     @property
     def common_name(self) -> str:

@@ -141,6 +141,7 @@ class Hello(_message.Message):
     CHECKS_FIELD_NUMBER: _builtins.int
     CHECKS_HEALTH_FIELD_NUMBER: _builtins.int
     TERM_FIELD_NUMBER: _builtins.int
+    TRUSTS_FIELD_NUMBER: _builtins.int
     version: _builtins.str
     protocol: _builtins.int
     generation: _builtins.int
@@ -159,6 +160,8 @@ class Hello(_message.Message):
     """The term of the NodeSpec that the host has, or 0. It is outside the JSON so that a coordinator that cannot decode
     the spec still learns that it has been superseded.
     """
+    trusts: _builtins.str
+    """The SHA-256 (hex) of the CA bundle with which the agent verified this connection. Empty if it cannot apply a Trust."""
     def __init__(
         self,
         *,
@@ -172,10 +175,11 @@ class Hello(_message.Message):
         checks: _builtins.bool = ...,
         checks_health: _builtins.bool = ...,
         term: _builtins.int = ...,
+        trusts: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["checks", b"checks", "checks_health", b"checks_health", "generation", b"generation", "holds", b"holds", "machine_id", b"machine_id", "protocol", b"protocol", "spec", b"spec", "term", b"term", "time", b"time", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["checks", b"checks", "checks_health", b"checks_health", "generation", b"generation", "holds", b"holds", "machine_id", b"machine_id", "protocol", b"protocol", "spec", b"spec", "term", b"term", "time", b"time", "trusts", b"trusts", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -190,6 +194,7 @@ class ConnectResponse(_message.Message):
     HOLD_FIELD_NUMBER: _builtins.int
     CHECKS_FIELD_NUMBER: _builtins.int
     HEALTH_FIELD_NUMBER: _builtins.int
+    TRUST_FIELD_NUMBER: _builtins.int
     spec: _builtins.bytes
     """NodeSpec, JSON."""
     @_builtins.property
@@ -200,6 +205,8 @@ class ConnectResponse(_message.Message):
     def checks(self) -> Global___RunChecks: ...
     @_builtins.property
     def health(self) -> Global___CheckHealth: ...
+    @_builtins.property
+    def trust(self) -> Global___Trust: ...
     def __init__(
         self,
         *,
@@ -208,12 +215,13 @@ class ConnectResponse(_message.Message):
         hold: Global___HoldRequests | None = ...,
         checks: Global___RunChecks | None = ...,
         health: Global___CheckHealth | None = ...,
+        trust: Global___Trust | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["checks", b"checks", "health", b"health", "hold", b"hold", "log", b"log", "message", b"message", "spec", b"spec"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["checks", b"checks", "health", b"health", "hold", b"hold", "log", b"log", "message", b"message", "spec", b"spec", "trust", b"trust"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["checks", b"checks", "health", b"health", "hold", b"hold", "log", b"log", "message", b"message", "spec", b"spec"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["checks", b"checks", "health", b"health", "hold", b"hold", "log", b"log", "message", b"message", "spec", b"spec", "trust", b"trust"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_message: _TypeAlias = _typing.Literal["spec", "log", "hold", "checks", "health"]  # noqa: Y015
+    _WhichOneofReturnType_message: _TypeAlias = _typing.Literal["spec", "log", "hold", "checks", "health", "trust"]  # noqa: Y015
     _WhichOneofArgType_message: _TypeAlias = _typing.Literal["message", b"message"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_message) -> _WhichOneofReturnType_message | None: ...
 
@@ -632,6 +640,67 @@ class RenewIdentityResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___RenewIdentityResponse: _TypeAlias = RenewIdentityResponse  # noqa: Y015
+
+@_typing.final
+class Trust(_message.Message):
+    """What a client must save to follow a rotation of the fleet CA."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CA_FIELD_NUMBER: _builtins.int
+    NEW_KEY_FIELD_NUMBER: _builtins.int
+    ca: _builtins.str
+    """The CA certificates to trust instead of the current ones, PEM."""
+    new_key: _builtins.bool
+    """The client must generate a new key, and get a certificate for it with RenewIdentity."""
+    def __init__(
+        self,
+        *,
+        ca: _builtins.str = ...,
+        new_key: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ca", b"ca", "new_key", b"new_key"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Trust: _TypeAlias = Trust  # noqa: Y015
+
+@_typing.final
+class GetTrustRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetTrustRequest: _TypeAlias = GetTrustRequest  # noqa: Y015
+
+@_typing.final
+class GetTrustResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TRUST_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def trust(self) -> Global___Trust: ...
+    def __init__(
+        self,
+        *,
+        trust: Global___Trust | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["trust", b"trust"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["trust", b"trust"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetTrustResponse: _TypeAlias = GetTrustResponse  # noqa: Y015
 
 @_typing.final
 class WatchOwnOperationRequest(_message.Message):

@@ -136,6 +136,11 @@ class FleetServiceStub:
                 request_serializer=kubefort_dot_v1_dot_fleet__pb2.RenewIdentityRequest.SerializeToString,
                 response_deserializer=kubefort_dot_v1_dot_fleet__pb2.RenewIdentityResponse.FromString,
                 _registered_method=True)
+        self.GetTrust = channel.unary_unary(
+                '/kubefort.v1.FleetService/GetTrust',
+                request_serializer=kubefort_dot_v1_dot_fleet__pb2.GetTrustRequest.SerializeToString,
+                response_deserializer=kubefort_dot_v1_dot_fleet__pb2.GetTrustResponse.FromString,
+                _registered_method=True)
         self.SendLog = channel.stream_unary(
                 '/kubefort.v1.FleetService/SendLog',
                 request_serializer=kubefort_dot_v1_dot_fleet__pb2.SendLogRequest.SerializeToString,
@@ -203,6 +208,13 @@ class FleetServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def GetTrust(self, request, context):
+        """Return the CAs that the calling operator must trust. Agents get the same in their session.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def SendLog(self, request_iterator, context):
         """Answer a ReadLog. This is a separate call so that a slow reader does not block the session.
         """
@@ -265,6 +277,11 @@ def add_FleetServiceServicer_to_server(servicer, server):
                     servicer.RenewIdentity,
                     request_deserializer=kubefort_dot_v1_dot_fleet__pb2.RenewIdentityRequest.FromString,
                     response_serializer=kubefort_dot_v1_dot_fleet__pb2.RenewIdentityResponse.SerializeToString,
+            ),
+            'GetTrust': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetTrust,
+                    request_deserializer=kubefort_dot_v1_dot_fleet__pb2.GetTrustRequest.FromString,
+                    response_serializer=kubefort_dot_v1_dot_fleet__pb2.GetTrustResponse.SerializeToString,
             ),
             'SendLog': grpc.stream_unary_rpc_method_handler(
                     servicer.SendLog,
@@ -428,6 +445,33 @@ class FleetService:
             '/kubefort.v1.FleetService/RenewIdentity',
             kubefort_dot_v1_dot_fleet__pb2.RenewIdentityRequest.SerializeToString,
             kubefort_dot_v1_dot_fleet__pb2.RenewIdentityResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetTrust(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kubefort.v1.FleetService/GetTrust',
+            kubefort_dot_v1_dot_fleet__pb2.GetTrustRequest.SerializeToString,
+            kubefort_dot_v1_dot_fleet__pb2.GetTrustResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -76,6 +76,8 @@ class FleetServiceStub:
     """Stream an artifact, starting at an offset."""
     RenewIdentity: _grpc.UnaryUnaryMultiCallable[_fleet_pb2.RenewIdentityRequest, _fleet_pb2.RenewIdentityResponse]
     """Renew the caller's client certificate."""
+    GetTrust: _grpc.UnaryUnaryMultiCallable[_fleet_pb2.GetTrustRequest, _fleet_pb2.GetTrustResponse]
+    """Return the CAs that the calling operator must trust. Agents get the same in their session."""
     SendLog: _grpc.StreamUnaryMultiCallable[_fleet_pb2.SendLogRequest, _fleet_pb2.SendLogResponse]
     """Answer a ReadLog. This is a separate call so that a slow reader does not block the session."""
     Holding: _grpc.UnaryUnaryMultiCallable[_fleet_pb2.HoldingRequest, _fleet_pb2.HoldingResponse]
@@ -104,6 +106,8 @@ class FleetServiceAsyncStub(FleetServiceStub):
     """Stream an artifact, starting at an offset."""
     RenewIdentity: _aio.UnaryUnaryMultiCallable[_fleet_pb2.RenewIdentityRequest, _fleet_pb2.RenewIdentityResponse]  # type: ignore[assignment]
     """Renew the caller's client certificate."""
+    GetTrust: _aio.UnaryUnaryMultiCallable[_fleet_pb2.GetTrustRequest, _fleet_pb2.GetTrustResponse]  # type: ignore[assignment]
+    """Return the CAs that the calling operator must trust. Agents get the same in their session."""
     SendLog: _aio.StreamUnaryMultiCallable[_fleet_pb2.SendLogRequest, _fleet_pb2.SendLogResponse]  # type: ignore[assignment]
     """Answer a ReadLog. This is a separate call so that a slow reader does not block the session."""
     Holding: _aio.UnaryUnaryMultiCallable[_fleet_pb2.HoldingRequest, _fleet_pb2.HoldingResponse]  # type: ignore[assignment]
@@ -159,6 +163,14 @@ class FleetServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_fleet_pb2.RenewIdentityResponse, _abc.Awaitable[_fleet_pb2.RenewIdentityResponse]]:
         """Renew the caller's client certificate."""
+
+    @_abc_1.abstractmethod
+    def GetTrust(
+        self,
+        request: _fleet_pb2.GetTrustRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_fleet_pb2.GetTrustResponse, _abc.Awaitable[_fleet_pb2.GetTrustResponse]]:
+        """Return the CAs that the calling operator must trust. Agents get the same in their session."""
 
     @_abc_1.abstractmethod
     def SendLog(

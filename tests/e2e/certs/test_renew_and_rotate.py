@@ -39,7 +39,7 @@ def operator(lab: Lab) -> Operator:
 def certificates(operator: Operator) -> dict[tuple[str, str], dict[str, Any]]:
     """Return the certificates that the agents report, by (host, certificate name)."""
     listed = json.loads(operator.first.run("kfctl", "certs", "list", "--output=json"))
-    return {(each["host"], each["certificate"]["name"]): each["certificate"] for each in listed}
+    return {(each["host"], each["certificate"]["name"]): each["certificate"] for each in listed if each["host"]}
 
 
 def under_load(operator: Operator, name: str, *command: str) -> None:

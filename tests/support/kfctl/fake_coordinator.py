@@ -262,6 +262,9 @@ class FakeCoordinator(ControlServiceServicer, EnrolmentServiceServicer, FleetSer
         await self._note("RenewIdentity", request, context)
         return fleet_pb2.RenewIdentityResponse(certificate=self.ca.sign(request.csr))
 
+    async def GetTrust(self, request: Any, context: Any) -> Any:
+        await context.abort(grpc.StatusCode.UNIMPLEMENTED, "as in a coordinator that is older than kfctl")
+
     def Holding(self, request: Any, context: Any) -> Any:
         raise NotImplementedError
 

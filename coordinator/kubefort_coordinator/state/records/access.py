@@ -14,6 +14,7 @@ from kubefort.model.status import Event
 from kubefort_coordinator.state.records.documents import (
     ClusterRecord,
     CSRRecord,
+    FleetCARecord,
     HostRecord,
     OperationRecord,
     OperatorRecord,
@@ -37,6 +38,7 @@ class Records:
         self.on_change = on_change
         self.watchers: list[Callable[[str, str], None]] = []
         self._hosts: dict[str, tuple[bytes, HostRecord]] = {}
+        self._fleet_ca = b"{}", FleetCARecord()
 
     def transaction(self) -> AbstractContextManager[None]:
         return self.store.transaction()
@@ -74,6 +76,16 @@ class Records:
 
     def put_settings(self, settings: Settings) -> None:
         self._put("settings", "settings", settings)
+
+    def fleet_ca(self) -> FleetCARecord:
+        """Return the state of the fleet CA. The result is cached, because every session reads it constantly."""
+        body = self.store.get("fleet-ca", "fleet-ca") or b"{}"
+        if self._fleet_ca[0] != body:
+            self._fleet_ca = body, decode(body, FleetCARecord, "record fleet-ca")
+        return self._fleet_ca[1]
+
+    def put_fleet_ca(self, record: FleetCARecord) -> None:
+        self._put("fleet-ca", "fleet-ca", record)
 
     def cluster(self) -> ClusterRecord | None:
         return self._get("cluster", "cluster", ClusterRecord)

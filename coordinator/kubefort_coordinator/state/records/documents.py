@@ -36,6 +36,21 @@ class Settings(Document, frozen=True):
     address: str
 
 
+class FleetCARecord(Document, frozen=True):
+    """The version of the fleet CA that signs the server certificate, and the progress of a rotation.
+
+    Attributes:
+        step: "use" while the next version signs client certificates; "drop" while hosts still trust the previous one.
+        old_keys: During "use", the hashes of the keys that hosts and operators had when the rotation began.
+        confirmed: During "use", the operators who have called with a new key.
+    """
+
+    version: int = 1
+    step: Literal["", "use", "drop"] = ""
+    old_keys: frozenset[str] = frozenset()
+    confirmed: tuple[str, ...] = ()
+
+
 class HealthBaseline(Document, frozen=True):
     """The problems that the cluster already had before an upgrade.
 

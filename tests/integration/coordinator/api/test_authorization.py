@@ -61,6 +61,7 @@ def table(joining: str, artifact: str) -> list[tuple[str, Any, set[str]]]:
         ("FleetService/ReportHealth", fleet_pb2.ReportHealthRequest(id="?", health=b"{}"), AGENTS),
         ("FleetService/SendLog", fleet_pb2.SendLogRequest(id="?"), AGENTS),
         ("FleetService/RenewIdentity", fleet_pb2.RenewIdentityRequest(csr=request), AGENTS | READERS),
+        ("FleetService/GetTrust", fleet_pb2.GetTrustRequest(), READERS),
         ("FleetService/WatchOwnOperation", fleet_pb2.WatchOwnOperationRequest(), AGENTS),
         ("ControlService/StartOperation", control_pb2.StartOperationRequest(kind="?"), OPERATOR),
         ("ControlService/StartPlan", control_pb2.StartPlanRequest(kind="?"), OPERATOR),

@@ -76,6 +76,7 @@ COMMANDS = {
     "certs rotate-ca": "",
     "certs rotate-sa-key": "",
     "certs rotate-encryption-key": "",
+    "certs rotate-fleet-ca": "--yes",
     "upgrade plan": "v1.36.3",
     "upgrade apply": "v1.36.3",
     "upgrade status": "",
