@@ -32,12 +32,14 @@ from kubefort_coordinator.daemon import backup
 from kubefort_coordinator.engine.phase import Done, Outcome, Phase
 from kubefort_coordinator.operations.certs import rotate_fleet_ca
 from kubefort_coordinator.state.records import OperatorRecord
+from kubefort_coordinator.util import encryption
 
 from tests.support.coordinator.agent import NOTHING, no_checks
 from tests.support.coordinator.records import CLUSTER
 from tests.support.coordinator.world import LONG, World
 
 KIND = rotate_fleet_ca.NAME
+KFCTL = (sys.executable, "-c", "from kfctl.main import main; main()")
 
 
 @dataclass
@@ -125,7 +127,7 @@ async def test_kfctl_rotates_and_the_old_key_is_worthless(fleet: Fleet) -> None:
     await world.token("worker")
 
     async def kfctl(*arguments: str) -> str:
-        command = (sys.executable, "-m", "kfctl.main", "--config", str(fleet.config), "certs", *arguments, "-o", "json")
+        command = (*KFCTL, "--kfctl-config", str(fleet.config), "certs", *arguments, "-o", "json")
         return (await run(*command, timeout=LONG)).stdout
 
     async with Client(credentials.read(fleet.config)) as opened_before:
@@ -240,7 +242,7 @@ async def test_operators_renew_and_hosts_enrol_between_the_steps(fleet: Fleet) -
     assert world.coordinator.pki.ca_cert_hash == world.pin  # earlier join commands still work
     await fleet.enrol("new")
     await fleet.start("new")
-    backup.write(world.directory / "state", world.directory / "backup.age", _age_recipient())
+    backup.write(world.directory / "state", world.directory / "backup.age", encryption.public_key(encryption.new_key()))
 
     await fleet.rotate()
     fleet.assert_rotated(2, "w-1", "new")
@@ -255,12 +257,6 @@ async def test_operators_renew_and_hosts_enrol_between_the_steps(fleet: Fleet) -
     last = backup_coverage.last_backup(world.directory / "state", world.coordinator.records)
     assert last is not None
     assert last.changed == ("fleet CA",)
-
-
-def _age_recipient() -> str:
-    import pyrage
-
-    return str(pyrage.x25519.Identity.generate().to_public())
 
 
 async def test_root_on_coordinator_hosts_gets_a_new_key(fleet: Fleet) -> None:
