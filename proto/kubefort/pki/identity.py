@@ -276,7 +276,7 @@ def as_error(error: grpc.aio.AioRpcError) -> KubefortError:
     message, _, hint = (error.details() or code.name).partition("\n")
     if code is grpc.StatusCode.INVALID_ARGUMENT:
         return InvalidInput(message, hint)
-    if code in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED):
+    if code in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED, grpc.StatusCode.CANCELLED):
         return Unavailable(message, hint)
     if code in (
         grpc.StatusCode.PERMISSION_DENIED,

@@ -12,7 +12,7 @@ from pathlib import Path
 import grpc
 import grpc.aio
 import pytest
-from kfctl.actions.operation import perform
+from kfctl.actions.operation import perform, watch_operation
 from kfctl.api import credentials
 from kfctl.api.client import Client, UnknownCA, connect
 from kfctl.local.enrolment import JoinTarget, Member, can_verify
@@ -56,7 +56,7 @@ class Fleet:
     async def enrol(self, name: str) -> None:
         world = self.world
         host = next((each for each in world.hosts if each.name == name), None) or world.host(name)
-        token = world.coordinator.tokens.create("worker")
+        token = world.coordinator.tokens.create("worker", host=name)
         await host.enrol(token, world.coordinator.pki.ca_cert_hash)
         assert host.identity is not None
         host.identity.save(self.identity_directory(name))
@@ -196,12 +196,15 @@ async def test_coordinator_restarts_after_the_work_of_each_phase(fleet: Fleet, m
     phases = rotate_fleet_ca.phases(RotateFleetCAArguments(), fleet.world.coordinator)
     for phase in phases:
         interrupt(type(phase))
-    watching = asyncio.create_task(fleet.rotate())
-    for phase in phases:
-        assert await within(LONG, reached.get()) == phase.name
-        await fleet.world.stop()
-        await fleet.world.start()
-    await watching
+    id = fleet.world.server.runner.begin(KIND, RotateFleetCAArguments(), requested_by="operator/admin").id
+
+    async def restart() -> None:
+        for phase in phases:
+            assert await reached.get() == phase.name
+            await fleet.world.stop()
+            await fleet.world.start()
+
+    await within(LONG, asyncio.gather(watch_operation(fleet.config, id, LONG, "json"), restart()))
     fleet.assert_rotated(2, "w-1")
 
 
