@@ -53,8 +53,9 @@ def as_user_error(error: grpc.aio.AioRpcError, address: str) -> KubefortError:
             if "has expired" not in details and "not yet valid" not in details:
                 return UnknownCA(
                     f"cannot verify the coordinator at {address}: its certificate is not signed by the expected CA",
-                    "if the fleet CA was rotated or the cluster was recreated, get new credentials: for kfctl.json, "
-                    "run `kfctl init` as root on the coordinator's host; for a host, run `kfctl node readmit HOST`",
+                    "if the fleet CA was rotated or the cluster was recreated, get new credentials: run `kfctl init` "
+                    "on the coordinator's host, or `kfctl operator request` with a new KUBEFORT_CONFIG elsewhere; "
+                    "for an agent, run `kfctl node readmit HOST`",
                 )
             why = "its certificate is expired or not yet valid; check this host's clock with `date`"
         if "," in address:

@@ -53,7 +53,8 @@ def set_role(records: Records, name: str, role: OperatorRole | None, *, force: b
     if operator is None:
         raise Refused(f"operator {printable(name, 80)} not found", "run `kfctl operator list`")
     lowered = not includes(role, operator.role)
-    if lowered and not force and [each.name for each in records.operators() if each.role == "admin"] == [name]:
+    admins = [each.name for each in records.operators() if each.role == "admin" and each.key_hashes]
+    if lowered and not force and admins == [name]:
         raise Refused(
             f"{name} is the last admin",
             "create another admin first; or pass --force, and run `kfctl init` as root on the coordinator's host",

@@ -1,4 +1,4 @@
-"""Which key files a coordinator replica deletes."""
+"""Which key files a coordinator replica copies and deletes."""
 
 from __future__ import annotations
 
@@ -6,8 +6,10 @@ import contextlib
 from pathlib import Path
 
 from kubefort.model.cluster import Cluster, HostFile
+from kubefort.pki import fleet_ca
 from kubefort_coordinator.daemon.replica import Replica
-from kubefort_coordinator.state.records import ClusterRecord, Records
+from kubefort_coordinator.pki.keystore import Pki
+from kubefort_coordinator.state.records import ClusterRecord, FleetCARecord, Records
 from kubefort_coordinator.state.store.sqlite import SqliteStore
 
 
@@ -25,3 +27,21 @@ def test_pruned_file_leaves_every_replica_but_a_lost_one_is_restored(tmp_path: P
         leader._store_key_files(store)
         follower._write_key_files()
         assert follower._on_disk().keys() == {used, "pki/ca.key"}
+
+
+def test_follower_can_lead_at_each_step_of_a_fleet_ca_rotation(tmp_path: Path) -> None:
+    with contextlib.closing(SqliteStore(tmp_path / "store.db")) as store:
+        records = Records(store)
+        leader, follower = Replica.__new__(Replica), Replica.__new__(Replica)
+        vars(leader).update(_directory=tmp_path / "leader")
+        vars(follower).update(_directory=tmp_path / "follower", store=store)
+        pki, copy = Pki(tmp_path / "leader", records.fleet_ca), Pki(tmp_path / "follower", records.fleet_ca)
+        pki.ensure_fleet_ca()
+        pki.ensure_next_fleet_ca()
+        for record in (FleetCARecord(1, "use"), FleetCARecord(2, "drop")):
+            records.put_fleet_ca(record)
+            leader._store_key_files(store)
+            follower._write_key_files()
+            assert (copy.fleet_ca, copy.fleet_bundle) == (pki.fleet_ca, pki.fleet_bundle)
+            assert copy.server("192.0.2.1")[1].endswith(fleet_ca.certificates(pki.fleet_bundle)[0])
+            assert pki.ca_cert_hash in Pki(tmp_path / "follower").all_ca_cert_hashes()
