@@ -61,7 +61,7 @@ def add_operator_key(coordinator: Coordinator, name: str, key: str) -> None:
 
 def certificates(coordinator: Coordinator) -> tuple[CertificateState, ...]:
     """Return the fleet CAs that the coordinator trusts, the older one first."""
-    found = []
+    found: list[CertificateState] = []
     for pem in fleet_ca.certificates(coordinator.pki.fleet_bundle):
         ca = identity.load_certificate(pem)
         times = ca.not_valid_before_utc.timestamp(), ca.not_valid_after_utc.timestamp()
