@@ -46,6 +46,8 @@ DESCRIPTIONS = {
         "keyAlgorithm": "Algorithm of all generated keys.",
         "encryptionAtRest": "Whether Secrets are encrypted in etcd.",
         "certSans": "Additional names and IP addresses for the API server certificates.",
+        "trustedKeys": "Public keys in PEM. If there are any, bundles and self-upgrade packages must be "
+        "[signed](../tasks/signing.md) with one of them.",
         "etcdCertSans": "Additional names and IP addresses for etcd's server and peer certificates.",
         "components": "Settings by component: `etcd`, `kube-apiserver`, `kube-controller-manager`, `kube-scheduler`, "
         "`kube-proxy`, `kubelet`, `coredns`, `haproxy` or `nginx`.",

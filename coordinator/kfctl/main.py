@@ -51,6 +51,7 @@ SECTIONS = {
     },
     "Security": {
         "certs": "Manage certificates and keys.",
+        "package": "Sign and verify the packages for a self-upgrade.",
         "operator": "Manage who can use kfctl.",
         "audit": "Show who changed the cluster or received a credential.",
     },

@@ -3,18 +3,15 @@
 from __future__ import annotations
 
 import hashlib
-import re
 from pathlib import Path
 
 from kubefort.errors import InvalidInput, Refused
+from kubefort.model.artifact_rules import PACKAGE_VERSION, name_problem, problem
 from kubefort.model.document import decode, encode
 from kubefort.model.spec import NodeSpec
 from kubefort.system import files, log
 
 _log = log.get("spec")
-
-_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._+-]*")
-_DIGEST = re.compile(r"[0-9a-f]{64}")
 
 
 class SpecFile:
@@ -82,24 +79,27 @@ class SpecFile:
 
 
 def _refuse_paths(spec: NodeSpec) -> None:
-    """Raise Refused unless every value that becomes part of a path is a plain name, regardless of the sender."""
-    artifacts = (*spec.artifacts, *(spec.upgrade.artifacts if spec.upgrade else ()), *spec.snapshots)
-    parts = [part for bundle in spec.bundles.values() for part in bundle]
+    """Raise Refused unless every value that becomes part of a path or a unit is plain, regardless of the sender."""
     names = [
-        *(("version", version) for version in spec.bundles),
-        *(("file", name) for part in parts for name in part.name.split("/")),
-        ("version", spec.cluster.kubernetes_version),
-        *([("version", spec.upgrade.version)] if spec.upgrade else []),
-        *(("artifact", artifact.name) for artifact in artifacts),
+        *(("version", version) for version in (spec.cluster.kubernetes_version, *spec.bundles)),
+        *(("version", each.version) for each in (spec.upgrade, spec.self_upgrade) if each),
         *(("secret", key.secret) for key in spec.vip_keys),
         *([("token", spec.etcd.token)] if spec.etcd and spec.etcd.token else []),
     ]
-    for what, name in names:
-        if not _NAME.fullmatch(name):
-            raise Refused(f"invalid {what} {name!r} in the spec (expected a plain file name)")
-    for artifact in (*artifacts, *parts):
-        if not _DIGEST.fullmatch(artifact.sha256):
-            raise Refused(f"artifact {artifact.name} in the spec has digest {artifact.sha256!r} (expected a SHA-256)")
+    artifacts = [
+        *spec.artifacts,
+        *spec.snapshots,
+        *(artifact for each in (spec.upgrade, spec.smoke_test) if each for artifact in each.artifacts),
+        *((*spec.self_upgrade.packages, *spec.self_upgrade.rollback_packages) if spec.self_upgrade else ()),
+        *([spec.etcd.restore.snapshot] if spec.etcd and spec.etcd.restore and spec.etcd.restore.snapshot else []),
+    ]
+    names += [("artifact", each.name) for each in artifacts]  # whatever their kind, these have no directory
+    parts = [part for bundle in spec.bundles.values() for part in bundle]
+    problems = (*(name_problem(what, name) for what, name in names), *map(problem, (*artifacts, *parts)))
+    if found := next(filter(None, problems), ""):
+        raise Refused(f"cannot accept the spec: {found}")
+    if spec.containerd and not PACKAGE_VERSION.fullmatch(spec.containerd):
+        raise Refused(f"cannot accept the spec: invalid package version {spec.containerd[:80]!a}")
 
 
 def _digest(spec: NodeSpec) -> str:

@@ -6,6 +6,7 @@ import asyncio
 from dataclasses import dataclass
 from pathlib import Path
 
+from kubefort.model.bundle import SIGNATURE
 from kubefort.model.spec import Artifact
 from kubefort.system import files
 from kubefort.system.paths import COORDINATOR
@@ -27,7 +28,10 @@ class CoordinatorUnit(Unit):
 
 @dataclass(frozen=True)
 class BundleCopy(Resource):
-    """A bundle in the coordinator's directory. It is complete once the last of `parts`, the manifest, exists."""
+    """A bundle in the coordinator's directory. It is complete once the last of `parts`, the manifest, exists.
+
+    The signature, if any, is the part before it, and can change while the manifest stays the same.
+    """
 
     version: str
     parts: tuple[Artifact, ...]
@@ -42,8 +46,8 @@ class BundleCopy(Resource):
         return COORDINATOR / "bundles" / self.version
 
     async def diff(self, host: Host) -> tuple[str, ...]:
-        manifest = self.parts[-1]
-        same = digest_of(host, [self.directory / manifest.name]) == manifest.sha256
+        checked = self.parts[-2:] if SIGNATURE in (part.name for part in self.parts) else self.parts[-1:]
+        same = all(digest_of(host, [self.directory / part.name]) == part.sha256 for part in checked)
         return () if same else (f"{self.directory}: is missing or differs from the leader's bundle",)
 
     async def apply(self, host: Host) -> None:

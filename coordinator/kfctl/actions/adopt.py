@@ -32,7 +32,16 @@ from kfctl.local import coordinator_setup, this_host
 from kfctl.output.formatting import print_result
 from kfctl.output.progress import Reporter, follow, raise_unless_succeeded, reporter
 
-MAY_DIFFER = {"components", "cert_sans", "etcd_cert_sans", "etcd_snapshots", "key_algorithm", "pod_subnets", "kubelet"}
+MAY_DIFFER = {
+    "trusted_keys",
+    "components",
+    "cert_sans",
+    "etcd_cert_sans",
+    "etcd_snapshots",
+    "key_algorithm",
+    "pod_subnets",
+    "kubelet",
+}
 """Fields in which the operator's cluster.yaml may differ from the discovered configuration."""
 
 EDIT = "run `kfctl adopt --dry-run >cluster.yaml`, edit the file, then run `kfctl adopt --config cluster.yaml`"
@@ -68,6 +77,7 @@ async def adopt(options: AdoptOptions, timeout: float, dry_run: bool, output: Ou
         print_result(output, text, "dry-run", clusterFile=text)
         return
     file = _settings(text, options.cluster_file)
+    bundles.require_signed(options.bundles, file.trusted_keys)
     require_decisions(losses(found), yaml.safe_load(text), file, options.ignored)
     address = next((each.address for each in file.hosts if (each.name, each.role) == (host, CONTROL_PLANE)), "")
     if not address:
@@ -85,7 +95,8 @@ async def adopt(options: AdoptOptions, timeout: float, dry_run: bool, output: Ou
             report.note(f"setting up the coordinator on {host} at {address}")
             async with Client(await coordinator_setup.coordinator(address, options.operator_config)) as client:
                 for directory in options.bundles:
-                    report.note(f"added the bundle for Kubernetes {await bundles.add(client, directory)}")
+                    version = await bundles.add(client, directory, file.trusted_keys)
+                    report.note(f"added the bundle for Kubernetes {version}")
                 operation = await client.start("adopt", arguments)
                 await join_first(client, host, address, options.ignored, report)
                 enrolled = {each.name for each in (await client.overview()).hosts}

@@ -10,7 +10,7 @@ from urllib.parse import quote
 
 from kubefort.errors import InvalidInput, KubefortError, Refused, Unavailable
 from kubefort.kubeadm.names import BALANCER_IMAGES
-from kubefort.model.bundle import MANIFEST, read_manifest
+from kubefort.model.bundle import MANIFEST, SIGNATURE, read_bundle, read_manifest
 from kubefort.model.cluster import Cluster, Proxy
 from kubefort.system import files, paths
 
@@ -30,14 +30,20 @@ def require_for_this_host(directories: Iterable[Path]) -> None:
         read_manifest(directory).require_architecture(this_host.hostname(), os.uname().machine)
 
 
-async def add(client: Client, directory: Path) -> str:
+def require_signed(directories: Iterable[Path], keys: tuple[str, ...]) -> None:
+    """Raise Refused if there are `keys` and a bundle is not signed by one, so that nothing is set up for it."""
+    for directory in directories:
+        read_bundle(directory, keys)
+
+
+async def add(client: Client, directory: Path, initial_keys: tuple[str, ...] = ()) -> str:
     """Add a bundle and return its Kubernetes version. A bundle that `download` returned is then removed."""
     try:
         names = [MANIFEST, *(each.file for each in read_manifest(directory).artifacts)]
     except InvalidInput:  # the coordinator may be on another host, and reports the error otherwise
         names = [MANIFEST]
-    with staging.readable(directory, names) as source:
-        version = await client.add_bundle(str(source))
+    with staging.readable(directory, [*names, SIGNATURE]) as source:
+        version = await client.add_bundle(str(source), initial_keys)
     if directory == _download_directory(version):
         staging.discard(directory)
     return version
@@ -69,6 +75,11 @@ def download(cluster: Cluster, sources: Sources, report: Reporter) -> Path:
     from kfctl.bundle.download import require_reachable
 
     version = cluster.kubernetes_version
+    if cluster.trusted_keys:
+        raise Refused(
+            f"cannot download Kubernetes {version}: trustedKeys is set, and a download is not signed with those keys",
+            f"run `kfctl bundle create {version}` and `kfctl bundle sign`, then pass the directory with --bundle",
+        )
     directory = _download_directory(version)
     images = tuple(
         image

@@ -100,6 +100,7 @@ def read_input(options: InitOptions, note: Callable[[str], None]) -> tuple[Clust
         return ClusterFile(api_version="kubefort.dev/v1", kind="Cluster"), host
     file, warnings = loader.load(options.cluster_file)
     provided.read(file, config_directory(options))
+    bundles.require_signed(options.bundles, file.trusted_keys)
     for warning in warnings:
         note(f"warning: {warning}")
     own_entry = next((entry for entry in file.hosts if entry.name == host), None)
@@ -134,7 +135,7 @@ async def _operation(
     options: InitOptions, file: ClusterFile, host: str, client: Client, overview: Overview, report: Reporter
 ) -> OperationState:
     """Return the running bootstrap. Resume a stopped one or start a new one if necessary."""
-    await _add_bundles(options, client, report)
+    await _add_bundles(options, file.trusted_keys, client, report)
     earlier = _bootstrap(overview)
     if earlier is not None and earlier.status == "running":
         report.note(f"{earlier.title} is already running")
@@ -175,10 +176,10 @@ def arguments(options: InitOptions, file: ClusterFile, cluster: Cluster, host: s
     )
 
 
-async def _add_bundles(options: InitOptions, client: Client, report: Reporter) -> None:
+async def _add_bundles(options: InitOptions, keys: tuple[str, ...], client: Client, report: Reporter) -> None:
     for directory in options.bundles:
         report.note(f"adding bundle {directory}")
-        version = await bundles.add(client, directory)
+        version = await bundles.add(client, directory, keys)
         report.note(f"added the bundle for Kubernetes {version}")
 
 

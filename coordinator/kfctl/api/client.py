@@ -206,9 +206,9 @@ class Client:
     async def delete_token(self, id: str) -> None:
         await self._call(self._stub.DeleteToken(wire.DeleteTokenRequest(id=id), timeout=REQUEST_TIMEOUT_S))
 
-    async def add_bundle(self, directory: str) -> str:
+    async def add_bundle(self, directory: str, initial_keys: tuple[str, ...] = ()) -> str:
         """Add a bundle and return its Kubernetes version. `directory` is an absolute path on the coordinator's host."""
-        request = wire.AddBundleRequest(directory=directory)
+        request = wire.AddBundleRequest(directory=directory, initial_keys=initial_keys)
         return (await self._call(self._stub.AddBundle(request, timeout=COPY_TIMEOUT_S))).kubernetes_version
 
     async def store_files(self, contents: Mapping[str, bytes], dry_run: bool = False) -> dict[str, str]:

@@ -16,7 +16,15 @@ from typing import Literal
 from kubefort.errors import InvalidInput, Refused
 from kubefort.kubeadm.names import BALANCER_IMAGES
 from kubefort.model import document
-from kubefort.model.bundle import ARCHITECTURES, MANIFEST, Architecture, BundleArtifact, Manifest, read_manifest
+from kubefort.model.bundle import (
+    ARCHITECTURES,
+    MANIFEST,
+    SIGNATURE,
+    Architecture,
+    BundleArtifact,
+    Manifest,
+    read_manifest,
+)
 from kubefort.model.versions import Version, parse, rules
 from kubefort.system import files
 from kubefort.system.process import run
@@ -94,6 +102,7 @@ def create(contents: Contents, directory: Path, sources: Sources, note: Callable
         *(bundle.image(reference, name) for reference, name in image_names(own, extra).items()),
     )
     manifest = Manifest(str(version), etcd, artifacts, contents.architecture)
+    (bundle.directory / SIGNATURE).unlink(missing_ok=True)
     files.write(bundle.directory / MANIFEST, document.encode(manifest))
     shutil.rmtree(bundle.directory / WORK, ignore_errors=True)
     return manifest

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import hashlib
+from collections.abc import Sequence
 from pathlib import Path
 
 from kubefort.errors import InvalidInput
-from kubefort.model.bundle import Manifest, read_manifest
+from kubefort.model.bundle import Bundle, Manifest, read_bundle
+from kubefort.system import untrusted_files
 
 
 def digest(path: Path) -> tuple[str, int]:
@@ -19,20 +21,22 @@ def digest(path: Path) -> tuple[str, int]:
     return hashed.hexdigest(), count
 
 
-def verify(directory: Path) -> Manifest:
+def verify(directory: Path, keys: Sequence[str] = ()) -> Manifest:
+    """Verify every file of a bundle and return the manifest. See `read_bundle` and `verify_files` for the errors."""
+    return verify_files(read_bundle(directory, keys))
+
+
+def verify_files(bundle: Bundle) -> Manifest:
     """Verify every file of a bundle and return the manifest. Raises InvalidInput that lists the damaged files."""
-    manifest = read_manifest(directory)
+    manifest, directory = bundle.manifest, bundle.file.path.parent
     wrong = []
     for artifact in manifest.artifacts:
         try:
-            found = digest(directory / artifact.file)
+            untrusted_files.verify(directory, artifact.file, artifact.sha256, artifact.size)
         except OSError as error:
             wrong.append(f"{artifact.file}: {error.strerror}")
-            continue
-        if found[1] != artifact.size:
-            wrong.append(f"{artifact.file}: {found[1]} bytes, expected {artifact.size}")
-        elif found[0] != artifact.sha256:
-            wrong.append(f"{artifact.file}: checksum is {found[0]}, expected {artifact.sha256}")
+        except InvalidInput as error:
+            wrong.append(error.message)
     if wrong:
         raise InvalidInput(
             f"{directory}: {len(wrong)} of {len(manifest.artifacts)} files are damaged:\n" + "\n".join(wrong),

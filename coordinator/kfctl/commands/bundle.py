@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from kfctl.cli.key_options import private_key_option, public_keys_option
 from kfctl.cli.options import Output, config_of, mutating, output_option
 from kfctl.cli.source_options import Sources, source_options
 
@@ -32,6 +33,9 @@ def add(context: click.Context, directory: Path, dry_run: bool, output: Output) 
     """Add a bundle to the coordinator.
 
     DIR must be on the coordinator's host. With --dry-run, kfctl only verifies the files in DIR on this machine.
+
+    If the cluster has trustedKeys, the bundle must be signed. A bundle of a version that hosts run may add files, such
+    as images, but may not replace or remove any.
 
     \b
     Examples:
@@ -78,24 +82,61 @@ def list_bundles(context: click.Context, output: Output) -> None:
 
 @command.command()
 @click.argument("directory", metavar="DIR", type=click.Path(path_type=Path))
+@public_keys_option
 @output_option
-def verify(directory: Path, output: Output) -> None:
+def verify(directory: Path, keys: tuple[Path, ...], output: Output) -> None:
     """Verify the size and checksum of every file in a bundle.
 
-    This command does not contact the coordinator.
+    With --key, also verify the signature of the bundle. This command does not contact the coordinator.
 
     \b
     Examples:
       # Verify a bundle after copying it
       kfctl bundle verify /root/bundle
+      # Also verify who signed it
+      kfctl bundle verify /root/bundle --key release.pub
     """
-    from kfctl.bundle.verify import verify
+    from kubefort.model.bundle import read_bundle
+
+    from kfctl.bundle import signing
+    from kfctl.bundle.verify import verify_files
     from kfctl.output.formatting import print_result
 
-    manifest = verify(directory)
+    trusted = signing.public_keys(keys)
+    bundle = read_bundle(directory, trusted)
+    manifest, signer = verify_files(bundle), bundle.require_signed(trusted)
     version, count = manifest.kubernetes_version, len(manifest.artifacts)
-    text = f"{directory}: verified {count} files of Kubernetes {version}"
-    print_result(output, text, "verified", kubernetesVersion=version, files=count)
+    text = f"{directory}: verified {count} files of Kubernetes {version}; {signing.describe(signer)}"
+    print_result(output, text, "verified", kubernetesVersion=version, files=count, signer=signer)
+
+
+@command.command()
+@click.argument("directory", metavar="DIR", type=click.Path(path_type=Path))
+@private_key_option
+@mutating()
+@output_option
+def sign(directory: Path, key: Path, dry_run: bool, output: Output) -> None:
+    """Sign a bundle with a private key.
+
+    The command verifies the files, and writes the signature of manifest.json to manifest.json.sig. A cluster that has
+    trustedKeys in its cluster.yaml accepts only bundles that are signed with one of those keys.
+
+    \b
+    Examples:
+      # Sign a bundle before copying it to the cluster
+      kfctl bundle sign /root/bundle --key release.key
+    """
+    from kubefort.model.bundle import read_bundle
+
+    from kfctl.bundle import signing
+    from kfctl.bundle.verify import verify_files
+    from kfctl.output.formatting import print_result
+
+    bundle = read_bundle(directory)
+    version = verify_files(bundle).kubernetes_version
+    signer = signing.sign(bundle.file, key, dry_run=dry_run)
+    text = f"{'would sign' if dry_run else 'signed'} the bundle for {version} with the key {signer}"
+    print_result(output, text, "dry-run" if dry_run else "signed", kubernetesVersion=version, signer=signer)
 
 
 @command.command()

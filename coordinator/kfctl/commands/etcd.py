@@ -144,6 +144,7 @@ def add(context: click.Context, file: Path, name: str, timeout: float, dry_run: 
     from kfctl.actions.operation import perform
     from kfctl.local import staging
 
+    file = file.resolve()
     with staging.readable(file.parent, [file.name], keep_on_error=not dry_run) as directory:
         arguments = SnapshotArguments(name, str(directory / file.name))
         run(perform(config_of(context), "etcd-snapshot", arguments, timeout, dry_run, output))

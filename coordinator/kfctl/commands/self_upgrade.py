@@ -81,7 +81,7 @@ def command(
     with contextlib.ExitStack() as stack:
         package_dirs = []
         for directory in directories:
-            names = [file.name for each in ("SHA256SUMS", "k*.deb", "k*.rpm") for file in directory.glob(each)]
+            names = [file.name for each in ("SHA256SUMS*", "k*.deb", "k*.rpm") for file in directory.glob(each)]
             package_dirs.append(str(stack.enter_context(staging.readable(directory, names, keep_on_error=not dry_run))))
         arguments = SelfUpgradeArguments(
             version.removeprefix("v"), hosts, tuple(package_dirs), int(rollback_timeout), max_unavailable

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 from kubefort.errors import KubefortError
-from kubefort.system import files, paths
+from kubefort.system import files, paths, untrusted_files
 
 
 def _allows(path: Path, wanted: int) -> bool:
@@ -58,11 +58,12 @@ def _copy(source: Path, target: Path, names: list[str]) -> None:
         files.make_directory(paths.INCOMING, 0o700)
         for name in names:
             files.make_directory((target / name).parent)
-            shutil.copyfile(source / name, target / name)
+            with untrusted_files.open_regular(source, name) as reader, (target / name).open("wb") as writer:
+                shutil.copyfileobj(reader, writer)
     except OSError as error:
         raise KubefortError(
             f"cannot copy {source} to {paths.INCOMING} for the coordinator: {error.strerror}",
-            f"check the free space with `df -h {paths.STATE}`",
+            f"use regular files instead of links, and check the free space with `df -h {paths.STATE}`",
         ) from error
 
 

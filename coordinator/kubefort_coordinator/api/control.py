@@ -15,7 +15,6 @@ from kubefort.errors import InvalidInput, Refused, Unavailable
 from kubefort.kubeadm.certificates import certificate
 from kubefort.kubeadm.run_modes import require_run_mode, run_modes
 from kubefort.model import document, provided
-from kubefort.model.bundle import read_manifest
 from kubefort.model.cluster import Role
 from kubefort.model.log import LogQuery
 from kubefort.model.overview import HostOverview, Overview, SnapshotOverview
@@ -25,7 +24,7 @@ from kubefort.v1 import control_pb2 as wire
 from kubefort_coordinator.agents.sessions import is_reachable
 from kubefort_coordinator.api.authorization import CALLER
 from kubefort_coordinator.api.operators import OperatorCalls
-from kubefort_coordinator.cluster import backup_coverage, fleet_ca
+from kubefort_coordinator.cluster import backup_coverage, bundle_admission, fleet_ca
 from kubefort_coordinator.cluster.health import cluster as cluster_health
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired.render import node_of, running_version
@@ -251,13 +250,8 @@ class Control(OperatorCalls):
         )
 
     async def AddBundle(self, request: wire.AddBundleRequest, context: Any) -> wire.AddBundleResponse:
-        directory = Path(request.directory)
-        manifest = await asyncio.to_thread(read_manifest, directory)
-        for host in self._coordinator.records.hosts():
-            manifest.require_architecture(host.name, host.facts.architecture)
-        await asyncio.to_thread(self._coordinator.bundles.add, directory)
+        manifest = await bundle_admission.add(self._coordinator, Path(request.directory), tuple(request.initial_keys))
         memory.trim()
-        self._coordinator.publisher.publish()
         return wire.AddBundleResponse(kubernetes_version=manifest.kubernetes_version)
 
     async def StoreFile(self, request: wire.StoreFileRequest, context: Any) -> wire.StoreFileResponse:

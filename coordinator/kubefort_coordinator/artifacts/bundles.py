@@ -2,24 +2,31 @@
 
 from __future__ import annotations
 
+import contextlib
 import errno
-import hashlib
 import os
 import shutil
 import threading
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 
 from kubefort.errors import InvalidInput, KubefortError, Refused
-from kubefort.model import document
-from kubefort.model.bundle import MANIFEST, BundleArtifact, Manifest, read_manifest
+from kubefort.model.bundle import MANIFEST, SIGNATURE, Bundle, BundleArtifact, Manifest, read_bundle, read_manifest
 from kubefort.model.spec import Artifact
-from kubefort.system import files, paths
+from kubefort.system import files, paths, untrusted_files
 from kubefort.system.etcdutl import TOOLS
 
 from kubefort_coordinator.util.disk_space import disk_full_error, require_disk_space
 
-CHUNK = 256 << 10
+CHUNK = untrusted_files.CHUNK
+
+Gate = Callable[[Bundle, Callable[[], None] | None], None]
+"""Raises if a bundle may not be stored, and otherwise calls the function that stores it, if one is given."""
+
+
+def _always(bundle: Bundle, store: Callable[[], None] | None) -> None:
+    if store is not None:
+        store()
 
 
 class Bundles:
@@ -39,47 +46,77 @@ class Bundles:
         for leftover in (*self._directory.glob(".*.old"), *self._directory.glob(".*.new")):
             shutil.rmtree(leftover, ignore_errors=True)
 
-    def add(self, source: Path) -> Manifest:
-        """Copy and verify a bundle, unless one with the same manifest is already stored. Blocks.
+    def add(self, source: Path, keys: Sequence[str] = (), gate: Gate = _always) -> Manifest:
+        """Copy and verify a bundle, unless the same one is already stored. Blocks.
 
-        Raises InvalidInput if a file is missing or has the wrong checksum.
+        `gate` is asked before the files are copied, and again afterwards. Raises InvalidInput if a file is missing or
+        has the wrong checksum, and Refused if there are `keys` and none of them signed the bundle.
         """
         with self._adding:  # if kfctl is interrupted and re-run, the first copy is still in progress
-            return self._add(source)
+            bundle = read_bundle(source, keys)
+            version = bundle.manifest.kubernetes_version
+            gate(bundle, None)
+            fresh, old = self._directory / f".{version}.new", self._directory / f".{version}.old"
+            try:
+                if self._is_stored(bundle):
+                    for artifact in bundle.manifest.artifacts if keys else ():
+                        _verify(source, artifact)
+                    gate(bundle, lambda: None)
+                else:
+                    self._stage(source, bundle, fresh)
+                    gate(bundle, lambda: self._replace(version, fresh, old))
+                    shutil.rmtree(old, ignore_errors=True)
+            except OSError as error:
+                if error.errno in (errno.ENOSPC, errno.EDQUOT):
+                    raise disk_full_error(
+                        self._directory, f"no space left in {self._directory} for the bundle {source}"
+                    ) from error
+                hint = f"check the bundle with `kfctl bundle verify {source}`"
+                raise KubefortError(f"cannot copy the bundle {source}: {error}", hint) from error
+            finally:
+                shutil.rmtree(fresh, ignore_errors=True)
+            return bundle.manifest
 
-    def _add(self, source: Path) -> Manifest:
-        manifest = read_manifest(source)
-        target = self._directory / manifest.kubernetes_version
-        if target.is_dir() and read_manifest(target) == manifest:
-            return manifest
-        fresh = self._directory / f".{manifest.kubernetes_version}.new"
+    def _is_stored(self, bundle: Bundle) -> bool:
+        with contextlib.suppress(InvalidInput):
+            stored = read_bundle(self._directory / bundle.manifest.kubernetes_version).file
+            return stored.content == bundle.file.content and bundle.file.signature in (b"", stored.signature)
+        return False
+
+    def _stage(self, source: Path, bundle: Bundle, fresh: Path) -> None:
+        manifest = bundle.manifest
         shutil.rmtree(fresh, ignore_errors=True)
-        try:
-            require_disk_space(self._directory, manifest.size, f"the bundle for {manifest.kubernetes_version}")
-            for artifact in manifest.artifacts:
-                _copy(source / artifact.file, fresh / artifact.file, artifact)
-            files.write(fresh / MANIFEST, document.encode(manifest))
-            for directory in {(fresh / artifact.file).parent for artifact in manifest.artifacts}:
-                files.sync_directory(directory)
-        except OSError as error:
-            shutil.rmtree(fresh, ignore_errors=True)
-            if error.errno in (errno.ENOSPC, errno.EDQUOT):
-                raise disk_full_error(
-                    self._directory, f"no space left in {self._directory} for the bundle {source}"
-                ) from error
-            hint = f"check the bundle with `kfctl bundle verify {source}`"
-            raise KubefortError(f"cannot copy the bundle {source}: {error}", hint) from error
-        except KubefortError:
-            shutil.rmtree(fresh, ignore_errors=True)
-            raise
-        old = self._directory / f".{manifest.kubernetes_version}.old"
+        require_disk_space(self._directory, manifest.size, f"the bundle for {manifest.kubernetes_version}")
+        for artifact in manifest.artifacts:
+            files.make_directory((fresh / artifact.file).parent, 0o700)
+            is_linked = _link(source, fresh, artifact.file)
+            _verify(fresh if is_linked else source, artifact, None if is_linked else fresh / artifact.file)
+        bundle.file.write(fresh)
+        for directory in {(fresh / artifact.file).parent for artifact in manifest.artifacts}:
+            files.sync_directory(directory)
+
+    def _replace(self, version: str, fresh: Path, old: Path) -> None:
+        target = self._directory / version
         if target.exists():
             os.replace(target, old)
         os.replace(fresh, target)
         files.sync_directory(self._directory)
-        shutil.rmtree(old, ignore_errors=True)
-        self._manifests.pop(manifest.kubernetes_version, None)
-        return manifest
+        self._manifests.pop(version, None)
+
+    def has(self, version: str) -> bool:
+        return (self._directory / version / MANIFEST).is_file()
+
+    def with_manifest(self, manifest: Manifest) -> Bundles:
+        """Return a view whose `get` and `artifacts` answer as if this bundle had been added."""
+        view = Bundles(self._directory)
+        view._manifests = {**self._manifests, manifest.kubernetes_version: manifest}
+        return view
+
+    def require_signed(self, version: str, keys: Sequence[str]) -> None:
+        """Raise Refused unless one of `keys`, if any, signed a stored bundle. It may be older than the keys."""
+        self.get(version)
+        if keys:
+            read_bundle(self._directory / version, keys)
 
     def all(self) -> list[Manifest]:
         """Return the manifests of all bundles, sorted by version."""
@@ -133,9 +170,11 @@ class Bundles:
         """Return version → the files of its bundle, named by relative path, with the manifest last."""
         found = {}
         for manifest in self.all():
-            index = self._directory / manifest.kubernetes_version / MANIFEST
-            lines = (Artifact("file", line.file, line.sha256, line.size) for line in manifest.artifacts)
-            found[index.parent.name] = (*lines, Artifact("file", MANIFEST, files.sha256(index), index.stat().st_size))
+            directory = self._directory / manifest.kubernetes_version
+            lines = [Artifact("file", line.file, line.sha256, line.size) for line in manifest.artifacts]
+            for file in filter(Path.is_file, (directory / SIGNATURE, directory / MANIFEST)):
+                lines.append(Artifact("file", file.name, files.sha256(file), file.stat().st_size))
+            found[directory.name] = tuple(lines)
         return found
 
     def find(self, sha256: str) -> Path:
@@ -147,29 +186,27 @@ class Bundles:
         raise Refused(f"no bundle has the artifact {sha256}")
 
 
-def _link(source: Path, target: Path) -> bool:
-    """Make a hard link, and return whether that is possible."""
+def _link(source: Path, target: Path, name: str) -> bool:
+    """Hard-link a file that kfctl put into paths.INCOMING, where no other user can change it, and return success."""
+    file = Path(os.path.realpath(source)) / name
+    if Path(os.path.realpath(paths.INCOMING)) not in file.parents or str(file) != os.path.realpath(file):
+        return False
     try:
-        os.link(source, target)
+        with untrusted_files.open_regular(file.parent, file.name) as opened:
+            found = os.fstat(opened.fileno())
+            if (found.st_uid, found.st_nlink) != (os.geteuid(), 1):
+                return False
+            os.fsync(opened.fileno())
+        os.link(file, target / name)
     except OSError:
         return False
     return True
 
 
-def _copy(source: Path, target: Path, expected: BundleArtifact) -> None:
-    digest, size = hashlib.sha256(), 0
-    files.make_directory(target.parent, 0o700)
-    is_linked = paths.INCOMING in source.parents and _link(source, target)
-    with source.open("rb") as reader, target.open("rb" if is_linked else "wb") as writer:
-        while chunk := reader.read(CHUNK):
-            digest.update(chunk)
-            size += len(chunk)
-            if not is_linked:
-                writer.write(chunk)
-        writer.flush()
-        os.fsync(writer.fileno())
-    if (digest.hexdigest(), size) != (expected.sha256, expected.size):
+def _verify(directory: Path, artifact: BundleArtifact, copy: Path | None = None) -> None:
+    try:
+        untrusted_files.verify(directory, artifact.file, artifact.sha256, artifact.size, copy)
+    except InvalidInput as error:
         raise InvalidInput(
-            f"{source} is damaged: its checksum or size does not match the manifest",
-            "copy the bundle again, then check it with `kfctl bundle verify`",
-        )
+            f"the bundle is damaged: {error.message}", "copy the bundle again, then check it with `kfctl bundle verify`"
+        ) from error

@@ -2,42 +2,28 @@
 
 from __future__ import annotations
 
-import hashlib
-import re
+import os
 import shutil
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Sequence
 from pathlib import Path
 
-from kubefort.errors import InvalidInput, Refused
+from kubefort.errors import Refused
 from kubefort.model import document
+from kubefort.model.release import HINT, MAX_SUMS_BYTES, SIGN_HINT, SUMS, listed, read_release
 from kubefort.model.spec import Artifact
 from kubefort.system import files
+from kubefort.system.signatures import SignedFile
 
 from kubefort_coordinator.util.disk_space import require_disk_space
 
-SUMS, INDEX = "SHA256SUMS", "index.json"
-_LINE = re.compile(
-    r"(?P<sha256>[0-9a-f]{64}) [ *]"
-    r"(?P<file>kubefort[-_](?P<version>[0-9][0-9A-Za-z.+~]*)(?:_\w+\.deb|-\d+\.\w+\.rpm))"
-)
+INDEX = "index.json"
 _DEBIAN = {"x86_64": "amd64", "aarch64": "arm64"}
-_HINT = f"specify a directory on the coordinator host that contains the packages of one release and their {SUMS}"
 
 
-def read(directory: Path) -> tuple[str, tuple[Artifact, ...]]:
-    """Return a release directory's version and those of its listed packages that exist. Raises InvalidInput."""
-    try:
-        lines = map(_LINE.fullmatch, (directory / SUMS).read_text(errors="replace").splitlines())
-        found = [line for line in lines if line and (directory / line["file"]).is_file()]
-    except OSError as error:
-        raise InvalidInput(f"{directory / SUMS}: {error.strerror}", _HINT) from error
-    versions = sorted({line["version"] for line in found})
-    if len(versions) != 1:
-        found_versions = " and ".join(versions) or "no version"
-        raise InvalidInput(f"{directory} has Kubefort packages of {found_versions} (expected one version)", _HINT)
-    return versions[0], tuple(
-        Artifact("package", line["file"], line["sha256"], (directory / line["file"]).stat().st_size) for line in found
-    )
+def read(directory: Path, keys: Sequence[str] = ()) -> tuple[str, tuple[Artifact, ...]]:
+    """Return a release directory's version and those of its listed packages that exist. See `read_release`."""
+    release = read_release(directory, keys)
+    return release.version, release.packages
 
 
 def for_host(available: Iterable[Artifact], version: str, host: str, machine: str) -> tuple[Artifact, ...]:
@@ -47,7 +33,7 @@ def for_host(available: Iterable[Artifact], version: str, host: str, machine: st
     if not found:
         raise Refused(
             f"the coordinator has no package of Kubefort {version} for {host} (expected *{' or *'.join(endings)})",
-            f"{_HINT}, including that file: pass --packages DIR",
+            f"{HINT}, including that file: pass --packages DIR",
         )
     return found
 
@@ -58,29 +44,45 @@ class Packages:
     def __init__(self, directory: Path) -> None:
         self._directory = directory
 
-    def add(self, source: Path) -> None:
-        """Copy and verify a release. Blocks. Raises InvalidInput if a checksum is wrong."""
-        version, packages = read(source)
-        require_disk_space(self._directory, sum(each.size for each in packages), f"Kubefort {version}")
-        for each in packages:
-            try:
-                content = (source / each.name).read_bytes()
-            except OSError as error:
-                raise InvalidInput(f"{source / each.name}: {error.strerror}", _HINT) from error
-            if hashlib.sha256(content).hexdigest() != each.sha256:
-                raise InvalidInput(f"{source / each.name} does not match its checksum in {SUMS}", "copy the file again")
-            files.write(self._directory / version / each.sha256, content, 0o600)
-        files.write(self._directory / version / INDEX, document.encode(packages), 0o600)
+    def add(self, source: Path, keys: Sequence[str] = ()) -> None:
+        """Copy and verify a release. Blocks.
+
+        Raises InvalidInput if a checksum is wrong, and Refused if there are `keys` and none of them signed the release.
+        """
+        release = read_release(source, keys)
+        fresh, target = self._directory / ".new", self._directory / release.version
+        shutil.rmtree(fresh, ignore_errors=True)
+        require_disk_space(self._directory, sum(each.size for each in release.packages), f"Kubefort {release.version}")
+        try:
+            files.make_directory(fresh, 0o700)
+            for each in release.packages:
+                release.verify_package(each, fresh / each.name)
+            files.make_directory(target, 0o700)
+            for each in release.packages:
+                os.replace(fresh / each.name, target / each.sha256)
+        finally:
+            shutil.rmtree(fresh, ignore_errors=True)
+        release.sums.write(target)
+        files.write(target / INDEX, document.encode(release.packages), 0o600)
 
     def versions(self) -> set[str]:
         return {index.parent.name for index in self._directory.glob(f"*/{INDEX}")}
 
-    def of(self, version: str) -> tuple[Artifact, ...]:
-        """Return a version's packages. Raises Refused for an unknown version."""
+    def of(self, version: str, keys: Sequence[str] = ()) -> tuple[Artifact, ...]:
+        """Return a version's packages. Raises Refused for an unknown version, or if none of `keys` signed it."""
         if version not in self.versions():
             raise missing(version)
         index = self._directory / version / INDEX
-        return document.decode(index.read_bytes(), tuple[Artifact, ...], str(index))
+        packages = document.decode(index.read_bytes(), tuple[Artifact, ...], str(index))
+        if not keys:
+            return packages
+        try:
+            sums = SignedFile.read(index.with_name(SUMS), MAX_SUMS_BYTES)
+        except OSError as error:
+            raise missing(version) from error
+        sums.verify(keys, SIGN_HINT)
+        signed = {(line["file"], line["sha256"]) for line in listed(sums)}
+        return tuple(each for each in packages if (each.name, each.sha256) in signed)
 
     def find(self, sha256: str) -> Path | None:
         """Return the file with this checksum, or None."""
@@ -96,5 +98,5 @@ class Packages:
 def missing(version: str) -> Refused:
     return Refused(
         f"the coordinator has no packages for Kubefort {version} (it needs the new version, and the old for rollback)",
-        f"{_HINT}: pass --packages DIR once for each version",
+        f"{HINT}: pass --packages DIR once for each version",
     )

@@ -84,6 +84,9 @@ certSans: []
 # The same for etcd's server and peer certificates.
 etcdCertSans: []
 
+# Public keys in PEM. If there are any, bundles and self-upgrade packages must be signed with one of them.
+trustedKeys: []
+
 # Any KubeletConfiguration field. null removes a default. Kubefort's defaults add graceful node shutdown and a
 # reservation for the system that depends on the size of the host.
 kubelet: {}

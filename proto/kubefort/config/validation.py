@@ -14,6 +14,7 @@ from kubefort.config import node_settings, provided
 from kubefort.config.components import component_problems
 from kubefort.config.flag_check import value_problems
 from kubefort.config.problem import Problem as Problem
+from kubefort.config.trusted_keys import key_problems
 from kubefort.errors import InvalidInput
 from kubefort.kubeadm.names import BALANCERS, PORTS, PROXY, components_of
 from kubefort.kubeadm.ports import RESERVED_PORTS
@@ -100,6 +101,7 @@ def validate(cluster: Cluster, hosts: Iterable[HostEntry] = ()) -> list[Problem]
     found += _pod_network(cluster)
     found += _sans("certSans", cluster.cert_sans)
     found += _sans("etcdCertSans", cluster.etcd_cert_sans)
+    found += key_problems(cluster.trusted_keys)
     for name, settings in cluster.components.items():
         found += _component(name, settings)
     found += (Problem(path, message) for path, message in provided.errors(cluster))

@@ -3,17 +3,26 @@
 from __future__ import annotations
 
 import re
-from pathlib import Path, PurePosixPath
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
 from typing import Literal
 
 from kubefort.errors import InvalidInput, Refused
-from kubefort.model import document
+from kubefort.model import artifact_rules, document
 from kubefort.model.document import Document
 from kubefort.model.runtimes import numbers
 from kubefort.model.spec import Artifact
 from kubefort.model.versions import DEFAULT, parse
+from kubefort.system import signatures
+from kubefort.system.signatures import SignedFile
 
 MANIFEST = "manifest.json"
+SIGNATURE = MANIFEST + signatures.SUFFIX
+MAX_MANIFEST_BYTES = 1 << 20
+MAX_ARTIFACTS = 1000
+SIGN_HINT = "get the signed bundle, or sign it with `kfctl bundle sign DIR --key FILE`; then add it"
 
 Architecture = Literal["amd64", "arm64"]
 ARCHITECTURES: dict[str, Architecture] = {"x86_64": "amd64", "aarch64": "arm64"}
@@ -67,27 +76,61 @@ class Manifest(Document, frozen=True):
             )
 
 
+@dataclass(frozen=True)
+class Bundle:
+    """A valid manifest, and the bytes that it was decoded from."""
+
+    manifest: Manifest
+    file: SignedFile
+
+    def require_signed(self, keys: Sequence[str]) -> str:
+        """Return the signer's fingerprint, or "" without `keys`. Raises Refused if none of them signed the bundle."""
+        return self.file.verify(keys, SIGN_HINT)
+
+
 def read_manifest(directory: Path) -> Manifest:
     """Read a bundle's manifest. Raises InvalidInput if it is missing, invalid, or points outside the bundle."""
+    return read_bundle(directory).manifest
+
+
+def read_bundle(directory: Path, keys: Sequence[str] = ()) -> Bundle:
+    """Read a manifest and its signature. Raises InvalidInput, or Refused if there are `keys` and none signed it."""
     path = directory / MANIFEST
     try:
-        manifest = document.decode(path.read_bytes(), Manifest, str(path))
+        file = SignedFile.read(path, MAX_MANIFEST_BYTES)
     except PermissionError as error:
         raise InvalidInput(
             f"cannot read {path}: permission denied", "run kfctl as root on the coordinator's host (sudo kfctl ...)"
         ) from error
     except OSError as error:
+        name = SIGNATURE if str(error.filename).endswith(SIGNATURE) else MANIFEST
         raise InvalidInput(
-            f"{directory} is not a bundle: {path.name}: {error.strerror}",
+            f"{directory} is not a bundle: {name}: {error.strerror}",
             f"run `kfctl bundle create {DEFAULT}` to create one",
         ) from error
-    parse(manifest.kubernetes_version)
-    for artifact in manifest.artifacts:
-        file = PurePosixPath(artifact.file)
-        if file.is_absolute() or ".." in file.parts:
-            raise InvalidInput(f'{path}: file "{artifact.file}" is outside the bundle')
-        if artifact.kind == "runtime" and not numbers(artifact.version):
-            raise InvalidInput(f'{path}: {artifact.name} has the version "{artifact.version}" (expected X.Y.Z)')
-        if artifact.kind in ("runtime", "cni") and not re.fullmatch(r"\w[\w.-]*", artifact.name):
-            raise InvalidInput(f'{path}: "{artifact.name}" is not a valid name for a binary')
-    return manifest
+    file.verify(keys, SIGN_HINT)
+    manifest = document.decode(file.content, Manifest, str(path))
+    if problem := next(filter(None, _problems(manifest)), ""):
+        raise InvalidInput(f"{path}: {problem}", "recreate the bundle with `kfctl bundle create`")
+    return Bundle(manifest, file)
+
+
+def _problems(manifest: Manifest) -> Iterator[str]:
+    """Yield the result of each check, or "" if it passed. A check assumes that the earlier ones passed."""
+    yield artifact_rules.name_problem("Kubernetes version", manifest.kubernetes_version)
+    if (version := str(parse(manifest.kubernetes_version))) != manifest.kubernetes_version:
+        yield f"invalid Kubernetes version {manifest.kubernetes_version} (expected {version})"
+    yield artifact_rules.name_problem("etcd version", manifest.etcd_version)
+    if not re.match(r"\d+\.\d+(\.|$)", manifest.etcd_version):
+        yield f"invalid etcd version {manifest.etcd_version} (expected X.Y.Z)"
+    if len(manifest.artifacts) > MAX_ARTIFACTS:
+        yield f"{len(manifest.artifacts)} artifacts (expected at most {MAX_ARTIFACTS})"
+    claimed = Counter({f"file {MANIFEST}": 1, f"file {SIGNATURE}": 1})
+    for each in manifest.artifacts:
+        yield artifact_rules.path_problem(each.file)
+        yield artifact_rules.problem(each.artifact)
+        if each.kind == "runtime" and not numbers(each.version):
+            yield f'{each.name} has the version "{each.version}" (expected X.Y.Z)'
+        kind = "binary" if each.kind == "runtime" else each.kind  # they share a directory on the hosts
+        claimed.update([f"file {each.file}", f"{kind} {each.name}", *([f"reference {each.ref}"] if each.ref else [])])
+    yield from (f"the {what} is used more than once" for what, count in claimed.items() if count > 1)

@@ -206,6 +206,7 @@ class Cluster(Document, frozen=True):
             require that. With "unmanaged", each kubelet provides its own, as with kubeadm.
         kube_proxy: KubeProxyConfiguration fields. `mode` may also be "none". See kubefort.kubeadm.proxy.
         dns: With "none", Kubefort does not manage the cluster DNS.
+        trusted_keys: Public keys in PEM. If there are any, one of them must have signed each bundle and release.
     """
 
     kubernetes_version: str
@@ -236,6 +237,7 @@ class Cluster(Document, frozen=True):
     kube_proxy: dict[str, object] = {}
     dns: Literal["coredns", "none"] = "coredns"
     etcd_cert_sans: tuple[str, ...] = ()
+    trusted_keys: tuple[str, ...] = ()
 
     @property
     def external_cas(self) -> tuple[CAName, ...]:

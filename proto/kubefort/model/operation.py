@@ -101,6 +101,7 @@ class ConfigureArguments(Document, frozen=True):
         hosts: All hosts in rollout order. Set by the coordinator.
         fields: New values, as JSON data, of the fields in kubefort.model.cluster.ROLLED_OUT.
         kubelets: New kubelet settings of single hosts, by host name.
+        trusted_keys: The new keys for signed bundles and packages, or None to keep the current ones.
     """
 
     components: dict[str, ComponentSettings] = {}
@@ -111,6 +112,7 @@ class ConfigureArguments(Document, frozen=True):
     hosts: tuple[str, ...] = ()
     fields: dict[str, object] = {}
     kubelets: dict[str, HostKubelet] = {}
+    trusted_keys: tuple[str, ...] | None = None
 
 
 class ApplyArguments(Document, frozen=True):

@@ -956,16 +956,22 @@ class AddBundleRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     DIRECTORY_FIELD_NUMBER: _builtins.int
+    INITIAL_KEYS_FIELD_NUMBER: _builtins.int
     directory: _builtins.str
     """Absolute path on the coordinator's host."""
+    @_builtins.property
+    def initial_keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The trusted keys (PEM) of the cluster that is being created. An existing cluster uses its own."""
+
     def __init__(
         self,
         *,
         directory: _builtins.str = ...,
+        initial_keys: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["directory", b"directory"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["directory", b"directory", "initial_keys", b"initial_keys"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -34,11 +34,12 @@ from kubefort.model.operation import (
     NodeChange,
     StoreArguments,
 )
+from kubefort.system import signatures
 
 from kubefort_coordinator.desired.render import run_modes
 from kubefort_coordinator.state.records import HostRecord
 
-CHANGEABLE = {"components", "cert_sans", "etcd_snapshots", "load_balancer", "store", *ROLLED_OUT}
+CHANGEABLE = {"components", "cert_sans", "etcd_snapshots", "load_balancer", "store", "trusted_keys", *ROLLED_OUT}
 """Settings that can be changed on a running cluster."""
 
 INSTEAD = {
@@ -175,8 +176,12 @@ def _configure(
     snapshots = after if "etcdSnapshots" in named and found.note("etcdSnapshots", before, after) else None
     fields = dict(_fields(found, cluster, members, file, named))
     kubelets = dict(_kubelets(found, members, file, named))
-    if components or modes or names or nodes or snapshots or fields or kubelets:
-        arguments = ConfigureArguments(components, modes, names, nodes, snapshots, fields=fields, kubelets=kubelets)
+    signers = ([signatures.fingerprint(key) for key in each.trusted_keys] for each in (cluster, file))
+    keys = file.trusted_keys if "trustedKeys" in named and found.note("trustedKeys", *signers) else None
+    if components or modes or names or nodes or snapshots or fields or kubelets or keys is not None:
+        arguments = ConfigureArguments(
+            components, modes, names, nodes, snapshots, fields=fields, kubelets=kubelets, trusted_keys=keys
+        )
         found.operations.append(("configure", arguments))
 
 

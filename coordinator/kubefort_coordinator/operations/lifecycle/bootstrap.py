@@ -96,6 +96,7 @@ def check_settings(arguments: BootstrapArguments, coordinator: Coordinator) -> N
     version = arguments.cluster.kubernetes_version
     if unsupported := unknown(arguments.cluster, version):
         raise InvalidInput(f"{version} does not support {', '.join(unsupported)}", "remove it from cluster.yaml")
+    coordinator.bundles.require_signed(version, arguments.cluster.trusted_keys)  # before any of its binaries runs
     require_known_flags(arguments.cluster, coordinator.bundles)
     require_etcd_flags(arguments.cluster, coordinator.bundles.get(version).etcd_version)
     artifacts = coordinator.bundles.artifacts(version)

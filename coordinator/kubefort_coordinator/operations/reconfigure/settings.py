@@ -85,7 +85,8 @@ def _changed(arguments: ConfigureArguments, cluster: Cluster) -> Cluster:
     changed = with_run_modes(with_settings(cluster, arguments.components), arguments.run_modes)
     changed = with_fields(changed, arguments.fields)
     names, snapshots = (*cluster.cert_sans, *arguments.cert_sans), arguments.snapshots or cluster.etcd_snapshots
-    return msgspec.structs.replace(changed, cert_sans=names, etcd_snapshots=snapshots)
+    keys = cluster.trusted_keys if arguments.trusted_keys is None else arguments.trusted_keys
+    return msgspec.structs.replace(changed, cert_sans=names, etcd_snapshots=snapshots, trusted_keys=keys)
 
 
 def check(arguments: ConfigureArguments, coordinator: Coordinator) -> None:
@@ -122,6 +123,11 @@ def begin(arguments: ConfigureArguments, coordinator: Coordinator) -> None:
         coordinator.publisher.update_cluster(
             cluster=msgspec.structs.replace(cluster, etcd_snapshots=arguments.snapshots)
         )
+    if arguments.trusted_keys is not None:
+        cluster = coordinator.records.require_cluster().cluster
+        coordinator.publisher.update_cluster(
+            cluster=msgspec.structs.replace(cluster, trusted_keys=arguments.trusted_keys)
+        )
 
 
 def title(arguments: ConfigureArguments) -> str:
@@ -131,6 +137,7 @@ def title(arguments: ConfigureArguments) -> str:
         )
     ]
     what += ["etcd snapshots"] if arguments.snapshots else []
+    what += ["trusted keys"] if arguments.trusted_keys is not None else []
     return f"Reconfigure {', '.join(what) or 'the API servers'}"
 
 

@@ -112,8 +112,9 @@ def check(arguments: UpgradeArguments, coordinator: Coordinator) -> None:
 
 
 def check_bundle(arguments: UpgradeArguments, coordinator: Coordinator, old: str = "") -> None:
-    """Raise Refused if the new bundle is incomplete, or its etcd cannot follow that of `old` (default: now)."""
+    """Raise Refused if the bundle is unsigned or incomplete, or its etcd cannot follow `old`'s (default: now)."""
     record, members = coordinator.records.require_cluster(), coordinator.hosts.members()
+    coordinator.bundles.require_signed(arguments.version, record.cluster.trusted_keys)
     for host in members:
         coordinator.bundles.get(arguments.version).require_architecture(host.name, host.facts.architecture)
     before, after = _etcd(arguments, coordinator, old)

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import re
-
 from kubefort.errors import InvalidInput, Refused
+from kubefort.model.artifact_rules import PACKAGE_VERSION
 from kubefort.model.operation import ComponentUpgradeArguments, GateSettings
 from kubefort.model.runtimes import unmet_requirement, version_of
 from kubefort.model.versions import parse
@@ -91,7 +90,7 @@ def check(arguments: ComponentUpgradeArguments, coordinator: Coordinator) -> Non
     if not is_override(arguments.component, version):
         return
     own, component = record.cluster.kubernetes_version, arguments.component
-    coordinator.bundles.get(str(parse(version)))
+    coordinator.bundles.require_signed(str(parse(version)), () if version == own else record.cluster.trusted_keys)
     if version_overrides.source(coordinator.bundles, own, {component: version}, component) != version:
         rule = (
             f"a newer {component}"
@@ -114,7 +113,7 @@ def check(arguments: ComponentUpgradeArguments, coordinator: Coordinator) -> Non
 
 def _check_containerd(arguments: ComponentUpgradeArguments, coordinator: Coordinator) -> None:
     version, bundled = arguments.version, runtimes.is_bundle_version(arguments.version)
-    if not bundled and not re.fullmatch(r"[0-9][0-9A-Za-z.+~:_-]*", version):
+    if not bundled and not PACKAGE_VERSION.fullmatch(version):
         raise InvalidInput(f"invalid package version {version!r}", "use a version such as 1.7.27-1")
     if not any(runtimes.is_affected(coordinator, name, version) for name in arguments.hosts):
         raise Refused(

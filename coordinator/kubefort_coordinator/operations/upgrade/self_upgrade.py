@@ -66,13 +66,13 @@ def check(arguments: SelfUpgradeArguments, coordinator: Coordinator) -> None:
             f"the coordinator runs {kubefort.__version__} and must be upgraded first, but its host is not included",
             f"include that host; if it is not in the cluster, install the {arguments.version} packages on it manually",
         )
-    available = {version: coordinator.packages.of(version) for version in coordinator.packages.versions()}
-    available.update(packages.read(Path(directory)) for directory in arguments.directories)
+    keys = coordinator.records.require_cluster().cluster.trusted_keys
+    available = dict(packages.read(Path(directory), keys) for directory in arguments.directories)
     for name in arguments.hosts:
         machine = coordinator.records.require_host(name).facts.architecture
         for version in filter(None, (arguments.version, version_of(coordinator, name))):
             if version not in available:
-                raise packages.missing(version)
+                available[version] = coordinator.packages.of(version, keys)
             packages.for_host(available[version], version, name, machine)
 
 

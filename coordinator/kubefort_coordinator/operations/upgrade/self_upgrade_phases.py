@@ -36,7 +36,8 @@ class AddPackages(Phase):
         if all(used):
             coordinator.packages.prune({self.version, *used})
         for directory in self.directories:
-            await asyncio.to_thread(coordinator.packages.add, Path(directory))
+            keys = coordinator.records.require_cluster().cluster.trusted_keys
+            await asyncio.to_thread(coordinator.packages.add, Path(directory), keys)
         return DONE
 
 
@@ -73,7 +74,10 @@ class InstallPackages(Phase):
             members = etcd_repair.reported(coordinator)  # the new agent may reconfigure and restart etcd
             if name in members and (blocker := stop_blocker((*members.values(),), members[name].id)):
                 return f"etcd to tolerate stopping a member ({blocker})"
-            new, former = (for_host(coordinator.packages.of(each), each, name, machine) for each in (self.version, now))
+            keys = coordinator.records.require_cluster().cluster.trusted_keys
+            new, former = (
+                for_host(coordinator.packages.of(each, keys), each, name, machine) for each in (self.version, now)
+            )
             self_upgrade = SelfUpgradeSpec(
                 coordinator.publisher.spec(name).generation, self.version, new, former, self.rollback_timeout_s
             )

@@ -39,6 +39,7 @@ READ_ONLY = {
     "config validate",
     "config schema",
     "bundle verify",
+    "package verify",
     "bundle list",
     "etcd snapshot list",
     "kubeconfig",

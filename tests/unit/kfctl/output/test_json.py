@@ -23,6 +23,7 @@ from kubefort.model.vip import VipStatus
 from kubefort.pki import identity
 from kubefort.system import paths
 
+from tests.support import signing
 from tests.support.kfctl.cli import COMMANDS as ALL
 from tests.support.kfctl.cli import Kfctl
 from tests.support.kfctl.fake_coordinator import FakeCoordinator, Running, operation
@@ -90,7 +91,10 @@ COMMANDS = {
     "bundle create": "v1.36.2 --dry-run",
     "bundle add": "bundle",
     "bundle verify": "bundle",
+    "bundle sign": "bundle --key release.key",
     "bundle list": "",
+    "package sign": "release --key release.key",
+    "package verify": "release",
     "etcd snapshot save": "",
     "etcd snapshot add": "snapshot.db",
     "etcd snapshot fetch": "",
@@ -194,6 +198,8 @@ def world(fake: FakeCoordinator, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     Path("cluster.yaml").write_text(json.dumps(settings))
     components = {"etcd": {"extraArgs": {"v": "4"}}}
     Path("changed.yaml").write_text(json.dumps({**settings, "hosts": [], "components": components}))
+    signing.key_pair(tmp_path / "release.key")
+    signing.release(tmp_path / "release", "0.2.0")
     Path("bundle").mkdir()
     Path("bundle/manifest.json").write_text('{"kubernetesVersion": "v1.36.2", "etcdVersion": "3.6", "artifacts": []}')
 

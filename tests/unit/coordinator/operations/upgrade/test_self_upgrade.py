@@ -12,7 +12,6 @@ from kubefort.model import document, reasons
 from kubefort.model.cluster import Cluster
 from kubefort.model.operation import SelfUpgradeArguments
 from kubefort.model.status import Condition, Facts, NodeStatus, Pending
-from kubefort.system import files
 from kubefort_coordinator.cluster import self_upgrade as self_upgrade_status
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.engine.phase import DONE
@@ -20,17 +19,11 @@ from kubefort_coordinator.operations.upgrade import self_upgrade
 from kubefort_coordinator.operations.upgrade.self_upgrade_phases import InstallPackages
 from kubefort_coordinator.state.records import ClusterRecord, HostRecord, Settings
 
+from tests.support.signing import release
+
 HOSTS = ("w1", "cp1", "cp2", "w2")
 FACTS = Facts("", "", "", architecture="x86_64")
 INSTALL = InstallPackages("w1", ("w1",), "2.0", 60)
-
-
-def release(directory: Path, version: str) -> Path:
-    names = [f"kubefort_{version}_{machine}.deb" for machine in ("amd64", "arm64")]
-    for name in names:
-        files.write(directory / name, name)
-    files.write(directory / "SHA256SUMS", "".join(f"{files.sha256(directory / name)}  {name}\n" for name in names))
-    return directory
 
 
 def report(coordinator: Coordinator, version: str, *pending: Pending, healthy: bool = True) -> None:

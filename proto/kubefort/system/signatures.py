@@ -1,0 +1,152 @@
+"""Detached signatures, in the format of `cosign sign-blob --key` and `openssl dgst -sha256 -sign`.
+
+A key is ECDSA P-256, or RSA (PKCS #1 v1.5) with at least 2048 bits, in PEM. The signature covers the SHA-256 of a
+file's exact bytes. It is stored beside the file as NAME.sig: in base64, raw, or in a Sigstore bundle (JSON).
+"""
+
+from __future__ import annotations
+
+import base64
+import contextlib
+import hashlib
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from kubefort.errors import InvalidInput, Refused
+from kubefort.system import files, untrusted_files
+
+if TYPE_CHECKING:
+    from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePublicKey
+    from cryptography.hazmat.primitives.asymmetric.rsa import RSAPublicKey
+
+SUFFIX = ".sig"
+MAX_SIGNATURE_BYTES = 64 << 10
+MAX_KEY_BYTES = 16 << 10
+_EXPECTED = "ECDSA P-256, or RSA with at least 2048 bits"
+
+
+class _MessageSignature(msgspec.Struct):
+    signature: bytes
+
+
+class _SigstoreBundle(msgspec.Struct, rename="camel"):
+    message_signature: _MessageSignature
+
+
+@dataclass(frozen=True)
+class SignedFile:
+    """A file and its signature (b"" if it has none), read once, so that what is verified is also what is used."""
+
+    path: Path
+    content: bytes
+    signature: bytes
+
+    @classmethod
+    def read(cls, path: Path, limit: int) -> SignedFile:
+        """Read a file of at most `limit` bytes. Raises OSError like kubefort.system.untrusted_files.read."""
+        content, signature = untrusted_files.read(path.parent, path.name, limit), b""
+        with contextlib.suppress(FileNotFoundError):
+            signature = untrusted_files.read(path.parent, path.name + SUFFIX, MAX_SIGNATURE_BYTES)
+        return cls(path, content, signature)
+
+    def write(self, directory: Path) -> None:
+        """Write the signature, if any, and then the file into `directory`."""
+        if self.signature:
+            files.write(directory / (self.path.name + SUFFIX), self.signature)
+        files.write(directory / self.path.name, self.content)
+
+    def verify(self, keys: Sequence[str], hint: str) -> str:
+        """Return the fingerprint of the public key that signed the file, or "" if there are no `keys`.
+
+        Raises Refused with `hint` if none of the keys signed it.
+        """
+        if not keys:
+            return ""
+        for key in keys:
+            if any(_is_valid(public_key(key), each, self.content) for each in _decodings(self.signature)):
+                return fingerprint(key)
+        found = (
+            "was changed after it was signed, or was signed with another key"
+            if self.signature
+            else f"is not signed: {self.path.name}{SUFFIX} is missing or empty"
+        )
+        raise Refused(f"{self.path} {found} (expected a signature by {' or '.join(map(fingerprint, keys))})", hint)
+
+
+def public_key(pem: str) -> EllipticCurvePublicKey | RSAPublicKey:
+    """Parse one public key. Raises InvalidInput, which never quotes the text: it may be a private key."""
+    from cryptography.exceptions import UnsupportedAlgorithm
+    from cryptography.hazmat.primitives.asymmetric import ec, rsa
+    from cryptography.hazmat.primitives.serialization import load_pem_public_key
+
+    key = None
+    if len(pem) <= MAX_KEY_BYTES and pem.count("-----BEGIN") == 1:
+        with contextlib.suppress(ValueError, UnsupportedAlgorithm):
+            key = load_pem_public_key(pem.encode())
+    if key is None:
+        raise InvalidInput("expected one public key in PEM, starting with -----BEGIN PUBLIC KEY-----")
+    if isinstance(key, ec.EllipticCurvePublicKey) and isinstance(key.curve, ec.SECP256R1):
+        return key
+    if isinstance(key, rsa.RSAPublicKey) and key.key_size >= 2048:
+        return key
+    raise InvalidInput(f"unsupported type of key (expected {_EXPECTED})")
+
+
+def fingerprint(pem: str) -> str:
+    """Return "sha256:" and the first 16 digits of the hash of a public key in DER. Raises InvalidInput."""
+    from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
+
+    der = public_key(pem).public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
+    return f"sha256:{hashlib.sha256(der).hexdigest()[:16]}"
+
+
+def sign(content: bytes, private_key: bytes, password: bytes | None) -> tuple[bytes, str]:
+    """Return the signature in base64, and the public key in PEM. Raises InvalidInput if the key cannot be used."""
+    from cryptography.exceptions import UnsupportedAlgorithm
+    from cryptography.hazmat.primitives import hashes, serialization
+    from cryptography.hazmat.primitives.asymmetric import ec, padding, rsa
+
+    try:
+        key = serialization.load_pem_private_key(private_key, password)
+    except (ValueError, TypeError, UnsupportedAlgorithm) as error:
+        raise InvalidInput(
+            "cannot load the key: it is not a private key in PEM, or the password is wrong",
+            "for a key from `cosign generate-key-pair`, sign with `cosign sign-blob`",
+        ) from error
+    if isinstance(key, ec.EllipticCurvePrivateKey):
+        signature = key.sign(content, ec.ECDSA(hashes.SHA256()))
+    elif isinstance(key, rsa.RSAPrivateKey):
+        signature = key.sign(content, padding.PKCS1v15(), hashes.SHA256())
+    else:
+        raise InvalidInput(f"unsupported type of key (expected {_EXPECTED})")
+    pem = key.public_key().public_bytes(serialization.Encoding.PEM, serialization.PublicFormat.SubjectPublicKeyInfo)
+    public_key(pem.decode())
+    return base64.b64encode(signature), pem.decode()
+
+
+def _decodings(signature: bytes) -> list[bytes]:
+    found = [signature]
+    with contextlib.suppress(ValueError):
+        found.append(base64.b64decode(b"".join(signature.split()), validate=True))
+    with contextlib.suppress(ValueError, msgspec.MsgspecError, RecursionError):
+        found.append(msgspec.json.decode(signature, type=_SigstoreBundle).message_signature.signature)
+    return found
+
+
+def _is_valid(key: EllipticCurvePublicKey | RSAPublicKey, signature: bytes, content: bytes) -> bool:
+    from cryptography.exceptions import InvalidSignature
+    from cryptography.hazmat.primitives import hashes
+    from cryptography.hazmat.primitives.asymmetric import ec, padding
+
+    try:
+        if isinstance(key, ec.EllipticCurvePublicKey):
+            key.verify(signature, content, ec.ECDSA(hashes.SHA256()))
+        else:
+            key.verify(signature, content, padding.PKCS1v15(), hashes.SHA256())
+    except InvalidSignature:
+        return False
+    return True

@@ -1,0 +1,104 @@
+"""Sign with kfctl and verify with the real openssl and cosign, and the other way round."""
+
+from __future__ import annotations
+
+import base64
+import json
+import subprocess
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+from kfctl.actions import bundles
+from kfctl.cli.source_options import Sources
+from kfctl.main import cli
+from kfctl.output.progress import reporter
+from kubefort.config.validation import validate
+from kubefort.errors import Refused
+from kubefort.model.cluster import Cluster
+
+from tests.lab import debian
+from tests.support.coordinator.fakes import bundle
+from tests.support.signing import key_pair, release
+
+P256 = "-algorithm EC -pkeyopt ec_paramgen_curve:P-256"
+
+
+def tool(command: str) -> None:
+    subprocess.run(command.split(), check=True, timeout=120)
+
+
+def kfctl(command: str) -> int:
+    return CliRunner().invoke(cli, command.split(), catch_exceptions=False).exit_code
+
+
+def generate(options: str) -> None:
+    tool(f"openssl genpkey -quiet {options} -out key")
+    tool("openssl pkey -in key -passin pass:secret -pubout -out pub")
+
+
+@pytest.fixture(params=["bundle", "package"])
+def signed(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> tuple[str, Path]:
+    """Return a kfctl command, and the file in ./dir that it signs."""
+    monkeypatch.chdir(tmp_path)
+    if request.param == "bundle":
+        return request.param, bundle(tmp_path / "dir") / "manifest.json"
+    return request.param, release(tmp_path / "dir", "2.0") / "SHA256SUMS"
+
+
+@pytest.mark.parametrize("options", [P256, f"{P256} -aes256 -pass pass:secret", "-algorithm RSA"])
+def test_openssl(signed: tuple[str, Path], options: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    command, file = signed
+    generate(options)
+    monkeypatch.setenv("KUBEFORT_KEY_PASSWORD", "secret")
+    assert kfctl(f"{command} sign dir --key key --dry-run") == 0
+    assert kfctl(f"{command} verify dir --key pub") != 0
+    assert kfctl(f"{command} sign dir --key key") == 0
+    Path("raw").write_bytes(base64.b64decode(Path(f"{file}.sig").read_bytes()))
+    tool(f"openssl dgst -sha256 -verify pub -signature raw {file}")
+
+    file.write_text(file.read_text() + "\n")
+    assert kfctl(f"{command} verify dir --key pub") != 0
+    tool(f"openssl dgst -sha256 -sign key -passin pass:secret -out {file}.sig {file}")
+    assert kfctl(f"{command} verify dir --key pub") == 0
+    Path("other").write_text(key_pair(Path("other.key")))
+    assert kfctl(f"{command} verify dir --key other") != 0
+
+
+@pytest.mark.slow
+def test_cosign(signed: tuple[str, Path], monkeypatch: pytest.MonkeyPatch) -> None:
+    command, file = signed
+    cosign = debian.unpacked("trixie", "cosign") / "usr/bin/cosign"
+    monkeypatch.setenv("COSIGN_PASSWORD", "secret")
+    monkeypatch.setenv("HOME", str(Path.cwd()))
+    generate(P256)
+    assert kfctl(f"{command} sign dir --key key") == 0
+    tool(f"{cosign} verify-blob --key pub --insecure-ignore-tlog --signature {file}.sig {file}")
+
+    tool(f"{cosign} generate-key-pair")
+    for output in ("--output-signature", "--new-bundle-format --bundle"):
+        Path(f"{file}.sig").unlink()
+        tool(f"{cosign} sign-blob --key cosign.key --tlog-upload=false {output} {file}.sig {file}")
+        assert kfctl(f"{command} verify dir --key cosign.pub") == 0
+        assert kfctl(f"{command} verify dir --key pub") != 0
+    assert "messageSignature" in json.loads(Path(f"{file}.sig").read_text())
+
+
+@pytest.mark.parametrize("options", ["-algorithm RSA -pkeyopt rsa_keygen_bits:1024", "-algorithm ED25519"])
+def test_unsupported_and_private_keys_are_invalid(
+    options: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(bundle(tmp_path))
+    generate(options)
+    assert kfctl("bundle sign . --key key") != 0
+    good, private = key_pair(Path("good")), Path("good").read_text()
+    found = validate(Cluster("v1.36.2", trusted_keys=(good, Path("pub").read_text(), private, good + private, "")))
+    assert [each.path for each in found] == [f"trustedKeys[{index}]" for index in range(1, 5)]
+    assert private.splitlines()[1] not in str(found)
+
+
+def test_cluster_with_keys_downloads_nothing(tmp_path: Path) -> None:
+    closed = "http://127.0.0.1:1"
+    cluster = Cluster("v1.36.2", trusted_keys=(key_pair(tmp_path / "key"),))
+    with pytest.raises(Refused):
+        bundles.download(cluster, Sources(closed, closed, closed), reporter("text"))
