@@ -46,6 +46,7 @@ nav:
       - tasks/install.md
       - tasks/create-cluster.md
       - tasks/air-gap.md
+      - tasks/signing.md
       - tasks/containerd.md
       - tasks/adopt-kubeadm.md
       - tasks/add-nodes.md

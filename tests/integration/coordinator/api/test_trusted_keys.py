@@ -19,7 +19,7 @@ from tests.support.signing import key_pair, sign
 
 
 async def apply(running: Running, **settings: object) -> None:
-    content = json.dumps({"apiVersion": "kubefort.dev/v1", "kind": "Cluster", **settings})
+    content = json.dumps({"apiVersion": "kubefort.dev/v1", "kind": "Cluster", **settings}).encode()
     request = control_pb2.StartPlanRequest(kind="apply", arguments=document.encode(ApplyArguments("f", content)))
     async with running.world.control() as stub:
         plan = document.decode((await stub.StartPlan(request, timeout=LONG)).plan, Plan, "plan")

@@ -70,7 +70,6 @@ def test_cosign(signed: tuple[str, Path], monkeypatch: pytest.MonkeyPatch) -> No
     command, file = signed
     cosign = debian.unpacked("trixie", "cosign") / "usr/bin/cosign"
     monkeypatch.setenv("COSIGN_PASSWORD", "secret")
-    monkeypatch.setenv("HOME", str(Path.cwd()))
     generate(P256)
     assert kfctl(f"{command} sign dir --key key") == 0
     tool(f"{cosign} verify-blob --key pub --insecure-ignore-tlog --signature {file}.sig {file}")

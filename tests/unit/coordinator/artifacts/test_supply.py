@@ -169,7 +169,7 @@ async def test_what_was_stored_before_the_keys_is_not_rolled_out(coordinator: Co
     assert state(coordinator) == before
     checks: list[Callable[[], None]] = [
         lambda: upgrade.check_bundle(UpgradeArguments(OTHER), coordinator),
-        lambda: component.check(ComponentUpgradeArguments(OTHER, component="kubelet"), coordinator),
+        lambda: component.check(ComponentUpgradeArguments(OTHER, ("cp", "w"), component="kubelet"), coordinator),
         lambda: self_upgrade.check(SelfUpgradeArguments("2.0", ("cp",)), coordinator),
     ]
     for check in checks:
