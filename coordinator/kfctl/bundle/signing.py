@@ -29,7 +29,7 @@ def public_keys(paths: Iterable[Path]) -> list[str]:
 
 
 def sign(file: SignedFile, key: Path, *, dry_run: bool) -> str:
-    """Write the signature of a file beside it, and return the key's fingerprint. Raises InvalidInput for a bad key."""
+    """Write the signature of a file next to it, and return the key's fingerprint. Raises InvalidInput for a bad key."""
     pem = _read(key)
     is_encrypted = b"BEGIN ENCRYPTED PRIVATE KEY" in pem or b"Proc-Type: 4,ENCRYPTED" in pem
     signature, public = signatures.sign(file.content, pem, _password(key) if is_encrypted else None)

@@ -1,7 +1,7 @@
 """Detached signatures, in the format of `cosign sign-blob --key` and `openssl dgst -sha256 -sign`.
 
 A key is ECDSA P-256, or RSA (PKCS #1 v1.5) with at least 2048 bits, in PEM. The signature covers the SHA-256 of a
-file's exact bytes. It is stored beside the file as NAME.sig: in base64, raw, or in a Sigstore bundle (JSON).
+file's exact bytes. It is stored next to the file as NAME.sig: in base64, raw, or in a Sigstore bundle (JSON).
 """
 
 from __future__ import annotations
