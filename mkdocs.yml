@@ -70,6 +70,7 @@ nav:
       - tasks/external-ca-etcd.md
       - tasks/three-coordinators.md
       - tasks/operators-and-tokens.md
+      - tasks/audit.md
       - tasks/troubleshoot.md
   - Concepts:
       - concepts/architecture.md
