@@ -43,7 +43,7 @@ class Auditor:
         if certificate:
             presented = identity.load_certificate(certificate)
             caller = Caller(*identity.subject_names(presented), address)
-        self._log.record_refusal(self._entry(method, caller, "refused", {}), stranger=True)
+        self._log.record_refusal(self._entry(method, caller, "refused", {}), anonymous=True)
 
     def wrap(self, method: str, handler: Any) -> Any:
         """Return a gRPC method handler that checks, audits and redacts the calls of `handler`."""
@@ -140,7 +140,7 @@ class Auditor:
         try:
             yield
         except Exception as error:
-            self._log.record_refusal(self._entry(method, caller, _outcome(error), details), stranger=not caller.name)
+            self._log.record_refusal(self._entry(method, caller, _outcome(error), details), anonymous=not caller.name)
             raise
         if not caller.name:  # it has enrolled, and is the host that its new certificate names
             caller = Caller(identity.AGENTS, details["subject"], caller.address)
@@ -160,7 +160,7 @@ def describe_request(request: Any) -> dict[str, str]:
         details["token"] = _token_id(token)
     with contextlib.suppress(InvalidInput):
         arguments = document.decode(getattr(request, "arguments", b"{}"), _Gated, "the arguments")
-        if arguments.gate.command:  # only the program: its arguments can hold a secret
+        if arguments.gate.command:  # only the binary: its arguments can hold a secret
             details["gateCommand"] = printable(arguments.gate.command[0], _LIMIT)
     if id := getattr(request, "id", ""):
         is_token = request.DESCRIPTOR.name == "DeleteTokenRequest"

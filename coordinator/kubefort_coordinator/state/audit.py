@@ -4,7 +4,7 @@ Entries are documents in the store, grouped into buckets with a quota each, so a
 
     changes/USER   the changes of an operator, a local account or the scheduler, one entry each
     calls/USER     the credentials of a host, and the refused calls of a host or an operator
-    strangers      the refused calls of those without a valid certificate
+    anonymous      the refused calls of those without a valid certificate
 
 In the last two, repeats of a call share one entry, so the log grows with the number of hosts and not with time.
 """
@@ -14,6 +14,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import heapq
+import itertools
 import os
 import pwd
 import syslog
@@ -31,15 +32,15 @@ from kubefort_coordinator.state.store import Store
 
 LOG = log.get("audit")
 
-KEPT = {"changes": 2000, "calls": 200, "strangers": 200}
+KEPT = {"changes": 2000, "calls": 200, "anonymous": 200}
 """The number of entries in a bucket."""
 REMOVED_HOSTS_KEPT = 1000
 BATCH_S = 5.0
 """Seconds for which refused and repeated calls are counted in memory, so that a flood costs one write."""
 BATCH_ENTRIES = 20
-"""Different strangers' calls in one batch. Further ones are counted together."""
+"""Different anonymous calls in one batch. Further ones are counted together."""
 SPOOL = "audit-spool"
-STRANGERS = "strangers"
+ANONYMOUS = "anonymous"
 _BUCKETS = "audit"
 
 
@@ -49,6 +50,7 @@ class AuditLog:
     def __init__(self, store: Store, directory: Path) -> None:
         self._store, self._spool = store, directory / SPOOL
         self._batch: dict[str, dict[str, AuditEntry]] = {}
+        self._new_buckets = itertools.count()
         self._timer: asyncio.TimerHandle | None = None
 
     def record(self, entry: AuditEntry) -> AuditEntry:
@@ -68,16 +70,16 @@ class AuditLog:
             self._put(bucket, key, _merged(stored, entry))
             _to_journal(entry)
 
-    def record_refusal(self, entry: AuditEntry, *, stranger: bool = False) -> None:
+    def record_refusal(self, entry: AuditEntry, *, anonymous: bool = False) -> None:
         """Count a call that changed nothing, and store it within BATCH_S seconds. Requires a running event loop."""
         key = f"{entry.action} {entry.outcome}"
-        if not stranger:
+        if not anonymous:
             self._add_to_batch(f"calls/{entry.user}", f"{key} {entry.details.get('required', '')}", entry)
             return
-        key, batch = f"{key} {entry.user} {entry.address}", self._batch.get(STRANGERS, {})
+        key, batch = f"{key} {entry.user} {entry.address}", self._batch.get(ANONYMOUS, {})
         if key not in batch and len(batch) >= BATCH_ENTRIES:
             key, entry = "", AuditEntry(entry.time, "anonymous", "OtherCalls", "refused")
-        self._add_to_batch(STRANGERS, key, entry)
+        self._add_to_batch(ANONYMOUS, key, entry)
 
     def flush(self) -> None:
         """Store the counted calls and the entries of local commands. If the store fails, the journal has the calls."""
@@ -107,7 +109,7 @@ class AuditLog:
         self.flush()
         found: list[AuditEntry] = []
         for bucket, _ in self._store.items(_BUCKETS):
-            if bucket != STRANGERS and not _matches(user, bucket.partition("/")[2]):
+            if bucket != ANONYMOUS and not _matches(user, bucket.partition("/")[2]):
                 continue
             for _, body in self._store.items(f"{_BUCKETS}/{bucket}"):
                 entry = decode(body, AuditEntry, "an audit entry")
@@ -131,7 +133,8 @@ class AuditLog:
         store, kind = self._store, f"{_BUCKETS}/{bucket}"
         with store.transaction():
             if store.get(_BUCKETS, bucket) is None:
-                self._prune_removed_hosts()
+                if next(self._new_buckets) % 10 == 0:  # pruning reads the names of all buckets
+                    self._prune_removed_hosts()
                 store.put(_BUCKETS, bucket, b"{}")
             store.put(kind, key, encode(entry))
             for name, _ in store.items(kind)[: -KEPT[bucket.partition("/")[0]]]:
@@ -140,7 +143,7 @@ class AuditLog:
     def _prune_removed_hosts(self) -> None:
         store, prefix = self._store, "calls/host/"
         buckets = [name for name, _ in store.items(_BUCKETS) if name.startswith(prefix)]
-        if len(buckets) > REMOVED_HOSTS_KEPT and len(buckets) % 10 == 0:  # not for each of thousands of new hosts
+        if len(buckets) > REMOVED_HOSTS_KEPT:
             removed = [each for each in buckets if store.get("host", each.removeprefix(prefix)) is None]
             for bucket in removed[:-REMOVED_HOSTS_KEPT]:
                 for name, _ in store.items(f"{_BUCKETS}/{bucket}"):
@@ -150,7 +153,7 @@ class AuditLog:
 
 @contextlib.contextmanager
 def local_command(directory: Path, action: str, **details: str) -> Iterator[None]:
-    """Audit a command that runs beside the coordinator whose state is in `directory`.
+    """Audit a command that runs next to the coordinator whose state is in `directory`.
 
     Only the serving coordinator may write to the etcd store, so the entry waits in a file until `flush` collects it.
     """

@@ -50,6 +50,6 @@ def get(name: str) -> Any:
 
 
 def verbatim(line: str) -> None:
-    """Log one line as it is, whatever the log level, so that programs can parse the journal's message."""
+    """Log one line as it is, whatever the log level, so that tools can parse the journal's message."""
     sys.stderr.write(f"<5>{line}\n" if "JOURNAL_STREAM" in os.environ else f"{line}\n")
     sys.stderr.flush()

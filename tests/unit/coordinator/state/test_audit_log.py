@@ -28,7 +28,7 @@ async def read(log: AuditLog, user: str) -> list[AuditEntry]:
 async def test_no_caller_displaces_the_entries_of_another(
     store: SqliteStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(audit, "KEPT", {"changes": 5, "calls": 5, "strangers": 5})
+    monkeypatch.setattr(audit, "KEPT", {"changes": 5, "calls": 5, "anonymous": 5})
     log = AuditLog(store, tmp_path)
     kept = [log.record(AuditEntry(1.0, f"operator/{name}", "CreateToken", "succeeded")) for name in ("alice", "vera")]
     log.record_credential(AuditEntry(1.0, "host/w1", "Enrol", "succeeded"), "abcdef")
@@ -38,14 +38,14 @@ async def test_no_caller_displaces_the_entries_of_another(
         log.record_credential(AuditEntry(now, "host/w1", "SignCertificate", "succeeded"), "kubelet")
         log.record_refusal(AuditEntry(now, "host/w1", "FetchSecret", "refused", details={"name": str(number)}))
         log.record_refusal(AuditEntry(now, "operator/vera", "RevokeHost", "refused"))
-        log.record_refusal(AuditEntry(now, "anonymous", "Enrol", "refused", f"2001:db8::{number}"), stranger=True)
+        log.record_refusal(AuditEntry(now, "anonymous", "Enrol", "refused", f"2001:db8::{number}"), anonymous=True)
     assert await read(log, "alice") == kept[:1]
     assert kept[1] in await read(log, "vera")
     counts = {each.action: each.count for each in await read(log, "w1")}
     assert counts == {"Enrol": 1, "SignCertificate": 300, "FetchSecret": 300}
     assert [each.time for each in await read(log, "otto")] == [301.0, 300.0, 299.0, 298.0, 297.0]
-    strangers = await read(log, "anonymous")
-    assert (len(strangers), strangers[0].count) == (5, 300 - audit.BATCH_ENTRIES)
+    anonymous = await read(log, "anonymous")
+    assert (len(anonymous), anonymous[0].count) == (5, 300 - audit.BATCH_ENTRIES)
 
 
 async def test_only_the_oldest_removed_hosts_are_forgotten(
