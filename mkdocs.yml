@@ -82,6 +82,7 @@ nav:
       - kfctl: reference/kfctl.md
       - reference/cluster-yaml.md
       - reference/component-settings.md
+      - reference/cis.md
       - reference/package.md
       - reference/ports.md
       - reference/host-network.md

@@ -44,7 +44,11 @@ DESCRIPTIONS = {
         "podNetworkManifests": "Manifest files, relative to cluster.yaml, that are applied in order.",
         "containerRuntime": "The [container runtime](../tasks/container-runtime.md) of the hosts.",
         "keyAlgorithm": "Algorithm of all generated keys.",
-        "encryptionAtRest": "Whether Secrets are encrypted in etcd.",
+        "encryptionAtRest": "Whether Secrets are encrypted in etcd. Cannot be changed later. The default is `false` if "
+        "you set the API server's `encryption-provider-config` yourself.",
+        "profile": "With `cis`, the hosts meet the [CIS Kubernetes Benchmark](cis.md).",
+        "profiling": "Whether the API server, the controller manager and the scheduler serve `/debug/pprof`. Always "
+        "off with `profile: cis`.",
         "certSans": "Additional names and IP addresses for the API server certificates.",
         "trustedKeys": "Public keys in PEM. If there are any, bundles and self-upgrade packages must be "
         "[signed](../tasks/signing.md) with one of them.",

@@ -9,6 +9,7 @@ from pathlib import Path
 from kubefort.firewall.rules import for_host
 from kubefort.kubeadm.addresses import local_api
 from kubefort.kubeadm.certificates import CA_FILES, KUBELET_SERVING, certificates
+from kubefort.kubeadm.hardening import ENCRYPTION_CONFIG
 from kubefort.kubeadm.kubelet import chosen, keeps_swap
 from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS, PROXY
 from kubefort.kubeadm.proxy import proxy_address, proxy_mode, proxy_modules
@@ -23,7 +24,6 @@ from kubefort_agent.components import Context, component, provided
 from kubefort_agent.components.bundled_runtime import planned_facts, with_bundled_runtime
 from kubefort_agent.components.coordinator import coordinator
 from kubefort_agent.components.etcd import peer_url
-from kubefort_agent.components.kube_apiserver import ENCRYPTION_CONFIG
 from kubefort_agent.components.kubelet import api_server, digest, kubelet
 from kubefort_agent.components.network_managers import network_managers
 from kubefort_agent.components.probes import Probe, probes
@@ -59,7 +59,7 @@ from kubefort_agent.resources import (
 )
 from kubefort_agent.resources.binary import TOOLS as COMMAND_LINE_TOOLS
 from kubefort_agent.resources.proxy_mode import ProxyMode
-from kubefort_agent.resources.secret import CACHE_DIRECTORY
+from kubefort_agent.resources.secret import CACHE_DIRECTORY, KeptSecret
 from kubefort_agent.runmodes import run
 
 __all__ = ["Probe", "probes", "resources"]
@@ -184,6 +184,8 @@ def _etcd(context: Context) -> Iterator[Resource]:
         yield Secret(KUBERNETES / SIGNING, SIGNING, 0o644, replaced.get(SIGNING, ""))
     if context.spec.cluster.encryption_at_rest:
         yield Secret(ENCRYPTION_CONFIG, "encryption-config", 0o600, replaced.get("encryption-config", ""))
+    elif context.spec.cluster.component("kube-apiserver").flag("encryption-provider-config") == str(ENCRYPTION_CONFIG):
+        yield KeptSecret(ENCRYPTION_CONFIG)  # a cluster that Kubefort created and another coordinator has adopted
     yield from _credentials(context)
     if external_keys:  # request kubelet's CSR with the others, so that the external CA can sign all of them at once
         yield from (each for each in kubelet(context) if isinstance(each, CertificateFiles))

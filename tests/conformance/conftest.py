@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 
 import pytest
-from kubefort.model.cluster import Cluster
+from kubefort.config.loader import ClusterFile
 from kubefort.model.spec import EtcdMembership, Node, NodeSpec
 from kubefort_agent.host.facts import HostFacts
 
@@ -31,7 +31,7 @@ def spec(theirs: Stock) -> NodeSpec:
     """Return the spec that the coordinator would send to the first host of the same cluster."""
     return NodeSpec(
         generation=1,
-        cluster=Cluster(theirs.version, endpoint=ENDPOINT),
+        cluster=ClusterFile(api_version="kubefort.dev/v1", kind="Cluster", endpoint=ENDPOINT).cluster(theirs.version),
         node=Node(NODE, ADDRESS, "control-plane", ("10.244.0.0/24",)),
         stage="node",
         etcd=EtcdMembership(((NODE, f"https://{ADDRESS}:2380"),), "new"),

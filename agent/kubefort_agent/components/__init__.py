@@ -6,13 +6,15 @@ from dataclasses import replace
 from importlib import import_module
 
 from kubefort_agent.components.component import SCORE, UNPRIVILEGED_ID, Component, Context, HttpCheck, Mount, customise
+from kubefort_agent.components.hardening import hardened
 from kubefort_agent.components.provided import with_files
 
 
 def component(name: str, context: Context) -> Component:
     """Return the named component with the operator's settings applied."""
     base: Component = import_module(f"{__name__}.{name.replace('-', '_')}").component(context)
-    custom = with_files(customise(base, context.spec.cluster.component(name)), context.spec.cluster)
+    cluster = context.spec.cluster
+    custom = with_files(customise(hardened(base, cluster), cluster.component(name)), cluster)
     return replace(custom, restarted=context.spec.restarts.get(name, ""))
 
 

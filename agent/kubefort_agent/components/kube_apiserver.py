@@ -2,19 +2,14 @@
 
 from __future__ import annotations
 
-from pathlib import Path
-
 from kubefort.kubeadm.addresses import API_PORT, host_port
 from kubefort.kubeadm.flags import default_flags
 from kubefort.kubeadm.names import REQUESTS
 from kubefort.model.cluster import arguments
-from kubefort.system.paths import KUBERNETES, PKI
+from kubefort.system.paths import PKI
 
 from kubefort_agent.components.ca import ca_mounts
 from kubefort_agent.components.component import Component, Context, HttpCheck, Mount
-
-ENCRYPTION_CONFIG: Path = KUBERNETES / "encryption/config.yaml"
-"""Has its own directory, so that the mount shows the new file after an atomic replacement."""
 
 
 def component(context: Context) -> Component:
@@ -29,10 +24,6 @@ def component(context: Context) -> Component:
         flags["insecure-port"] = "0"
     if cluster.kubelet_serving_certificates == "verified":
         flags["kubelet-certificate-authority"] = f"{PKI}/ca.crt"
-    if cluster.encryption_at_rest:
-        directory = str(ENCRYPTION_CONFIG.parent)
-        flags["encryption-provider-config"] = str(ENCRYPTION_CONFIG)
-        mounts += (Mount("encryption", directory, directory),)
     return Component(
         name="kube-apiserver",
         title="Kubernetes API server",

@@ -13,6 +13,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import yaml
+from kubefort.kubeadm import hardening
 from kubefort.kubeadm import kubelet as settings
 from kubefort.kubeadm.addresses import endpoint, local_api, node_api
 from kubefort.kubeadm.certificates import KUBELET_SERVING, KUBELET_SERVING_CRT, certificate
@@ -135,7 +136,7 @@ def kubelet(context: Context) -> tuple[Resource, ...]:
     instance = document({"containerRuntimeEndpoint": runtime_endpoint(context)})
     started_with = digest(config, environment, server.encode())
     serving = certificate(KUBELET_SERVING, spec.cluster, spec.node, spec.peers)
-    chosen = settings.chosen(spec.cluster)
+    chosen, mode = settings.chosen(spec.cluster), hardening.file_mode(spec.cluster)
     binary_digest = next((a.sha256 for a in spec.artifacts if a.kind == "binary" and a.name == "kubelet"), "")
     # kubelet creates mirror pods as soon as an API server responds. The cluster's first API server rejects them until
     # its priority classes exist, and kubelet would retry only a minute later, so restart kubelet once more.
@@ -146,16 +147,17 @@ def kubelet(context: Context) -> tuple[Resource, ...]:
         *((CertificateFiles(replace(serving, issued_after=spec.renew_before), algorithm),) if serving else ()),
         Kubeconfig(client_cert, algorithm, server, spec.cluster.name, PKI / "ca.crt"),
         *_host_settings(context),
-        File(KUBELET_CONFIG, config, unit=UNIT),
+        File(KUBELET_CONFIG, config, mode, unit=UNIT),
         *((File(INSTANCE_CONFIG, instance),) if context.rules.runtime_endpoint_in_config else ()),
         File(FLAGS_FILE, environment, unit=UNIT),
-        File(KUBEADM_DROP_IN, b"", unit=UNIT),
+        File(KUBEADM_DROP_IN, b"", mode, unit=UNIT),
         KubeletFiles(chosen.get("cpuManagerPolicy") or "", chosen.get("memoryManagerPolicy") or ""),
         KubeletUnit(
             UNIT,
             unit(context),
             restart_on=(started_with, binary_digest, *complete, *context.restarted("kubelet")),
             read_at_start=(KUBELET_SERVING_CRT,) if serving else (),  # only kubelet 1.32 and newer reloads it
+            mode=mode,
         ),
     )
 

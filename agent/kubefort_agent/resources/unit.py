@@ -36,6 +36,7 @@ class Unit(Resource):
     read_at_start: tuple[Path, ...] = ()
     replaces: tuple[str, ...] = ()
     late: bool = False
+    mode: int = 0o644
 
     @property
     def key(self) -> str:
@@ -62,7 +63,7 @@ class Unit(Resource):
     async def _check(self, host: Host) -> tuple[str, ...]:
         lines: list[str] = []
         if self.content:
-            lines += difference(host.path(self.path), self.path, self.content.encode(), 0o644)
+            lines += difference(host.path(self.path), self.path, self.content.encode(), self.mode)
         state = await host.systemd.show(self.name)
         if self.content and state.needs_reload and not lines:
             lines.append(f"{self.name}: the unit file has changed, and systemd has not reloaded it")
@@ -86,9 +87,9 @@ class Unit(Resource):
 
     async def apply(self, host: Host) -> None:
         systemd = host.systemd
-        changed = bool(self.content and difference(host.path(self.path), self.path, self.content.encode(), 0o644))
+        changed = bool(self.content and difference(host.path(self.path), self.path, self.content.encode(), self.mode))
         if changed:
-            files.write(host.path(self.path), self.content, 0o644)
+            files.write(host.path(self.path), self.content, self.mode)
         # Before version 257, systemd may not notice a new drop-in directory (systemd#31752).
         drop_ins = not self._started_as_wanted(host) and any(host.path(UNITS).glob(f"{self.name}.d/*.conf"))
         if changed or drop_ins or (await systemd.show(self.name)).needs_reload:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from kubefort.kubeadm import hardening
 from kubefort.kubeadm.names import unit_name
 from kubefort.model.log import LogQuery
 
@@ -87,6 +88,7 @@ def resources(component: Component, context: Context, replaces: tuple[str, ...])
         restart_on=(component.restarted,) if component.restarted else (),
         read_at_start=component.read_at_start,
         replaces=replaces,
+        mode=hardening.file_mode(context.spec.cluster),
     )
     if component.binary:
         return (RequiredBinary(component.binary, component.name), runner)

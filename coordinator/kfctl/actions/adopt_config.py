@@ -99,7 +99,11 @@ def cluster_file(found: KubeadmState) -> Object:
         **adopt_nodes.node_settings(config, found.addons, found.kubelet, proxy),
         "hosts": sorted((_host(found, node) for node in found.nodes), key=lambda host: (host["role"], host["name"])),
     }
-    return {key: value for key, value in document.items() if value}
+    kept = {
+        "encryptionAtRest": False,
+        "profiling": True,
+    }  # kubeadm's defaults; the cluster's own flags are in extraArgs
+    return {key: value for key, value in document.items() if value} | kept
 
 
 def _blockers(found: KubeadmState) -> Iterator[str]:

@@ -112,13 +112,16 @@ async def add(coordinator: Coordinator, file: Path, name: str = "", *, encrypted
                 raise KubefortError(f"{file} cannot be decrypted: {error.__cause__}", error.hint) from error
         else:
             await asyncio.to_thread(shutil.copyfile, file, plain)
-        return await store(coordinator, plain, name or _free_name(coordinator, "added"), created)
+        return await store(coordinator, plain, name or _free_name(coordinator, "added"), created, own=is_encrypted)
 
 
-async def store(coordinator: Coordinator, plain: Path, name: str, created: float = 0.0) -> SnapshotRecord:
+async def store(
+    coordinator: Coordinator, plain: Path, name: str, created: float = 0.0, *, own: bool = True
+) -> SnapshotRecord:
     """Verify a snapshot in the workspace, encrypt it unless an encrypted copy is next to it, and record it.
 
-    `created` is in seconds since 1970 (0: now). Raises Refused if a different snapshot has that name.
+    `created` is in seconds since 1970 (0: now), and `own` is false if the snapshot may be from another cluster.
+    Raises Refused if a different snapshot has that name.
     """
     cluster, now = coordinator.records.require_cluster().cluster, coordinator.clock()
     found = await check(restore_tool(coordinator), plain)
@@ -137,7 +140,7 @@ async def store(coordinator: Coordinator, plain: Path, name: str, created: float
         data_size=plain.stat().st_size,
         data_sha256=await asyncio.to_thread(files.sha256, plain),
         sha256=await asyncio.to_thread(files.sha256, encrypted),
-        encryption=versions(coordinator.records.require_cluster(), "encryption")[0],
+        encryption=versions(coordinator.records.require_cluster(), "encryption")[0] if own else 0,
     )
     await _protect_existing(coordinator, record)
     os.replace(encrypted, directory(coordinator) / record.artifact.name)

@@ -10,7 +10,7 @@ from kubefort.config.problem import Problem
 from kubefort.config.strict_yaml import child, parse
 from kubefort.config.volumes import default_volumes, file_problems, named_files, volume_problems
 from kubefort.errors import InvalidInput
-from kubefort.kubeadm import flags
+from kubefort.kubeadm import flags, hardening
 from kubefort.kubeadm.flags import ANY_ADDRESS, LOOPBACKS, items
 from kubefort.kubeadm.names import PORTS
 from kubefort.model.cluster import Cluster, FlagValue, HostEntry, flag_values
@@ -112,12 +112,13 @@ def _control_plane(
         yield from (Problem(child(f"{path}.extraArgs", flag), message, "warning") for flag, message in warnings)
 
     modes = {settings.run_mode, *(host.run_modes[name] for host in hosts if name in host.run_modes)}
-    names = [each.name for each in (*default_volumes(name), *settings.extra_volumes)]
+    names = [each.name for each in (*default_volumes(name), *hardening.volumes(name, cluster), *settings.extra_volumes)]
     invalid = patch_problems(name, settings.patch, names) if "static-pod" in modes else []
     yield from invalid
     if not invalid:
         patched = patched_volumes(name, settings.patch) if modes == {"static-pod"} else []
         kept = {flag: value for flag, value in defaults.items() if combined.get(flag) == value}
+        kept |= {flag: value for flag, value in hardening.flags(name, cluster).items() if flag not in extra}
         yield from file_problems(name, cluster, kept, patched, {*modes})
 
 

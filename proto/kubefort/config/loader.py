@@ -45,6 +45,8 @@ class ClusterFile(Cluster, frozen=True, kw_only=True):
     kind: Literal["Cluster"]
     kubernetes_version: str = ""
     hosts: tuple[HostEntry, ...] = ()
+    encryption_at_rest: bool = True
+    profiling: bool = False
 
     def cluster(self, kubernetes_version: str = "") -> Cluster:
         """Return only the cluster settings, using `kubernetes_version` if the file does not set one."""
@@ -77,6 +79,9 @@ def problems(
         except msgspec.ValidationError as error:  # an error that schema_check does not detect
             found = [Problem("", str(error))]
     if file is not None:
+        own_encryption = "encryption-provider-config" in file.component("kube-apiserver").extra_args
+        if own_encryption and isinstance(source.data, dict) and "encryptionAtRest" not in source.data:
+            file = msgspec.structs.replace(file, encryption_at_rest=False)
         found = validate(_overlay(current, file, source.data) if current else file.cluster("v1.36.0"), file.hosts)
         found = [each for each in found if current is None or each.path != "hosts"]
     errors = [with_position(source, p, name) for p in found if p.severity == "error"]

@@ -21,7 +21,7 @@ DEFAULT_REGISTRY = "_default"
 _HOST = r"(?:[a-z0-9](?:[-a-z0-9.]*[a-z0-9])?|\[[0-9a-f:]+\])(?::[0-9]{1,5})?"
 _MANAGED = (
     *("/dev", "/proc", "/sys", "/run", "/etc/kubefort", "/usr/lib/kubefort", "/var/lib/kubefort", "/var/lib/etcd"),
-    *("/var/lib/kubelet", "/etc/containerd/config.toml", "/etc/kubernetes/encryption"),
+    *("/var/lib/kubelet", "/etc/containerd/config.toml", "/etc/kubernetes/encryption", "/etc/kubernetes/cis"),
     *("/etc/kubernetes/pki/etcd", "/etc/kubernetes/pki/sa.*", "/etc/kubernetes/pki/ca.*"),
     *("/etc/kubernetes/pki/apiserver*", "/etc/kubernetes/pki/front-proxy-*", "/etc/cni/net.d/10-kubefort.conflist"),
     *(

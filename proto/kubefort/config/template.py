@@ -69,8 +69,14 @@ externalEtcd: []
 #   etcd    every control-plane host (at least 3) runs a coordinator, and they elect a leader
 store: sqlite
 
-# Encrypt Secrets before they are written to etcd.
-encryptionAtRest: false
+# Encrypt Secrets before they are written to etcd. The key is in the coordinator backup. Cannot be changed later.
+encryptionAtRest: true
+
+# Serve /debug/pprof from the API server, the controller manager and the scheduler.
+profiling: false
+
+# Security profile: none, or cis to meet the CIS Kubernetes Benchmark (audit log, Pod Security admission and more).
+profile: none
 
 # Scheduled etcd snapshots (intervalHours: 0 disables them). Each snapshot is verified by a test restore. The
 # coordinator and every control-plane host keep the newest `retention` snapshots, encrypted.

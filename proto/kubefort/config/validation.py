@@ -10,7 +10,9 @@ import ipaddress
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 
-from kubefort.config import node_settings, provided
+from msgspec.structs import replace
+
+from kubefort.config import cis, node_settings, provided
 from kubefort.config.components import component_problems
 from kubefort.config.flag_check import value_problems
 from kubefort.config.problem import Problem as Problem
@@ -106,10 +108,14 @@ def validate(cluster: Cluster, hosts: Iterable[HostEntry] = ()) -> list[Problem]
         found += _component(name, settings)
     found += (Problem(path, message) for path, message in provided.errors(cluster))
     found += value_problems(cluster)
-    found += component_problems(cluster, hosts, RESERVED_PORTS)
+    # The profile's flags depend on the version.
+    versioned = not any(each.severity == "error" and each.path == "kubernetesVersion" for each in found)
+    found += component_problems(cluster if versioned else replace(cluster, profile="none"), hosts, RESERVED_PORTS)
     found += _hosts(hosts)
     if not any(each.severity == "error" and each.path.startswith(_BASICS) for each in found):
         found += (Problem(*each) for each in node_settings.findings(cluster, hosts))
+    if not any(each.severity == "error" for each in found):
+        found += cis.problems(cluster, hosts)
     return found
 
 

@@ -9,6 +9,7 @@ from pathlib import PurePosixPath
 
 from kubefort.config.problem import Problem
 from kubefort.config.strict_yaml import child
+from kubefort.kubeadm import hardening
 from kubefort.kubeadm.flags import KUBECONFIGS
 from kubefort.model.cluster import Cluster, FlagValue, Volume, arguments
 from kubefort.system.paths import ETCD_DATA, PKI
@@ -81,9 +82,11 @@ def file_problems(
     """
     settings, path = cluster.component(component), f"components.{component}"
     own = (*settings.extra_volumes, *patched)
-    volumes = [*(each for each in default_volumes(component) if each.name not in {v.name for v in own}), *own]
+    usual = (*default_volumes(component), *hardening.volumes(component, cluster))
+    volumes = [*(each for each in usual if each.name not in {v.name for v in own}), *own]
     data = [("data-dir", defaults["data-dir"])] if "data-dir" in defaults else []
-    hidden = [file for flag, file in (*named_files(defaults), *data) if not _intact(file, volumes, flag == "data-dir")]
+    written = ("data-dir", *_WRITTEN)
+    hidden = [file for flag, file in (*named_files(defaults), *data) if not _intact(file, volumes, flag in written)]
     if hidden:
         message = f"{component} would lose access to the host's {hidden[0]}; use another volume name or mount path"
         yield Problem(f"{path}.extraVolumes", message)

@@ -12,6 +12,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from kubefort.kubeadm import hardening
 from kubefort.kubeadm.addresses import canonical, dns_address, host_port
 from kubefort.kubeadm.documents import combined, merged, seconds
 from kubefort.model.cluster import Cluster, FlagValue, HostKubelet, flag_values
@@ -121,7 +122,8 @@ def kubeadm_defaults(cluster: Cluster) -> dict[str, Any]:
 
 def configuration(cluster: Cluster, own: Mapping[str, object]) -> dict[str, Any]:
     """Return the defaults, then `own` (the defaults that depend on the host), then the operator's fields, merged."""
-    return merged({**kubeadm_defaults(cluster), **_shutdown(cluster), **own}, cluster.kubelet)
+    defaults = {**kubeadm_defaults(cluster), **_shutdown(cluster), **hardening.kubelet_fields(cluster), **own}
+    return merged(defaults, cluster.kubelet)
 
 
 def _shutdown(cluster: Cluster) -> dict[str, str]:

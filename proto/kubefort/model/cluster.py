@@ -183,6 +183,8 @@ ROLLED_OUT: dict[str, tuple[str, ...]] = {
     "kubelet_serving_certificates": ("kubelet", "kube-apiserver"),
     "kube_proxy": ("kube-proxy",),
     "dns": ("coredns",),
+    "profile": ("kubelet", "kube-apiserver", "kube-controller-manager", "kube-scheduler"),
+    "profiling": ("kube-apiserver", "kube-controller-manager", "kube-scheduler"),
 }
 """Cluster field that `kfctl apply` changes one host at a time → the components that it restarts on each host."""
 
@@ -207,6 +209,9 @@ class Cluster(Document, frozen=True):
         kube_proxy: KubeProxyConfiguration fields. `mode` may also be "none". See kubefort.kubeadm.proxy.
         dns: With "none", Kubefort does not manage the cluster DNS.
         trusted_keys: Public keys in PEM. If there are any, one of them must have signed each bundle and release.
+        profile: With "cis", the hosts meet the CIS Kubernetes Benchmark. See kubefort.kubeadm.hardening.
+        profiling: Whether the control plane serves /debug/pprof. The default here, like that of `encryption_at_rest`,
+            is kubeadm's. A new cluster gets the defaults of kubefort.config.loader.ClusterFile.
     """
 
     kubernetes_version: str
@@ -238,6 +243,8 @@ class Cluster(Document, frozen=True):
     dns: Literal["coredns", "none"] = "coredns"
     etcd_cert_sans: tuple[str, ...] = ()
     trusted_keys: tuple[str, ...] = ()
+    profile: Literal["none", "cis"] = "none"
+    profiling: bool = True
 
     @property
     def external_cas(self) -> tuple[CAName, ...]:

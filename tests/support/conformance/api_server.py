@@ -32,7 +32,7 @@ class ApiServer:
 
 
 @contextlib.asynccontextmanager
-async def api_server(directory: Path, version: str) -> AsyncIterator[ApiServer]:
+async def api_server(directory: Path, version: str, *flags: str) -> AsyncIterator[ApiServer]:
     """Run a kube-apiserver of this version for the duration of the block."""
     binaries = fetch_binaries(version)
     ca = CertificateAuthority("kubernetes")
@@ -63,6 +63,7 @@ async def api_server(directory: Path, version: str) -> AsyncIterator[ApiServer]:
         "--allow-privileged=true",
         "--enable-bootstrap-token-auth",
         "--endpoint-reconciler-type=none",
+        *flags,
     ]
     if version.startswith("v1.20."):
         argv.append("--insecure-port=0")

@@ -27,7 +27,20 @@ _RESTARTED = {
     for component in ("kube-controller-manager", "kube-scheduler")
 }
 
+_PROFILING = "profiles reveal the internals of a process, and taking one slows it down"
+_ENCRYPTED = "Secrets are encrypted in etcd"
+_KUBEADM_CONFIG = ("object ConfigMap kubeadm-config", "/data/ClusterConfiguration")
+_HARDENED = {
+    **{(component, "/container/args/profiling"): _PROFILING for component in CONTROL_PLANE_COMPONENTS[1:]},
+    ("kube-apiserver", "/container/args/encryption-provider-config"): _ENCRYPTED,
+    ("kube-apiserver", "/container/volumeMounts/encryption"): _ENCRYPTED,
+    ("kube-apiserver", "/spec/volumes/encryption"): _ENCRYPTED,
+    (_KUBEADM_CONFIG[0], f"{_KUBEADM_CONFIG[1]}/controllerManager"): _PROFILING,
+    (_KUBEADM_CONFIG[0], f"{_KUBEADM_CONFIG[1]}/scheduler"): _PROFILING,
+}
+
 EVERY_VERSION: dict[tuple[str, str], str] = {
+    **_HARDENED,
     **_STARTUP,
     **_RESTARTED,
     ("kube-apiserver", "/container/args/shutdown-delay-duration"): _SHUTDOWN,
@@ -82,6 +95,17 @@ BY_MINOR: dict[tuple[str, str], tuple[int, int, str]] = {
     ("object ClusterRoleBinding kubeadm:cluster-admins", ""): (29, _LATEST, "kubeadm creates it outside its dry run"),
     ("object ClusterRole system:coredns", "/rules"): (20, 21, "a newer CoreDNS in the bundle watches EndpointSlices"),
     ("object Deployment coredns", "/spec/template/spec/affinity"): (20, 24, "spreads the pods, as kubeadm 1.25 does"),
+    # The comparison stops at the first key that kubeadm's own section lacks.
+    **{
+        (_KUBEADM_CONFIG[0], f"{_KUBEADM_CONFIG[1]}/apiServer{path}"): (first, last, "kubeadm must keep these flags")
+        for path, first, last in (
+            ("/extraArgs/encryption-provider-config", 20, 29),
+            ("/extraArgs/profiling", 20, 29),
+            ("/extraArgs", 30, 30),
+            ("/extraVolumes", 20, 30),
+            ("", 31, _LATEST),
+        )
+    },
     ("object ConfigMap kubeadm-config", "/data/ClusterConfiguration/encryptionAlgorithm"): (
         31,
         _LATEST,

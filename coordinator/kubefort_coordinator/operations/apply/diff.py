@@ -48,6 +48,9 @@ INSTEAD = {
 }
 """Settings that another command changes → the hint that names that command."""
 
+REASONS = {"encryption_at_rest": "during the rollout, some API servers could not read the Secrets that others write"}
+"""Why a setting is immutable."""
+
 HIDDEN = "(hidden)"
 
 
@@ -100,7 +103,7 @@ def _immutable_errors(cluster: Cluster, file: ClusterFile, named: Named) -> Iter
         omitted = setting.encode_name not in named or (setting.name in INSTEAD and not new)
         if setting.name in CHANGEABLE or omitted or old == new or (setting.name == "endpoint" and external):
             continue
-        instead = INSTEAD.get(setting.name, "the setting is immutable").format(new)
+        instead = (INSTEAD | REASONS).get(setting.name, "the setting is immutable").format(new)
         yield f"cannot change {setting.encode_name} from {_short(old)} to {_short(new)}: {instead}"
 
 

@@ -32,6 +32,11 @@ def plan(arguments: ApplyArguments, coordinator: Coordinator) -> Steps:
     named = loader.explicit_settings(arguments.content, arguments.name)
     found = changes(cluster, coordinator.store_kind, coordinator.hosts.members(), file, named)
     _check(found.operations, coordinator)
+    if file.profile == "cis" != cluster.profile:
+        warnings.append(
+            "profile: cis rejects new privileged pods outside kube-system, including replacements of running pods; "
+            "label each namespace that needs them with pod-security.kubernetes.io/enforce=privileged"
+        )
     return Steps(tuple(found.operations), tuple(found.differences), tuple(warnings))
 
 

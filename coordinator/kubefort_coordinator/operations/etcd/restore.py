@@ -124,7 +124,12 @@ def warnings(arguments: RestoreArguments, coordinator: Coordinator) -> tuple[str
         found.append(f"all changes made after {taken} will be lost")
         if record.kubernetes_version != version:
             found.append(f"the snapshot is from Kubernetes {record.kubernetes_version}, but the hosts run {version}")
-        if cluster.cluster.encryption_at_rest and record.encryption not in versions(cluster, "encryption"):
+        if not record.encryption:
+            found.append(
+                "if the snapshot is from another cluster that encrypts Secrets, as new clusters do, they will be "
+                "unreadable; restore that cluster's coordinator backup instead"
+            )
+        elif cluster.cluster.encryption_at_rest and record.encryption not in versions(cluster, "encryption"):
             found.append("Secrets in the snapshot will be unreadable: their encryption key has since been rotated")
     return tuple(found)
 

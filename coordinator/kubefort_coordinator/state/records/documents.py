@@ -302,7 +302,7 @@ class SnapshotRecord(SnapshotOverview, frozen=True, kw_only=True):
     Attributes:
         sha256: The checksum of the compressed and encrypted file.
         data_size, data_sha256: The size in bytes and the checksum of the plain snapshot.
-        encryption: The version of the cluster's encryption key with which its Secrets are encrypted.
+        encryption: The version of the cluster's encryption key with which its Secrets are encrypted; 0 if unknown.
     """
 
     sha256: str

@@ -28,7 +28,8 @@ from kubefort.system import paths
 from tests.support.kfctl.cli import json_lines
 from tests.support.kfctl.fake_coordinator import CertificateAuthority, FakeCoordinator, Running, operation
 
-CLUSTER = Cluster("v1.36.2", endpoint="10.0.0.1:6443")
+NEW = Cluster("v1.36.2", encryption_at_rest=True, profiling=False)
+CLUSTER = msgspec.structs.replace(NEW, endpoint="10.0.0.1:6443")
 HOST = HostOverview("cp1", "control-plane", "127.0.0.1", "node", 3, True)
 
 
@@ -107,7 +108,7 @@ async def test_init_runs_all_steps_in_order(
         "CreateToken",
         "CreateToken",
     ]
-    assert bootstrap_request(fake) == BootstrapArguments(Cluster("v1.36.2"), "cp1")
+    assert bootstrap_request(fake) == BootstrapArguments(NEW, "cp1")
     own, *others = fake.requests("CreateToken")
     assert (own.role, own.uses) == ("control-plane", 1)
     assert [each.role for each in others] == ["control-plane", "worker"]
@@ -198,7 +199,7 @@ async def test_second_init_with_same_options_resumes_with_new_ignored_checks(
 async def test_second_init_with_different_options_restarts_bootstrap(
     host: list[str], fake: FakeCoordinator, options: InitOptions, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    fake.overview = overview("failed", Cluster("v1.36.2", vip=VirtualIP("10.0.0.100")))
+    fake.overview = overview("failed", msgspec.structs.replace(NEW, vip=VirtualIP("10.0.0.100")))
     await init(InitOptions(**{**vars(options), "vip": "10.0.0.101"}), 30, "text")
     assert bootstrap_request(fake).cluster.vip == VirtualIP("10.0.0.101")
     assert "new settings: vip" in capsys.readouterr().out

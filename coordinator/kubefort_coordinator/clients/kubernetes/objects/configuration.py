@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from pathlib import Path
 
+from kubefort.kubeadm import hardening
 from kubefort.kubeadm.addresses import API_PORT
 from kubefort.kubeadm.proxy import proxy_mode
 from kubefort.model.cluster import Cluster, arguments
@@ -87,17 +89,22 @@ def cluster_configuration(cluster: Cluster, rules: Rules, artifacts: Sequence[Ar
 
 
 def _settings(cluster: Cluster, component: str, rules: Rules, volumes: bool = True) -> Object:
+    """Include the hardening: an API server that kubeadm sets up without the encryption key could read no Secret."""
     settings = cluster.component(component)
+    names, targets = {v.name for v in settings.extra_volumes}, {Path(v.mount_path) for v in settings.extra_volumes}
+    added = [
+        v for v in hardening.volumes(component, cluster) if v.name not in names and Path(v.mount_path) not in targets
+    ]
     document: Object = {}
-    if flags := arguments(settings.extra_args):
+    if flags := arguments({**hardening.flags(component, cluster), **settings.extra_args}):
         document["extraArgs"] = (
             [{"name": name, "value": value} for name, value in flags] if rules.config_api == _V1BETA4 else dict(flags)
         )
-    if volumes and settings.extra_volumes:
+    if volumes and (added or settings.extra_volumes):
         document["extraVolumes"] = [
             {"name": v.name, "hostPath": v.host_path, "mountPath": v.mount_path, "readOnly": v.read_only}
             | ({"pathType": v.path_type} if v.path_type else {})
-            for v in settings.extra_volumes
+            for v in (*added, *settings.extra_volumes)
         ]
     if settings.extra_envs and rules.config_api == _V1BETA4:
         document["extraEnvs"] = [{"name": name, "value": value} for name, value in settings.extra_envs.items()]

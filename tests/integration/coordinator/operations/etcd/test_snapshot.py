@@ -14,6 +14,7 @@ from kubefort_coordinator.cluster import snapshots
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.controllers import scheduler
 from kubefort_coordinator.state.records import ClusterRecord
+from kubefort_coordinator.util import encryption
 
 from tests.support.coordinator.fakes import bundle
 from tests.support.coordinator.running import CONTROL_PLANES, Running
@@ -56,6 +57,13 @@ async def test_snapshot_of_a_real_member_is_verified_and_encrypted(real: Coordin
     assert b"/registry" not in snapshots.path(real, record).read_bytes()
     await snapshots.verify(real, record)
     assert files(real) == [record.artifact.name]
+
+
+async def test_the_encryption_key_of_a_plain_snapshot_file_is_unknown(real: Coordinator, tmp_path: Path) -> None:
+    """The file may be from another cluster, so a restore must warn."""
+    own = await snapshots.create(real)
+    encryption.decrypt_file(snapshots.path(real, own), tmp_path / "plain.db", real.pki.snapshot_key)
+    assert (own.encryption, (await snapshots.add(real, tmp_path / "plain.db")).encryption) == (1, 0)
 
 
 async def test_a_damaged_snapshot_is_marked_bad_and_kept_until_it_expires(real: Coordinator) -> None:
