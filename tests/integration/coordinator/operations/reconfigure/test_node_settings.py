@@ -9,7 +9,7 @@ import grpc.aio
 import msgspec
 import pytest
 from kubefort.config import loader
-from kubefort.errors import Refused
+from kubefort.errors import InvalidInput, Refused
 from kubefort.model.cluster import HostKubelet
 from kubefort.model.operation import ConfigureArguments
 from kubefort.model.status import KubeletFiles
@@ -42,6 +42,17 @@ async def test_host_settings_override_those_of_the_cluster(running: Running) -> 
     assert spec("w-1").cluster.kubelet == {"maxPods": 42, "failSwapOn": False}
     await apply(running, kubelet={}, hosts=[{"name": "w-1", "role": "worker", "kubelet": {}}])
     assert (spec("w-1").cluster.kubelet, spec("w-1").cluster.component("kubelet").flag("v")) == ({}, "2")
+
+
+async def test_a_profile_is_rolled_out_host_by_host_and_encryption_is_refused(running: Running) -> None:
+    await running.bootstrap()
+    spec = running.world.coordinator.publisher.spec
+    assert sorted(await apply(running, profile="cis")) == ["cp-1", "cp-2", "cp-3", "w-1"]
+    assert (spec("w-1").cluster.profile, {*spec("w-1").restarts}) == ("cis", {"kubelet"})
+    assert {*spec("cp-2").restarts} == {"kubelet", "kube-apiserver", "kube-controller-manager", "kube-scheduler"}
+    assert (spec("cp-2").cluster.encryption_at_rest, spec("cp-2").cluster.profiling) == (False, True)
+    with pytest.raises(InvalidInput):
+        await apply(running, encryptionAtRest=True)
 
 
 async def test_change_is_checked_against_the_settings_of_each_host(running: Running) -> None:
