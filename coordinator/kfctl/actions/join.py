@@ -6,10 +6,10 @@ import asyncio
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
 
-from kubefort.errors import Refused
+from kubefort.errors import Refused, Unavailable
 from kubefort.model.health import PLUGIN_PHASE
 from kubefort.model.operation import OperationState
-from kubefort.pki import identity
+from kubefort.pki import fleet_ca, identity
 
 from kfctl.cli.options import Output
 from kfctl.local import enrolment, kubectl, this_host
@@ -79,6 +79,11 @@ async def ensure_enrolled(options: JoinOptions, name: str, report: Reporter) -> 
         except Refused as error:
             report.note(f"the enrolment stored on this host is no longer valid: {error.message}")
             await enrolment.wait_for_cleanup(report.note)
+        except Unavailable:
+            if len(fleet_ca.certificates(member.identity.ca)) == 1:
+                raise
+            # A coordinator restored from before this rotation of the fleet CA responds, but rejects the handshake.
+            await asyncio.to_thread(identity.fetch_ca, options.target.address, options.target.ca_cert_hash)
         else:
             report.note(f"{name} is already enrolled")
             return member, state

@@ -36,6 +36,7 @@ async def coordinator(address: str, config: Path) -> Operator:
     if (
         operator is None
         or identity.certificate_hash(operator.identity.ca) != ca_cert_hash
+        or len(fleet_ca.certificates(operator.identity.ca)) > 1  # a restored coordinator may not know the newer CA
         or not await _is_accepted(operator)
     ):
         operator = await _admit(address)

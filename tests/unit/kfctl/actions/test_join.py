@@ -7,9 +7,10 @@ import pytest
 import yaml
 from cryptography.x509 import load_pem_x509_csr
 from kfctl.actions import join as joining
-from kfctl.actions.join import JoinOptions, join
+from kfctl.actions.join import JoinOptions, ensure_enrolled, join
 from kfctl.local import enrolment, this_host
 from kfctl.local.enrolment import JoinTarget
+from kfctl.output.progress import Lines
 from kubefort.errors import InvalidInput, KubefortError, Refused
 from kubefort.model import document
 from kubefort.model.status import Facts
@@ -214,6 +215,17 @@ async def test_join_fails_on_member_of_another_cluster(
     with pytest.raises(Refused, match="member of another cluster"):
         await join(options(coordinator), 30, "text")
     assert (calls, fake.asked) == ([], [])
+
+
+async def test_join_enrols_again_with_coordinator_restored_from_before_a_fleet_ca_rotation(
+    coordinator: Running, fake: FakeCoordinator, calls: list[tuple[str, bool]]
+) -> None:
+    await ensure_enrolled(options(coordinator), "w1", Lines())
+    unknown = CertificateAuthority().identity("w1")
+    Identity(unknown.key, unknown.certificate, Identity.load(paths.IDENTITY).ca + unknown.ca).save(paths.IDENTITY)
+    member, _ = await ensure_enrolled(options(coordinator), "w1", Lines())
+    assert not member.earlier
+    assert Identity.load(paths.IDENTITY).key != unknown.key
 
 
 STOP = this_host.stop_service

@@ -120,7 +120,7 @@ async def works(config: Path) -> bool:
         return bool((await client.overview()).fleet_cas)
 
 
-async def test_kfctl_rotates_and_the_old_key_is_worthless(fleet: Fleet) -> None:
+async def test_kfctl_rotates_and_the_old_key_is_rejected(fleet: Fleet) -> None:
     world, pki = fleet.world, fleet.world.coordinator.pki
     stolen, stolen_server, first_id = pki.fleet_ca, pki.server("127.0.0.1"), pki.fleet_id
     host_key = Identity.load(fleet.identity_directory("w-1")).key
@@ -222,7 +222,7 @@ async def test_offline_host_is_awaited_until_it_returns_or_is_revoked_and_can_be
     fleet.assert_rotated(2, "w-1", "late")
 
     target = JoinTarget("127.0.0.1", world.enrolment_port, "", world.coordinator.pki.ca_cert_hash)
-    for name, verifies in (("gone", False), ("late", True)):  # `kfctl join` takes neither for a stranger
+    for name, verifies in (("gone", False), ("late", True)):  # `kfctl join` sees that both belong to this cluster
         member = Member(Identity.load(fleet.identity_directory(name)), world.fleet_address, True)
         assert await can_verify(member, target) is verifies
     await fleet.enrol("gone")
