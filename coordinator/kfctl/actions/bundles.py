@@ -66,6 +66,16 @@ def use_proxy(proxy: Proxy, directory: Path) -> None:
     os.environ["no_proxy"] = ",".join(("localhost", "127.0.0.0/8", "::1", *proxy.no_proxy))
 
 
+def require_download_allowed(cluster: Cluster) -> None:
+    """Raise Refused if the cluster accepts only signed bundles."""
+    if cluster.trusted_keys:
+        version = cluster.kubernetes_version
+        raise Refused(
+            f"cannot download Kubernetes {version}: trustedKeys is set, and a download is not signed with those keys",
+            f"run `kfctl bundle create {version}` and `kfctl bundle sign`, then pass the directory with --bundle",
+        )
+
+
 def download(cluster: Cluster, sources: Sources, report: Reporter) -> Path:
     """Download the bundle that `cluster` needs to this host, or continue an earlier download, and return it.
 
@@ -75,11 +85,7 @@ def download(cluster: Cluster, sources: Sources, report: Reporter) -> Path:
     from kfctl.bundle.download import require_reachable
 
     version = cluster.kubernetes_version
-    if cluster.trusted_keys:
-        raise Refused(
-            f"cannot download Kubernetes {version}: trustedKeys is set, and a download is not signed with those keys",
-            f"run `kfctl bundle create {version}` and `kfctl bundle sign`, then pass the directory with --bundle",
-        )
+    require_download_allowed(cluster)
     directory = _download_directory(version)
     images = tuple(
         image

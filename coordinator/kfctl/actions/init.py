@@ -255,6 +255,8 @@ async def dry_init(options: InitOptions, output: Output) -> None:
                 phases = [phase.title for phase in planned.phases]
     missing = version_to_download(options, file, known)
     cluster, warnings = requested_cluster(options, file, [missing] if missing else known)
+    if missing:
+        bundles.require_download_allowed(cluster)
     steps = [f"download Kubernetes {missing}"] if missing else []
     steps += [f"set up the coordinator on {host}: {host_port(address, paths.FLEET_PORT)}"] if not running else []
     steps += [f"add bundle {directory}" for directory in options.bundles]

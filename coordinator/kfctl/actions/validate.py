@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import tempfile
 from pathlib import Path
 
 from kubefort.config import loader, provided, strict_yaml
 from kubefort.config.flag_check import name_problems
 from kubefort.errors import InvalidInput
-from kubefort.model.bundle import read_manifest
+from kubefort.model.bundle import BundleArtifact, read_bundle
+from kubefort.system import untrusted_files
 
 
 async def validate(path: Path, bundle: Path | None) -> list[str]:
@@ -15,20 +17,41 @@ async def validate(path: Path, bundle: Path | None) -> list[str]:
     content = loader.read(path)
     file, warnings = loader.parse(content, str(path))
     provided.read(file, path.parent)
-    cluster, binaries = file.cluster(), {}
+    cluster, binaries = file.cluster(), dict[str, BundleArtifact]()
     if bundle is not None:
-        manifest = read_manifest(bundle)
+        manifest = read_bundle(bundle, file.trusted_keys).manifest
         cluster = file.cluster(manifest.kubernetes_version)
         if cluster.kubernetes_version != manifest.kubernetes_version:
             raise InvalidInput(
                 f"{bundle} is a bundle for {manifest.kubernetes_version} (expected {cluster.kubernetes_version})",
                 f"pass the bundle for the version in {path}",
             )
-        binaries = {each.name: bundle.absolute() / each.file for each in manifest.artifacts if each.kind == "binary"}
+        binaries = {each.name: each for each in manifest.artifacts if each.kind == "binary"}
     source, errors = strict_yaml.parse(content, str(path)), list[str]()
-    for problem in await name_problems(cluster, binaries.get, strict=True):
+    with tempfile.TemporaryDirectory() as private:
+
+        def executable(name: str) -> Path | None:
+            if bundle is None or name not in binaries:
+                return None
+            if file.trusted_keys:
+                return _verified_copy(bundle, binaries[name], Path(private))
+            return bundle.absolute() / binaries[name].file
+
+        problems = await name_problems(cluster, executable, strict=True)
+    for problem in problems:
         (errors if problem.severity == "error" else warnings).append(loader.with_position(source, problem, str(path)))
     if errors:
         hint = "for a new or hidden flag, add --bundle DIR to ask the component itself"
         raise InvalidInput("\n".join(errors), loader.HINT if bundle else hint)
     return warnings
+
+
+def _verified_copy(bundle: Path, binary: BundleArtifact, directory: Path) -> Path:
+    """Copy a binary, so that what runs is what was signed. Raises InvalidInput if it differs."""
+    copy = directory / binary.name
+    try:
+        untrusted_files.verify(bundle, binary.file, binary.sha256, binary.size, copy)
+    except OSError as error:
+        raise InvalidInput(f"cannot copy {bundle / binary.file}: {error.strerror}") from error
+    copy.chmod(0o700)
+    return copy

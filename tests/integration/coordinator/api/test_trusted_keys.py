@@ -10,18 +10,20 @@ import pytest
 from kubefort.model import document
 from kubefort.model.cluster import HostEntry
 from kubefort.model.operation import ApplyArguments, Plan
+from kubefort.pki.identity import Identity
 from kubefort.v1 import control_pb2
 
 from tests.support.coordinator.fakes import bundle
+from tests.support.coordinator.operators import add_operator
 from tests.support.coordinator.running import Running, serving
 from tests.support.coordinator.world import LONG
 from tests.support.signing import key_pair, sign
 
 
-async def apply(running: Running, **settings: object) -> None:
+async def apply(running: Running, who: Identity | None = None, **settings: object) -> None:
     content = json.dumps({"apiVersion": "kubefort.dev/v1", "kind": "Cluster", **settings}).encode()
     request = control_pb2.StartPlanRequest(kind="apply", arguments=document.encode(ApplyArguments("f", content)))
-    async with running.world.control() as stub:
+    async with running.world.control(who) as stub:
         plan = document.decode((await stub.StartPlan(request, timeout=LONG)).plan, Plan, "plan")
     for operation in plan.operations:
         assert (await running.end(operation.id)).status == "succeeded"
@@ -52,5 +54,8 @@ async def test_apply_sets_replaces_and_removes_the_keys(directory: Path) -> None
         with pytest.raises(grpc.aio.AioRpcError) as raised:
             await apply(running, trustedKeys=["not a key"])
         assert raised.value.code() == grpc.StatusCode.INVALID_ARGUMENT
+        with pytest.raises(grpc.aio.AioRpcError) as raised:
+            await apply(running, add_operator(running.world, "otto", "operator"), trustedKeys=[])
+        assert raised.value.code() == grpc.StatusCode.PERMISSION_DENIED
         await apply(running, trustedKeys=[])
         assert await is_added(running, bundle(directory / "unsigned", "v1.36.4"))

@@ -16,6 +16,7 @@ from kfctl.output.progress import reporter
 from kubefort.config.validation import validate
 from kubefort.errors import Refused
 from kubefort.model.cluster import Cluster
+from kubefort.system import files
 
 from tests.lab import debian
 from tests.support.coordinator.fakes import bundle
@@ -94,6 +95,26 @@ def test_unsupported_and_private_keys_are_invalid(
     found = validate(Cluster("v1.36.2", trusted_keys=(good, Path("pub").read_text(), private, good + private, "")))
     assert [each.path for each in found] == [f"trustedKeys[{index}]" for index in range(1, 5)]
     assert private.splitlines()[1] not in str(found)
+
+
+def test_config_validate_runs_only_signed_binaries(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    binary, script = Path("dir/kubelet"), f"#!/bin/sh\necho signed >>{tmp_path}/ran\necho '  --brand-new string'\n"
+    files.write(binary, script, 0o755)
+    line = {"kind": "binary", "name": "kubelet", "file": "kubelet", "sha256": files.sha256(binary), "size": len(script)}
+    manifest = {"kubernetesVersion": "v1.36.2", "etcdVersion": "3.6.13", "artifacts": [line]}
+    Path("dir/manifest.json").write_text(json.dumps(manifest))
+    settings = {"trustedKeys": [key_pair(Path("key"))], "components": {"kubelet": {"extraArgs": {"brand-new": "1"}}}}
+    Path("cluster.yaml").write_text(json.dumps({"apiVersion": "kubefort.dev/v1", "kind": "Cluster", **settings}))
+    command = "config validate cluster.yaml --bundle dir"
+    assert kfctl(command) != 0
+    assert kfctl("bundle sign dir --key key") == 0
+    binary.write_text(script.replace("echo signed", "echo forged"))
+    assert kfctl(command) != 0
+    assert not Path("ran").exists()
+    binary.write_text(script)
+    kfctl(command)
+    assert {*Path("ran").read_text().split()} == {"signed"}
 
 
 def test_cluster_with_keys_downloads_nothing(tmp_path: Path) -> None:

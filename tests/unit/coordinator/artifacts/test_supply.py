@@ -65,7 +65,9 @@ def trust(coordinator: Coordinator, key: Path) -> Path:
 def put(directory: Path, kind: str, name: str, content: bytes | None = b"other", **fields: Any) -> Path:
     """Add or replace an artifact of a bundle, or remove it if `content` is None."""
     manifest = json.loads((directory / MANIFEST).read_text())
-    old = next((each for each in manifest["artifacts"] if (each["kind"], each["name"]) == (kind, name)), {})
+    old: dict[str, Any] = next(
+        (each for each in manifest["artifacts"] if (each["kind"], each["name"]) == (kind, name)), {}
+    )
     manifest["artifacts"] = [each for each in manifest["artifacts"] if each is not old]
     if content is not None:
         line = {"kind": kind, "name": name, "file": f"{kind}/{name}", "size": len(content)}
@@ -103,7 +105,11 @@ def flipped(path: Path) -> None:
     path.write_bytes(path.read_bytes()[:20] + path.read_bytes()[20:].swapcase())
 
 
-DAMAGE = [Path.unlink, link_outside, fifo, endless, appended, flipped, lambda path: path.write_bytes(b"")]
+def emptied(path: Path) -> None:
+    path.write_bytes(b"")
+
+
+DAMAGE: list[Callable[[Path], None]] = [Path.unlink, link_outside, fifo, endless, appended, flipped, emptied]
 
 
 @pytest.mark.parametrize("name", [MANIFEST, SIGNATURE, "binary/kubelet"])
