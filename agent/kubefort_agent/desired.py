@@ -25,6 +25,7 @@ from kubefort_agent.components.bundled_runtime import planned_facts, with_bundle
 from kubefort_agent.components.coordinator import coordinator
 from kubefort_agent.components.etcd import peer_url
 from kubefort_agent.components.kubelet import api_server, digest, kubelet
+from kubefort_agent.components.network import routes, virtual_ip
 from kubefort_agent.components.network_managers import network_managers
 from kubefort_agent.components.probes import Probe, probes
 from kubefort_agent.components.runtime import pod_network, runtime
@@ -32,7 +33,6 @@ from kubefort_agent.components.self_upgrade import self_upgrade_resources
 from kubefort_agent.components.selinux import labelled
 from kubefort_agent.components.smoke_tests import smoke_tests
 from kubefort_agent.components.stagger import stagger
-from kubefort_agent.components.vip import VipConfig
 from kubefort_agent.host.facts import HostFacts
 from kubefort_agent.resources import (
     Binary,
@@ -50,22 +50,19 @@ from kubefort_agent.resources import (
     NoSwap,
     PackageVersion,
     Resource,
-    Route,
     Secret,
     Snapshot,
     StopBarrier,
     Sysctl,
-    Unit,
 )
 from kubefort_agent.resources.binary import TOOLS as COMMAND_LINE_TOOLS
 from kubefort_agent.resources.proxy_mode import ProxyMode
-from kubefort_agent.resources.secret import CACHE_DIRECTORY, KeptSecret
+from kubefort_agent.resources.secret import KeptSecret
 from kubefort_agent.runmodes import run
 
 __all__ = ["Probe", "probes", "resources"]
 
 MODULES = ("overlay", "br_netfilter")
-VIP_UNIT = "kubefort-vip.service"
 
 # Includes the CA keys, as with kubeadm, so that a host that was off for a year can reissue its own certificates.
 CONTROL_PLANE_SECRETS = (
@@ -280,13 +277,8 @@ def _node(context: Context) -> Iterator[Resource]:
     if runs_proxy(spec):
         yield from _run(PROXY, context)
     yield ProxyMode(proxy_mode(spec.cluster), proxy_address(spec.cluster, "metricsBindAddress"))
-    if spec.cluster.pod_network == "routed":
-        for peer in spec.peers:
-            yield from (Route(cidr, via) for cidr in peer.pod_cidrs if (via := peer.address_towards(cidr)))
-    if spec.is_control_plane and spec.cluster.vip is not None:
-        yield from (Secret(CACHE_DIRECTORY / key.secret, key.secret) for key in spec.vip_keys)
-        yield VipConfig(spec, spec.cluster.vip)
-        yield Unit(VIP_UNIT, "", restart_on=context.restarted("kubefort-vip"))
+    yield from routes(context)
+    yield from virtual_ip(context)
     if spec.is_control_plane:
         yield KubectlConfig(f"https://{spec.cluster.endpoint}")
         yield from stagger(spec)

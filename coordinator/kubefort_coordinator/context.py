@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections import defaultdict
 from collections.abc import Callable
 from pathlib import Path
 
@@ -14,6 +15,7 @@ from kubefort.model.spec import Upgrade
 from kubefort.model.status import Check
 from kubefort.system.paths import DATABASE, ENROLMENT_PORT, FLEET_PORT
 
+from kubefort_coordinator.agents.budgets import HostBudgets
 from kubefort_coordinator.agents.log_relay import LogRelay
 from kubefort_coordinator.agents.remote_checks import RemoteChecks
 from kubefort_coordinator.agents.sessions import AgentSessions
@@ -79,6 +81,7 @@ class Coordinator:
         self.fencing = Fencing(self.records, self.publisher, self.events, lambda: self.clock())
 
         self.sessions = AgentSessions(self.changed, clock)
+        self.budgets: defaultdict[str, HostBudgets] = defaultdict(HostBudgets)
         self.logs = LogRelay(self.publisher.notifier)
         self.holds = TrafficPauses(self.publisher.notifier)
         self.remote_checks: RemoteChecks[Upgrade, tuple[Check, ...]] = RemoteChecks(self.publisher.notifier)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from kubefort.errors import InvalidInput
 from kubefort.kubeadm.names import BALANCER_IMAGES, BALANCERS
 from kubefort.kubeadm.ports import BALANCER_STATUS_PORT
+from kubefort.model.bounds import require_address
 from kubefort.model.spec import Balancer, BalancerKind
 from kubefort.system.paths import PKI
 
@@ -47,9 +48,15 @@ def balancer_spec(context: Context) -> Balancer:
     return context.spec.balancer
 
 
+def servers(balancer: Balancer) -> tuple[str, ...]:
+    """Return the addresses of the API servers. Raises InvalidInput for other text, which could add directives."""
+    return tuple(require_address(each, "the address of an API server") for each in balancer.servers)
+
+
 def address(balancer: Balancer) -> str:
     """Return the listen address. The default includes IPv6 only in IPv6 clusters: other hosts may reject it."""
-    return balancer.address or ("::" if any(":" in server for server in balancer.servers) else "0.0.0.0")  # noqa: S104
+    default = "::" if any(":" in server for server in balancer.servers) else "0.0.0.0"  # noqa: S104
+    return require_address(balancer.address or default, "the address of the load balancer")
 
 
 def _image(name: BalancerKind, context: Context) -> str:

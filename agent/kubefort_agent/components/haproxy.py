@@ -9,7 +9,7 @@ from kubefort.kubeadm.addresses import host_port
 from kubefort.model.spec import Balancer
 from kubefort.system.paths import KUBERNETES, PKI
 
-from kubefort_agent.components.balancer import STATUS_PORT, address, balancer, balancer_spec
+from kubefort_agent.components.balancer import STATUS_PORT, address, balancer, balancer_spec, servers
 from kubefort_agent.components.component import Component, Context
 from kubefort_agent.resources import LiveFile
 
@@ -74,7 +74,7 @@ def settings(spec: Balancer) -> LiveFile:
     text = _CONFIG.format(
         listen=f"{address(spec)}:{spec.port}" + (" v4v6" if address(spec) == "::" else ""),
         ca=PKI / "ca.crt",
-        servers="\n".join(f"    server {each} {host_port(each)}" for each in spec.servers),
+        servers="\n".join(f"    server {each} {host_port(each)}" for each in servers(spec)),
         status=STATUS_PORT,
     )
     return LiveFile(CONFIG, text.encode(), "haproxy", signal.SIGUSR2)

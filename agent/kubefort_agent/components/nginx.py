@@ -9,7 +9,7 @@ from kubefort.kubeadm.addresses import host_port
 from kubefort.model.spec import Balancer
 from kubefort.system.paths import KUBERNETES
 
-from kubefort_agent.components.balancer import STATUS_PORT, address, balancer, balancer_spec
+from kubefort_agent.components.balancer import STATUS_PORT, address, balancer, balancer_spec, servers
 from kubefort_agent.components.component import Component, Context
 from kubefort_agent.resources import LiveFile
 
@@ -71,7 +71,7 @@ def settings(spec: Balancer) -> LiveFile:
     """Return nginx.conf."""
     text = _CONFIG.format(
         listen=host_port(address(spec), spec.port),
-        servers="\n".join(f"        server {host_port(each)} max_fails=2 fail_timeout=3s;" for each in spec.servers),
+        servers="\n".join(f"        server {host_port(each)} max_fails=2 fail_timeout=3s;" for each in servers(spec)),
         status=STATUS_PORT,
     )
     return LiveFile(CONFIG, text.encode(), "nginx", signal.SIGHUP)

@@ -148,7 +148,7 @@ def kubelet_files(root: Path) -> KubeletFiles:
     defaults = f"{_read(root / 'etc/default/kubelet')}\n{_read(root / 'etc/sysconfig/kubelet')}"
     # Only this variable: the file can also hold proxy passwords.
     extra = "\n".join(re.findall(r"^\s*KUBELET_EXTRA_ARGS\s*=.*", defaults.replace("\\\n", " "), re.MULTILINE))
-    return KubeletFiles(*(text[:65536] for text in (*(_read(root / name) for name in names), extra)))
+    return KubeletFiles(*(_read(root / name) for name in names), extra)
 
 
 def report(root: Path, address: str) -> Facts:
@@ -157,7 +157,8 @@ def report(root: Path, address: str) -> Facts:
         hostname=socket.gethostname(),
         machine_id=_read(root / "etc/machine-id").strip(),
         address=address,
-        addresses=addresses(root),
+        # The list is cut if it is long, as with IPVS, which assigns each Service's address to the host.
+        addresses=tuple(sorted(addresses(root), key=lambda each: each != address)),
         product_uuid=_read(root / "sys/class/dmi/id/product_uuid").strip(),
         os=os_release(root).get("PRETTY_NAME", ""),
         kernel=platform.release(),

@@ -7,10 +7,10 @@ import time
 from collections.abc import AsyncGenerator
 
 import msgspec
-from kubefort.model.log import LogLine, LogQuery
+from kubefort.model.log import MAX_LINE_LENGTH, LogLine, LogQuery
 from kubefort.system.process import run, stream
 
-from kubefort_agent.host.loglines import MAX_LINE_LENGTH, Log
+from kubefort_agent.host.loglines import Log
 
 MAX_ENTRY_BYTES = 4 * MAX_LINE_LENGTH
 """Longer entries are skipped."""

@@ -15,9 +15,6 @@ Log = AsyncGenerator[Lines, None]
 BATCH_SIZE = 1 << 16
 """The size of a full batch, in characters."""
 
-MAX_LINE_LENGTH = 1 << 18
-"""Lines with more characters than this are split."""
-
 
 def parse_timestamp(stamp: str) -> float | None:
     """Parse an RFC 3339 timestamp with any number of decimals. Return Unix time, or None if it is invalid."""

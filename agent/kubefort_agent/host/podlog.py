@@ -17,9 +17,9 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import BinaryIO, cast
 
-from kubefort.model.log import LogLine, LogQuery
+from kubefort.model.log import MAX_LINE_LENGTH, LogLine, LogQuery
 
-from kubefort_agent.host.loglines import MAX_LINE_LENGTH, Log, batches, in_thread, parse_timestamp
+from kubefort_agent.host.loglines import Log, batches, in_thread, parse_timestamp
 
 PODS = "var/log/pods"
 POLL_INTERVAL_S = 0.5

@@ -7,7 +7,8 @@ import contextlib
 import errno
 import itertools
 import os
-from collections.abc import Callable, Iterable, Sequence
+import traceback
+from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, field
 
 from kubefort.errors import KubefortError, Unavailable
@@ -61,6 +62,7 @@ class Outcome:
         applied: (resource key, the diff that was fixed) for each applied resource.
         removed: The keys of the removed resources.
         pending: The remaining differences.
+        failed: The resources that could not be checked or applied.
         error: The first error of the pass, or None.
     """
 
@@ -68,6 +70,7 @@ class Outcome:
     applied: list[tuple[str, tuple[str, ...]]] = field(default_factory=list)
     removed: list[str] = field(default_factory=list)
     pending: list[Pending] = field(default_factory=list)
+    failed: list[Resource] = field(default_factory=list)
     error: Pending | None = None
 
     @property
@@ -97,35 +100,40 @@ async def converge(
     *,
     is_due: Callable[[Resource], bool],
     repair: bool,
+    vip: Collection[str] = (),
 ) -> Outcome:
     """Apply the resources that are due, and check all that follow an applied one, because they may depend on it.
 
-    Call `own` on the resources first. The pass stops at the first failure, except in a `repair`, when all resources
-    have been in sync before: a certificate that cannot be renewed must not keep a route from being restored.
+    Call `own` on the resources first. A failure holds back the later resources of the same chain. Each route is a chain
+    of its own, the resources with the keys `vip` are one, and all others are one. In a `repair`, when all resources
+    have been in sync before, a failure holds back nothing.
     A replaced resource is undone immediately before its replacement is applied, to keep the gap short.
     """
+
+    def chain(resource: Resource) -> str:
+        return resource.key if isinstance(resource, Route) else "vip" if resource.key in vip else ""
+
     outcome = Outcome()
     for _, group in itertools.groupby(resources, key=_group):
-        due = [resource for resource in group if outcome.applied or is_due(resource)]
+        broken = set() if repair else {chain(each) for each in outcome.failed}
+        due = [each for each in group if chain(each) not in broken and (outcome.applied or is_due(each))]
         outcome.checked += due
         members = [resource for resource in due if await _undo_replaced(host, resource, ledger, outcome)]
         diffs: list[tuple[Resource, tuple[str, ...]]] = []
         observed = await asyncio.gather(*(resource.diff(host) for resource in members), return_exceptions=True)
         for resource, diff in zip(members, observed, strict=True):
-            if isinstance(diff, (KubefortError, OSError)):
+            if isinstance(diff, Exception):
                 _failed(outcome, resource, diff)
             elif isinstance(diff, BaseException):
                 raise diff
             elif diff:
                 diffs.append((resource, diff))
-        if outcome.error and not repair:
-            return outcome
         gate = asyncio.Semaphore(MAX_CONCURRENT)
         results = await asyncio.gather(
             *(_apply(host, resource, gate, progress) for resource, _ in diffs), return_exceptions=True
         )
         for (resource, found), result in zip(diffs, results, strict=True):
-            if isinstance(result, (KubefortError, OSError)):
+            if isinstance(result, Exception):
                 outcome.pending += [Pending(resource.key, reasons.OUT_OF_SYNC, line) for line in found]
                 _failed(outcome, resource, result)
             elif isinstance(result, BaseException):
@@ -134,8 +142,6 @@ async def converge(
                 outcome.pending += result
             else:
                 outcome.applied.append((resource.key, found))
-        if outcome.error and not repair:
-            return outcome
     return outcome
 
 
@@ -232,7 +238,10 @@ def _pending(host: Host, resource: Resource, diff: tuple[str, ...]) -> list[Pend
 def _failed(outcome: Outcome, resource: Resource, error: Exception) -> None:
     reason = error.reason if isinstance(error, ResourceError) else reasons.RECONCILE_FAILED
     outcome.error = outcome.error or Pending(resource.key, reason, f"{resource.key}: {describe_error(error)}")
+    outcome.failed.append(resource)
     _log.warning("cannot apply", resource=resource.key, error=str(error))
+    if not isinstance(error, (KubefortError, OSError)):
+        _log.error("internal error in kubefort-agent", trace="".join(traceback.format_exception(error)))
 
 
 def describe_error(error: Exception) -> str:
@@ -242,4 +251,6 @@ def describe_error(error: Exception) -> str:
         return f"{error}\nfree up disk space (see `df -h {directory}`); the agent retries automatically"
     if isinstance(error, OSError) and error.errno == errno.EROFS:
         return f"{error}\nfind the disk error with `dmesg`, repair the file system, then run `mount -o remount,rw`"
+    if not isinstance(error, (KubefortError, OSError)):
+        return f"{type(error).__name__}: {error}"
     return str(error) or type(error).__name__

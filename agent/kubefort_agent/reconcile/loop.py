@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import time
 import traceback
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from typing import Protocol
 
 from kubefort.errors import KubefortError
@@ -16,6 +16,8 @@ from kubefort.model.status import Check, Pending
 from kubefort.system import log
 from kubefort.system.retry import backoff, within
 
+from kubefort_agent.components.component import Context
+from kubefort_agent.components.network import routes, virtual_ip
 from kubefort_agent.components.probes import Probe
 from kubefort_agent.host import Host, cleanup, facts, memory
 from kubefort_agent.host.facts import HostFacts
@@ -137,15 +139,21 @@ class Reconciler:
         if spec.stage == "enrolled":
             return await self._check(spec)
         self._checked = None
-        resources = await self._resources(spec)
-        self._drift.begin(resources)
-        await own(self._host, resources, self._ledger, adopted=spec.adopted)
+        network = Context(spec.running, HostFacts())
+        vip = {each.key: each for each in virtual_ip(network)}
+        try:
+            resources = await self._resources(spec)
+            self._drift.begin(resources)
+            await own(self._host, resources, self._ledger, adopted=spec.adopted)
+        except Exception:
+            await self._keep_network((*routes(network), *vip.values()), vip)
+            raise
         wanted = {CLUSTER, *(resource.key for resource in resources)}
         replaced = {key for resource in resources for key in resource.replaces}
         removed, stuck = await self._remove(wanted | replaced, late=False)
         repair = self._specs.was_reached(spec)
         outcome = await converge(
-            self._host, resources, self._ledger, self.report.in_progress, is_due=self._is_due, repair=repair
+            self._host, resources, self._ledger, self.report.in_progress, is_due=self._is_due, repair=repair, vip=vip
         )
         if outcome.in_sync:
             self._specs.mark_reached(spec)
@@ -158,6 +166,18 @@ class Reconciler:
         outcome.removed, outcome.error = [*outcome.removed, *removed], outcome.error or stuck
         self._remember(resources, outcome)
         return outcome
+
+    async def _keep_network(self, resources: Sequence[Resource], vip: Collection[str]) -> None:
+        """Apply only the routes and the virtual IP. Nothing is removed, because the other resources are unknown."""
+        if CLUSTER not in self._ledger:  # the host has not been set up yet
+            return
+        await own(self._host, resources, self._ledger)
+        progress = self.report.in_progress
+        outcome = await converge(
+            self._host, resources, self._ledger, progress, is_due=lambda _: True, repair=False, vip=vip
+        )
+        for key, diff in outcome.applied:
+            self.report.applied(key, diff, drift=False)
 
     async def _remove(self, wanted: set[str], *, late: bool) -> tuple[list[str], Pending | None]:
         """Return the removed keys and the error, if any. A failed removal must not block repairing the rest."""

@@ -15,14 +15,22 @@ from kubefort import __version__
 from kubefort.model import reasons
 from kubefort.model.crash_signatures import explain
 from kubefort.model.spec import NodeSpec
-from kubefort.model.status import CertificateState, Check, Condition, Event, NodeStatus, Pending, RuntimeStatus
+from kubefort.model.status import (
+    MAX_LINES,
+    CertificateState,
+    Check,
+    Condition,
+    Event,
+    NodeStatus,
+    Pending,
+    RuntimeStatus,
+)
 from kubefort.system import log
 
 from kubefort_agent.host import facts
 from kubefort_agent.reconcile.converge import Outcome
 
 MAX_EVENTS = 500
-MAX_LINES = 400
 SLOW_S = 60.0
 REPORT_INTERVAL_S = 3600.0
 """Seconds after which a crash with the same cause is reported again."""

@@ -5,6 +5,8 @@ from __future__ import annotations
 import ipaddress
 from dataclasses import dataclass
 
+from kubefort.model.bounds import require_address
+
 from kubefort_agent.host import Host
 from kubefort_agent.resources.base import Resource
 from kubefort_agent.resources.undo import RemoveRoute, Undo
@@ -22,6 +24,7 @@ class Route(Resource):
         return f"route {self.destination}"
 
     async def diff(self, host: Host) -> tuple[str, ...]:
+        require_address(self.via, "the gateway")
         wanted = (str(ipaddress.ip_network(self.destination)), str(ipaddress.ip_address(self.via)))
         routes = host.routes.known(host.root)
         if wanted in routes:

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 
 from kubefort import __version__
 from kubefort.errors import InvalidInput, KubefortError, Refused
+from kubefort.model import bounds
 from kubefort.model.document import decode, encode
 from kubefort.model.health import HostHealth
 from kubefort.model.spec import NodeSpec, Upgrade
@@ -171,14 +172,17 @@ class Link:
         elif message.HasField("checks") and self._check is not None:
             try:
                 found = await self._check(decode(message.checks.upgrade, Upgrade, "the preflight request"))
-                request = fleet_pb2.ReportChecksRequest(id=message.checks.id, checks=encode(found))
+                request = fleet_pb2.ReportChecksRequest(
+                    id=message.checks.id, checks=bounds.encode(found, bounds.MAX_ANSWER_BYTES)
+                )
                 with translated():
                     await stub.ReportChecks(request, timeout=TIMEOUT)
             except KubefortError as error:
                 _log.warning("cannot report the preflight results", error=str(error))
         elif message.HasField("health") and self._health is not None:
             try:
-                result = fleet_pb2.ReportHealthRequest(id=message.health.id, health=encode(await self._health()))
+                health = bounds.encode(await self._health(), bounds.MAX_ANSWER_BYTES)
+                result = fleet_pb2.ReportHealthRequest(id=message.health.id, health=health)
                 with translated():
                     await stub.ReportHealth(result, timeout=TIMEOUT)
             except KubefortError as error:
@@ -212,10 +216,10 @@ class Link:
         alone = not self._replicas()
         while fingerprint(self._identity / "tls.crt") == identity and not (alone and self._replicas()):
             report.changed.clear()
-            yield Request(status=encode(report.status()))
+            yield Request(status=bounds.encode(report.status(), bounds.MAX_STATUS_BYTES))
             while report.events:
                 event = report.events[0]
-                yield Request(event=encode(event))
+                yield Request(event=bounds.encode(event, bounds.MAX_EVENT_BYTES))
                 if report.events and report.events[0] is event:
                     report.events.popleft()
             with contextlib.suppress(TimeoutError):

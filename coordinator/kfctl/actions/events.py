@@ -9,6 +9,7 @@ from pathlib import Path
 import click
 from kubefort.errors import Unavailable
 from kubefort.model.status import Event
+from kubefort.model.text import printable
 from kubefort.system.retry import backoff
 
 from kfctl.api.client import connect
@@ -20,10 +21,12 @@ MAX_REMEMBERED = 5000
 
 
 def line(event: Event) -> str:
-    """Format an event, with its diff indented below it."""
+    """Format an event, with its diff quoted below it."""
     sign = "!" if event.kind == "Warning" else " "
-    first = f"{clock(event.time)} {sign} {event.host:<12} {event.reason:<16} {event.message}".rstrip()
-    return "\n".join([first, *(f"{'':22}{text}" for text in event.diff)])
+    first = (
+        f"{clock(event.time)} {sign} {event.source:<11} {event.host:<12} {event.reason:<16} {event.message}".rstrip()
+    )
+    return "\n".join(printable(each, 5000) for each in (first, *(f"{'':20}| {text}" for text in event.diff)))
 
 
 async def show_events(config: Path, host: str, follow: bool, output: Output) -> None:

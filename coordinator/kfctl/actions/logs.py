@@ -13,7 +13,9 @@ from pathlib import Path
 import click
 import msgspec
 from kubefort.errors import KubefortError, Unavailable
+from kubefort.model import bounds
 from kubefort.model.log import LogLine, LogQuery
+from kubefort.model.text import printable
 from kubefort.system.retry import backoff
 
 from kfctl.actions.components import hosts_of
@@ -47,7 +49,7 @@ async def show_logs(
                 prefix = f"[{name}] " if len(names) > 1 else ""
                 stamp = f"{_rfc3339(line.time)} " if timestamps else ""
                 document = {"host": name, "time": line.time, "text": line.text}
-                click.echo(json.dumps(document) if output == "json" else f"{prefix}{stamp}{line.text}")
+                click.echo(json.dumps(document) if output == "json" else f"{prefix}{stamp}{_shown(line.text)}")
         if silent and not unread:
             click.echo(f"no matching log lines for {query.component} on {', '.join(names)}", err=True)
         return not unread
@@ -110,6 +112,11 @@ async def _next(log: AsyncIterator[Lines]) -> Lines:
     async for lines in log:
         return lines
     return ()
+
+
+def _shown(text: str) -> str:
+    """Return a log line that cannot control the terminal or start another line. Tabs stay, as in Go's stack traces."""
+    return "\t".join(printable(part, bounds.MAX_LOG_BYTES) for part in text.split("\t"))
 
 
 def _rfc3339(time: float) -> str:

@@ -12,7 +12,7 @@ import grpc
 import grpc.aio
 import msgspec
 from kubefort.errors import KubefortError, Refused, Unavailable
-from kubefort.model import document
+from kubefort.model import bounds, document
 from kubefort.model.access import AuditEntry
 from kubefort.model.document import Document
 from kubefort.model.health import NOT_SUPPORTED, ClusterHealth, Problem
@@ -38,6 +38,7 @@ START_S = 90.0
 COPY_TIMEOUT_S = 900.0
 TRUST_TIMEOUT_S = 5.0
 FLEET_CA_ROTATION = "rotate-fleet-ca"
+_BATCH = bounds.Limit(items=1 << 16)
 
 
 class UnknownCA(Unavailable):
@@ -190,7 +191,9 @@ class Client:
         request = wire.ReadLogRequest(host=host, query=document.encode(query))
         try:
             async for answer in self._stub.ReadLog(request):
-                yield document.decode(answer.lines, tuple[LogLine, ...], f"the log from {host}")
+                what = f"the log from {host}"
+                if lines := bounds.decode(answer.lines, tuple[LogLine, ...], bounds.MAX_LOG_BYTES, what, _BATCH):
+                    yield lines
         except grpc.aio.AioRpcError as error:
             raise as_user_error(error, self.address) from error
 

@@ -9,6 +9,7 @@ from typing import Any
 
 import click
 from kubefort.errors import KubefortError, Unavailable
+from kubefort.model.text import printable_lines
 
 from kfctl.cli.exit_codes import FAILED, INTERRUPTED, UNREACHABLE
 
@@ -63,8 +64,8 @@ class LazyGroup(click.Group):
         try:
             return super().invoke(ctx)
         except KubefortError as error:
-            click.echo(f"error: {error.message}", err=True)
-            for line in error.hint.splitlines():
+            click.echo(f"error: {printable_lines(error.message)}", err=True)
+            for line in printable_lines(error.hint).splitlines():
                 click.echo(f"  {line}", err=True)
             ctx.exit(UNREACHABLE if isinstance(error, Unavailable) else FAILED)
         except OSError as error:

@@ -23,6 +23,8 @@ def command(context: click.Context, output: Output) -> None:
       # Diagnose the cluster
       kfctl doctor
     """
+    from kubefort.model.text import printable, printable_lines
+
     from kfctl.actions.doctor import examine
     from kfctl.cli.exit_codes import FAILED
     from kfctl.output.formatting import echo_json
@@ -33,10 +35,11 @@ def command(context: click.Context, output: Output) -> None:
     else:
         for finding in findings:
             prefix = f"{finding.host}: " if finding.host else ""
-            click.echo(click.style(f"{finding.severity}: ", bold=True) + prefix + finding.summary)
-            if finding.detail:
-                click.echo(f"  cause  {finding.detail}")
-            for text in finding.command.splitlines():
+            click.echo(click.style(f"{finding.severity}: ", bold=True) + printable(prefix + finding.summary, 5000))
+            # A cause can quote a host, so mark its further lines: they must not look like a fix.
+            for number, text in enumerate(printable_lines(finding.detail).splitlines()):
+                click.echo(f"       | {text}" if number else f"  cause  {text}")
+            for text in printable_lines(finding.command).splitlines():
                 click.echo(f"  fix    {text}")
         if not findings:
             click.echo("No problems found.")

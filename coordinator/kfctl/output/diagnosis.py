@@ -13,6 +13,7 @@ from kubefort.model.operation import OperationState
 from kubefort.model.overview import HostOverview, Overview, SnapshotOverview
 from kubefort.model.status import Condition
 
+from kfctl.output.check_fixes import fix_for, quoted_hint
 from kfctl.output.formatting import duration
 from kfctl.output.vip import conflicting_routers, members
 
@@ -290,7 +291,9 @@ def _host(host: HostOverview, overview: Overview) -> Iterator[Finding]:
             yield Finding("the agent has not reported yet", "", check_agent, name)
         return
     for check in status.preflight or ():
-        yield Finding(f"preflight {check.name}: {check.message}", "", check.hint, name, check.severity)
+        yield Finding(
+            f"preflight {check.name}: {check.message}", quoted_hint(check), fix_for(check, name), name, check.severity
+        )
     if host.connected and status.facts.addresses and host.address not in status.facts.addresses:
         why = (
             f"the host has {', '.join(status.facts.addresses)}; certificates, etcd and other hosts use the old address"
@@ -298,7 +301,7 @@ def _host(host: HostOverview, overview: Overview) -> Iterator[Finding]:
         command = f"on {name}: ip address    # assign {host.address} permanently, for example to a replaced interface"
         yield Finding(f"the host no longer has its address {host.address}", why, command, name)
     for warning in status.warnings:
-        yield Finding(warning.message, "", warning.hint, name, warning.severity)
+        yield Finding(warning.message, quoted_hint(warning), fix_for(warning, name), name, warning.severity)
     if host.connected and status.facts.time and abs(ahead := status.facts.time - host.last_seen) > MAX_CLOCK_SKEW_S:
         what = f"the clock is {duration(abs(ahead))} {'ahead of' if ahead > 0 else 'behind'} the coordinator's"
         why = "certificates, leases and VRRP advertisements require synchronized clocks"

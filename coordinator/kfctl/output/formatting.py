@@ -9,11 +9,12 @@ from collections.abc import Iterable, Mapping, Sequence
 import click
 import msgspec
 from kubefort.model.operation import PhaseState
+from kubefort.model.text import printable
 
 
 def columns(rows: Iterable[Sequence[str]], indent: str = "") -> str:
     """Format rows as left-aligned columns, two spaces apart."""
-    table = [[str(cell) for cell in row] for row in rows]
+    table = [[printable(str(cell), 1 << 16) for cell in row] for row in rows]
     widths = [max(len(row[i]) for row in table) for i in range(len(table[0]))] if table else []
     return "\n".join(indent + "  ".join(c.ljust(w) for c, w in zip(row, widths, strict=True)).rstrip() for row in table)
 

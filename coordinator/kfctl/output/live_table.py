@@ -6,6 +6,7 @@ import time
 
 import rich.live
 from kubefort.model.operation import OperationState
+from kubefort.model.text import printable_lines
 from rich.console import Console, ConsoleOptions, RenderResult
 from rich.table import Table
 from rich.text import Text
@@ -42,9 +43,11 @@ class Live:
         for phase in operation.phases[hidden:]:
             symbol, style = _SYMBOLS[phase.status]
             waiting = f"waiting for {phase.waiting_for}" if phase.status == "running" and phase.waiting_for else ""
-            table.add_row(Text(symbol, style), Text(phase.title), elapsed(phase), Text(waiting, "yellow"))
+            table.add_row(
+                Text(symbol, style), Text(phase.title), elapsed(phase), Text(printable_lines(waiting), "yellow")
+            )
         yield table
-        yield from (Text(phase.warnings, "yellow") for phase in operation.phases if phase.warnings)
+        yield from (Text(printable_lines(phase.warnings), "yellow") for phase in operation.phases if phase.warnings)
 
     def state(self, operation: OperationState) -> None:
         self._operation = operation

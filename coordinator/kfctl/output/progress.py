@@ -12,6 +12,7 @@ from typing import Protocol
 import click
 from kubefort.errors import KubefortError, Unavailable
 from kubefort.model.operation import OperationState
+from kubefort.model.text import printable_lines
 from kubefort.system.retry import backoff, within
 
 from kfctl.cli.options import Output
@@ -50,7 +51,7 @@ class Lines:
             self.note(f"{phase.title} ... {word}" + (f", with {phase.warnings}" if phase.warnings else ""))
 
     def note(self, text: str) -> None:
-        click.echo(f"{time.strftime('%H:%M:%S')} {text}")
+        click.echo(f"{time.strftime('%H:%M:%S')} {printable_lines(text)}")
 
     def result(self, text: str, **values: object) -> None:
         click.echo(text)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from kubefort.model.health import AGENT_TIMEOUT
 from kubefort.model.operation import OperationState
 from kubefort.model.overview import HostOverview, Overview
+from kubefort.model.text import printable, printable_lines
 
 from kfctl.output.diagnosis import findings, newest_snapshot, running
 from kfctl.output.formatting import columns, duration
@@ -28,10 +29,12 @@ def page(overview: Overview) -> str:
     ]
     if sentences:
         heading = "Problems" if any(each.severity == "error" for each in found) else "Warnings"
-        parts.append(f"{heading} (run `kfctl doctor` for fixes):\n" + "\n".join(sentences))
+        parts.append(
+            f"{heading} (run `kfctl doctor` for fixes):\n" + "\n".join(printable(each, 5000) for each in sentences)
+        )
     else:
         parts.append("No problems found.")
-    return "\n\n".join(parts)
+    return printable_lines("\n\n".join(parts))
 
 
 def _cluster(overview: Overview) -> str:

@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from kubefort.errors import InvalidInput, KubefortError, Unavailable
 from kubefort.model import document
 from kubefort.model.log import LogQuery
+from kubefort.model.text import one_line
 from kubefort.system.retry import within
 from kubefort.v1.fleet_pb2 import ReadLog, SendLogRequest
 
@@ -57,7 +58,11 @@ class LogRelay:
                 if message.lines:
                     yield message.lines
                 if message.error:
-                    raise KubefortError(message.error, message.hint)
+                    said = one_line("; ".join(filter(None, (message.error, message.hint))))
+                    raise KubefortError(
+                        f'the agent on {host} cannot read the log: "{said}"',
+                        f"run `journalctl -u kubefort-agent` on {host}",
+                    )
                 if message.done:
                     return
             raise Unavailable(f"the agent on {host} disconnected while sending logs", "try again")

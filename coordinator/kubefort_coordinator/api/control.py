@@ -110,7 +110,7 @@ class Control(OperatorCalls):
                     generation=spec.generation if spec else 0,
                     connected=session.connections > 0,
                     last_seen=session.last_seen,
-                    status=session.status,
+                    status=session.status and msgspec.structs.replace(session.status, kubelet=None),
                     run_modes=run_modes(spec) if spec else {},
                     kubernetes_version=running_version(record, host) if record else "",
                     upgrading_to=host.node_upgrade.version if host.node_upgrade and not host.node_upgrade.done else "",
@@ -201,6 +201,7 @@ class Control(OperatorCalls):
             for token in self._coordinator.records.tokens():
                 if token.host == request.name:  # the host may have seen it
                     self._coordinator.records.delete_token(token.id)
+        self._coordinator.sessions.session(request.name).status = None
         message = f"{CALLER.get().name} revoked the client certificate of {request.name}"
         self._coordinator.events.record(request.name, "HostRevoked", message, warning=True)
         return wire.RevokeHostResponse()

@@ -8,7 +8,6 @@ import msgspec
 from kubefort.config.validation import check_host_name
 from kubefort.errors import Refused
 from kubefort.kubeadm.addresses import canonical
-from kubefort.model import document
 from kubefort.model.cluster import Cluster, HostKubelet
 from kubefort.model.operation import JoinArguments
 from kubefort.model.status import Facts
@@ -20,6 +19,7 @@ from kubefort.v1.fleet_pb2_grpc import EnrolmentServiceServicer
 
 from kubefort_coordinator.api import claims, own_operation
 from kubefort_coordinator.api.authorization import CALLER
+from kubefort_coordinator.api.host_input import check_message, enrolment_facts
 from kubefort_coordinator.cluster.preflight import check_clock
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired.render import free_pod_index, pod_cidrs, reaches, second_address
@@ -70,7 +70,8 @@ class Enrolment(EnrolmentServiceServicer):
 
     async def Enrol(self, request: wire.EnrolRequest, context: Any) -> wire.EnrolResponse:
         coordinator = self._coordinator
-        facts = document.decode(request.facts, Facts, "the host's facts")
+        check_message(request)
+        facts = enrolment_facts(request.facts, CALLER.get().address)
         key_hash = identity.public_key_hash(load_csr(request.csr))
         token, is_retry = self._authenticate(request.token, facts.hostname, key_hash)
         check_clock(facts.hostname, request.time, coordinator.clock())

@@ -13,12 +13,13 @@ import kubefort
 import msgspec
 from kubefort.errors import InvalidInput, Refused
 from kubefort.kubeadm.certificates import certificate
-from kubefort.model import document
+from kubefort.model import bounds, document
 from kubefort.model.access import AuditEntry
-from kubefort.model.health import MAX_ANSWER_BYTES, HostHealth
+from kubefort.model.health import HostHealth
 from kubefort.model.provided import secret_name, sources
 from kubefort.model.spec import EtcdRestore, NodeSpec
 from kubefort.model.status import Check, Event, NodeStatus
+from kubefort.model.text import printable
 from kubefort.pki import identity
 from kubefort.system import log
 from kubefort.v1 import fleet_pb2 as wire
@@ -26,6 +27,7 @@ from kubefort.v1.fleet_pb2_grpc import FleetServiceServicer
 
 from kubefort_coordinator.api import own_operation
 from kubefort_coordinator.api.authorization import CALLER, check_key
+from kubefort_coordinator.api.host_limits import limited
 from kubefort_coordinator.artifacts import throttle
 from kubefort_coordinator.artifacts.bundles import CHUNK
 from kubefort_coordinator.cluster import fleet_ca, self_upgrade, snapshots
@@ -41,6 +43,7 @@ PROTOCOL, OLDEST = 1, 1
 LOG = log.get("fleet")
 
 
+@limited
 class Fleet(FleetServiceServicer):
     """The fleet service. Each agent can act only for the host that its client certificate names."""
 
@@ -90,7 +93,7 @@ class Fleet(FleetServiceServicer):
         )
         if host not in self._refusal_reported:
             self._refusal_reported.add(host)
-            self._coordinator.events.record(host, "ProtocolMismatch", f"{error.message}: {error.hint}", warning=True)
+            self._coordinator.events.warn_rarely(host, "ProtocolMismatch", f"{error.message}: {error.hint}")
         raise error
 
     def _check_machine_id(self, host: str, machine_id: str) -> None:
@@ -108,7 +111,7 @@ class Fleet(FleetServiceServicer):
             f"if it is a clone of {host}, run `kfctl reset --local` on it, then join it under a different name",
         )
         if not session.refused:
-            self._coordinator.events.record(host, "HostRefused", f"{error.message}: {error.hint}", warning=True)
+            self._coordinator.events.warn_rarely(host, "HostRefused", f"{error.message}: {error.hint}")
         session.refused, session.refused_hint = error.message, error.hint
         raise error
 
@@ -120,7 +123,7 @@ class Fleet(FleetServiceServicer):
                 f"{host} reconnected with an older copy of its disk (generation {generation}, was {reached}). Data "
                 "that its pods wrote since then is lost; an etcd member that lost acknowledged writes will be rebuilt"
             )
-            self._coordinator.events.record(host, "HostGenerationRegressed", message, warning=True)
+            self._coordinator.events.warn_rarely(host, "HostGenerationRegressed", message)
             self._coordinator.publisher.update_host(host, observed_generation=generation)
 
     def _record_generation(self, host: str, status: NodeStatus) -> None:
@@ -139,24 +142,22 @@ class Fleet(FleetServiceServicer):
     def _handshake(self, host: str, hello: wire.Hello) -> None:
         try:
             held = document.decode(hello.spec, NodeSpec, f"spec of {host}") if hello.spec else None
-        except InvalidInput as error:
-            LOG.warning("cannot decode the spec in an agent's hello", host=host, error=error.message)
+        except (InvalidInput, RecursionError) as error:
+            LOG.warning("cannot decode the spec in an agent's hello", host=host, error=printable(str(error)))
             held = None
         try:
             self._coordinator.fencing.handshake(host, hello.term, hello.generation, held)
         except Refused as error:
             if host not in self._refusal_reported:
                 self._refusal_reported.add(host)
-                self._coordinator.events.record(
-                    host, "CoordinatorReplaced", f"{error.message}: {error.hint}", warning=True
-                )
+                self._coordinator.events.warn_rarely(host, "CoordinatorReplaced", f"{error.message}: {error.hint}")
             raise
 
     def _check_clock(self, host: str, time: float) -> None:
         try:
             check_clock(host, time, self._coordinator.clock())
         except Refused as error:
-            self._coordinator.events.record(host, "ClockSkew", error.message, warning=True)
+            self._coordinator.events.warn_rarely(host, "ClockSkew", error.message)
 
     async def _messages(self, host: str, reader: asyncio.Task[None]) -> AsyncIterator[wire.ConnectResponse]:
         """Yield each new spec and each pending request for the host."""
@@ -197,15 +198,16 @@ class Fleet(FleetServiceServicer):
 
     async def _read(self, host: str, messages: AsyncIterator[wire.ConnectRequest]) -> None:
         async for message in messages:
+            check_key(CALLER.get(), self._coordinator.records)
             what = message.WhichOneof("message")
             if what == "status":
-                status = document.decode(message.status, NodeStatus, f"status of {host}")
+                status = bounds.decode(message.status, NodeStatus, bounds.MAX_STATUS_BYTES, f"status of {host}")
                 self._coordinator.sessions.status(host, status)
                 self._record_generation(host, status)
                 self_upgrade.evaluate(self._coordinator, host, status)
             elif what == "event":
-                event = document.decode(message.event, Event, f"event of {host}")
-                self._coordinator.events.receive(msgspec.structs.replace(event, host=host))
+                event = bounds.decode(message.event, Event, bounds.MAX_EVENT_BYTES, f"event of {host}")
+                self._coordinator.events.receive(host, event)
 
     async def SignCertificate(self, request: wire.SignCertificateRequest, context: Any) -> wire.SignCertificateResponse:
         spec = self._coordinator.publisher.spec(CALLER.get().name)
@@ -241,6 +243,7 @@ class Fleet(FleetServiceServicer):
         limiter = self._limiters.setdefault(CALLER.get().name, throttle.RateLimiter())
         async with self._file(request.sha256) as path:
             async for chunk in _chunks(path, request.offset):
+                await self._coordinator.budgets[CALLER.get().name].downloads.spend(len(chunk))
                 if rate:
                     await asyncio.sleep(limiter.delay(len(chunk), rate, self._coordinator.monotonic()))
                 yield wire.FetchArtifactResponse(chunk=chunk)
@@ -256,7 +259,7 @@ class Fleet(FleetServiceServicer):
                     raise Refused(f"{spec.node.name} ({spec.node.role}) may not fetch etcd snapshots")
                 if not snapshots.path(coordinator, record).exists():
                     lost = f"the file of snapshot {record.name} is missing on this coordinator (another one saved it)"
-                    coordinator.events.record(CALLER.get().name, "SnapshotMissing", lost, warning=True)
+                    coordinator.events.warn_rarely(CALLER.get().name, "SnapshotMissing", lost)
                     raise Refused(lost)
                 if not record.verified:
                     raise Refused(f"the coordinator's file of the snapshot {record.name} failed verification")
@@ -280,15 +283,13 @@ class Fleet(FleetServiceServicer):
 
     async def ReportChecks(self, request: wire.ReportChecksRequest, context: Any) -> wire.ReportChecksResponse:
         host = CALLER.get().name
-        found = document.decode(request.checks, tuple[Check, ...], f"checks of {host}")
+        found = bounds.decode(request.checks, tuple[Check, ...], bounds.MAX_ANSWER_BYTES, f"checks of {host}")
         self._coordinator.remote_checks.answer(host, request.id, found)
         return wire.ReportChecksResponse()
 
     async def ReportHealth(self, request: wire.ReportHealthRequest, context: Any) -> wire.ReportHealthResponse:
         host = CALLER.get().name
-        if (size := len(request.health)) > MAX_ANSWER_BYTES:
-            raise InvalidInput(f"the health report of {host} has {size} bytes, expected at most {MAX_ANSWER_BYTES}")
-        found = document.decode(request.health, HostHealth, f"health of {host}")
+        found = bounds.decode(request.health, HostHealth, bounds.MAX_ANSWER_BYTES, f"health of {host}")
         self._coordinator.health_checks.answer(host, request.id, found)
         return wire.ReportHealthResponse()
 

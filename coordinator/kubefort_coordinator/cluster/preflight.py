@@ -9,6 +9,7 @@ import msgspec
 from kubefort.errors import Refused
 from kubefort.model.spec import Upgrade
 from kubefort.model.status import Check
+from kubefort.model.text import one_line
 
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired.render import artifacts_for
@@ -121,10 +122,10 @@ def report(found: Iterable[Found]) -> str:
             lines.append(f"{len(matching)} {severity}{'s' if len(matching) > 1 else ''}:")
         for check, names in matching.items():
             lines.append(f"  {', '.join(names)}: [{check.name}] {check.message}")
-            lines += [f"    {check.hint}"] if check.hint else []
+            lines += [f"    {line}" for line in check.hint.splitlines()]
     return "\n".join(lines)
 
 
 def describe(check: Check) -> str:
     """Format a finding as one line."""
-    return f"[{check.name}] {check.message}" + (f"; {check.hint}" if check.hint else "")
+    return f"[{check.name}] {check.message}" + (f"; {one_line(check.hint, 4000)}" if check.hint else "")

@@ -60,7 +60,7 @@ class Fencing:
         elif max(term, host.synced_term) < spec.term and generation > host.restored_generation:
             self._diverged[name] = (generation, held)
             if not self.may_send_spec(name):
-                self._events.record(name, "HostDiverged", f"waiting for {self.blocker(name)}", warning=True)
+                self._events.warn_rarely(name, "HostDiverged", f"waiting for {self.blocker(name)}")
 
     def may_send_spec(self, name: str) -> bool:
         """Return whether a host may receive its spec. A diverged host whose spec matches again is synced first."""

@@ -12,9 +12,6 @@ ADDONS_CHECK = "Addons"
 PLUGIN_PHASE = "check-network-plugin"
 """The phase that ends `init` and `join` with `podNetwork: external`. It does not require the nodes to be Ready."""
 
-MAX_ANSWER_BYTES = 64 * 1024
-"""The largest encoded HostHealth that the coordinator accepts."""
-
 # Reasons that agents report. docs/concepts/health.md describes every reason.
 DNS_TIMEOUT = "DNSTimeout"
 DNS_FAILED = "DNSLookupFailed"

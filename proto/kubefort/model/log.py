@@ -2,7 +2,13 @@
 
 from __future__ import annotations
 
+from typing import Annotated
+
+from kubefort.model.bounds import Limit
 from kubefort.model.document import Document
+
+MAX_LINE_LENGTH = 1 << 18
+"""Lines with more characters than this are split."""
 
 
 class LogQuery(Document, frozen=True):
@@ -23,7 +29,7 @@ class LogQuery(Document, frozen=True):
 
 
 class LogLine(Document, frozen=True):
-    """A log line. `time` is a Unix time from the host's clock."""
+    """A log line. `time` is a Unix time from the host's clock. `text` can contain control characters."""
 
     time: float
-    text: str
+    text: Annotated[str, Limit(text=4 * MAX_LINE_LENGTH, clean=None)]

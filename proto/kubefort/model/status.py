@@ -2,12 +2,20 @@
 
 from __future__ import annotations
 
-from typing import Literal
+from typing import Annotated, Literal
 
+from kubefort.model.bounds import Address, Addresses, Limit, Short, Word
 from kubefort.model.document import Document
+from kubefort.model.text import printable_lines
 
 CONTAINERD_SOCKET = "/run/containerd/containerd.sock"
 """The default path of containerd's socket."""
+
+MAX_LINES = 400
+"""The most lines of a diff, in a status or an event."""
+
+Message = Annotated[str, Limit(text=2000)]
+FileContent = Annotated[str, Limit(text=32 << 10, clean=None)]
 
 
 class AgentReport(Document, frozen=True, forbid_unknown_fields=False):
@@ -17,14 +25,14 @@ class AgentReport(Document, frozen=True, forbid_unknown_fields=False):
 class Facts(AgentReport, frozen=True):
     """Facts about a host. `time` is a Unix time from the host's clock, and `memory` is in bytes."""
 
-    hostname: str
-    machine_id: str
-    address: str
-    addresses: tuple[str, ...] = ()
-    product_uuid: str = ""
-    os: str = ""
-    kernel: str = ""
-    architecture: str = ""
+    hostname: Short
+    machine_id: Word
+    address: Address
+    addresses: Addresses = ()
+    product_uuid: Short = ""
+    os: Short = ""
+    kernel: Short = ""
+    architecture: Word = ""
     cpus: int = 0
     memory: int = 0
     cgroup_version: int = 0
@@ -33,12 +41,15 @@ class Facts(AgentReport, frozen=True):
 
 
 class Check(AgentReport, frozen=True):
-    """A failed check: its name (kubeadm's, if it has one), what was found and expected, and how to fix it."""
+    """A failed check: its name (kubeadm's, if it has one), what was found and expected, and how to fix it.
 
-    name: str
+    `hint` can have several lines. It is the host's text, so show it as a quotation, never as the command to run.
+    """
+
+    name: Short
     severity: Literal["error", "warning"]
-    message: str
-    hint: str = ""
+    message: Message
+    hint: Annotated[str, Limit(text=4000, clean=printable_lines)] = ""
 
 
 class Condition(AgentReport, frozen=True):
@@ -51,11 +62,11 @@ class Condition(AgentReport, frozen=True):
             meaning, because the count does not start at a known time.
     """
 
-    name: str
+    name: Word
     ok: bool
     message: str = ""
     since: float = 0.0
-    log: tuple[str, ...] = ()
+    log: Annotated[tuple[str, ...], Limit(text=2000)] = ()
     restarts: int | None = None
 
 
@@ -70,9 +81,9 @@ class CertificateState(AgentReport, frozen=True):
         bundled_with: For an additional CA in a CA bundle, the name of the bundle's first CA; otherwise "".
     """
 
-    name: str
-    issuer: str
-    issuer_key_id: str
+    name: Short
+    issuer: Short
+    issuer_key_id: Short
     not_before: float
     not_after: float
     served: Literal["", "this", "another", "nothing"] = ""
@@ -89,9 +100,9 @@ class Pending(AgentReport, frozen=True):
         message: Human-readable text that is complete without `resource`.
     """
 
-    resource: str
-    reason: str
-    message: str
+    resource: Short
+    reason: Word
+    message: Message
 
 
 class RuntimeStatus(AgentReport, frozen=True):
@@ -103,17 +114,17 @@ class RuntimeStatus(AgentReport, frozen=True):
         docker: Whether Docker Engine is installed.
     """
 
-    own_containerd: str = ""
-    bundled_containerd: str = ""
+    own_containerd: Short = ""
+    bundled_containerd: Short = ""
     docker: bool = False
 
 
 class KubeletFiles(AgentReport, frozen=True):
     """The text of the kubelet's config.yaml, kubeadm-flags.env and /etc/default/kubelet, as kubeadm left them."""
 
-    config: str = ""
-    flags: str = ""
-    defaults: str = ""
+    config: FileContent = ""
+    flags: FileContent = ""
+    defaults: FileContent = ""
 
 
 class NodeStatus(AgentReport, frozen=True):
@@ -131,11 +142,11 @@ class NodeStatus(AgentReport, frozen=True):
     converged: bool
     facts: Facts
     conditions: tuple[Condition, ...] = ()
-    pending: tuple[Pending, ...] = ()
+    pending: Annotated[tuple[Pending, ...], Limit(items=MAX_LINES)] = ()
     preflight: tuple[Check, ...] | None = None
-    version: str = ""
+    version: Short = ""
     vip: dict[str, object] = {}
-    certificates: tuple[CertificateState, ...] = ()
+    certificates: Annotated[tuple[CertificateState, ...], Limit(items=256)] = ()
     warnings: tuple[Check, ...] = ()
     runtime: RuntimeStatus | None = None
     kubelet: KubeletFiles | None = None
@@ -154,11 +165,15 @@ class NodeStatus(AgentReport, frozen=True):
 
 
 class Event(AgentReport, frozen=True):
-    """An event at the Unix time `time`. As in Kubernetes events, `reason` is one CamelCase word."""
+    """An event at the Unix time `time`. As in Kubernetes events, `reason` is one CamelCase word.
+
+    The coordinator sets `source`. An event from an agent is only what its host claims.
+    """
 
     time: float
-    host: str
-    reason: str
-    message: str
+    host: Short
+    reason: Word
+    message: Message
     kind: Literal["Normal", "Warning"] = "Normal"
-    diff: tuple[str, ...] = ()
+    diff: Annotated[tuple[str, ...], Limit(items=MAX_LINES)] = ()
+    source: Literal["coordinator", "agent"] = "coordinator"

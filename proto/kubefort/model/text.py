@@ -13,3 +13,15 @@ def printable(text: str, limit: int = 1000) -> str:
     if not text.isprintable():
         text = "".join(each if each.isprintable() else each.encode("unicode_escape").decode() for each in text)
     return text if len(text) <= limit else (text[: max(0, limit - len(ELLIPSIS))] + ELLIPSIS)[:limit]
+
+
+def one_line(text: str, limit: int = 1000) -> str:
+    """Return `printable` text in which semicolons separate the former lines, for messages that people read."""
+    return printable(text[: 2 * limit].rstrip("\r\n").replace("\n", "; ").replace("\t", " "), limit)
+
+
+def printable_lines(text: str, limit: int = 1 << 20) -> str:
+    """Return text of at most `limit` characters in which each line is `printable`. The line breaks stay."""
+    lines = text[: limit + 1].replace("\t", " ").split("\n")
+    text = "\n".join(printable(line, limit + 1) for line in lines)
+    return text if len(text) <= limit else text[: max(0, limit - len(ELLIPSIS))] + ELLIPSIS

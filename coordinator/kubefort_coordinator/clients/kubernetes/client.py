@@ -13,9 +13,11 @@ from urllib.parse import quote, urlencode
 
 from kubefort.errors import KubefortError, Unavailable
 from kubefort.model.document import Object
+from kubefort.model.text import one_line, printable
 
 from kubefort_coordinator.clients.kubernetes import http
 from kubefort_coordinator.clients.kubernetes.paths import KNOWN, Kind, group_path, object_path
+from kubefort_coordinator.clients.kubernetes.statuses import with_printable_status
 
 T = TypeVar("T")
 
@@ -246,7 +248,7 @@ def readiness(node: Object) -> tuple[bool, str]:
     if ready.get("status") == "True":
         return True, ""
     why = ready.get("message") or ready.get("reason") or "no reason given"
-    return False, f"the node {name} is not Ready: {why}"
+    return False, f"the node {name} is not Ready: {one_line(why)}"
 
 
 def _readyz(server: str, response: http.Response) -> None:
@@ -267,7 +269,8 @@ def _eviction(server: str, response: http.Response) -> str:
     # A terminating namespace rejects evictions, but its pods are deleted shortly afterwards.
     terminating = any(cause.get("reason") == "NamespaceTerminating" for cause in causes)
     if response.code >= 400 and (budget or terminating):
-        return "; ".join(cause["message"] for cause in causes if cause.get("message")) or str(status["message"])
+        why = "; ".join(cause["message"] for cause in causes if cause.get("message"))
+        return one_line(why or str(status["message"]))
     try:
         _document(server, response)
     except ApiError as error:
@@ -291,9 +294,9 @@ def _document(server: str, response: http.Response) -> Object:
         if response.code < 400:
             raise Unavailable(f"{server} returned a response that is not JSON") from None
     if response.code < 400 and isinstance(document, dict):
-        return document
+        return with_printable_status(document, response.body)
     status = document if isinstance(document, dict) else {}
-    message, reason = str(status.get("message", "")), str(status.get("reason", ""))
+    message, reason = one_line(str(status.get("message", "")), 4000), printable(str(status.get("reason", "")))
     if response.code in _BUSY:
         raise Unavailable(f"{server} is unavailable ({response.code}): {message or reason or 'no reason given'}")
     raise ApiError(response.code, reason, message)

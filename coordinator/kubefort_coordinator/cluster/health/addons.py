@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import functools
+import re
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 from typing import Literal
@@ -16,11 +17,11 @@ from kubefort.model import health
 from kubefort.model.crash_signatures import termination_log
 from kubefort.model.document import Object
 from kubefort.model.health import Problem
+from kubefort.model.text import one_line
 from kubefort.system.retry import within
 
 from kubefort_coordinator.clients.kubernetes import workloads
 from kubefort_coordinator.clients.kubernetes.client import KubernetesClient, readiness
-from kubefort_coordinator.cluster.health.hosts import one_line
 from kubefort_coordinator.cluster.health.network import lacks_plugin, plugin_missing
 from kubefort_coordinator.cluster.host_health import pod_ready
 from kubefort_coordinator.context import Coordinator
@@ -134,7 +135,7 @@ def _problem(addon: Addon, ready: int, wanted: int, fault: PodFault | None) -> P
     workload = f"{addon.kind.lower()}/{addon.name}"
     commands = [f"{kubectl} describe {f'pod/{fault.pod}' if fault else workload}"]
     if fault is not None and fault.container:
-        commands = [f"{kubectl} logs {fault.pod} -c {fault.container}"]
+        commands = [f"{kubectl} logs {fault.pod} -c {_argument(fault.container)}"]
         commands += [f"{kubectl} edit configmap coredns    # if the Corefile is the cause"] if addon == COREDNS else []
         commands += [f"{kubectl} rollout restart {workload}    # after you have fixed the cause"]
     failing = reason in (health.ADDON_CRASH_LOOP, health.ADDON_CANNOT_START)
@@ -145,6 +146,11 @@ def _problem(addon: Addon, ready: int, wanted: int, fault: PodFault | None) -> P
         "\n".join(commands),
         severity="error" if failing or not ready else "warning",
     )
+
+
+def _argument(name: str) -> str:
+    """Return a name that a kubelet chose, and that the API server does not validate, for use in a command."""
+    return name if re.fullmatch(r"\w[\w.-]{0,252}", name, re.ASCII) else "NAME"
 
 
 def pod_fault(pod: Object) -> PodFault | None:
@@ -224,7 +230,7 @@ async def _check_serving_requests(api: KubernetesClient, nodes: Collection[str])
         return []
     message, name = (
         f"kubelets wait for a serving certificate: {format_names(hosts)}",
-        newest[hosts[0]]["metadata"]["name"],
+        _argument(newest[hosts[0]]["metadata"]["name"]),
     )
     command = f"kubectl describe csr {name}    # check the names\nkubectl certificate approve {name}"
     detail = "kubectl logs and exec fail on a node that has no valid certificate"

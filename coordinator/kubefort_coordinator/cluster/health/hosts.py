@@ -6,7 +6,6 @@ import asyncio
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
-import msgspec
 from kubefort.model import health
 from kubefort.model.health import HostHealth, Problem
 from kubefort.model.status import Check
@@ -17,8 +16,6 @@ from kubefort_coordinator.util.text import format_names
 ANSWER_TIMEOUT_S = 8.0
 REQUEST_INTERVAL_S, MAX_SPREAD_S = 0.002, 10.0
 """Ask 500 hosts per second, but all of them within 10 s. This limits the load on the coordinator and on CoreDNS."""
-MAX_TEXT, MAX_NAME = 400, 63
-"""In characters."""
 
 _DNS = "kubectl -n kube-system get pods -l k8s-app=kube-dns -o wide\nkubectl -n kube-system logs -l k8s-app=kube-dns"
 _PROXY = "kubectl -n kube-system get pods -l k8s-app=kube-proxy -o wide"
@@ -70,30 +67,12 @@ async def ask(coordinator: Coordinator, names: Sequence[str]) -> Answers:
             answers.unsupported.append(name)
         elif session.connections:
             try:
-                answers.answered[name] = _sanitize(await coordinator.health_checks.ask(name, None, ANSWER_TIMEOUT_S))
+                answers.answered[name] = await coordinator.health_checks.ask(name, None, ANSWER_TIMEOUT_S)
             except TimeoutError:
                 answers.timed_out.append(name)
 
     await asyncio.gather(*(one(position, name) for position, name in enumerate(names)))
     return answers
-
-
-def one_line(text: str, limit: int = MAX_TEXT) -> str:
-    """Shorten text from a host or a pod to `limit` characters, and remove terminal control characters."""
-    return "".join(each for each in " ".join(text.split())[:limit] if each.isprintable())
-
-
-def _sanitize(answer: HostHealth) -> HostHealth:
-    conditions = tuple(
-        msgspec.structs.replace(
-            each, name=one_line(each.name, MAX_NAME), message=one_line(each.message), log=tuple(map(one_line, each.log))
-        )
-        for each in answer.conditions
-    )
-    checks = tuple(
-        Check(one_line(each.name, MAX_NAME), each.severity, one_line(each.message)) for each in answer.checks
-    )
-    return HostHealth(conditions, answer.vip, checks)
 
 
 def unchecked(answers: Answers) -> list[Problem]:

@@ -244,7 +244,9 @@ class Records:
         return next((record for record in reversed(self.operations()) if host in record.hosts), None)
 
     def add_event(self, event: Event) -> None:
-        self.store.add_event(encode(event))
+        """Store an event. Each agent has a quota. So has each reason of the coordinator: a host can cause some."""
+        owner = event.host if event.source == "agent" else f"{event.host}/{event.reason}"
+        self.store.add_event(encode(event), owner)
         self.on_change("event", "")
 
     def events(self, after: int = 0) -> list[tuple[int, Event]]:

@@ -25,8 +25,11 @@ class Store(Protocol):
         """Return (name, document) for each document of a kind, in creation order."""
         ...
 
-    def add_event(self, body: bytes) -> int:
-        """Append an event and return its number. The oldest events are dropped when the log is full."""
+    def add_event(self, body: bytes, owner: str = "") -> int:
+        """Append an event and return its number. An owner that exceeds its quota loses its own oldest events.
+
+        If the whole log is full, the owner that uses the most space loses its oldest events.
+        """
         ...
 
     def events(self, after: int = 0) -> list[tuple[int, bytes]]:

@@ -35,7 +35,7 @@ NONCE = 12
 TIMEOUT_S = 10.0
 
 Change = tuple[str, str, bytes | None]
-"""Kind, name and document. A document of None is a deletion, and an empty kind is an event."""
+"""Kind, name and document. A document of None is a deletion, and an empty kind is an event of that owner."""
 
 
 class Head(Document, frozen=True):
@@ -120,9 +120,9 @@ class EtcdStore(SqliteStore):
         with self._changing((kind, name, None)):
             return super().delete(kind, name)
 
-    def add_event(self, body: bytes) -> int:
-        with self._changing(("", "", body)):
-            return super().add_event(body)
+    def add_event(self, body: bytes, owner: str = "") -> int:
+        with self._changing(("", owner, body)):
+            return super().add_event(body, owner)
 
     @contextlib.contextmanager
     def _changing(self, change: Change) -> Iterator[None]:
@@ -147,7 +147,7 @@ class EtcdStore(SqliteStore):
         elif kind:
             self.put(kind, name, body)
         else:
-            self.add_event(body)
+            self.add_event(body, name)
 
     def _append(self, changes: list[Change]) -> Head:
         """Append an entry. The head is written last, which makes an entry of several parts atomic."""
@@ -155,7 +155,7 @@ class EtcdStore(SqliteStore):
         head, drop = Head(applied.first, applied.last + 1, os.urandom(8).hex()), None
         if not applied.last or head.last - head.first >= ENTRIES_KEPT:
             documents = self._execute("SELECT kind, name, body FROM documents WHERE kind!=? ORDER BY number", (HEAD,))
-            changes = [*documents, *(("", "", body) for _, body in self.events())]
+            changes = [*documents, *self._execute("SELECT '', owner, body FROM events ORDER BY number")]
             head, drop = Head(head.last, head.last, head.mark), ("log/", _name(head.last, 0))
         packed = lzma.compress(msgspec.msgpack.encode(changes), preset=1)
         for part, start in enumerate(range(0, len(packed), PART)):

@@ -12,7 +12,12 @@ from kubefort.system import files
 
 from kubefort_coordinator.state.store.migrations import require_supported
 
-EVENTS_KEPT = 2000
+EVENT_LOG_BYTES, OWNER_BYTES = 2 << 20, 256 << 10
+"""The space for all events, and for those of one owner."""
+MIN_EVENT_BYTES = 512
+"""A smaller event counts as this much, which also limits the number of events."""
+TRIM_INTERVAL = 32
+"""The size of the whole log is checked after this many events."""
 
 _SCHEMA = """
 CREATE TABLE IF NOT EXISTS documents (
@@ -22,7 +27,13 @@ CREATE TABLE IF NOT EXISTS documents (
     body BLOB NOT NULL,
     UNIQUE (kind, name)
 );
-CREATE TABLE IF NOT EXISTS events (number INTEGER PRIMARY KEY AUTOINCREMENT, body BLOB NOT NULL);
+CREATE TABLE IF NOT EXISTS events (
+    number INTEGER PRIMARY KEY AUTOINCREMENT,
+    owner TEXT NOT NULL,
+    size INTEGER NOT NULL,
+    body BLOB NOT NULL
+);
+CREATE INDEX IF NOT EXISTS events_by_owner ON events (owner, number, size);
 """
 
 
@@ -100,11 +111,26 @@ class SqliteStore:
         rows = self._execute("SELECT name, body FROM documents WHERE kind=? ORDER BY number", (kind,))
         return [(str(name), bytes(body)) for name, body in rows]
 
-    def add_event(self, body: bytes) -> int:
+    def add_event(self, body: bytes, owner: str = "") -> int:
         with self.transaction():
-            number = self._execute("INSERT INTO events (body) VALUES (?)", (body,)).lastrowid or 0
-            self._execute("DELETE FROM events WHERE number <= ?", (number - EVENTS_KEPT,))
+            row = owner, max(len(body), MIN_EVENT_BYTES), body
+            number = self._execute("INSERT INTO events (owner, size, body) VALUES (?, ?, ?)", row).lastrowid or 0
+            (used,) = self._execute("SELECT sum(size) FROM events WHERE owner=?", (owner,)).fetchone()
+            while used > OWNER_BYTES:
+                used -= self._drop_oldest_event(owner)
+            if number % TRIM_INTERVAL == 0:
+                sizes = dict(self._execute("SELECT owner, sum(size) FROM events GROUP BY owner ORDER BY min(number)"))
+                while sum(sizes.values()) > EVENT_LOG_BYTES:
+                    largest = max(sizes, key=sizes.__getitem__)
+                    sizes[largest] -= self._drop_oldest_event(largest)
         return number
+
+    def _drop_oldest_event(self, owner: str) -> int:
+        """Delete the oldest event of an owner and return its size."""
+        oldest = "SELECT number, size FROM events WHERE owner=? ORDER BY number LIMIT 1"
+        number, size = self._execute(oldest, (owner,)).fetchone()
+        self._execute("DELETE FROM events WHERE number=?", (number,))
+        return int(size)
 
     def events(self, after: int = 0) -> list[tuple[int, bytes]]:
         rows = self._execute("SELECT number, body FROM events WHERE number > ? ORDER BY number", (after,))

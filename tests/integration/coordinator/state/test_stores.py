@@ -119,7 +119,7 @@ def test_transaction_can_exceed_etcd_limits(opened: OpenStore) -> None:
 
 
 def test_oldest_events_are_dropped(opened: OpenStore, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sqlite, "EVENTS_KEPT", 3)
+    monkeypatch.setattr(sqlite, "OWNER_BYTES", 3 * sqlite.MIN_EVENT_BYTES)
     store = opened()
     numbers = [store.add_event(b"%d" % number) for number in range(6)]
     assert store.events(numbers[4]) == [(numbers[5], b"5")]

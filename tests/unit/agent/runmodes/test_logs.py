@@ -17,13 +17,13 @@ from hypothesis import strategies as st
 from kubefort.errors import InvalidInput
 from kubefort.kubeadm.run_modes import run_modes
 from kubefort.model.cluster import Cluster, ComponentSettings, VirtualIP
-from kubefort.model.log import LogLine, LogQuery
+from kubefort.model.log import MAX_LINE_LENGTH, LogLine, LogQuery
 from kubefort.model.spec import Balancer, Node, NodeSpec
 from kubefort.system.retry import within
 from kubefort_agent import runmodes
 from kubefort_agent.host import docker as edge
 from kubefort_agent.host import journal, podlog
-from kubefort_agent.host.loglines import BATCH_SIZE, MAX_LINE_LENGTH, Log, batches, parse_timestamp
+from kubefort_agent.host.loglines import BATCH_SIZE, Log, batches, parse_timestamp
 
 from tests.support.agent.binaries import FakeBinaries
 

@@ -1,0 +1,28 @@
+"""The routes and the virtual IP. They depend on no other resource, so no other failure holds them back."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from kubefort_agent.components.component import Context
+from kubefort_agent.components.vip import VipConfig
+from kubefort_agent.resources import Resource, Route, Secret, Unit
+from kubefort_agent.resources.secret import CACHE_DIRECTORY
+
+VIP_UNIT = "kubefort-vip.service"
+
+
+def routes(context: Context) -> Iterator[Resource]:
+    """Yield the routes to the pods of the other hosts."""
+    if context.spec.reaches("node") and context.spec.cluster.pod_network == "routed":
+        for peer in context.spec.peers:
+            yield from (Route(cidr, via) for cidr in peer.pod_cidrs if (via := peer.address_towards(cidr)))
+
+
+def virtual_ip(context: Context) -> Iterator[Resource]:
+    """Yield the keys, the configuration and the unit of kubefort-vip. Each needs the ones before it."""
+    spec = context.spec
+    if spec.reaches("node") and spec.is_control_plane and spec.cluster.vip is not None:
+        yield from (Secret(CACHE_DIRECTORY / key.secret, key.secret) for key in spec.vip_keys)
+        yield VipConfig(spec, spec.cluster.vip)
+        yield Unit(VIP_UNIT, "", restart_on=context.restarted("kubefort-vip"))

@@ -1,0 +1,112 @@
+"""Apply a host's budgets and the checks of its messages to every RPC of a service.
+
+While a call waits for its budget, nothing is read from it, so gRPC's flow control stops the sender.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import functools
+import inspect
+from collections.abc import AsyncIterator, Callable
+from typing import Any, TypeVar
+
+from google.protobuf.message import Message
+from kubefort.errors import InvalidInput, Unavailable
+from kubefort.model import bounds
+from kubefort.pki import identity
+
+from kubefort_coordinator.agents.budgets import UNIT_BYTES, HostBudgets
+from kubefort_coordinator.api.authorization import CALLER, check_key
+from kubefort_coordinator.api.host_input import check_message
+from kubefort_coordinator.context import Coordinator
+
+S = TypeVar("S", bound=type)
+
+MAX_CALLS = 64
+"""The most calls of one host that may be running or waiting."""
+MAX_DELAYED_REFUSALS, REFUSAL_DELAY_S = 128, 1.0
+"""A further call is refused after a delay, because a prompt refusal would only bring the next call sooner."""
+MAX_REQUEST_BYTES = bounds.MAX_ANSWER_BYTES + 1024
+COSTS = {"Connect": 5, "SignCertificate": 2, "RenewIdentity": 30, "WatchOwnOperation": 10}
+"""The units for calls that sign, or write to the store. Any other call costs 1."""
+LOG_MESSAGE_COST = 8
+
+
+def limited(service: S) -> S:
+    """Limit each RPC of a class that keeps its Coordinator in `_coordinator`. Operators are not limited."""
+    for name, method in list(vars(service).items()):
+        if name[0].isupper() and inspect.isfunction(method):
+            setattr(service, name, (_stream if inspect.isasyncgenfunction(method) else _unary)(method))
+    return service
+
+
+def _unary(method: Callable[..., Any]) -> Callable[..., Any]:
+    @functools.wraps(method)
+    async def call(self: Any, request: Any, context: Any) -> Any:
+        async with _admitted(self._coordinator, method.__name__, request) as checked:
+            return await method(self, checked, context)
+
+    return call
+
+
+def _stream(method: Callable[..., Any]) -> Callable[..., Any]:
+    @functools.wraps(method)
+    async def call(self: Any, request: Any, context: Any) -> AsyncIterator[Any]:
+        async with (
+            _admitted(self._coordinator, method.__name__, request) as checked,
+            contextlib.aclosing(method(self, checked, context)) as answers,
+        ):
+            async for answer in answers:
+                yield answer
+
+    return call
+
+
+@contextlib.asynccontextmanager
+async def _admitted(coordinator: Coordinator, name: str, request: Any) -> AsyncIterator[Any]:
+    """Wait for the caller's turn, and yield its checked request or stream of requests."""
+    caller = CALLER.get()
+    if caller.organization != identity.AGENTS:
+        yield request
+        return
+    budgets = coordinator.budgets[caller.name]
+    size = request.ByteSize() if isinstance(request, Message) else 0
+    if size > MAX_REQUEST_BYTES:  # refused at once, because a waiting call would keep the request in memory
+        raise InvalidInput(f"the request has {size} bytes, expected at most {MAX_REQUEST_BYTES}")
+    budgets.open_calls += 1
+    try:
+        if budgets.open_calls > MAX_CALLS:
+            await asyncio.sleep(REFUSAL_DELAY_S if budgets.open_calls <= MAX_CALLS + MAX_DELAYED_REFUSALS else 0)
+            raise Unavailable(f"{caller.name} has more than {MAX_CALLS} open calls", "try again")
+        await budgets.calls.spend(COSTS.get(name, 1) + size // UNIT_BYTES)
+        slots = {"Connect": budgets.sessions, "FetchArtifact": budgets.artifact_streams}
+        async with slots.get(name) or contextlib.nullcontext():
+            check_key(caller, coordinator.records)  # it may have been revoked while the call waited
+            if isinstance(request, Message):
+                check_message(request)
+            yield request if isinstance(request, Message) else _Paced(request, budgets, logs=name == "SendLog")
+    finally:
+        budgets.open_calls -= 1
+
+
+class _Paced:
+    """A stream of checked requests, read no faster than the host's budget allows."""
+
+    def __init__(self, requests: AsyncIterator[Message], budgets: HostBudgets, *, logs: bool) -> None:
+        self._requests = requests
+        self._budget, self._cost = (budgets.logs, LOG_MESSAGE_COST) if logs else (budgets.reports, 1)
+
+    def __aiter__(self) -> _Paced:
+        return self
+
+    async def __anext__(self) -> Message:
+        await self._budget.spend(0)  # wait before reading, so that no message is held meanwhile
+        request = await anext(self._requests)
+        size = request.ByteSize()
+        await self._budget.spend(self._cost + size // UNIT_BYTES)
+        if size > bounds.MAX_LOG_BYTES:
+            raise InvalidInput(f"the message has {size} bytes, expected at most {bounds.MAX_LOG_BYTES}")
+        check_message(request)
+        return request
