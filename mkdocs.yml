@@ -86,6 +86,7 @@ nav:
       - reference/package.md
       - reference/ports.md
       - reference/host-network.md
+      - reference/host-limits.md
       - reference/preflight-checks.md
       - reference/exit-codes.md
       - reference/json-output.md
