@@ -45,7 +45,7 @@ class HostBudgets:
         calls: RPCs, in units.
         logs: Log lines that an operator requested, in units.
         downloads: Artifacts, in bytes.
-        open_calls: The number of calls that are running or waiting.
+        sessions: Connect calls. A new one can overlap with some whose connection is dead but has not timed out.
     """
 
     reports: Budget = field(default_factory=lambda: Budget(10, 600))
@@ -53,5 +53,3 @@ class HostBudgets:
     logs: Budget = field(default_factory=lambda: Budget(2048, 8192))
     downloads: Budget = field(default_factory=lambda: Budget(32 << 20, 2 << 30))
     sessions: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(4))
-    artifact_streams: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(4))
-    open_calls: int = 0

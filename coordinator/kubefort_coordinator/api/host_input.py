@@ -8,9 +8,7 @@ import math
 import msgspec
 from google.protobuf.message import Message
 from kubefort.errors import InvalidInput
-from kubefort.kubeadm.addresses import canonical
 from kubefort.model import bounds
-from kubefort.model.cluster import Cluster
 from kubefort.model.status import Facts
 
 MAX_TEXT, MAX_PEM, MAX_ITEMS = 512, 16 << 10, 128
@@ -56,12 +54,6 @@ def enrolment_facts(data: bytes, peer: str) -> Facts:
             "pass the host's address with --advertise-address",
         )
     return msgspec.structs.replace(facts, addresses=tuple(each for each in facts.addresses if _is_usable(each, peer)))
-
-
-def check_not_virtual(cluster: Cluster, address: str) -> None:
-    """Raise InvalidInput if a host claims the virtual IP as its own address."""
-    if cluster.vip is not None and canonical(address) == canonical(cluster.vip.address.partition("/")[0]):
-        raise InvalidInput(f"{address} is the virtual IP", "pass the host's own address with --advertise-address")
 
 
 def _is_usable(text: str, peer: str) -> bool:

@@ -1,11 +1,11 @@
 """Apply a host's budgets and the checks of its messages to every RPC of a service.
 
-While a call waits for its budget, nothing is read from it, so gRPC's flow control stops the sender.
+While a call waits for its budget, nothing is read from it, so gRPC's flow control stops the sender. api/limits.py bounds
+the connections, calls and bytes that can wait; this module bounds the work that they cause.
 """
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import functools
 import inspect
@@ -13,7 +13,7 @@ from collections.abc import AsyncIterator, Callable
 from typing import Any, TypeVar
 
 from google.protobuf.message import Message
-from kubefort.errors import InvalidInput, Unavailable
+from kubefort.errors import InvalidInput
 from kubefort.model import bounds
 from kubefort.pki import identity
 
@@ -24,10 +24,6 @@ from kubefort_coordinator.context import Coordinator
 
 S = TypeVar("S", bound=type)
 
-MAX_CALLS = 64
-"""The most calls of one host that may be running or waiting."""
-MAX_DELAYED_REFUSALS, REFUSAL_DELAY_S = 128, 1.0
-"""A further call is refused after a delay, because a prompt refusal would only bring the next call sooner."""
 MAX_REQUEST_BYTES = bounds.MAX_ANSWER_BYTES + 1024
 COSTS = {"Connect": 5, "SignCertificate": 2, "RenewIdentity": 30, "WatchOwnOperation": 10}
 """The units for calls that sign, or write to the store. Any other call costs 1."""
@@ -75,20 +71,12 @@ async def _admitted(coordinator: Coordinator, name: str, request: Any) -> AsyncI
     size = request.ByteSize() if isinstance(request, Message) else 0
     if size > MAX_REQUEST_BYTES:  # refused at once, because a waiting call would keep the request in memory
         raise InvalidInput(f"the request has {size} bytes, expected at most {MAX_REQUEST_BYTES}")
-    budgets.open_calls += 1
-    try:
-        if budgets.open_calls > MAX_CALLS:
-            await asyncio.sleep(REFUSAL_DELAY_S if budgets.open_calls <= MAX_CALLS + MAX_DELAYED_REFUSALS else 0)
-            raise Unavailable(f"{caller.name} has more than {MAX_CALLS} open calls", "try again")
-        await budgets.calls.spend(COSTS.get(name, 1) + size // UNIT_BYTES)
-        slots = {"Connect": budgets.sessions, "FetchArtifact": budgets.artifact_streams}
-        async with slots.get(name) or contextlib.nullcontext():
-            check_key(caller, coordinator.records)  # it may have been revoked while the call waited
-            if isinstance(request, Message):
-                check_message(request)
-            yield request if isinstance(request, Message) else _Paced(request, budgets, logs=name == "SendLog")
-    finally:
-        budgets.open_calls -= 1
+    await budgets.calls.spend(COSTS.get(name, 1) + size // UNIT_BYTES)
+    async with budgets.sessions if name == "Connect" else contextlib.nullcontext():
+        check_key(caller, coordinator.records)  # it may have been revoked while the call waited
+        if isinstance(request, Message):
+            check_message(request)
+        yield request if isinstance(request, Message) else _Paced(request, budgets, logs=name == "SendLog")
 
 
 class _Paced:

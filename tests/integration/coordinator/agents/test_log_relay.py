@@ -126,7 +126,9 @@ async def test_agent_error_is_passed_to_the_reader(world: World, agent: Path, mo
         assert await anext(chunks) == (LogLine(1.0, "a line"),)
         with pytest.raises(grpc.aio.AioRpcError) as caught:
             await anext(chunks)
-    assert caught.value.details() == "Docker refused\ncheck Docker"
+    message, hint = str(caught.value.details()).split("\n")
+    assert message.endswith('"Docker refused; check Docker"')
+    assert "Docker" not in hint, "a host does not choose the command to run"
 
 
 async def test_agent_disconnect_during_log_is_reported(world: World) -> None:

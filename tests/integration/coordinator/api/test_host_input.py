@@ -22,7 +22,6 @@ from kubefort.model.status import CertificateState, Check, Condition, Event, Fac
 from kubefort.v1 import control_pb2
 from kubefort.v1 import fleet_pb2 as wire
 from kubefort_coordinator.agents.budgets import Budget
-from kubefort_coordinator.api import host_limits
 from kubefort_coordinator.api.host_input import check_message, enrolment_facts
 from kubefort_coordinator.state.events import REPEATS
 
@@ -154,19 +153,15 @@ async def test_reconnecting_records_few_warnings(world: World) -> None:
     assert len(events(world, "ClockSkew")) == REPEATS
 
 
-async def test_open_calls_are_limited_for_each_host(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(host_limits, "MAX_CALLS", 3)
-    monkeypatch.setattr(host_limits, "REFUSAL_DELAY_S", 0)
+async def test_host_that_has_used_up_its_calls_delays_only_itself(world: World) -> None:
     bad, good, request = await node(world), await node(world, "w-2"), wire.FetchSecretRequest(name="pki/ca.crt")
-    budgets = world.coordinator.budgets["w-1"]
-    budgets.calls = Budget(1, -100, lambda: 0.0)
+    now = 0.0
+    world.coordinator.budgets["w-1"].calls = Budget(100, 0, lambda: now)
     async with bad.stub() as stub, good.stub() as other:
-        waiting = [asyncio.ensure_future(stub.FetchSecret(request)) for _ in range(3)]
-        await world.until(lambda: budgets.open_calls == 3)
-        with pytest.raises(grpc.aio.AioRpcError) as caught:
-            await stub.FetchSecret(request, timeout=LONG)
-        assert caught.value.code() is grpc.StatusCode.UNAVAILABLE
-        assert (await other.FetchSecret(request, timeout=LONG)).content
-        for each in waiting:
-            each.cancel()
-        await world.until(lambda: budgets.open_calls == 0)
+        await stub.FetchSecret(request, timeout=LONG)
+        waiting = asyncio.ensure_future(stub.FetchSecret(request, timeout=LONG))
+        for _ in range(3):
+            assert (await other.FetchSecret(request, timeout=LONG)).content
+        assert not waiting.done()
+        now = 1.0
+        assert (await waiting).content

@@ -42,7 +42,8 @@ def test_an_even_number_of_control_planes_is_a_warning() -> None:
 def test_failed_preflight_check_includes_its_fix() -> None:
     check = Check("Swap", "error", "swap is on", "swapoff -a")
     (found,) = findings(overview(host("w1", role="worker", preflight=(check,)), vip=False))
-    assert (found.host, found.summary, found.command) == ("w1", "preflight Swap: swap is on", "swapoff -a")
+    assert (found.host, found.summary, found.command) == ("w1", "preflight Swap: swap is on", "on w1: swapon --show")
+    assert '"swapoff -a"' in found.detail
 
 
 def test_status_shows_only_first_line_of_long_cause() -> None:
@@ -187,7 +188,8 @@ def test_clock_skew_is_reported(time: float, skew: str) -> None:
 def test_agent_warning_is_reported_with_its_hint() -> None:
     warning = Check("EtcdDisk", "warning", "the disk of etcd is slow", "iostat -x 5")
     (found,) = findings(overview(host("cp1", warnings=(warning,)), vip=False))
-    assert (found.severity, found.summary, found.command) == ("warning", "the disk of etcd is slow", "iostat -x 5")
+    assert (found.severity, found.summary) == ("warning", "the disk of etcd is slow")
+    assert found.command.startswith("on cp1: iostat -x 5")
 
 
 def test_lost_address_and_rejected_clone_have_fixes() -> None:
