@@ -64,9 +64,9 @@ class Condition(AgentReport, frozen=True):
 
     name: Word
     ok: bool
-    message: str = ""
+    message: Annotated[str, Limit(text=400)] = ""
     since: float = 0.0
-    log: Annotated[tuple[str, ...], Limit(text=2000)] = ()
+    log: Annotated[tuple[str, ...], Limit(text=500)] = ()
     restarts: int | None = None
 
 

@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from kubefort.model import health
 from kubefort.model.health import HostHealth, Problem
 from kubefort.model.status import Check
+from kubefort.model.text import one_line
 
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.util.text import format_names
@@ -102,6 +103,13 @@ def failed_checks(answered: Mapping[str, HostHealth]) -> list[Problem]:
         message, command = _TEXTS.get(reason, (f"the check {reason} fails", "kfctl logs kubefort-agent --host {host}"))
         first, command = checks[hosts[0]], command.format(host=hosts[0])
         found.append(
-            Problem(reason, f"{message} on {format_names(hosts)}", first.message, command, hosts, first.severity)
+            Problem(
+                reason,
+                f"{message} on {format_names(hosts)}",
+                one_line(first.message, 400),
+                command,
+                hosts,
+                first.severity,
+            )
         )
     return found

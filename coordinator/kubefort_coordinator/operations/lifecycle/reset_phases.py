@@ -141,7 +141,6 @@ class ResetHost(Phase):
             return Wait(f"{self.host} to receive the reset", 0.1)
         coordinator.timers.reset("forced-reset", self.host)
         coordinator.publisher.update_host(self.host, key_hashes=())
-        coordinator.sessions.session(self.host).status = None
         if status is None or not stored:
             return Done(f"{self.host} did not confirm the reset; run `kfctl reset --local` on it before you reuse it")
         return DONE if status.converged else Done(f"{self.host} finishes its cleanup in the background")

@@ -320,7 +320,7 @@ async def test_a_warning_of_one_host_does_not_hide_the_error_of_another(running:
 async def test_the_text_of_an_answer_is_bounded_and_cannot_control_the_terminal(running: Running) -> None:
     await bootstrap(running)
     text = "\x1b[2J\n" + "x" * 5000
-    condition = Condition(text, False, text, log=(text,))
+    condition = Condition("kubelet", False, text, log=(text,))
     running.world.host_named("w-1").health = HostHealth((condition,), checks=(Check(text, "error", text),))
     found = diagnosis.findings(await checked(running))
     assert [each.severity for each in found] == ["error", "error"]
