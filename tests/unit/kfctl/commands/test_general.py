@@ -227,7 +227,7 @@ def test_events_show_diff_and_filter_by_host(kfctl: Kfctl, fake: FakeCoordinator
     result = kfctl("events", "--host", "w1")
     first, *diff = result.stdout.splitlines()
     assert first.endswith("! coordinator w1           Drift            put back")
-    assert [line.strip() for line in diff] == ["- a", "+ b"]
+    assert [line.strip() for line in diff] == ["| - a", "| + b"]
     assert fake.requests("WatchEvents")[0].host == "w1"
     assert json_lines(kfctl("events", "-o", "json").stdout)[0]["reason"] == "Drift"
 
