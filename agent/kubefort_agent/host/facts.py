@@ -148,7 +148,8 @@ def kubelet_files(root: Path) -> KubeletFiles:
     defaults = f"{_read(root / 'etc/default/kubelet')}\n{_read(root / 'etc/sysconfig/kubelet')}"
     # Only this variable: the file can also hold proxy passwords.
     extra = "\n".join(re.findall(r"^\s*KUBELET_EXTRA_ARGS\s*=.*", defaults.replace("\\\n", " "), re.MULTILINE))
-    return KubeletFiles(*(_read(root / name) for name in names), extra)
+    config, flags = (_read(root / name) for name in names)
+    return KubeletFiles(config, flags, extra)
 
 
 def report(root: Path, address: str) -> Facts:

@@ -72,7 +72,7 @@ def test_only_usable_addresses_reach_other_hosts() -> None:
         wire.ConnectRequest(hello=wire.Hello(generation=2**63 - 1)),
         wire.ConnectRequest(hello=wire.Hello(machine_id=EVIL)),
         wire.FetchArtifactRequest(offset=-1),
-        wire.SignCertificateRequest(csr="x" * 100_000),
+        wire.SignCertificateRequest(csr="x" * 100_000),  # glossary: allow
     ],
     ids=lambda message: type(message).__name__,
 )

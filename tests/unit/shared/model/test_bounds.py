@@ -66,7 +66,7 @@ def test_field_without_a_limit_is_bounded() -> None:
         texts: tuple[str, ...]
         free: dict[str, object]
 
-    free = {EVIL: [1e300, -1e300, 10**30, {"deep": EVIL * 1000}]}
+    free: dict[str, object] = {EVIL: [1e300, -1e300, 10**30, {"deep": EVIL * 1000}]}
     found = bounds.bounded(Newer((EVIL * 100,) * 100, free), 1 << 20, "report")
     assert len(found.texts) == bounds.Limit().items
     for leaf in leaves(msgspec.to_builtins(found)):
