@@ -42,6 +42,7 @@ class HostBudgets:
 
     Attributes:
         reports: Statuses and events, in units.
+        peak: The same reports. It spreads their burst over a few seconds, so that other clients are served meanwhile.
         calls: RPCs, in units.
         logs: Log lines that an operator requested, in units.
         downloads: Artifacts, in bytes.
@@ -49,6 +50,7 @@ class HostBudgets:
     """
 
     reports: Budget = field(default_factory=lambda: Budget(10, 600))
+    peak: Budget = field(default_factory=lambda: Budget(150, 100))
     calls: Budget = field(default_factory=lambda: Budget(10, 400))
     logs: Budget = field(default_factory=lambda: Budget(2048, 8192))
     downloads: Budget = field(default_factory=lambda: Budget(32 << 20, 2 << 30))

@@ -84,16 +84,18 @@ class _Paced:
 
     def __init__(self, requests: AsyncIterator[Message], budgets: HostBudgets, *, logs: bool) -> None:
         self._requests = requests
-        self._budget, self._cost = (budgets.logs, LOG_MESSAGE_COST) if logs else (budgets.reports, 1)
+        self._budgets = (budgets.logs,) if logs else (budgets.reports, budgets.peak)
+        self._cost = LOG_MESSAGE_COST if logs else 1
 
     def __aiter__(self) -> _Paced:
         return self
 
     async def __anext__(self) -> Message:
-        await self._budget.spend(0)  # wait before reading, so that no message is held meanwhile
+        await self._budgets[0].spend(0)  # wait before reading, so that no message is held meanwhile
         request = await anext(self._requests)
         size = request.ByteSize()
-        await self._budget.spend(self._cost + size // UNIT_BYTES)
+        for budget in self._budgets:
+            await budget.spend(self._cost + size // UNIT_BYTES)
         if size > bounds.MAX_LOG_BYTES:
             raise InvalidInput(f"the message has {size} bytes, expected at most {bounds.MAX_LOG_BYTES}")
         check_message(request)
