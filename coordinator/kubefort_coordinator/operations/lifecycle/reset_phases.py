@@ -142,8 +142,12 @@ class ResetHost(Phase):
         coordinator.timers.reset("forced-reset", self.host)
         coordinator.publisher.update_host(self.host, key_hashes=())
         if status is None or not stored:
-            return Done(f"{self.host} did not confirm the reset; run `kfctl reset --local` on it before you reuse it")
-        return DONE if status.converged else Done(f"{self.host} finishes its cleanup in the background")
+            warning = "did not confirm the reset; run `kfctl reset --local` on it before you reuse it"
+        elif not status.converged:
+            warning = "finishes its cleanup in the background"
+        else:
+            return DONE
+        return Done(f"1 warning:\n  {self.host} {warning}")
 
 
 @dataclass(frozen=True)
