@@ -1,0 +1,1 @@
+"""An attacker for the coordinator: a stranger, and an enrolled worker."""
