@@ -5,6 +5,8 @@ from __future__ import annotations
 import argparse
 import asyncio
 import contextlib
+import os
+import resource
 import signal
 import sys
 from pathlib import Path
@@ -146,6 +148,8 @@ def setup(state_dir: Path, address: str, csr: Path | None, certificate_out: Path
 
 async def run(state_dir: Path, listen: str, enrolment_port: int, fleet_port: int) -> None:
     """Serve until SIGTERM or SIGINT."""
+    most = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+    resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))  # a shell's default of 1,024 is below the ports' limits
     election = LeaderElection(
         state_dir,
         listen,
@@ -164,6 +168,8 @@ def main() -> None:
     """Run a kubefort-coordinator command."""
     arguments = parser().parse_args()
     log.setup(arguments.log_level)
+    # gRPC logs every failed handshake and malformed call, without a limit. The listener logs a sample instead.
+    os.environ.setdefault("GRPC_VERBOSITY", "INFO" if arguments.log_level == "debug" else "NONE")
     try:
         if arguments.command == "setup":
             print(setup(arguments.state_dir, arguments.address, arguments.operator_csr, arguments.operator_cert_out))

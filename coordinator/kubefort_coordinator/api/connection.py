@@ -29,7 +29,7 @@ class Connection:
 
     Attributes:
         name: The name of the socket to gRPC, which gRPC reports as the peer: the client's address, "_", and an ID.
-        member: Whether the client has made a call with a valid client certificate.
+        key: The hash of the client's public key once it has made a call with a valid certificate, and "" until then.
         buffered: An upper bound of the client's bytes that are still in memory.
         calls: Running calls.
         answering: Running calls whose request has arrived.
@@ -41,7 +41,7 @@ class Connection:
         """`changed` is called after each read from the client, and when the connection closes."""
         self.address, self.account = address, account
         self.name = f"{address}_{secrets.token_hex(8)}"
-        self.member = self.closed = False
+        self.key, self.closed = "", False
         self.buffered = self.calls = self.answering = 0
         self._loop = asyncio.get_running_loop()
         self.opened = self._loop.time()
@@ -49,6 +49,10 @@ class Connection:
         self._server = socket.socket(socket.AF_UNIX)
         self._unsent: dict[socket.socket, memoryview] = {}
         self._pause: asyncio.TimerHandle | None = None
+
+    @property
+    def member(self) -> bool:
+        return bool(self.key)
 
     def start(self, path: str) -> None:
         """Connect to gRPC's Unix socket."""

@@ -39,9 +39,11 @@ class Limits:
     Attributes:
         strangers: Strangers' connections from all addresses.
         waiting: Connections that wait for one of those places. Each uses only a file descriptor.
+        silent: Connections that have not sent a byte. They do not wait for a place yet.
         members: Connections of all hosts.
         turn_s: Least time for which a connection takes up its place. It bounds the rate of TLS handshakes.
         stranger_s: Time to finish the TLS handshake and make a call.
+        crowded_s: The same, while other connections from the same address wait.
         answer_s: Age up to which a stranger's connection stays open while the coordinator works on its request.
         request_s: Time to send the first message of a call.
     """
@@ -50,10 +52,12 @@ class Limits:
     host: Quota = Quota(connections=8, calls=48, downloads=4, buffered=4 * MIB, rate=4 * MIB)
     operator: Quota = Quota(connections=128, calls=512, downloads=4, buffered=40 * MIB, rate=math.inf)
     strangers: int = 64
-    waiting: int = 1024
+    waiting: int = 512
+    silent: int = 256
     members: int = 16_000
     turn_s: float = 0.25
     stranger_s: float = 10.0
+    crowded_s: float = 2.0
     answer_s: float = 60.0
     request_s: float = 60.0
 

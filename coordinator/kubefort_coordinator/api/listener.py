@@ -3,7 +3,7 @@
 gRPC can limit only the total of its connections, which lets one client lock out all others, and it buffers a message
 of any size before it checks the size. So gRPC listens on a private Unix socket, and this listener relays to it.
 
-    accepted ──▶ waiting ──a place is free──▶ stranger ──a call with a valid certificate──▶ member
+    silent ──a first byte──▶ waiting ──a free place──▶ stranger ──a call with a valid certificate──▶ member
 """
 
 from __future__ import annotations
@@ -33,6 +33,7 @@ class Listener:
         self._socket, self._path = listening, path
         self._loop = asyncio.get_running_loop()
         self._log = SampledLog(log.get("listener"))
+        self._silent: dict[socket.socket, asyncio.TimerHandle] = {}
         self._waiting: dict[str, collections.deque[socket.socket]] = {}
         self._waiting_count = 0
         self._strangers: dict[str, Account] = {}
@@ -48,6 +49,8 @@ class Listener:
         if self._socket.fileno() >= 0:
             self._loop.remove_reader(self._socket.fileno())
             self._socket.close()
+        for client in list(self._silent):
+            self._close_silent(client)
         while self._waiting:
             for client in self._waiting.popitem()[1]:
                 client.close()
@@ -57,7 +60,10 @@ class Listener:
         for connection in list(self.connections.values()):
             connection.close()
 
-    def recognise(self, connection: Connection, name: str, quota: Quota) -> None:
+    def connections_of(self, name: str) -> list[Connection]:
+        return list(self._members[name].connections) if name in self._members else []
+
+    def recognise(self, connection: Connection, name: str, key: str, quota: Quota) -> None:
         """Charge a stranger's connection to the host or operator `name`. Closes it if that one has too many."""
         account = self._members.get(name) or Account(name, quota)
         full = quota is self.limits.host and len(self.connections) - self._places >= self.limits.members
@@ -66,7 +72,7 @@ class Listener:
             return
         self._members[name] = account
         account.connections.append(connection)
-        place, connection.account, connection.member = connection.account, account, True
+        place, connection.account, connection.key = connection.account, account, key
         connection.resume()
         self._vacate(connection, place)
 
@@ -81,22 +87,40 @@ class Listener:
                 self._loop.remove_reader(self._socket.fileno())
                 self._loop.call_later(0.1, self.start)
                 break
-            self._enqueue(client, peer[0].removeprefix("::ffff:").partition("%")[0])
-        self._admit()
+            address = peer[0].removeprefix("::ffff:").partition("%")[0]
+            self._silent[client] = self._loop.call_later(self.limits.stranger_s, self._close_silent, client)
+            self._loop.add_reader(client.fileno(), self._enqueue, client, address)
+            if len(self._silent) > self.limits.silent:
+                self._close_silent(next(iter(self._silent)))
+                self._log.warning("too many connections send nothing", address, port=self.port)
+
+    def _close_silent(self, client: socket.socket) -> None:
+        self._silent.pop(client).cancel()
+        self._loop.remove_reader(client.fileno())
+        client.close()
 
     def _enqueue(self, client: socket.socket, address: str) -> None:
+        try:
+            spoke = client.recv(1, socket.MSG_PEEK | socket.MSG_DONTWAIT)
+        except OSError:
+            spoke = b""
+        if not spoke:
+            self._close_silent(client)
+            return
+        self._silent.pop(client).cancel()
+        self._loop.remove_reader(client.fileno())
         self._waiting.setdefault(address, collections.deque()).append(client)
         self._waiting_count += 1
         if self._waiting_count > self.limits.waiting:
-            own = len(self._waiting[address]) > self.limits.waiting // 8
-            busiest = address if own else max(self._waiting, key=lambda each: len(self._waiting[each]))
-            self._dequeue(busiest).close()
+            busiest = max(self._waiting, key=lambda each: len(self._waiting[each]))
+            self._dequeue(busiest, newest=False).close()
             self._log.warning("connection closed", busiest, port=self.port, reason="too many connections are waiting")
+        self._admit()
 
-    def _dequeue(self, address: str) -> socket.socket:
-        """Return the address's oldest waiting socket, and move the address to the end of the line."""
+    def _dequeue(self, address: str, *, newest: bool) -> socket.socket:
+        """Return one of the address's waiting sockets, and move the address to the end of the line."""
         queue = self._waiting.pop(address)
-        client = queue.popleft()
+        client = queue.pop() if newest else queue.popleft()
         self._waiting_count -= 1
         if queue:
             self._waiting[address] = queue
@@ -123,7 +147,7 @@ class Listener:
         return len(self._strangers[address].connections) if address in self._strangers else 0
 
     def _open(self, address: str) -> None:
-        client = self._dequeue(address)
+        client = self._dequeue(address, newest=True)  # the client of an old one has probably given up
         account = self._strangers.get(address) or Account(address, self.limits.stranger)
         try:
             connection = Connection(client, address, account, self._changed)
@@ -133,7 +157,7 @@ class Listener:
             return
         self.connections[connection.name] = connection
         self._occupy(connection, account)
-        self._loop.call_later(self.limits.stranger_s, self._expire, connection.name)
+        self._loop.call_later(self.limits.crowded_s, self._expire, connection.name)
         connection.start(self._path)
 
     def _occupy(self, connection: Connection, place: Account) -> None:
@@ -154,8 +178,9 @@ class Listener:
         connection = self.connections.get(name)
         if connection is None or connection.member:
             return
-        if connection.answering and self._loop.time() - connection.opened < self.limits.answer_s:
-            self._loop.call_later(1.0, self._expire, name)
+        allowed = self.limits.crowded_s if connection.address in self._waiting else self.limits.stranger_s
+        if self._loop.time() - connection.opened < (self.limits.answer_s if connection.answering else allowed):
+            self._loop.call_later(self.limits.turn_s, self._expire, name)
         else:
             self._drop(connection, "the client did not authenticate in time")
 

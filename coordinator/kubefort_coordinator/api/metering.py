@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import dataclasses
 import urllib.parse
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any, NoReturn
@@ -101,13 +102,23 @@ class MeteringInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc, unu
         for pem in context.auth_context().get("x509_pem_cert", ()):
             certificate = identity.load_certificate(pem.decode())
             organization, name = identity.subject_names(certificate)
-            key = identity.public_key_hash(certificate)
-            with contextlib.suppress(Refused):  # the holder of a revoked key stays a stranger
-                check_key(Caller(organization, name, connection.address, key), self._records)
-                if organization == identity.OPERATORS:
-                    listener.recognise(connection, f"operator/{name}", listener.limits.operator)
-                else:
-                    listener.recognise(connection, f"host/{name}", listener.limits.host)
+            caller = Caller(organization, name, connection.address, identity.public_key_hash(certificate))
+            if not self._is_valid(caller):
+                return  # the holder of a revoked key stays a stranger
+            is_operator = organization == identity.OPERATORS
+            account = f"{'operator' if is_operator else 'host'}/{name}"
+            for other in listener.connections_of(account):
+                if other.key != caller.key and not self._is_valid(dataclasses.replace(caller, key=other.key)):
+                    other.close()  # a revoked key must not use up the quota of its replacement
+            quota = listener.limits.operator if is_operator else listener.limits.host
+            listener.recognise(connection, account, caller.key, quota)
+
+    def _is_valid(self, caller: Caller) -> bool:
+        try:
+            check_key(caller, self._records)
+        except Refused:
+            return False
+        return True
 
     @contextlib.asynccontextmanager
     async def _call(self, method: str, handler: Any, context: Any) -> AsyncIterator[Any]:

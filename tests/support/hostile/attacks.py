@@ -13,6 +13,7 @@ import collections
 import contextlib
 import gzip
 import json
+import logging
 import os
 import resource
 import socket
@@ -96,11 +97,14 @@ class Attacks:
 
     async def idle(self, source: str, port: int) -> None:
         with contextlib.ExitStack() as held:
-            for _ in range(IDLE_CONNECTIONS):
+            for number in range(IDLE_CONNECTIONS):
                 each = held.enter_context(socket.socket())
                 each.setblocking(False)
                 each.bind((source, 0))
                 await asyncio.get_running_loop().sock_connect(each, (self.target.host, port))
+                if number % 2:
+                    with contextlib.suppress(OSError):
+                        each.send(b"\x16")  # the first byte of a TLS handshake
                 self.counts["stranger_idle_connections"] += 1
             await asyncio.sleep(10)
 
@@ -237,4 +241,5 @@ async def main() -> None:
 if __name__ == "__main__":
     resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
     os.nice(10)
+    logging.getLogger("asyncio").setLevel(logging.ERROR)  # it warns of every write to a closed connection
     asyncio.run(main())

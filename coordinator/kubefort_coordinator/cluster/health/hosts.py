@@ -15,6 +15,8 @@ from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.util.text import format_names
 
 ANSWER_TIMEOUT_S = 8.0
+SILENT_TIMEOUT_S = 0.2
+"""For a host that has still not answered an earlier check."""
 REQUEST_INTERVAL_S, MAX_SPREAD_S = 0.002, 10.0
 """Ask 500 hosts per second, but all of them within 10 s. This limits the load on the coordinator and on CoreDNS."""
 
@@ -68,7 +70,7 @@ async def ask(coordinator: Coordinator, names: Sequence[str]) -> Answers:
             answers.unsupported.append(name)
         elif session.connections:
             try:
-                answers.answered[name] = await coordinator.health_checks.ask(name, None, ANSWER_TIMEOUT_S)
+                answers.answered[name] = await coordinator.health_checks.ask(name, None, ANSWER_TIMEOUT_S, SILENT_TIMEOUT_S)
             except TimeoutError:
                 answers.timed_out.append(name)
 
