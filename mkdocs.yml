@@ -85,6 +85,7 @@ nav:
       - reference/cis.md
       - reference/package.md
       - reference/ports.md
+      - reference/connection-limits.md
       - reference/host-network.md
       - reference/host-limits.md
       - reference/preflight-checks.md

@@ -76,9 +76,12 @@ def _downgrade_ignored(found: Iterable[Check], ignored: Iterable[str]) -> list[C
     ]
 
 
-async def of_members(coordinator: Coordinator, version: str, ignored: tuple[str, ...] = ()) -> list[Found]:
-    """Check all connected nodes that do not run `version` yet, concurrently. Ignored errors become warnings."""
-    hosts = [host for host in coordinator.hosts.members() if coordinator.sessions.session(host.name).connections]
+async def of_members(
+    coordinator: Coordinator, version: str, ignored: tuple[str, ...] = (), among: list[HostRecord] | None = None
+) -> list[Found]:
+    """Check the connected nodes that do not run `version` yet, concurrently. Ignored errors become warnings."""
+    hosts = coordinator.hosts.members() if among is None else among
+    hosts = [host for host in hosts if coordinator.sessions.session(host.name).connections]
     hosts = [host for host in hosts if not coordinator.hosts.has_version(host.name, version)]
     answers = await asyncio.gather(*(_of_member(coordinator, host, version) for host in hosts))
     return [

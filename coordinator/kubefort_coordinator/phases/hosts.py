@@ -69,10 +69,11 @@ class PreflightMembers(Phase):
         return f"Run preflight checks for {self.version} on all hosts"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        waits = [host_health.healthy(coordinator, host.name) for host in health_gates.participants(coordinator)]
+        hosts = health_gates.participants(coordinator)  # a skipped host that reconnects cannot fail the upgrade
+        waits = [host_health.healthy(coordinator, host.name) for host in hosts]
         if any(waits):  # right after a coordinator restart, no agent is connected to run the checks
             return wait_for_all(waits)
-        return _require_no_errors(await preflight.of_members(coordinator, self.version, self.ignored))
+        return _require_no_errors(await preflight.of_members(coordinator, self.version, self.ignored, hosts))
 
 
 def _require_no_errors(found: list[preflight.Found]) -> Done:
