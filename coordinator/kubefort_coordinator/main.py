@@ -11,6 +11,9 @@ import signal
 import sys
 from pathlib import Path
 
+# gRPC logs every failed handshake and malformed call, without a limit. It reads this variable when it is imported.
+os.environ.setdefault("GRPC_VERBOSITY", "NONE")
+
 from kubefort.errors import InvalidInput, KubefortError, Refused
 from kubefort.pki import identity
 from kubefort.pki.ca import load_csr
@@ -149,7 +152,7 @@ def setup(state_dir: Path, address: str, csr: Path | None, certificate_out: Path
 async def run(state_dir: Path, listen: str, enrolment_port: int, fleet_port: int) -> None:
     """Serve until SIGTERM or SIGINT."""
     most = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
-    resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))  # a shell's default of 1,024 is below the ports' limits
+    resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))  # a connection uses three, and the default is 1,024
     election = LeaderElection(
         state_dir,
         listen,
@@ -168,8 +171,6 @@ def main() -> None:
     """Run a kubefort-coordinator command."""
     arguments = parser().parse_args()
     log.setup(arguments.log_level)
-    # gRPC logs every failed handshake and malformed call, without a limit. The listener logs a sample instead.
-    os.environ.setdefault("GRPC_VERBOSITY", "INFO" if arguments.log_level == "debug" else "NONE")
     try:
         if arguments.command == "setup":
             print(setup(arguments.state_dir, arguments.address, arguments.operator_csr, arguments.operator_cert_out))

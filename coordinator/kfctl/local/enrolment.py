@@ -225,8 +225,11 @@ async def _while_busy(attempt: Callable[[], Awaitable[T]]) -> T:
 
 
 def _is_busy(error: Unavailable) -> bool:
-    # A call is made only after the CA certificate has come from the same address, so that address is right.
-    return isinstance(error, identity.NoHandshake) or isinstance(error.__cause__, grpc.aio.AioRpcError)
+    cause = error.__cause__
+    if isinstance(cause, grpc.aio.AioRpcError):
+        # The CA certificate has just come from this address. The coordinator's own errors have a line for the hint.
+        return "\n" not in (cause.details() or "")
+    return isinstance(error, identity.NoHandshake)
 
 
 def _set_coordinator_address(fleet: str) -> None:

@@ -28,6 +28,7 @@ async def test_coordinator_serves_others_in_bounded_memory_and_logs_little(tmp_p
     coordinator = Coordinator(tmp_path / "state")
     identities = cluster.populate(coordinator, tmp_path / "bundles", 5)
     token = coordinator.tokens.create("worker", uses=100)
+    bound = coordinator.tokens.create("worker", host="honest")  # needs no API server
     artifact = await asyncio.to_thread(_large_artifact, coordinator)
     coordinator.close()
     ports = (f"--enrolment-port={world.enrolment_port}", f"--fleet-port={world.fleet_port}")
@@ -58,7 +59,7 @@ async def test_coordinator_serves_others_in_bounded_memory_and_logs_little(tmp_p
             while time.monotonic() < end:
                 samples.append((await serve_others(), process.memory_info().rss, process.num_fds()))
                 await asyncio.sleep(0.25)
-            await world.host("honest", address="192.0.2.77", machine_id="a" * 32).enrol(token)
+            await world.host("honest", address="192.0.2.77", machine_id="a" * 32).enrol(bound)
             counts = attacker.stop()
         slowest, peak, descriptors = map(max, zip(*samples, strict=True))
         cpu = sum(process.cpu_times()[:2]) - cpu
@@ -73,7 +74,9 @@ async def test_coordinator_serves_others_in_bounded_memory_and_logs_little(tmp_p
     assert {"worker_huge_statuses", "worker_events", "stranger_wrong_tokens"} <= {*counts}
     assert peak < 2 * idle
     assert descriptors < 2500
-    assert len((tmp_path / "log").read_bytes().splitlines()) < 500 * (1 + SECONDS // 60)
+    lines = (tmp_path / "log").read_text().splitlines()
+    assert len(lines) < 500 * (1 + SECONDS // 60)
+    assert [line for line in lines if ".cc:" in line] == []  # gRPC's own
 
 
 def _large_artifact(coordinator: Coordinator) -> str:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import grpc.aio
 import pytest
 from kubefort.errors import Refused
+from kubefort.model.status import Check
 
 from tests.support.coordinator.faults import crashing, runs
 from tests.support.coordinator.running import Running
@@ -81,6 +82,13 @@ async def test_unreachable_worker_can_be_skipped_and_upgraded_later(running: Run
     assert steps(running, "w-1") == [OLD, f"{OLD} artifacts", f"{OLD} node", NEW]
     with pytest.raises(grpc.aio.AioRpcError, match=f"already runs {NEW}"):
         await running.start("upgrade", options(max_unavailable="2"))
+
+
+async def test_skipped_worker_that_is_connected_cannot_fail_or_delay_the_upgrade(running: Running) -> None:
+    await cluster(running, ENTRIES[:4])
+    hostile = running.world.host_named("w-1")
+    hostile.preflight, hostile.reports = (Check("Forged", "error", "no"),), False
+    assert (await upgrade(running, options(ALL_HOSTS[:4], skipped=("w-1",)))).status == "succeeded"
 
 
 @pytest.mark.parametrize("waits_for", ["drain", "health"])
