@@ -1,4 +1,4 @@
-"""make bench-hostile: upgrade 3 control planes by one minor version while a stranger and a worker attack.
+"""make bench-hostile: upgrade 3 control planes by one minor version while an outsider and a worker attack.
 
 The load is that of bench-upgrade. The attacker (tests/support/hostile) runs on this machine at a low priority, from
 four addresses on the lab's network. It has the key of w1, a real worker whose agent is stopped, and a worker token.
@@ -61,7 +61,7 @@ def target_of(operator: Operator) -> Target:
     worker, prefix = operator.workers[0], operator.first.address.rpartition(".")[0]
     worker.run("systemctl", "stop", "kubefort-agent.service")
     stolen = Identity(*(worker.read(f"{paths.IDENTITY}/{name}") for name in ("tls.key", "tls.crt", "ca.crt")))
-    *strangers, own = addresses = [f"{prefix}.{last}" for last in range(240, 244)]
+    *outsiders, own = addresses = [f"{prefix}.{last}" for last in range(240, 244)]
     for address in addresses:
         run("ip", "address", "add", f"{address}/32", "dev", network.bridge_name(f"{prefix}.0/24"))
     join = operator.token("worker")
@@ -69,7 +69,7 @@ def target_of(operator: Operator) -> Target:
     largest = max(artifacts, key=lambda artifact: artifact["size"])["sha256"]
     ports = paths.ENROLMENT_PORT, paths.FLEET_PORT
     return Target(
-        operator.first.address, *ports, tuple(strangers), own, stolen, join[join.index("--token") + 1], largest
+        operator.first.address, *ports, tuple(outsiders), own, stolen, join[join.index("--token") + 1], largest
     )
 
 

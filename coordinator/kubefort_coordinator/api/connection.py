@@ -14,7 +14,7 @@ _INBOUND, _OUTBOUND = 32 * KIB, 256 * KIB
 
 
 class Account:
-    """What one host or operator, or the strangers at one address, are using."""
+    """What one host or operator, or the outsiders at one address, are using."""
 
     def __init__(self, name: str, quota: Quota) -> None:
         self.name, self.quota = name, quota

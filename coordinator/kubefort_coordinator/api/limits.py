@@ -15,13 +15,13 @@ READ_COST, MESSAGE_COST, CALL_COST = 512, 2 * KIB, 16 * KIB
 
 @dataclass(frozen=True)
 class Quota:
-    """The limits of one host or operator, or of the strangers at one address.
+    """The limits of one host or operator, or of the outsiders at one address.
 
     Attributes:
         connections: Open connections.
         calls: Running calls, over all connections.
         downloads: Artifacts that are sent at once. Further downloads wait.
-        buffered: Bytes that were received and not yet handled. For a stranger, all that one connection may send.
+        buffered: Bytes that were received and not yet handled. For an outsider, all that one connection may send.
         rate: Bytes per second that the coordinator reads. Four seconds' worth can arrive at once.
     """
 
@@ -34,29 +34,29 @@ class Quota:
 
 @dataclass(frozen=True)
 class Limits:
-    """The limits of one port. A connection is a stranger's until it makes a call with a valid client certificate.
+    """The limits of one port. A connection is an outsider's until it makes a call with a valid client certificate.
 
     Attributes:
-        strangers: Strangers' connections from all addresses.
+        outsiders: Outsiders' connections from all addresses.
         waiting: Connections that wait for one of those places. Each uses only a file descriptor.
         silent: Connections that have not sent a byte. They do not wait for a place yet.
         members: Connections of all hosts.
         turn_s: Least time for which a connection takes up its place. It bounds the rate of TLS handshakes.
-        stranger_s: Time to finish the TLS handshake and make a call.
+        outsider_s: Time to finish the TLS handshake and make a call.
         crowded_s: The same, while other connections from the same address wait.
-        answer_s: Age up to which a stranger's connection stays open while the coordinator works on its request.
+        answer_s: Age up to which an outsider's connection stays open while the coordinator works on its request.
         request_s: Time to send the first message of a call.
     """
 
-    stranger: Quota = Quota(connections=8, calls=32, downloads=1, buffered=96 * KIB, rate=512 * KIB)
+    outsider: Quota = Quota(connections=8, calls=32, downloads=1, buffered=96 * KIB, rate=512 * KIB)
     host: Quota = Quota(connections=8, calls=48, downloads=4, buffered=4 * MIB, rate=4 * MIB)
     operator: Quota = Quota(connections=128, calls=512, downloads=4, buffered=40 * MIB, rate=math.inf)
-    strangers: int = 64
+    outsiders: int = 64
     waiting: int = 512
     silent: int = 256
     members: int = 16_000
     turn_s: float = 0.25
-    stranger_s: float = 10.0
+    outsider_s: float = 10.0
     crowded_s: float = 2.0
     answer_s: float = 60.0
     request_s: float = 60.0

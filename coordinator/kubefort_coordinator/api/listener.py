@@ -3,7 +3,7 @@
 gRPC can limit only the total of its connections, which lets one client lock out all others, and it buffers a message
 of any size before it checks the size. So gRPC listens on a private Unix socket, and this listener relays to it.
 
-    silent ──a first byte──▶ waiting ──a free place──▶ stranger ──a call with a valid certificate──▶ member
+    silent ──a first byte──▶ waiting ──a free place──▶ outsider ──a call with a valid certificate──▶ member
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ class Listener:
         self._silent: dict[socket.socket, asyncio.TimerHandle] = {}
         self._waiting: dict[str, collections.deque[socket.socket]] = {}
         self._waiting_count = 0
-        self._strangers: dict[str, Account] = {}
+        self._outsiders: dict[str, Account] = {}
         self._members: dict[str, Account] = {}
         self._places = 0
 
@@ -64,7 +64,7 @@ class Listener:
         return list(self._members[name].connections) if name in self._members else []
 
     def recognise(self, connection: Connection, name: str, key: str, quota: Quota) -> None:
-        """Charge a stranger's connection to the host or operator `name`. Closes it if that one has too many."""
+        """Charge an outsider's connection to the host or operator `name`. Closes it if that one has too many."""
         account = self._members.get(name) or Account(name, quota)
         full = quota is self.limits.host and len(self.connections) - self._places >= self.limits.members
         if full or len(account.connections) >= quota.connections:
@@ -88,7 +88,7 @@ class Listener:
                 self._loop.call_later(0.1, self.start)
                 break
             address = peer[0].removeprefix("::ffff:").partition("%")[0]
-            self._silent[client] = self._loop.call_later(self.limits.stranger_s, self._close_silent, client)
+            self._silent[client] = self._loop.call_later(self.limits.outsider_s, self._close_silent, client)
             self._loop.add_reader(client.fileno(), self._enqueue, client, address)
             if len(self._silent) > self.limits.silent:
                 self._close_silent(next(iter(self._silent)))
@@ -128,15 +128,15 @@ class Listener:
 
     def _admit(self) -> None:
         """Give free places to the waiting addresses in turn. If none is free, make one for an address without any."""
-        while self._places < self.limits.strangers:
-            most = self.limits.stranger.connections
+        while self._places < self.limits.outsiders:
+            most = self.limits.outsider.connections
             address = next((each for each in self._waiting if self._places_of(each) < most), None)
             if address is None:
                 return
             self._open(address)
-        newcomer = next((each for each in self._waiting if each not in self._strangers), None)
+        newcomer = next((each for each in self._waiting if each not in self._outsiders), None)
         if newcomer is not None:
-            busiest = max(self._strangers.values(), key=lambda each: len(each.connections))
+            busiest = max(self._outsiders.values(), key=lambda each: len(each.connections))
             if len(busiest.connections) > 1:
                 oldest = busiest.connections[0]
                 self._drop(oldest, "another address needs the place")
@@ -144,11 +144,11 @@ class Listener:
                 self._open(newcomer)
 
     def _places_of(self, address: str) -> int:
-        return len(self._strangers[address].connections) if address in self._strangers else 0
+        return len(self._outsiders[address].connections) if address in self._outsiders else 0
 
     def _open(self, address: str) -> None:
         client = self._dequeue(address, newest=True)  # the client of an old one has probably given up
-        account = self._strangers.get(address) or Account(address, self.limits.stranger)
+        account = self._outsiders.get(address) or Account(address, self.limits.outsider)
         try:
             connection = Connection(client, address, account, self._changed)
         except OSError as error:
@@ -161,7 +161,7 @@ class Listener:
         connection.start(self._path)
 
     def _occupy(self, connection: Connection, place: Account) -> None:
-        self._strangers[place.name] = place
+        self._outsiders[place.name] = place
         place.connections.append(connection)
         self._places += 1
 
@@ -170,7 +170,7 @@ class Listener:
             place.connections.remove(connection)
             self._places -= 1
             if not place.connections:
-                del self._strangers[place.name]
+                del self._outsiders[place.name]
             if refill:
                 self._admit()
 
@@ -178,7 +178,7 @@ class Listener:
         connection = self.connections.get(name)
         if connection is None or connection.member:
             return
-        allowed = self.limits.crowded_s if connection.address in self._waiting else self.limits.stranger_s
+        allowed = self.limits.crowded_s if connection.address in self._waiting else self.limits.outsider_s
         if self._loop.time() - connection.opened < (self.limits.answer_s if connection.answering else allowed):
             self._loop.call_later(self.limits.turn_s, self._expire, name)
         else:
@@ -193,7 +193,7 @@ class Listener:
             self._drop(largest, f"{account.name} has more than {account.quota.buffered} bytes of unfinished messages")
 
     def _closed(self, connection: Connection) -> None:
-        """Forget a connection. A short one takes up a place until its turn ends, unless it was an operator's."""
+        """Forget a connection. A short one takes up a place for `turn_s`, unless it was an operator's."""
         del self.connections[connection.name]
         place, left = connection.account, connection.opened + self.limits.turn_s - self._loop.time()
         if connection.member:
@@ -202,7 +202,7 @@ class Listener:
             self._loop.call_later(account.pace.delay() + 4.0, self._forget, account)
             if left <= 0 or account.quota is self.limits.operator:
                 return
-            place = self._strangers.get(connection.address) or Account(connection.address, self.limits.stranger)
+            place = self._outsiders.get(connection.address) or Account(connection.address, self.limits.outsider)
             self._occupy(connection, place)
         self._loop.call_later(max(left, 0), self._vacate, connection, place)
 

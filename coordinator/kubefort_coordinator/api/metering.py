@@ -104,7 +104,7 @@ class MeteringInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc, unu
             organization, name = identity.subject_names(certificate)
             caller = Caller(organization, name, connection.address, identity.public_key_hash(certificate))
             if not self._is_valid(caller):
-                return  # the holder of a revoked key stays a stranger
+                return  # the holder of a revoked key stays an outsider
             is_operator = organization == identity.OPERATORS
             account = f"{'operator' if is_operator else 'host'}/{name}"
             for other in listener.connections_of(account):

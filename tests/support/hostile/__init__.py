@@ -1,1 +1,1 @@
-"""An attacker for the coordinator: a stranger, and an enrolled worker."""
+"""An attacker for the coordinator: an outsider, and an enrolled worker."""

@@ -1,4 +1,4 @@
-"""Attack a coordinator as a stranger and as an enrolled worker, with all attacks at once and each in a loop.
+"""Attack a coordinator as an outsider and as an enrolled worker, with all attacks at once and each in a loop.
 
 Run as a process (see `Attacker` in process.py), this reads a Target as a line of JSON from standard input. A second
 line starts the worker's sessions. At the end of the input, it prints the counts as JSON and exits.
@@ -46,12 +46,12 @@ Open = Callable[[], AbstractAsyncContextManager[Client]]
 
 @dataclass(frozen=True)
 class Target:
-    """What the attacker knows. `strangers` and `worker_address` are local addresses; `token` is a worker token."""
+    """What the attacker knows. `outsiders` and `worker_address` are local addresses; `token` is a worker token."""
 
     host: str
     enrolment_port: int
     fleet_port: int
-    strangers: tuple[str, ...]
+    outsiders: tuple[str, ...]
     worker_address: str
     worker: Identity
     token: str
@@ -71,7 +71,7 @@ class Attacks:
         self._bomb = framed(gzip.compress(bytes(48 * MIB)), compressed=True)
         self._huge = framed(wire.ConnectRequest(status=self._status("x" * (16 * MIB - 1024))).SerializeToString())
 
-    def _stranger(self, source: str) -> AbstractAsyncContextManager[Client]:
+    def _outsider(self, source: str) -> AbstractAsyncContextManager[Client]:
         return connect(self.target.host, self.target.enrolment_port, source, self._anonymous)
 
     def _worker(self) -> AbstractAsyncContextManager[Client]:
@@ -82,10 +82,10 @@ class Attacks:
         target = self.target
         found: list[Callable[[], Awaitable[None]]] = [self.forbidden_calls, self.bad_enrolments, self.unread_downloads]
         for port in (target.enrolment_port, target.fleet_port):
-            found += [partial(self.idle, target.strangers[0], port), partial(self.garbage, target.strangers[-1], port)]
+            found += [partial(self.idle, target.outsiders[0], port), partial(self.garbage, target.outsiders[-1], port)]
         callers: list[tuple[str, Open, str]] = [("worker", self._worker, "FleetService/ReportChecks")]
-        for source in target.strangers[1:]:
-            callers.append(("stranger", partial(self._stranger, source), ENROL))
+        for source in target.outsiders[1:]:
+            callers.append(("outsider", partial(self._outsider, source), ENROL))
             found.append(partial(self.wrong_tokens, source))
         for attack in (self.unfinished_calls, self.endless_message, self.rapid_resets, self.oversized):
             found += [partial(attack, *caller) for caller in callers]
@@ -105,20 +105,20 @@ class Attacks:
                 if number % 2:
                     with contextlib.suppress(OSError):
                         each.send(b"\x16")  # the first byte of a TLS handshake
-                self.counts["stranger_idle_connections"] += 1
+                self.counts["outsider_idle_connections"] += 1
             await asyncio.sleep(10)
 
     async def garbage(self, source: str, port: int) -> None:
         reader, writer = await asyncio.open_connection(self.target.host, port, local_addr=(source, 0))
         with contextlib.closing(writer):
             writer.write(os.urandom(512))
-            self.counts["stranger_bad_handshakes"] += 1
+            self.counts["outsider_bad_handshakes"] += 1
             await reader.read()
 
     async def wrong_tokens(self, source: str) -> None:
-        async with self._stranger(source) as client:
+        async with self._outsider(source) as client:
             for _ in range(20):
-                await self._forbidden(client, "stranger_wrong_tokens", ENROL, self._enrol(f"abcdef.{'0' * 16}"))
+                await self._forbidden(client, "outsider_wrong_tokens", ENROL, self._enrol(f"abcdef.{'0' * 16}"))
 
     async def unfinished_calls(self, who: str, open: Open, method: str) -> None:
         async with open() as client:
@@ -149,7 +149,7 @@ class Attacks:
             await self._forbidden(client, f"{who}_large_metadata", method, framed(b""), {"x": "x" * 15_000})
 
     async def bad_enrolments(self) -> None:
-        async with self._stranger(self.target.worker_address) as client:
+        async with self._outsider(self.target.worker_address) as client:
             for address in ("not an address", "a..b", "192.0.2.9\n  server evil 203.0.113.1:6443"):
                 await self._forbidden(client, "token_bad_addresses", ENROL, self._enrol(self.target.token, address))
 

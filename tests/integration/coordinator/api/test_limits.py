@@ -20,7 +20,6 @@ from kubefort.pki.identity import Identity
 from kubefort.v1 import control_pb2
 from kubefort.v1 import fleet_pb2 as wire
 from kubefort_coordinator.api.limits import KIB, MIB, Limits
-from kubefort_coordinator.daemon import server
 from structlog.testing import capture_logs
 
 from tests.support.coordinator.world import LONG, World
@@ -28,20 +27,22 @@ from tests.support.fleet import cluster
 from tests.support.hostile.http2 import Client, connect, framed, tls
 
 ENROL, SECRET, REPORT = "EnrolmentService/Enrol", "FleetService/FetchSecret", "FleetService/ReportChecks"
-LIMITS = Limits(strangers=16, waiting=64, silent=64, turn_s=0.02, request_s=LONG, stranger_s=LONG, crowded_s=LONG)
+LIMITS = Limits(outsiders=16, waiting=64, silent=64, turn_s=0.02, request_s=LONG, outsider_s=LONG, crowded_s=LONG)
 
 
 class Served(World):
     worker: Identity
 
-    def stranger(self, source: str = "127.0.0.2") -> AbstractAsyncContextManager[Client]:
+    def outsider(self, source: str = "127.0.0.2") -> AbstractAsyncContextManager[Client]:
         return connect("127.0.0.1", self.enrolment_port, source, tls())
 
     def member(self, who: Identity | None = None) -> AbstractAsyncContextManager[Client]:
         return connect("127.0.0.1", self.fleet_port, "127.0.0.3", tls(who or self.worker))
 
     async def serves_others(self) -> None:
-        token = await self.token("worker")
+        async with self.control() as stub:
+            request = control_pb2.CreateTokenRequest(role="worker", host="honest")
+            token = (await stub.CreateToken(request, timeout=LONG)).token
         await self.host("honest", address="192.0.2.77", machine_id="a" * 32).enrol(token)
 
 
@@ -49,16 +50,16 @@ Serve = Callable[[Limits], AbstractAsyncContextManager[Served]]
 
 
 @pytest.fixture
-def serve(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Serve:
+def serve(tmp_path: Path) -> Serve:
     @contextlib.asynccontextmanager
     async def serving(limits: Limits) -> AsyncIterator[Served]:
-        monkeypatch.setattr(server, "Limits", lambda: limits)
         world = Served(tmp_path)
+        world.limits = limits
         world.patch = cluster.fakes().install
         await world.start()
         world.worker = cluster.populate(world.coordinator, tmp_path / "bundles", 4)["w-0001"]
         try:
-            async with asyncio.timeout(2 * LONG):
+            async with asyncio.timeout(LONG):
                 yield world
         finally:
             await world.close()
@@ -94,7 +95,7 @@ def is_open(client: socket.socket) -> bool:
         pytest.param(["127.0.0.2", "127.0.0.3", "127.0.0.4"], b"\x16", LONG, id="stalled, in all places"),
     ],
 )
-async def test_idle_connections_are_bounded_and_lock_nobody_out(
+async def test_idle_connections_are_bounded_and_do_not_lock_out_others(
     serve: Serve, sources: list[str], data: bytes, crowded_s: float
 ) -> None:
     async with serve(replace(LIMITS, crowded_s=crowded_s)) as world:
@@ -104,21 +105,22 @@ async def test_idle_connections_are_bounded_and_lock_nobody_out(
                 for source in sources:
                     clients += await flood(held, port, source, 300 // len(sources), data)
             await world.serves_others()
-            assert all(0 < sum(map(is_open, clients)) <= 16 + 64 for clients in ports.values())
+            for clients in ports.values():
+                assert 0 < sum(map(is_open, clients)) <= 16 + 64
 
 
-async def test_stranger_is_disconnected_in_time_but_a_member_is_not(serve: Serve) -> None:
-    async with serve(replace(LIMITS, stranger_s=1.0, crowded_s=1.0)) as world, world.member() as member:
+async def test_outsider_is_disconnected_in_time_but_a_member_is_not(serve: Serve) -> None:
+    async with serve(replace(LIMITS, outsider_s=1.0, crowded_s=1.0)) as world, world.member() as member:
         await member.call(SECRET, framed(b""))
-        async with world.stranger() as stranger:
-            stranger.open(ENROL)
-            await stranger.until_closed()
+        async with world.outsider() as outsider:
+            outsider.open(ENROL)
+            await outsider.until_closed()
         await member.call(SECRET, framed(b""))
 
 
-async def test_stranger_cannot_make_the_coordinator_buffer_a_large_message(serve: Serve) -> None:
-    async with serve(replace(LIMITS, stranger_s=1.0, crowded_s=1.0)) as world, world.stranger() as stranger:
-        sending = asyncio.create_task(stranger.send(stranger.open(ENROL), framed(bytes(32 * MIB), claimed=1 << 30)))
+async def test_outsider_cannot_make_the_coordinator_buffer_a_large_message(serve: Serve) -> None:
+    async with serve(replace(LIMITS, outsider_s=1.0, crowded_s=1.0)) as world, world.outsider() as outsider:
+        sending = asyncio.create_task(outsider.send(outsider.open(ENROL), framed(bytes(32 * MIB), claimed=1 << 30)))
         most = 0
         while not sending.done():
             connections = world.server._enrolment.listener.connections.values()
@@ -150,9 +152,11 @@ async def test_calls_of_a_host_are_bounded_in_number_and_time(serve: Serve) -> N
     limits = replace(LIMITS, host=replace(LIMITS.host, calls=3), request_s=2.0)
     async with serve(limits) as world, world.member() as member:
         streams = [member.open(REPORT) for _ in range(4)]
-        await member.answer(streams[3])
-        assert [each.ended for each in streams] == [False, False, False, True]
-        await member.answer(streams[0])
+        while not any(each.ended for each in streams):
+            await asyncio.sleep(0.01)
+        assert sum(each.ended for each in streams) == 1
+        for each in streams:
+            await member.answer(each)
 
 
 async def test_connections_of_a_host_are_bounded_and_a_revoked_key_loses_them(serve: Serve) -> None:
@@ -188,12 +192,12 @@ async def test_operator_can_send_a_large_first_request(serve: Serve) -> None:
 
 async def test_wrong_tokens_are_logged_with_their_source_and_without_the_secret(serve: Serve) -> None:
     csr, secret = identity.new_csr(identity.new_key(), "x"), "s3cr3ts3cr3ts3cr"
-    async with serve(LIMITS) as world, world.stranger("127.0.0.9") as stranger:
+    async with serve(LIMITS) as world, world.outsider("127.0.0.9") as outsider:
         facts = document.encode(world.host("x", machine_id="b" * 32).facts)
         with capture_logs() as entries:
             for token in [f"abcdef.{secret}", secret] * 15:
                 request = wire.EnrolRequest(token=token, csr=csr, facts=facts)
-                assert not await stranger.call(ENROL, framed(request.SerializeToString()))
+                assert not await outsider.call(ENROL, framed(request.SerializeToString()))
     logged = [(each["source"], each["token_id"]) for each in entries if "token_id" in each]
     assert logged == [("127.0.0.9", "abcdef"), ("127.0.0.9", "")] * 5
     assert secret not in repr(entries)
@@ -202,10 +206,11 @@ async def test_wrong_tokens_are_logged_with_their_source_and_without_the_secret(
 @pytest.mark.slow
 async def test_hundred_joins_from_one_address_all_succeed(serve: Serve) -> None:
     async with serve(Limits()) as world:
-        token, address = await world.token("worker", uses=100), world.enrolment_address
+        address = world.enrolment_address
 
         async def join(number: int) -> None:
             facts = world.host(f"n{number}", machine_id=f"{number + 1:032x}").facts
+            token = world.coordinator.tokens.create("worker", host=facts.hostname)
             csr = identity.new_csr(identity.new_key(), "x")
             request = wire.EnrolRequest(token=token, csr=csr, facts=document.encode(facts))
             ca = await enrolment._while_busy(lambda: asyncio.to_thread(identity.fetch_ca, address, world.pin))

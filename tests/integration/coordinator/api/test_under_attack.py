@@ -47,10 +47,10 @@ async def test_coordinator_serves_others_in_bounded_memory_and_logs_little(tmp_p
         await serve_others()
         process = psutil.Process(server.pid)
         idle, cpu = process.memory_info().rss, sum(process.cpu_times()[:2])
-        strangers = ("127.0.0.2", "127.0.0.3", "127.0.0.4")
+        outsiders = ("127.0.0.2", "127.0.0.3", "127.0.0.4")
         worker = identities["w-0001"]
         target = Target(
-            "127.0.0.1", world.enrolment_port, world.fleet_port, strangers, "127.0.0.5", worker, token, artifact
+            "127.0.0.1", world.enrolment_port, world.fleet_port, outsiders, "127.0.0.5", worker, token, artifact
         )
         samples = []
         with Attacker(target) as attacker:
@@ -71,7 +71,7 @@ async def test_coordinator_serves_others_in_bounded_memory_and_logs_little(tmp_p
             held.close()
     assert counts.pop("accepted") == 0
     assert min(counts.values()) > 0
-    assert {"worker_huge_statuses", "worker_events", "stranger_wrong_tokens"} <= {*counts}
+    assert {"worker_huge_statuses", "worker_events", "outsider_wrong_tokens"} <= {*counts}
     assert peak < 2 * idle
     assert descriptors < 2500
     lines = (tmp_path / "log").read_text().splitlines()
