@@ -70,7 +70,9 @@ async def ask(coordinator: Coordinator, names: Sequence[str]) -> Answers:
             answers.unsupported.append(name)
         elif session.connections:
             try:
-                answers.answered[name] = await coordinator.health_checks.ask(name, None, ANSWER_TIMEOUT_S, SILENT_TIMEOUT_S)
+                answers.answered[name] = await coordinator.health_checks.ask(
+                    name, None, ANSWER_TIMEOUT_S, SILENT_TIMEOUT_S
+                )
             except TimeoutError:
                 answers.timed_out.append(name)
 
