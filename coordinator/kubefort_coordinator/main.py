@@ -14,7 +14,10 @@ from pathlib import Path
 # gRPC logs every failed handshake and malformed call, without a limit. It reads this variable when it is imported.
 os.environ.setdefault("GRPC_VERBOSITY", "NONE")
 
+import msgspec
 from kubefort.errors import InvalidInput, KubefortError, Refused
+from kubefort.model import document
+from kubefort.model.overview import SnapshotOverview
 from kubefort.pki import identity
 from kubefort.pki.ca import load_csr
 from kubefort.system import files, log, paths
@@ -26,7 +29,8 @@ from kubefort_coordinator.daemon import backup
 from kubefort_coordinator.daemon.leadership import LeaderElection
 from kubefort_coordinator.pki import operators
 from kubefort_coordinator.state import audit
-from kubefort_coordinator.state.records import Settings
+from kubefort_coordinator.state.records import Records, Settings
+from kubefort_coordinator.state.store.sqlite import SqliteStore
 from kubefort_coordinator.util import encryption
 
 
@@ -94,6 +98,8 @@ def parser() -> argparse.ArgumentParser:
     )
     command.add_argument("file", type=Path, metavar="FILE", help="Backup to restore.")
     command.add_argument("--address", required=True, help=address_help)
+
+    add_command("snapshots", "List the etcd snapshots in this host's copy of the state.", "The output is JSON.")
     return result
 
 
@@ -115,6 +121,16 @@ def restore_backup(state_dir: Path, file: Path, secret: str, address: str) -> st
     backup.unpack(encryption.decrypt(content, secret), state_dir)
     with audit.local_command(state_dir, "Restore", file=str(file)):
         return backup.take_over(state_dir, address)
+
+
+def list_snapshots(state_dir: Path) -> tuple[SnapshotOverview, ...]:
+    """Return the snapshots that this host's replica knows. Raises Refused if the host has no replica."""
+    if not (state_dir / paths.REPLICA.name).exists():
+        raise Refused(f"no copy of the state in etcd found in {state_dir}", "run `kfctl etcd snapshot list`")
+    with contextlib.closing(SqliteStore(state_dir / paths.REPLICA.name)) as store:
+        return tuple(
+            msgspec.convert(each, SnapshotOverview, from_attributes=True) for each in Records(store).snapshots()
+        )
 
 
 def _read_secret() -> str:
@@ -178,6 +194,8 @@ def main() -> None:
             write_backup(arguments.state_dir, arguments.file, _read_secret())
         elif arguments.command == "restore":
             print(restore_backup(arguments.state_dir, arguments.file, _read_secret(), arguments.address))
+        elif arguments.command == "snapshots":
+            print(document.encode(list_snapshots(arguments.state_dir)).decode())
         else:
             asyncio.run(run(arguments.state_dir, arguments.listen, arguments.enrolment_port, arguments.fleet_port))
     except KubefortError as error:

@@ -2,26 +2,19 @@
 
 from __future__ import annotations
 
-import asyncio
-import contextlib
 import os
-import time
 from pathlib import Path
 
 import click
-from kubefort.errors import InvalidInput, Refused, Unavailable
-from kubefort.model import coordinators
+from kubefort.errors import InvalidInput
 from kubefort.model.cluster import StoreKind
 from kubefort.model.operation import StoreArguments
-from kubefort.system import files, paths
 
+from kfctl.actions import leaderless
 from kfctl.actions.operation import perform
-from kfctl.api.client import connect
 from kfctl.cli.options import Output
 from kfctl.local import coordinator_setup, this_host
 from kfctl.output.formatting import print_result
-
-ELECTION_S = 15.0
 
 
 async def save(file: Path, recipient: str, dry_run: bool, output: Output) -> None:
@@ -61,35 +54,13 @@ async def move(config: Path, to: StoreKind, timeout: float, dry_run: bool, outpu
     """Move the coordinator state to another store. With `force`, move it out of etcd even if etcd is unavailable."""
     if force and to != "sqlite":
         raise InvalidInput("--force can only move the coordinator state from etcd to sqlite", "omit --force")
-    if force and not await _has_leader(config):
-        this_host.require_root("coordinator store")
-        known_coordinators = coordinators.load(paths.COORDINATORS)
-        if known_coordinators is None or not (paths.COORDINATOR / paths.LOCAL_OPERATOR).exists():
-            raise Refused(
-                "this host has no local copy of the coordinator state in etcd",
-                "run the command on a control-plane host",
-            )
+    if force and not await leaderless.has_leader(config):
+        leaderless.require_local_copy()
         if dry_run:
             print_result(output, "would run a single coordinator here, from this host's copy of the state", "dry-run")
             return
-        files.write(paths.FORCE_TAKEOVER, known_coordinators.address, 0o600)
-        await this_host.start_service(coordinator_setup.UNIT, restart=True)
-        await this_host.wait_for_port(
-            known_coordinators.address, paths.FLEET_PORT, 60, "the coordinator", coordinator_setup.UNIT
-        )
-        await _has_leader(config)
+        await leaderless.take_over(config)
     await perform(config, "store", StoreArguments(to), timeout, dry_run, output)
-
-
-async def _has_leader(config: Path) -> bool:
-    """Return whether a coordinator is the leader, waiting for as long as a leader election takes."""
-    end = time.monotonic() + ELECTION_S
-    while time.monotonic() < end:
-        with contextlib.suppress(Unavailable):
-            async with connect(config) as client:
-                return bool(await client.overview())
-        await asyncio.sleep(1.0)
-    return False
 
 
 def _passphrase(*, new: bool) -> str:

@@ -17,6 +17,7 @@ from kubefort.system.process import CommandFailed, run
 from kfctl.api import credentials
 from kfctl.api.client import connect
 from kfctl.local.enrolment import check_valid
+from kfctl.output.coordinator_risk import single_coordinator
 from kfctl.output.diagnosis import Finding, findings, unhealthy
 
 _UNITS = ("kubefort-coordinator.service", "kubefort-agent.service", "kubefort-vip.service")
@@ -28,7 +29,7 @@ async def examine(config: Path) -> tuple[Finding, ...]:
     try:
         async with connect(config) as client:
             overview = await client.checked_overview()
-            found = list(findings(overview))
+            found = [*findings(overview), *single_coordinator(overview)]
             if not await client.bundles():
                 found.append(Finding("the coordinator has no bundle", "", "kfctl bundle add DIR"))
     except KubefortError as error:

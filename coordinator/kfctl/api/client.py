@@ -63,7 +63,7 @@ def as_user_error(error: grpc.aio.AioRpcError, address: str) -> KubefortError:
             return Unavailable(
                 f"cannot reach any of the coordinators at {address}",
                 "run `systemctl status kubefort-coordinator` on their hosts; if etcd has a quorum, a leader is elected "
-                "within 15s. If etcd is lost or full, run `kfctl coordinator store sqlite --force` on one of them",
+                "within 15s. There, run `kfctl etcd defrag` if etcd is full, or `kfctl etcd restore` if it is lost",
             )
         return Unavailable(
             f"cannot reach the coordinator at {address}" + (f" ({why})" if why else ""),

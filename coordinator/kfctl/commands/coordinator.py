@@ -125,10 +125,9 @@ def store(context: click.Context, kind: StoreKind, force: bool, timeout: float, 
     sqlite  The current leader becomes the only coordinator. The others
             delete their copies of the state and the keys.
 
-    If the state is in etcd and etcd has lost quorum or is full, no coordinator can become the leader. To recover, run
-    `kfctl coordinator store sqlite --force` as root on one surviving control-plane host. That host becomes the only
-    coordinator, using its local copy of the state. Then run `kfctl etcd restore`, or `kfctl etcd defrag` if etcd is
-    full.
+    `kfctl self-upgrade`, `kfctl etcd restore` and `kfctl etcd defrag` work with either store. Use --force only to leave
+    an etcd that you cannot repair with them, such as an external one. Run it as root on one control-plane host, which
+    becomes the only coordinator, using its local copy of the state.
 
     Warning: before you use --force after a loss of quorum, make sure that the unreachable control-plane hosts are
     powered off. If they are only cut off from this host, they can elect their own leader, and the changes that it makes
@@ -138,7 +137,7 @@ def store(context: click.Context, kind: StoreKind, force: bool, timeout: float, 
     Examples:
       # Run a coordinator on every control-plane host
       kfctl coordinator store etcd
-      # Recover the coordinator after etcd has lost quorum
+      # Recover the coordinator while an external etcd is down
       kfctl coordinator store sqlite --force
     """
     from kfctl.actions.coordinator import move

@@ -66,19 +66,17 @@ def defrag(context: click.Context, timeout: float, dry_run: bool, output: Output
     The command discards old revisions, defragments one member at a time, and clears the NOSPACE alarm. Current data is
     not affected.
 
-    A single coordinator does this automatically, at most once an hour, when etcd raises the NOSPACE alarm. If etcd is
-    full and stores the coordinator state, first run `kfctl coordinator store sqlite --force`.
+    Kubefort does this automatically when etcd raises the NOSPACE alarm. If etcd is full and stores the coordinator
+    state, the command waits until the coordinators have freed enough space to elect a leader.
 
     \b
     Examples:
       # Defragment all members
       kfctl etcd defrag
     """
-    from kubefort.model.etcd_operation import DefragmentEtcdArguments
+    from kfctl.actions.leaderless import defragment
 
-    from kfctl.actions.operation import perform
-
-    run(perform(config_of(context), "defragment-etcd", DefragmentEtcdArguments(), timeout, dry_run, output))
+    run(defragment(config_of(context), timeout, dry_run, output))
 
 
 @command.group()
@@ -190,15 +188,15 @@ def list_snapshots(context: click.Context, output: Output) -> None:
       # List all snapshots
       kfctl etcd snapshot list
     """
-    from kfctl.api.client import call
+    from kfctl.actions.leaderless import snapshots
     from kfctl.output.formatting import clock, columns, echo_json, size
 
-    overview = call(config_of(context), lambda client: client.overview())
+    found = run(snapshots(config_of(context)))
     if output == "json":
-        echo_json(overview.snapshots)
+        echo_json(found)
         return
     rows = [("SNAPSHOT", "CREATED", "VERIFIED", "KUBERNETES", "KEYS", "REVISION", "SIZE", "IN S3")]
-    for each in overview.snapshots:
+    for each in found:
         checked = clock(each.verified) if each.verified else "no"
         numbers = (str(each.keys), str(each.revision), size(each.size))
         rows.append(
@@ -307,8 +305,9 @@ def restore(
     \b
     1. Power off the failed control-plane hosts, and keep them off until the
        restore finishes. Otherwise they could form a second cluster.
-    2. If the coordinator state is stored in etcd, switch to SQLite. See
-       `kfctl coordinator store --help`.
+    2. If you run three coordinators and none is the leader, run this command
+       as root on a surviving control-plane host. One coordinator does the
+       restore, and the others start again when their hosts are back.
     3. If no control-plane host is left, join a new one. Its `kfctl join`
        waits for etcd. Run the restore in another shell: it aborts the
        waiting command and completes the join.
@@ -332,11 +331,11 @@ def restore(
     """
     from kubefort.model.etcd_operation import RestoreArguments
 
-    from kfctl.actions.operation import perform
+    from kfctl.actions import leaderless
 
     if bool(name) == bool(from_host):
         raise click.UsageError("specify either SNAPSHOT or --from-host HOST, but not both")
     ask = None if yes or dry_run else confirm
     arguments = RestoreArguments(from_host or host, snapshot=name, discard=discard)
     click.echo("Checking which hosts are reachable. This takes a few seconds.", err=True)
-    run(perform(config_of(context), "etcd-restore", arguments, timeout, dry_run, output, ask))
+    run(leaderless.restore(config_of(context), arguments, timeout, dry_run, output, ask))

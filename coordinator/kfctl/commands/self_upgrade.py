@@ -65,7 +65,7 @@ def command(
     If the new agent on a host does not report healthy within --rollback-timeout, that host reinstalls the previous
     packages and the rollout stops. Hosts that were already upgraded keep the new version.
 
-    The coordinator state must be stored in SQLite; see `kfctl coordinator store`.
+    If you run three coordinators, the leader runs alone during the upgrade, and the others start again at the end.
 
     \b
     Examples:

@@ -1,4 +1,4 @@
-"""Start scheduled operations: etcd snapshots, etcd repairs and virtual IP key rotation."""
+"""Start scheduled operations: etcd snapshots, etcd repairs, virtual IP key rotation and the return to etcd."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from kubefort.model.etcd_operation import SnapshotArguments
 from kubefort.model.operation import VipRotateKeyArguments
 from kubefort.system import log
 
-from kubefort_coordinator.cluster import etcd_repair, vip
+from kubefort_coordinator.cluster import etcd_repair, replication, vip
 from kubefort_coordinator.cluster.host_health import not_converged
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired.key_versions import versions
@@ -77,6 +77,7 @@ async def _rotate(coordinator: Coordinator) -> Document | None:
 JOBS: tuple[tuple[str, Callable[[Coordinator], Awaitable[Document | None]]], ...] = (
     ("defragment-etcd", etcd_repair.needs_defragmentation),
     ("rebuild-etcd", _rebuild),
+    ("store", replication.return_due),
     ("etcd-snapshot", _snapshot),
     ("vip-rotate-key", _rotate),
 )

@@ -2,6 +2,8 @@
 
     standalone ──`store etcd`──▶ follower ◀──▶ leader ──`store sqlite`──▶ standalone
 
+A self-upgrade and an etcd restore go to standalone and back by themselves (see operations.ha.store).
+
 Only the serving coordinator listens on the ports. Agents and kfctl try every address.
 """
 
@@ -13,17 +15,20 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from kubefort.errors import KubefortError
+from kubefort.errors import KubefortError, Refused, Unavailable
 from kubefort.model import coordinators
 from kubefort.system import files, log, paths
 from kubefort.system.sd_notify import notify
 
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.daemon.backup import take_over
+from kubefort_coordinator.daemon.full_etcd import FullEtcd
 from kubefort_coordinator.daemon.replica import Replica, move
 from kubefort_coordinator.daemon.server import Server
-from kubefort_coordinator.state.records import Settings
+from kubefort_coordinator.operations.etcd.defragment_phases import SPACE_FREED
+from kubefort_coordinator.state.records import Records, Settings
 from kubefort_coordinator.state.store import Store
+from kubefort_coordinator.state.store.sqlite import SqliteStore
 
 LOG = log.get("election")
 POLL_INTERVAL_S = 0.5
@@ -45,6 +50,7 @@ class LeaderElection:
     config: Path = paths.COORDINATORS
     serving: Coordinator | None = field(default=None, init=False)
     _last_error: str = field(default="", init=False)
+    _full_etcd: FullEtcd = field(default_factory=FullEtcd, init=False)
 
     def summary(self) -> str:
         """Return the status line that `systemctl status` shows."""
@@ -54,6 +60,8 @@ class LeaderElection:
 
     async def run(self) -> None:
         """Run until cancelled. Raises KubefortError if a standalone coordinator cannot continue."""
+        if (self.directory / paths.FORCE_TAKEOVER.name).exists():
+            notify("READY=1")  # asking hosts that are lost takes a while
         self._take_over_if_forced()
         while True:
             config = coordinators.load(self.config)
@@ -77,18 +85,45 @@ class LeaderElection:
     def _take_over_if_forced(self) -> None:
         """If an operator forced a takeover, continue standalone from the last replicated state, as after a restore."""
         marker = self.directory / paths.FORCE_TAKEOVER.name
-        if marker.exists():
-            if not (self.directory / paths.DATABASE.name).exists():
-                move(self.directory, paths.REPLICA, paths.DATABASE)
-            take_over(self.directory, marker.read_text())
-            files.remove(marker)
+        if not marker.exists():
+            return
+        if not (self.directory / paths.DATABASE.name).exists():
+            try:
+                self._prepare_takeover()
+            except Refused as error:
+                LOG.warning("not taking over", error=str(error))
+                files.remove(marker)
+                return
+            move(self.directory, paths.REPLICA, paths.DATABASE)
+        take_over(self.directory, marker.read_text())
+        with contextlib.closing(self.make(None)) as coordinator:
+            coordinator.publisher.update_cluster(store_epoch=0)  # the other hosts delete their copies
+        files.remove(marker)
+
+    def _prepare_takeover(self) -> None:
+        """Bring the local copy up to date. Raises Refused if it is empty, or if another coordinator serves."""
+        config = coordinators.load(self.config)
+        if config is not None:
+            with (
+                contextlib.suppress(Unavailable),  # a key file is missing
+                contextlib.closing(Replica(self.directory, self.config, config)) as replica,
+            ):
+                replica.require_no_competing_leader(COMPETING_LEADER_S)
+                replica.catch_up_without_quorum()
+        with contextlib.closing(SqliteStore(self.directory / paths.REPLICA.name)) as store:
+            Records(store).require_cluster()
 
     async def _participate(self, replica: Replica) -> bool:
         """Follow the leader, and lead for at most one term. Return whether the state was handed over to this host."""
         with contextlib.closing(replica):
             while replica.wanted:
-                if replica.step():
-                    return True
+                try:
+                    if replica.step():
+                        return True
+                except Unavailable:
+                    await self._full_etcd.repair_if_due(replica)
+                    raise
+                self._full_etcd.reset()
                 self._last_error = ""
                 if replica.is_leader:
                     await self._lead(replica)
@@ -116,7 +151,13 @@ class LeaderElection:
             tasks += [asyncio.create_task(server.wait()), asyncio.create_task(coordinator.moves.wait())]
             tasks += map(
                 asyncio.create_task,
-                (_wait_for_lease_loss(replica), _watch_for_competing_leader(replica)) if replica else (),
+                (
+                    _wait_for_lease_loss(replica),
+                    _watch_for_competing_leader(replica),
+                    _report_notes(coordinator, replica),
+                )
+                if replica
+                else (),
             )
             done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
             for each in done:
@@ -131,6 +172,16 @@ class LeaderElection:
 async def _wait_for_lease_loss(replica: Replica) -> None:
     while replica.is_leader:  # noqa: ASYNC110 - a lease expires without an event
         await asyncio.sleep(POLL_INTERVAL_S)
+
+
+async def _report_notes(coordinator: Coordinator, replica: Replica) -> None:
+    """Record the events of a repair that ran without a leader. Its note can arrive just after the election."""
+    for pause in (0.0, COMPETING_LEADER_S):
+        await asyncio.sleep(pause)
+        if note := replica.take_note():
+            coordinator.events.record("", "EtcdNoSpace", note, warning=True)
+            coordinator.events.record("", "EtcdSpaceFreed", SPACE_FREED)
+    await asyncio.Event().wait()
 
 
 async def _watch_for_competing_leader(replica: Replica) -> None:

@@ -5,8 +5,10 @@ All calls block. Key files are replicated as part of the state; the host's agent
 
 from __future__ import annotations
 
+import contextlib
 import os
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 
 from kubefort.errors import KubefortError, Refused, Unavailable
@@ -23,10 +25,12 @@ from kubefort_coordinator.cluster.stored_files import in_use
 from kubefort_coordinator.pki.keystore import Pki
 from kubefort_coordinator.state.records import Records
 from kubefort_coordinator.state.store import Store
-from kubefort_coordinator.state.store.etcd import EtcdStore
+from kubefort_coordinator.state.store.etcd import PREFIX, EtcdStore
 from kubefort_coordinator.state.store.sqlite import SqliteStore
 
 REPLICATED_FILES = ("pki/**/*", "secrets/**/*", "s3-credentials", RECEIPT)
+NOTE = "no-space"
+"""The key under which a coordinator that freed space in etcd leaves the event for the next leader."""
 _PROVIDED = f"secrets/{provided.SECRET_PREFIX}"
 _PRUNED = ("secrets/vip-key-", _PROVIDED)
 
@@ -36,7 +40,7 @@ class Replica:
 
     def __init__(self, directory: Path, config: Path, initial_config: Coordinators) -> None:
         self.initial_config, self._directory, self._config = initial_config, directory, config
-        self._keys = Keyspace(self._access, f"/kubefort/{initial_config.epoch}/")
+        self._keys = Keyspace(self.access, f"{PREFIX}{initial_config.epoch}/")
         self.store = EtcdStore(
             directory / paths.REPLICA.name, self._keys, _read(initial_config.key), self._store_key_files
         )
@@ -65,6 +69,28 @@ class Replica:
             self._write_key_files()
             self._files_index = head.last
         return head.successor == self.initial_config.address
+
+    def catch_up_without_quorum(self) -> None:
+        """Apply the newest entries that any etcd member has committed, so that a takeover loses the least."""
+        endpoints, ca, certificate, key = self.access()
+        self._keys.serializable = True
+        for endpoint in endpoints:
+            self._keys.close()
+            self._keys.access = partial(lambda one: ((one,), ca, certificate, key), endpoint)
+            with contextlib.suppress(KubefortError):  # the member is down, or has older data
+                self.store.catch_up()
+        if self.store.applied_index.last:
+            self._write_key_files()
+
+    def leave_note(self, text: str) -> None:
+        self._keys.write({}, {NOTE: text.encode()})
+
+    def take_note(self) -> str:
+        """Return and delete what `leave_note` wrote. Return "" if there is none, or if etcd is unavailable."""
+        with contextlib.suppress(Unavailable):
+            if (note := self._keys.get(NOTE)) and self._keys.write({NOTE: note}, {}, (NOTE, f"{NOTE}\0")):
+                return note.decode(errors="replace")
+        return ""
 
     def require_no_competing_leader(self, timeout: float) -> None:
         """Raise Refused if another coordinator serves without the lease, as it does after a forced takeover.
@@ -102,7 +128,7 @@ class Replica:
         record = Records(self.store).cluster()
         return record is not None and record.store_epoch == self.initial_config.epoch
 
-    def _access(self) -> Access:
+    def access(self) -> Access:
         config = coordinators.load(self._config) or self.initial_config
         ca, certificate, key = map(_read, config.etcd_files)
         return config.etcd, ca, certificate, key

@@ -4,14 +4,18 @@ from __future__ import annotations
 
 import json
 import time
+from pathlib import Path
 
 import pytest
+from kubefort import __version__
 
 from tests.lab import Host, Lab
 from tests.lab.artifacts import CURRENT
 from tests.support.cluster import checks
 from tests.support.cluster.background_command import BackgroundCommand
 from tests.support.cluster.operator import Operator
+from tests.support.cluster.releases import release
+from tests.support.paths import REPOSITORY
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
 
@@ -86,15 +90,43 @@ def test_store_switches_to_sqlite_and_back_to_etcd(operator: Operator) -> None:
     checks.nothing_to_change(operator)
 
 
+def three_coordinators(operator: Operator) -> bool:
+    """Return whether every host has a copy of the state in etcd, and one of them leads."""
+    copies = all(host.exists(f"{DIRECTORY}/replica.db") and host.exists(f"{DIRECTORY}/pki") for host in operator.hosts)
+    return copies and len(serving(operator)) == 1
+
+
+def test_restore_of_a_healthy_etcd_keeps_the_coordinator_state(operator: Operator) -> None:
+    shell = operator.hosts[-1]
+    wait_for_agents(operator, shell)
+    token = json.loads(shell.run("kfctl", "token", "create", "-o", "json"))["token"].split(".")[0]
+    shell.run("kfctl", "etcd", "snapshot", "save", "with-token", timeout=120)
+    assert token in shell.run("kfctl", "token", "list")
+    shell.run("kfctl", "token", "delete", token)
+    print(shell.run("kfctl", "etcd", "restore", "with-token", "--discard-current-data", "--yes", timeout=400))
+    operator.retry("three coordinators", lambda: three_coordinators(operator), 15)
+    assert token not in shell.run("kfctl", "token", "list")
+
+
 def test_last_remaining_follower_restores_etcd(operator: Operator, lab: Lab) -> None:
-    remaining = next(host for host in operator.hosts if host not in serving(operator))
+    remaining = next(host for host in reversed(operator.hosts) if host not in serving(operator))
     lost = [host for host in operator.hosts if host != remaining]
     lab.cut_power(*lost)
-    remaining.run("kfctl", "coordinator", "store", "sqlite", "--force", timeout=120)
-    wait_for_agents(operator, remaining)
-    remaining.run("kfctl", "etcd", "restore", f"--from-host={remaining.name}", "--yes", timeout=300)
-    operator.kubectl("create", "configmap", "after")
+    assert "with-token" in remaining.run("kfctl", "etcd", "snapshot", "list")
+    print(remaining.run("kfctl", "etcd", "restore", f"--from-host={remaining.name}", "--yes", timeout=400))
     lab.restore_power(*lost)
     wait_for_agents(operator, remaining)
     checks.etcd_healthy(operator, 300)
-    assert serving(operator) == [remaining]
+    operator.kubectl("create", "configmap", "after")
+    operator.retry("three coordinators", lambda: three_coordinators(operator), 180)
+
+
+def test_self_upgrade_ends_with_three_coordinators(operator: Operator, tmp_path: Path) -> None:
+    version, (leader,) = f"{__version__}+new", serving(operator)
+    wait_for_agents(operator, leader)
+    leader.put(release(tmp_path, version).parent, "/root/new")
+    leader.put(REPOSITORY / "dist", "/root/former")
+    print(leader.run("kfctl", "self-upgrade", version, "--packages=/root/new", "--packages=/root/former", timeout=900))
+    operator.retry("three coordinators", lambda: three_coordinators(operator), 15)
+    for host in operator.hosts:
+        assert host.run("dpkg-query", "--show", "--showformat=${Version}", "kubefort") == version

@@ -206,8 +206,7 @@ class EtcdClient:
 
     async def count(self, prefix: str) -> int:
         """Return the number of keys with this prefix."""
-        end = prefix.encode()[:-1] + bytes([prefix.encode()[-1] + 1])
-        request = rpc_pb2.RangeRequest(key=prefix.encode(), range_end=end, count_only=True)
+        request = rpc_pb2.RangeRequest(key=prefix.encode(), range_end=_prefix_end(prefix), count_only=True)
         response = await self._call_any(
             lambda channel: rpc_pb2_grpc.KVStub(channel).Range(request, timeout=self.timeout)
         )
@@ -227,6 +226,13 @@ class EtcdClient:
         request = rpc_pb2.PutRequest(key=key.encode(), value=value)
         response = await self._call_any(lambda channel: rpc_pb2_grpc.KVStub(channel).Put(request, timeout=self.timeout))
         return int(response.header.revision)
+
+    async def delete_prefix(self, prefix: str) -> None:
+        """Delete all keys with this prefix."""
+        request = rpc_pb2.TxnRequest()
+        keys = rpc_pb2.DeleteRangeRequest(key=prefix.encode(), range_end=_prefix_end(prefix))
+        request.success.add(request_delete_range=keys)
+        await self._call_any(lambda channel: rpc_pb2_grpc.KVStub(channel).Txn(request, timeout=self.timeout))
 
     async def get(self, key: str) -> bytes | None:
         """Return a key's value, or None if the key does not exist."""
@@ -265,6 +271,10 @@ class EtcdClient:
                 if not isinstance(failure, Unavailable):
                     raise failure from error
         raise failure
+
+
+def _prefix_end(prefix: str) -> bytes:
+    return prefix.encode()[:-1] + bytes([prefix.encode()[-1] + 1])
 
 
 def _cluster(channel: Any) -> Any:

@@ -32,10 +32,11 @@ class Keyspace:
         self._channel: grpc.Channel | None = None
         self._endpoints: Sequence[str] = ()
         self._index = 0
+        self.serializable = False
 
     def get(self, name: str) -> bytes:
-        """Return a key's value from a linearizable read, or b"" if the key does not exist."""
-        request = rpc.RangeRequest(key=self._key(name))
+        """Return a key's value, or b"" if the key is absent. A `serializable` read needs no quorum, but may lag."""
+        request = rpc.RangeRequest(key=self._key(name), serializable=self.serializable)
         found = self._call(lambda channel: KVStub(channel).Range(request, timeout=TIMEOUT_S))
         return found.kvs[0].value if found.kvs else b""
 

@@ -16,6 +16,8 @@ TIMEOUT_S = 600.0
 SLACK, SLACK_BYTES = 1.1, 1 << 20
 """A database within this factor plus these bytes of its data size is not worth blocking a member to defragment."""
 
+SPACE_FREED = "cleared the NOSPACE alarm: etcd accepts writes again"
+
 RESOURCES = ("events", "pods", "secrets", "configmaps", "leases", "replicasets", "jobs", "apiextensions.k8s.io")
 """The prefixes under /registry that most often fill the database."""
 
@@ -34,8 +36,7 @@ class CompactEtcd(Phase):
         async with coordinator.etcd() as etcd:
             await etcd.compact(TIMEOUT_S)
             if await etcd.full_members():
-                message = f"the etcd database has reached its quota and rejects writes; it holds {await contents(etcd)}"
-                coordinator.events.record("", "EtcdNoSpace", message, warning=True)
+                coordinator.events.record("", "EtcdNoSpace", await no_space_message(etcd), warning=True)
         return DONE
 
 
@@ -53,20 +54,23 @@ class DefragmentEtcd(Phase):
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         async with coordinator.etcd() as etcd:
-            members = await etcd.members()
-            found = [(member, await etcd.status(url)) for member in members for url in member.client_urls[:1]]
-            data = min(status.db_in_use for _, status in found)  # equal on all members once they have compacted
-            due = [each for each in found if each[1].db_size > data * SLACK + SLACK_BYTES]
-            if not due:
-                return DONE
-            member, status = min(due, key=lambda each: each[1].leader == each[0].id)
-            blocker = stop_blocker(_member_health(members, found), member.id)
-            if blocker:
-                return Wait(f"etcd to tolerate stopping a member ({blocker})", 1.0)
-            await etcd.defragment(status.endpoint, TIMEOUT_S)
-            if len(due) > 1:
-                return Wait(f"{len(due) - 1} more etcd member(s) to be defragmented", 0.1)
+            return await defragment_next(etcd)
+
+
+async def defragment_next(etcd: EtcdClient) -> Outcome:
+    """Defragment one member, if the others keep quorum meanwhile. Return DONE once none is left."""
+    members = await etcd.members()
+    found = [(member, await etcd.status(url)) for member in members for url in member.client_urls[:1]]
+    data = min(status.db_in_use for _, status in found)  # equal on all members once they have compacted
+    due = [each for each in found if each[1].db_size > data * SLACK + SLACK_BYTES]
+    if not due:
         return DONE
+    member, status = min(due, key=lambda each: each[1].leader == each[0].id)
+    blocker = stop_blocker(_member_health(members, found), member.id)
+    if blocker:
+        return Wait(f"etcd to tolerate stopping a member ({blocker})", 1.0)
+    await etcd.defragment(status.endpoint, TIMEOUT_S)
+    return Wait(f"{len(due) - 1} more etcd member(s) to be defragmented", 0.1) if len(due) > 1 else DONE
 
 
 def _member_health(members: Sequence[Member], found: Sequence[tuple[Member, MemberStatus]]) -> tuple[MemberHealth, ...]:
@@ -93,12 +97,21 @@ class ClearAlarm(Phase):
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         async with coordinator.etcd() as etcd:
-            full = await etcd.full_members()
-            for id in full:
-                await etcd.clear_full(id)
-            if full:
-                coordinator.events.record("", "EtcdSpaceFreed", "cleared the NOSPACE alarm: etcd accepts writes again")
+            if await clear_alarm(etcd):
+                coordinator.events.record("", "EtcdSpaceFreed", SPACE_FREED)
         return DONE
+
+
+async def clear_alarm(etcd: EtcdClient) -> bool:
+    """Clear the NOSPACE alarm of every member, and return whether there was one."""
+    full = await etcd.full_members()
+    for id in full:
+        await etcd.clear_full(id)
+    return bool(full)
+
+
+async def no_space_message(etcd: EtcdClient) -> str:
+    return f"the etcd database has reached its quota and rejects writes; it holds {await contents(etcd)}"
 
 
 async def contents(etcd: EtcdClient) -> str:

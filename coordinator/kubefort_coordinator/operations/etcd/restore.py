@@ -10,13 +10,15 @@ from kubefort.errors import InvalidInput, Refused, Unavailable
 from kubefort.model.cluster import CONTROL_PLANE
 from kubefort.model.etcd_operation import RestoreArguments
 
+from kubefort_coordinator.cluster import replication
 from kubefort_coordinator.cluster.snapshots import restore_tool
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired.key_versions import versions
 from kubefort_coordinator.engine.operation import Kind
 from kubefort_coordinator.engine.phase import Phase
 from kubefort_coordinator.operations.etcd.restore_phases import RequireLostQuorum, RestoreEtcd, StopControlPlanes
-from kubefort_coordinator.operations.ha.store import require_sqlite_store
+from kubefort_coordinator.operations.ha.store import alone
+from kubefort_coordinator.operations.ha.store_phases import DeleteOldState, LeaveEtcd
 from kubefort_coordinator.phases.control_plane import JoinEtcd, StartControlPlane, WaitForApiServer
 from kubefort_coordinator.phases.nodes import RegisterNodes, StartNodes
 from kubefort_coordinator.phases.objects import ApplyAddons, ApplyObjects
@@ -63,10 +65,10 @@ def resolve(arguments: RestoreArguments, coordinator: Coordinator) -> RestoreArg
 def phases(arguments: RestoreArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
     first = arguments.host
     others = tuple(name for name in _control_planes(arguments, coordinator) if name != first)
-    return (
-        *(() if arguments.discard else (RequireLostQuorum(hosts=arguments.hosts),)),
+    work = (
         StopControlPlanes(hosts=(first, *others)),
         RestoreEtcd(first, snapshot=arguments.snapshot),
+        *((DeleteOldState(),) if replication.wanted(coordinator) else ()),
         WaitForApiServer(first),
         ApplyObjects(),
         StartNodes(hosts=(first,)),
@@ -75,6 +77,7 @@ def phases(arguments: RestoreArguments, coordinator: Coordinator) -> tuple[Phase
         ApplyAddons(),
         RegisterNodes(hosts=arguments.hosts),
     )
+    return (*(() if arguments.discard else (RequireLostQuorum(hosts=arguments.hosts),)), *alone(coordinator, *work))
 
 
 def _control_planes(arguments: RestoreArguments, coordinator: Coordinator) -> list[str]:
@@ -85,7 +88,6 @@ def _control_planes(arguments: RestoreArguments, coordinator: Coordinator) -> li
 def check(arguments: RestoreArguments, coordinator: Coordinator) -> None:
     """Raise InvalidInput or Refused if there is no usable data to restore, or no host to restore it on."""
     coordinator.records.require_stacked_etcd()
-    require_sqlite_store(coordinator, "the restore stops etcd")
     restore_tool(coordinator)
     if arguments.host not in _control_planes(arguments, coordinator):
         raise InvalidInput(
@@ -149,5 +151,6 @@ KIND = Kind(
     resolve=resolve,
     check=check,
     begin=begin,
+    rechecks=(LeaveEtcd.name,),
     warnings=warnings,
 )

@@ -6,18 +6,27 @@ from kubefort.errors import Refused
 from kubefort.model.cluster import StoreKind
 from kubefort.model.operation import StoreArguments
 
+from kubefort_coordinator.cluster import replication
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.engine.operation import Kind
 from kubefort_coordinator.engine.phase import Phase
-from kubefort_coordinator.operations.ha.store_phases import MigrateStore, StartCoordinators
+from kubefort_coordinator.operations.ha.store_phases import LeaveEtcd, MigrateStore, ReturnToEtcd, StartCoordinators
 
 
 def phases(to: StoreKind) -> tuple[Phase, ...]:
     return (*((StartCoordinators(),) if to == "etcd" else ()), MigrateStore(to=to))
 
 
+def alone(coordinator: Coordinator, *work: Phase) -> tuple[Phase, ...]:
+    """Return `work`, which needs a single coordinator, between the phases that leave etcd and return to it.
+
+    The kind must list LeaveEtcd in `rechecks`, because the scheduler returns to etcd after the operation has stopped.
+    """
+    return (LeaveEtcd(), *work, ReturnToEtcd()) if replication.wanted(coordinator) else work
+
+
 def require_three_control_planes(control_planes: int) -> None:
-    if control_planes < 3:
+    if control_planes < replication.MIN_CONTROL_PLANES:
         raise Refused(
             f"the etcd store needs at least 3 control-plane hosts to tolerate a failure (found {control_planes})",
             "join more control-plane hosts, then run `kfctl coordinator store etcd`",

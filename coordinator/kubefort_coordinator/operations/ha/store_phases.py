@@ -7,11 +7,14 @@ from typing import ClassVar
 
 import msgspec
 from kubefort.model.cluster import StoreKind
+from kubefort.system import files, paths
 
-from kubefort_coordinator.cluster import health_gates, host_health
+from kubefort_coordinator.cluster import health_gates, host_health, replication
 from kubefort_coordinator.context import Coordinator
-from kubefort_coordinator.engine.phase import DONE, Outcome, Phase, Wait, wait_for_all
+from kubefort_coordinator.engine.phase import DONE, Done, Outcome, Phase, Wait, wait_for_all
+from kubefort_coordinator.engine.queue import RECONNECT_S
 from kubefort_coordinator.state.records import HealthBaseline, OperatorRecord
+from kubefort_coordinator.state.store.etcd import PREFIX
 
 ROOT = "root@control-planes"
 
@@ -30,6 +33,8 @@ class StartCoordinators(Phase):
     async def run(self, coordinator: Coordinator) -> Outcome:
         if not coordinator.records.require_cluster().store_epoch:
             epoch = int(coordinator.clock() * 1000)
+            if coordinator.records.operator(ROOT) is None:  # if it was revoked, its key must not become valid again
+                files.remove(coordinator.directory / paths.LOCAL_OPERATOR / "tls.crt")
             coordinator.records.put_operator(
                 OperatorRecord(ROOT, (coordinator.pki.ensure_ha_keys(epoch, ROOT),), "admin")
             )
@@ -53,6 +58,11 @@ class MigrateStore(Phase):
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         if coordinator.store_kind != self.to:
+            if self.to == "etcd":
+                # The hosts may have lost their coordinators since the previous phase, if the operation was resumed.
+                if not isinstance(ready := await StartCoordinators().run(coordinator), Done):
+                    return ready
+                await delete_old_state(coordinator)
             coordinator.moves.set()
             return Wait("the coordinator to restart")
         record = coordinator.records.require_cluster()
@@ -61,3 +71,80 @@ class MigrateStore(Phase):
             cluster=msgspec.structs.replace(record.cluster, store=self.to), store_epoch=epoch
         )
         return DONE
+
+
+@dataclass(frozen=True)
+class LeaveEtcd(Phase):
+    """Continue as the only coordinator, without changing the cluster's `store` setting."""
+
+    name: ClassVar[str] = "leave-etcd"
+
+    @property
+    def title(self) -> str:
+        return "Switch to a single coordinator"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        if coordinator.store_kind == "etcd":
+            coordinator.moves.set()
+            return Wait("the coordinator to restart")
+        coordinator.publisher.update_cluster(store_epoch=0)
+        return _reconnected(coordinator)
+
+
+@dataclass(frozen=True)
+class DeleteOldState(Phase):
+    """Delete the coordinator state that a restore brought back."""
+
+    name: ClassVar[str] = "delete-old-state"
+
+    @property
+    def title(self) -> str:
+        return "Delete the old coordinator state from etcd"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        await delete_old_state(coordinator)
+        return DONE
+
+
+@dataclass(frozen=True)
+class ReturnToEtcd(Phase):
+    """Undo LeaveEtcd. If a control-plane host is missing, leave that to the scheduler (see cluster.replication)."""
+
+    name: ClassVar[str] = "return-to-etcd"
+    deadline: ClassVar[float] = StartCoordinators.deadline
+
+    @property
+    def title(self) -> str:
+        return "Start a coordinator on every control-plane host again"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        if coordinator.store_kind == "etcd":
+            return DONE
+        if why := replication.blocker(coordinator):
+            if not isinstance(outcome := _reconnected(coordinator), Done):
+                return outcome
+            return Done(f"one coordinator for now: the others start automatically, after waiting for {why}")
+        return await MigrateStore(to="etcd").run(coordinator)
+
+
+async def delete_old_state(coordinator: Coordinator) -> None:
+    """Delete the logs of earlier store epochs, so that a host that missed their end cannot lead from one.
+
+    An external etcd is left alone, because it may hold the logs of other clusters.
+    """
+    if coordinator.store_kind == "sqlite" and not coordinator.records.require_cluster().cluster.external_etcd:
+        async with coordinator.etcd() as etcd:
+            await etcd.delete_prefix(PREFIX)
+
+
+def _reconnected(coordinator: Coordinator) -> Outcome:
+    """Wait for the agents on the control-plane hosts to report, unless they have been away for a while."""
+    sessions = coordinator.sessions
+    return wait_for_all(
+        [
+            f"the agent on {host.name} to reconnect"
+            for host in coordinator.hosts.control_planes()
+            if sessions.session(host.name).status is None and sessions.disconnected_for(host.name) < RECONNECT_S
+        ],
+        1.0,
+    )

@@ -18,7 +18,8 @@ from kubefort_coordinator.cluster.self_upgrade import version_of
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.engine.operation import Kind
 from kubefort_coordinator.engine.phase import Phase
-from kubefort_coordinator.operations.ha.store import require_sqlite_store
+from kubefort_coordinator.operations.ha.store import alone
+from kubefort_coordinator.operations.ha.store_phases import LeaveEtcd
 from kubefort_coordinator.operations.upgrade.plan import single_host
 from kubefort_coordinator.operations.upgrade.self_upgrade_phases import AddPackages, InstallPackages
 from kubefort_coordinator.phases.shift_traffic import shift_traffic_phases
@@ -38,11 +39,13 @@ def phases(arguments: SelfUpgradeArguments, coordinator: Coordinator) -> tuple[P
     def install(*hosts: str) -> Phase:
         return InstallPackages(single_host(hosts), hosts, arguments.version, arguments.rollback_timeout_s)
 
-    return (
+    work = (
         AddPackages(version=arguments.version, directories=arguments.directories),
         *(phase for host in singly for phase in (*shift_traffic_phases(coordinator, host), install(host))),
         *(install(*batch) for batch in upgrades.batches(workers, arguments.max_unavailable)),
     )
+    # An older coordinator may be unable to read what a newer one writes.
+    return alone(coordinator, *work) if planes else work
 
 
 def _coordinator_host(arguments: SelfUpgradeArguments, coordinator: Coordinator) -> list[str]:
@@ -54,7 +57,6 @@ def _coordinator_host(arguments: SelfUpgradeArguments, coordinator: Coordinator)
 def check(arguments: SelfUpgradeArguments, coordinator: Coordinator) -> None:
     """Raise an error if the new or rollback packages are missing, or the coordinator would not be upgraded."""
     coordinator.records.require_bootstrapped_cluster()
-    require_sqlite_store(coordinator, "an older coordinator may be unable to read what a newer one writes")
     coordinator.hosts.require_unpaused(*arguments.hosts)
     upgrades.max_unavailable_count(arguments.max_unavailable, len(arguments.hosts))
     if not 10 <= arguments.rollback_timeout_s <= 900:
@@ -91,5 +93,6 @@ KIND = Kind(
     phases=phases,
     resolve=resolve,
     check=check,
+    rechecks=(LeaveEtcd.name,),
     ended=ended,
 )

@@ -28,6 +28,8 @@ from kubefort_coordinator.state.store import Store
 from kubefort_coordinator.state.store.migrations import require_supported
 from kubefort_coordinator.state.store.sqlite import SqliteStore
 
+PREFIX = "/kubefort/"
+"""The keys of each store epoch are under this prefix, followed by the epoch."""
 HEAD = "head"
 PART = 512 << 10
 ENTRIES_KEPT = 300
@@ -84,7 +86,7 @@ class EtcdStore(SqliteStore):
         if head.last < applied.last:
             raise KubefortError(
                 "the coordinator state in etcd is older than the copy on this host: etcd was restored from a snapshot",
-                "run `kfctl coordinator store sqlite --force` on one control-plane host",
+                "run `kfctl coordinator store sqlite --force` on one control-plane host, then switch back to etcd",
             )
         with self._local():
             if applied.last < head.first:

@@ -1,0 +1,133 @@
+"""Commands that must work when etcd is lost or full, so that none of several coordinators can lead."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import time
+from collections.abc import Callable
+from pathlib import Path
+
+import click
+from kubefort.errors import InvalidInput, Refused, Unavailable
+from kubefort.model import coordinators, document
+from kubefort.model.etcd_operation import DefragmentEtcdArguments, RestoreArguments
+from kubefort.model.overview import Overview, SnapshotOverview
+from kubefort.system import files, paths
+
+from kfctl.actions.operation import perform
+from kfctl.api.client import connect
+from kfctl.cli.options import Output
+from kfctl.local import coordinator_setup, this_host
+from kfctl.output.formatting import print_result
+
+ELECTION_S = 15.0
+RECONNECT_S = 90.0
+"""How long agents may need to find a coordinator, after trying the hosts that are lost."""
+FREE_SPACE_S = 180.0
+"""How long to wait for the coordinators to free space in a full etcd. Each tries once a minute."""
+
+
+async def has_leader(config: Path, patience: float | None = None) -> bool:
+    """Return whether a coordinator is the leader, waiting for `patience` seconds or as long as an election takes."""
+    return await _wait_for(config, lambda _: True, ELECTION_S if patience is None else patience)
+
+
+async def take_over(config: Path) -> None:
+    """Make this host the only coordinator, using its copy of the state. Raises Refused if it has none."""
+    address = require_local_copy()
+    files.write(paths.FORCE_TAKEOVER, address, 0o600)
+    await this_host.start_service(coordinator_setup.UNIT, restart=True)
+    await has_leader(config, RECONNECT_S)
+
+
+def require_local_copy() -> str:
+    """Return the address of this host's coordinator. Raises Refused unless it has a copy of the state in etcd."""
+    this_host.require_root("coordinator store")
+    known = coordinators.load(paths.COORDINATORS)
+    if known is None or not (paths.COORDINATOR / paths.LOCAL_OPERATOR).exists():
+        raise Refused(
+            "this host has no local copy of the coordinator state in etcd", "run the command on a control-plane host"
+        )
+    return known.address
+
+
+async def snapshots(config: Path) -> tuple[SnapshotOverview, ...]:
+    """Return the snapshots that the leader knows or, if there is no leader, those in this host's copy of the state."""
+    try:
+        async with connect(config) as client:
+            return (await client.overview()).snapshots
+    except Unavailable:
+        if not _is_replica():
+            raise
+    click.echo("No coordinator is the leader. Using this host's copy of the coordinator state.", err=True)
+    return await _local_snapshots()
+
+
+async def restore(
+    config: Path,
+    arguments: RestoreArguments,
+    timeout: float,
+    dry_run: bool,
+    output: Output,
+    ask: Callable[[str], None] | None,
+) -> None:
+    """Restore etcd. If none of several coordinators can lead, this host first takes over."""
+    if _is_replica() and not await has_leader(config):
+        if arguments.snapshot and arguments.snapshot not in [each.name for each in await _local_snapshots()]:
+            raise InvalidInput(f"snapshot {arguments.snapshot} not found", "run `kfctl etcd snapshot list`")
+        click.echo(
+            "Warning: no coordinator is the leader. Before this host takes over, power off the control-plane hosts "
+            "that it cannot reach: if they have a quorum, the changes that their leader makes are lost.",
+            err=True,
+        )
+        if dry_run:
+            text = "would run the only coordinator on this host, restore etcd, and start the other coordinators again"
+            print_result(output, text, "dry-run")
+            return
+        if ask is not None:
+            ask("Run the only coordinator on this host until etcd works again?")
+        await take_over(config)
+        click.echo("This host runs the only coordinator. Waiting for the agents to connect.", err=True)
+        await _wait_for(config, _all_accounted_for, RECONNECT_S)  # the restore leaves out disconnected hosts
+    await perform(config, "etcd-restore", arguments, timeout, dry_run, output, ask)
+
+
+async def defragment(config: Path, timeout: float, dry_run: bool, output: Output) -> None:
+    """Defragment etcd. If it is too full for a coordinator to lead, wait until the coordinators have freed space."""
+    end = time.monotonic() + min(timeout, FREE_SPACE_S)
+    while True:
+        try:
+            return await perform(config, "defragment-etcd", DefragmentEtcdArguments(), timeout, dry_run, output)
+        except Unavailable:
+            if dry_run or not _is_replica() or time.monotonic() >= end:
+                raise
+        click.echo("No coordinator is the leader. If etcd is full, they are freeing space. Waiting.", err=True)
+        await asyncio.sleep(1.0)
+        await has_leader(config, end - time.monotonic())
+
+
+def _is_replica() -> bool:
+    """Return whether this host runs one of several coordinators, and the user may read its state."""
+    return os.path.exists(paths.REPLICA) and not os.path.exists(paths.DATABASE)
+
+
+def _all_accounted_for(overview: Overview) -> bool:
+    return all(host.connected or host.unreachable for host in overview.hosts)
+
+
+async def _local_snapshots() -> tuple[SnapshotOverview, ...]:
+    listed = await coordinator_setup.call("cannot read this host's copy of the coordinator state", "snapshots")
+    return document.decode(listed, tuple[SnapshotOverview, ...], "the list of snapshots")
+
+
+async def _wait_for(config: Path, ready: Callable[[Overview], bool], seconds: float) -> bool:
+    end = time.monotonic() + seconds
+    while time.monotonic() < end:
+        with contextlib.suppress(Unavailable):
+            async with connect(config) as client:
+                if ready(await client.overview()):
+                    return True
+        await asyncio.sleep(1.0)
+    return False
