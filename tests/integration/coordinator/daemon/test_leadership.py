@@ -1,0 +1,277 @@
+"""A coordinator whose state is in a real etcd leaves it and returns by itself. Hosts and Kubernetes are simulated."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import platform
+import shutil
+from collections.abc import AsyncIterator, Callable
+from pathlib import Path
+
+import grpc
+import kubefort
+import msgspec
+import pytest
+from kubefort.errors import KubefortError
+from kubefort.etcd import rpc_pb2, rpc_pb2_grpc
+from kubefort.model import document
+from kubefort.model.coordinators import Coordinators
+from kubefort.model.etcd_operation import RestoreArguments, SnapshotArguments
+from kubefort.model.operation import OperationState, SelfUpgradeArguments, StoreArguments
+from kubefort.model.spec import NodeSpec
+from kubefort.model.status import NodeStatus
+from kubefort.system import files, paths
+from kubefort.system.retry import within
+from kubefort_coordinator.clients.etcd import election, keyspace
+from kubefort_coordinator.cluster import replication
+from kubefort_coordinator.context import Coordinator
+from kubefort_coordinator.daemon import leadership
+from kubefort_coordinator.daemon.leadership import LeaderElection
+from kubefort_coordinator.daemon.replica import Replica
+from kubefort_coordinator.main import list_snapshots
+from kubefort_coordinator.operations.etcd import restore
+from kubefort_coordinator.operations.ha import store_phases
+from kubefort_coordinator.state.records import Records, Settings
+from kubefort_coordinator.state.store import Store
+from kubefort_coordinator.state.store.etcd import PREFIX
+
+from tests.support.coordinator.running import ENTRIES, Running, arguments, serving
+from tests.support.coordinator.world import LONG
+from tests.support.servers.etcd import Members
+from tests.support.waiting import until
+
+ADDRESS = "192.0.2.1"
+OLD = "0.0.1"
+
+
+class Replicated:
+    """The main loop of the coordinator on cp-1, with the part of that host's agent that configures it."""
+
+    def __init__(self, running: Running, members: Members) -> None:
+        self.running, self.world, self.members = running, running.world, members
+        self.state, self.config = self.world.directory / "state", self.world.directory / "coordinators.json"
+        self.versions = {host.name: OLD for host in self.world.hosts}
+        self.upgraded_with: set[tuple[str, int]] = set()
+        members.user.write(members.directory, "user")
+        for host in self.world.hosts:
+            host.fault = self._agent
+
+    def _agent(self, spec: NodeSpec, status: NodeStatus) -> NodeStatus:
+        if spec.self_upgrade is not None:
+            self.versions[spec.node.name] = spec.self_upgrade.version
+            self.upgraded_with.add((self.world.coordinator.store_kind, spec.store_epoch))
+        if spec.node.name == "cp-1" and spec.store_epoch:
+            files.write(self.config, document.encode(self.settings(spec.store_epoch)))
+        elif spec.node.name == "cp-1":
+            files.remove(self.config)
+        return msgspec.structs.replace(status, version=self.versions[spec.node.name])
+
+    def settings(self, epoch: int) -> Coordinators:
+        ca, certificate, key = (str(self.members.directory / each) for each in ("ca.crt", "user.crt", "user.key"))
+        secret = str(self.state / f"secrets/store-key-{epoch}")
+        return Coordinators(epoch, ADDRESS, (ADDRESS,), secret, (self.members.endpoint(0),), (ca, certificate, key))
+
+    def _make(self, store: Store | None) -> Coordinator:
+        world = self.world
+        made = Coordinator(self.state, store, enrolment_port=world.enrolment_port, fleet_port=world.fleet_port)
+        world.patch(made)
+        world.coordinator = made
+        return made
+
+    def start(self) -> None:
+        self.election = LeaderElection(self.state, "127.0.0.1", self._make, self.config)
+        self.task = asyncio.create_task(self.election.run())
+
+    async def stop(self) -> None:
+        self.task.cancel()
+        with contextlib.suppress(asyncio.CancelledError):
+            await self.task
+
+    async def wait(self, condition: Callable[[Coordinator], object]) -> Coordinator:
+        """Wait until the coordinator serves and meets `condition`."""
+
+        def met() -> bool:
+            assert not self.task.done(), self.task.exception()
+            return self.election.serving is not None and bool(condition(self.election.serving))
+
+        await within(LONG, until(met))
+        return self.world.coordinator
+
+    async def connected(self, count: int = 4) -> Coordinator:
+        names = [host.name for host in self.world.hosts]
+        return await self.wait(lambda each: sum(bool(each.sessions.session(name).status) for name in names) == count)
+
+    async def perform(self, kind: str, request: document.Document, *, restarts: bool = False) -> OperationState:
+        """Run an operation. With `restarts`, restart the coordinator whenever it has got further."""
+        id, done = (await self.running.start(kind, request)).id, 0
+
+        def progress(coordinator: Coordinator) -> int:
+            state = coordinator.records.require_operation(id).state
+            return sum(each.status != "pending" for each in state.phases) if state.status == "running" else -1
+
+        while (done := progress(await self.wait(lambda each: progress(each) != done))) >= 0:
+            if restarts:
+                await self.stop()
+                self.start()
+        return self.world.coordinator.records.require_operation(id).state
+
+    def follower(self) -> Replica:
+        """Return an up-to-date replica on another host."""
+        directory = self.world.directory / "follower"
+        settings = self.settings(self.world.coordinator.records.require_cluster().store_epoch)
+        files.write(directory / "coordinators.json", document.encode(settings))
+        replica = Replica(directory, directory / "coordinators.json", settings)
+        replica.step()
+        return replica
+
+
+@pytest.fixture
+async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Replicated]:
+    monkeypatch.setattr(keyspace, "TIMEOUT_S", 30.0)  # do not lose the lease on a busy machine
+    monkeypatch.setattr(election, "LEASE_S", 300)
+    monkeypatch.setattr(leadership, "POLL_INTERVAL_S", 0.05)
+    monkeypatch.setattr(restore, "LIVENESS_TIMEOUT_S", LONG)
+    monkeypatch.setenv("ETCD_QUOTA_BACKEND_BYTES", str(8 << 20))
+    (tmp_path / "etcd").mkdir()
+    members = Members(tmp_path / "etcd")
+    process = members.start(0)
+
+    async def delete_prefix(prefix: str) -> None:
+        async with members.client(0) as etcd:
+            await etcd.delete_prefix(prefix)
+
+    async def report(running: Running) -> None:
+        """Repeat each status, as agents do every 10 s."""
+        while True:
+            await asyncio.sleep(0.2)
+            for host in running.world.hosts:
+                running.world.coordinator.sessions.session(host.name).last_seen += 0.001
+
+    with contextlib.ExitStack() as stack:
+        stack.callback(process.stop)
+        async with serving(tmp_path) as running:
+            monkeypatch.setattr(running.fakes.etcd, "delete_prefix", delete_prefix)
+            state = await running.start("bootstrap", arguments())
+            for entry in ENTRIES:
+                await running.join(entry.name, entry.role, architecture=platform.machine())
+            assert (await running.end(state.id)).error == ""
+            running.world.coordinator.records.put_settings(Settings(ADDRESS))
+            await running.world.stop()
+            result = Replicated(running, members)
+            result.start()
+            reports = asyncio.create_task(report(running))
+            await result.connected()
+            assert (await result.perform("store", StoreArguments("etcd"))).error == ""
+            assert (await result.connected()).store_kind == "etcd"
+            yield result
+            reports.cancel()
+            await result.stop()
+            running.world.coordinator = Coordinator(tmp_path / "unused")  # `serving` closes it
+
+
+def release(directory: Path, version: str) -> str:
+    names = [f"kubefort_{version}_{machine}.deb" for machine in ("amd64", "arm64")]
+    for name in names:
+        files.write(directory / version / name, name)
+    sums = "".join(f"{files.sha256(directory / version / name)}  {name}\n" for name in names)
+    files.write(directory / version / "SHA256SUMS", sums)
+    return str(directory / version)
+
+
+async def test_self_upgrade_runs_alone_and_returns_to_etcd_once_all_versions_match(
+    cluster: Replicated, tmp_path: Path
+) -> None:
+    packages = (release(tmp_path, OLD), release(tmp_path, kubefort.__version__))
+    state = await cluster.perform("self-upgrade", SelfUpgradeArguments(kubefort.__version__, ("cp-1",), packages))
+    coordinator = await cluster.connected()
+    assert (state.status, bool(state.phases[-1].warnings), coordinator.store_kind) == ("succeeded", True, "sqlite")
+    assert await replication.return_due(coordinator) is None
+
+    state = await cluster.perform("self-upgrade", SelfUpgradeArguments(kubefort.__version__), restarts=True)
+    assert (state.error, cluster.world.coordinator.store_kind) == ("", "etcd")
+    assert set(cluster.versions.values()) == {kubefort.__version__}
+    assert cluster.upgraded_with == {("sqlite", 0)}
+
+
+async def test_restore_returns_to_etcd_without_old_state_or_revoked_keys(cluster: Replicated) -> None:
+    cluster.versions = dict.fromkeys(cluster.versions, kubefort.__version__)
+    assert (await cluster.perform("etcd-snapshot", SnapshotArguments("good"))).error == ""
+    records = cluster.world.coordinator.records
+    old, root = records.require_cluster().store_epoch, records.operator(store_phases.ROOT)
+    with contextlib.closing(cluster.follower()) as stale:  # its host is down from now on
+        assert root is not None
+        records.delete_operator(root.name)
+        async with cluster.members.client(0) as etcd:
+            head = f"{PREFIX}{old}/head"
+            restored, delete = [await etcd.get(head) or b""], cluster.running.fakes.etcd.delete_prefix
+
+            async def restore_then_delete(prefix: str) -> None:
+                """Reopen the old log, as restoring a snapshot does."""
+                if restored:
+                    await etcd.put(head, restored[0])
+                    restored.clear()
+                await delete(prefix)
+
+            cluster.running.fakes.etcd.delete_prefix = restore_then_delete  # type: ignore[method-assign]
+            state = await cluster.perform(
+                "etcd-restore", RestoreArguments(snapshot="good", discard=True), restarts=True
+            )
+            assert (state.error, await etcd.count(f"{PREFIX}{old}/")) == ("", 0)
+        coordinator = cluster.world.coordinator
+        assert (coordinator.store_kind, coordinator.records.require_cluster().store_epoch > old) == ("etcd", True)
+        new_root = coordinator.records.operator(root.name)
+        assert new_root is not None
+        assert not {*new_root.key_hashes} & {*root.key_hashes}
+        with pytest.raises(KubefortError):
+            stale.step()
+        assert not stale.is_leader
+
+
+async def test_full_etcd_is_repaired_without_a_leader(cluster: Replicated) -> None:
+    await cluster.stop()
+    async with cluster.members.client(0) as etcd:
+        for _ in range(200):
+            with contextlib.suppress(KubefortError):
+                await etcd.put("/registry/secrets/large", os.urandom(500_000))
+            if await etcd.full_members():
+                break
+        assert await etcd.full_members()
+        cluster.start()
+        wanted = {"EtcdNoSpace", "EtcdSpaceFreed"}
+        coordinator = await cluster.wait(lambda each: wanted <= {event.reason for _, event in each.records.events(0)})
+        assert (coordinator.store_kind, await etcd.full_members()) == ("etcd", ())
+        assert await etcd.get("/registry/secrets/large")
+
+
+async def test_takeover_without_quorum_has_the_last_revocation_and_returns_when_hosts_do(
+    cluster: Replicated,
+) -> None:
+    cluster.versions = dict.fromkeys(cluster.versions, kubefort.__version__)
+    assert (await cluster.perform("etcd-snapshot", SnapshotArguments("good"))).error == ""
+    token = (await cluster.world.token("worker")).partition(".")[0]
+    with contextlib.closing(cluster.follower()) as behind:
+        assert token in [each.id for each in Records(behind.store).tokens()]
+    cluster.world.coordinator.records.delete_token(token)
+    await cluster.world.host_named("cp-3").stop()
+    await cluster.stop()
+    shutil.copy(cluster.world.directory / "follower" / paths.REPLICA.name, cluster.state)
+    members = cluster.members
+    credentials = grpc.ssl_channel_credentials(members.ca.certificate, members.user.key, members.user.certificate)
+    with grpc.secure_channel(members.endpoint(0).removeprefix("https://"), credentials) as channel:
+        absent = rpc_pb2.MemberAddRequest(peerURLs=[members.peer_url(1)])  # one of two members is no quorum
+        rpc_pb2_grpc.ClusterStub(channel).MemberAdd(absent, timeout=LONG)
+    assert [each.name for each in list_snapshots(cluster.state)] == ["good"]
+
+    files.write(cluster.state / paths.FORCE_TAKEOVER.name, ADDRESS)
+    cluster.start()
+    coordinator = await cluster.connected(3)
+    assert (coordinator.store_kind, coordinator.records.require_cluster().store_epoch) == ("sqlite", 0)
+    assert token not in [each.id for each in coordinator.records.tokens()]
+    assert await replication.return_due(coordinator) is None
+    cluster.world.host_named("cp-3").start()
+    await cluster.connected()
+    assert await replication.return_due(coordinator) == StoreArguments("etcd")
+    assert (await cluster.perform("store", StoreArguments("sqlite"))).error == ""
+    assert await replication.return_due(coordinator) is None

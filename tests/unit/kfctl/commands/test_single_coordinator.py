@@ -1,0 +1,81 @@
+"""`kfctl doctor` warns about one coordinator, and `kfctl etcd restore` takes over only when it may."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import msgspec
+import pytest
+from kfctl.actions import leaderless
+from kfctl.output.coordinator_risk import single_coordinator
+from kfctl.output.formatting import duration
+from kubefort.model.overview import BackupOverview
+from kubefort.system import paths
+
+from tests.support.kfctl.cli import Kfctl, fake_binary
+from tests.support.kfctl.fake_coordinator import FakeCoordinator, operation
+from tests.support.kfctl.overviews import FINE, HOST
+
+THREE = msgspec.structs.replace(FINE, hosts=tuple(msgspec.structs.replace(HOST, name=f"cp{n}") for n in (1, 2, 3)))
+
+
+def test_doctor_warns_about_one_coordinator_and_exits_with_0(kfctl: Kfctl, fake: FakeCoordinator) -> None:
+    fake.overview = THREE
+    result = kfctl("doctor", "-o", "json")
+    found = {each["reason"]: each["severity"] for each in json.loads(result.stdout)}
+    assert (found["SingleCoordinator"], result.exit_code) == ("warning", 0), result.stdout
+
+
+def test_the_warning_gives_the_age_of_the_backup_and_what_it_lacks() -> None:
+    backup = BackupOverview(THREE.time - 3 * 86400, ("secrets/key",))
+    (finding,) = single_coordinator(msgspec.structs.replace(THREE, backup=backup))
+    assert (duration(3 * 86400) in finding.summary, "secrets/key" in finding.detail) == (True, True)
+
+
+def test_no_warning_with_one_control_plane_or_three_coordinators() -> None:
+    assert [*single_coordinator(FINE), *single_coordinator(msgspec.structs.replace(THREE, store="etcd"))] == []
+
+
+@pytest.mark.parametrize(
+    ("leader", "words", "answers", "takes_over", "restores"),
+    [
+        (True, "good --yes", "", False, True),
+        (False, "good --yes", "", True, True),
+        (False, "good", "n\n", False, False),
+        (False, "good --dry-run", "", False, False),
+        (False, "unknown --yes", "", False, False),
+    ],
+)
+def test_restore_takes_over_only_without_a_leader_and_with_consent(
+    kfctl: Kfctl,
+    fake: FakeCoordinator,
+    binaries: Path,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    leader: bool,
+    words: str,
+    answers: str,
+    takes_over: bool,
+    restores: bool,
+) -> None:
+    listed = [
+        {"name": "good", "kubernetesVersion": "v1"}
+        | dict.fromkeys(("created", "verified", "size", "revision", "keys"), 1)
+    ]
+    fake_binary(binaries, "kubefort-coordinator", f"echo '{json.dumps(listed)}'")
+    (tmp_path / "replica.db").touch()
+    monkeypatch.setattr(paths, "REPLICA", tmp_path / "replica.db")
+    monkeypatch.setattr(paths, "DATABASE", tmp_path / "kubefort.db")
+    fake.overview, fake.states, taken = THREE, [operation("succeeded")], []
+
+    async def has_leader(config: Path) -> bool:
+        return leader
+
+    async def take_over(config: Path) -> None:
+        taken.append(config)
+
+    monkeypatch.setattr(leaderless, "has_leader", has_leader)
+    monkeypatch.setattr(leaderless, "take_over", take_over)
+    kfctl("etcd", "restore", *words.split(), input=answers)
+    assert (bool(taken), bool(fake.requests("StartOperation"))) == (takes_over, restores)
