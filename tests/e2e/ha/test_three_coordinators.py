@@ -117,6 +117,7 @@ def test_last_remaining_follower_restores_etcd(operator: Operator, lab: Lab) -> 
     lab.restore_power(*lost)
     wait_for_agents(operator, remaining)
     checks.etcd_healthy(operator, 300)
+    checks.api_servers_ready(operator, 300)
     operator.kubectl("create", "configmap", "after")
     operator.retry("three coordinators", lambda: three_coordinators(operator), 180)
 

@@ -8,6 +8,7 @@ import os
 import platform
 import shutil
 from collections.abc import AsyncIterator, Callable
+from functools import partial
 from pathlib import Path
 
 import grpc
@@ -21,12 +22,13 @@ from kubefort.model.coordinators import Coordinators
 from kubefort.model.etcd_operation import RestoreArguments, SnapshotArguments
 from kubefort.model.operation import OperationState, SelfUpgradeArguments, StoreArguments
 from kubefort.model.spec import NodeSpec
-from kubefort.model.status import NodeStatus
+from kubefort.model.status import Condition, NodeStatus
 from kubefort.system import files, paths
 from kubefort.system.retry import within
 from kubefort_coordinator.clients.etcd import election, keyspace
 from kubefort_coordinator.cluster import replication
 from kubefort_coordinator.context import Coordinator
+from kubefort_coordinator.controllers import scheduler
 from kubefort_coordinator.daemon import leadership
 from kubefort_coordinator.daemon.leadership import LeaderElection
 from kubefort_coordinator.daemon.replica import Replica
@@ -66,7 +68,9 @@ class Replicated:
             files.write(self.config, document.encode(self.settings(spec.store_epoch)))
         elif spec.node.name == "cp-1":
             files.remove(self.config)
-        return msgspec.structs.replace(status, version=self.versions[spec.node.name])
+        return msgspec.structs.replace(
+            status, version=self.versions[spec.node.name], conditions=(Condition("etcd", True),)
+        )
 
     def settings(self, epoch: int) -> Coordinators:
         ca, certificate, key = (str(self.members.directory / each) for each in ("ca.crt", "user.crt", "user.key"))
@@ -245,7 +249,20 @@ async def test_full_etcd_is_repaired_without_a_leader(cluster: Replicated) -> No
         assert await etcd.get("/registry/secrets/large")
 
 
-async def test_takeover_without_quorum_has_the_last_revocation_and_returns_when_hosts_do(
+async def test_scheduler_returns_to_etcd_after_a_takeover(cluster: Replicated, monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster.versions = dict.fromkeys(cluster.versions, kubefort.__version__)
+    old = cluster.world.coordinator.records.require_cluster().store_epoch
+    await cluster.stop()
+    monkeypatch.setattr(scheduler, "run", partial(scheduler.run, every=0.2))
+    files.write(cluster.state / paths.FORCE_TAKEOVER.name, ADDRESS)
+    cluster.start()
+    coordinator = await cluster.wait(lambda each: each.store_kind == "etcd")
+    assert coordinator.records.require_cluster().store_epoch > old
+    async with cluster.members.client(0) as etcd:
+        assert await etcd.count(f"{PREFIX}{old}/") == 0
+
+
+async def test_takeover_without_quorum_has_the_last_revocation_and_waits_for_all_hosts(
     cluster: Replicated,
 ) -> None:
     cluster.versions = dict.fromkeys(cluster.versions, kubefort.__version__)
