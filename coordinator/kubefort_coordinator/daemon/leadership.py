@@ -26,6 +26,7 @@ from kubefort_coordinator.daemon.full_etcd import FullEtcd
 from kubefort_coordinator.daemon.replica import Replica, move
 from kubefort_coordinator.daemon.server import Server
 from kubefort_coordinator.operations.etcd.defragment_phases import SPACE_FREED
+from kubefort_coordinator.state import audit
 from kubefort_coordinator.state.records import Records, Settings
 from kubefort_coordinator.state.store import Store
 from kubefort_coordinator.state.store.sqlite import SqliteStore
@@ -95,7 +96,8 @@ class LeaderElection:
                 files.remove(marker)
                 return
             move(self.directory, paths.REPLICA, paths.DATABASE)
-        take_over(self.directory, marker.read_text())
+        with audit.local_command(self.directory, "TakeOver"):
+            take_over(self.directory, marker.read_text())
         with contextlib.closing(self.make(None)) as coordinator:
             coordinator.publisher.update_cluster(store_epoch=0)  # the other hosts delete their copies
         files.remove(marker)

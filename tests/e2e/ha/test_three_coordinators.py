@@ -116,10 +116,12 @@ def test_last_remaining_follower_restores_etcd(operator: Operator, lab: Lab) -> 
     print(remaining.run("kfctl", "etcd", "restore", f"--from-host={remaining.name}", "--yes", timeout=400))
     lab.restore_power(*lost)
     wait_for_agents(operator, remaining)
-    checks.etcd_healthy(operator, 300)
-    checks.api_servers_ready(operator, 300)
+
+    # This comes first, because the lost hosts briefly run their old etcd, which looks healthy.
+    operator.retry("three coordinators", lambda: three_coordinators(operator), 480)
+    checks.etcd_healthy(operator)
+    checks.api_servers_ready(operator)
     operator.kubectl("create", "configmap", "after")
-    operator.retry("three coordinators", lambda: three_coordinators(operator), 180)
 
 
 def test_self_upgrade_ends_with_three_coordinators(operator: Operator, tmp_path: Path) -> None:
