@@ -109,17 +109,23 @@ class Replicated:
 
     async def perform(self, kind: str, request: document.Document, *, restarts: bool = False) -> OperationState:
         """Run an operation. With `restarts`, restart the coordinator whenever it has got further."""
-        id, done = (await self.running.start(kind, request)).id, 0
+        states = [await self.running.start(kind, request)]
 
-        def progress(coordinator: Coordinator) -> int:
-            state = coordinator.records.require_operation(id).state
-            return sum(each.status != "pending" for each in state.phases) if state.status == "running" else -1
+        def progress(state: OperationState) -> tuple[str, int]:
+            return state.status, sum(each.status != "pending" for each in state.phases)
 
-        while (done := progress(await self.wait(lambda each: progress(each) != done))) >= 0:
-            if restarts:
+        def advanced(coordinator: Coordinator) -> bool:
+            states.append(coordinator.records.require_operation(states[0].id).state)
+            return states[-1].status != "running" or progress(states[-1]) != progress(states[-2])
+
+        while True:
+            coordinator = await self.wait(advanced)
+            if states[-1].status != "running":
+                return states[-1]
+            # Unlike a process that is killed, a task that is cancelled while it stops would keep its ports.
+            if restarts and not coordinator.moves.is_set():
                 await self.stop()
                 self.start()
-        return self.world.coordinator.records.require_operation(id).state
 
     def follower(self) -> Replica:
         """Return an up-to-date replica on another host."""
