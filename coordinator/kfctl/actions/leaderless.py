@@ -29,9 +29,9 @@ FREE_SPACE_S = 180.0
 """How long to wait for the coordinators to free space in a full etcd. Each tries once a minute."""
 
 
-async def has_leader(config: Path, patience: float | None = None) -> bool:
-    """Return whether a coordinator is the leader, waiting for `patience` seconds or as long as an election takes."""
-    return await _wait_for(config, lambda _: True, ELECTION_S if patience is None else patience)
+async def has_leader(config: Path, timeout: float | None = None) -> bool:
+    """Return whether a coordinator is the leader, waiting for `timeout` seconds or as long as an election takes."""
+    return await _wait_for(config, lambda _: True, ELECTION_S if timeout is None else timeout)
 
 
 async def take_over(config: Path) -> None:

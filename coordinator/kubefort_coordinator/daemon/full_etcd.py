@@ -36,7 +36,7 @@ class FullEtcd:
         self._due = None
 
     async def repair_if_due(self, replica: Replica) -> None:
-        """Free space if it is this host's turn and etcd is full. Raises KubefortError if etcd does not respond."""
+        """Free space if an attempt is due and etcd is full. Raises KubefortError if etcd does not respond."""
         config, record = replica.initial_config, Records(replica.store).cluster()
         if record is None or record.cluster.external_etcd:
             return
