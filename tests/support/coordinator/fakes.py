@@ -102,9 +102,6 @@ class FakeEtcd:
         errors = ("corrupt",) if endpoint in self.sick else ()
         return MemberStatus(endpoint, 1, "3.6.13", 1, self.leader, 1, 1, False, errors)
 
-    async def revision(self) -> int:
-        return 1
-
     async def delete_prefix(self, prefix: str) -> None:
         self.log.append(f"delete {prefix}")
 
