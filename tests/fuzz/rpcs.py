@@ -31,6 +31,7 @@ from kubefort.pki import identity
 from kubefort.pki.ca import CertificateAuthority
 from kubefort.pki.identity import Identity
 from kubefort.v1 import control_pb2
+from kubefort_coordinator.agents.budgets import Budget
 from kubefort_coordinator.api.limits import Limits
 from kubefort_coordinator.state.records import OperatorRecord
 
@@ -44,7 +45,7 @@ from tests.support.coordinator.world import LONG, World
 SECRET = "planted-secret"
 KEY = "PRIVATE KEY"
 CONCURRENT_CALLS = 8
-PATIENCE_S = 0.3
+TIMEOUT_S = 0.3
 """How long to wait for the answer to an allowed call. Many calls wait for an event that never comes."""
 REJECTED = (
     grpc.StatusCode.PERMISSION_DENIED,
@@ -73,7 +74,7 @@ class Rights:
     hidden: tuple[str, ...] = (KEY, SECRET)
 
 
-_VIEW = r".*/(RenewIdentity|GetOverview|Watch(Operation|Events)|List(Operators|Bundles))"
+_VIEW = r".*/(RenewIdentity|GetTrust|GetOverview|Watch(Operation|Events)|List(Operators|Bundles))"
 _OPERATE = r".*/((Start|Abort|Resume)Operation|StartPlan|ReadLog|(Create|List|Delete)Tokens?|(Revoke|Pause)Host)"
 CALLERS = {
     "anonymous": Rights(),
@@ -85,7 +86,7 @@ CALLERS = {
     "control plane": Rights(r".*FleetService/.*", "host cp-1", ()),
     "holder of a worker token": Rights("", r"host (?!cp-1$|w-[12]$).*|operation join-.*|token worker .*"),
     "operator": Rights(f"{_VIEW}|{_OPERATE}", "cluster|(host|operation|token worker) .*", (KEY,)),
-    "admin": Rights(r".*(ControlService/.*|RenewIdentity)", ".*", ()),
+    "admin": Rights(r".*(ControlService/.*|RenewIdentity|GetTrust)", ".*", ()),
 }
 """In the order in which they call: those who can take the cluster apart come last."""
 
@@ -153,7 +154,7 @@ class _Turn:
         channel = self.enrolment if method.name == "Enrol" else self.fleet
         # On the wire, every kind of call is a stream in both directions.
         call = channel.stream_stream(messages.path(method))(
-            iter(sent), timeout=PATIENCE_S if self.is_allowed(method) else LONG
+            iter(sent), timeout=TIMEOUT_S if self.is_allowed(method) else LONG
         )
         answers: list[bytes] = []
         with contextlib.suppress(grpc.aio.AioRpcError):
@@ -194,7 +195,7 @@ async def _check_output(running: Running, result: Result) -> None:
         pages += [text for each in diagnosis.findings(overview) for text in astuple(each)]
         await events(running)
     except Exception as error:  # noqa: BLE001 - any other exception is a finding
-        result.crash("kfctl", error, "the state after a turn")
+        result.crash("kfctl", error, "the state after a caller's requests")
         return
     for page in pages:
         if isinstance(page, str) and (found := _UNSAFE.search(page)):
@@ -264,7 +265,11 @@ async def run(seed: str, count: int, directory: Path) -> Result:
     async def run_gate(*argv: object, **options: object) -> None:
         commands.append(argv)
 
-    with _recording_exceptions(result), mock.patch("kubefort_coordinator.cluster.health_gates.run", run_gate):
+    with (
+        _recording_exceptions(result),
+        mock.patch("kubefort_coordinator.cluster.health_gates.run", run_gate),
+        mock.patch.object(Budget, "take", return_value=0.0),  # see UNTHROTTLED
+    ):
         async with serving(directory, UNTHROTTLED) as running:
             await _bootstrap(running)
             world = running.world

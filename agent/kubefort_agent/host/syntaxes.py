@@ -123,7 +123,7 @@ class FlatYaml:
         data = line = None
         try:
             data = yaml.safe_load(text) or {}
-        except yaml.YAMLError as error:
+        except (yaml.YAMLError, ValueError, RecursionError, OverflowError) as error:
             line = mark.line + 1 if (mark := getattr(error, "problem_mark", None)) else None
         if not isinstance(data, dict):
             raise _invalid(path, "YAML", line)

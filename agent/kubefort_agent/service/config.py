@@ -23,7 +23,7 @@ def load(path: Path) -> AgentConfig:
         data = yaml.safe_load(path.read_bytes())
     except FileNotFoundError:
         return AgentConfig()
-    except yaml.YAMLError as error:
+    except (yaml.YAMLError, ValueError, RecursionError, OverflowError) as error:
         raise InvalidInput(f"{path}: {error}") from error
     if data is None:
         return AgentConfig()

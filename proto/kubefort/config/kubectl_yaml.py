@@ -38,7 +38,7 @@ def documents(content: str) -> list[Any]:
             with contextlib.suppress(json.JSONDecodeError):  # then it is a flow mapping
                 return list(_json_stream(content))
         return list(_Reader(content).documents())
-    except (yaml.YAMLError, RecursionError) as error:
+    except (yaml.YAMLError, RecursionError, OverflowError) as error:
         raise ValueError(str(error)) from error
 
 

@@ -77,7 +77,7 @@ def parse(content: bytes | str, name: str) -> Source:
     except yaml.MarkedYAMLError as error:
         detail = ", ".join(part for part in (error.context, error.problem) if part)
         raise InvalidInput(_at(name, error.problem_mark or error.context_mark) + detail) from error
-    except yaml.YAMLError as error:
+    except (yaml.YAMLError, OverflowError, ValueError) as error:  # PyYAML lets errors of \U escapes through
         raise InvalidInput(f"{name}: {' '.join(str(error).split())}") from error
 
 

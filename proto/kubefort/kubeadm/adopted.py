@@ -77,7 +77,7 @@ def host_kubelet(common: Mapping[str, Any], files: KubeletFiles, address: str) -
     try:
         document = yaml.safe_load(files.config)
         flags, extra = _flags(files.flags, "KUBELET_KUBEADM_ARGS"), _flags(files.defaults, "KUBELET_EXTRA_ARGS")
-    except (yaml.YAMLError, ValueError, RecursionError) as error:
+    except (yaml.YAMLError, ValueError, RecursionError, OverflowError) as error:
         raise InvalidInput(f"cannot parse the kubelet's config.yaml or flags: {error}") from error
     if not isinstance(document, dict) or not all(isinstance(key, str) for key in document):
         raise InvalidInput("/var/lib/kubelet/config.yaml is missing or is not a KubeletConfiguration")
