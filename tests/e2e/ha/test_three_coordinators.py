@@ -80,6 +80,24 @@ def test_new_leader_resumes_operation(operator: Operator, lab: Lab, fault: str) 
     assert took < FAIL_OVER_S
 
 
+def test_fleet_ca_rotation_survives_a_failover_at_each_step(operator: Operator) -> None:
+    """Root's kfctl.json on the other two hosts is not used between the steps, and must work afterwards."""
+    ca, shell = "/var/lib/kubefort/identity/ca.crt", operator.hosts[1]
+    for host in operator.hosts:
+        wait_for_agents(operator, host)
+    before = shell.read(ca)
+    for step in ("use", "drop"):
+        shell.run("kfctl", "certs", "rotate-fleet-ca", f"--until={step}", "--yes", timeout=120)
+        (leader,) = serving(operator)
+        leader.run("systemctl", "stop", "kubefort-coordinator")
+        wait_for_agents(operator, shell)
+        leader.run("systemctl", "start", "kubefort-coordinator")
+    (after,) = {host.read(ca) for host in operator.hosts}
+    assert before not in after
+    for host in operator.hosts:
+        wait_for_agents(operator, host)
+
+
 def test_store_switches_to_sqlite_and_back_to_etcd(operator: Operator) -> None:
     operator.kfctl("coordinator", "store", "sqlite", timeout=120)
     remaining = serving(operator)
