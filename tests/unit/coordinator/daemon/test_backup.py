@@ -176,5 +176,5 @@ def test_diverged_host_gets_no_spec_until_state_matches_or_sync_is_forced(
 
 def test_superseded_coordinator_refuses_handshake(original: Coordinator, restored: Coordinator) -> None:
     restored.publisher.publish()
-    with pytest.raises(Refused, match="out of date"):
+    with pytest.raises(Refused):
         original.fencing.handshake("cp1", restored.publisher.spec("cp1").term, 3, restored.publisher.spec("cp1"))

@@ -163,7 +163,7 @@ async def test_local_reset_cleans_host_and_removes_enrolment(
     assert (seen.stage, seen.generation, seen.paused_until) == ("absent", 8, 0.0)
     left = {path.name for path in state.iterdir()} - {"seen.json", "binaries", "calls"}
     assert left == set()
-    assert calls(state)[-2] == "systemctl disable --now kubefort-agent.service"
+    assert calls(state)[-2] == "systemctl stop kubefort-agent.service"
     assert firewall == [Rules(COORDINATOR)]
 
 
