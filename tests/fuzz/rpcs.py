@@ -54,7 +54,7 @@ REJECTED = (
     grpc.StatusCode.RESOURCE_EXHAUSTED,
 )
 _QUOTA = Limits().operator
-UNTHROTTLED = Limits(stranger=_QUOTA, host=_QUOTA, turn_s=0.0, stranger_s=3600.0, answer_s=3600.0)
+UNTHROTTLED = Limits(outsider=_QUOTA, host=_QUOTA, turn_s=0.0, outsider_s=3600.0, answer_s=3600.0)
 """With the usual limits, most messages would wait instead of reaching the code. The limits have their own tests."""
 _UNSAFE = re.compile("[\0-\t\x0b-\x1f\x7f-\x9f\u202e]")
 
@@ -153,9 +153,8 @@ class _Turn:
         what, example = f"{method.name} as {self.caller}", f"{sent!r:.600}"
         channel = self.enrolment if method.name == "Enrol" else self.fleet
         # On the wire, every kind of call is a stream in both directions.
-        call = channel.stream_stream(messages.path(method))(
-            iter(sent), timeout=TIMEOUT_S if self.is_allowed(method) else LONG
-        )
+        method_call: Any = channel.stream_stream(messages.path(method))
+        call = method_call(iter(sent), timeout=TIMEOUT_S if self.is_allowed(method) else LONG)
         answers: list[bytes] = []
         with contextlib.suppress(grpc.aio.AioRpcError):
             async for answer in call:

@@ -86,6 +86,9 @@ class Coordinator(fleet_pb2_grpc.FleetServiceServicer):
     async def SendLog(self, requests: Any, context: Any) -> fleet_pb2.SendLogResponse:
         return fleet_pb2.SendLogResponse()
 
+    async def GetTrust(self, request: Any, context: Any) -> fleet_pb2.GetTrustResponse:
+        return fleet_pb2.GetTrustResponse()
+
     async def RenewIdentity(self, request: Any, context: Any) -> fleet_pb2.RenewIdentityResponse:
         return fleet_pb2.RenewIdentityResponse()
 
