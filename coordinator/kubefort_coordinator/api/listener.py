@@ -1,7 +1,7 @@
 """Accept the connections of one port, and decide which of them reach gRPC.
 
-gRPC can limit only the total of its connections, which lets one client lock out all others, and it buffers a message
-of any size before it checks the size. So gRPC listens on a private Unix socket, and this listener relays to it.
+gRPC can limit only the total of its connections, which lets one client lock out all others, and only the size of
+each message, not their sum. So gRPC listens on a private Unix socket, and this listener relays to it.
 
     silent ──a first byte──▶ waiting ──a free place──▶ outsider ──a call with a valid certificate──▶ member
 """

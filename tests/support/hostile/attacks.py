@@ -241,5 +241,5 @@ async def main() -> None:
 if __name__ == "__main__":
     resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
     os.nice(10)
-    logging.getLogger("asyncio").setLevel(logging.ERROR)  # it warns of every write to a closed connection
+    logging.getLogger("asyncio").setLevel(logging.CRITICAL)  # it reports every write to a closed connection
     asyncio.run(main())
