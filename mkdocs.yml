@@ -74,6 +74,7 @@ nav:
       - tasks/troubleshoot.md
   - Concepts:
       - concepts/architecture.md
+      - security.md
       - concepts/health.md
       - concepts/virtual-ip.md
       - concepts/data-retention.md

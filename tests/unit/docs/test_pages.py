@@ -108,3 +108,10 @@ def test_the_link_check_finds_missing_files_and_anchors(tmp_path: Path) -> None:
     (tmp_path / "build/site/a/index.html").write_text('<h2 id="good">')
     (tmp_path / "README.md").write_text("[1](docs/a.md#good) [2](docs/a.md#bad) [3](docs/b.md) [4](https://a.example)")
     assert [message.split(": ")[1] for message in broken_links(tmp_path)] == ["docs/a.md#bad", "docs/b.md"]
+
+
+def test_the_security_model_names_only_tests_that_exist() -> None:
+    sources = "".join(path.read_text() for path in REPOSITORY.glob("tests/**/test_*.py"))
+    named = {each for each in inline_code(REPOSITORY / "docs/security.md") if each.startswith("test_")}
+    assert named
+    assert named - set(re.findall(r"def (test_\w+)\(", sources)) == set()
