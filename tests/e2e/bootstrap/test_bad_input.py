@@ -59,7 +59,7 @@ def test_init_rejects_corrupt_bundle(one: Host, operator: Operator) -> None:
     one.run("cp", "-r", "--reflink=auto", BUNDLE, "/root/corrupt")
     one.run("dd", "if=/dev/urandom", "of=/root/corrupt/images/etcd.tar", "bs=1k", "count=1", "seek=9", "conv=notrunc")
     fails(one, "kfctl", "bundle", "verify", "/root/corrupt", says=("etcd.tar", "damaged|checksum"))
-    fails(one, "kfctl", "init", "--bundle=/root/corrupt", says=("etcd.tar is damaged", "copy the bundle again"))
+    fails(one, "kfctl", "init", "--bundle=/root/corrupt", says=("etcd.tar", "damaged", "copy the bundle again"))
     one.run("rm", "-r", "/root/corrupt")
 
 

@@ -20,6 +20,7 @@ from kubefort.pki import fleet_ca
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.engine.operation import Kind
 from kubefort_coordinator.engine.phase import DONE, Done, Outcome, Phase, Wait
+from kubefort_coordinator.operations.ha.store_phases import ROOT
 from kubefort_coordinator.state.records import FleetCARecord, HostRecord
 
 NAME = "rotate-fleet-ca"
@@ -203,6 +204,9 @@ def warnings(arguments: RotateFleetCAArguments, coordinator: Coordinator) -> tup
     needed = _with_old_keys(coordinator) if step == "use" else [host.name for host in _hosts(coordinator)]
     if offline := _offline(coordinator, needed):
         found.append(f"the rotation waits for hosts that are not connected: {_listed(offline)}")
+    if not step:
+        root = f"; that of {ROOT} is in every backup" if coordinator.records.operator(ROOT) else ""
+        found.append(f"a stolen operator or host key can renew itself during the rotation, so revoke it first{root}")
     if arguments.until == "drop" and step != "drop":
         names = _not_renewed(coordinator)
         found.append(

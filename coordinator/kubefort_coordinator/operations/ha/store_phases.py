@@ -33,11 +33,7 @@ class StartCoordinators(Phase):
     async def run(self, coordinator: Coordinator) -> Outcome:
         if not coordinator.records.require_cluster().store_epoch:
             epoch = int(coordinator.clock() * 1000)
-            if coordinator.records.operator(ROOT) is None:  # if it was revoked, its key must not become valid again
-                files.remove(coordinator.directory / paths.LOCAL_OPERATOR / "tls.crt")
-            coordinator.records.put_operator(
-                OperatorRecord(ROOT, (coordinator.pki.ensure_ha_keys(epoch, ROOT),), "admin")
-            )
+            ensure_keys(coordinator, epoch)
             coordinator.publisher.update_cluster(store_epoch=epoch)
         waits = [host_health.healthy(coordinator, host.name) for host in coordinator.hosts.control_planes()]
         return wait_for_all(waits if any(waits) else [await health_gates.etcd(coordinator, HealthBaseline())])
@@ -125,6 +121,19 @@ class ReturnToEtcd(Phase):
                 return outcome
             return Done(f"one coordinator for now: the others start automatically, after waiting for {why}")
         return await MigrateStore(to="etcd").run(coordinator)
+
+
+def ensure_keys(coordinator: Coordinator, epoch: int) -> None:
+    """Create the store key, and the operator ROOT unless its key is still admitted. A revoked key is never reused.
+
+    An admitted ROOT keeps its role, and the keys that its copies of kfctl.json got in a rotation of the fleet CA.
+    """
+    root = coordinator.records.operator(ROOT)
+    if root is not None and coordinator.pki.ensure_ha_keys(epoch, ROOT) in root.key_hashes:
+        return
+    files.remove(coordinator.directory / paths.LOCAL_OPERATOR / "tls.crt")
+    coordinator.records.put_operator(OperatorRecord(ROOT, (coordinator.pki.ensure_ha_keys(epoch, ROOT),), "admin"))
+    coordinator.events.record("", "OperatorCreated", f"created {ROOT} with the role admin and a new key")
 
 
 async def delete_old_state(coordinator: Coordinator) -> None:

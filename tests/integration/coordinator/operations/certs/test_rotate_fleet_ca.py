@@ -31,6 +31,8 @@ from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.daemon import backup
 from kubefort_coordinator.engine.phase import Done, Outcome, Phase
 from kubefort_coordinator.operations.certs import rotate_fleet_ca
+from kubefort_coordinator.operations.ha.store_phases import ROOT, ensure_keys
+from kubefort_coordinator.pki import operators
 from kubefort_coordinator.state.records import OperatorRecord
 from kubefort_coordinator.util import encryption
 
@@ -273,6 +275,35 @@ async def test_root_on_coordinator_hosts_gets_a_new_key(fleet: Fleet) -> None:
     assert after.ca == coordinator.pki.fleet_bundle
     async with Client(credentials.admitted(fleet.world.fleet_address, after)) as client:
         await client.overview()
+
+
+async def test_return_to_etcd_keeps_the_renewed_key_and_the_role_of_root(fleet: Fleet) -> None:
+    world, records = fleet.world, fleet.world.coordinator.records
+    ensure_keys(world.coordinator, 1)
+    config, local = world.directory / "root.json", Identity.load(world.directory / "state" / paths.LOCAL_OPERATOR)
+    credentials.save(config, credentials.admitted(world.fleet_address, local))
+    await fleet.rotate(RotateFleetCAArguments("use"))
+    assert await works(config)
+    await fleet.rotate()
+    operators.set_role(records, ROOT, "viewer", force=False, dry_run=False)
+    before = records.operator(ROOT)
+    ensure_keys(world.coordinator, 2)
+    assert records.operator(ROOT) == before
+    assert await works(config)
+
+
+@pytest.mark.parametrize("name_reused", [False, True])
+async def test_return_to_etcd_never_admits_the_revoked_key_of_root(world: World, name_reused: bool) -> None:
+    records, directory = world.coordinator.records, world.directory / "state" / paths.LOCAL_OPERATOR
+    ensure_keys(world.coordinator, 1)
+    revoked = Identity.load(directory).key_hash
+    records.delete_operator(ROOT)
+    if name_reused:
+        records.put_operator(OperatorRecord(ROOT, ("another",), "viewer"))
+    ensure_keys(world.coordinator, 2)
+    root = records.operator(ROOT)
+    assert root is not None
+    assert root.key_hashes == (Identity.load(directory).key_hash,) != (revoked,)
 
 
 async def test_old_operator_key_registers_a_bounded_number_of_keys(fleet: Fleet) -> None:
