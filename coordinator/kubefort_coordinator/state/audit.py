@@ -61,10 +61,13 @@ class AuditLog:
         return entry
 
     def record_credential(self, entry: AuditEntry, subject: str) -> None:
-        """Store durably that a caller received the credential `subject`. Repeats within a batch are only counted."""
-        bucket, key = f"calls/{entry.user}", f"{entry.action} {entry.outcome} {subject}"
+        """Store durably that a caller received the credential `subject`. Repeats within a batch are only counted.
+
+        Each address has its own entry, so that the owner of a stolen key does not overwrite the thief's.
+        """
+        bucket, key = f"calls/{entry.user}", f"{entry.action} {entry.outcome} {subject} {entry.address}"
         stored = self._get(bucket, key)
-        if stored is not None and stored.address == entry.address and 0 <= entry.time - stored.time < BATCH_S:
+        if stored is not None and 0 <= entry.time - stored.time < BATCH_S:
             self._add_to_batch(bucket, key, entry)
         else:
             self._put(bucket, key, _merged(stored, entry))

@@ -48,6 +48,13 @@ async def test_no_caller_displaces_the_entries_of_another(
     assert (len(anonymous), anonymous[0].count) == (5, 300 - audit.BATCH_ENTRIES)
 
 
+async def test_renewal_by_the_owner_does_not_hide_that_of_a_thief(store: SqliteStore, tmp_path: Path) -> None:
+    log, thief, owner = AuditLog(store, tmp_path), "203.0.113.9", "192.0.2.1"
+    for now, address in enumerate((thief, owner, owner)):
+        log.record_credential(AuditEntry(now, "operator/alice", "RenewIdentity", "succeeded", address), "")
+    assert {each.address: each.count for each in await read(log, "alice")} == {thief: 1, owner: 2}
+
+
 async def test_only_the_oldest_removed_hosts_are_forgotten(
     store: SqliteStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
