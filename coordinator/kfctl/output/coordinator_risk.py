@@ -10,13 +10,15 @@ from kubefort.model.overview import Overview
 from kfctl.output.diagnosis import Finding, running
 from kfctl.output.formatting import duration
 
+_RETURN_TO_ETCD = ("store", "self-upgrade", "etcd-restore")
+
 
 def single_coordinator(overview: Overview) -> Iterator[Finding]:
     """Warn if the control plane tolerates the loss of a host, but the coordinator does not."""
     planes = sum(host.role == CONTROL_PLANE and host.stage == "node" for host in overview.hosts)
     if overview.cluster is None or overview.store == "etcd" or planes < 3:
         return
-    if overview.cluster.store == "etcd" and running(overview):
+    if overview.cluster.store == "etcd" and any(each.kind in _RETURN_TO_ETCD for each in running(overview)):
         return  # the operation that left etcd returns to it
     backup = overview.backup
     if backup is None:

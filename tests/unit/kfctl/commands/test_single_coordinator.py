@@ -37,6 +37,14 @@ def test_no_warning_with_one_control_plane_or_three_coordinators() -> None:
     assert [*single_coordinator(FINE), *single_coordinator(msgspec.structs.replace(THREE, store="etcd"))] == []
 
 
+@pytest.mark.parametrize(("kind", "warns"), [("self-upgrade", False), ("join", True), ("upgrade", True)])
+def test_only_an_operation_that_returns_to_etcd_hides_the_warning(kind: str, warns: bool) -> None:
+    assert THREE.cluster is not None
+    cluster = msgspec.structs.replace(THREE.cluster, store="etcd")
+    operations = (msgspec.structs.replace(operation("running"), kind=kind),)
+    assert bool([*single_coordinator(msgspec.structs.replace(THREE, cluster=cluster, operations=operations))]) == warns
+
+
 @pytest.mark.parametrize(
     ("leader", "words", "answers", "takes_over", "restores"),
     [
