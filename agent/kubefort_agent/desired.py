@@ -24,6 +24,7 @@ from kubefort_agent.components import Context, component, provided
 from kubefort_agent.components.bundled_runtime import planned_facts, with_bundled_runtime
 from kubefort_agent.components.coordinator import coordinator
 from kubefort_agent.components.etcd import peer_url
+from kubefort_agent.components.hardening import still_used
 from kubefort_agent.components.kubelet import api_server, digest, kubelet
 from kubefort_agent.components.network import routes, virtual_ip
 from kubefort_agent.components.network_managers import network_managers
@@ -57,7 +58,6 @@ from kubefort_agent.resources import (
 )
 from kubefort_agent.resources.binary import TOOLS as COMMAND_LINE_TOOLS
 from kubefort_agent.resources.proxy_mode import ProxyMode
-from kubefort_agent.resources.secret import KeptSecret
 from kubefort_agent.runmodes import run
 
 __all__ = ["Probe", "probes", "resources"]
@@ -181,8 +181,7 @@ def _etcd(context: Context) -> Iterator[Resource]:
         yield Secret(KUBERNETES / SIGNING, SIGNING, 0o644, replaced.get(SIGNING, ""))
     if context.spec.cluster.encryption_at_rest:
         yield Secret(ENCRYPTION_CONFIG, "encryption-config", 0o600, replaced.get("encryption-config", ""))
-    elif context.spec.cluster.component("kube-apiserver").flag("encryption-provider-config") == str(ENCRYPTION_CONFIG):
-        yield KeptSecret(ENCRYPTION_CONFIG)  # a cluster that Kubefort created and another coordinator has adopted
+    yield from still_used(context.spec.cluster)
     yield from _credentials(context)
     if external_keys:  # request kubelet's CSR with the others, so that the external CA can sign all of them at once
         yield from (each for each in kubelet(context) if isinstance(each, CertificateFiles))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
 
@@ -10,7 +11,8 @@ from kubefort.kubeadm import hardening
 from kubefort.model.cluster import Cluster, arguments
 
 from kubefort_agent.components.component import Component, Mount
-from kubefort_agent.resources import Directory, File
+from kubefort_agent.resources import Directory, File, Resource, Secret
+from kubefort_agent.resources.kept import Kept
 
 
 def hardened(component: Component, cluster: Cluster) -> Component:
@@ -28,3 +30,16 @@ def hardened(component: Component, cluster: Cluster) -> Component:
         mounts=(*component.mounts, *mounts),
         settings=(*component.settings, *written, *files),
     )
+
+
+def still_used(cluster: Cluster) -> Iterator[Resource]:
+    """Keep the files of a setting that is off if `extraArgs` name them: the API server cannot start without them.
+
+    A cluster that Kubefort created has such flags after another coordinator has adopted it.
+    """
+    named = {value for _, value in arguments(cluster.component("kube-apiserver").extra_args)}
+    if str(hardening.ENCRYPTION_CONFIG) in named and not cluster.encryption_at_rest:
+        yield Kept(Secret(hardening.ENCRYPTION_CONFIG, ""))
+    for path in (hardening.AUDIT_POLICY, hardening.ADMISSION_CONFIG):
+        if str(path) in named and path not in hardening.documents("kube-apiserver", cluster):
+            yield Kept(File(path, b""))

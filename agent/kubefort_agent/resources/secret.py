@@ -70,20 +70,3 @@ class Secret(Resource):
 
     async def undo(self, host: Host) -> tuple[Undo, ...]:
         return (before(host, self.path), RestoreFile(str(self.cache_path)))
-
-
-@dataclass(frozen=True)
-class KeptSecret(Resource):
-    """A file that is in use but no longer managed. It has the key of the Secret, which therefore is not removed."""
-
-    path: Path
-
-    @property
-    def key(self) -> str:
-        return Secret(self.path, "").key
-
-    async def diff(self, host: Host) -> tuple[str, ...]:
-        return ()
-
-    async def apply(self, host: Host) -> None:
-        """There is never a difference to apply."""

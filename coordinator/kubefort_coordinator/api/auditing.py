@@ -35,7 +35,7 @@ class Auditor:
     def __init__(self, coordinator: Coordinator) -> None:
         self._coordinator = coordinator
         self._records, self._log = coordinator.records, coordinator.audit
-        self._redactor = Redactor(coordinator.records)
+        self._redactor = Redactor(coordinator.records, coordinator.sessions)
 
     def rejected(self, method: str, certificate: str, address: str) -> None:
         """Audit a call that the access table or a revocation refused. `certificate` is PEM, or ""."""

@@ -7,6 +7,7 @@ from kubefort.kubeadm.addresses import canonical, service_address
 from kubefort.model.cluster import CONTROL_PLANE
 from kubefort.system.retry import within
 
+from kubefort_coordinator.api.permissions import is_privileged_label
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired.render import second_address
 from kubefort_coordinator.state.records import ClusterRecord, HostRecord, TokenRecord
@@ -29,6 +30,20 @@ def check_replacement(token: TokenRecord, known: HostRecord) -> None:
         raise Refused(
             f"{known.name} is already enrolled, and this token is only for new hosts",
             f"run `kfctl node readmit {known.name}` on the coordinator host, then run the command that it prints",
+        )
+
+
+def check_labels(record: ClusterRecord, token: TokenRecord, name: str) -> None:
+    """Raise Refused if a new worker would get a label for trusted nodes, unless the token is bound to its name.
+
+    A removed host leaves its labels to the next host of that name, and with them the pods that select them. The tokens
+    that `kfctl init` prints admit the hosts in cluster.yaml until the bootstrap has finished.
+    """
+    trusted = sorted(filter(is_privileged_label, record.labels_and_taints_of(name).labels))
+    if trusted and record.bootstrapped and token.role != CONTROL_PLANE and token.host != name:
+        raise Refused(
+            f"the name {name} is reserved for a node with the label {trusted[0]}, and this token is for any new host",
+            f"run `kfctl token create --role {token.role} --host {name}`, then run the command that it prints",
         )
 
 

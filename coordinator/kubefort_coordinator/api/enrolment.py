@@ -213,6 +213,7 @@ class Enrolment(EnrolmentServiceServicer):
                 observed_generation=0,
                 ignored_checks=ignored or known.ignored_checks,
             )
+        claims.check_labels(cluster, token, facts.hostname)
         index = free_pod_index(self._coordinator.records.hosts())
         pod_cidrs(cluster.cluster, index)
         declared = cluster.labels_and_taints_of(facts.hostname)

@@ -26,7 +26,7 @@ OPERATOR_KINDS: Mapping[str, str] = {
     "drain": "host drain",
     "label": "host change",
     "join": "host ignoredChecks",
-    "reset": "host force drain successor",
+    "reset": "host force drain",
     "restart": "component hosts",
     "renew": "hosts",
     "vip-move": "host",
@@ -53,7 +53,10 @@ def role_for_request(method: str, request: Any, records: Records) -> OperatorRol
         return role_for_operation(request.kind, journal.stored(arguments), records)
     if name in ("AbortOperation", "ResumeOperation"):
         # Resuming an operation also resumes the one that it waits for, and lets the rest of the queue run.
-        affected = queue.starting_at(records, queue.blocker(records, request.id))
+        first = records.require_operation(request.id)
+        while first.state.status == "queued" or queue.is_blocked(records, first):
+            first = records.require_operation(first.state.after)
+        affected = queue.starting_at(records, first.state.id)
         return _operator_if(
             all(role_for_operation(each.state.kind, each.arguments, records) == "operator" for each in affected)
         )
@@ -75,7 +78,7 @@ def role_for_operation(kind: str, arguments: Mapping[str, Any], records: Records
         and {*arguments} <= {*OPERATOR_KINDS[kind].split()}
         and not arguments.get("gate", {}).get("command")  # it runs on the coordinator's host
         and arguments.get("component" if kind == "upgrade-component" else "") != "containerd"  # not from a bundle
-        and not any(map(_is_privileged_label, arguments.get("change", {}).get("labels", ())))
+        and not any(map(is_privileged_label, arguments.get("change", {}).get("labels", ())))
         and (kind == "vip-move" or not _is_privileged(arguments.get("host", ""), records))
     )
 
@@ -88,10 +91,10 @@ def _is_privileged(name: str, records: Records) -> bool:
     """Return whether a host is a control plane, runs the coordinator, or is reserved for trusted pods."""
     host = records.host(name)
     return host is not None and (
-        host.role != WORKER or host.address == records.settings().address or any(map(_is_privileged_label, host.labels))
+        host.role != WORKER or host.address == records.settings().address or any(map(is_privileged_label, host.labels))
     )
 
 
-def _is_privileged_label(key: str) -> bool:
+def is_privileged_label(key: str) -> bool:
     """Return whether pods select this label to run only on trusted nodes."""
     return key in _CONTROL_PLANE_LABELS or key.partition("/")[0].endswith("node-restriction.kubernetes.io")

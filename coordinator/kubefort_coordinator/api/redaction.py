@@ -19,6 +19,7 @@ from kubefort.model.overview import Overview
 from kubefort.model.status import Check, Event, NodeStatus
 from msgspec.structs import replace
 
+from kubefort_coordinator.agents.sessions import AgentSessions
 from kubefort_coordinator.api.permissions import role_for_operation
 from kubefort_coordinator.state.records import Records
 
@@ -72,8 +73,8 @@ def public_settings(cluster: Cluster) -> Cluster:
 class Redactor:
     """Redacts responses and error messages."""
 
-    def __init__(self, records: Records) -> None:
-        self._records = records
+    def __init__(self, records: Records, sessions: AgentSessions) -> None:
+        self._records, self._sessions = records, sessions
         self._sources: object = None
         self._secrets: list[str] = []
 
@@ -111,6 +112,15 @@ class Redactor:
             text = text.replace(secret, HIDDEN)
         return _URL_SECRET.sub(HIDDEN, text)
 
+    def _without_quotes(self, text: str) -> str:
+        """Remove the current diffs and last log lines of the hosts that `text` names. A waiting phase quotes them."""
+        for name in {*re.findall(r"[\w.-]+", text)}:
+            if self._records.host(name) and (status := self._sessions.session(name).status):
+                lines = {each.message for each in status.pending} | {c.log[-1] for c in status.conditions if c.log}
+                for line in sorted(filter(str.strip, lines), key=len, reverse=True):
+                    text = text.replace(line, HIDDEN, 1)
+        return text
+
     def _overview(self, overview: Overview) -> Overview:
         return replace(
             overview,
@@ -146,7 +156,7 @@ class Redactor:
         private = record is not None and role_for_operation(state.kind, record.arguments, self._records) == "admin"
 
         def text(message: str) -> str:
-            return _ADMINS_ONLY if private and message else self._text(message)
+            return _ADMINS_ONLY if private and message else self._text(self._without_quotes(message))
 
         phases = (
             replace(

@@ -46,14 +46,20 @@ def add_local_admin(records: Records, name: str, key_hash: str) -> None:
 def set_role(records: Records, name: str, role: OperatorRole | None, *, force: bool, dry_run: bool) -> list[str]:
     """Change an operator's role, or revoke the operator if `role` is None. Return the IDs of the deleted tokens.
 
-    Lowering the role deletes the tokens that the operator created. Raises Refused for an unknown operator and, unless
-    `force` is set, if no admin would remain.
+    Lowering the role deletes the tokens that the operator created. Raises Refused for an unknown operator, and if no
+    admin would remain. `force` allows that if `kfctl init` can create a new one, which needs a single coordinator.
     """
     operator = records.operator(name)
     if operator is None:
         raise Refused(f"operator {printable(name, 80)} not found", "run `kfctl operator list`")
     lowered = not includes(role, operator.role)
     admins = [each.name for each in records.operators() if each.role == "admin" and each.key_hashes]
+    cluster = records.cluster()
+    if lowered and admins == [name] and cluster is not None and cluster.store_epoch:
+        raise Refused(
+            f"{name} is the last admin, and `kfctl init` cannot create one while the coordinator state is in etcd",
+            "run `kfctl operator create` to create another admin first",
+        )
     if lowered and not force and admins == [name]:
         raise Refused(
             f"{name} is the last admin",

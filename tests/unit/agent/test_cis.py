@@ -154,6 +154,19 @@ def test_adopting_a_cluster_that_kubefort_encrypted_keeps_its_key() -> None:
     assert hardening.ENCRYPTION_CONFIG not in {each.path for each in adopted if isinstance(each, Secret)}
 
 
+def test_adopting_a_cluster_with_the_profile_keeps_the_files_that_its_flags_name() -> None:
+    created = load(profile="cis")[0].cluster()
+    own = {
+        "extraArgs": hardening.flags(API, created),
+        "extraVolumes": msgspec.to_builtins(hardening.volumes(API, created)),
+    }
+    adopted = render(load(components={API: own})[0].cluster())
+    files = {File(path, b"").key for path in hardening.documents(API, created)}
+    assert len(files) == 2
+    assert files <= {each.key for each in adopted}
+    assert not files & {each.key for each in render(load()[0].cluster())}
+
+
 HOST = {"name": "cp1", "role": "control-plane"}
 
 

@@ -23,7 +23,7 @@ from kubefort.v1 import fleet_pb2
 from kubefort.v1.fleet_pb2_grpc import FleetServiceStub
 from kubefort_coordinator.engine import journal
 from kubefort_coordinator.main import setup
-from kubefort_coordinator.state.records import OperationRecord
+from kubefort_coordinator.state.records import LabelsAndTaints, OperationRecord
 
 from tests.support.coordinator.operators import add_operator, audit, status_of
 from tests.support.coordinator.running import Running
@@ -96,6 +96,10 @@ async def test_only_an_admin_sees_secrets(running: Running, tmp_path: Path) -> N
     coordinator.sessions.session("cp-1").status = status
     failed = OperationState("configure-9", "configure", "Configure", "failed", (), error="s3cr3t-error")
     coordinator.records.put_operation(OperationRecord(failed, {}))
+    quoted = coordinator.sessions.not_converged("cp-1", 1), "cp-1: kube-apiserver keeps exiting (s3cr3t-log)"
+    for number, error in enumerate(quoted):
+        restart = OperationState(f"restart-{number}", "restart", "Restart", "failed", (), error=error)
+        coordinator.records.put_operation(OperationRecord(restart, {}))
     for event in (
         Event(1.0, "cp-1", "Exited", "etcd exited: s3cr3t-line", diff=("s3cr3t-first", "s3cr3t-line")),
         Event(1.0, "cp-1", "Failed", "docker run -e A=s3cr3t-env; s3cr3t-file; http://u:s3cr3t-url@p"),
@@ -112,7 +116,7 @@ async def test_only_an_admin_sees_secrets(running: Running, tmp_path: Path) -> N
 
     viewer = add_operator(world, "vera", "viewer")
     full, *others = await asyncio.gather(*map(seen_by, (world.operator, viewer, add_operator(world, "o", "operator"))))
-    assert full.count(b"s3cr3t") == 22
+    assert full.count(b"s3cr3t") == 24
     for seen in others:
         assert b"s3cr3t" not in seen
         overview = document.decode(seen.splitlines()[0], Overview, "")
@@ -184,3 +188,32 @@ async def test_stolen_key_cannot_add_keys_or_inherit_a_local_admins_name(world: 
     setup(world.coordinator.directory, "127.0.0.1", tmp_path / "root.csr", tmp_path / "root.pem")
     async with world.control(viewer) as stub:
         assert await status_of(stub.ListOperators(wire.ListOperatorsRequest())) is DENIED
+
+
+async def test_worker_token_does_not_inherit_the_labels_of_a_trusted_node(running: Running) -> None:
+    world = running.world
+    await running.bootstrap(HOSTS[:1])
+    left = {
+        "vault": LabelsAndTaints({"node-restriction.kubernetes.io/vault": ""}),
+        "db": LabelsAndTaints({"disk": "ssd"}),
+    }
+    world.coordinator.publisher.update_cluster(node_metadata=left)
+    async with world.control(add_operator(world, "otto", "operator")) as stub:
+        token = (await stub.CreateToken(wire.CreateTokenRequest(role="worker"))).token
+    host = world.host("vault")
+    assert await status_of(host.enrol(token)) is DENIED
+    assert world.coordinator.records.host("vault") is None
+    assert (await world.host("db").enrol(token)).certificate
+    assert (await host.enrol(await world.token("worker", host="vault"))).certificate
+
+
+async def test_last_admin_of_three_coordinators_stays_even_with_force(running: Running) -> None:
+    world = running.world
+    await running.bootstrap(HOSTS[:1])
+    records = world.coordinator.records
+    records.put_cluster(msgspec.structs.replace(records.require_cluster(), store_epoch=1))
+    revoke = wire.RevokeOperatorRequest(name="admin", force=True)
+    async with world.control() as stub:
+        assert await status_of(stub.RevokeOperator(revoke)) is DENIED
+        add_operator(world, "bob", "admin")
+        assert await status_of(stub.RevokeOperator(revoke)) is OK

@@ -46,6 +46,7 @@ def records(tmp_path_factory: pytest.TempPathFactory) -> Any:
         ("label", {"host": "w", "change": {"labels": {TRUSTED: "true"}}}, "admin"),
         ("label", {"host": "w", "change": {"labels": {"node-role.kubernetes.io/control-plane": ""}}}, "admin"),
         *((kind, {"gate": {"command": ["sh"]}}, "admin") for kind in OPERATOR_KINDS),
+        ("reset", {"host": "w", "successor": "new"}, "admin"),  # only an admin can create its token
         ("upgrade", {"aNewArgument": 1}, "admin"),
         ("upgrade-component", {"component": "containerd"}, "admin"),
         ("etcd-snapshot", {"file": "/etc/shadow"}, "admin"),
@@ -73,3 +74,13 @@ def test_resuming_needs_the_role_for_the_whole_queue(records: Records) -> None:
     for state in (first, third):
         request = control_pb2.ResumeOperationRequest(id=state.id)
         assert role_for_request("/kubefort.v1.ControlService/ResumeOperation", request, records) == "admin"
+
+
+def test_resuming_an_aborted_part_of_a_queue_needs_the_role_for_its_start(records: Records) -> None:
+    first = OperationState("configure-4", "configure", "", "aborted", (), next="restart-5")
+    second = OperationState("restart-5", "restart", "", "aborted", (), after="configure-4")
+    records.put_operation(OperationRecord(second, {}, deferred=True))
+    request = control_pb2.ResumeOperationRequest(id=second.id)
+    for state, role in ((first, "admin"), (msgspec.structs.replace(first, status="succeeded"), "operator")):
+        records.put_operation(OperationRecord(state, {}))
+        assert role_for_request("/kubefort.v1.ControlService/ResumeOperation", request, records) == role
