@@ -105,7 +105,9 @@ def check(arguments: RotateArguments, coordinator: Coordinator) -> None:
         )
     if record.upgrade is not None and not record.upgrade.done:
         raise Refused(f"the upgrade to {record.upgrade.new} is not finished", "run `kfctl upgrade status`")
-    joining = [host.name for host in coordinator.records.hosts() if reaches(host, "prepared") and not host.joined]
+    # A new worker decides itself how long its join takes, so it follows the rotation without being waited for.
+    needed = (host for host in coordinator.records.hosts() if host.role == CONTROL_PLANE or host.adopted)
+    joining = [host.name for host in needed if reaches(host, "prepared") and not host.joined]
     if joining:
         raise Refused(
             f"{', '.join(joining)} has not finished joining", "wait for the join, or remove the host with `kfctl reset`"

@@ -16,6 +16,7 @@ from kubefort.model.keys import STEPS, Key, KeyStep, restarted_for
 from kubefort_coordinator.cluster import host_health
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired.key_versions import has_reached_step
+from kubefort_coordinator.desired.render import reaches
 from kubefort_coordinator.engine.phase import DONE, Outcome, Phase, Wait, wait_concurrently, wait_for_all
 from kubefort_coordinator.phases.restart import now
 from kubefort_coordinator.util.text import format_names
@@ -100,7 +101,9 @@ class RecordKeyStep(Phase):
             changed = msgspec.structs.replace(rotation, done=self.step, done_at=coordinator.clock())
             with coordinator.publisher.transaction():
                 coordinator.publisher.update_cluster(rotation=changed)
-                for host in coordinator.records.hosts():  # includes hosts that wait to join and have no keys yet
+                for host in coordinator.records.hosts():  # includes hosts that have not finished joining
+                    if reaches(host, "node") and not has_reached_step(host, self.step):
+                        _apply_step(coordinator, host.name, self.step, rotation.keys)
                     coordinator.publisher.update_host(host.name, key_step=self.step)
         return DONE
 

@@ -83,6 +83,19 @@ async def test_rotation_can_stop_between_steps_and_hosts_can_join(running: Runni
     assert all(not certificates(running)[name].startswith(before[name]) for name in before)
 
 
+async def test_rotation_gives_a_half_joined_worker_the_keys_without_waiting_for_it(running: Running) -> None:
+    await encrypted_cluster(running, ENTRIES[:1])
+    coordinator = running.world.coordinator
+    _, id = await running.join("w-9", "worker", reports=False)
+    running.world.server.runner.abort(id)
+    coordinator.publisher.update_host("w-9", stage="node")
+    before = coordinator.publisher.spec("w-9")
+    assert (await rotate(running, *CA)).status == "succeeded"
+    after = coordinator.publisher.spec("w-9")
+    assert after.secrets["pki/ca.crt"] != before.secrets.get("pki/ca.crt")
+    assert "kubelet" in after.restarts.keys() - before.restarts.keys()
+
+
 async def test_rotation_updates_ca_bundles_workloads_and_secrets(running: Running) -> None:
     await encrypted_cluster(running, ENTRIES[:1])
     kubernetes, coordinator = running.fakes.kubernetes, running.world.coordinator
