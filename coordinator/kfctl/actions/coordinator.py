@@ -44,7 +44,7 @@ async def restore(config: Path, file: Path, identity: Path | None, address: str,
     await coordinator_setup.open_ports(address)
     text = (
         f"Restored the coordinator at {address}. Agents search for it on the control-plane hosts.\n"
-        "If this is not a control-plane host, run the join command from `kfctl token create` on every host.\n"
+        "If this is not a control-plane host, run `kfctl node readmit HOST` for every host.\n"
         "Then add the bundle again: `kfctl bundle add DIR`."
     )
     print_result(output, text, "restored", address=address, file=str(file))

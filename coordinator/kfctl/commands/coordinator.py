@@ -84,7 +84,7 @@ def restore(
     passphrase unless you set KUBEFORT_PASSPHRASE or pass --identity.
 
     Agents find the restored coordinator within about two minutes if it runs on a control-plane host or at the old
-    address. Otherwise, create join commands with `kfctl token create` and run one on every host.
+    address. Otherwise, run `kfctl node readmit HOST` for every host, and run the printed command on that host.
 
     After the restore:
 

@@ -83,7 +83,7 @@ def test_cluster_is_restored_on_new_host_after_losing_all_control_planes(
     restore(operator, new, tmp_path / "backup")
     new.put(tmp_path / "snapshot", SNAPSHOT)
     new.run("kfctl", "etcd", "snapshot", "add", SNAPSHOT, "kept-elsewhere", timeout=300)
-    worker.run(*operator.token("worker"), timeout=300)
+    worker.run(*operator.token("worker", f"--host={worker.name}"), timeout=300)
     with BackgroundCommand(new, *operator.token("control-plane")):
         operator.retry("the hosts are connected", lambda: connected(new) == {new.name, worker.name}, 300)
         operator.retry("cp9 is prepared", lambda: _stage(new) == "etcd", 300)
