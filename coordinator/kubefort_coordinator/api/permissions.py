@@ -50,6 +50,12 @@ def role_for_request(method: str, request: Any, records: Records) -> OperatorRol
         if kind is None or request.kind not in OPERATOR_KINDS:
             return "admin"
         arguments = document.decode(request.arguments, kind.arguments, f"arguments of {request.kind}")
+        running = (each for each in records.operations() if each.state.status == "running")
+        aborted = (
+            each for each in running if request.kind in KINDS and KINDS[request.kind].interrupts(arguments, each)
+        )
+        if any(role_for_operation(each.state.kind, each.arguments, records) == "admin" for each in aborted):
+            return "admin"
         return role_for_operation(request.kind, journal.stored(arguments), records)
     if name in ("AbortOperation", "ResumeOperation"):
         # Resuming an operation also resumes the one that it waits for, and lets the rest of the queue run.

@@ -37,6 +37,7 @@ class Kind:
         rechecks: The names of the phases that run again after a resume, although they were done.
         withdraw: Undoes `begin`, as far as the hosts have not changed, after a phase has raised Withdrawn.
         interrupts: Returns whether the new operation aborts a running one, whatever the concurrency table says.
+        overtakes: Returns whether an operation (the first) starts at once instead of queueing behind another one.
         yields: Returns whether a running operation is aborted in favor of a new one that it would otherwise forbid.
         ended: Updates the coordinator state when the operation ends, whether or not it succeeded.
         warnings: Returns what an operator should know before the operation starts.
@@ -56,6 +57,7 @@ class Kind:
     rechecks: tuple[str, ...] = ()
     withdraw: Callable[[Coordinator], None] = lambda coordinator: None
     interrupts: Callable[[Any, OperationRecord], bool] = lambda arguments, running: False
+    overtakes: Callable[[OperationRecord, OperationRecord], bool] = lambda own, ahead: False
     yields: Callable[[OperationRecord, Coordinator], bool] = lambda running, coordinator: False
     ended: Callable[[Coordinator], None] = lambda coordinator: None
     warnings: Callable[[Any, Coordinator], tuple[str, ...]] = lambda arguments, coordinator: ()

@@ -76,6 +76,8 @@ class Runner:
                 return self.state(same.state.id)
             if same.state.status in _RESUMABLE and not journal.outdated(self._records, same):
                 with self._records.transaction():
+                    for running in filter(partial(kind.interrupts, arguments), self._running()):
+                        self.abort(running.state.id)
                     queue.drop_after(self._coordinator, same.state.id)  # this request does not ask for them
                     return self.resume(same.state.id)
         kind.check(arguments, self._coordinator)
@@ -236,6 +238,8 @@ class Runner:
         for other in self._running():
             if other.state.id == record.state.id:
                 return None
+            if (kind := self._kinds.get(record.state.kind)) and kind.overtakes(record, other):
+                continue
             same_host = bool(set(other.hosts) & set(record.hosts))
             if self._policy(other.state.kind, record.state.kind, same_host=same_host) != "concurrent":
                 return other.state

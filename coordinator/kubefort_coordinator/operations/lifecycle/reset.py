@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import msgspec
 from kubefort.config.validation import check_host_name
 from kubefort.errors import Refused
 from kubefort.kubeadm.addresses import split_endpoint
@@ -25,7 +26,13 @@ from kubefort_coordinator.operations.lifecycle.reset_phases import (
 )
 from kubefort_coordinator.phases.objects import ApplyObjects
 from kubefort_coordinator.phases.shift_traffic import DrainApiServer
-from kubefort_coordinator.state.records import HostRecord
+from kubefort_coordinator.state.records import HostRecord, OperationRecord
+
+ROLLOUTS = (
+    *("upgrade", "upgrade-component", "self-upgrade", "convert", "restart", "configure", "load-balancer"),
+    *("renew", "rotate", "rotate-fleet-ca", "store"),
+)
+"""The kinds of operation in the rows "upgrade" and "rolling" of the concurrency table."""
 
 
 def phases(arguments: ResetArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
@@ -118,9 +125,31 @@ def _check_last(host: HostRecord, coordinator: Coordinator, *, force: bool) -> N
         )
 
 
+def _is_immediate(arguments: ResetArguments) -> bool:
+    return arguments.force and arguments.drain is None
+
+
+def interrupts(arguments: ResetArguments, running: OperationRecord) -> bool:
+    """Return whether the reset aborts a rollout. Any host can stall one, which must not prevent its removal."""
+    return _is_immediate(arguments) and running.state.kind in ROLLOUTS
+
+
+def overtakes(own: OperationRecord, ahead: OperationRecord) -> bool:
+    """Return whether the reset starts at once. It waits for a restore, which would bring back the deleted Node."""
+    return _is_immediate(msgspec.convert(own.arguments, ResetArguments)) and ahead.state.kind != "etcd-restore"
+
+
+def warnings(arguments: ResetArguments, coordinator: Coordinator) -> tuple[str, ...]:
+    return tuple(
+        f"the reset aborts {each.state.id} ({each.state.title}); to finish that, run its command again afterwards"
+        for each in coordinator.records.operations()
+        if each.state.status == "running" and interrupts(arguments, each)
+    )
+
+
 def begin(arguments: ResetArguments, coordinator: Coordinator) -> None:
     """Take away the host's access at once if the reset is forced, even if the operation has to queue."""
-    if arguments.force and arguments.drain is None:
+    if _is_immediate(arguments):
         coordinator.publisher.update_host(arguments.host, leaving=True)
 
 
@@ -147,5 +176,8 @@ KIND = Kind(
     phases=phases,
     check=check,
     begin=begin,
+    interrupts=interrupts,
+    overtakes=overtakes,
     ended=ended,
+    warnings=warnings,
 )

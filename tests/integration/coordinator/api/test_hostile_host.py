@@ -20,7 +20,9 @@ from kubefort.system.retry import within
 from kubefort.v1 import control_pb2, fleet_pb2
 from kubefort.v1.fleet_pb2_grpc import EnrolmentServiceStub, FleetServiceStub
 from kubefort_coordinator.api import own_operation
-from kubefort_coordinator.operations.lifecycle import join
+from kubefort_coordinator.api.permissions import role_for_request
+from kubefort_coordinator.operations.lifecycle import join, reset
+from kubefort_coordinator.operations.registry import GROUPS
 from kubefort_coordinator.state.records import OperationRecord, SnapshotRecord
 
 from tests.support.coordinator.records import CLUSTER, node
@@ -288,3 +290,42 @@ async def test_host_keeps_its_access_if_a_forced_reset_is_refused(running: Runni
     assert (await running.end((await running.start("reset", ResetArguments("cp-3", force=True))).id)).status == "failed"
     async with running.world.host_named("cp-3").stub() as stub:
         assert (await stub.FetchSecret(SECRET)).content
+
+
+def test_forced_reset_knows_every_rollout() -> None:
+    assert {*reset.ROLLOUTS} == {kind.name for group in ("upgrade", "rolling") for kind in GROUPS[group]}
+
+
+@pytest.mark.parametrize("repeated", [False, True])
+async def test_forced_reset_aborts_a_rollout_that_the_host_stalls(running: Running, repeated: bool) -> None:
+    await running.bootstrap(SMALL)
+    runner, forced = running.world.server.runner, ResetArguments("w-1", force=True)
+    running.world.host_named("w-1").reports = False
+    if repeated:
+        runner.abort(runner.begin("reset", forced).id)
+    stalled = await running.start("restart", RestartArguments("kubelet", ("w-1",)))
+    assert isinstance(await error_of(running.start("reset", ResetArguments("w-1"))), Refused)
+    assert (await running.end((await running.start("reset", forced)).id)).status == "succeeded"
+    assert runner.state(stalled.id).status == "aborted"
+    assert (await running.end((await running.start("restart", RestartArguments("kubelet"))).id)).status == "succeeded"
+
+
+@pytest.mark.parametrize(("kind", "role"), [("restart", "operator"), ("rotate", "admin")])
+async def test_forced_reset_needs_the_role_to_abort_the_rollout(world: World, kind: str, role: str) -> None:
+    await node(world)
+    records, arguments = world.coordinator.records, document.encode(ResetArguments("w-1", force=True))
+    request = control_pb2.StartOperationRequest(kind="reset", arguments=arguments)
+    records.put_operation(OperationRecord(OperationState(f"{kind}-9", kind, "", "running", ()), {}))
+    assert role_for_request("/kubefort.v1.ControlService/StartOperation", request, records) == role
+    records.delete_operation(f"{kind}-9")
+
+
+async def test_forced_reset_does_not_queue_behind_a_reset_that_another_host_stalls(running: Running) -> None:
+    await running.bootstrap((*SMALL, HostEntry("w-2", "worker")))
+    running.world.host_named("w-2").reports = False
+    ahead = await running.start("reset", ResetArguments("w-2"))
+    assert (
+        await running.end((await running.start("reset", ResetArguments("w-1", force=True))).id)
+    ).status == "succeeded"
+    assert running.world.host_named("w-1").specs[-1].stage == "absent"
+    assert running.world.server.runner.state(ahead.id).status == "running"
