@@ -3,37 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-import time
-from collections.abc import Callable
 from dataclasses import dataclass, field
+
+from kubefort_coordinator.util.budget import Budget
 
 UNIT_BYTES = 4096
 """A message costs one unit, and one more for each UNIT_BYTES."""
-MAX_DEBT_S = 10.0
-
-
-class Budget:
-    """A token bucket that holds `burst` units and gains `rate` units per second."""
-
-    def __init__(self, rate: float, burst: float, monotonic: Callable[[], float] = time.monotonic) -> None:
-        self._rate, self._burst, self._monotonic = rate, burst, monotonic
-        self._left, self._updated = burst, monotonic()
-        self._turn = asyncio.Lock()
-
-    def take(self, cost: float) -> float:
-        """Spend `cost` and return 0, or spend nothing and return the seconds until the debt is paid."""
-        now = self._monotonic()
-        self._left, self._updated = min(self._burst, self._left + (now - self._updated) * self._rate), now
-        if self._left < 0:
-            return -self._left / self._rate
-        self._left = max(self._left - cost, -MAX_DEBT_S * self._rate)
-        return 0.0
-
-    async def spend(self, cost: float) -> None:
-        """Wait for the budget, in order of arrival, and spend `cost`. A cancelled wait costs nothing."""
-        async with self._turn:
-            while delay := self.take(cost):  # noqa: ASYNC110 - the delay is computed, not polled
-                await asyncio.sleep(delay)
 
 
 @dataclass

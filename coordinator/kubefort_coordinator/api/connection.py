@@ -7,7 +7,8 @@ import secrets
 import socket
 from collections.abc import Callable
 
-from kubefort_coordinator.api.limits import KIB, READ_COST, Pace, Quota
+from kubefort_coordinator.api.limits import BURST_S, KIB, READ_COST, Quota
+from kubefort_coordinator.util.budget import Budget
 
 _INBOUND, _OUTBOUND = 32 * KIB, 256 * KIB
 """Bytes per read."""
@@ -21,7 +22,7 @@ class Account:
         self.connections: list[Connection] = []
         self.calls = 0
         self.downloads = asyncio.Semaphore(quota.downloads)
-        self.pace = Pace(quota.rate)
+        self.budget = Budget(quota.rate, BURST_S * quota.rate)
 
 
 class Connection:
@@ -97,12 +98,12 @@ class Connection:
     def _from_client(self) -> None:
         if not self.member and self.buffered >= self.account.quota.buffered:
             self._loop.remove_reader(self._client.fileno())  # until its first call shows who it is
-        elif delay := self.account.pace.delay():
+        elif delay := self.account.budget.delay():
             self._loop.remove_reader(self._client.fileno())
             self._pause = self._loop.call_later(max(delay, 0.02), self.resume)
         elif size := self._copy(self._client, self._server, _INBOUND):
             self.buffered += size
-            self.account.pace.spend(max(size, READ_COST))
+            self.account.budget.charge(max(size, READ_COST))
             self._changed(self)
 
     def _copy(self, source: socket.socket, target: socket.socket, most: int) -> int:

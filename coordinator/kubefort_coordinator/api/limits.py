@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import math
-import time
-from collections.abc import Callable
 from dataclasses import dataclass
 
 KIB, MIB = 1 << 10, 1 << 20
+
+BURST_S = 4.0
+"""Seconds' worth of a quota's rate that can arrive at once."""
 
 READ_COST, MESSAGE_COST, CALL_COST = 512, 2 * KIB, 16 * KIB
 """Bytes that a read from the socket, a message and a call count as, because small ones cost CPU too."""
@@ -22,7 +23,7 @@ class Quota:
         calls: Running calls, over all connections.
         downloads: Artifacts that are sent at once. Further downloads wait.
         buffered: Bytes that were received and not yet handled. For an outsider, all that one connection may send.
-        rate: Bytes per second that the coordinator reads. Four seconds' worth can arrive at once.
+        rate: Bytes per second that the coordinator reads.
     """
 
     connections: int
@@ -60,18 +61,3 @@ class Limits:
     crowded_s: float = 2.0
     answer_s: float = 60.0
     request_s: float = 60.0
-
-
-class Pace:
-    """A token bucket that can go into debt, because the cost of received bytes is known only afterwards."""
-
-    def __init__(self, rate: float, clock: Callable[[], float] = time.monotonic) -> None:
-        self._rate, self._clock = rate, clock
-        self._paid_until = -math.inf
-
-    def spend(self, cost: int) -> None:
-        self._paid_until = max(self._paid_until, self._clock() - 4.0) + cost / self._rate
-
-    def delay(self) -> float:
-        """Return the seconds until the debt is paid."""
-        return max(0.0, self._paid_until - self._clock())

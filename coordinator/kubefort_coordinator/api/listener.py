@@ -15,7 +15,7 @@ import socket
 from kubefort.system import log
 
 from kubefort_coordinator.api.connection import Account, Connection
-from kubefort_coordinator.api.limits import Limits, Quota
+from kubefort_coordinator.api.limits import BURST_S, Limits, Quota
 from kubefort_coordinator.util.sampled_log import SampledLog
 
 _ACCEPTS = 32
@@ -199,7 +199,7 @@ class Listener:
         if connection.member:
             account = connection.account
             account.connections.remove(connection)
-            self._loop.call_later(account.pace.delay() + 4.0, self._forget, account)
+            self._loop.call_later(account.budget.delay() + BURST_S, self._forget, account)
             if left <= 0 or account.quota is self.limits.operator:
                 return
             place = self._outsiders.get(connection.address) or Account(connection.address, self.limits.outsider)
@@ -208,7 +208,7 @@ class Listener:
 
     def _forget(self, account: Account) -> None:
         """Drop an unused account. It outlives its connections, so that reconnecting does not clear a debt."""
-        if not account.connections and not account.pace.delay() and self._members.get(account.name) is account:
+        if not account.connections and not account.budget.delay() and self._members.get(account.name) is account:
             del self._members[account.name]
 
     def _drop(self, connection: Connection, reason: str) -> None:

@@ -22,6 +22,8 @@ from kubefort_coordinator.api.listener import Listener
 from kubefort_coordinator.state.records import Records
 
 _DOWNLOAD = "/kubefort.v1.FleetService/FetchArtifact"
+_FRAMING = 48
+"""Bytes that TLS, HTTP/2 and gRPC add to a message. They would add up to the quota while a log is followed."""
 _MAX_YEARS = 200
 """The limit of every floating-point field of a request: each is a duration or a Unix time, in seconds."""
 
@@ -56,13 +58,14 @@ class _Requests:
             raise Unavailable(f"the request did not arrive within {self._timeout_s:.0f} s", "try again") from error
         if not isinstance(data, bytes):
             raise StopAsyncIteration
-        connection.account.pace.spend(MESSAGE_COST)
+        connection.account.budget.charge(MESSAGE_COST)
         if self._kept is None:
             self._kept = len(data)
             connection.answering += 1
         elif connection.member:
             # With one call, nothing else is in memory, so the bytes of pings and frame headers are written off too.
-            connection.buffered = self._kept if connection.calls == 1 else max(0, connection.buffered - len(data))
+            left = max(0, connection.buffered - len(data) - _FRAMING)
+            connection.buffered = self._kept if connection.calls == 1 else left
         return _parse(data, self._decode)
 
     async def only(self) -> Any:
@@ -93,7 +96,7 @@ class MeteringInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc, unu
         if connection is None or connection.closed:
             raise Unavailable("the connection is closed", "try again")
         account = connection.account
-        account.pace.spend(CALL_COST)
+        account.budget.charge(CALL_COST)
         if account.calls >= account.quota.calls:
             raise Unavailable(f"{account.name} has more than {account.quota.calls} unfinished calls", "try again")
         return connection

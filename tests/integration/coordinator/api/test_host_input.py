@@ -21,9 +21,9 @@ from kubefort.model import bounds, document
 from kubefort.model.status import CertificateState, Check, Condition, Event, Facts, NodeStatus, Pending
 from kubefort.v1 import control_pb2
 from kubefort.v1 import fleet_pb2 as wire
-from kubefort_coordinator.agents.budgets import Budget
 from kubefort_coordinator.api.host_input import check_message, enrolment_facts
 from kubefort_coordinator.state.events import REPEATS
+from kubefort_coordinator.util.budget import Budget
 
 from tests.support.coordinator.records import CLUSTER, node, seen
 from tests.support.coordinator.world import LONG, Host, World

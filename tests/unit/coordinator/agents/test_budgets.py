@@ -2,24 +2,37 @@
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from pathlib import Path
 
 import pytest
 from kubefort.model.status import Event
-from kubefort_coordinator.agents.budgets import MAX_DEBT_S, Budget
 from kubefort_coordinator.state.records import Records
 from kubefort_coordinator.state.store import sqlite
+from kubefort_coordinator.util.budget import MAX_DEBT_S, Budget
 
 
-def test_budget_allows_the_burst_and_then_the_rate() -> None:
+def test_budget_allows_the_burst_and_then_the_rate_however_long_it_was_idle() -> None:
     now = 0.0
-    budget = Budget(10, 100, lambda: now)
-    assert sum(budget.take(1) == 0 for _ in range(1000)) == 101
-    now = 2.0
-    assert sum(budget.take(1) == 0 for _ in range(1000)) == 20
+    budget = Budget(100, 400, lambda: now)
+    budget.charge(400)
+    assert budget.delay() == 0
+    budget.charge(200)
+    assert budget.delay() == 2
+    now = 1.5
+    assert budget.delay() == 0.5
     now = 1e6
-    assert (budget.take(1e9), budget.take(1)) == (0, MAX_DEBT_S)
+    budget.charge(500)
+    assert budget.delay() == 1
+    budget.charge(1e9)
+    assert budget.delay() == MAX_DEBT_S
+
+
+def test_infinite_budget_never_delays() -> None:
+    budget = Budget(math.inf, math.inf, lambda: 0.0)
+    budget.charge(1e9)
+    assert budget.delay() == 0
 
 
 def test_flood_of_events_erases_only_the_history_of_its_host(tmp_path: Path) -> None:

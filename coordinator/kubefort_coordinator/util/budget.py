@@ -1,0 +1,36 @@
+"""The token bucket behind the limits on what a client sends and asks for."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable
+
+MAX_DEBT_S = 10.0
+
+
+class Budget:
+    """Holds `burst` units and gains `rate` units per second. It can go into debt, for at most MAX_DEBT_S seconds."""
+
+    def __init__(self, rate: float, burst: float, monotonic: Callable[[], float] = time.monotonic) -> None:
+        self._rate, self._burst, self._monotonic = rate, burst, monotonic
+        self._left, self._updated = burst, monotonic()
+        self._turn = asyncio.Lock()
+
+    def charge(self, cost: float) -> None:
+        """Spend `cost` without waiting. The cost of received bytes is known only afterwards."""
+        now = self._monotonic()
+        gained = (now - self._updated) * self._rate if now > self._updated else 0.0  # the rate can be infinite
+        self._left, self._updated = max(min(self._burst, self._left + gained) - cost, -MAX_DEBT_S * self._rate), now
+
+    def delay(self) -> float:
+        """Return the seconds until the debt is paid."""
+        self.charge(0)
+        return -self._left / self._rate if self._left < 0 else 0.0
+
+    async def spend(self, cost: float) -> None:
+        """Wait for the budget, in order of arrival, and spend `cost`. A cancelled wait costs nothing."""
+        async with self._turn:
+            while delay := self.delay():  # noqa: ASYNC110 - the delay is computed, not polled
+                await asyncio.sleep(delay)
+            self.charge(cost)
