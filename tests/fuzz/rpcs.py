@@ -31,9 +31,9 @@ from kubefort.pki import identity
 from kubefort.pki.ca import CertificateAuthority
 from kubefort.pki.identity import Identity
 from kubefort.v1 import control_pb2
-from kubefort_coordinator.agents.budgets import Budget
 from kubefort_coordinator.api.limits import Limits
 from kubefort_coordinator.state.records import OperatorRecord
+from kubefort_coordinator.util.budget import Budget
 
 from tests.fuzz import messages
 from tests.fuzz.inputs import VALID, Inputs
@@ -267,7 +267,7 @@ async def run(seed: str, count: int, directory: Path) -> Result:
     with (
         _recording_exceptions(result),
         mock.patch("kubefort_coordinator.cluster.health_gates.run", run_gate),
-        mock.patch.object(Budget, "take", return_value=0.0),  # see UNTHROTTLED
+        mock.patch.object(Budget, "delay", return_value=0.0),  # see UNTHROTTLED
     ):
         async with serving(directory, UNTHROTTLED) as running:
             await _bootstrap(running)
