@@ -33,7 +33,7 @@ class Listener:
         self._socket, self._path = listening, path
         self._loop = asyncio.get_running_loop()
         self._log = SampledLog(log.get("listener"))
-        self._silent: dict[socket.socket, asyncio.TimerHandle] = {}
+        self._silent: dict[socket.socket, tuple[str, asyncio.TimerHandle]] = {}
         self._waiting: dict[str, collections.deque[socket.socket]] = {}
         self._waiting_count = 0
         self._outsiders: dict[str, Account] = {}
@@ -88,14 +88,19 @@ class Listener:
                 self._loop.call_later(0.1, self.start)
                 break
             address = peer[0].removeprefix("::ffff:").partition("%")[0]
-            self._silent[client] = self._loop.call_later(self.limits.outsider_s, self._close_silent, client)
+            self._silent[client] = address, self._loop.call_later(self.limits.outsider_s, self._close_silent, client)
             self._loop.add_reader(client.fileno(), self._enqueue, client, address)
             if len(self._silent) > self.limits.silent:
-                self._close_silent(next(iter(self._silent)))
-                self._log.warning("too many connections send nothing", address, port=self.port)
+                self._evict_silent()
+
+    def _evict_silent(self) -> None:
+        """Close the oldest silent connection of the busiest address, so that a flood spares a slow client."""
+        ((busiest, _),) = collections.Counter(address for address, _ in self._silent.values()).most_common(1)
+        self._close_silent(next(client for client, (address, _) in self._silent.items() if address == busiest))
+        self._log.warning("too many connections send nothing", busiest, port=self.port)
 
     def _close_silent(self, client: socket.socket) -> None:
-        self._silent.pop(client).cancel()
+        self._silent.pop(client)[1].cancel()
         self._loop.remove_reader(client.fileno())
         client.close()
 
@@ -107,7 +112,7 @@ class Listener:
         if not spoke:
             self._close_silent(client)
             return
-        self._silent.pop(client).cancel()
+        self._silent.pop(client)[1].cancel()
         self._loop.remove_reader(client.fileno())
         self._waiting.setdefault(address, collections.deque()).append(client)
         self._waiting_count += 1

@@ -109,6 +109,15 @@ async def test_idle_connections_are_bounded_and_do_not_lock_out_others(
                 assert 0 < sum(map(is_open, clients)) <= 16 + 64
 
 
+async def test_flood_of_silent_connections_spares_a_slow_client_at_another_address(serve: Serve) -> None:
+    async with serve(LIMITS) as world:
+        with contextlib.ExitStack() as held:
+            (slow,) = await flood(held, world.fleet_port, "127.0.0.1", 1, b"")
+            idle = await flood(held, world.fleet_port, "127.0.0.2", 3 * LIMITS.silent, b"")
+            await world.until(lambda: not is_open(idle[LIMITS.silent]))
+            assert is_open(slow)
+
+
 async def test_outsider_is_disconnected_in_time_but_a_member_is_not(serve: Serve) -> None:
     async with serve(replace(LIMITS, outsider_s=1.0, crowded_s=1.0)) as world, world.member() as member:
         await member.call(SECRET, framed(b""))
