@@ -15,8 +15,8 @@ from tests.lab.shell import run
 from tests.support.cluster.operator import package
 from tests.support.paths import REPOSITORY
 
-BEFORE_ANY_RELEASE = "cf115d4"
-"""The commit to use as the previous release until there is a tag. Older commits build four packages."""
+BEFORE_ANY_RELEASE = "13e67567"
+"""The commit to use as the previous release until there is a tag. Older commits have no operator roles."""
 
 
 def with_version(home: Path, version: str) -> None:
