@@ -62,6 +62,7 @@ DOCUMENTS: dict[str, Any] = {
     **{f"operations/{name}": kind.arguments for name, kind in KINDS.items()},
     "store/settings": records.Settings,
     "store/cluster": records.ClusterRecord,
+    "store/fleet-ca": records.FleetCARecord,
     "store/host": records.HostRecord,
     "store/operator": records.OperatorRecord,
     "store/token": records.TokenRecord,

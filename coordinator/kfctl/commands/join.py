@@ -71,8 +71,6 @@ def command(
     Examples:
       # Join the cluster whose coordinator is at 10.0.0.1
       kfctl join 10.0.0.1 --token abcdef.0123456789abcdef --ca-cert-hash sha256:1f2e...
-
-    \b
       # Keep the token out of the process list and the shell's history
       kfctl join 10.0.0.1 --token-file /root/token --ca-cert-hash sha256:1f2e...
     """
