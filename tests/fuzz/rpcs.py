@@ -156,13 +156,17 @@ class _Turn:
         method_call: Any = channel.stream_stream(messages.path(method))
         call = method_call(iter(sent), timeout=TIMEOUT_S if self.is_allowed(method) else LONG)
         answers: list[bytes] = []
-        with contextlib.suppress(grpc.aio.AioRpcError):
+
+        async def read() -> None:
             async for answer in call:
                 answers.append(answer)
+
+        # In its own task, because gRPC's client raises CancelledError if it cancels a call that it cannot write to.
+        await asyncio.gather(read(), return_exceptions=True)
         code, details = await call.code(), await call.details() or ""
         self.result.accepted[f"RPCs as {self.caller}"] += bool(answers)
         # gRPC's client reports this instead of the server's status if the call ends while it is still writing.
-        is_cut_off = code is grpc.StatusCode.INTERNAL and "\n" not in details
+        is_cut_off = code in (grpc.StatusCode.INTERNAL, grpc.StatusCode.CANCELLED) and "\n" not in details
         is_malformed = code is grpc.StatusCode.INVALID_ARGUMENT and messages.is_malformed(method, sent[0])
         if code is grpc.StatusCode.UNKNOWN:
             self.result.crashes.setdefault(f"{method.name}: {details:.60}", f"{details:.300} for {example}")

@@ -71,8 +71,8 @@ def command(
     Examples:
       # Join the cluster whose coordinator is at 10.0.0.1
       kfctl join 10.0.0.1 --token abcdef.0123456789abcdef --ca-cert-hash sha256:1f2e...
-      # Keep the token out of the process list and the shell's history
-      kfctl join 10.0.0.1 --token-file /root/token --ca-cert-hash sha256:1f2e...
+      # Read the token from standard input, to keep it out of the process list
+      kfctl join 10.0.0.1 --token-file - --ca-cert-hash sha256:1f2e...
     """
     from kfctl.actions.join import JoinOptions, dry_join, join
     from kfctl.local.enrolment import JoinTarget
