@@ -56,6 +56,7 @@ TOKENS = (
     ),
     *(
         b"!!int ",
+        b"!!bool ",
         b"!!float ",
         b"!!set ",
         b"!!timestamp ",

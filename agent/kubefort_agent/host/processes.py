@@ -42,7 +42,7 @@ def _processes(root: Path) -> Iterator[tuple[int, str]]:
     proc = root / "proc"
     own = _network(proc / "self")
     for directory in proc.iterdir():
-        if directory.name.isdigit():
+        if directory.name.isdecimal():
             with contextlib.suppress(OSError):
                 binary = (directory / "cmdline").read_bytes().split(b"\0")[0].decode(errors="replace")
                 if binary and _network(directory) == own:

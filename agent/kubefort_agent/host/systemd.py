@@ -144,4 +144,4 @@ def _parse(block: str) -> UnitState:
 async def restarts(unit: str) -> int:
     """Return how often systemd has restarted the unit after it exited."""
     count = (await run("systemctl", "show", "--property=NRestarts", "--value", unit)).stdout.strip()
-    return int(count) if count.isdigit() else 0
+    return int(count) if count.isdecimal() else 0

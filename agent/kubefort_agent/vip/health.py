@@ -205,11 +205,11 @@ def parse_response(data: bytes) -> tuple[int, str, bool] | None:
         return None
     lines = head.decode("latin-1").split("\r\n")
     parts = lines[0].split(" ", 2)
-    code = int(parts[1]) if len(parts) > 1 and parts[1].isdigit() else 0
+    code = int(parts[1]) if len(parts) > 1 and parts[1].isdecimal() else 0
     headers = {name.strip().lower(): value.strip() for name, _, value in (line.partition(":") for line in lines[1:])}
     keep = headers.get("connection", "").lower() != "close" and parts[0] == "HTTP/1.1"
     length = headers.get("content-length", "")
-    if length.isdigit():
+    if length.isdecimal():
         return (code, body.decode(errors="replace"), keep) if len(body) >= int(length) else None
     if "chunked" in headers.get("transfer-encoding", "").lower():
         return (code, body.decode(errors="replace"), keep) if body.endswith(b"0\r\n\r\n") else None

@@ -94,7 +94,7 @@ def watchdog_interval() -> float | None:
     """Return the seconds between watchdog pings, a third of systemd's timeout, or None if there is no watchdog."""
     allowed = os.environ.get("WATCHDOG_USEC", "")
     mine = os.environ.get("WATCHDOG_PID", str(os.getpid())) == str(os.getpid())
-    return int(allowed) / 3e6 if allowed.isdigit() and mine else None
+    return int(allowed) / 3e6 if allowed.isdecimal() and mine else None
 
 
 class Signals:

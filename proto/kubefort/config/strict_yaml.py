@@ -131,7 +131,7 @@ class _Reader:
             return node.value
         try:
             return self.loader.construct_object(node)
-        except ValueError as error:
+        except (ValueError, LookupError) as error:  # LookupError: text that does not match its tag, such as `!!bool x`
             raise _Rejected(node.start_mark, f"invalid value: {error}") from error
 
     def mapping(self, node: yaml.MappingNode, path: str) -> dict[str, Any]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable
 from math import ceil
 
@@ -12,7 +13,7 @@ from kubefort.model.versions import NEWEST, Version, rules
 def sort_key(version: Version) -> tuple[int, int, bool, tuple[tuple[bool, int | str], ...]]:
     """Return a key that sorts v1.36.0-rc.2 before v1.36.0-rc.10 before v1.36.0 before v1.36.1."""
     parts = version.suffix.lstrip("-+").replace("+", ".").split(".") if version.suffix else []
-    key = tuple((False, int(part)) if part.isdigit() else (True, part) for part in parts)
+    key = tuple((False, int(part)) if part.isdecimal() else (True, part) for part in parts)
     return version.minor, version.patch, not version.suffix.startswith("-"), key
 
 
@@ -34,7 +35,7 @@ def blocker(current: Version, target: Version, kubelets: Iterable[tuple[str, Ver
 def max_unavailable_count(text: str, hosts: int) -> int:
     """Convert "2" or "25%" (rounded up) to a number of hosts between 1 and `hosts`. Raises InvalidInput."""
     number, per_cent = text.strip().removesuffix("%"), text.strip().endswith("%")
-    if not number.isdigit() or int(number) < 1 or (per_cent and int(number) > 100):
+    if not re.fullmatch("[0-9]{1,9}", number) or int(number) < 1 or (per_cent and int(number) > 100):
         raise InvalidInput(f"{text!r} is not a number or percentage of hosts", "use a value such as 1, 3 or 25%")
     hosts = max(hosts, 1)
     return min(hosts, ceil(hosts * int(number) / 100) if per_cent else int(number))

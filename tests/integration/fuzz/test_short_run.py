@@ -5,6 +5,9 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
+from kubefort.config import loader
+from kubefort.errors import InvalidInput
+from kubefort.kubeadm.upgrades import max_unavailable_count
 from kubefort_coordinator.api import access
 from kubefort_coordinator.api.control import Control
 
@@ -34,3 +37,15 @@ async def test_the_fuzzer_finds_planted_faults(tmp_path: Path, monkeypatch: pyte
     result = await rpcs.run("short", 100, tmp_path)
     assert any(each.startswith("ListBundles") for each in result.crashes)
     assert any(each.startswith("ListTokens as worker") for each in result.unauthorised)
+
+
+@pytest.mark.parametrize("text", ["!!float ", "!!int ", "!!bool x", '"\\Uffffffff"', '"\\U00110000"'])
+def test_yaml_that_crashed_the_parser_is_invalid(text: str) -> None:
+    with pytest.raises(InvalidInput):
+        loader.parse(f"name: {text}".encode(), "cluster.yaml")
+
+
+@pytest.mark.parametrize("text", ["²", "9" * 5000], ids=["superscript", "long"])
+def test_digits_that_are_not_a_number_of_hosts_are_invalid(text: str) -> None:
+    with pytest.raises(InvalidInput):
+        max_unavailable_count(text, 3)

@@ -60,7 +60,7 @@ class SqliteStore:
         except KubefortError:
             self._database.close()
             raise
-        except sqlite3.Error as error:
+        except (sqlite3.Error, UnicodeDecodeError) as error:  # the error text can quote a damaged schema
             hint = "check that no other coordinator is running and that the disk is not full"
             raise KubefortError(f"cannot open {path}: {error}", hint) from error
         path.chmod(0o600)
@@ -70,7 +70,7 @@ class SqliteStore:
     def _execute(self, statement: str, values: tuple[object, ...] = ()) -> sqlite3.Cursor:
         try:
             return self._database.execute(statement, values)
-        except sqlite3.Error as error:
+        except (sqlite3.Error, UnicodeDecodeError) as error:
             raise Unavailable(
                 f"cannot read or write the coordinator state: {error}",
                 "run `df /var/lib/kubefort` and `journalctl -k` to check whether the disk is full or damaged",
