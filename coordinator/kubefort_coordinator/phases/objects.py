@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from typing import ClassVar
 
 from kubefort.config.manifests import objects
+from kubefort.errors import Refused
 from kubefort.model.removed_flags import in_version
 
 from kubefort_coordinator.clients.kubernetes.install import install
@@ -29,6 +30,8 @@ class ApplyObjects(Phase):
         cluster = coordinator.records.require_cluster().cluster
         cluster = in_version(cluster, cluster.kubernetes_version)
         control_planes = coordinator.hosts.control_planes()
+        if not control_planes:  # a forced reset of the last one can overlap with this operation
+            raise Refused("the cluster has no control-plane host", "run `kfctl nodes` to see the hosts")
         version = control_planes[0].facts.cgroup_version or 2
         wanted = cluster_objects(
             cluster,
