@@ -1,13 +1,15 @@
 """make bench-hostile: upgrade 3 control planes by one minor version while an outsider and a worker attack.
 
-The load is that of bench-upgrade. The attacker (tests/support/hostile) runs on this machine at a low priority, from
-four addresses on the lab's network. It has the key of w1, a real worker whose agent is stopped, and a worker token.
+The attacker (tests/support/hostile) runs on this machine at a low priority, from four addresses on the lab's network.
+It has the key of w1, a real worker whose agent is stopped, and a worker token.
 
 No upgrade can move a host that refuses to be upgraded, so the operator leaves w1 out with `--on-unreachable skip`. The
 attacker plays w1's agent from the moment that the upgrade has recorded this, and makes all other attacks from before.
 
 `kfctl status` runs on cp1 once a second, and its time includes starting kfctl. The attacker never answers a health
 check. One `kfctl status` waits 8 s to find this out; it is reported as `first_status_s`, and all others as `status_s`.
+The hosts share this machine's CPUs with the API load, so two more figures tell the attack from the lack of CPU:
+`loaded_status_s` is taken under the load before the attack, and `attacked_status_s` under the attack after the load.
 Memory is the RSS of the coordinator's process: when idle before the attack, and the kernel's high-water mark during it.
 
 The exit code is 1 if a goal is missed.
@@ -95,6 +97,16 @@ def status(host: Host) -> tuple[float, dict[str, Any] | None]:
         return took, None
 
 
+def summary(times: list[float]) -> dict[str, float]:
+    return {"max": round(max(times), 2), "median": round(statistics.median(times), 2), "runs": len(times)}
+
+
+def statuses(host: Host, runs: int) -> dict[str, float]:
+    results = [status(host) for _ in range(runs)]
+    assert all(overview is not None for _, overview in results)
+    return summary([took for took, _ in results])
+
+
 def is_connected(overview: dict[str, Any] | None, name: str) -> bool:
     return overview is not None and any(host["name"] == name and host.get("connected") for host in overview["hosts"])
 
@@ -142,17 +154,19 @@ def main() -> int:
         checks.system_pods_ready(operator)
         target = target_of(operator)
         time.sleep(SETTLE_S)
-        quiet = statistics.median(status(first)[0] for _ in range(5))
+        quiet = statuses(first, 5)
         assert not is_connected(status(first)[1], operator.workers[0].name)
         pid = main_pid(first)
         idle = memory_mb(first, pid, "VmRSS")
         first.run("tee", f"/proc/{pid}/clear_refs", stdin=b"5")  # resets the high-water mark
-        with Load(operator, watches=50) as load:
+        with Load(operator) as load:
+            loaded = statuses(first, 10)
             with Attacker(target) as attacker:
                 begin = time.monotonic()
                 discovery, times, failures = upgrade_under_attack(operator, attacker)
-                took, counts = time.monotonic() - begin, attacker.stop()
-            load.settle()
+                took = time.monotonic() - begin
+                load.settle()
+                attacked, counts = statuses(first, 20), attacker.stop()
         print(f"{load.summary()}\n{load.reasons()}", file=sys.stderr)
         assert main_pid(first) == pid, "the coordinator restarted"
         peak = memory_mb(first, pid, "VmHWM")
@@ -169,9 +183,11 @@ def main() -> int:
         "peak_mb": peak,
         "failed_requests": len(load.failed),
         "requests": load.done + len(load.failed),
-        "status_s": {"max": round(max(times), 2), "median": round(statistics.median(times), 2), "runs": len(times)},
+        "status_s": summary(times),
         "first_status_s": round(discovery, 2),
-        "quiet_status_s": round(quiet, 2),
+        "quiet_status_s": quiet,
+        "loaded_status_s": loaded,
+        "attacked_status_s": attacked,
         "failed_statuses": failures,
         "upgrade_s": round(took, 1),
         "accepted_attacks": accepted,

@@ -16,8 +16,8 @@ from kubefort_coordinator.desired.render import artifacts_for
 from kubefort_coordinator.state.records import HostRecord
 
 MAX_SKEW_S = 30.0
-RESPONSE_TIMEOUT_S = 15.0
-"""Seconds that a node has to run its checks. The slowest check times out after 10 s."""
+RESPONSE_TIMEOUT_S = 60.0
+"""Seconds that a node has to run its checks. They take about one, but more than 15 on a host with no idle CPU."""
 
 Found = tuple[str, Check]
 """A host's name, and a check that it did not pass."""
