@@ -102,7 +102,8 @@ class Link:
         """Try each address once."""
         try:
             known = dict.fromkeys(filter(None, (self._last, *self._addresses())))
-            if time.monotonic() - self._last_contact > TIMEOUT:
+            # A restarted agent has forgotten which host answered last, and the coordinator may have moved there.
+            if not self._last or time.monotonic() - self._last_contact > TIMEOUT:
                 known |= dict.fromkeys(self._elsewhere())
             elif self._replicas():
                 known = {}

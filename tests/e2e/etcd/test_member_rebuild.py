@@ -9,7 +9,7 @@ import pytest
 
 from tests.lab import Host, Lab
 from tests.lab.artifacts import CURRENT
-from tests.support.cluster import checks
+from tests.support.cluster import checks, full_etcd
 from tests.support.cluster.operator import Operator
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(2400)]
@@ -21,13 +21,6 @@ DAMAGE = {
     "cp3": f"for log in {DATA}/wal/*.wal; do truncate -s 0 $log; done",
     "cp1": f"rm -rf {DATA}",
 }
-QUOTA = 64 << 20
-FILL = (
-    "for n in $(seq 100); do ETCDCTL_API=3 etcdctl --endpoints=https://127.0.0.1:2379"
-    " --cacert=/etc/kubernetes/pki/etcd/ca.crt --cert=/etc/kubernetes/pki/etcd/healthcheck-client.crt"
-    " --key=/etc/kubernetes/pki/etcd/healthcheck-client.key put /filler </run/big || exit 0; done"
-)
-"""A shell command that writes to etcd until a write is rejected."""
 TIMEOUT_S = 420.0
 """Long, because kubelet backs off for up to five minutes and the machine is busy."""
 
@@ -38,7 +31,7 @@ def operator(lab: Lab) -> Iterator[Operator]:
     operator.install()
     settings = json.loads(operator.cluster_file())
     del settings["hosts"]
-    settings["components"] = {"etcd": {"extraArgs": {"quota-backend-bytes": str(QUOTA)}}}
+    settings["components"] = full_etcd.SMALL_QUOTA
     operator.first.write("/root/small-etcd.yaml", json.dumps(settings))
     operator.init("--config=/root/small-etcd.yaml")
     for host in operator.hosts[1:]:
@@ -89,15 +82,9 @@ def test_member_that_lost_its_data_is_rebuilt_automatically(operator: Operator, 
 
 
 def test_full_database_is_compacted_and_accepts_writes_again(operator: Operator) -> None:
-    fill = f"head -c 1000000 /dev/urandom | base64 -w0 | head -c 1000000 >/run/big; {FILL}"
-    operator.first.run("sh", "-c", fill, timeout=600)
-
-    def freed() -> bool:
-        output = operator.first.run("kfctl", "events")
-        return "EtcdNoSpace" in output and "EtcdSpaceFreed" in output
-
+    full_etcd.fill(operator.first)
     with operator.steps.step("a full database: freed"):
-        operator.retry("etcd accepts writes again", freed, TIMEOUT_S)
+        operator.retry("etcd accepts writes again", lambda: full_etcd.freed(operator.first), TIMEOUT_S)
         operator.retry("a write", lambda: operator.kubectl("create", "configmap", "after-that") != "", TIMEOUT_S)
     checks.etcd_healthy(operator, TIMEOUT_S)
 

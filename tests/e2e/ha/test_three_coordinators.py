@@ -11,7 +11,7 @@ from kubefort import __version__
 
 from tests.lab import Host, Lab
 from tests.lab.artifacts import CURRENT
-from tests.support.cluster import checks
+from tests.support.cluster import checks, full_etcd
 from tests.support.cluster.background_command import BackgroundCommand
 from tests.support.cluster.operator import Operator
 from tests.support.cluster.releases import release
@@ -27,6 +27,7 @@ FAIL_OVER_S = 15.0
 def operator(lab: Lab) -> Operator:
     operator = Operator.with_hosts(lab, "trixie", CURRENT, 3, 0)
     operator.settings["store"] = "etcd"
+    operator.settings["components"] = full_etcd.SMALL_QUOTA
     operator.build_from_file()
     return operator
 
@@ -112,6 +113,16 @@ def three_coordinators(operator: Operator) -> bool:
     """Return whether every host has a copy of the state in etcd, and one of them leads."""
     copies = all(host.exists(f"{DIRECTORY}/replica.db") and host.exists(f"{DIRECTORY}/pki") for host in operator.hosts)
     return copies and len(serving(operator)) == 1
+
+
+def test_full_etcd_is_freed_without_a_leader(operator: Operator) -> None:
+    (leader,) = serving(operator)
+    full_etcd.fill(leader)
+    leader.run("systemctl", "restart", "kubefort-coordinator")  # a full etcd grants no new lease
+    operator.retry("etcd has space again", lambda: full_etcd.freed(operator.first), 300)
+    operator.retry("a write", lambda: operator.kubectl("create", "configmap", "after-that") != "", 60)
+    operator.retry("three coordinators", lambda: three_coordinators(operator), 60)
+    checks.etcd_healthy(operator)
 
 
 def test_restore_of_a_healthy_etcd_keeps_the_coordinator_state(operator: Operator) -> None:

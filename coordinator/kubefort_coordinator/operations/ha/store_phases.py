@@ -147,13 +147,17 @@ async def delete_old_state(coordinator: Coordinator) -> None:
 
 
 def _reconnected(coordinator: Coordinator) -> Outcome:
-    """Wait for the agents on the control-plane hosts to report, unless they have been away for a while."""
+    """Wait for the agents on the control-plane hosts to report, unless they have been away for a while.
+
+    Every agent reconnects when it learns that there are several coordinators.
+    """
     sessions = coordinator.sessions
     return wait_for_all(
         [
             f"the agent on {host.name} to reconnect"
             for host in coordinator.hosts.control_planes()
-            if sessions.session(host.name).status is None and sessions.disconnected_for(host.name) < RECONNECT_S
+            if (sessions.session(host.name).status is None or not sessions.session(host.name).connections)
+            and sessions.disconnected_for(host.name) < RECONNECT_S
         ],
         1.0,
     )

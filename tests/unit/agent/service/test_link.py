@@ -254,7 +254,7 @@ async def test_stalled_download_times_out(
 async def test_restored_coordinator_is_found_on_a_control_plane_host(
     coordinator: tuple[Coordinator, str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(link_module, "TIMEOUT", 0.0)
+    monkeypatch.setattr(link_module, "TIMEOUT", 3600.0)  # a restarted agent does not wait for this
     service, address = coordinator
     (tmp_path / "tls.crt").write_text("x")
     known, report = ("127.0.0.1:1",), Report("n1")
