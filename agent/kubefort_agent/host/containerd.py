@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import json
-import shutil
 import time
 from datetime import datetime
 from pathlib import Path
@@ -46,7 +45,6 @@ class Containerd:
 
     def __init__(self, root: Path = Path("/")) -> None:
         self.root = root
-        self._version: tuple[object, str] = (None, "")
         self._images: dict[str, bool] | None = None
         self._digests: dict[str, str] = {}
         self._list_lock = asyncio.Lock()
@@ -62,12 +60,7 @@ class Containerd:
 
     async def version(self) -> str:
         """Return the version of the binary that containerd.service starts, or "" if there is none."""
-        binary = shutil.which(command(self.root).binary)
-        if binary is None:
-            return ""
-        if (token := fingerprint(Path(binary))) != self._version[0]:
-            self._version = (token, await installed_version(binary))
-        return self._version[1]
+        return await installed_version(command(self.root).binary)
 
     def change_token(self, root: Path = Path("/")) -> tuple[int, ...] | None:
         """Return a value that changes whenever the image list may have changed, or None if that cannot be detected."""

@@ -7,6 +7,7 @@ import glob
 import os
 import re
 import shlex
+import shutil
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -16,6 +17,7 @@ from kubefort.errors import InvalidInput, KubefortError
 from kubefort.system.process import CommandFailed, run
 
 from kubefort_agent.host import processes
+from kubefort_agent.host.digest import fingerprint
 from kubefort_agent.host.edits import Data, Edits, Key, get, local, read
 from kubefort_agent.host.syntaxes import TOML
 
@@ -208,8 +210,24 @@ def _running(root: Path) -> list[str]:
     return []
 
 
+_versions: dict[str, tuple[object, str]] = {}
+"""Binary → its fingerprint and version. Starting containerd is the largest part of a health check's CPU time."""
+
+
 async def installed_version(binary: str) -> str:
-    """Return the version of a containerd binary, such as "1.7.24", or "" if it is not installed."""
+    """Return the version of a containerd binary, such as "1.7.24", or "" if it is not installed.
+
+    Raises CommandFailed if the binary fails.
+    """
+    path = shutil.which(binary)
+    if path is None:
+        return ""
+    if (token := fingerprint(Path(path))) != _versions.get(path, (None, ""))[0]:
+        _versions[path] = token, await _ask_version(path)
+    return _versions[path][1] if token else ""
+
+
+async def _ask_version(binary: str) -> str:
     try:
         output = await run(binary, "--version", timeout=10)
     except CommandFailed as error:

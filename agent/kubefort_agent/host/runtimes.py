@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 import os
-import re
 from dataclasses import dataclass
 from pathlib import Path
 
 from kubefort.model.runtimes import BINARIES, CNI_PLUGINS, PARTS, Part
 from kubefort.system.paths import STATE
-from kubefort.system.process import CommandFailed, run
 
-from kubefort_agent.host.containerd_config import bundle_blocker, has_bundled_unit
+from kubefort_agent.host.containerd_config import bundle_blocker, has_bundled_unit, installed_version
 
 BUNDLED = Path("/opt/kubefort/bin")
 """Holds the binaries from bundles, as VERSION/NAME."""
@@ -85,14 +83,7 @@ async def own_containerd_version() -> str:
     Raises CommandFailed if the binary fails: guessing its version could produce the wrong configuration.
     """
     binary = own_binary("containerd")
-    try:
-        output = (await run(str(binary), "--version", timeout=10)).stdout if binary else ""
-    except CommandFailed as error:
-        if error.code != 127:
-            raise
-        return ""
-    match = re.search(r"\bv?(\d+\.\d+\.\d+)", output)
-    return match[1] if match else ""
+    return await installed_version(str(binary)) if binary else ""
 
 
 def _below(root: Path, path: Path | str) -> Path:

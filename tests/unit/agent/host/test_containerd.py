@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 from kubefort_agent.host.containerd import BLOBS, Containerd
+from kubefort_agent.host.containerd_config import installed_version
 
 from tests.support.agent.binaries import CTR, FakeBinaries
 
@@ -107,3 +108,13 @@ async def test_stale_leases_and_interrupted_images_are_removed_before_first_impo
     assert changes[0] == ["leases", "rm", "--sync", "dead"]
     assert {change[-1] for change in changes[1:-1]} == images.keys()
     assert changes[-1][1] == "import"
+
+
+async def test_binary_is_asked_for_its_version_once_until_it_changes(tmp_path: Path) -> None:
+    binary, runs = tmp_path / "containerd", tmp_path / "runs"
+    assert await installed_version(str(binary)) == ""
+    for version in ("1.7.24", "2.1.4"):
+        binary.write_text(f"#!/bin/sh\necho >>{runs}\necho containerd v{version}\n")
+        binary.chmod(0o755)
+        assert [await installed_version(str(binary)) for _ in range(3)] == [version] * 3
+    assert runs.read_text() == "\n\n"
