@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from typing import Literal
 
 from kubefort.model.document import Document
+from kubefort.model.service_addresses import ServiceLoadBalancer
 
 Role = Literal["control-plane", "worker"]
 RunMode = Literal["static-pod", "systemd", "docker"]
@@ -212,6 +213,7 @@ class Cluster(Document, frozen=True):
         profile: With "cis", the hosts meet the CIS Kubernetes Benchmark. See kubefort.kubeadm.hardening.
         profiling: Whether the control plane serves /debug/pprof. The default here, like that of `encryption_at_rest`,
             is kubeadm's. A new cluster gets the defaults of kubefort.config.loader.ClusterFile.
+        service_load_balancer: The addresses for Services of type LoadBalancer. If None, Kubefort ignores such Services.
     """
 
     kubernetes_version: str
@@ -245,6 +247,7 @@ class Cluster(Document, frozen=True):
     trusted_keys: tuple[str, ...] = ()
     profile: Literal["none", "cis"] = "none"
     profiling: bool = True
+    service_load_balancer: ServiceLoadBalancer | None = None
 
     @property
     def external_cas(self) -> tuple[CAName, ...]:

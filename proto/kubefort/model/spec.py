@@ -10,6 +10,7 @@ from kubefort.model.cluster import CONTROL_PLANE, Cluster, Role, Taint
 from kubefort.model.document import Document
 from kubefort.model.keys import Key
 from kubefort.model.removed_flags import in_version
+from kubefort.model.service_addresses import ServiceAddress
 
 Stage = Literal["absent", "enrolled", "prepared", "etcd", "control-plane", "node"]
 """How far a host is to be set up. Each stage includes the previous ones:
@@ -172,6 +173,10 @@ class NodeSpec(Document, frozen=True):
         adopted: kubeadm set up this host, and Kubefort takes over the existing files.
         store_epoch: If not 0, every control-plane host runs a coordinator (kubefort.model.coordinators) and stores
             `bundles` for it.
+        service_addresses: The Service addresses for which this node is a candidate, or which it hands over.
+        service_key: The key that signs Service advertisements, if there are `service_addresses`. It is never one of
+            `vip_keys`, so a worker cannot take the virtual IP.
+        other_service_keys: Keys that are also accepted, during a rotation.
     """
 
     generation: int
@@ -202,6 +207,9 @@ class NodeSpec(Document, frozen=True):
     store_epoch: int = 0
     bundles: dict[str, tuple[Artifact, ...]] = {}
     candidates: tuple[Node, ...] = ()
+    service_addresses: tuple[ServiceAddress, ...] = ()
+    service_key: VipKey | None = None
+    other_service_keys: tuple[VipKey, ...] = ()
 
     def reaches(self, stage: Stage) -> bool:
         """Return whether the desired stage is `stage` or later."""

@@ -1,0 +1,99 @@
+"""Addresses for Services of type LoadBalancer: the pool in cluster.yaml, and what a node is told about an address."""
+
+from __future__ import annotations
+
+import ipaddress
+from typing import NamedTuple
+
+from kubefort.model.document import Document
+
+Address = ipaddress.IPv4Address | ipaddress.IPv6Address
+
+DEFAULT_CLASS = "kubefort.io/vrrp"
+MAX_CANDIDATES = 3
+MAX_POOL = 4096
+"""The most addresses in a pool. It bounds the coordinator's record, a spec, and a host's report."""
+
+
+class ServiceLoadBalancer(Document, frozen=True):
+    """The pool of addresses for Services of type LoadBalancer.
+
+    Attributes:
+        addresses: Ranges (first-last), CIDRs and single addresses, of either IP family.
+        vrid: Identifies this cluster's Service advertisements on the network.
+        interface: The interface that gets the addresses. It defaults to the one in their network.
+        load_balancer_class: Services with this `spec.loadBalancerClass` are served.
+        require_class: Whether Services without a class are left to another load balancer.
+    """
+
+    addresses: tuple[str, ...]
+    vrid: int = 52
+    interface: str = ""
+    load_balancer_class: str = DEFAULT_CLASS
+    require_class: bool = False
+
+
+class ServiceAddress(Document, frozen=True):
+    """One address of a Service, and the nodes that may hold it. Nodes are named by their advertise address.
+
+    Attributes:
+        address: Without a prefix length.
+        service: As namespace/name.
+        candidates: At most MAX_CANDIDATES nodes, the preferred holder first. If empty, no node may hold the address.
+        revision: Rises whenever the candidates change.
+        health_check_node_port: kube-proxy's health check for the Service, or 0 unless externalTrafficPolicy is Local.
+        draining: Former candidates that may still hold the address or its connections. They hand it over.
+    """
+
+    address: str
+    service: str
+    candidates: tuple[str, ...] = ()
+    revision: int = 0
+    health_check_node_port: int = 0
+    draining: tuple[str, ...] = ()
+
+
+class AddressRange(NamedTuple):
+    """The addresses from `first` to `last`, inclusive."""
+
+    first: Address
+    last: Address
+
+    @property
+    def size(self) -> int:
+        return int(self.last) - int(self.first) + 1
+
+    def includes(self, address: Address) -> bool:
+        return address.version == self.first.version and int(self.first) <= int(address) <= int(self.last)
+
+    def overlaps(self, other: AddressRange) -> bool:
+        return self.includes(other.first) or other.includes(self.first)
+
+
+def parse_address(text: str) -> Address:
+    """Parse an address that has no zone and is not an IPv4 address in IPv6 form. Raises ValueError."""
+    address = ipaddress.ip_address(text.strip())
+    if isinstance(address, ipaddress.IPv6Address) and (address.scope_id or address.ipv4_mapped):
+        raise ValueError(f"{text!r} has a zone or is an IPv4-mapped address")
+    return address
+
+
+def parse_range(text: str) -> AddressRange:
+    """Parse a range, a CIDR or a single address. A CIDR stands for all of its addresses. Raises ValueError."""
+    if "/" in text:
+        parse_address(text.partition("/")[0])
+        network = ipaddress.ip_network(text.strip())
+        return AddressRange(network[0], network[-1])
+    start, dash, end = text.partition("-")
+    first, last = parse_address(start), parse_address(end if dash else start)
+    if first.version != last.version:
+        raise ValueError(f"{text!r} mixes IPv4 and IPv6")
+    if int(first) > int(last):
+        raise ValueError(f"{text!r} ends before it starts")
+    return AddressRange(first, last)
+
+
+def in_pool(pool: ServiceLoadBalancer | None, address: str) -> bool:
+    """Return whether a valid address is in the pool."""
+    parsed = ipaddress.ip_address(address)
+    return pool is not None and any(parse_range(each).includes(parsed) for each in pool.addresses)
