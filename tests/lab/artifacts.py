@@ -94,6 +94,12 @@ def fetch_binaries(version: str) -> Path:
     raise LabError(f"cannot get Kubernetes {version}: {'; '.join(errors)}")
 
 
+def helm(version: str = CURRENT) -> Path:
+    """Return a real helm from conda-forge for a Kubernetes version: an old release for the oldest versions."""
+    old, new = (pin for pin in _PINS if pin.filename.startswith("kubernetes-helm-"))
+    return _unpacked(old if minor(version) < 24 else new) / "bin/helm"
+
+
 def prefetch(versions: Iterable[str]) -> None:
     """Fetch several versions concurrently."""
     with ThreadPoolExecutor(max_workers=3) as pool:

@@ -1,6 +1,6 @@
 """Build a bundle: a directory with everything that one Kubernetes version needs on a host.
 
-bin/NAME            kubelet, kubectl, kubeadm, kube-proxy, the control plane, etcd and its tools
+bin/NAME            kubelet, kubectl, kubeadm, kube-proxy, the control plane, etcd and its tools, and helm
 images/NAME.tar     docker-archives: the control plane, kube-proxy, etcd, coredns, pause, and busybox for test pods
 runtime/NAME        containerd, its shim, ctr and runc
 cni/NAME            the CNI plugins
@@ -39,7 +39,7 @@ PROXY_LINKS = {"bin/sh": "dash"} | {
 }
 PAUSE = '#!/bin/busybox sh\n[ "$#" = 0 ] || exit 0\nexec /bin/pause -P\n'
 """catatonit in pause mode. `kubeadm upgrade` runs the image with -v in a Job, which must exit."""
-FORMAT = 9
+FORMAT = 10
 """Increase this number when bundles that were built earlier must be rebuilt."""
 
 
@@ -64,7 +64,7 @@ def _build(version: str, etcd_suite: str, target: Path) -> None:
     with ThreadPoolExecutor() as pool:
         fetching = pool.submit(artifacts.fetch_binaries, version)
         host_image = image.ensure(artifacts.suite(version))
-    binaries = {path.name: path for path in fetching.result().iterdir()}
+    binaries = {path.name: path for path in fetching.result().iterdir()} | {"helm": artifacts.helm(version)}
     if etcd_suite:
         binaries = {name: path for name, path in binaries.items() if not name.startswith("etcd")}
         binaries |= debian.etcd_binaries(etcd_suite)

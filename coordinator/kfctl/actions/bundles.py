@@ -95,7 +95,12 @@ def download(cluster: Cluster, sources: Sources, report: Reporter) -> Path:
     contents = Contents(version, own_architecture(), images)
     with this_host.exclusive_lock("bundle create", "wait for its download to finish"):
         try:
-            for url in (f"{sources.binaries}/release/stable.txt", f"{sources.registry}/v2/", sources.github):
+            for url in (
+                f"{sources.binaries}/release/stable.txt",
+                f"{sources.registry}/v2/",
+                sources.github,
+                sources.helm,
+            ):
                 require_reachable(url)
         except Unavailable as error:
             raise KubefortError(

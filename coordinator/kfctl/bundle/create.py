@@ -18,6 +18,7 @@ from kubefort.kubeadm.names import BALANCER_IMAGES
 from kubefort.model import document
 from kubefort.model.bundle import (
     ARCHITECTURES,
+    HELM,
     MANIFEST,
     SIGNATURE,
     Architecture,
@@ -57,14 +58,16 @@ class Contents:
     containerd: str = ""
     runc: str = ""
     cni_plugins: str = ""
+    helm: str = ""
 
     def releases(self) -> dict[str, str]:
-        """Return the versions of containerd, runc and cni-plugins that are included. Raises InvalidInput."""
+        """Return the versions of containerd, runc, cni-plugins and helm that are included. Raises InvalidInput."""
         table = rules(parse(self.version))
         chosen = {
             "containerd": self.containerd or table.containerd,
             "runc": self.runc or ("none" if self.containerd == "none" else table.runc),
             "cni-plugins": self.cni_plugins or table.cni_plugins,
+            HELM: self.helm or table.helm,
         }
         for name, version in chosen.items():
             if not re.fullmatch(r"none|v?\d+\.\d+\.\d+(-[0-9A-Za-z.]+)?", version):
@@ -95,6 +98,7 @@ def create(contents: Contents, directory: Path, sources: Sources, note: Callable
     if not etcd:
         raise InvalidInput(f"kubeadm {version} does not list an etcd image")
     binaries = [*bundle.kubernetes(version), *bundle.crictl(version), *bundle.etcd(etcd)]
+    binaries += bundle.helm(releases[HELM]) if HELM in releases else ()
     artifacts = (
         *sorted(binaries, key=lambda each: each.name),
         *(bundle.containerd(releases["containerd"], releases["runc"]) if "containerd" in releases else ()),
@@ -175,6 +179,10 @@ class _Bundle:
         etcdutl = ("etcdutl",) if tuple(map(int, version.split(".")[:2])) >= (3, 5) else ()
         url = f"{base}/etcd-v{version}-linux-{self.architecture}.tar.gz"
         return self._unpack(url, f"{base}/SHA256SUMS", "binary", ("etcd", "etcdctl", *etcdutl))
+
+    def helm(self, version: str) -> Iterator[BundleArtifact]:
+        url = f"{self.sources.helm}/helm-v{version}-linux-{self.architecture}.tar.gz"
+        return self._unpack(url, f"{url}.sha256sum", "binary", (HELM,), version)
 
     def containerd(self, version: str, runc: str) -> Iterator[BundleArtifact]:
         base = self._release("containerd/containerd", version)

@@ -53,7 +53,7 @@ class Redirects(HTTPRedirectHandler):
         if downgraded and not self._allow_downgrade:
             raise Refused(
                 f"{self.origins[-1]} redirects to {target}, which is not encrypted; expected an https URL",
-                "fix the redirect on that server, or name a mirror with --binaries-url, --registry or --github-url",
+                "fix the redirect on that server, or name a mirror with a flag such as --binaries-url or --registry",
             )
         self.origins.append(target)
         if target in self._authorizations and not downgraded:

@@ -15,6 +15,7 @@ class Sources(NamedTuple):
     registry: str = "https://registry.k8s.io"
     binaries: str = "https://dl.k8s.io"
     github: str = "https://github.com"
+    helm: str = "https://get.helm.sh"
     mirrors: tuple[tuple[str, str], ...] = ()
 
 
@@ -40,6 +41,7 @@ def source_options(function: Callable[..., Any]) -> Callable[..., Any]:
         default=official.github,
         help="Site to download the releases of etcd, crictl, containerd, runc and the CNI plugins from.",
     )
+    @url_option("--helm-url", default=official.helm, help="Site to download Helm from.")
     @click.option(
         "--registry-mirror",
         multiple=True,
@@ -49,7 +51,7 @@ def source_options(function: Callable[..., Any]) -> Callable[..., Any]:
     )
     @functools.wraps(function)
     def wrapper(*args: Any, **values: Any) -> Any:
-        sources = Sources(*map(values.pop, ("registry", "binaries_url", "github_url", "registry_mirror")))
+        sources = Sources(*map(values.pop, ("registry", "binaries_url", "github_url", "helm_url", "registry_mirror")))
         return function(*args, sources=sources, **values)
 
     return wrapper

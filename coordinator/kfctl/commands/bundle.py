@@ -162,6 +162,7 @@ def sign(directory: Path, key: Path, dry_run: bool, output: Output) -> None:
 @click.option("--containerd", default="", metavar="VERSION", help="containerd release to include, or none.")
 @click.option("--runc", default="", metavar="VERSION", help="runc release to include with containerd.")
 @click.option("--cni-plugins", default="", metavar="VERSION", help="CNI plugins release to include, or none.")
+@click.option("--helm", default="", metavar="VERSION", help="Helm 3 release to include, or none.")
 @source_options
 @mutating()
 @output_option
@@ -173,6 +174,7 @@ def create(
     containerd: str,
     runc: str,
     cni_plugins: str,
+    helm: str,
     sources: Sources,
     dry_run: bool,
     output: Output,
@@ -182,8 +184,8 @@ def create(
     Run this command on a machine with internet access. VERSION has the form v1.36.2. Every download is verified against
     its published checksum. If the download is interrupted, run the command again to resume it.
 
-    The bundle also gets containerd, runc and the CNI plugins, in releases that suit VERSION. Registry credentials are
-    read from the files and credential helpers of `docker login` and `skopeo login`.
+    The bundle also gets containerd, runc, the CNI plugins and Helm, in releases that suit VERSION. Registry credentials
+    are read from the files and credential helpers of `docker login` and `skopeo login`.
 
     \b
     Examples:
@@ -199,9 +201,10 @@ def create(
     from kfctl.output.formatting import print_result
 
     directory = output_dir or Path(f"bundle-{version}")
-    contents = Contents(version, architecture or own_architecture(), images, containerd, runc, cni_plugins)
+    contents = Contents(version, architecture or own_architecture(), images, containerd, runc, cni_plugins, helm)
     if dry_run:
-        origins = (sources.registry, sources.binaries, sources.github, *(str(Reference.parse(each)) for each in images))
+        origins: tuple[str, ...] = (sources.registry, sources.binaries, sources.github, sources.helm)
+        origins += tuple(str(Reference.parse(each)) for each in images)
         names = ", ".join(
             (f"Kubernetes {version} for {contents.architecture}", *map(" ".join, contents.releases().items()))
         )

@@ -133,7 +133,8 @@ class Bundles:
         return self._manifests[version]
 
     def artifacts(self, version: str) -> tuple[Artifact, ...]:
-        return tuple(line.artifact for line in self.get(version).artifacts)
+        """Return the files of a bundle that hosts may need."""
+        return tuple(line.artifact for line in self.get(version).artifacts if line.is_for_hosts)
 
     def require_binaries(self, version: str, components: Iterable[str]) -> None:
         """Raise Refused if the bundle lacks a binary for any of these components, which are to run as systemd units."""

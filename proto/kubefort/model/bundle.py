@@ -22,6 +22,8 @@ MANIFEST = "manifest.json"
 SIGNATURE = MANIFEST + signatures.SUFFIX
 MAX_MANIFEST_BYTES = 1 << 20
 MAX_ARTIFACTS = 1000
+HELM = "helm"
+"""The name of the binary that installs charts. Only the coordinator runs it."""
 SIGN_HINT = "get the signed bundle, or sign it with `kfctl bundle sign DIR --key FILE`; then add it"
 
 Architecture = Literal["amd64", "arm64"]
@@ -43,6 +45,11 @@ class BundleArtifact(Document, frozen=True):
     size: int
     ref: str = ""
     version: str = ""
+
+    @property
+    def is_for_hosts(self) -> bool:
+        """Return False if only the coordinator uses the file."""
+        return (self.kind, self.name) != ("binary", HELM)
 
     @property
     def artifact(self) -> Artifact:

@@ -85,6 +85,8 @@ class Rules:
     containerd: str = "1.7.28"
     runc: str = "1.4.3"
     cni_plugins: str = "1.9.1"
+    helm: str = "3.8.2"
+    """Helm supports the Kubernetes version that it was built for and the three before (helm.sh, "Version skew")."""
 
     # nodes and objects
     kube_proxy_mode: str = ""
@@ -137,6 +139,7 @@ ROWS: tuple[tuple[tuple[int, int], dict[str, object]], ...] = (
             "control_plane_labels": (_CONTROL_PLANE, _NO_BALANCERS),
             "control_plane_taints": (_MASTER, _CONTROL_PLANE),
             "versioned_kubelet_config_map": False,
+            "helm": "3.12.3",
         },
     ),
     (
@@ -164,7 +167,7 @@ ROWS: tuple[tuple[tuple[int, int], dict[str, object]], ...] = (
             ),
         },
     ),
-    ((28, 0), {"kubelet_skew": 3}),
+    ((28, 0), {"kubelet_skew": 3, "helm": "3.16.4"}),
     (
         (29, 0),
         {
@@ -184,6 +187,7 @@ ROWS: tuple[tuple[tuple[int, int], dict[str, object]], ...] = (
             "etcd_readiness_path": "/readyz",
             "config_api": "kubeadm.k8s.io/v1beta4",
             "fail_cgroup_v1": True,
+            "helm": "3.19.5",
         },
     ),
     ((32, 0), {"scheduler_liveness_path": "/livez", "scheduler_readiness_path": "/readyz"}),  # kubernetes#126945
@@ -201,7 +205,7 @@ ROWS: tuple[tuple[tuple[int, int], dict[str, object]], ...] = (
             "cri_socket_annotation": False,
         },
     ),
-    ((35, 0), {"pod_infra_image_flag": False}),
+    ((35, 0), {"pod_infra_image_flag": False, "helm": "3.21.4"}),
     # kubernetes#138957 (1.37) was backported to 1.36.1 and a late 1.35 patch. The binding also works for 1.36.0.
     ((35, 5), {"apiserver_kubelet_client_organization": ""}),
     ((36, 0), {"flexvolume_mount": False}),

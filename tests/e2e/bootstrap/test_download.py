@@ -46,7 +46,7 @@ class Mirror:
 
     def kfctl(self, *arguments: str) -> tuple[str, ...]:
         proxy = (f"http_proxy={self.proxy.url}", f"no_proxy={urlsplit(self.registry).hostname}")
-        sites = ("--binaries-url=http://dl.invalid", "--github-url=http://github.invalid")
+        sites = (f"--{name}-url=http://{name}.invalid" for name in ("binaries", "github", "helm"))
         return ("env", *proxy, "kfctl", *arguments, f"--registry={self.registry}", *sites)
 
 

@@ -84,7 +84,7 @@ def kubeadm(references: list[str]) -> bytes:
 
 
 def releases(version: str, etcd: str, architecture: str, binaries: Mapping[str, bytes]) -> dict[str, bytes]:
-    """Return path → content for dl.k8s.io and github.com. By default, a binary holds its name and architecture."""
+    """Return path → content for dl.k8s.io, GitHub and get.helm.sh. A binary defaults to its name and architecture."""
     table, found = rules(parse(version)), {}
 
     def content(name: str) -> bytes:
@@ -114,4 +114,5 @@ def releases(version: str, etcd: str, architecture: str, binaries: Mapping[str, 
     name = f"cni-plugins-linux-{architecture}-v{table.cni_plugins}.tgz"
     data = archive("./", "LICENSE", "bridge", "host-local", "loopback", "portmap")
     publish("containernetworking/plugins", table.cni_plugins, name, data, f"{name}.sha256")
-    return found
+    name, data = f"helm-v{table.helm}-linux-{architecture}.tar.gz", archive(f"linux-{architecture}/", "LICENSE", "helm")
+    return found | {f"/{name}": data, f"/{name}.sha256sum": f"{sha256(data)}  {name}\n".encode()}

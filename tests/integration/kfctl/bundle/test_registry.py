@@ -244,7 +244,7 @@ def create(registry: str, directory: Path, *flags: str) -> Manifest:
     foreign = mirror.releases("v1.34.3", "3.5.16", "arm64", {})
     files |= {path: files.get(path, b"") + content for path, content in foreign.items()}
     with serving(lambda request: Reply(body=files[request.path]) if request.path in files else Reply(404)) as site:
-        sources = (f"--registry={registry}", f"--binaries-url={site.url}", f"--github-url={site.url}")
+        sources = (f"--registry={registry}", *(f"--{name}-url={site.url}" for name in ("binaries", "github", "helm")))
         result = CliRunner().invoke(cli, ["bundle", "create", "v1.34.3", f"--output-dir={directory}", *sources, *flags])
     assert result.exit_code == 0, result.output
     manifest = verify(directory)

@@ -161,7 +161,7 @@ def test_bundle_create_works_when_every_source_redirects(protected: str, tmp_pat
         serving(lambda request: Reply(body=published[request.path])) as files,
         serving(lambda request: redirect((protected if "/v2/" in request.path else files.url) + request.path)) as front,
     ):
-        sources = [f"--{name}={front.url}" for name in ("registry", "binaries-url", "github-url")]
+        sources = [f"--{name}={front.url}" for name in ("registry", "binaries-url", "github-url", "helm-url")]
         result = CliRunner().invoke(cli, ["bundle", "create", "v1.34.3", "--output-dir", str(tmp_path), *sources])
     assert result.exit_code == 0, result.output
     images = {each.ref: each.file for each in verify(tmp_path).artifacts if each.kind == "image"}

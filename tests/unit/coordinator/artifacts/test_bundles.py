@@ -171,3 +171,12 @@ def test_full_disk_leaves_no_partial_bundle(bundles: Bundles, tmp_path: Path, mo
             bundles.add(source)
     assert bundles.all() == []
     bundles.add(source)
+
+
+def test_helm_runs_on_the_coordinator_and_is_not_offered_to_hosts(bundles: Bundles, tmp_path: Path) -> None:
+    manifest = bundle(tmp_path / "source", b"a helm") / "manifest.json"
+    manifest.write_text(manifest.read_text().replace('"name": "kubelet"', '"name": "helm"'))
+    bundles.add(manifest.parent)
+    helm = bundles.executable("v1.36.2", "helm")
+    assert helm is not None
+    assert (helm.read_bytes(), bundles.artifacts("v1.36.2")) == (b"a helm", ())

@@ -203,6 +203,7 @@ def test_other_schemes_are_refused(tmp_path: Path) -> None:
         download.text(f"file://{tmp_path}/a")
 
 
+HELM = "/helm-v3.21.4-linux-amd64.tar.gz"
 KUBEADM = b"""#!/bin/sh
 echo registry.k8s.io/etcd:3.6.13-0
 echo registry.k8s.io/coredns/coredns:v1.13.1
@@ -224,13 +225,15 @@ def release(site: Site) -> Site:
     )
     site.files[f"{etcd}/{name}"] = archive
     site.files[f"{etcd}/SHA256SUMS"] = f"{sha(b'')}  other.zip\n{sha(archive)}  {name}\n".encode()
+    helm = tarball("linux-amd64/LICENSE", b"", "linux-amd64/helm", b"a helm")
+    site.files |= {HELM: helm, f"{HELM}.sha256sum": f"{sha(helm)}  {HELM[1:]}\n".encode()}
     site.image("etcd", "3.6.13-0", b"etcd")
     site.image("coredns/coredns", "v1.13.1", b"coredns")
     return site
 
 
 def create(site: Site, directory: Path) -> Any:
-    sources = [f"--{name}={site.base}" for name in ("registry", "binaries-url", "github-url")]
+    sources = [f"--{name}={site.base}" for name in ("registry", "binaries-url", "github-url", "helm-url")]
     sources += ["--containerd=none", "--cni-plugins=none"]
     return CliRunner().invoke(cli, ["bundle", "create", "v1.36.2", "--output-dir", str(directory), *sources])
 
@@ -243,7 +246,9 @@ def test_bundle_is_created_verified_and_not_downloaded_twice(release: Site, tmp_
     assert (manifest.kubernetes_version, manifest.etcd_version) == ("v1.36.2", "3.6.13")
     names = {(each.kind, each.name): each.ref for each in manifest.artifacts}
     servers = ("kube-apiserver", "kube-controller-manager", "kube-scheduler", "kube-proxy", "etcd", "etcdutl")
-    binaries = {("binary", name): "" for name in ("kubeadm", "kubelet", "kubectl", "crictl", "etcdctl", *servers)}
+    binaries = {
+        ("binary", name): "" for name in ("kubeadm", "kubelet", "kubectl", "crictl", "etcdctl", "helm", *servers)
+    }
     assert names == binaries | {
         ("image", "etcd"): "registry.k8s.io/etcd:3.6.13-0",
         ("image", "coredns"): "registry.k8s.io/coredns/coredns:v1.13.1",
@@ -257,6 +262,13 @@ def test_bundle_is_created_verified_and_not_downloaded_twice(release: Site, tmp_
     assert "/release/v1.36.2/bin/linux/amd64/kubelet" not in release.seen
 
 
+def test_helm_with_a_wrong_checksum_is_refused(release: Site, tmp_path: Path) -> None:
+    release.files[HELM] = tarball("linux-amd64/helm", b"evil")
+    assert create(release, tmp_path).exit_code == 1
+    assert not (tmp_path / "manifest.json").exists()
+    assert not (tmp_path / "bin/helm").exists()
+
+
 def test_verify_lists_each_damaged_file(release: Site, tmp_path: Path) -> None:
     directory = tmp_path / "bundle"
     assert create(release, directory).exit_code == 0
@@ -266,7 +278,7 @@ def test_verify_lists_each_damaged_file(release: Site, tmp_path: Path) -> None:
     result = CliRunner().invoke(cli, ["bundle", "verify", str(directory)])
     assert result.exit_code == 1
     lines = result.stderr.splitlines()
-    assert lines[0].endswith("3 of 13 files are damaged:")
+    assert lines[0].endswith("3 of 14 files are damaged:")
     assert lines[1:3] == [
         "bin/crictl: 5 bytes, expected 8",
         f"bin/kubelet: checksum is {sha(b'A kubelet')}, expected {sha(b'a kubelet')}",
