@@ -59,6 +59,7 @@ nav:
       - tasks/self-upgrade.md
       - tasks/change-settings.md
       - tasks/files.md
+      - Install add-ons: tasks/addons.md
       - tasks/registries-and-proxy.md
       - tasks/kubelet.md
       - tasks/kube-proxy.md

@@ -40,8 +40,9 @@ DESCRIPTIONS = {
         "subnet has fewer than 16 of those.",
         "serviceSubnets": "One Service subnet, or one for each IP family.",
         "podNetwork": "`routed` adds routes between hosts, which must share a subnet, and does not enforce "
-        "NetworkPolicy. `manifest` applies `podNetworkManifests`. With `external`, you install a pod network.",
-        "podNetworkManifests": "Manifest files, relative to cluster.yaml, that are applied in order.",
+        "NetworkPolicy. With `manifest`, an add-on provides the pod network. With `external`, you install one.",
+        "podNetworkManifests": "Shorthand for a first add-on named `pod-network` with these `manifests`.",
+        "addons": "[Add-ons](../tasks/addons.md): manifests and Helm charts, which are installed in order.",
         "containerRuntime": "The [container runtime](../tasks/container-runtime.md) of the hosts.",
         "keyAlgorithm": "Algorithm of all generated keys.",
         "encryptionAtRest": "Whether Secrets are encrypted in etcd. Cannot be changed later. The default is `false` if "
@@ -136,6 +137,23 @@ DESCRIPTIONS = {
         "noProxy": "Additional hosts, domains, addresses and CIDRs that bypass the proxy.",
         "username": "User name.",
         "passwordFile": "File with the password, relative to cluster.yaml.",
+    },
+    "addons[]": {
+        "name": "Name of the add-on, and of its Helm release.",
+        "manifests": "YAML or JSON files, or directories of them, relative to cluster.yaml.",
+        "chart": "Helm chart, instead of `manifests`.",
+        "namespace": "Namespace of the release, and of objects that name none. It is created if it is missing.",
+        "values": "Values of the chart, which override `valuesFiles`. They are never displayed.",
+        "valuesFiles": "Files with values, relative to cluster.yaml. A later file overrides an earlier one.",
+        "wait": "Whether to wait until the add-on's workloads are ready before continuing.",
+        "timeoutSeconds": "Time limit for the installation, and again for the wait.",
+        "images": "Images for `kfctl bundle create --config` that no manifest or template names.",
+    },
+    "addons[].chart": {
+        "path": "Directory or `.tgz` file, relative to cluster.yaml, instead of `repository`.",
+        "repository": "URL of a chart repository, or an `oci://` URL without the chart's name.",
+        "name": "Name of the chart in the repository.",
+        "version": "Exact version of the chart in the repository.",
     },
     "hosts[]": {
         "name": "Hostname, in lowercase.",

@@ -179,6 +179,7 @@ def render(
     cluster = for_host(cluster_of(record.cluster, host), host.kubelet)
     cluster = msgspec.structs.replace(cluster, files=files_for(cluster, host.role), store="sqlite")  # see store_epoch
     cluster = msgspec.structs.replace(cluster, trusted_keys=())  # only the coordinator verifies signatures
+    cluster = msgspec.structs.replace(cluster, addons=(), pod_network_manifests=())  # the coordinator installs them
     record = msgspec.structs.replace(record, cluster=in_version(cluster, version_of(record, host)))
     hosts, node_upgrade = tuple(hosts), host.node_upgrade
     peers = sorted(

@@ -40,10 +40,20 @@ serviceSubnets: [10.96.0.0/12]
 
 # Pod network:
 #   routed    host routes; all hosts must be in the same subnet
-#   manifest  apply podNetworkManifests in order
+#   manifest  a network plugin from addons, or from the files in podNetworkManifests
 #   external  install a network plugin yourself; nodes are not Ready until you do
 podNetwork: routed
 podNetworkManifests: []
+
+# Manifests and Helm charts to install, in order. `kfctl apply` removes an add-on that you delete from the list.
+addons: []
+# addons:
+#   - name: storage
+#     manifests: [local-path-storage.yaml]
+#   - name: metrics-server
+#     namespace: kube-system
+#     chart: {repository: https://kubernetes-sigs.github.io/metrics-server, name: metrics-server, version: 3.13.0}
+#     values: {replicas: 2}
 
 # Source of containerd, runc and the CNI plugins:
 #   auto    a host keeps its own, and gets the ones that it lacks from the bundle

@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from msgspec.structs import replace
 
-from kubefort.config import cis, node_settings, provided
+from kubefort.config import addons, cis, node_settings, provided
 from kubefort.config.components import component_problems
 from kubefort.config.flag_check import value_problems
 from kubefort.config.problem import Problem as Problem
@@ -101,6 +101,7 @@ def validate(cluster: Cluster, hosts: Iterable[HostEntry] = ()) -> list[Problem]
         found.append(Problem("podSubnets", "dual-stack requires Kubernetes 1.21 or newer"))
     found += _outside(cluster, hosts, {**pods, **services})
     found += _pod_network(cluster)
+    found += addons.problems(cluster)
     found += _sans("certSans", cluster.cert_sans)
     found += _sans("etcdCertSans", cluster.etcd_cert_sans)
     found += key_problems(cluster.trusted_keys)
@@ -283,8 +284,8 @@ def _outside(cluster: Cluster, hosts: Sequence[HostEntry], networks: dict[str, N
 
 
 def _pod_network(cluster: Cluster) -> Iterator[Problem]:
-    if cluster.pod_network == "manifest" and not cluster.pod_network_manifests:
-        yield Problem("podNetwork", "manifest requires podNetworkManifests; list the files to apply")
+    if cluster.pod_network == "manifest" and not cluster.all_addons:
+        yield Problem("podNetwork", "manifest requires podNetworkManifests or addons; list the network plugin")
     if cluster.pod_network != "manifest" and cluster.pod_network_manifests:
         yield Problem("podNetworkManifests", f"ignored because podNetwork is {cluster.pod_network}", "warning")
 

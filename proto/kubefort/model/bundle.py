@@ -11,6 +11,7 @@ from typing import Literal
 
 from kubefort.errors import InvalidInput, Refused
 from kubefort.model import artifact_rules, document
+from kubefort.model.addons import HELM
 from kubefort.model.document import Document
 from kubefort.model.runtimes import numbers
 from kubefort.model.spec import Artifact
@@ -35,10 +36,11 @@ class BundleArtifact(Document, frozen=True):
     """A file in a bundle. `file` is relative to the bundle, `size` is in bytes, and `ref` is an image reference.
 
     The kind "runtime" is containerd, containerd-shim-runc-v2, ctr or runc, and the kind "cni" is a CNI plugin. For
-    these two kinds, `version` is the release that the file is from, such as "2.1.4".
+    these two kinds, `version` is the release that the file is from, such as "2.1.4". The kind "chart" is the
+    archive of a Helm chart, named as kubefort.model.addons.Chart.artifact_name says.
     """
 
-    kind: Literal["binary", "image", "runtime", "cni"]
+    kind: Literal["binary", "image", "runtime", "cni", "chart"]
     name: str
     file: str
     sha256: str
@@ -55,8 +57,18 @@ class BundleArtifact(Document, frozen=True):
     def artifact(self) -> Artifact:
         """Return the artifact as it appears in a NodeSpec."""
         return Artifact(
-            kind=self.kind, name=self.name, sha256=self.sha256, size=self.size, ref=self.ref, version=self.version
+            kind="file" if self.kind == "chart" else self.kind,
+            name=self.name,
+            sha256=self.sha256,
+            size=self.size,
+            ref=self.ref,
+            version=self.version,
         )
+
+    @property
+    def is_for_hosts(self) -> bool:
+        """Return whether hosts install the artifact. Only the coordinator uses helm and charts."""
+        return self.kind != "chart" and (self.kind, self.name) != ("binary", HELM)
 
 
 class Manifest(Document, frozen=True):

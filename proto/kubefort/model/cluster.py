@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Literal
 
+from kubefort.model.addons import POD_NETWORK, Addon
 from kubefort.model.document import Document
 from kubefort.model.service_addresses import ServiceLoadBalancer
 
@@ -198,7 +199,7 @@ class Cluster(Document, frozen=True):
         endpoint: The control-plane endpoint as host:port, or "" until it is known.
         load_balancer: "haproxy" and "nginx" run on each control-plane host, on `load_balancer_port`. "local" runs on
             each worker's loopback address. "external" is managed by the operator.
-        pod_network: "routed" uses host routes. "manifest" applies `pod_network_manifests` in order. With "external"
+        pod_network: "routed" uses host routes. With "manifest" an add-on provides it. With "external"
             the operator installs a network plugin.
         components: Settings by component name. Omitted components use the defaults.
         certificate_authorities: The CAs that the operator provides. Kubefort generates the others.
@@ -247,12 +248,20 @@ class Cluster(Document, frozen=True):
     trusted_keys: tuple[str, ...] = ()
     profile: Literal["none", "cis"] = "none"
     profiling: bool = True
+    addons: tuple[Addon, ...] = ()
     service_load_balancer: ServiceLoadBalancer | None = None
 
     @property
     def external_cas(self) -> tuple[CAName, ...]:
         """Return the CAs whose private key is not available in the cluster."""
         return tuple(name for name, given in self.certificate_authorities.items() if not given.key_file)
+
+    @property
+    def all_addons(self) -> tuple[Addon, ...]:
+        """Return the add-ons in installation order, starting with the one that `pod_network_manifests` stands for."""
+        if self.pod_network != "manifest" or not self.pod_network_manifests:
+            return self.addons
+        return (Addon(POD_NETWORK, self.pod_network_manifests, wait=False), *self.addons)
 
     def component(self, name: str) -> ComponentSettings:
         """Return the settings of a component, or the defaults if it has none."""

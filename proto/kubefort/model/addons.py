@@ -1,0 +1,66 @@
+"""Add-ons: the manifests and Helm charts that `addons` in cluster.yaml lists. No I/O.
+
+kfctl stores their local files and inline values on the coordinator, and replaces them with references (see
+kubefort.model.provided). So settings and operations hold no values, which can be secrets.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Mapping
+
+from kubefort.model.document import Document
+
+HELM = "helm"
+"""The name of the binary artifact that installs charts. Only the coordinator gets it."""
+
+POD_NETWORK = "pod-network"
+"""The name of the add-on for which podNetworkManifests is shorthand."""
+
+MAX_BYTES = 2 << 20
+"""The size limit of a chart archive, a values file or a compressed entry of `manifests`."""
+
+API_HOST, API_PORT, POD_SUBNET = "${KUBEFORT_API_HOST}", "${KUBEFORT_API_PORT}", "${KUBEFORT_POD_SUBNET}"
+"""Placeholders in values and manifests, which the coordinator replaces."""
+
+
+class Chart(Document, frozen=True):
+    """A Helm chart: a local directory or archive at `path`, or the exact `version` of `name` in `repository`.
+
+    `repository` is an http(s):// URL with an index.yaml, or an oci:// URL without the chart's name.
+    """
+
+    path: str = ""
+    repository: str = ""
+    name: str = ""
+    version: str = ""
+
+    @property
+    def artifact_name(self) -> str:
+        """Return the name under which a bundle has this chart from a repository, as an artifact of the kind "chart"."""
+        origin = hashlib.sha256(self.repository.rstrip("/").encode()).hexdigest()[:8]
+        return f"{self.name}-{self.version.removeprefix('v')}-{origin}"
+
+
+class Addon(Document, frozen=True):
+    """An add-on, which is either `manifests` (files and directories) or a Helm `chart` with the release name `name`.
+
+    `values` override `valuesFiles`. `images` are those that a bundle needs although no manifest or template names them.
+    """
+
+    name: str
+    manifests: tuple[str, ...] = ()
+    chart: Chart | None = None
+    namespace: str = "default"
+    values: dict[str, object] = {}
+    values_files: tuple[str, ...] = ()
+    wait: bool = True
+    timeout_seconds: int = 300
+    images: tuple[str, ...] = ()
+
+
+def substitute(text: str, variables: Mapping[str, str]) -> str:
+    """Replace the placeholders in `text`. `variables` maps each placeholder to its value."""
+    for placeholder, value in variables.items():
+        text = text.replace(placeholder, value)
+    return text
