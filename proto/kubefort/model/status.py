@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from typing import Annotated, Literal
 
-from kubefort.model.bounds import Address, Addresses, Limit, Short, Word
+from kubefort.model.bounds import Address, Addresses, Limit, Short, Word, is_address
 from kubefort.model.document import Document
+from kubefort.model.service_addresses import MAX_POOL
 from kubefort.model.text import printable_lines
 
 CONTAINERD_SOCKET = "/run/containerd/containerd.sock"
@@ -127,6 +128,33 @@ class KubeletFiles(AgentReport, frozen=True):
     defaults: FileContent = ""
 
 
+_PoolAddresses = Annotated[tuple[str, ...], Limit(items=MAX_POOL, valid=is_address, expected="an IP address")]
+
+
+class ServiceAddressStatus(AgentReport, frozen=True):
+    """What a host does with the Service addresses of its spec. It stands by for an address that is in no list.
+
+    Attributes:
+        held: The host answers for these addresses.
+        draining: The host has handed these over, still has connections for them, and the drain time is not over. A move
+            is complete when the old holder has the address neither in `held` nor here.
+        unable: The host cannot take these: kube-proxy has no rules for them, a Service with externalTrafficPolicy Local
+            has no ready endpoint here, or the link is down.
+        conflicts: Address → the MAC address of a machine that answers for it and is not known to be its holder.
+        silent_peers: The nodes that share an address with this host, and from which it receives no advertisements.
+        key_ids: The accepted keys. The host signs with `send_key_id`.
+    """
+
+    held: _PoolAddresses = ()
+    draining: _PoolAddresses = ()
+    unable: _PoolAddresses = ()
+    conflicts: Annotated[dict[str, str], Limit(items=256, text=64)] = {}
+    silent_peers: Addresses = ()
+    key_ids: tuple[int, ...] = ()
+    send_key_id: int = 0
+    warnings: tuple[str, ...] = ()
+
+
 class NodeStatus(AgentReport, frozen=True):
     """The state of a host at generation `observed_generation`.
 
@@ -136,6 +164,7 @@ class NodeStatus(AgentReport, frozen=True):
         preflight: The failed checks at the stage "enrolled", or None if they have not run for this generation.
         warnings: Problems that do not make the host unhealthy yet.
         kubelet: Reported only while a host waits to be adopted.
+        service_addresses: None if the spec has no Service addresses, or if kubefort-vip does not respond.
     """
 
     observed_generation: int
@@ -150,6 +179,7 @@ class NodeStatus(AgentReport, frozen=True):
     warnings: tuple[Check, ...] = ()
     runtime: RuntimeStatus | None = None
     kubelet: KubeletFiles | None = None
+    service_addresses: ServiceAddressStatus | None = None
 
     def condition(self, name: str) -> Condition | None:
         """Return the named condition, or None."""
