@@ -9,7 +9,6 @@ from pathlib import Path
 from urllib.parse import quote
 
 from kubefort.errors import InvalidInput, KubefortError, Refused, Unavailable
-from kubefort.kubeadm.names import BALANCER_IMAGES
 from kubefort.model.bundle import MANIFEST, SIGNATURE, read_bundle, read_manifest
 from kubefort.model.cluster import Cluster, Proxy
 from kubefort.system import files, paths
@@ -76,23 +75,21 @@ def require_download_allowed(cluster: Cluster) -> None:
         )
 
 
-def download(cluster: Cluster, sources: Sources, report: Reporter) -> Path:
+def download(cluster: Cluster, sources: Sources, report: Reporter, current: str = "") -> Path:
     """Download the bundle that `cluster` needs to this host, or continue an earlier download, and return it.
 
+    The add-ons' charts and images are copied from the coordinator's bundle for the version `current`, if it has one.
     Call this outside the event loop, which would delay Ctrl-C.
     """
-    from kfctl.bundle.create import Contents, create, own_architecture
+    from kfctl.bundle.create import Contents, balancer_images, create, own_architecture
     from kfctl.bundle.download import require_reachable
 
     version = cluster.kubernetes_version
     require_download_allowed(cluster)
     directory = _download_directory(version)
-    images = tuple(
-        image
-        for name, image in BALANCER_IMAGES.items()
-        if name == cluster.load_balancer.replace("local", "haproxy") and cluster.component(name).run_mode != "systemd"
-    )
-    contents = Contents(version, own_architecture(), images)
+    base = paths.COORDINATOR / "bundles" / current
+    has_base = bool(current) and (base / MANIFEST).is_file()
+    contents = Contents(version, own_architecture(), balancer_images(cluster), base=base if has_base else None)
     with this_host.exclusive_lock("bundle create", "wait for its download to finish"):
         try:
             for url in (

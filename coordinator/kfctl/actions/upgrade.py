@@ -173,8 +173,8 @@ def durations(overview: Overview) -> dict[str, float]:
     return {phase.name: phase.ended - phase.started for phase in done}
 
 
-async def needing_download(config: Path, version: str) -> Cluster | None:
-    """Return the cluster at `version` if the upgrade is allowed, lacks its bundle, and this host can supply that."""
+async def needing_download(config: Path, version: str) -> tuple[Cluster, str] | None:
+    """Return the cluster at `version` and its current version, if this host should download the upgrade's bundle."""
     if os.geteuid() != 0 or not paths.COORDINATOR.is_dir():
         return None
     async with connect(config) as client:
@@ -184,7 +184,7 @@ async def needing_download(config: Path, version: str) -> Cluster | None:
         return None
     if rules.blocker(parse(cluster.kubernetes_version), parse(version)):
         return None
-    return msgspec.structs.replace(cluster, kubernetes_version=version)
+    return msgspec.structs.replace(cluster, kubernetes_version=version), cluster.kubernetes_version
 
 
 async def apply(

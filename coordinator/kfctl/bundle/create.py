@@ -13,12 +13,13 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
 
+import msgspec
 from kubefort.errors import InvalidInput, Refused
 from kubefort.kubeadm.names import BALANCER_IMAGES
 from kubefort.model import document
+from kubefort.model.addons import HELM
 from kubefort.model.bundle import (
     ARCHITECTURES,
-    HELM,
     MANIFEST,
     SIGNATURE,
     Architecture,
@@ -26,13 +27,15 @@ from kubefort.model.bundle import (
     Manifest,
     read_manifest,
 )
+from kubefort.model.cluster import Cluster
 from kubefort.model.versions import Version, parse, rules
-from kubefort.system import files
+from kubefort.system import files, untrusted_files
 from kubefort.system.process import run
 
+from kfctl.bundle import addons
 from kfctl.bundle.download import download, text
 from kfctl.bundle.registry import HUB, Reference, Registry
-from kfctl.bundle.verify import digest
+from kfctl.bundle.verify import digest, verify
 from kfctl.cli.source_options import Sources
 
 KUBERNETES = (
@@ -44,13 +47,18 @@ REGISTRIES = ("registry.k8s.io", "k8s.gcr.io")
 WORK = ".downloads"
 """The directory of an unfinished bundle that holds the release archives, so that a second run finds them."""
 
-Kind = Literal["binary", "image", "runtime", "cni"]
+Kind = Literal["binary", "image", "runtime", "cni", "chart"]
 _DIRECTORIES: dict[Kind, str] = {"binary": "bin", "image": "images", "runtime": "runtime", "cni": "cni"}
 
 
 @dataclass(frozen=True)
 class Contents:
-    """What goes into a bundle. An empty version is the default for the Kubernetes version, and "none" omits it."""
+    """What goes into a bundle. An empty version is the default for the Kubernetes version, and "none" omits it.
+
+    Attributes:
+        base: A bundle to copy files from: all of them if it has the same version, and otherwise those of its add-ons.
+        config: The add-ons to collect charts and images for.
+    """
 
     version: str
     architecture: Architecture
@@ -59,6 +67,8 @@ class Contents:
     runc: str = ""
     cni_plugins: str = ""
     helm: str = ""
+    base: Path | None = None
+    config: addons.Config | None = None
 
     def releases(self) -> dict[str, str]:
         """Return the versions of containerd, runc, cni-plugins and helm that are included. Raises InvalidInput."""
@@ -72,6 +82,10 @@ class Contents:
         for name, version in chosen.items():
             if not re.fullmatch(r"none|v?\d+\.\d+\.\d+(-[0-9A-Za-z.]+)?", version):
                 raise InvalidInput(f"{version!r} is not a version of {name}", "use a version such as 1.2.3, or none")
+        if not re.match(r"none|v?3\.", chosen[HELM]):
+            raise InvalidInput(f"cannot include Helm {chosen[HELM]}: expected Helm 3", "omit --helm")
+        if chosen[HELM] == "none" and self.config and self.config.has_charts:
+            raise InvalidInput("cannot leave out Helm: cluster.yaml has charts", "omit --helm")
         if (chosen["containerd"] == "none") != (chosen["runc"] == "none"):
             raise InvalidInput(
                 "a bundle must have both containerd and runc, or neither", "pass --containerd=none alone"
@@ -93,23 +107,104 @@ def create(contents: Contents, directory: Path, sources: Sources, note: Callable
     extra = [Reference.parse(each) for each in contents.images]
     _refuse_foreign_manifest(directory)
     bundle = _Bundle(directory.absolute(), sources, contents.architecture, note)
+    base = _read_base(contents, directory)
+    if contents.base and base and base.kubernetes_version == str(version):
+        etcd, artifacts = base.etcd_version, [bundle.copy(contents.base, each, each) for each in base.artifacts]
+    else:
+        etcd, artifacts = _download(bundle, version, releases)
+    if HELM in releases and not any((each.kind, each.name) == ("binary", HELM) for each in artifacts):
+        artifacts += bundle.helm(releases[HELM])
+    named = {*(each.name for each in extra), *(each.name for each in artifacts if each.kind == "image")}
+    balancers = map(Reference.parse, balancer_images(contents.config.cluster) if contents.config else ())
+    names = image_names([*extra, *(each for each in balancers if each.name not in named)], artifacts)
+    artifacts += [bundle.image(reference, name) for reference, name in names.items()]
+    if contents.base and base and base.kubernetes_version != str(version):
+        artifacts = _with_addons_of(bundle, contents.base, base, artifacts)
+    if contents.config is not None:
+        artifacts = _with_addons(bundle, contents.config, version, releases.get(HELM, ""), artifacts)
+    manifest = Manifest(str(version), etcd, tuple(artifacts), contents.architecture)
+    (bundle.directory / SIGNATURE).unlink(missing_ok=True)
+    files.write(bundle.directory / MANIFEST, document.encode(manifest))
+    shutil.rmtree(bundle.directory / WORK, ignore_errors=True)
+    return manifest
+
+
+def _download(bundle: _Bundle, version: Version, releases: dict[str, str]) -> tuple[str, list[BundleArtifact]]:
+    """Download Kubernetes, etcd and the container runtime. Return etcd's version and the files."""
     own = [Reference.parse(line) for line in images(bundle.native_kubeadm(version), version)]
     etcd = next((each.version.partition("-")[0] for each in own if each.name == "etcd"), "")
     if not etcd:
         raise InvalidInput(f"kubeadm {version} does not list an etcd image")
     binaries = [*bundle.kubernetes(version), *bundle.crictl(version), *bundle.etcd(etcd)]
-    binaries += bundle.helm(releases[HELM]) if HELM in releases else ()
-    artifacts = (
+    return etcd, [
         *sorted(binaries, key=lambda each: each.name),
         *(bundle.containerd(releases["containerd"], releases["runc"]) if "containerd" in releases else ()),
         *(bundle.cni_plugins(releases["cni-plugins"]) if "cni-plugins" in releases else ()),
-        *(bundle.image(reference, name) for reference, name in image_names(own, extra).items()),
+        *(bundle.image(each, each.name) for each in own),
+    ]
+
+
+def _read_base(contents: Contents, directory: Path) -> Manifest | None:
+    if contents.base is None:
+        return None
+    if contents.base.resolve() == directory.resolve():
+        raise InvalidInput(f"cannot write to the base bundle {directory}", "pass another directory with --output-dir")
+    base = verify(contents.base)
+    if base.architecture != contents.architecture:
+        raise InvalidInput(
+            f"{contents.base} is for {base.architecture}, expected {contents.architecture}",
+            f"pass --architecture {base.architecture}",
+        )
+    is_same = base.kubernetes_version == str(parse(contents.version))
+    if is_same and (contents.containerd or contents.runc or contents.cni_plugins):
+        raise InvalidInput(
+            f"cannot change the container runtime of {contents.base}", "omit --containerd, --runc and --cni-plugins"
+        )
+    return base
+
+
+def _with_addons_of(
+    bundle: _Bundle, directory: Path, base: Manifest, artifacts: list[BundleArtifact]
+) -> list[BundleArtifact]:
+    """Return `artifacts` and the add-ons' files from the bundle of another version."""
+    found = {(each.kind, each.ref or each.name): each for each in artifacts}
+    for old in (each for each in base.artifacts if each.addons):
+        key, new = (old.kind, old.ref or old.name), old
+        if old.kind == "image":  # a short name, such as "pause", now belongs to the new version's image
+            name = _unique_name(Reference.parse(old.ref))
+            new = msgspec.structs.replace(old, name=name, file=f"images/{name}.tar")
+        found[key] = msgspec.structs.replace(found.get(key) or bundle.copy(directory, old, new), addons=old.addons)
+    return list(found.values())
+
+
+def _with_addons(
+    bundle: _Bundle, config: addons.Config, version: Version, helm: str, artifacts: list[BundleArtifact]
+) -> list[BundleArtifact]:
+    """Return `artifacts` and the charts and images that they lack, each with the names of the add-ons that need it.
+
+    Files of a base bundle stay, because the cluster uses them until the new cluster.yaml is applied.
+    """
+    charts = {each.name: bundle.directory / each.file for each in artifacts if each.kind == "chart"}
+    binary = bundle.native_helm(helm, artifacts) if config.has_charts else Path(HELM)
+    collector = addons.Collector(config, version, binary, bundle.directory, dict(bundle.sources.mirrors), bundle.note)
+    needs = collector.collect(charts)
+    present = {each.ref for each in artifacts}
+    artifacts = [
+        *artifacts,
+        *(bundle.chart(name, path) for name, path in needs.charts.items() if name not in charts),
+        *(bundle.image(each, _unique_name(each)) for each in needs.images if str(each) not in present),
+    ]
+    users = (needs.users.get(each.ref or (each.name if each.kind == "chart" else ""), ()) for each in artifacts)
+    return [msgspec.structs.replace(each, addons=names) for each, names in zip(artifacts, users, strict=True)]
+
+
+def balancer_images(cluster: Cluster) -> tuple[str, ...]:
+    """Return the image of the cluster's load balancer, if it needs one."""
+    return tuple(
+        image
+        for name, image in BALANCER_IMAGES.items()
+        if name == cluster.load_balancer.replace("local", "haproxy") and cluster.component(name).run_mode != "systemd"
     )
-    manifest = Manifest(str(version), etcd, artifacts, contents.architecture)
-    (bundle.directory / SIGNATURE).unlink(missing_ok=True)
-    files.write(bundle.directory / MANIFEST, document.encode(manifest))
-    shutil.rmtree(bundle.directory / WORK, ignore_errors=True)
-    return manifest
 
 
 def _refuse_foreign_manifest(directory: Path) -> None:
@@ -131,18 +226,22 @@ def images(kubeadm: Path, version: Version) -> list[str]:
     return result.stdout.split()
 
 
-def image_names(own: Sequence[Reference], extra: Sequence[Reference]) -> dict[Reference, str]:
-    """Name each image. Components find theirs by a short name, such as "etcd", so the others get a unique suffix.
+def image_names(wanted: Sequence[Reference], present: Sequence[BundleArtifact]) -> dict[Reference, str]:
+    """Name each image that is not present. Components find theirs by a short name, so the others get a unique suffix.
 
     A load balancer uses the first image from its official repository, or else the first that has its name.
     """
-    names = {each: each.name for each in own}
+    existing = {each.ref: each.name for each in present if each.kind == "image"}
+    new, names = [each for each in wanted if str(each) not in existing], {}
     for name, official in BALANCER_IMAGES.items():
-        found = [each for each in extra if each.name == name]
+        found = [each for each in new if each.name == name and name not in existing.values()]
         preferred = [each for each in found if each.repository == Reference.parse(official).repository]
         names |= dict.fromkeys((preferred or found)[:1], name)
-    others = (each for each in extra if each not in names)
-    return names | {each: f"{each.name[:40]}-{hashlib.sha256(str(each).encode()).hexdigest()[:12]}" for each in others}
+    return names | {each: _unique_name(each) for each in new if each not in names}
+
+
+def _unique_name(image: Reference) -> str:
+    return f"{image.name[:40]}-{hashlib.sha256(str(image).encode()).hexdigest()[:12]}"
 
 
 @dataclass(frozen=True)
@@ -158,6 +257,27 @@ class _Bundle:
         path = self.directory / ("bin" if own == self.architecture else WORK) / "kubeadm"
         url = f"{self.sources.binaries}/release/{version}/bin/linux/{own}/kubeadm"
         return self._file(url, f"{url}.sha256", path)
+
+    def native_helm(self, version: str, artifacts: Sequence[BundleArtifact]) -> Path:
+        """Return a helm that runs on this machine: the bundle's, or else a download."""
+        if self.architecture == own_architecture():
+            return self.directory / next(each.file for each in artifacts if (each.kind, each.name) == ("binary", HELM))
+        native = _Bundle(self.directory / WORK, self.sources, own_architecture(), self.note)
+        (found,) = native.helm(version)
+        return native.directory / found.file
+
+    def copy(self, base: Path, artifact: BundleArtifact, copy: BundleArtifact) -> BundleArtifact:
+        """Copy a file of another bundle to where `copy` says."""
+        path = self.directory / copy.file
+        (self.directory / MANIFEST).unlink(missing_ok=True)
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.unlink(missing_ok=True)  # it may be a hard link to the source
+        untrusted_files.verify(base, artifact.file, artifact.sha256, artifact.size, path)
+        path.chmod(0o644 if artifact.kind in ("image", "chart") else 0o755)
+        return copy
+
+    def chart(self, name: str, path: Path) -> BundleArtifact:
+        return self._artifact("chart", name, path)
 
     def kubernetes(self, version: Version) -> Iterator[BundleArtifact]:
         for name in KUBERNETES:

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any
 
-import yaml
+from kubefort.config import kubectl_yaml
 from kubefort.errors import InvalidInput
 
 from kfctl.bundle.registry import Reference
@@ -36,9 +36,8 @@ def use_of(image: str, policy: str = "") -> Use:
 def find(text: str) -> list[Use]:
     """Return the images of every pod spec in a YAML stream, also in lists and custom resources. Raises InvalidInput."""
     try:
-        # This loader builds only strings, lists and maps, and so accepts scalars such as the "=" in some CRDs.
-        documents = list(yaml.load_all(text, getattr(yaml, "CBaseLoader", yaml.BaseLoader)))
-    except yaml.YAMLError as error:
+        documents = list(kubectl_yaml.documents(text))
+    except ValueError as error:
         raise InvalidInput(f"invalid YAML: {error}") from error
     named = (each for node in _maps(documents) for each in _named(node))
     return list(dict.fromkeys(use_of(image, policy) for image, policy in named if image != _INJECTED))
@@ -75,4 +74,4 @@ def _items(spec: dict[str, Any], key: str) -> list[dict[str, Any]]:
 
 
 def _text(value: object) -> str:
-    return value if isinstance(value, str) and value not in ("null", "~") else ""
+    return value if isinstance(value, str) else ""

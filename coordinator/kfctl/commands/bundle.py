@@ -140,7 +140,20 @@ def sign(directory: Path, key: Path, dry_run: bool, output: Output) -> None:
 
 
 @command.command()
-@click.argument("version")
+@click.argument("version", default="")
+@click.option(
+    "--config",
+    "cluster_file",
+    type=click.Path(path_type=Path),
+    metavar="FILE",
+    help="cluster.yaml whose add-ons and load balancer to include the charts and images of.",
+)
+@click.option(
+    "--base",
+    type=click.Path(path_type=Path),
+    metavar="DIR",
+    help="Bundle to extend. All its files are kept; if it has another version, only those of its add-ons.",
+)
 @click.option(
     "--output-dir",
     type=click.Path(path_type=Path),
@@ -168,6 +181,8 @@ def sign(directory: Path, key: Path, dry_run: bool, output: Output) -> None:
 @output_option
 def create(
     version: str,
+    cluster_file: Path | None,
+    base: Path | None,
     output_dir: Path | None,
     architecture: Architecture | None,
     images: tuple[str, ...],
@@ -181,8 +196,9 @@ def create(
 ) -> None:
     """Download a Kubernetes version into a new bundle.
 
-    Run this command on a machine with internet access. VERSION has the form v1.36.2. Every download is verified against
-    its published checksum. If the download is interrupted, run the command again to resume it.
+    Run this command on a machine with internet access. VERSION has the form v1.36.2, and defaults to the version of
+    --base or --config. Every download is verified against its published checksum. If the download is interrupted, run
+    the command again to resume it.
 
     The bundle also gets containerd, runc, the CNI plugins and Helm, in releases that suit VERSION. Registry credentials
     are read from the files and credential helpers of `docker login` and `skopeo login`.
@@ -191,20 +207,34 @@ def create(
     Examples:
       # Create a bundle
       kfctl bundle create v1.36.2 --output-dir /root/bundle
+      # Include the charts and images of the add-ons
+      kfctl bundle create v1.36.2 --config cluster.yaml
+      # Add those of new add-ons to the bundle that a cluster runs
+      kfctl bundle create --config cluster.yaml --base /root/bundle --output-dir /root/bundle-2
       # Include the image for the haproxy load balancer
       kfctl bundle create v1.36.2 --image docker.io/library/haproxy:3.2-alpine
       # Create a bundle for ARM hosts that have their own containerd
       kfctl bundle create v1.36.2 --architecture arm64 --containerd none
     """
+    from kubefort.model.bundle import read_manifest
+
+    from kfctl.bundle.addons import Config
     from kfctl.bundle.create import Contents, create, own_architecture
     from kfctl.bundle.registry import Reference
     from kfctl.output.formatting import print_result
 
+    config, existing = cluster_file and Config.load(cluster_file), base and read_manifest(base)
+    version = version or (existing.kubernetes_version if existing else "")
+    version = version or (config.cluster.kubernetes_version if config else "")
+    if not version:
+        raise click.UsageError("pass VERSION, --base, or --config with a kubernetesVersion")
+    architecture = architecture or (existing.architecture if existing else own_architecture())
     directory = output_dir or Path(f"bundle-{version}")
-    contents = Contents(version, architecture or own_architecture(), images, containerd, runc, cni_plugins, helm)
+    contents = Contents(version, architecture, images, containerd, runc, cni_plugins, helm, base, config)
     if dry_run:
         origins: tuple[str, ...] = (sources.registry, sources.binaries, sources.github, sources.helm)
         origins += tuple(str(Reference.parse(each)) for each in images)
+        origins += config.repositories if config else ()
         names = ", ".join(
             (f"Kubernetes {version} for {contents.architecture}", *map(" ".join, contents.releases().items()))
         )

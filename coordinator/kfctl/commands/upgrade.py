@@ -215,8 +215,9 @@ def apply(
     if dry_run:
         run(show_plan(config, version, rollout, output, multi_minor=multi_minor))
         return
-    if not bundles and (cluster := run(needing_download(config, version))):
-        bundles = (download(cluster, sources, reporter(output)),)
+    if not bundles and (needed := run(needing_download(config, version))):
+        cluster, current = needed
+        bundles = (download(cluster, sources, reporter(output), current),)
     run(apply(config, version, rollout, bundles, timeout, output, multi_minor=multi_minor))
 
 

@@ -146,6 +146,20 @@ class Bundles:
                 "recreate it with `kfctl bundle create`, then run `kfctl bundle add`",
             )
 
+    def require_addons(self, version: str, current: str, addons: Sequence[str]) -> None:
+        """Raise Refused if a bundle lacks charts or images that the `current` one has for these add-ons.
+
+        After an upgrade, the hosts remove the images of the old bundle, and without a registry no pod could start.
+        """
+        lost = self.get(version).lacks(self.get(current), addons) if self.has(current) else []
+        if lost:
+            names = ", ".join(each.ref or each.name for each in lost[:5])
+            raise Refused(
+                f"the bundle for {version} lacks {len(lost)} of the add-ons' charts and images, such as {names}",
+                f"run `kfctl bundle create {version} --base DIR`, then `kfctl bundle add`; DIR is the bundle for "
+                f"{current}, which the coordinator keeps in {self._directory / current}",
+            )
+
     def executable(self, version: str, name: str) -> Path | None:
         """Return a binary of a bundle, ready to run, or None if there is no such bundle or binary."""
         for line in self.get(version).artifacts if (self._directory / version / MANIFEST).is_file() else ():

@@ -40,6 +40,13 @@ def read(path: Path) -> str:
     return content
 
 
+def files(path: Path) -> list[Path]:
+    """Return the files of an entry of `manifests`: the file itself, or the YAML and JSON files of a directory."""
+    if not path.is_dir():
+        return [path]
+    return sorted(each for each in path.iterdir() if each.suffix in (".yaml", ".yml", ".json"))
+
+
 def _expand(document: Any) -> Iterator[Any]:
     """Yield a document, or the items of a list. The items of a list such as PodList need not repeat their kind."""
     kind = str(document.get("kind")) if isinstance(document, dict) else ""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
@@ -23,8 +23,6 @@ MANIFEST = "manifest.json"
 SIGNATURE = MANIFEST + signatures.SUFFIX
 MAX_MANIFEST_BYTES = 1 << 20
 MAX_ARTIFACTS = 1000
-HELM = "helm"
-"""The name of the binary that installs charts. Only the coordinator runs it."""
 SIGN_HINT = "get the signed bundle, or sign it with `kfctl bundle sign DIR --key FILE`; then add it"
 
 Architecture = Literal["amd64", "arm64"]
@@ -37,7 +35,8 @@ class BundleArtifact(Document, frozen=True):
 
     The kind "runtime" is containerd, containerd-shim-runc-v2, ctr or runc, and the kind "cni" is a CNI plugin. For
     these two kinds, `version` is the release that the file is from, such as "2.1.4". The kind "chart" is the
-    archive of a Helm chart, named as kubefort.model.addons.Chart.artifact_name says.
+    archive of a Helm chart, named as kubefort.model.addons.Chart.artifact_name says. `addons` names the add-ons that
+    need a chart or an image.
     """
 
     kind: Literal["binary", "image", "runtime", "cni", "chart"]
@@ -47,11 +46,7 @@ class BundleArtifact(Document, frozen=True):
     size: int
     ref: str = ""
     version: str = ""
-
-    @property
-    def is_for_hosts(self) -> bool:
-        """Return False if only the coordinator uses the file."""
-        return (self.kind, self.name) != ("binary", HELM)
+    addons: tuple[str, ...] = ()
 
     @property
     def artifact(self) -> Artifact:
@@ -83,6 +78,12 @@ class Manifest(Document, frozen=True):
     def size(self) -> int:
         """Return the total size of the artifacts in bytes."""
         return sum(each.size for each in self.artifacts)
+
+    def lacks(self, other: Manifest, addons: Collection[str]) -> list[BundleArtifact]:
+        """Return the charts and images that `other` has for any of these add-ons, and that this bundle does not."""
+        found = {(each.kind, each.ref or each.name) for each in self.artifacts}
+        needed = (each for each in other.artifacts if any(name in addons for name in each.addons))
+        return [each for each in needed if (each.kind, each.ref or each.name) not in found]
 
     def require_architecture(self, host: str, machine: str) -> None:
         """Raise Refused unless the bundle runs on `machine`, the host's `uname -m`. An empty `machine` is unknown."""
@@ -148,6 +149,7 @@ def _problems(manifest: Manifest) -> Iterator[str]:
     for each in manifest.artifacts:
         yield artifact_rules.path_problem(each.file)
         yield artifact_rules.problem(each.artifact)
+        yield from (artifact_rules.name_problem("add-on", name) for name in each.addons)
         if each.kind == "runtime" and not numbers(each.version):
             yield f'{each.name} has the version "{each.version}" (expected X.Y.Z)'
         kind = "binary" if each.kind == "runtime" else each.kind  # they share a directory on the hosts

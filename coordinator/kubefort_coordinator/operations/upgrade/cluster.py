@@ -133,6 +133,8 @@ def check_bundle(arguments: UpgradeArguments, coordinator: Coordinator, old: str
     units = {name: None for each in modes for name, mode in each.items() if mode == "systemd"}
     coordinator.bundles.require_binaries(arguments.version, units)
     require_image(in_version(record.cluster, arguments.version), artifacts)
+    names = [each.name for each in record.cluster.all_addons]
+    coordinator.bundles.require_addons(arguments.version, record.cluster.kubernetes_version, names)
 
 
 def _etcd(arguments: UpgradeArguments, coordinator: Coordinator, old: str = "") -> tuple[str, ...]:

@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 from kubefort.errors import InvalidInput, KubefortError, Refused
+from kubefort.model.addons import Addon
 from kubefort.model.bundle import MANIFEST, MAX_MANIFEST_BYTES, SIGNATURE, read_manifest
 from kubefort.model.cluster import Cluster, ContainerRuntime
 from kubefort.model.operation import ComponentUpgradeArguments, SelfUpgradeArguments, UpgradeArguments
@@ -185,6 +186,29 @@ async def test_what_was_stored_before_the_keys_is_not_rolled_out(coordinator: Co
     await AddPackages(version="2.0", directories=(str(sign(packages, key)),)).run(coordinator)
     for check in checks:
         check()
+
+
+async def test_add_on_files_reach_a_running_cluster_and_outlast_an_upgrade(
+    coordinator: Coordinator, tmp_path: Path
+) -> None:
+    def with_web(directory: Path) -> Path:
+        put(directory, "chart", "web-1.0.0", addons=["web"])
+        return put(directory, "image", "web-0123", ref="example.org/web:1", addons=["web"])
+
+    def artifacts() -> list[set[str]]:
+        specs = (coordinator.records.spec(name) for name in ("cp", "w"))
+        return [{each.ref or each.name for each in spec.artifacts} for spec in specs if spec]
+
+    cp, w = artifacts()
+    await bundle_admission.add(coordinator, put(with_web(tmp_path / "running"), "binary", "helm"))
+    assert artifacts() == [cp | {"example.org/web:1"}, w | {"example.org/web:1"}]
+    await bundle_admission.add(coordinator, bundle(tmp_path / "next", OTHER))
+    upgrade.check_bundle(UpgradeArguments(OTHER), coordinator)  # the cluster does not have the add-on
+    configure(coordinator, addons=(Addon("web", ("web.yaml",)),))
+    with pytest.raises(Refused):
+        upgrade.check_bundle(UpgradeArguments(OTHER), coordinator)
+    await bundle_admission.add(coordinator, with_web(tmp_path / "next"))
+    upgrade.check_bundle(UpgradeArguments(OTHER), coordinator)
 
 
 async def test_changes_during_the_copy_are_noticed(

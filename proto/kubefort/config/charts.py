@@ -1,0 +1,89 @@
+"""Download Helm charts, with the real helm."""
+
+from __future__ import annotations
+
+import os
+import tempfile
+from collections.abc import Mapping
+from pathlib import Path
+from urllib.parse import urlsplit
+
+import msgspec
+import yaml
+
+from kubefort.errors import InvalidInput, Unavailable
+from kubefort.model.addons import Chart
+from kubefort.system.process import CommandFailed, run
+
+TIMEOUT_S = 300
+
+
+async def pull(
+    helm: Path, chart: Chart, target: Path, mirrors: Mapping[str, str] = {}, env: Mapping[str, str] = {}
+) -> None:
+    """Download the archive of a chart from its repository to the file `target`, or into that existing directory.
+
+    `mirrors` maps the hosts of oci:// repositories to the URLs that replace them. Raises Unavailable.
+    """
+    url = urlsplit(chart.repository.rstrip("/"))
+    source = [chart.name, f"--repo={url.geturl()}"]
+    if url.scheme == "oci":
+        scheme, _, host = mirrors.get(url.netloc, f"https://{url.netloc}").partition("://")
+        source = [f"oci://{host}{url.path}/{chart.name}", *(["--plain-http"] if scheme == "http" else [])]
+    target.parent.mkdir(parents=True, exist_ok=True)
+    with tempfile.TemporaryDirectory(dir=target.parent, prefix=".pull-") as work:
+        try:
+            flags = (f"--version={chart.version}", f"--destination={work}")
+            await run(str(helm), "pull", *source, *flags, timeout=TIMEOUT_S, env=env)
+        except CommandFailed as error:
+            raise Unavailable(
+                f"cannot download the chart {chart.name} {chart.version} from {chart.repository}: "
+                f"{error.stderr.strip()[-1000:] or error.message}",
+                "check the repository, the name, the version and the proxy (https_proxy)",
+            ) from error
+        archive = next(Path(work).iterdir())
+        os.replace(archive, target / archive.name if target.is_dir() else target)
+
+
+async def add_dependencies(helm: Path, directory: Path, mirrors: Mapping[str, str] = {}) -> list[str]:
+    """Save the dependencies that a local chart lacks in its directory charts/, and return their names.
+
+    Like `helm dependency build`, this follows Chart.lock; but it needs no `helm repo add`, and removes nothing.
+    """
+    if not directory.is_dir():
+        return []
+    rows = (await run(str(helm), "dependency", "list", str(directory))).stdout.splitlines()
+    missing = {row.split()[0] for row in rows if row.split()[-1:] == ["missing"]}
+    if not missing:
+        return []
+    locked = {each.name: each.version for each in _dependencies(directory, "Chart.lock", "requirements.lock")}
+    wanted = {each.name: each for each in _dependencies(directory, "Chart.yaml", "requirements.yaml")}
+    for name, each in wanted.items():
+        if name not in missing:
+            continue
+        if each.repository.startswith("file://"):
+            source = directory / each.repository.removeprefix("file://")
+            await add_dependencies(helm, source, mirrors)
+            await run(str(helm), "package", str(source), f"--destination={directory / 'charts'}")
+        elif "://" in each.repository and "/" not in name:
+            chart = Chart(repository=each.repository, name=name, version=locked.get(name, each.version))
+            (directory / "charts").mkdir(exist_ok=True)
+            await pull(helm, chart, directory / "charts", mirrors)
+        else:
+            raise InvalidInput(
+                f"the chart {directory} lacks its dependency {name}", f"run `helm dependency build {directory}`"
+            )
+    return sorted(missing)
+
+
+class _Dependency(msgspec.Struct):
+    name: str
+    version: str = ""
+    repository: str = ""
+
+
+def _dependencies(directory: Path, *names: str) -> list[_Dependency]:
+    """Return the dependencies that these files list. helm has already validated the files."""
+    paths = (path for name in names if (path := directory / name).is_file())
+    documents = (yaml.load(path.read_bytes(), yaml.BaseLoader) or {} for path in paths)  # noqa: S506 - strings only
+    return [msgspec.convert(each, _Dependency) for found in documents for each in found.get("dependencies") or ()]
