@@ -60,7 +60,7 @@ nav:
       - tasks/change-settings.md
       - tasks/files.md
       - Install add-ons: tasks/addons.md
-      - tasks/addon-examples.md
+      - Add-on examples: tasks/addon-examples.md
       - tasks/registries-and-proxy.md
       - tasks/kubelet.md
       - tasks/kube-proxy.md

@@ -232,7 +232,8 @@ def image_names(wanted: Sequence[Reference], present: Sequence[BundleArtifact]) 
     A load balancer uses the first image from its official repository, or else the first that has its name.
     """
     existing = {each.ref: each.name for each in present if each.kind == "image"}
-    new, names = [each for each in wanted if str(each) not in existing], {}
+    new = [each for each in wanted if str(each) not in existing]
+    names: dict[Reference, str] = {}
     for name, official in BALANCER_IMAGES.items():
         found = [each for each in new if each.name == name and name not in existing.values()]
         preferred = [each for each in found if each.repository == Reference.parse(official).repository]

@@ -223,7 +223,8 @@ def create(
     from kfctl.bundle.registry import Reference
     from kfctl.output.formatting import print_result
 
-    config, existing = cluster_file and Config.load(cluster_file), base and read_manifest(base)
+    config = Config.load(cluster_file) if cluster_file else None
+    existing = read_manifest(base) if base else None
     version = version or (existing.kubernetes_version if existing else "")
     version = version or (config.cluster.kubernetes_version if config else "")
     if not version:
