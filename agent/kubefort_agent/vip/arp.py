@@ -19,6 +19,7 @@ _BROADCAST = b"\xff" * 6
 _ALL_NODES = bytes.fromhex("ff020000000000000000000000000001")
 _ALL_NODES_MAC = bytes.fromhex("333300000001")
 _ICMPV6, _NEIGHBOUR_SOLICITATION, _NEIGHBOUR_ADVERTISEMENT, _OVERRIDE = 58, 135, 136, 0x20000000
+_SOLICITED = 0x40000000
 _SOLICITED_NODE = bytes.fromhex("ff0200000000000000000001ff")
 
 
@@ -38,15 +39,43 @@ def arp(operation: int, mac: bytes, sender: bytes, target_mac: bytes, target: by
     return _BROADCAST + mac + _ETH_ARP.to_bytes(2, "big") + body
 
 
-def _advertisement(mac: bytes, address: bytes) -> bytes:
-    body = struct.pack("!BBHI", _NEIGHBOUR_ADVERTISEMENT, 0, 0, _OVERRIDE) + address + b"\x02\x01" + mac
-    return _icmpv6(mac, address, _ALL_NODES_MAC, _ALL_NODES, body)
+def probe(mac: bytes, address: bytes) -> bytes:
+    """Build the frame that asks whether any host uses the packed address, without changing a neighbour's cache."""
+    return arp(1, mac, bytes(4), bytes(6), address) if len(address) == 4 else solicitation(mac, address)
+
+
+def parse_question(frame: bytes) -> bytes:
+    """Return the packed address that an ARP request or a neighbour solicitation asks for, or b"" for other frames."""
+    if frame[12:14] == b"\x86\xdd":
+        valid = len(frame) >= 78 and (frame[20], frame[21], frame[54]) == (_ICMPV6, 255, _NEIGHBOUR_SOLICITATION)
+        return frame[62:78] if valid else b""
+    return frame[38:42] if len(frame) >= 42 and frame[12:22] == b"\x08\x06\x00\x01\x08\x00\x06\x04\x00\x01" else b""
+
+
+def answer(mac: bytes, question: bytes) -> bytes:
+    """Build the reply to a frame that `parse_question` accepts."""
+    address = parse_question(question)
+    if len(address) == 4:
+        return question[22:28] + arp(2, mac, address, question[22:28], question[28:32])[6:]
+    asker = question[22:38]
+    return _advertisement(mac, address, question[6:12], asker) if any(asker) else _advertisement(mac, address)
+
+
+def _advertisement(mac: bytes, address: bytes, to_mac: bytes = _ALL_NODES_MAC, to: bytes = _ALL_NODES) -> bytes:
+    flags = _OVERRIDE if to == _ALL_NODES else _OVERRIDE | _SOLICITED
+    body = struct.pack("!BBHI", _NEIGHBOUR_ADVERTISEMENT, 0, 0, flags) + address + b"\x02\x01" + mac
+    return _icmpv6(mac, address, to_mac, to, body)
+
+
+def solicited_node(address: bytes) -> bytes:
+    """Return the multicast group to which solicitations for the packed address are sent."""
+    return _SOLICITED_NODE + address[13:]
 
 
 def solicitation(mac: bytes, address: bytes) -> bytes:
     """Build the neighbour solicitation that duplicate address detection sends for a packed address (RFC 4862 5.4.2)."""
     body = struct.pack("!BBHI", _NEIGHBOUR_SOLICITATION, 0, 0, 0) + address
-    return _icmpv6(mac, bytes(16), b"\x33\x33\xff" + address[13:], _SOLICITED_NODE + address[13:], body)
+    return _icmpv6(mac, bytes(16), b"\x33\x33\xff" + address[13:], solicited_node(address), body)
 
 
 def _icmpv6(mac: bytes, source: bytes, target_mac: bytes, target: bytes, body: bytes) -> bytes:
@@ -130,8 +159,7 @@ class ConflictDetector:
         self.conflict = ""
         for address in self._addresses:
             with contextlib.suppress(OSError):
-                arp_probe = arp(1, self._mac, bytes(4), bytes(6), address) if len(address) == 4 else None
-                self._socket.send(arp_probe or solicitation(self._mac, address))
+                self._socket.send(probe(self._mac, address))
 
     def read(self) -> None:
         """Process the received frames. Read at most 64, so that a flood cannot stall the event loop."""

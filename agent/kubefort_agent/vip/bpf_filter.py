@@ -66,6 +66,18 @@ def ignore_new_addresses() -> list[Instruction]:
     return [(_LOAD_HALF, 0, 0, 4), (_EQUAL, 0, 1, new_address), (_RETURN, 0, 0, 0), (_RETURN, 0, 0, _ACCEPT)]
 
 
+def neighbours(size: int, low: int, high: int) -> list[Instruction]:
+    """Build a filter for ARP (`size` 4) or neighbour discovery (16) about addresses that end in `low` to `high`."""
+    load_word, greater, at_least = 0x20, 0x25, 0x35
+    target = [(load_word, 0, 0, 38 if size == 4 else 74), (at_least, 0, 2, low), (greater, 1, 0, high)]
+    if size == 4:
+        first = [(load_word, 0, 0, 28), (at_least, 0, 1, low), (greater, 0, 3, high)]
+    else:
+        first = [(_LOAD_BYTE, 0, 0, 20), (_EQUAL, 0, 7, 58), (_LOAD_BYTE, 0, 0, 54), (_EQUAL, 1, 0, 135)]
+        first.append((_EQUAL, 0, 4, 136))
+    return [*first, *target, (_RETURN, 0, 0, _ACCEPT), (_RETURN, 0, 0, 0)]
+
+
 def icmpv6(kind: int) -> list[Instruction]:
     """Build a filter for an Ethernet packet socket that accepts this ICMPv6 type directly after the IPv6 header."""
     return [
@@ -78,13 +90,13 @@ def icmpv6(kind: int) -> list[Instruction]:
     ]
 
 
-def attach(sock: socket.socket, instructions: list[Instruction]) -> None:
+def attach(sock: socket.socket, instructions: list[Instruction], *, discard: bool = True) -> None:
     """Attach a filter and discard the packets that are already queued. Raises OSError if the kernel rejects it."""
     code = ctypes.create_string_buffer(b"".join(struct.pack("=HBBI", *instruction) for instruction in instructions))
     head = struct.pack("@HP", len(instructions), ctypes.addressof(code))
     sock.setsockopt(socket.SOL_SOCKET, _SO_ATTACH_FILTER, head)
     try:
-        while True:
+        while discard:
             sock.recv(2048)
     except BlockingIOError:
         return

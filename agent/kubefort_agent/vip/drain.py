@@ -33,7 +33,7 @@ SS = ("/usr/bin/ss", "/bin/ss", "/usr/sbin/ss")
 _GRACE_S = 5
 _LOOPBACK = 1
 # This DSCP value marks forwarded packets, so that they cannot loop between two hosts.
-_FORWARDED_DSCP = 63
+FORWARDED_DSCP = 63
 _SYSCTL = Path("/proc/sys/net/ipv4/conf")
 
 
@@ -61,8 +61,8 @@ table {family} {TABLE} {{
     tcp flags & (syn | ack) == syn update @begun {{ {flow} }} accept
     {flow} @begun accept
     socket wildcard 0 accept
-    {family} dscp {_FORWARDED_DSCP} accept
-    {family} dscp set {_FORWARDED_DSCP} dup to {text(old_master)} device "{config.vrrp_interface or interface}"
+    {family} dscp {FORWARDED_DSCP} accept
+    {family} dscp set {FORWARDED_DSCP} dup to {text(old_master)} device "{config.vrrp_interface or interface}"
     drop
   }}
 }}

@@ -60,6 +60,7 @@ class Group:
         self.rejected: dict[str, int] = {}
         self.foreign_routers: dict[bytes, ForeignRouter] = {}
         self.received = self.lost = 0
+        self.ignored_vrid = 0
         self.pseudo_header: bool | None = None
         self.configure(config)
 
@@ -87,6 +88,8 @@ class Group:
 
     def receive(self, packet: Packet, now: float) -> ReceivedAdvertisement | None:
         """Validate one packet. If it is rejected, count it by cause and return None."""
+        if self.config.vrid != self.ignored_vrid > 0 and packet.payload[1:2] == bytes((self.ignored_vrid,)):
+            return None
         try:
             decoded, offset = self._check(packet)
         except (CodecError, auth.AuthError) as error:

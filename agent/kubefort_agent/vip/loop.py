@@ -1,10 +1,7 @@
-"""The non-blocking event loop of kubefort-vip: packets, timers, netlink events, health checks and status requests."""
+"""The part of the event loop that holds the API's virtual IP: packets, timers, netlink, health checks and status."""
 
 from __future__ import annotations
 
-import os
-import select
-import signal
 from pathlib import Path
 
 from kubefort.errors import KubefortError, Unavailable
@@ -20,7 +17,7 @@ from kubefort_agent.vip.group import REJOIN_FIELDS, Group
 from kubefort_agent.vip.machine import Action, Announce, Claim, Prepare, Release, Send, State, StateMachine, settings
 from kubefort_agent.vip.netlink import AddressRemoved, Kernel, Link, LinkEvent
 from kubefort_agent.vip.ownership import Ownership
-from kubefort_agent.vip.realtime import log, monotonic
+from kubefort_agent.vip.realtime import file_stamp, log, monotonic
 from kubefort_agent.vip.report import Counters, document
 from kubefort_agent.vip.sequence_store import SequenceStore
 from kubefort_agent.vip.sockets import VrrpSockets
@@ -35,7 +32,7 @@ _POLL_INTERVAL_S = 1.0
 
 
 class Loop:
-    """Runs one virtual router until SIGTERM. Raises InvalidInput if the configuration file is invalid at startup."""
+    """Runs one virtual router for Process. Raises InvalidInput if the configuration file is invalid at startup."""
 
     def __init__(self, path: Path, run_dir: Path, state_dir: Path) -> None:
         self._path = path
@@ -58,35 +55,35 @@ class Loop:
         self._denied: list[str] = []
         self._counters = Counters(monotonic())
         self._retry_at: float | None = 0.0
-        self._file_stamp = self._stamp()
+        self._file_stamp = file_stamp(self._path)
         self._poll_at: float = 0.0
-        self._watchdog = realtime.watchdog_interval()
-        self._watchdog_at: float | None = 0.0 if self._watchdog else None
-        self._signals = realtime.Signals()
         self._eligibility.configure(self._config.health, monotonic())
 
-    def run(self) -> None:
-        """Run until SIGTERM or SIGINT. The VIP is removed from the interface before this returns."""
-        self._denied = realtime.enter()
-        for warning in self._denied:
-            log(4, warning)
+    def start(self, denied: list[str]) -> None:
+        """Prepare for the first `step`. `denied` are the real-time features that the process did not get."""
+        self._denied = denied
         self._sequences.save(monotonic(), self._group.sequence, self._group.verifier)
         self._drain.clean()
         self._drain.resume(monotonic(), self._config.interface)
-        realtime.notify("READY=1")
-        try:
-            while not (self._machine.stopping and self._machine.state is State.INITIALIZE):
-                self._run_once()
-        finally:
-            self._leave("stopped")
-            self._status.close()
-            self._kernel.close()
 
-    def _run_once(self) -> None:
-        ready = self._wait()
-        now = monotonic()
-        if self._signals.fileno() in ready:
-            self._on_signals(now)
+    def stop(self, now: float) -> None:
+        """Start to hand the VIP over. Call `close` when `done`."""
+        self._perform(now, self._machine.shutdown(now))
+
+    @property
+    def done(self) -> bool:
+        return self._machine.stopping and self._machine.state is State.INITIALIZE
+
+    def close(self) -> None:
+        self._leave("stopped")
+        self._status.close()
+        self._kernel.close()
+
+    def ignore(self, vrid: int) -> None:
+        """Do not report the advertisements for Service addresses as those of a foreign router."""
+        self._group.ignored_vrid = vrid
+
+    def step(self, now: float, ready: set[int]) -> None:
         # Always read packets before the timer fires: those that arrived while this process was not scheduled count.
         due = self._machine.deadline is not None and now >= self._machine.deadline
         if self._sockets is not None and (due or self._sockets.fileno() in ready):
@@ -105,8 +102,9 @@ class Loop:
         self._check_health(now, ready)
         self._status.step(now, ready)
 
-    def _wait(self) -> set[int]:
-        reads = [self._signals.fileno(), self._kernel.fileno(), *self._status.filenos()]
+    def waits(self) -> tuple[list[int], list[int], list[float | None]]:
+        """Return the descriptors to read and to write, and the times at which `step` is due."""
+        reads = [self._kernel.fileno(), *self._status.filenos()]
         writes: list[int] = []
         reads += [each.fileno() for each in (self._sockets, self._ownership, self._detector) if each is not None]
         if self._drain.fileno() >= 0:
@@ -121,20 +119,8 @@ class Loop:
             self._retry_at,
             self._poll_at,
             self._sequences.deadline,
-            self._watchdog_at,
         ]
-        timeout = max(0.0, min(at for at in times if at is not None) - monotonic())
-        # Use select(2) because its timeout has microsecond resolution. epoll has only milliseconds.
-        readable, writable, _ = select.select(reads, writes, [], timeout)
-        return {*readable, *writable}
-
-    def _on_signals(self, now: float) -> None:
-        numbers = self._signals.read()
-        if signal.SIGHUP in numbers:
-            self._reload(now)
-        if (signal.SIGTERM in numbers or signal.SIGINT in numbers) and not self._machine.stopping:
-            realtime.notify("STOPPING=1")
-            self._perform(now, self._machine.shutdown(now))
+        return reads, writes, times
 
     def _read_packets(self, now: float, limit: int) -> None:
         assert self._sockets is not None
@@ -207,13 +193,10 @@ class Loop:
             if self._sockets is not None:
                 self._group.count_rejected(self._sockets.rejected(_PACKET_BATCH), self._sockets.overflowed(), now)
             self._sequences.reap()
-            if self._stamp() != self._file_stamp:
-                self._reload(now)
+            if file_stamp(self._path) != self._file_stamp:
+                self.reload(now)
         if now >= self._sequences.deadline:
             self._sequences.save(now, self._group.sequence, self._group.verifier)
-        if self._watchdog_at is not None and self._watchdog and now >= self._watchdog_at:
-            self._watchdog_at = now + self._watchdog
-            realtime.notify("WATCHDOG=1")
 
     def _join_group(self, now: float) -> None:
         """Open the sockets and start as a backup. Retry later if the interface or the source address is missing."""
@@ -314,8 +297,8 @@ class Loop:
             except OSError:
                 self._counters.send_errors += 1
 
-    def _reload(self, now: float) -> None:
-        self._file_stamp = self._stamp()
+    def reload(self, now: float) -> None:
+        self._file_stamp = file_stamp(self._path)
         self._warnings = []
         try:
             config = vip.load(self._path)
@@ -387,10 +370,3 @@ class Loop:
             warnings=self._warnings,
             events=self._events.recent,
         )
-
-    def _stamp(self) -> tuple[int, int]:
-        try:
-            stat = os.stat(self._path)
-        except OSError:
-            return (0, 0)
-        return (stat.st_mtime_ns, stat.st_ino)

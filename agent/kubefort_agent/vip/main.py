@@ -14,18 +14,19 @@ sys.modules.setdefault("typing_extensions", None)  # type: ignore[arg-type]
 
 import msgspec  # noqa: E402
 from kubefort.errors import KubefortError  # noqa: E402
-from kubefort.model import vip  # noqa: E402
+from kubefort.model import vip, vip_services  # noqa: E402
 
 from kubefort_agent.vip.drain import Drain  # noqa: E402
-from kubefort_agent.vip.loop import Loop  # noqa: E402
 from kubefort_agent.vip.netlink import Kernel  # noqa: E402
 from kubefort_agent.vip.ownership import remove_all  # noqa: E402
 from kubefort_agent.vip.probe import PROBE_DURATION_S, probe  # noqa: E402
+from kubefort_agent.vip.process import Process  # noqa: E402
 from kubefort_agent.vip.realtime import log  # noqa: E402
+from kubefort_agent.vip.service_rules import Rules  # noqa: E402
 
-USAGE = """usage: kubefort-vip COMMAND [--config FILE] [--run-dir DIR] [--state-dir DIR]
+USAGE = """usage: kubefort-vip COMMAND [--config FILE] [--services FILE] [--run-dir DIR] [--state-dir DIR]
 
-Hold the virtual IP of the Kubernetes API on one control-plane host, using VRRP.
+Hold the virtual IP of the Kubernetes API and the addresses of Services of type LoadBalancer, using VRRP.
 
 commands:
   run      Take part in the VRRP election until SIGTERM. kubefort-vip.service runs this command.
@@ -35,6 +36,7 @@ commands:
 
 options:
   --config FILE    Configuration file, written by the agent (default: /etc/kubefort/vip.json).
+  --services FILE  Service addresses, written by the agent (default: /etc/kubefort/vip-services.json).
   --run-dir DIR    Directory for the status socket (default: /run/kubefort-vip).
   --state-dir DIR  Directory for state that survives a reboot (default: /var/lib/kubefort-vip).
 """
@@ -46,6 +48,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     argv = list(sys.argv[1:] if arguments is None else arguments)
     paths = {
         "--config": vip.CONFIG_PATH,
+        "--services": vip_services.CONFIG_PATH,
         "--run-dir": vip.SOCKET_PATH.parent,
         "--state-dir": Path("/var/lib/kubefort-vip"),
     }
@@ -62,7 +65,10 @@ def main(arguments: Sequence[str] | None = None) -> int:
     paths.update(zip(names, map(Path, values), strict=True))
     try:
         if command == "cleanup":
-            cleanup(paths["--config"])
+            if paths["--services"].exists():
+                Rules(paths["--run-dir"]).remove()
+            if paths["--config"].exists() or not paths["--services"].exists():
+                cleanup(paths["--config"])
         elif command == "probe":
             print(msgspec.json.encode(probe(vip.load(paths["--config"]), PROBE_DURATION_S)).decode())
         elif command == "metrics":
@@ -75,7 +81,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
             reply = asyncio.run(client.ask(request, paths["--run-dir"] / vip.SOCKET_PATH.name))
             print(metrics.text(reply.status) if reply.status else "", end="")
         else:
-            Loop(paths["--config"], paths["--run-dir"], paths["--state-dir"]).run()
+            Process(paths["--config"], paths["--services"], paths["--run-dir"], paths["--state-dir"]).run()
     except KubefortError as error:
         log(3, str(error))
         return 1

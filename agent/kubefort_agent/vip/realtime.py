@@ -20,6 +20,15 @@ def monotonic() -> float:
     return time.clock_gettime(time.CLOCK_BOOTTIME)
 
 
+def file_stamp(path: os.PathLike[str]) -> tuple[int, int]:
+    """Return a value that changes when the file is written or replaced, or (0, 0) if it does not exist."""
+    try:
+        stat = os.stat(path)
+    except OSError:
+        return (0, 0)
+    return (stat.st_mtime_ns, stat.st_ino)
+
+
 def log(level: int, message: str) -> None:
     """Log one line for journald at a syslog level (3 error, 4 warning, 6 info). structlog would add 8 MB."""
     prefix = f"<{level}>" if "JOURNAL_STREAM" in os.environ else ""

@@ -26,7 +26,7 @@ class Client:
         self.line = b""
         self.has_request = False
 
-    def reply(self, reply: VipReply) -> None:
+    def reply(self, reply: msgspec.Struct) -> None:
         with contextlib.suppress(OSError):
             self.connection.setblocking(True)
             self.connection.settimeout(0.05)

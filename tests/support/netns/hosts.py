@@ -52,6 +52,7 @@ class Host:
         self.server: subprocess.Popen[bytes] | None = None
         self.log = directory / f"log{number}"
         self.config = directory / f"vip{number}.json"
+        self.services = directory / f"services{number}.json"
         self.run_dir = directory / f"run{number}"
         self.command: tuple[str, ...] = (sys.executable, "-m", "kubefort_agent.vip.main")
 
@@ -76,12 +77,12 @@ class Host:
         self.write(**settings)
         return self.start()
 
-    def start(self) -> Host:
+    def start(self, name: str = "vip.sock") -> Host:
         """Start kubefort-vip with the configuration from the last `write`."""
-        (self.run_dir / "vip.sock").unlink(missing_ok=True)
+        (self.run_dir / name).unlink(missing_ok=True)
         dirs = ("--run-dir", str(self.run_dir), "--state-dir", str(self.directory / f"state{self.number}"))
-        self.spawn(*self.command, "run", "--config", str(self.config), *dirs)
-        wait_for(lambda: (self.run_dir / "vip.sock").exists(), f"status socket of {self.namespace}: {self.logs()}")
+        self.spawn(*self.command, "run", "--config", str(self.config), "--services", str(self.services), *dirs)
+        wait_for(lambda: (self.run_dir / name).exists(), f"status socket of {self.namespace}: {self.logs()}")
         return self
 
     def keepalived(self, binary: str = "keepalived", version: int = 3, extra: str = "", **settings: Any) -> Host:
@@ -106,10 +107,10 @@ class Host:
             if number in (signal.SIGKILL, signal.SIGTERM):
                 self.process.wait(20)
 
-    def ask(self, command: str = "status", **more: Any) -> dict[str, Any]:
+    def ask(self, command: str = "status", *, name: str = "vip.sock", **more: Any) -> dict[str, Any]:
         with socket.socket(socket.AF_UNIX) as unix:
             unix.settimeout(10)
-            unix.connect(str(self.run_dir / "vip.sock"))
+            unix.connect(str(self.run_dir / name))
             unix.sendall(json.dumps({"command": command, **more}).encode() + b"\n")
             data = b""
             while chunk := unix.recv(65536):

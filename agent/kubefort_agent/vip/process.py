@@ -1,0 +1,110 @@
+"""The event loop of kubefort-vip. It has two parts, and runs each on a host that has the part's configuration file."""
+
+from __future__ import annotations
+
+import select
+import signal
+from pathlib import Path
+
+from kubefort.errors import InvalidInput, KubefortError
+from kubefort.model import vip_services
+
+from kubefort_agent.vip import realtime
+from kubefort_agent.vip.loop import Loop
+from kubefort_agent.vip.realtime import file_stamp, log, monotonic
+from kubefort_agent.vip.services import Services
+
+_POLL_INTERVAL_S = 0.5
+
+
+class Process:
+    """Holds the API's virtual IP and the Service addresses. Raises InvalidInput if neither file is valid."""
+
+    def __init__(self, api_path: Path, services_path: Path, run_dir: Path, state_dir: Path) -> None:
+        self._api_path, self._services_path, self._directories = api_path, services_path, (run_dir, state_dir)
+        self._signals = realtime.Signals()
+        # An invalid vip.json is an error unless Service addresses give the process another reason to run.
+        self._api = None if services_path.exists() else Loop(api_path, run_dir, state_dir)
+        self._services: Services | None = None
+        self._invalid: dict[Path, tuple[int, int]] = {}
+        self._denied: list[str] = []
+        self._stopping = False
+        self._poll_at = 0.0
+
+    def run(self) -> None:
+        """Run until SIGTERM or SIGINT. All addresses are handed over or given up before this returns."""
+        self._denied = realtime.enter()
+        for warning in self._denied:
+            log(4, warning)
+        watchdog, watchdog_at = realtime.watchdog_interval(), 0.0
+        try:
+            if self._api is not None:
+                self._api.start(self._denied)
+            self._start_parts()
+            if self._api is None and self._services is None:
+                raise InvalidInput(f"neither {self._api_path} nor {self._services_path} is valid")
+            realtime.notify("READY=1")
+            while (
+                not self._stopping or self._api is not None or (self._services is not None and not self._services.done)
+            ):
+                now = self._run_once(watchdog_at if watchdog else None)
+                if watchdog and now >= watchdog_at:
+                    watchdog_at = now + watchdog
+                    realtime.notify("WATCHDOG=1")
+        finally:
+            for part in (self._api, self._services):
+                if part is not None:
+                    part.close()
+
+    def _run_once(self, wake_at: float | None) -> float:
+        reads, writes, times = self._api.waits() if self._api is not None else ([], [], [])
+        if self._services is not None:
+            reads += self._services.reads()
+            times.append(self._services.deadline)
+        deadline = min((at for at in (*times, wake_at) if at is not None), default=self._poll_at)
+        # Use select(2) because its timeout has microsecond resolution. epoll has only milliseconds.
+        timeout = max(0.0, deadline - monotonic())
+        readable, writable, _ = select.select([self._signals.fileno(), *reads], writes, [], timeout)
+        ready, now = {*readable, *writable}, monotonic()
+        if self._signals.fileno() in ready:
+            self._on_signals(now)
+        if self._api is not None:
+            self._api.step(now, ready)
+            if self._api.done:
+                self._api.close()
+                self._api = None
+        if self._services is not None:
+            self._services.step(monotonic(), ready)
+        if now >= self._poll_at:
+            self._poll_at = now + _POLL_INTERVAL_S
+            if not self._stopping:
+                self._start_parts()
+        return now
+
+    def _on_signals(self, now: float) -> None:
+        numbers = self._signals.read()
+        if signal.SIGHUP in numbers and self._api is not None:
+            self._api.reload(now)
+        if (signal.SIGTERM in numbers or signal.SIGINT in numbers) and not self._stopping:
+            self._stopping = True
+            realtime.notify("STOPPING=1")
+            for part in (self._api, self._services):
+                if part is not None:
+                    part.stop(now)
+
+    def _start_parts(self) -> None:
+        """Start each part whose file has appeared. An invalid file of one part does not stop the other."""
+        for path, part in ((self._api_path, self._api), (self._services_path, self._services)):
+            if part is not None or (stamp := file_stamp(path)) in ((0, 0), self._invalid.get(path)):
+                continue
+            try:
+                if path == self._api_path:
+                    self._api = Loop(path, *self._directories)
+                    self._api.start(self._denied)
+                elif (config := vip_services.load(path)) is not None:
+                    self._services = Services(path, config, *self._directories)
+            except KubefortError as error:
+                self._invalid[path] = stamp
+                log(3, error.message)
+        if self._api is not None and self._services is not None:
+            self._api.ignore(self._services.config.vrid)

@@ -1,0 +1,211 @@
+"""Decide which Service addresses this node holds, from the claims of its peers. This module does no I/O.
+
+Every node states its own rank for an address, and the lowest (rank, node address) wins. All nodes therefore agree on
+the order even while their specs differ. The winner takes a held address first and the holder lets go when it hears of
+that, so the address is never without a holder. Before a node takes an address that no peer holds, it asks the network
+whether anyone answers for it. That also prevents two holders if only the advertisements are lost.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+import msgspec
+from kubefort.model.vip_services import ServicesFile, SharedAddress
+
+from kubefort_agent.vip.codec import pack
+from kubefort_agent.vip.service_wire import HOLDS, RANK, Peer, identifier
+
+# The candidates have the ranks 0 to 2.
+UNSURE = 3
+"""Added to the rank of a candidate that does not know whether it still has a local endpoint."""
+FORMER = 6
+"""A node that is no longer a candidate. It holds the address only while no candidate can."""
+UNABLE = 7
+
+_FAILOVER_PROBES = (0.03,)
+_FIRST_PROBES = (0.1, 0.1, 0.1)
+"""The seconds to wait for an answer after each probe."""
+_CONFLICT_RETRY_S = 1.0
+# A peer with an older spec answers for an address without advertising to this node. That is not yet a conflict.
+_CONFLICT_AFTER_S = 3.0
+_CONFLICT_KEPT_S = 60.0
+
+
+class Entry:
+    """One address on this node.
+
+    Attributes:
+        peers: The other nodes that share the address.
+        previous: The former holder to which unknown connections are forwarded, or b"".
+        drain_until: The end of the drain time after the last move from or to this node.
+        foreign: The MAC address of another machine that answers for the address, or b"".
+    """
+
+    def __init__(self, config: SharedAddress) -> None:
+        self.config = config
+        self.address = pack(config.address)
+        self.name = identifier(self.address)
+        self.peers: tuple[Peer, ...] = ()
+        self.rank = UNABLE
+        self.held = self.contested = self.had_holder = self.handed_over = False
+        self.previous = self.foreign = b""
+        self.preempt_at = self.drain_until = self.probe_at = self.foreign_since = self.foreign_last = 0.0
+        self.probes = 0
+
+    @property
+    def claim(self) -> int | None:
+        """What this node advertises, or None if it neither holds the address nor can take it."""
+        if self.held:
+            return HOLDS | self.rank
+        return None if self.rank == UNABLE or self.foreign else self.rank
+
+    def answered(self, now: float, mac: bytes) -> None:
+        """Record that another machine uses the address."""
+        if not self.foreign or now > self.foreign_last + _CONFLICT_KEPT_S:
+            self.foreign_since = now
+        self.foreign, self.foreign_last = mac, now
+        self.probes, self.probe_at = 0, now + _CONFLICT_RETRY_S
+
+    def in_conflict(self, now: float) -> bool:
+        recent = now < self.foreign_last + _CONFLICT_KEPT_S
+        return bool(self.foreign) and recent and self.foreign_last >= self.foreign_since + _CONFLICT_AFTER_S
+
+    def peer_holds(self) -> bool:
+        return any(peer.claims.get(self.name, 0) & HOLDS for peer in self.peers)
+
+
+class Decision(msgspec.Struct):
+    """What to send, and when to decide again if nothing else happens. `taken` are also in `announce`."""
+
+    probe: list[Entry] = []
+    announce: list[Entry] = []
+    taken: list[Entry] = []
+    released: list[Entry] = []
+    again: float = float("inf")
+
+
+class Election:
+    """The addresses and peers of this node. Both keep their state when the configuration changes."""
+
+    def __init__(self, config: ServicesFile) -> None:
+        self.entries: dict[bytes, Entry] = {}
+        self.peers: dict[bytes, Peer] = {}
+        self.listen_until = 0.0
+        self.configure(config)
+
+    def configure(self, config: ServicesFile) -> None:
+        self.config, self.source = config, pack(config.source)
+        entries: dict[bytes, Entry] = {}
+        peers: dict[bytes, Peer] = {}
+        for each in config.addresses:
+            entry = entries[pack(each.address)] = self.entries.get(pack(each.address)) or Entry(each)
+            if each.revision != entry.config.revision:
+                entry.preempt_at = 0.0  # The coordinator waits for this move.
+            if each.interface != entry.config.interface:
+                entry.held = False
+            entry.config = each
+            nodes = dict.fromkeys(pack(node) for node in (*each.candidates, *each.draining) if node != config.source)
+            for node in nodes.keys() - peers.keys():
+                peers[node] = self.peers.get(node) or Peer(node, self.source)
+            entry.peers = tuple(peers[node] for node in nodes)
+        self.entries, self.peers = entries, peers
+
+    def set_ability(self, now: float, entry: Entry, *, able: bool, sure: bool = True) -> None:
+        """Set whether this node can serve the address."""
+        candidates, source = entry.config.candidates, self.config.source
+        if not able or not candidates:
+            entry.rank = UNABLE
+            return
+        if entry.rank == UNABLE:
+            entry.preempt_at = now + self.config.preempt_delay_s
+        position = min(candidates.index(source), UNSURE - 1) if source in candidates else None
+        entry.rank = FORMER if position is None else position + (0 if sure else UNSURE)
+
+    def decide(self, now: float, forwarded: Mapping[bytes, bytes], *, stalled: bool = False) -> Decision:
+        """Take and release addresses, and update the claims for each peer.
+
+        `forwarded` is the `previous` of each address for which the forwarding rules are in place. `stalled` means that
+        this process did not run for so long that its peers had reason to take over.
+        """
+        decision = Decision()
+        claims: dict[bytes, dict[bytes, int]] = {address: {} for address in self.peers}
+        for entry in self.entries.values():
+            holders: list[tuple[int, bytes]] = []
+            ready: list[tuple[int, bytes]] = []
+            for peer in entry.peers:
+                if (claim := peer.claims.get(entry.name)) is not None:
+                    (holders if claim & HOLDS else ready).append((claim & RANK, peer.address))
+            if holders:
+                entry.had_holder, entry.foreign, entry.probes, entry.probe_at = True, b"", 0, 0.0
+            mine = (entry.rank, self.source)
+            if entry.held:
+                beaten = bool(holders) and (stalled or entry.rank == UNABLE or min(holders) < mine)
+                if holders and not entry.previous:  # A split has healed, and both sides have connections.
+                    entry.previous, entry.drain_until = min(holders)[1], now + self.config.drain_s
+                self._keep(now, entry, decision, beaten or (entry.rank == UNABLE and not ready), bool(holders))
+            elif entry.rank == UNABLE or (ready and min(ready) < mine):
+                entry.previous, entry.foreign, entry.probes = b"", b"", 0
+            elif holders:
+                self._preempt(now, entry, decision, min(holders), forwarded)
+            else:
+                self._probe(now, entry, decision)
+            if (own := entry.claim) is not None:
+                for peer in entry.peers:
+                    claims[peer.address][entry.name] = own
+        second = pack(self.config.second_address) if self.config.second_address else b""
+        for address, peer in self.peers.items():
+            peer.tell(second, claims[address])
+        return decision
+
+    def _keep(self, now: float, entry: Entry, decision: Decision, release: bool, contested: bool) -> None:
+        if release:
+            entry.held = entry.contested = False
+            entry.previous, entry.handed_over, entry.drain_until = b"", True, now + self.config.drain_s
+            decision.released.append(entry)
+            return
+        if entry.contested and not contested:
+            # Neighbours may have learned the other holder's MAC address last.
+            decision.announce.append(entry)
+        entry.contested = contested
+        peer = self.peers.get(entry.previous)
+        if not entry.previous or (peer is not None and peer.expires and peer in entry.peers):
+            return
+        # The kernel of a node whose process has stopped in an orderly way still serves its connections.
+        if now >= entry.drain_until or (peer is not None and not peer.expires and not peer.left):
+            entry.previous = b""
+        else:
+            decision.again = min(decision.again, entry.drain_until)
+
+    def _preempt(
+        self, now: float, entry: Entry, decision: Decision, holder: tuple[int, bytes], forwarded: Mapping[bytes, bytes]
+    ) -> None:
+        rank, node = holder
+        if entry.rank >= rank:
+            entry.previous = b""
+        elif rank < UNSURE and now < entry.preempt_at:
+            decision.again = min(decision.again, entry.preempt_at)
+        else:
+            entry.previous = node
+            if forwarded.get(entry.address) == node:
+                entry.contested = True
+                self._take(now, entry, decision)
+
+    def _probe(self, now: float, entry: Entry, decision: Decision) -> None:
+        entry.previous = b""
+        waits = _FAILOVER_PROBES if entry.had_holder and not entry.foreign else _FIRST_PROBES
+        entry.probe_at = max(entry.probe_at, self.listen_until)
+        if now >= entry.probe_at:
+            if entry.probes >= len(waits):
+                self._take(now, entry, decision)
+                return
+            entry.probe_at = now + waits[entry.probes]
+            entry.probes += 1
+            decision.probe.append(entry)
+        decision.again = min(decision.again, entry.probe_at)
+
+    def _take(self, now: float, entry: Entry, decision: Decision) -> None:
+        entry.held, entry.handed_over, entry.foreign, entry.probes = True, False, b"", 0
+        entry.drain_until = now + self.config.drain_s
+        decision.taken.append(entry)
+        decision.announce.append(entry)

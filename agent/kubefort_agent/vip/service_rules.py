@@ -1,0 +1,158 @@
+"""The nftables rules for Service addresses: forward connections to a former holder, and refuse unused ports.
+
+A connection through kube-proxy is a conntrack entry on the node where it began. After a planned move, the new holder
+passes every TCP packet that belongs to no connection of its own to the former holder, which replies to the client.
+"""
+
+from __future__ import annotations
+
+import os
+import select
+import signal
+from collections.abc import Iterable, Mapping
+from pathlib import Path
+
+from kubefort.model.vip_services import SharedAddress
+from kubefort.system import syscalls
+
+from kubefort_agent.vip.codec import text
+from kubefort_agent.vip.drain import FORWARDED_DSCP, NFT
+from kubefort_agent.vip.realtime import log
+
+TABLE = "kubefort_services"
+_TIMEOUT_S = 2.0
+_RETRY_S = 10.0
+
+
+def ruleset(addresses: Iterable[SharedAddress], gateways: Mapping[bytes, bytes]) -> str:
+    """Build the script that replaces the rules. `gateways` maps a Service address to that of its former holder."""
+    usable = [each for each in addresses if each.interface]
+    return "".join(
+        _table(family, [each for each in usable if (":" in each.address) == (size == 16)], gateways, size)
+        for family, size in (("ip", 4), ("ip6", 16))
+    )
+
+
+def _table(family: str, addresses: list[SharedAddress], gateways: Mapping[bytes, bytes], size: int) -> str:
+    table = f"table {family} {TABLE}"
+    if not addresses:
+        return f"{table} {{ }}\ndelete {table}\n"
+    moved: dict[bytes, list[str]] = {}
+    for address, gateway in gateways.items():
+        if len(address) == size:
+            moved.setdefault(gateway, []).append(text(address))
+    ours = f"{family} daddr {{ {', '.join(each.address for each in addresses)} }}"
+    names = ", ".join(sorted({f'"{each.interface}"' for each in addresses}))
+    early = [
+        f"{family} daddr {{ {', '.join(members)} }} ct state new,invalid tcp flags & (syn | ack) != syn "
+        f"{family} dscp != {FORWARDED_DSCP} {family} dscp set {FORWARDED_DSCP} dup to {text(gateway)} drop"
+        for gateway, members in moved.items()
+    ]
+    if size == 16:
+        # The responder answers these. The kernel would try to route them.
+        early.append(f"icmpv6 type nd-neighbor-solicit {ours} fib daddr type != local drop")
+    lines = "\n    ".join(early)
+    # The first chain runs between conntrack and DNAT. The second sees only packets that kube-proxy did not translate
+    # or reject, which would go back to the network in search of the address.
+    return f"""{table} {{ }}
+flush {table}
+{table} {{
+  chain prerouting {{
+    type filter hook prerouting priority -140
+    {lines}
+  }}
+  chain unused {{
+    ct state new meta l4proto tcp reject with tcp reset
+    ct state new meta l4proto udp reject
+    drop
+  }}
+  chain forward {{
+    type filter hook forward priority 20
+    {ours} iifname {{ {names} }} jump unused
+  }}
+}}
+"""
+
+
+class Rules:
+    """Runs nft without blocking. Call `step` if `fileno` (-1 if idle) is readable, and now and then for its timeout.
+
+    `forwarded` is the value of the last `want` that nft has finished with. If nft fails, addresses move all the same,
+    and `warning` says that this breaks connections.
+    """
+
+    def __init__(self, run_dir: Path) -> None:
+        self._path = run_dir / "services.nft"
+        self._nft = next((path for path in NFT if os.access(path, os.X_OK)), "")
+        self._child = self._descriptor = -1
+        self._deadline = 0.0
+        self._wanted: tuple[str, dict[bytes, bytes]] = ("", {})
+        self._started = self._wanted
+        self.forwarded: dict[bytes, bytes] = {}
+        self.warning = ""
+
+    def fileno(self) -> int:
+        return self._descriptor
+
+    def want(self, script: str, forwarded: dict[bytes, bytes]) -> None:
+        self._wanted = (script, forwarded)
+
+    def step(self, now: float) -> bool:
+        """Reap nft, start it if other rules are wanted, and return whether `forwarded` changed."""
+        if not self._reap(now):
+            return False
+        before, self.forwarded = self.forwarded, self._started[1]
+        if self._wanted != self._started or (self.warning and now >= self._deadline):
+            self._started = self._wanted
+            if not self._start(now):
+                self.forwarded = self._started[1]
+        return self.forwarded != before
+
+    def remove(self) -> None:
+        """Delete the rules, and wait for that."""
+        self._wait()
+        self.want(ruleset((), {}), {})
+        self.step(0.0)
+        self._wait()
+
+    def _wait(self) -> None:
+        if self._descriptor >= 0:
+            select.select([self._descriptor], [], [], _TIMEOUT_S)
+        self._reap(self._deadline)
+
+    def _reap(self, now: float) -> bool:
+        """Return whether nft is not running. Kill it if its time is up."""
+        if self._child <= 0:
+            return True
+        ended, status = os.waitpid(self._child, os.WNOHANG)
+        if not ended and now < self._deadline:
+            return False
+        if not ended:
+            os.kill(self._child, signal.SIGKILL)
+            _, status = os.waitpid(self._child, 0)
+        if self._descriptor >= 0:
+            os.close(self._descriptor)
+        self._child = self._descriptor = -1
+        self._warn("nft failed or timed out" if status else "")
+        self._deadline = now + _RETRY_S
+        return True
+
+    def _start(self, now: float) -> bool:
+        self._deadline = now + _TIMEOUT_S
+        if not self._nft:
+            self._warn("nft is not installed")
+            return False
+        try:
+            # A file, because the rules for many addresses do not fit a pipe.
+            self._path.write_text(self._started[0])
+            self._child = os.posix_spawn(self._nft, (self._nft, "-f", str(self._path)), {"PATH": ""})
+            self._descriptor = syscalls.pidfd_open(self._child)
+        except OSError as error:
+            self._warn(f"cannot run nft ({error.strerror})")
+        return self._child > 0
+
+    def _warn(self, cause: str) -> None:
+        warning = cause and f"{cause}: open connections break when a Service address moves here"
+        if warning and warning != self.warning:
+            log(4, warning)
+        self.warning = warning
