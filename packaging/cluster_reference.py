@@ -56,6 +56,7 @@ DESCRIPTIONS = {
         "etcdCertSans": "Additional names and IP addresses for etcd's server and peer certificates.",
         "components": "Settings by component: `etcd`, `kube-apiserver`, `kube-controller-manager`, `kube-scheduler`, "
         "`kube-proxy`, `kubelet`, `coredns`, `haproxy` or `nginx`.",
+        "rebootSchedule": "Unattended [reboots and package updates](../tasks/reboots.md#on-a-schedule).",
         "etcdSnapshots": "Automatic [etcd snapshots](../tasks/backups.md).",
         "certificateAuthorities": "[Your own CAs](../tasks/external-ca-etcd.md), by name: `kubernetes`, `etcd` or "
         "`front-proxy`.",
@@ -104,6 +105,14 @@ DESCRIPTIONS = {
         "intervalHours": "Hours between automatic snapshots. 0 disables them.",
         "retention": "Number of automatic snapshots to [keep](../concepts/data-retention.md#snapshots).",
         "s3": "S3-compatible store to which snapshots are also uploaded.",
+    },
+    "rebootSchedule": {
+        "windows": "Maintenance windows in which a host may start, such as `Sat,Sun 02:00-05:00`, in the "
+        "coordinator's time zone. Without any, the schedule is off.",
+        "update": "Drain each host once per window and update its packages, before deciding whether to reboot it.",
+        "maxUnavailable": "Number or percentage of workers to reboot at the same time.",
+        "deleteEmptydirData": "Also evict pods that use emptyDir volumes, which deletes that data.",
+        "rebootTimeoutMinutes": "How long a host may take to return, and then to become healthy.",
     },
     "etcdSnapshots.s3": {
         "bucket": "Bucket name.",

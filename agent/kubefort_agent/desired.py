@@ -58,6 +58,7 @@ from kubefort_agent.resources import (
 )
 from kubefort_agent.resources.binary import TOOLS as COMMAND_LINE_TOOLS
 from kubefort_agent.resources.proxy_mode import ProxyMode
+from kubefort_agent.resources.reboot import Rebooted, UpdatedPackages
 from kubefort_agent.runmodes import run
 
 __all__ = ["Probe", "probes", "resources"]
@@ -93,6 +94,7 @@ def resources(spec: NodeSpec, facts: HostFacts) -> tuple[Resource, ...]:
         ("node", lambda context: _binaries(context, versions, late=True)),
         ("node", lambda _: _docker_images(versions)),
         ("node", lambda _: iter(smoke_tests(spec, facts.runtime))),
+        ("node", _reboot),
     )
     staged = (resource for stage, make in stages if spec.reaches(stage) for resource in make(context))
     unique = {resource.key: resource for resource in staged}.values()  # Docker and images may be needed twice
@@ -256,6 +258,18 @@ def _control_plane(context: Context) -> Iterator[Resource]:
         for name in CONTROL_PLANE_COMPONENTS[1:] if context.spec.serves_api else ():
             yield from _run(name, context)
         yield from _balancer(context)
+
+
+def _reboot(context: Context) -> Iterator[Resource]:
+    """Yield the requested update or reboot. The control plane stops before its load balancer, and etcd stops last."""
+    spec, request = context.spec, context.spec.reboot
+    if request is not None and request.action == "update":
+        yield UpdatedPackages(request, context.facts.os_family)
+    elif request is not None and spec.serves_api:
+        control_plane = tuple(_run(name, context)[-1] for name in CONTROL_PLANE_COMPONENTS[1:])
+        yield Rebooted(request, (control_plane, _balancer(context)[-1:]))
+    elif request is not None:
+        yield Rebooted(request)
 
 
 def _balancer(context: Context) -> tuple[Resource, ...]:

@@ -42,7 +42,7 @@ SECTIONS = {
     },
     "Nodes": {
         "nodes": "List the cluster's hosts.",
-        "node": "Drain, label, pause, remove or replace a node.",
+        "node": "Drain, label, pause, reboot, remove or replace a node.",
         "reset": "Remove a host without draining it, and clean it up.",
     },
     "etcd and recovery": {

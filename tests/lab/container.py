@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import subprocess
 from collections.abc import Mapping
 from pathlib import Path
 from typing import ClassVar
@@ -16,6 +17,16 @@ from tests.lab.paths import cache
 from tests.lab.shell import CommandError, run, run_coded, until
 
 ENTER = Path(__file__).parent / "enter"
+
+_BOOT = """
+cat /proc/sys/kernel/random/uuid >/run/lab-boot-id
+mount --bind /run/lab-boot-id /proc/sys/kernel/random/boot_id
+exec /usr/sbin/lab-entry
+"""
+"""Gives each start of a container a boot ID of its own. The uptime remains the machine's."""
+
+_RESTART = 'while [ "$(docker wait "$0")" = 129 ]; do docker start "$0"; done'
+"""reboot(2) in a PID namespace ends its init with SIGHUP. Docker's restart policies would also undo a power cut."""
 
 
 class ContainerHost(Host):
@@ -47,9 +58,16 @@ class ContainerHost(Host):
                 "--volume=/dev/kmsg:/dev/kmsg",
             ),
             *("--log-opt=max-size=1m", "--pids-limit=-1"),
-            *(*capability_arguments(), *self.disk.binds(), *_hide_swap(), self.image),
+            *(*capability_arguments(), *self.disk.binds(), *_hide_swap()),
+            *("--entrypoint=/bin/sh", self.image, "-ec", _BOOT),
             timeout=120,
         )
+        self._start_after_reboots()
+
+    def _start_after_reboots(self) -> None:
+        """Start the container again whenever the host reboots itself, until it stops in any other way."""
+        command, null = ("setsid", "--fork", "sh", "-c", _RESTART, self.container), subprocess.DEVNULL
+        subprocess.run(command, stdin=null, stdout=null, stderr=null, cwd="/", check=True)
 
     def login_command(self, terminal: bool) -> list[str]:
         return ["docker", "exec", "-it" if terminal else "-i", self.container, "bash", "-l"]
@@ -68,6 +86,7 @@ class ContainerHost(Host):
         self.disk.attach()
         run("docker", "start", self.container, timeout=120)
         realtime.grant()
+        self._start_after_reboots()
 
     def _shut_down(self, timeout: float) -> None:
         run("docker", "stop", f"--time={timeout:.0f}", self.container, timeout=timeout + 30)

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import TypeVar
 
 from kubefort.errors import Unavailable
-from kubefort.model.spec import Artifact
+from kubefort.model.spec import Artifact, NodeSpec
 
 from kubefort_agent.host.containerd import Containerd
 from kubefort_agent.host.netlink import Routes
@@ -53,6 +53,7 @@ class Host:
     Attributes:
         root: The prefix of every path, so that tests never touch the real system.
         check_cache: For each key, the change token at which an expensive check last passed.
+        current_spec: Returns the spec that the coordinator has sent on the open connection, or None if there is none.
     """
 
     root: Path = Path("/")
@@ -62,6 +63,7 @@ class Host:
     routes: Routes = field(default_factory=Routes)
     pki: Pki = field(default_factory=Pki)
     check_cache: dict[str, object] = field(default_factory=dict)
+    current_spec: Callable[[], NodeSpec | None] = field(default=lambda: None)
 
     def __post_init__(self) -> None:
         self.containerd.root = self.root

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import platform
 import time
 from collections import deque
 from collections.abc import AsyncIterator, Sequence
@@ -27,7 +28,7 @@ from kubefort.model.status import (
 )
 from kubefort.system import log
 
-from kubefort_agent.host import facts
+from kubefort_agent.host import boot, facts
 from kubefort_agent.reconcile.converge import Outcome
 
 MAX_EVENTS = 500
@@ -50,6 +51,8 @@ class Report:
         self.host_name = host_name
         self.changed = asyncio.Event()
         self.events: deque[Event] = deque(maxlen=MAX_EVENTS)
+        self.reboot = boot.RebootCheck(root, platform.release())
+        self._boot_id = boot.boot_id(root)
         self._root = root
         self._spec: NodeSpec | None = None
         self._outcome = Outcome()
@@ -195,6 +198,9 @@ class Report:
             certificates=self._certificates,
             warnings=tuple(each for warnings in self._warnings.values() for each in warnings),
             kubelet=facts.kubelet_files(self._root) if waits else None,
+            boot_id=self._boot_id,
+            booted=self.reboot.booted,
+            reboot_required=self.reboot.reason(),
         )
 
     def summary(self) -> str:

@@ -41,11 +41,16 @@ class StopBarrier(Resource):
 
     async def apply(self, host: Host) -> None:
         if started_with(host, self.key):
-            await asyncio.gather(*(_stop(host, each) for each in self.stopped))
+            await stop_all(host, self.stopped)
         record_start(host, self.key, self.value)
 
     async def undo(self, host: Host) -> tuple[Undo, ...]:
         return (RestoreFile(str(RECORDS / self.key)),)
+
+
+async def stop_all(host: Host, resources: tuple[Resource, ...]) -> None:
+    """Stop the resources concurrently, until they are next applied."""
+    await asyncio.gather(*(_stop(host, each) for each in resources))
 
 
 async def _stop(host: Host, resource: Resource) -> None:

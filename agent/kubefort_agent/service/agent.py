@@ -26,6 +26,7 @@ from kubefort_agent.reconcile.etcdwatch import EtcdWatch
 from kubefort_agent.reconcile.healthcheck import check_host
 from kubefort_agent.reconcile.ledger import Ledger
 from kubefort_agent.reconcile.loop import Desired, Preflight, Reconciler
+from kubefort_agent.reconcile.rebootwatch import watch_reboot_required
 from kubefort_agent.reconcile.report import Report
 from kubefort_agent.reconcile.runtimewatch import RuntimeWatch
 from kubefort_agent.reconcile.state import SpecFile
@@ -72,6 +73,7 @@ class Agent:
             lambda trust: follow(self._identity, self._source, trust),
         )
         host.source = self._source = CoordinatorClient(self._link.stub, host.path(paths.ARTIFACTS))
+        host.current_spec = self._link.current_spec
         self._root, self._ledger, self._stop = root, Ledger(host.path(paths.LEDGER)), asyncio.Event()
         self._reconciler = Reconciler(host, self._specs, self._ledger, desired, preflight, self._report)
 
@@ -122,6 +124,7 @@ class Agent:
                 EtcdWatch(self._report, lambda: self._specs.spec).run(),
                 DiskWatch(self._report, self._root).run(),
                 RuntimeWatch(self._report, lambda: self._specs.spec, self._root).run(),
+                watch_reboot_required(self._report),
                 self._link.run(),
                 keep_valid(self._identity, self._source),
                 watchdog(self._status_line),

@@ -78,9 +78,14 @@ class Link:
         self._health, self._follow = health, follow
         self._stub: FleetServiceAsyncStub | None = None
         self._last, self._last_contact = "", time.monotonic()
+        self._has_spec = False
 
     def stub(self) -> FleetServiceAsyncStub | None:
         return self._stub
+
+    def current_spec(self) -> NodeSpec | None:
+        """Return the host's spec if the coordinator has sent it on the stream that is open now."""
+        return self._held() if self._has_spec else None
 
     async def run(self) -> None:
         """Connect and reconnect until cancelled."""
@@ -152,7 +157,7 @@ class Link:
                 finally:
                     if self._stub is not None:
                         self._last_contact = time.monotonic()
-                    self._stub = None
+                    self._stub, self._has_spec = None, False
                     call.cancel()
                     for task in answers:
                         task.cancel()
@@ -190,8 +195,10 @@ class Link:
                 _log.warning("failed to report the result of a health check", error=str(error))
 
     def _receive_spec(self, document: bytes) -> None:
+        self._has_spec = False
         try:
             self._accept(decode(document, NodeSpec, "the spec from the coordinator"))
+            self._has_spec = True
         except (InvalidInput, Refused) as error:
             _log.error("spec refused", error=str(error))
             self._report.event("SpecRefused", str(error), kind="Warning")

@@ -38,6 +38,7 @@ MAY_DIFFER = {
     "cert_sans",
     "etcd_cert_sans",
     "etcd_snapshots",
+    "reboot_schedule",
     "key_algorithm",
     "pod_subnets",
     "kubelet",

@@ -58,7 +58,7 @@ def gate_options(function: F) -> F:
             type=DURATION,
             default="10m",
             show_default=True,
-            help="Pause the upgrade if the health checks between hosts do not pass within this time.",
+            help="Pause the rollout if the health checks between hosts do not pass within this time.",
         ),
         click.option(
             "--ignore-gates",
@@ -90,7 +90,7 @@ def order_options(function: F) -> F:
             type=Names(),
             default="",
             metavar="HOST,...",
-            help="Workers to upgrade before the other workers. Accepts patterns such as 'rack-a-*'.",
+            help="Workers that go before the other workers. Accepts patterns such as 'rack-a-*'.",
         ),
         click.option(
             "--soak",
@@ -104,14 +104,14 @@ def order_options(function: F) -> F:
             type=Names(),
             multiple=True,
             metavar="HOST,...",
-            help="Workers to upgrade after the canaries. Repeat for further groups.",
+            help="Workers that go after the canaries. Repeat for further groups.",
         ),
         click.option(
             "--window",
             "windows",
             multiple=True,
             metavar="WINDOW",
-            help='Start upgrading a host only in this maintenance window, such as "Sat,Sun 22:00-04:00", in the '
+            help='Start on a host only in this maintenance window, such as "Sat,Sun 22:00-04:00", in the '
             "coordinator's time zone. Can be repeated.",
         ),
     )

@@ -1,4 +1,4 @@
-"""kfctl node: drain, label, pause, remove or replace a node."""
+"""kfctl node: drain, label, pause, reboot, remove or replace a node."""
 
 from __future__ import annotations
 
@@ -18,11 +18,15 @@ from kfctl.cli.options import (
     timeout_option,
 )
 from kfctl.cli.rollout_options import drain_options
+from kfctl.commands.node_reboot import reboot
 
 
 @click.group()
 def command() -> None:
-    """Drain, label, pause, remove or replace a node."""
+    """Drain, label, pause, reboot, remove or replace a node."""
+
+
+command.add_command(reboot)
 
 
 @command.command()

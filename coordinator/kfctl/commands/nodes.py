@@ -14,7 +14,8 @@ def command(context: click.Context, output: Output) -> None:
     """List the cluster's hosts.
 
     The output shows each host's role, address, stage (how far it has joined; "node" means fully joined) and status,
-    when its agent last reported, and whether its containerd is the host's own or the bundle's.
+    when its agent last reported, and whether its containerd is the host's own or the bundle's. It also shows the
+    running kernel, the uptime, and whether the host requires a reboot (see `kfctl node reboot`).
 
     \b
     Examples:
@@ -31,4 +32,4 @@ def command(context: click.Context, output: Output) -> None:
     if output == "json":
         echo_json(overview.hosts)
     else:
-        click.echo(hosts(overview))
+        click.echo(hosts(overview, boots=True))

@@ -30,6 +30,17 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 
 def rollout_options(function: Callable[..., Any]) -> Callable[..., Any]:
+    """Add `batch_options` and the download limit."""
+    return click.option(
+        "--bandwidth",
+        type=click.IntRange(0),
+        default=0,
+        metavar="MB/S",
+        help="Download limit per host, in megabytes per second. Defaults to unlimited.",
+    )(batch_options(function))
+
+
+def batch_options(function: Callable[..., Any]) -> Callable[..., Any]:
     """Add the rollout options, and pass them to `function` as one `rollout` argument.
 
     That argument includes the values of `order_options` and `ignore_option` if the command has them.
@@ -40,22 +51,15 @@ def rollout_options(function: Callable[..., Any]) -> Callable[..., Any]:
         default="1",
         show_default=True,
         metavar="N|P%",
-        help="Number or percentage of workers to upgrade at the same time.",
+        help="Number or percentage of workers to drain at the same time.",
     )
     @click.option(
         "--on-unreachable",
         type=click.Choice(["wait", "skip"]),
         default="wait",
         show_default=True,
-        help="What to do with unreachable workers: wait for them, or skip them and leave them at their current "
-        "version. An upgrade fails after waiting for 2 minutes.",
-    )
-    @click.option(
-        "--bandwidth",
-        type=click.IntRange(0),
-        default=0,
-        metavar="MB/S",
-        help="Download limit per host, in megabytes per second. Defaults to unlimited.",
+        help="What to do with unreachable workers: wait for them, or skip them and leave them as they are. "
+        "The operation fails after waiting for 2 minutes.",
     )
     @gate_options
     @drain_options
@@ -79,7 +83,7 @@ def rollout_options(function: Callable[..., Any]) -> Callable[..., Any]:
         )
         groups = tuple(group for group in (take("canary", ()), *take("groups", ())) if group)
         skip = take("on_unreachable") == "skip"
-        bandwidth = take("bandwidth") * 1_000_000
+        bandwidth = take("bandwidth", 0) * 1_000_000
         rollout = UpgradeOptions(take("max_unavailable"), drain, gate, groups, skip, bandwidth, take("ignored", ()))
         return function(*args, rollout=rollout, **values)
 

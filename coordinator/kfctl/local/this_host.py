@@ -65,6 +65,11 @@ def _read(path: str) -> str:
         return ""
 
 
+def machine_id() -> str:
+    """Return the machine ID, or "" if it cannot be read."""
+    return _read("/etc/machine-id").strip()
+
+
 def hostname() -> str:
     """Return this host's name, which becomes the node name. Raises InvalidInput if Kubernetes would reject it."""
     return check_host_name(_read("/proc/sys/kernel/hostname") or socket.gethostname())

@@ -11,6 +11,7 @@ from kubefort.model.cluster import CONTROL_PLANE
 from kubefort.model.crash_signatures import explain
 from kubefort.model.operation import OperationState
 from kubefort.model.overview import HostOverview, Overview, SnapshotOverview
+from kubefort.model.reboot import suspends_schedule
 from kubefort.model.status import Condition
 
 from kfctl.output.check_fixes import fix_for, quoted_hint
@@ -93,6 +94,7 @@ def _findings(overview: Overview) -> Iterator[Finding]:
     yield from _vip(overview)
     yield from _snapshots(overview)
     yield from _backup(overview)
+    yield from _reboots(overview)
     yield from _fleet_ca(overview)
     planes = sum(host.role == CONTROL_PLANE and host.stage == "node" for host in overview.hosts)
     if planes and planes % 2 == 0 and not running(overview):
@@ -180,6 +182,27 @@ def _snapshots(overview: Overview) -> Iterator[Finding]:
     elif overview.cluster.etcd_snapshots.s3 is not None and not newest.uploaded:
         why = "if the upload failed, `kfctl events` shows the cause (EtcdNotUploaded)"
         yield Finding("the newest etcd snapshot has not been uploaded to S3", why, command, severity="warning")
+
+
+def _reboots(overview: Overview) -> Iterator[Finding]:
+    """Report a stopped reboot, and the hosts that require a reboot which no schedule is going to give them."""
+    scheduled = overview.cluster is not None and bool(overview.cluster.reboot_schedule.windows)
+    again = "kfctl node reboot --all --if-required"
+    if (last := suspends_schedule(overview.operations)) and (scheduled or last.status == "paused"):
+        what = "the reboot schedule is suspended" if scheduled else "a rolling reboot is paused"
+        why = f"{last.title} ({last.id}) has the status {last.status}" + (f": {last.error}" if last.error else "")
+        command = f"kfctl operation resume {last.id}\nor, to start again: {again}"
+        yield Finding(what, why, command, severity="warning", reason="RebootStopped")
+    required = {host.name: host.status.reboot_required for host in overview.hosts if host.connected and host.status}
+    for host in overview.hosts:
+        if host.reboot_unresolved and (cause := required.pop(host.name, "")):
+            what, command = "a reboot is still required after the last one", f"on {host.name}: uname -r; ls /boot"
+            why = f"{cause}; check the boot loader's default entry; the schedule does not reboot for this again"
+            yield Finding(what, why, command, host.name, "warning", "RebootUnresolved")
+    names = [name for name, cause in required.items() if cause]
+    if names and not scheduled and not running(overview):
+        why = "; ".join(f"{name}: {required[name]}" for name in names[:3])
+        yield Finding(f"{len(names)} host(s) require a reboot", why, again, severity="warning", reason="RebootRequired")
 
 
 def _backup(overview: Overview) -> Iterator[Finding]:

@@ -7,6 +7,7 @@ from kubefort.model.operation import OperationState
 from kubefort.model.overview import HostOverview, Overview
 from kubefort.model.text import printable, printable_lines
 
+from kfctl.output import reboots
 from kfctl.output.diagnosis import findings, newest_snapshot, running
 from kfctl.output.formatting import columns, duration
 from kfctl.output.vip import holders
@@ -69,9 +70,9 @@ def host_state(host: HostOverview, now: float) -> str:
     return "Ready" if host.status.healthy else "NotReady"
 
 
-def hosts(overview: Overview) -> str:
-    """Return the table of hosts."""
-    rows = [("HOST", "ROLE", "ADDRESS", "STAGE", "STATUS", "LAST SEEN", "AGENT", "CONTAINERD")]
+def hosts(overview: Overview, *, boots: bool = False) -> str:
+    """Return the table of hosts. With `boots`, add the kernel, the uptime and whether a reboot is required."""
+    rows: list[tuple[str, ...]] = [("HOST", "ROLE", "ADDRESS", "STAGE", "STATUS", "LAST SEEN", "AGENT", "CONTAINERD")]
     errors = [each for each in overview.health.problems if each.severity == "error"] if overview.health else []
     failed = {
         name: "Unknown" if each.reason == AGENT_TIMEOUT else "NotReady" for each in errors[::-1] for name in each.hosts
@@ -82,6 +83,9 @@ def hosts(overview: Overview) -> str:
         state = host_state(host, overview.time)
         state = failed.get(host.name, state) if state == "Ready" else state
         rows.append((host.name, host.role, host.address, host.stage, state, seen, version, _containerd(host)))
+    if boots:
+        added = (reboots.HEADINGS, *map(reboots.boot_columns, overview.hosts))
+        rows = [(*row, *more) for row, more in zip(rows, added, strict=True)]
     return columns(rows)
 
 

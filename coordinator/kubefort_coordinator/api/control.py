@@ -123,6 +123,7 @@ class Control(OperatorCalls):
                     refused_hint=session.refused_hint,
                     diverged=tuple(coordinator.fencing.diverged_fields(host.name)),
                     unreachable=host.name in unreachable,
+                    reboot_unresolved=host.reboot.is_unresolved(session.status),
                 )
             )
         return Overview(

@@ -29,6 +29,7 @@ OPERATOR_KINDS: Mapping[str, str] = {
     "reset": "host force drain",
     "restart": "component hosts",
     "renew": "hosts",
+    "reboot": "hosts all ifRequired scheduled timeoutS maxUnavailable drain gate groups skipped skipUnreachable",
     "vip-move": "host",
     "vip-rotate-key": "",
     "etcd-snapshot": "name",

@@ -9,7 +9,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 
+import msgspec
 from kubefort.model.operation import GateName
+from kubefort.model.reboot import RebootArguments
 from kubefort.system.paths import KUBERNETES
 from kubefort.system.process import CommandFailed, run
 
@@ -28,9 +30,12 @@ TOLERATED_FAILURES = 3
 
 
 def participants(coordinator: Coordinator) -> list[HostRecord]:
-    """Return the members, except those that the last upgrade skipped: they may stay offline for a long time."""
+    """Return the members, except those that the last upgrade or a running reboot skips: they may be offline."""
     upgrade = coordinator.records.require_cluster().upgrade
-    skipped = upgrade.skipped if upgrade else ()
+    skipped = {*upgrade.skipped} if upgrade else set()
+    for each in coordinator.records.operations():
+        if (each.state.kind, each.state.status) == ("reboot", "running"):
+            skipped.update(msgspec.convert(each.arguments, RebootArguments).skipped)
     return [host for host in coordinator.hosts.members() if host.name not in skipped]
 
 

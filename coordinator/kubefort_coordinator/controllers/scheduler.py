@@ -1,4 +1,4 @@
-"""Start scheduled operations: etcd snapshots, etcd repairs, virtual IP key rotation and the return to etcd."""
+"""Start scheduled operations: etcd snapshots, etcd repairs, virtual IP key rotation, reboots, the return to etcd."""
 
 from __future__ import annotations
 
@@ -16,6 +16,7 @@ from kubefort.system import log
 from kubefort_coordinator.cluster import etcd_repair, replication, vip
 from kubefort_coordinator.cluster.host_health import not_converged
 from kubefort_coordinator.context import Coordinator
+from kubefort_coordinator.controllers import reboot_schedule
 from kubefort_coordinator.desired.key_versions import versions
 from kubefort_coordinator.engine.runner import Runner
 
@@ -80,6 +81,7 @@ JOBS: tuple[tuple[str, Callable[[Coordinator], Awaitable[Document | None]]], ...
     ("store", replication.return_due),
     ("etcd-snapshot", _snapshot),
     ("vip-rotate-key", _rotate),
+    ("reboot", reboot_schedule.due),
 )
 """Each kind of operation, with a function that returns its arguments if it is due and None otherwise."""
 

@@ -14,7 +14,7 @@ from kubefort_coordinator.operations.ha import force_sync, store
 from kubefort_coordinator.operations.lifecycle import adopt, bootstrap, join, reset
 from kubefort_coordinator.operations.node import drain, labels
 from kubefort_coordinator.operations.reconfigure import convert, load_balancer, restart, settings
-from kubefort_coordinator.operations.upgrade import cluster, component, multi_minor, self_upgrade
+from kubefort_coordinator.operations.upgrade import cluster, component, multi_minor, reboot, self_upgrade
 from kubefort_coordinator.operations.vip import move, rotate_key
 
 GROUPS: Mapping[str, tuple[Kind, ...]] = {
@@ -22,7 +22,7 @@ GROUPS: Mapping[str, tuple[Kind, ...]] = {
     "bootstrap": (bootstrap.KIND, adopt.KIND),
     "join": (join.KIND, rebuild.KIND),
     "reset": (reset.KIND,),
-    "upgrade": (cluster.KIND, component.KIND),
+    "upgrade": (cluster.KIND, component.KIND, reboot.KIND),
     "rolling": (
         convert.KIND,
         restart.KIND,

@@ -13,6 +13,7 @@ Purpose = Literal[
     "healthy",
     "import-failed",
     "paused-not-converged",
+    "reboot",
     "snapshot-copy",
 ]
 

@@ -94,6 +94,10 @@ etcdSnapshots: {intervalHours: 6, retention: 12, s3: null}
 # etcdSnapshots:
 #   s3: {bucket: backups, endpoint: "https://s3.amazonaws.com", region: "", prefix: ""}   # also upload to S3
 
+# Reboot the hosts that require it in these maintenance windows, such as "Sat,Sun 02:00-05:00", in the coordinator's
+# time zone. With `update`, each host's packages are updated first.
+rebootSchedule: {windows: [], update: false, maxUnavailable: 1, deleteEmptydirData: false, rebootTimeoutMinutes: 20}
+
 # Extra Subject Alternative Names (DNS names or IP addresses) for the API server certificates.
 certSans: []
 

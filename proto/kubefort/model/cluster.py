@@ -124,6 +124,16 @@ class EtcdSnapshots(Document, frozen=True):
     s3: S3 | None = None
 
 
+class RebootSchedule(Document, frozen=True):
+    """When hosts that require a reboot get one unattended. Without `windows` (see kubefort.model.windows), never."""
+
+    windows: tuple[str, ...] = ()
+    update: bool = False
+    max_unavailable: int | str = 1
+    delete_emptydir_data: bool = False
+    reboot_timeout_minutes: int = 20
+
+
 class ContainerRuntime(Document, frozen=True):
     """The source of containerd, runc and the CNI plugins. With "auto", the bundle provides what a host lacks."""
 
@@ -234,6 +244,7 @@ class Cluster(Document, frozen=True):
     cert_sans: tuple[str, ...] = ()
     components: dict[str, ComponentSettings] = {}
     etcd_snapshots: EtcdSnapshots = EtcdSnapshots()
+    reboot_schedule: RebootSchedule = RebootSchedule()
     certificate_authorities: dict[CAName, ProvidedCA] = {}
     external_etcd: tuple[str, ...] = ()
     store: StoreKind = "sqlite"

@@ -11,6 +11,7 @@ from kubefort.model.cluster import (
     HostEntry,
     HostKubelet,
     LoadBalancer,
+    RebootSchedule,
     RunMode,
     StoreKind,
     Taint,
@@ -102,6 +103,7 @@ class ConfigureArguments(Document, frozen=True):
         fields: New values, as JSON data, of the fields in kubefort.model.cluster.ROLLED_OUT.
         kubelets: New kubelet settings of single hosts, by host name.
         trusted_keys: The new keys for signed bundles and packages, or None to keep the current ones.
+        reboot_schedule: The new reboot schedule, or None to keep the current one.
     """
 
     components: dict[str, ComponentSettings] = {}
@@ -113,6 +115,7 @@ class ConfigureArguments(Document, frozen=True):
     fields: dict[str, object] = {}
     kubelets: dict[str, HostKubelet] = {}
     trusted_keys: tuple[str, ...] | None = None
+    reboot_schedule: RebootSchedule | None = None
 
 
 class ApplyArguments(Document, frozen=True):

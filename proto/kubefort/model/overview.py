@@ -37,6 +37,7 @@ class HostOverview(Document, frozen=True):
         refusal: Why an agent with this host's certificate is being rejected. `refused_hint` says how to fix it.
         diverged: Spec fields that changed after the restored coordinator backup was made. The host keeps its values.
         unreachable: The agent is disconnected and its address does not respond at all, not even with a TCP reset.
+        reboot_unresolved: The host requires a reboot for the same reason as right after its last one.
     """
 
     name: str
@@ -59,6 +60,7 @@ class HostOverview(Document, frozen=True):
     refused_hint: str = ""
     diverged: tuple[str, ...] = ()
     unreachable: bool = False
+    reboot_unresolved: bool = False
 
 
 class SnapshotOverview(Document, frozen=True):

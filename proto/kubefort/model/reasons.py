@@ -32,3 +32,6 @@ SMOKE_TEST_FAILED = "SmokeTestFailed"
 
 SELF_UPGRADE_ROLLED_BACK = "SelfUpgradeRolledBack"
 """A self-upgrade failed, and the host runs its previous packages."""
+
+REBOOT_FAILED = "RebootFailed"
+"""systemd did not accept the request to reboot the host."""

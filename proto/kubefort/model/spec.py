@@ -147,6 +147,14 @@ class SelfUpgradeSpec(Document, frozen=True):
     rollback_timeout_s: int
 
 
+class RebootSpec(Document, frozen=True):
+    """A request to update the distribution's packages once for this `id`, or to reboot if the boot ID is `boot_id`."""
+
+    id: int
+    action: Literal["update", "reboot"]
+    boot_id: str = ""
+
+
 class NodeSpec(Document, frozen=True):
     """The desired state of the host `node`.
 
@@ -202,6 +210,7 @@ class NodeSpec(Document, frozen=True):
     snapshots: tuple[Artifact, ...] = ()
     term: int = 0
     self_upgrade: SelfUpgradeSpec | None = None
+    reboot: RebootSpec | None = None
     containerd: str = ""
     adopted: bool = False
     store_epoch: int = 0

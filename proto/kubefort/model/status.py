@@ -165,6 +165,8 @@ class NodeStatus(AgentReport, frozen=True):
         warnings: Problems that do not make the host unhealthy yet.
         kubelet: Reported only while a host waits to be adopted.
         service_addresses: None if the spec has no Service addresses, or if kubefort-vip does not respond.
+        booted: The Unix time at which the boot with the ID `boot_id` began, or 0 if it is unknown.
+        reboot_required: Why the host requires a reboot, "" if it does not, or None if that is not known yet.
     """
 
     observed_generation: int
@@ -180,6 +182,9 @@ class NodeStatus(AgentReport, frozen=True):
     runtime: RuntimeStatus | None = None
     kubelet: KubeletFiles | None = None
     service_addresses: ServiceAddressStatus | None = None
+    boot_id: Word = ""
+    booted: float = 0.0
+    reboot_required: str | None = None
 
     def condition(self, name: str) -> Condition | None:
         """Return the named condition, or None."""

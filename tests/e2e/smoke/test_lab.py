@@ -115,3 +115,17 @@ def test_full_disk_and_clock_offset(one: Host) -> None:
     one.run("dd", "if=/dev/zero", "of=/var/tmp/more", "bs=1M", "count=8")
     ahead = int(one.run(*one.with_clock(3600, "date", "+%s"))) - int(one.run("date", "+%s"))
     assert 3590 < ahead < 3610
+
+
+def test_a_host_that_reboots_itself_returns_with_a_new_boot_id(one: Host) -> None:
+    def boot_id() -> str:
+        try:
+            return one.read("/proc/sys/kernel/random/boot_id")
+        except (HostOff, CommandError):
+            return before
+
+    before = one.read("/proc/sys/kernel/random/boot_id")
+    one.run("systemd-run", "--on-active=1", "--timer-property=AccuracySec=100ms", "systemctl", "reboot")
+    until("the host has a new boot ID", lambda: boot_id() != before, 90)
+    assert one.wait_boot() == "running"
+    assert len(one.read("/proc/sys/kernel/random/boot_id")) == len(before)

@@ -39,11 +39,13 @@ class Killer:
         coordinator.records.put_operation = put  # type: ignore[method-assign]
 
     def install_for_hosts(self, coordinator: Coordinator) -> None:
-        """Also kill it before and after each distinct change to a host's attempt or cordon."""
+        """Also kill it before and after each distinct change to a host's attempt, cordon or reboot."""
         update = coordinator.publisher.update_host
 
         def update_host(name: str, **changes: Any) -> None:
             entry = [repr(changes[key]) for key in ("attempt", "cordon") if key in changes]
+            if reboot := changes.get("reboot"):
+                entry.append(f"reboot {reboot.step} {reboot.request is not None}")
             if entry:
                 self._die_once("before", name, *entry)
             update(name, **changes)

@@ -39,7 +39,16 @@ from kubefort.system import signatures
 from kubefort_coordinator.desired.render import run_modes
 from kubefort_coordinator.state.records import HostRecord
 
-CHANGEABLE = {"components", "cert_sans", "etcd_snapshots", "load_balancer", "store", "trusted_keys", *ROLLED_OUT}
+CHANGEABLE = {
+    "components",
+    "cert_sans",
+    "etcd_snapshots",
+    "load_balancer",
+    "store",
+    "trusted_keys",
+    "reboot_schedule",
+    *ROLLED_OUT,
+}
 """Settings that can be changed on a running cluster."""
 
 INSTEAD = {
@@ -181,9 +190,19 @@ def _configure(
     kubelets = dict(_kubelets(found, members, file, named))
     signers = ([signatures.fingerprint(key) for key in each.trusted_keys] for each in (cluster, file))
     keys = file.trusted_keys if "trustedKeys" in named and found.note("trustedKeys", *signers) else None
-    if components or modes or names or nodes or snapshots or fields or kubelets or keys is not None:
+    schedules = cluster.reboot_schedule, file.reboot_schedule
+    reboots = schedules[1] if "rebootSchedule" in named and found.note("rebootSchedule", *schedules) else None
+    if components or modes or names or nodes or snapshots or reboots or fields or kubelets or keys is not None:
         arguments = ConfigureArguments(
-            components, modes, names, nodes, snapshots, fields=fields, kubelets=kubelets, trusted_keys=keys
+            components,
+            modes,
+            names,
+            nodes,
+            snapshots,
+            fields=fields,
+            kubelets=kubelets,
+            trusted_keys=keys,
+            reboot_schedule=reboots,
         )
         found.operations.append(("configure", arguments))
 

@@ -86,6 +86,7 @@ def _changed(arguments: ConfigureArguments, cluster: Cluster) -> Cluster:
     changed = with_fields(changed, arguments.fields)
     names, snapshots = (*cluster.cert_sans, *arguments.cert_sans), arguments.snapshots or cluster.etcd_snapshots
     keys = cluster.trusted_keys if arguments.trusted_keys is None else arguments.trusted_keys
+    changed = msgspec.structs.replace(changed, reboot_schedule=arguments.reboot_schedule or cluster.reboot_schedule)
     return msgspec.structs.replace(changed, cert_sans=names, etcd_snapshots=snapshots, trusted_keys=keys)
 
 
@@ -123,6 +124,11 @@ def begin(arguments: ConfigureArguments, coordinator: Coordinator) -> None:
         coordinator.publisher.update_cluster(
             cluster=msgspec.structs.replace(cluster, etcd_snapshots=arguments.snapshots)
         )
+    if arguments.reboot_schedule is not None:
+        cluster = coordinator.records.require_cluster().cluster
+        coordinator.publisher.update_cluster(
+            cluster=msgspec.structs.replace(cluster, reboot_schedule=arguments.reboot_schedule)
+        )
     if arguments.trusted_keys is not None:
         cluster = coordinator.records.require_cluster().cluster
         coordinator.publisher.update_cluster(
@@ -137,6 +143,7 @@ def title(arguments: ConfigureArguments) -> str:
         )
     ]
     what += ["etcd snapshots"] if arguments.snapshots else []
+    what += ["the reboot schedule"] if arguments.reboot_schedule else []
     what += ["trusted keys"] if arguments.trusted_keys is not None else []
     return f"Reconfigure {', '.join(what) or 'the API servers'}"
 

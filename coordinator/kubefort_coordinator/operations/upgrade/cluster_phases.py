@@ -7,6 +7,7 @@ from typing import ClassVar
 
 import msgspec
 from kubefort.model.cluster import CONTROL_PLANE
+from kubefort.model.operation import GateName
 from kubefort.model.versions import parse, rules
 
 from kubefort_coordinator.clients.kubernetes.install import install
@@ -35,6 +36,7 @@ class CheckCluster(Phase):
     """Wait until hosts, nodes and etcd are healthy before changing anything, and record the health baseline."""
 
     version: str = ""
+    ignored: tuple[GateName, ...] = ()
     name: ClassVar[str] = "check-cluster"
     deadline: ClassVar[float] = 120.0
 
@@ -43,11 +45,14 @@ class CheckCluster(Phase):
         return "Check the health of hosts, nodes and etcd"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        waits = [host_health.healthy(coordinator, host.name) for host in health_gates.participants(coordinator)]
-        waits += [await check(coordinator, HealthBaseline()) for check in (health_gates.nodes, health_gates.etcd)]
+        hosts = [] if "nodes" in self.ignored else health_gates.participants(coordinator)
+        checks = [check for name, check in health_gates.CONDITIONS.items() if name not in (*self.ignored, "pods")]
+        waits = [host_health.healthy(coordinator, host.name) for host in hosts]
+        waits += [await check(coordinator, HealthBaseline()) for check in checks]
         if any(waits):
             return wait_for_all(waits, 2.0)
-        if coordinator.records.require_cluster().health_baseline is None:
+        compared = not {"pods", "errors"} <= {*self.ignored}
+        if compared and coordinator.records.require_cluster().health_baseline is None:
             coordinator.publisher.update_cluster(health_baseline=await health_gates.measure_baseline(coordinator))
         return Done("\n".join(await check_compatibility(coordinator, self.version))) if self.version else DONE
 

@@ -8,13 +8,13 @@ from datetime import datetime
 from typing import ClassVar
 
 from kubefort.errors import Unavailable
+from kubefort.model import windows
 from kubefort.model.operation import GateSettings
 
 from kubefort_coordinator.clients.kubernetes.metrics import Requests
 from kubefort_coordinator.cluster import health_gates
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.engine.phase import DONE, Outcome, Pause, Phase, Wait
-from kubefort_coordinator.operations.upgrade import windows
 from kubefort_coordinator.state.records import HealthBaseline
 from kubefort_coordinator.util.text import format_names
 
@@ -49,13 +49,16 @@ class HealthGate(Phase):
     hosts: tuple[str, ...] = ()
     version: str = ""
     settings: GateSettings = field(default_factory=GateSettings)
+    reboot: bool = False
     watch: GateState = field(default_factory=GateState, compare=False, repr=False)
     name: ClassVar[str] = "gate"
     deadline: ClassVar[float] = 30 * 86400.0
 
     @property
     def title(self) -> str:
-        before = f" before upgrading {format_names(self.hosts)}" if self.hosts else ""
+        before = (
+            f" before {'rebooting' if self.reboot else 'upgrading'} {format_names(self.hosts)}" if self.hosts else ""
+        )
         return f"Check cluster health{before}"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
@@ -79,10 +82,11 @@ class HealthGate(Phase):
             return DONE
         if now - watch.begun < self.settings.timeout_s + self.settings.settle_s:
             return Wait(watch.waits, max(0.0, watch.next - coordinator.monotonic()))
+        resume, start = ("operation resume ID", "node reboot") if self.reboot else ("upgrade resume", "upgrade apply")
         return Pause(
             f"the cluster is not healthy after {self.settings.timeout_s:.0f} s: still waiting for {watch.waits}",
-            "run `kfctl doctor` and `kubectl get pods -A`, fix the problem, then run `kfctl upgrade resume`; "
-            "to skip a health check, re-run `kfctl upgrade apply` with --ignore-gates NAME",
+            f"run `kfctl doctor` and `kubectl get pods -A`, fix the problem, then run `kfctl {resume}`; "
+            f"to skip a health check, re-run `kfctl {start}` with --ignore-gates NAME",
         )
 
     def _opening(self, coordinator: Coordinator) -> datetime | None:

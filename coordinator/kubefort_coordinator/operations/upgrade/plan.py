@@ -11,12 +11,12 @@ from typing import TypeVar
 import msgspec
 from kubefort.errors import InvalidInput, Refused
 from kubefort.kubeadm import upgrades
+from kubefort.model import windows
 from kubefort.model.cluster import CONTROL_PLANE
 from kubefort.model.operation import GateSettings, UpgradeArguments
 
 from kubefort_coordinator.cluster.rollout_order import rollout_order
 from kubefort_coordinator.context import Coordinator
-from kubefort_coordinator.operations.upgrade import windows
 from kubefort_coordinator.state.records import UpgradeRecord
 
 A = TypeVar("A", bound=UpgradeArguments)

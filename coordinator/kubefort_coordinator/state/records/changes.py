@@ -17,6 +17,7 @@ from kubefort_coordinator.state.records.documents import (
     HostRecord,
     LabelsAndTaints,
     NodeUpgradeState,
+    RebootState,
     Rotation,
     UpgradeRecord,
 )
@@ -91,6 +92,7 @@ class HostChanges(TypedDict, total=False):
     snapshots: tuple[Artifact, ...]
     self_upgrade: SelfUpgradeSpec | None
     self_upgrade_error: str
+    reboot: RebootState
     overrides: dict[str, str]
     containerd: str
     adopted: bool

@@ -13,6 +13,7 @@ from kubefort.model.overview import IdentityState, SigningRequest, SnapshotOverv
 from kubefort.model.spec import (
     Artifact,
     EtcdMembership,
+    RebootSpec,
     SelfUpgradeSpec,
     SmokeTestSpec,
     Stage,
@@ -20,7 +21,7 @@ from kubefort.model.spec import (
     VipAuthMode,
     VipKey,
 )
-from kubefort.model.status import Facts
+from kubefort.model.status import Facts, NodeStatus
 
 SNAPSHOT_SUFFIX = ".db.gz.age"
 
@@ -109,6 +110,27 @@ class Attempt(Document, frozen=True):
     change: str
     previous: dict[str, object] = {}
     failure: str = ""
+
+
+class RebootState(Document, frozen=True):
+    """The progress of a host's current or last reboot; see kubefort_coordinator.operations.upgrade.reboot_phases.
+
+    Attributes:
+        request: What the host is asked to do now. Set only while the operation is running.
+        boot_id: The boot that is to end, or "" if no reboot has been decided.
+        unresolved: Why the host still required a reboot right after its last one, or "".
+        ended: When the host was last done, in seconds since 1970.
+    """
+
+    step: Literal["pending", "updating", "updated", "rebooting", "rebooted", "done"] = "pending"
+    request: RebootSpec | None = None
+    boot_id: str = ""
+    unresolved: str = ""
+    ended: float = 0.0
+
+    def is_unresolved(self, status: NodeStatus | None) -> bool:
+        """Return whether the host requires a reboot for a reason that its last reboot did not remove."""
+        return bool(self.unresolved) and status is not None and status.reboot_required == self.unresolved
 
 
 class Cordon(Document, frozen=True, forbid_unknown_fields=False):
@@ -256,6 +278,7 @@ class HostRecord(Document, frozen=True):
     snapshots: HostLocal[tuple[Artifact, ...]] = ()
     self_upgrade: HostLocal[SelfUpgradeSpec | None] = None
     self_upgrade_error: HostLocal[str] = ""
+    reboot: HostLocal[RebootState] = RebootState()
     overrides: HostLocal[dict[str, str]] = {}
     containerd: HostLocal[str] = ""
     adopted: bool = False

@@ -9,10 +9,19 @@ import msgspec
 import pytest
 from kubefort.errors import InvalidInput
 from kubefort.model.cluster import Cluster, ComponentSettings, Role
-from kubefort.model.spec import Artifact, EtcdMembership, SelfUpgradeSpec, SmokeTestSpec, Stage, Upgrade, VipKey
+from kubefort.model.spec import (
+    Artifact,
+    EtcdMembership,
+    RebootSpec,
+    SelfUpgradeSpec,
+    SmokeTestSpec,
+    Stage,
+    Upgrade,
+    VipKey,
+)
 from kubefort.model.status import Facts
 from kubefort_coordinator.desired.render import free_pod_index, next_spec, pod_cidrs, render, run_modes
-from kubefort_coordinator.state.records import ClusterRecord, Cordon, HostRecord, NodeUpgradeState
+from kubefort_coordinator.state.records import ClusterRecord, Cordon, HostRecord, NodeUpgradeState, RebootState
 from kubefort_coordinator.state.records.changes import HOST_LOCAL_FIELDS
 from kubefort_coordinator.state.records.documents import Attempt
 
@@ -149,6 +158,7 @@ HOST_LOCAL_VALUES: dict[str, Any] = {
     "overrides": {"etcd": "v1.37.0"},
     "containerd": "2.1.4-1",
     "self_upgrade_error": "why",
+    "reboot": RebootState("rebooting", RebootSpec(1, "reboot", "a"), "a"),
     "cordon": Cordon(),
     "key_hashes": ("sha256:1",),
     "certificate_not_after": 1.0,

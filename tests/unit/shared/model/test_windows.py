@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from kubefort.errors import InvalidInput
-from kubefort_coordinator.operations.upgrade.windows import next_opening, parse
+from kubefort.model.windows import next_opening, parse
 
 WEDNESDAY = datetime(2026, 7, 15)
 

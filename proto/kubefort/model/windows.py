@@ -63,3 +63,9 @@ def next_opening(windows: Iterable[Window], now: datetime) -> datetime | None:
             if span and span[0] > now:
                 opening = min(opening or span[0], span[0])
     return opening
+
+
+def opened(windows: Iterable[Window], now: datetime) -> datetime | None:
+    """Return when the earliest of the windows that are open now opened, or None if all are closed."""
+    spans = (window.on(now.date() + timedelta(days=days)) for window in windows for days in (-1, 0))
+    return min((span[0] for span in spans if span and span[0] <= now < span[1]), default=None)

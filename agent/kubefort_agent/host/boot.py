@@ -1,0 +1,109 @@
+"""The current boot of the host: its identity, whether a reboot is required, and how to end it."""
+
+from __future__ import annotations
+
+import contextlib
+import re
+import shutil
+from collections.abc import Iterable
+from pathlib import Path
+
+from kubefort.system.process import CommandFailed, run
+
+from kubefort_agent.host.digest import fingerprint
+
+_MARKERS = ("run/reboot-required", "run/reboot-needed")
+"""Written by package scripts on Debian and Ubuntu, and by zypper."""
+_RPM_DATABASES = ("var/lib/rpm/rpmdb.sqlite", "var/lib/rpm/Packages", "usr/lib/sysimage/rpm/rpmdb.sqlite")
+_RELEASE = re.compile(r"(?P<version>\d+(?:[.-]\d+(?![a-z]))*)[^-]*(?:-\d[^-]*)*(?P<flavor>(?:-.*)?)")
+
+
+def boot_id(root: Path) -> str:
+    """Return the kernel's random ID of this boot, or "" if it cannot be read."""
+    try:
+        return (root / "proc/sys/kernel/random/boot_id").read_text().strip()
+    except OSError:
+        return ""
+
+
+def newer_kernel(running: str, installed: Iterable[str]) -> str:
+    """Return the newest installed kernel release of the same flavor if it is newer than `running`, or ""."""
+
+    def parse(release: str) -> tuple[str, tuple[int, ...]]:
+        base, debug, _ = release.partition("+debug")
+        found = _RELEASE.fullmatch(base)
+        return (found["flavor"] + debug, tuple(map(int, re.split("[.-]", found["version"])))) if found else ("", ())
+
+    flavor, version = parse(running)
+    newer = [each for each in installed if version and parse(each)[0] == flavor and parse(each)[1] > version]
+    return max(newer, key=parse, default="")
+
+
+class RebootCheck:
+    """Finds out whether the host needs a reboot. It checks again only after packages or kernels have changed."""
+
+    def __init__(self, root: Path, kernel: str) -> None:
+        self._root, self._kernel = root, kernel
+        self._token: object = None
+        self._booted, self._reason = 0.0, ""
+
+    @property
+    def booted(self) -> float:
+        """The Unix time of the boot, as of the last refresh. It changes only if the clock is set."""
+        return self._booted
+
+    def reason(self) -> str | None:
+        """Return why a reboot is required, "" if none is, or None if the host has changed since the last refresh."""
+        return self._reason if self._token == self._fingerprints() else None
+
+    async def refresh(self) -> bool:
+        """Check again if that is necessary, and return whether it was."""
+        with contextlib.suppress(OSError):
+            found = re.search(r"^btime (\d+)", (self._root / "proc/stat").read_text(), re.MULTILINE)
+            self._booted = float(found[1]) if found else 0.0
+        token = self._fingerprints()
+        if token == self._token:
+            return False
+        self._reason, self._token = await self._check(), token
+        return True
+
+    def _fingerprints(self) -> object:
+        return [fingerprint(self._root / name) for name in ("boot", *_MARKERS, *_RPM_DATABASES)]
+
+    async def _check(self) -> str:
+        installed = (path.name.removeprefix("vmlinuz-") for path in (self._root / "boot").glob("vmlinuz-*"))
+        if kernel := newer_kernel(self._kernel, installed):
+            return f"kernel {kernel} is installed"
+        if marker := next((name for name in _MARKERS if (self._root / name).exists()), ""):
+            return f"/{marker} exists"
+        if shutil.which("needs-restarting") and any((self._root / name).exists() for name in _RPM_DATABASES):
+            with contextlib.suppress(CommandFailed):
+                output = await run("needs-restarting", "-r", check=False, timeout=120)
+                if output.code == 1 and output.stdout.strip():  # an error also exits with 1, but writes to stderr
+                    return "needs-restarting reports updated core packages"
+        return ""
+
+
+async def is_shutdown_blocked() -> bool:
+    """Return whether a program holds a "block" lock on shutdown. Before version 257, systemd lets root ignore it."""
+    return "shutdown" in await _logind("BlockInhibited")
+
+
+async def is_shutting_down() -> bool:
+    """Return whether a shutdown has begun. logind then refuses another request."""
+    if await _logind("PreparingForShutdown") == ["true"]:
+        return True
+    return (await run("systemctl", "is-system-running", check=False, timeout=30)).stdout.strip() == "stopping"
+
+
+async def _logind(name: str) -> list[str]:
+    """Return the words in a property of logind, or none if logind is not available."""
+    manager = ("org.freedesktop.login1", "/org/freedesktop/login1", "org.freedesktop.login1.Manager")
+    output = await run("busctl", "get-property", *manager, name, check=False, timeout=30)
+    return re.findall(r"[\w-]+", output.stdout)[1:]
+
+
+async def reboot() -> None:
+    """Ask logind to reboot, which lets the kubelet stop its pods first. Raises CommandFailed."""
+    # A soft reboot would keep the kernel and the boot ID.
+    await run("systemctl", "reboot", env={"SYSTEMCTL_SKIP_AUTO_SOFT_REBOOT": "1"})

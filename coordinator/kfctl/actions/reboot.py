@@ -1,0 +1,41 @@
+"""Start a rolling reboot, which may include the host that kfctl runs on."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from pathlib import Path
+
+import click
+from kubefort.model.reboot import RebootArguments
+
+from kfctl.actions.operation import perform
+from kfctl.api.client import connect
+from kfctl.cli.options import Output
+from kfctl.local import this_host
+
+
+async def reboot(
+    config: Path,
+    arguments: RebootArguments,
+    timeout: float,
+    dry_run: bool,
+    output: Output,
+    ask: Callable[[str], None] | None,
+) -> None:
+    """Start the reboot and follow it. Say how to follow it afterwards if this host is among those that reboot."""
+    async with connect(config) as client:
+        hosts = (await client.overview()).hosts
+    own = this_host.machine_id()
+    for host in hosts:
+        if (
+            own
+            and host.status
+            and host.status.facts.machine_id == own
+            and (arguments.all or host.name in arguments.hosts)
+        ):
+            click.echo(
+                f"Note: kfctl runs on {host.name} and exits when that host reboots. The rollout continues; "
+                "run `kfctl operation watch` afterwards to follow it, or `kfctl operation list` to see its result.",
+                err=True,
+            )
+    await perform(config, "reboot", arguments, timeout, dry_run, output, ask)

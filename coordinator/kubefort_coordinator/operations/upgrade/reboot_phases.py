@@ -1,0 +1,175 @@
+"""The phase that drains, updates, reboots and uncordons hosts.
+
+    pending ─▶ updating ─▶ updated ─▶ rebooting ─▶ rebooted ─▶ done
+       └── without --update ──┘ └─── no reboot is required ──┘
+
+Each step is one write to the host's record, so any coordinator can continue. The request names the boot that must end.
+Repeating it after a resume therefore cannot reboot a host twice.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import ClassVar
+
+from kubefort.errors import KubefortError, Unavailable
+from kubefort.model import reasons
+from kubefort.model.reboot import RebootArguments
+from kubefort.model.spec import RebootSpec
+from kubefort.model.status import NodeStatus
+from msgspec.structs import replace
+
+from kubefort_coordinator.cluster import cordon, host_health
+from kubefort_coordinator.context import Coordinator
+from kubefort_coordinator.desired.render import running_version
+from kubefort_coordinator.engine.phase import Done, Outcome, Pause, Phase, wait_concurrently
+from kubefort_coordinator.operations.upgrade import node_phases
+from kubefort_coordinator.state.records import RebootState
+from kubefort_coordinator.util.text import format_names
+
+UPDATE_TIMEOUT_S = 2 * 3600.0
+
+
+class _Stuck(KubefortError):
+    """A host needs an operator, so the rollout pauses."""
+
+
+def _status(coordinator: Coordinator, name: str) -> NodeStatus | None:
+    """Return the host's status if it is connected and has seen its current spec."""
+    session = coordinator.sessions.session(name)
+    status = session.status if session.connections else None
+    return status if status and status.observed_generation == coordinator.publisher.generation(name) else None
+
+
+@dataclass(frozen=True)
+class RebootNodes(Phase):
+    """Drain, update, reboot and release all `hosts` at once. The next health gate checks that they stay healthy."""
+
+    hosts: tuple[str, ...] = ()
+    arguments: RebootArguments = field(default_factory=RebootArguments)
+    name: ClassVar[str] = "reboot-nodes"
+    deadline: ClassVar[float] = 86400.0
+
+    @property
+    def title(self) -> str:
+        update, condition = self.arguments.update, " if required" if self.arguments.if_required else ""
+        return f"Drain{', update' if update else ''} and reboot {format_names(self.hosts)}{condition}"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        steps = (self._step(coordinator, name) for name in self.hosts)
+        try:
+            outcome = await wait_concurrently(steps, node_phases.POLL_INTERVAL_S)
+        except _Stuck as error:
+            running = (each.state for each in coordinator.records.operations() if each.state.status == "running")
+            id = next((each.id for each in running if each.kind == "reboot"), "ID")
+            resume = f"then run `kfctl operation resume {id}`; no other host is rebooted until then"
+            return Pause(error.message, f"{error.hint}\n{resume}")
+        if not isinstance(outcome, Done):
+            return outcome
+        states = {name: coordinator.records.require_host(name).reboot for name in self.hosts}
+        unresolved = {name: state.unresolved for name, state in states.items() if state.boot_id and state.unresolved}
+        return Done("\n".join(f"{name} still requires a reboot: {why}" for name, why in unresolved.items()))
+
+    async def _step(self, coordinator: Coordinator, name: str) -> str:
+        steps = {
+            "pending": self._start,
+            "updating": self._update,
+            "updated": self._decide,
+            "rebooting": self._reboot,
+            "rebooted": self._finish,
+        }
+        while (state := coordinator.records.require_host(name).reboot).step != "done":
+            if wait := await steps[state.step](coordinator, name, state):
+                return wait
+        return ""
+
+    async def _start(self, coordinator: Coordinator, name: str, state: RebootState) -> str:
+        return _save(coordinator, name, replace(state, step="updating" if self.arguments.update else "updated"))
+
+    async def _update(self, coordinator: Coordinator, name: str, state: RebootState) -> str:
+        """Update a drained host, because packages restart their services, including containerd and Docker."""
+        if state.request is None:
+            request = RebootSpec(coordinator.publisher.generation(name), "update")
+            return await self._request(coordinator, name, replace(state, request=request))
+        status = _status(coordinator, name)
+        hint = f"on {name}, see `journalctl -u kubefort-os-update` and repair the package manager"
+        if status and (failed := status.pending_with(reasons.PACKAGE_INSTALL_FAILED)):
+            raise _Stuck(f"cannot update {name}: {failed[0].message}", hint)
+        if status and status.converged:
+            coordinator.events.record(name, "PackagesUpdated", f"the packages of {name} were updated")
+            return _save(coordinator, name, replace(state, step="updated", request=None))
+        if status is None and coordinator.sessions.disconnected_for(name) > self.arguments.timeout_s:
+            raise _Stuck(f"the agent on {name} disconnected during the package update", hint)
+        if coordinator.timers.elapsed("reboot", name) > UPDATE_TIMEOUT_S:
+            raise _Stuck(f"the package update on {name} has not finished after {UPDATE_TIMEOUT_S:.0f} s", hint)
+        return host_health.not_converged(coordinator, name) or f"the agent on {name} to connect"
+
+    async def _decide(self, coordinator: Coordinator, name: str, state: RebootState) -> str:
+        status = _status(coordinator, name)
+        if status is None or (self.arguments.if_required and status.reboot_required is None):
+            return self._limited(coordinator, name, f"the agent on {name} to report")
+        futile = self.arguments.scheduled and status.reboot_required == state.unresolved
+        if self.arguments.if_required and (not status.reboot_required or futile):
+            return _save(coordinator, name, replace(state, step="rebooted"))
+        if not status.boot_id:
+            raise _Stuck(f"{name} does not report a boot ID", "run `kfctl self-upgrade` to upgrade its agent")
+        return _save(coordinator, name, replace(state, step="rebooting", boot_id=status.boot_id))
+
+    async def _reboot(self, coordinator: Coordinator, name: str, state: RebootState) -> str:
+        status = _status(coordinator, name)
+        if status is None:
+            return self._limited(coordinator, name, f"{name} to return from its reboot")
+        if status.boot_id != state.boot_id:
+            coordinator.events.record(name, "Rebooted", f"{name} rebooted into kernel {status.facts.kernel}")
+            return _save(coordinator, name, replace(state, step="rebooted", request=None))
+        if state.request is None:
+            request = RebootSpec(coordinator.publisher.generation(name), "reboot", state.boot_id)
+            return await self._request(coordinator, name, replace(state, request=request))
+        if failed := status.pending_with(reasons.REBOOT_FAILED):
+            raise _Stuck(f"cannot reboot {name}: {failed[0].message}", f"on {name}, see `journalctl -u systemd-logind`")
+        return self._limited(coordinator, name, host_health.not_converged(coordinator, name) or f"{name} to reboot")
+
+    async def _finish(self, coordinator: Coordinator, name: str, state: RebootState) -> str:
+        try:
+            wait = await self._health(coordinator, name, state)
+        except Unavailable as error:
+            wait = error.message
+        status = _status(coordinator, name)
+        if wait or status is None or status.reboot_required is None:
+            return self._limited(coordinator, name, wait or f"the agent on {name} to report")
+        await cordon.release(coordinator, name)
+        unresolved = status.reboot_required if state.boot_id or not status.reboot_required else state.unresolved
+        return _save(coordinator, name, replace(state, step="done", unresolved=unresolved, ended=coordinator.clock()))
+
+    async def _health(self, coordinator: Coordinator, name: str, state: RebootState) -> str:
+        version = running_version(coordinator.records.require_cluster(), coordinator.records.require_host(name))
+        if wait := await host_health.node(coordinator, name, version):
+            return wait
+        node = await coordinator.kubernetes().get("Node", name) or {}
+        # After a fast reboot, the node can still be Ready from the previous boot.
+        stale = state.boot_id and node.get("status", {}).get("nodeInfo", {}).get("bootID") == state.boot_id
+        return f"the kubelet on {name} to report the new boot" if stale else ""
+
+    async def _request(self, coordinator: Coordinator, name: str, state: RebootState) -> str:
+        """Drain the host and then publish the request, but only to a connected agent."""
+        coordinator.hosts.require_unpaused(name)
+        if not coordinator.sessions.session(name).connections:
+            return self._limited(coordinator, name, f"the agent on {name} to connect")
+        coordinator.timers.reset("reboot", name)
+        return await node_phases.drain_host(coordinator, name, self.arguments.drain) or _save(coordinator, name, state)
+
+    def _limited(self, coordinator: Coordinator, name: str, wait: str) -> str:
+        """Return `wait`, or raise _Stuck if the host has been at its current step for too long."""
+        if coordinator.timers.elapsed("reboot", name) > self.arguments.timeout_s:
+            raise _Stuck(
+                f"still waiting for {wait} after {self.arguments.timeout_s:.0f} s",
+                f"run `kfctl doctor`, and check the console of {name} if it is unreachable",
+            )
+        return wait
+
+
+def _save(coordinator: Coordinator, name: str, state: RebootState) -> str:
+    """Move the host to another step. Return "", because there is nothing to wait for."""
+    coordinator.publisher.update_host(name, reboot=state)
+    coordinator.timers.reset("reboot", name)
+    return ""

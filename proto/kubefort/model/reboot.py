@@ -1,0 +1,38 @@
+"""The arguments of a rolling reboot, and the rule that keeps the schedule from repeating a failure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from kubefort.model.document import Document
+from kubefort.model.operation import DrainSettings, GateSettings, OperationState
+
+
+class RebootArguments(Document, frozen=True):
+    """Reboot `hosts`, or `all` hosts. See UpgradeArguments for the fields that control the rollout.
+
+    Attributes:
+        if_required: Reboot only the hosts that require it, after the update if there is one.
+        update: Update the distribution's packages on each drained host.
+        scheduled: Do not reboot a host for a reason that its last reboot did not remove.
+        timeout_s: The operation pauses if a host takes longer to return, or to become healthy after that.
+    """
+
+    hosts: tuple[str, ...] = ()
+    all: bool = False
+    if_required: bool = False
+    update: bool = False
+    scheduled: bool = False
+    timeout_s: float = 1200.0
+    max_unavailable: str = "1"
+    drain: DrainSettings = DrainSettings()
+    gate: GateSettings = GateSettings()
+    groups: tuple[tuple[str, ...], ...] = ()
+    skipped: tuple[str, ...] = ()
+    skip_unreachable: bool = False
+
+
+def suspends_schedule(operations: Iterable[OperationState]) -> OperationState | None:
+    """Return the last reboot if it failed, paused or was aborted. `operations` are in the order of the journal."""
+    reboots = [each for each in operations if each.kind == "reboot"]
+    return reboots[-1] if reboots and reboots[-1].status in ("failed", "paused", "aborted") else None

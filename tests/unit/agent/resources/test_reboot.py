@@ -1,0 +1,128 @@
+"""The reboot and package update resources, the update script, and the detection of a required reboot."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+from pathlib import Path
+from types import SimpleNamespace
+from typing import cast
+
+import pytest
+from kubefort.model import reasons
+from kubefort.model.spec import NodeSpec, RebootSpec
+from kubefort.system import files
+from kubefort_agent.host import Host, boot, os_update
+from kubefort_agent.resources import reboot
+from kubefort_agent.resources.base import ResourceError
+
+REQUEST = RebootSpec(7, "reboot", "old")
+
+
+@pytest.fixture
+def programs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """Return a directory that comes first in PATH. Its systemctl reports no active unit."""
+    directory = tmp_path / "bin"
+    monkeypatch.setenv("PATH", f"{directory}:{os.environ['PATH']}")
+    monkeypatch.setattr(reboot, "SHUTDOWN_WAIT_S", 0.0)
+    program(directory, "systemctl", '[ "$1" = reboot ]')
+    program(directory, "busctl", """echo 's "sleep"'""")
+    return directory
+
+
+def program(directory: Path, name: str, body: str) -> None:
+    files.write(directory / name, f'#!/bin/sh\necho "{name} $*" >>{directory}/calls\n{body}\n', 0o755)
+
+
+def calls(directory: Path) -> list[str]:
+    return (directory / "calls").read_text().splitlines() if (directory / "calls").exists() else []
+
+
+def machine(root: Path, current: RebootSpec | None, *, connected: bool = True, boot_id: str = "old") -> Host:
+    files.write(root / "proc/sys/kernel/random/boot_id", f"{boot_id}\n")
+    spec = cast(NodeSpec, SimpleNamespace(reboot=current, paused_until=0.0))
+    return Host(root, current_spec=lambda: spec if connected else None)
+
+
+async def test_only_the_named_boot_ends_and_only_while_the_coordinator_asks(tmp_path: Path, programs: Path) -> None:
+    resource = reboot.Rebooted(REQUEST)
+    assert await resource.diff(machine(tmp_path, REQUEST, boot_id="new")) == ()
+    for host in (machine(tmp_path, REQUEST, connected=False), machine(tmp_path, None)):
+        assert await resource.diff(host)
+        await resource.apply(host)
+    assert "systemctl reboot" not in calls(programs)
+    await resource.apply(machine(tmp_path, REQUEST))
+    assert calls(programs)[-1] == "systemctl reboot"
+
+
+@pytest.mark.parametrize(("name", "body"), [("busctl", """echo 's "shutdown:sleep"'"""), ("systemctl", "true")])
+async def test_an_inhibitor_or_a_running_update_delays_it(tmp_path: Path, programs: Path, name: str, body: str) -> None:
+    program(programs, name, body)
+    await reboot.Rebooted(REQUEST).apply(machine(tmp_path, REQUEST))
+    assert "systemctl reboot" not in calls(programs)
+
+
+async def test_a_refused_reboot_is_an_error_unless_the_host_is_shutting_down(tmp_path: Path, programs: Path) -> None:
+    program(programs, "systemctl", "false")
+    with pytest.raises(ResourceError) as raised:
+        await reboot.Rebooted(REQUEST).apply(machine(tmp_path, REQUEST))
+    assert raised.value.reason == reasons.REBOOT_FAILED
+    program(programs, "busctl", "echo b true")
+    await reboot.Rebooted(REQUEST).apply(machine(tmp_path, REQUEST))
+
+
+def update(root: Path, family: str) -> None:
+    directory = Host(root).path(os_update.DIRECTORY)
+    files.write(directory / "update", os_update.SCRIPT)
+    subprocess.run(["sh", "update", family, "7"], cwd=directory, check=True, capture_output=True)
+
+
+async def test_a_failed_update_reports_its_output_for_its_own_request_only(tmp_path: Path, programs: Path) -> None:
+    program(programs, "dnf", "echo no such mirror >&2; exit 1")
+    update(tmp_path, "el")
+    assert "--exclude=kubefort,kubelet,kubeadm,kubectl" in calls(programs)[0].split()
+    with pytest.raises(ResourceError, match="no such mirror"):
+        await reboot.UpdatedPackages(RebootSpec(7, "update"), "el").diff(Host(tmp_path))
+    assert await reboot.UpdatedPackages(RebootSpec(8, "update"), "el").diff(Host(tmp_path))
+
+
+async def test_zypper_updates_all_but_the_kept_packages(tmp_path: Path, programs: Path) -> None:
+    table = "S | Repository | Name | Current\n--+--\nv | Main | kubefort  | 1\nv | Main | glibc     | 2"
+    program(programs, "zypper", f"case $* in *list-updates) echo '{table}' ;; *' update '*) exit 102 ;; esac")
+    update(tmp_path, "suse")
+    assert calls(programs)[-1] == "zypper --non-interactive update glibc"
+    assert await reboot.UpdatedPackages(RebootSpec(7, "update"), "suse").diff(Host(tmp_path)) == ()
+
+
+@pytest.mark.parametrize(
+    ("running", "installed", "newer"),
+    [
+        ("6.1.0-9-amd64", "6.1.0-18-amd64", True),
+        ("6.1.0-18-amd64", "6.1.0-9-amd64", False),
+        ("6.1.0-18-amd64", "6.1.0-20-cloud-amd64", False),
+        ("6.1.0-18-amd64", "6.12.38+deb13-amd64", True),
+        ("6.8.0-45-generic", "6.8.0-45-generic.old", False),
+        ("6.8.0-45-generic-64k", "6.8.0-100-generic-64k", True),
+        ("5.14.0-427.el9.x86_64", "5.14.0-427.5.1.el9_4.x86_64", True),
+        ("5.14.0-427.el9.x86_64", "5.14.0-503.el9.x86_64+debug", False),
+        ("5.14.0-427.el9.x86_64", "0-rescue-9f1c", False),
+        ("5.14.21-150500.55.7-default", "5.14.21-150500.55.19-default", True),
+        ("6.9.1-arch1-1", "linux", False),
+    ],
+)
+def test_newer_kernel(running: str, installed: str, newer: bool) -> None:
+    assert boot.newer_kernel(running, [running, installed]) == (installed if newer else "")
+
+
+async def test_the_answer_is_unknown_from_a_change_until_the_next_check(tmp_path: Path, programs: Path) -> None:
+    program(programs, "needs-restarting", "true")
+    files.write(tmp_path / "var/lib/rpm/rpmdb.sqlite", "1")
+    check = boot.RebootCheck(tmp_path, "6.1.0-9-amd64")
+    assert (check.reason(), await check.refresh(), await check.refresh(), check.reason()) == (None, True, False, "")
+    program(programs, "needs-restarting", "echo glibc; exit 1")
+    for name in ("var/lib/rpm/rpmdb.sqlite", "run/reboot-required", "boot/vmlinuz-6.1.0-18-amd64"):
+        before = check.reason()
+        files.write(tmp_path / name, "22")
+        assert (check.reason(), await check.refresh()) == (None, True)
+        assert check.reason() not in (None, "", before)
+    assert calls(programs) == ["needs-restarting -r"] * 2
