@@ -57,6 +57,7 @@ nav:
       - tasks/roll-back.md
       - tasks/upgrade-component.md
       - tasks/self-upgrade.md
+      - tasks/reboots.md
       - tasks/change-settings.md
       - tasks/files.md
       - Install add-ons: tasks/addons.md
