@@ -25,8 +25,19 @@ exec /usr/sbin/lab-entry
 """
 """Gives each start of a container a boot ID of its own. The uptime remains the machine's."""
 
-_RESTART = 'while [ "$(docker wait "$0")" = 129 ]; do docker start "$0"; done'
-"""reboot(2) in a PID namespace ends its init with SIGHUP. Docker's restart policies would also undo a power cut."""
+_RESTART = """
+while init=$(docker inspect -f '{{.State.Pid}}' "$0"); do
+    while read -r name <"/proc/$init/comm"; do
+        [ "$name" != systemd-shutdow ] || pkill -CONT -f "^nsenter --target $init "
+        sleep 1
+    done &
+    [ "$(docker wait "$0")" = 129 ] && docker start "$0" || exit
+done
+"""
+"""reboot(2) in a PID namespace ends its init with SIGHUP. Docker's restart policies would also undo a power cut.
+
+systemd-shutdown briefly stops all processes. nsenter then stops too, and its unreaped child would block the shutdown.
+"""
 
 
 class ContainerHost(Host):

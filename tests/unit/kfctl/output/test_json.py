@@ -49,6 +49,7 @@ COMMANDS = {
     "node drain": "w1",
     "node label": "w1 disk=ssd",
     "node taint": "w1 gpu:NoSchedule",
+    "node reboot": "w1 --yes",
     "node remove": "w1 --yes",
     "node replace": "cp1 --with cp4 --yes",
     "node revoke": "cp1 --yes",
