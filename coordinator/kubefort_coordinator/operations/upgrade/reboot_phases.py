@@ -118,7 +118,7 @@ class RebootNodes(Phase):
     async def _reboot(self, coordinator: Coordinator, name: str, state: RebootState) -> str:
         status = _status(coordinator, name)
         if status is None:
-            return self._limited(coordinator, name, f"{name} to return from its reboot")
+            return self._limited(coordinator, name, f"{name} to reboot and return")
         if status.boot_id != state.boot_id:
             coordinator.events.record(name, "Rebooted", f"{name} rebooted into kernel {status.facts.kernel}")
             return _save(coordinator, name, replace(state, step="rebooted", request=None))
