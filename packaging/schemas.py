@@ -18,7 +18,7 @@ import msgspec
 from kfctl.actions.operators import Grant
 from kfctl.api.credentials import Operator
 from kubefort.config.loader import ClusterFile
-from kubefort.model import vip
+from kubefort.model import vip, vip_services
 from kubefort.model.access import AuditEntry
 from kubefort.model.bundle import Manifest
 from kubefort.model.coordinators import Coordinators
@@ -81,6 +81,9 @@ DOCUMENTS: dict[str, Any] = {
     "files/operator-credentials": Operator,
     "files/package-index": tuple[Artifact, ...],
     "vip/config": vip.VipFile,
+    "vip/services": vip_services.ServicesFile,
+    "vip/services-forwarding": vip_services.Forwarding,
+    "vip/services-reply": vip_services.ServicesReply,
     "vip/request": vip.VipRequest,
     "vip/reply": vip.VipReply,
     "vip/probe": vip.VipProbe,

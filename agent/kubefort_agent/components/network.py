@@ -4,8 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from kubefort.kubeadm.run_modes import holds_service_addresses
+
 from kubefort_agent.components.component import Context
 from kubefort_agent.components.vip import VipConfig
+from kubefort_agent.components.vip_services import ServicesConfig, service_keys
 from kubefort_agent.resources import Resource, Route, Secret, Unit
 from kubefort_agent.resources.secret import CACHE_DIRECTORY
 
@@ -21,8 +24,15 @@ def routes(context: Context) -> Iterator[Resource]:
 
 def virtual_ip(context: Context) -> Iterator[Resource]:
     """Yield the keys, the configuration and the unit of kubefort-vip. Each needs the ones before it."""
-    spec = context.spec
-    if spec.reaches("node") and spec.is_control_plane and spec.cluster.vip is not None:
+    spec, unit = context.spec, Unit(VIP_UNIT, "", restart_on=context.restarted("kubefort-vip"))
+    api = spec.cluster.vip if spec.reaches("node") and spec.is_control_plane else None
+    if api is not None:
         yield from (Secret(CACHE_DIRECTORY / key.secret, key.secret) for key in spec.vip_keys)
-        yield VipConfig(spec, spec.cluster.vip)
-        yield Unit(VIP_UNIT, "", restart_on=context.restarted("kubefort-vip"))
+        yield VipConfig(spec, api)
+        yield unit
+    # After the unit of the API's address, so that no failure here can keep that from starting.
+    if holds_service_addresses(spec):
+        yield from (Secret(CACHE_DIRECTORY / key.secret, key.secret) for key in service_keys(spec))
+        yield ServicesConfig(spec)
+        if api is None:
+            yield unit

@@ -17,8 +17,14 @@ def _direct(address: str, routes: Iterable[Entry]) -> list[Entry]:
 
 def on_subnet_of(address: str, root: Path) -> list[str]:
     """Return the interfaces whose subnet contains the address, the smallest subnet first. A /32 is no subnet."""
-    routes = _direct(address, table(root))
-    return [route.device for route in routes if 0 < route.network.prefixlen < route.network.max_prefixlen]
+    return on_subnets_of([address], root)[0]
+
+
+def on_subnets_of(addresses: Iterable[str], root: Path) -> list[list[str]]:
+    """Return `on_subnet_of` for each address, and read the routing table only once."""
+    direct = (route for route in table(root) if not route.gateway)
+    subnets = [route for route in direct if 0 < route.network.prefixlen < route.network.max_prefixlen]
+    return [[route.device for route in _direct(address, subnets)] for address in addresses]
 
 
 def behind_gateway(addresses: Iterable[str], root: Path) -> list[str]:

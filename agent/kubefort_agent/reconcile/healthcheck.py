@@ -12,7 +12,7 @@ from pathlib import Path
 import msgspec
 from kubefort.kubeadm.names import PROXY
 from kubefort.kubeadm.proxy import proxy_address, proxy_healthz_url, proxy_mode
-from kubefort.kubeadm.run_modes import VIP, run_modes, runs_proxy
+from kubefort.kubeadm.run_modes import run_modes, runs_proxy
 from kubefort.model.health import PROXY_UNHEALTHY, HostHealth
 from kubefort.model.spec import NodeSpec
 from kubefort.model.status import Check, Condition
@@ -99,7 +99,7 @@ async def _runtime(name: str, root: Path) -> Condition:
 
 
 async def _vip_status(spec: NodeSpec) -> dict[str, object]:
-    return await vip.status() if spec.reaches("node") and VIP in run_modes(spec) else {}
+    return await vip.status() if spec.reaches("node") and spec.is_control_plane and spec.cluster.vip else {}
 
 
 async def _services(spec: NodeSpec, root: Path) -> tuple[Check, ...]:

@@ -25,6 +25,7 @@ from kubefort.model.status import (
     NodeStatus,
     Pending,
     RuntimeStatus,
+    ServiceAddressStatus,
 )
 from kubefort.system import log
 
@@ -59,6 +60,7 @@ class Report:
         self._checks: tuple[Check, ...] | None = None
         self._conditions: tuple[Condition, ...] = ()
         self._vip: dict[str, object] = {}
+        self._service_addresses: ServiceAddressStatus | None = None
         self._certificates: tuple[CertificateState, ...] = ()
         self._runtime: RuntimeStatus | None = None
         self._warnings: dict[str, tuple[Check, ...]] = {}
@@ -138,6 +140,12 @@ class Report:
         """Record the status of kubefort-vip."""
         self._vip = status
 
+    def service_addresses(self, status: ServiceAddressStatus | None) -> None:
+        """Record what the host does with its Service addresses."""
+        if status != self._service_addresses:
+            self._service_addresses = status
+            self.changed.set()
+
     def certificates(self, certificates: tuple[CertificateState, ...]) -> None:
         """Record the certificates on disk and whether they are served."""
         if certificates != self._certificates:
@@ -194,6 +202,7 @@ class Report:
             preflight=self._checks,
             version=__version__,
             vip=self._vip,
+            service_addresses=self._service_addresses,
             runtime=self._runtime,
             certificates=self._certificates,
             warnings=tuple(each for warnings in self._warnings.values() for each in warnings),

@@ -83,7 +83,7 @@ def _refuse_paths(spec: NodeSpec) -> None:
     names = [
         *(("version", version) for version in (spec.cluster.kubernetes_version, *spec.bundles)),
         *(("version", each.version) for each in (spec.upgrade, spec.self_upgrade) if each),
-        *(("secret", key.secret) for key in spec.vip_keys),
+        *(("secret", key.secret) for key in (*spec.vip_keys, spec.service_key, *spec.other_service_keys) if key),
         *([("token", spec.etcd.token)] if spec.etcd and spec.etcd.token else []),
     ]
     artifacts = [

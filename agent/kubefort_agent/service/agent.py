@@ -29,6 +29,8 @@ from kubefort_agent.reconcile.loop import Desired, Preflight, Reconciler
 from kubefort_agent.reconcile.rebootwatch import watch_reboot_required
 from kubefort_agent.reconcile.report import Report
 from kubefort_agent.reconcile.runtimewatch import RuntimeWatch
+from kubefort_agent.reconcile.service_forwarding import ForwardingWatch
+from kubefort_agent.reconcile.servicewatch import ServiceWatch
 from kubefort_agent.reconcile.state import SpecFile
 from kubefort_agent.reconcile.vipwatch import VipWatch
 from kubefort_agent.service import config
@@ -121,6 +123,8 @@ class Agent:
                 self._reconciler.health.run(),
                 self._reconciler.certificates.run(),
                 VipWatch(self._report, lambda: self._specs.spec).run(),
+                ServiceWatch(self._report, lambda: self._specs.spec, self._root).run(),
+                ForwardingWatch(lambda: self._specs.spec, self._root).run(),
                 EtcdWatch(self._report, lambda: self._specs.spec).run(),
                 DiskWatch(self._report, self._root).run(),
                 RuntimeWatch(self._report, lambda: self._specs.spec, self._root).run(),

@@ -38,7 +38,7 @@ async def status(path: Path = SOCKET_PATH) -> dict[str, object]:
 
 
 async def _exchange(request: VipRequest, path: Path) -> bytes:
-    reader, writer = await asyncio.open_unix_connection(str(path))
+    reader, writer = await asyncio.open_unix_connection(str(path), limit=1 << 20)
     try:
         writer.write(msgspec.json.encode(request) + b"\n")
         await writer.drain()

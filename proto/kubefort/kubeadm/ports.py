@@ -56,7 +56,7 @@ TABLE = (
     Port(Cluster("").load_balancer_port, "balancer", "HAProxy or NGINX (`loadBalancerPort`)", "All hosts, API clients"),
     Port(_ETCD_CLIENT, "etcd", "etcd clients", "Control-plane hosts, the coordinator"),
     Port(_ETCD_PEER, "etcd", "etcd peers", "Control-plane hosts"),
-    Port(0, "vip", "Virtual IP", "Control-plane hosts", "vrrp"),
+    Port(0, "vip", "Virtual IP, Service addresses", "The other hosts that share an address", "vrrp"),
     Port(kubelet.PORT, "node", "Kubelet API", "API servers, the coordinator"),
     Port(_PROXY_HEALTH, "node", "kube-proxy health", "Your load balancers"),
     Port(NODE_PORTS[0], "node-ports", "NodePort Services", "Your clients", "tcp", NODE_PORTS[1]),
@@ -84,7 +84,7 @@ def of_host(spec: NodeSpec) -> tuple[Port, ...]:
         "coordinator": control_plane,
         "api": control_plane,
         "etcd": control_plane and not cluster.external_etcd,
-        "vip": control_plane and cluster.vip is not None,
+        "vip": (control_plane and cluster.vip is not None) or cluster.service_load_balancer is not None,
         "balancer": balancer is not None or (control_plane and cluster.load_balancer in BALANCERS),
         "balancer-status": balancer is not None,
     }

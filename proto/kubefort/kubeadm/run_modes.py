@@ -19,9 +19,15 @@ def run_modes(spec: NodeSpec) -> dict[str, RunMode]:
     chosen = [*(control_plane_of(spec.cluster) if spec.is_control_plane else ())]
     chosen += [PROXY] if runs_proxy(spec) else []
     chosen += [spec.balancer.kind] if spec.balancer else []
-    services = [*SERVICES, *([VIP] if spec.is_control_plane and spec.cluster.vip else [])]
+    runs_vip = (spec.is_control_plane and spec.cluster.vip) or holds_service_addresses(spec)
+    services = [*SERVICES, *([VIP] if runs_vip else [])]
     modes = {name: spec.cluster.component(name).run_mode for name in chosen}
     return {**modes, **dict.fromkeys(services, "systemd")}
+
+
+def holds_service_addresses(spec: NodeSpec) -> bool:
+    """Return whether the host takes part in holding the addresses of Services of type LoadBalancer."""
+    return bool(spec.service_addresses and spec.service_key) and spec.reaches("node")
 
 
 def control_plane_of(cluster: Cluster) -> tuple[str, ...]:

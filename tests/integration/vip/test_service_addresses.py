@@ -8,6 +8,7 @@ import socket
 import time
 
 import pytest
+from kubefort_agent.host.conntrack import destinations_in_use
 
 from tests.support.netns.hosts import Lab, sh, wait_for
 from tests.support.netns.services import PORT, Cluster, entries, pool
@@ -172,3 +173,16 @@ def test_only_the_service_port_is_open_and_the_api_address_is_not_disturbed(lab:
     wait_for(lambda: "kubefort_services" not in one.host.inside("nft", "list", "tables"), "the rules are removed")
     status = one.host.status()
     assert (status["holder"], status["transitions"], status["foreign_routers"]) == (True, transitions, [])
+
+
+def test_conntrack_tells_when_the_last_connection_has_ended(lab: Lab) -> None:
+    cluster = Cluster(lab, 1, [*pool(2), *pool(1, ipv6=True)]).start()
+    first, _, last = cluster.addresses
+
+    def in_use(*ignored: str) -> set[str]:
+        return inside(cluster.nodes[0].host.namespace, lambda: destinations_in_use(cluster.addresses, ignored))
+
+    with cluster.connect(first), cluster.connect(last):
+        assert in_use() == {first, last}
+        assert in_use(cluster.client.address) == {last}
+    wait_for(lambda: not in_use(), "the connections end")

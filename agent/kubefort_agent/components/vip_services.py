@@ -1,0 +1,113 @@
+"""The Service addresses in the configuration of kubefort-vip, and the resource that writes them."""
+
+from __future__ import annotations
+
+import contextlib
+from dataclasses import dataclass
+from pathlib import Path
+
+import msgspec
+from kubefort.errors import InvalidInput, Unavailable
+from kubefort.model import vip, vip_services
+from kubefort.model.service_addresses import ServiceLoadBalancer, parse_address
+from kubefort.model.spec import NodeSpec, VipKey
+from kubefort.model.vip_services import CONFIG_PATH, ServicesFile, SharedAddress
+from kubefort.system import files
+
+from kubefort_agent.host import Host
+from kubefort_agent.host.interfaces import on_subnets_of
+from kubefort_agent.host.netlink import interface_of
+from kubefort_agent.resources import Resource
+from kubefort_agent.resources.file import difference
+from kubefort_agent.resources.secret import CACHE_DIRECTORY
+from kubefort_agent.resources.undo import Undo
+from kubefort_agent.resources.undo_files import RestoreFile
+
+
+def service_keys(spec: NodeSpec) -> tuple[VipKey, ...]:
+    """Return the accepted keys, the one that this host signs with first."""
+    return (spec.service_key, *spec.other_service_keys) if spec.service_key else ()
+
+
+def canonical(address: str) -> str:
+    return str(parse_address(address))
+
+
+def services_file(spec: NodeSpec, secrets: dict[int, str], root: Path) -> ServicesFile:
+    """Build vip-services.json. `secrets` maps key ID → hexadecimal secret. Raises Unavailable without an interface.
+
+    An address in none of the host's subnets gets no interface, unless the pool names one: a host that answered for it
+    in the wrong network would keep it from a host in the right one.
+    """
+    pool, own = spec.cluster.service_load_balancer or ServiceLoadBalancer(()), _own_interface(spec, root)
+    subnets = on_subnets_of([each.address for each in spec.service_addresses], root)
+    keys = tuple(vip.VipKey(id=number, secret=secret) for number, secret in sorted(secrets.items()))
+    return ServicesFile(
+        interface=own,
+        source=canonical(spec.node.address),
+        second_address=spec.node.second_address and canonical(spec.node.second_address),
+        vrid=pool.vrid,
+        auth=vip.VipAuth(mode="enforce", keys=keys, send_key_id=service_keys(spec)[0].id),
+        addresses=tuple(
+            SharedAddress(
+                address=canonical(each.address),
+                interface=pool.interface or (own if own in found else next(iter(found), "")),
+                candidates=_nodes(spec, each.candidates),
+                draining=_nodes(spec, each.draining),
+                revision=each.revision,
+                local=bool(each.health_check_node_port),
+            )
+            for each, found in zip(spec.service_addresses, subnets, strict=True)
+        ),
+    )
+
+
+def _nodes(spec: NodeSpec, addresses: tuple[str, ...]) -> tuple[str, ...]:
+    """Leave out nodes of the other IP family. Probes keep them from holding an address together with this host."""
+    return tuple(canonical(each) for each in addresses if (":" in each) == (":" in spec.node.address))
+
+
+def _own_interface(spec: NodeSpec, root: Path) -> str:
+    try:
+        return interface_of(spec.node.address, root)
+    except Unavailable:
+        # A subnet disappears while its link is down.
+        with contextlib.suppress(InvalidInput):
+            if before := vip_services.load(root / CONFIG_PATH.relative_to("/")):
+                return before.interface
+        if (pool := spec.cluster.service_load_balancer) and pool.interface:
+            return pool.interface
+        raise
+
+
+@dataclass(frozen=True)
+class ServicesConfig(Resource):
+    """/etc/kubefort/vip-services.json. The keys are read from the cached files that earlier Secret resources write."""
+
+    spec: NodeSpec
+
+    @property
+    def key(self) -> str:
+        return "Service addresses"
+
+    @property
+    def watched(self) -> tuple[Path, ...]:
+        return (CONFIG_PATH,)
+
+    async def diff(self, host: Host) -> tuple[str, ...]:
+        try:
+            content = self._content(host)
+        except FileNotFoundError as error:
+            return (f"{CONFIG_PATH}: {error.filename} is missing",)
+        return difference(host.path(CONFIG_PATH), CONFIG_PATH, content, 0o600, secret=True)
+
+    async def apply(self, host: Host) -> None:
+        files.write(host.path(CONFIG_PATH), self._content(host), 0o600)
+
+    async def undo(self, host: Host) -> tuple[Undo, ...]:
+        return (RestoreFile(str(CONFIG_PATH)), RestoreFile(str(vip_services.FORWARDING_PATH)))
+
+    def _content(self, host: Host) -> bytes:
+        keys = service_keys(self.spec)
+        secrets = {key.id: host.path(CACHE_DIRECTORY / key.secret).read_bytes().hex() for key in keys}
+        return msgspec.json.encode(services_file(self.spec, secrets, host.root)) + b"\n"

@@ -1,0 +1,78 @@
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Collection
+from pathlib import Path
+
+import pytest
+from kubefort.model import vip_services
+from kubefort.model.service_addresses import ServiceAddress
+from kubefort.model.spec import Node, VipKey
+from kubefort.model.vip_services import Forwarding
+from kubefort_agent.reconcile import service_forwarding, servicewatch
+from kubefort_agent.reconcile.report import Report
+from kubefort_agent.reconcile.service_forwarding import ForwardingWatch, destinations
+
+from tests.support.agent.specs import make_cluster, make_spec
+
+NODE = Node("w1", "127.0.0.1", "worker")
+
+
+@pytest.mark.parametrize(
+    ("listing", "expected"),
+    [
+        ('-A KUBE-SERVICES -d 10.0.0.20/32 -p tcp -m comment --comment "a/b loadbalancer IP" -j X', {"10.0.0.20"}),
+        ("-A KUBE-SERVICES -s 10.0.0.20/32 -d fd00::20/128 -p udp -j X", {"fd00::20"}),
+        ("elements = { 10.0.0.2 . tcp . 80 : goto a,\n\tfd00::2 . udp . 53 : goto b }", {"10.0.0.2", "fd00::2"}),
+        ("5: kube-ipvs0    inet 10.0.0.20/32 scope global kube-ipvs0", {"10.0.0.20"}),
+        ("-N KUBE-SERVICES", set()),
+    ],
+)
+def test_destinations_of_each_proxy_mode(listing: str, expected: set[str]) -> None:
+    assert destinations(listing) == expected
+
+
+async def test_an_address_needs_rules_and_a_local_one_an_endpoint(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    endpoints = 0
+
+    async def programmed(mode: str, addresses: Collection[str]) -> set[str]:
+        return {"10.0.0.1", "10.0.0.2"}
+
+    async def health(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await reader.readuntil(b"\r\n\r\n")
+        writer.write(b'HTTP/1.0 503 Service Unavailable\r\n\r\n{"service": {}, "localEndpoints": %d}' % endpoints)
+        writer.close()
+
+    monkeypatch.setattr(service_forwarding, "programmed", programmed)
+    server = await asyncio.start_server(health, NODE.address)
+    ports = {"10.0.0.1": 0, "10.0.0.2": server.sockets[0].getsockname()[1], "10.0.0.3": 0}
+    shared = tuple(ServiceAddress(each, "a/b", health_check_node_port=port) for each, port in ports.items())
+    spec, watch = make_spec(make_cluster(), NODE, service_addresses=shared), ForwardingWatch(lambda: None, tmp_path)
+    path = tmp_path / vip_services.FORWARDING_PATH.relative_to("/")
+    path.parent.mkdir(parents=True)
+
+    async def check() -> Forwarding:
+        await watch.check(spec)
+        return vip_services.load_forwarding(path)
+
+    assert await check() == Forwarding(ready=frozenset({"10.0.0.1"}))
+    endpoints = 1
+    assert await check() == Forwarding(ready=frozenset({"10.0.0.1", "10.0.0.2"}))
+    server.close()
+    assert await check() == Forwarding(ready=frozenset({"10.0.0.1"}), unsure=frozenset({"10.0.0.2"}))
+    path.unlink()  # A reboot.
+    assert await check() == Forwarding(ready=frozenset({"10.0.0.1"}))
+
+
+async def test_a_process_that_keeps_not_responding_is_a_warning(tmp_path: Path) -> None:
+    shared = (ServiceAddress("10.0.0.1", "a/b"),)
+    spec = make_spec(make_cluster(), NODE, service_addresses=shared, service_key=VipKey(1, "key"))
+    report = Report("w1")
+    watch = servicewatch.ServiceWatch(report, lambda: spec, tmp_path)
+    await watch.check(spec)
+    assert report.status().warnings == ()
+    for _ in range(10):
+        await watch.check(spec)
+    assert [each.name for each in report.status().warnings] == [servicewatch.NOT_RESPONDING]

@@ -1,0 +1,111 @@
+"""Test the election and the wire format together, with a network that is a function call."""
+
+from __future__ import annotations
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+from kubefort.model.vip import VipAuth, VipKey
+from kubefort.model.vip_services import ServicesFile, SharedAddress
+from kubefort_agent.vip.codec import CodecError, pack
+from kubefort_agent.vip.service_election import Election
+from kubefort_agent.vip.service_wire import HOLDS, Peer, identifier
+
+NODES = A, B, C = "10.0.0.1", "10.0.0.2", "10.0.0.3"
+AUTH = VipAuth(mode="enforce", keys=(VipKey(id=1, secret="ab" * 32),), send_key_id=1)
+ADDRESS = "10.0.0.200"
+
+
+def config(source: str, order: tuple[str, ...], revision: int = 0) -> ServicesFile:
+    shared = SharedAddress(address=ADDRESS, interface="eth0", candidates=order, revision=revision)
+    return ServicesFile(interface="eth0", source=source, vrid=52, auth=AUTH, addresses=(shared,))
+
+
+class Network:
+    def __init__(self) -> None:
+        self.now = 100.0
+        self.nodes = {node: Election(config(node, NODES)) for node in NODES}
+        for node in NODES:
+            self.able(node)
+        self.run(10)
+
+    def able(self, node: str, able: bool = True, sure: bool = True) -> None:
+        election = self.nodes[node]
+        election.set_ability(self.now, election.entries[pack(ADDRESS)], able=able, sure=sure)
+
+    def holders(self) -> list[str]:
+        return [node for node, election in self.nodes.items() if election.entries[pack(ADDRESS)].held]
+
+    def run(self, seconds: float) -> list[list[str]]:
+        """Return the holders after each step."""
+        seen = []
+        for _ in range(round(seconds * 10)):
+            self.now += 0.1
+            for node, election in self.nodes.items():
+                election.decide(self.now, {address: entry.previous for address, entry in election.entries.items()})
+                for other in set(NODES) - {node}:
+                    receiver = self.nodes[other].peers[pack(node)]
+                    receiver.expires = self.now + 1
+                    for packet in election.peers[pack(other)].outgoing():
+                        receiver.receive(packet)
+                seen.append(self.holders())
+        return seen
+
+
+@settings(max_examples=40, deadline=None)
+@given(st.lists(st.tuples(st.sampled_from(NODES), st.permutations(NODES)), max_size=6))
+def test_nodes_with_different_specs_agree_and_never_leave_the_address_without_a_holder(
+    changes: list[tuple[str, list[str]]],
+) -> None:
+    network = Network()
+    for revision, (node, order) in enumerate(changes, 1):
+        network.nodes[node].configure(config(node, tuple(order), revision))
+        network.able(node)
+        seen = network.run(1.5)
+        assert all(seen)
+        assert seen[-12:] == [seen[-1]] * 12
+        assert len(seen[-1]) == 1
+
+
+def test_a_node_that_returns_waits_before_it_takes_the_address_back() -> None:
+    network = Network()
+    network.able(A, False)
+    assert network.run(1)[-1] == [B]
+    network.able(A)
+    assert network.run(4)[-1] == [B]
+    assert network.run(2)[-1] == [A]
+
+
+def test_a_node_that_is_unsure_of_its_endpoint_holds_only_as_a_last_resort() -> None:
+    network = Network()
+    network.able(A, sure=False)
+    assert network.run(1)[-1] == [B]
+    network.able(B, False)
+    network.able(C, False)
+    assert network.run(1)[-1] == [A]
+
+
+@pytest.mark.parametrize("addresses", [(A, B), ("fd00::1", "fd00::2")])
+def test_many_claims_fit_the_mtu_survive_loss_and_then_cost_one_header(addresses: tuple[str, str]) -> None:
+    one, two = map(pack, addresses)
+    sender, receiver = Peer(two, one), Peer(one, two)
+    claims = {identifier(number.to_bytes(4)): HOLDS | number % 3 for number in range(4095)}
+    sender.tell(pack("192.0.2.1"), claims)
+    packets = sender.outgoing()
+    assert max(len(b"".join(packet)) for packet in packets) <= 1280 - 40 - 8 - 28
+    assert max(map(len, packets)) <= 255
+    assert not any(receiver.receive(packet) for packet in packets[1:])
+    assert receiver.receive(sender.outgoing()[0])
+    assert claims.items() <= receiver.claims.items()
+    assert receiver.second_address == pack("192.0.2.1")
+    receiver.tell(b"", {})
+    sender.receive(*receiver.outgoing())
+    assert [len(b"".join(packet)) for packet in sender.outgoing()] == [16]
+
+
+def test_an_advertisement_for_another_node_is_rejected() -> None:
+    sender = Peer(pack(B), pack(A))
+    sender.tell(b"", {})
+    with pytest.raises(CodecError) as caught:
+        Peer(pack(A), pack(C)).receive(*sender.outgoing())
+    assert caught.value.cause == "wrong-receiver"
