@@ -35,6 +35,7 @@ DESCRIPTIONS = {
         "first host, on the load balancer's port if there is one.",
         "vip": "[Virtual IP](../concepts/virtual-ip.md) of the API.",
         "loadBalancer": "[Load balancer](../tasks/load-balancer.md) in front of the API servers.",
+        "serviceLoadBalancer": "[Addresses for Services](../tasks/service-addresses.md) of type LoadBalancer.",
         "loadBalancerPort": "Port of HAProxy or NGINX, on all addresses of the control-plane hosts.",
         "podSubnets": "One pod subnet, or one for each IP family. Each host gets a /24 (IPv6: /64), or less if the "
         "subnet has fewer than 16 of those.",
@@ -80,6 +81,14 @@ DESCRIPTIONS = {
         "vrid": "VRRP virtual router ID, from 1 to 255. It must be unique in the network.",
         "intervalMs": "Advertisement interval in milliseconds: a multiple of 10, from 10 to 40950.",
         "transport": "How advertisements are sent.",
+    },
+    "serviceLoadBalancer": {
+        "addresses": "Unused addresses in the network of the nodes: ranges (`FIRST-LAST`), CIDRs or single addresses, "
+        "of either IP family. At most 4096 addresses.",
+        "vrid": "Virtual router ID of the advertisements, from 1 to 255. It must differ from `vip.vrid`.",
+        "interface": "Network interface. If empty, the one whose subnet contains the address.",
+        "loadBalancerClass": "The `spec.loadBalancerClass` that Kubefort serves.",
+        "requireClass": "Whether Services without a class are left to another load balancer.",
     },
     "components.NAME": {
         "runMode": "[Run mode](../tasks/run-modes.md). It does not apply to the kubelet or CoreDNS.",

@@ -63,6 +63,7 @@ DOCUMENTS: dict[str, Any] = {
     "store/settings": records.Settings,
     "store/cluster": records.ClusterRecord,
     "store/fleet-ca": records.FleetCARecord,
+    "store/services": records.ServicesRecord,
     "store/host": records.HostRecord,
     "store/operator": records.OperatorRecord,
     "store/token": records.TokenRecord,

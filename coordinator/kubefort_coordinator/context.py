@@ -28,6 +28,7 @@ from kubefort_coordinator.desired.credentials import Credentials
 from kubefort_coordinator.desired.fencing import Fencing
 from kubefort_coordinator.desired.hosts import HostQueries
 from kubefort_coordinator.desired.publisher import Publisher
+from kubefort_coordinator.desired.service_progress import ServiceProgress
 from kubefort_coordinator.pki.keystore import Pki
 from kubefort_coordinator.pki.tokens import Tokens
 from kubefort_coordinator.state.audit import AuditLog
@@ -80,6 +81,7 @@ class Coordinator:
         self.publisher = Publisher(self.records, self.bundles, self.pki)
         self.fencing = Fencing(self.records, self.publisher, self.events, lambda: self.clock())
 
+        self.services = ServiceProgress()
         self.sessions = AgentSessions(self.changed, clock)
         self.budgets: defaultdict[str, HostBudgets] = defaultdict(HostBudgets)
         self.logs = LogRelay(self.publisher.notifier)

@@ -12,6 +12,7 @@ from kubefort.config.validation import validate
 from kubefort.errors import InvalidInput
 from kubefort.kubeadm.upgrades import sort_key
 from kubefort.model.cluster import Cluster, LoadBalancer, VirtualIP
+from kubefort.model.service_addresses import ServiceLoadBalancer
 from kubefort.model.versions import DEFAULT, parse
 
 
@@ -29,6 +30,7 @@ class InitOptions:
     service_subnets: tuple[str, ...]
     ignored: tuple[str, ...]
     load_balancer: LoadBalancer | Literal[""] = ""
+    service_addresses: tuple[str, ...] = ()
 
     @property
     def names_cluster(self) -> bool:
@@ -40,6 +42,7 @@ class InitOptions:
             or self.kubernetes_version
             or self.pod_subnets
             or self.service_subnets
+            or self.service_addresses
         )
 
 
@@ -73,10 +76,14 @@ def requested_cluster(options: InitOptions, file: ClusterFile, bundles: list[str
     vip = cluster.vip
     if options.vip:
         vip = msgspec.structs.replace(vip, address=options.vip) if vip else VirtualIP(address=options.vip)
+    pool = cluster.service_load_balancer
+    if options.service_addresses:
+        pool = msgspec.structs.replace(pool or ServiceLoadBalancer(()), addresses=options.service_addresses)
     cluster = msgspec.structs.replace(
         cluster,
         kubernetes_version=version,
         vip=vip,
+        service_load_balancer=pool,
         load_balancer=options.load_balancer or cluster.load_balancer,
         pod_subnets=options.pod_subnets or cluster.pod_subnets,
         service_subnets=options.service_subnets or cluster.service_subnets,

@@ -56,6 +56,11 @@ from kfctl.cli.source_options import Sources, source_options
 )
 @click.option("--pod-network-cidr", metavar="CIDR[,CIDR]", help="IP range for pods. For dual-stack, give two ranges.")
 @click.option("--service-cidr", metavar="CIDR[,CIDR]", help="IP range for Services. For dual-stack, give two ranges.")
+@click.option(
+    "--service-addresses",
+    metavar="RANGE[,RANGE]",
+    help="Unused addresses for Services of type LoadBalancer, such as 10.0.0.200-10.0.0.220. Also accepts CIDRs.",
+)
 @source_options
 @ignore_option
 @timeout_option("30m")
@@ -72,6 +77,7 @@ def command(
     bundle: tuple[Path, ...],
     pod_network_cidr: str | None,
     service_cidr: str | None,
+    service_addresses: str | None,
     sources: Sources,
     ignored: tuple[str, ...],
     timeout: float,
@@ -110,6 +116,7 @@ def command(
         bundles=tuple(directory.absolute() for directory in bundle),
         pod_subnets=tuple(pod_network_cidr.split(",")) if pod_network_cidr else (),
         service_subnets=tuple(service_cidr.split(",")) if service_cidr else (),
+        service_addresses=tuple(map(str.strip, service_addresses.split(","))) if service_addresses else (),
         ignored=ignored,
     )
     run(dry_init(options, output) if dry_run else init(with_bundle(options, sources, output), timeout, output))

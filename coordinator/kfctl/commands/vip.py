@@ -19,10 +19,11 @@ def command() -> None:
 @output_option
 @click.pass_context
 def status(context: click.Context, output: Output) -> None:
-    """Show which host holds the virtual IP.
+    """Show which hosts hold the virtual IP and the addresses of Services.
 
     For each control-plane host, the output shows the VRRP priority, health, advertisement counters, authentication and
-    clock offset. The exit code is 1 if no host or more than one host holds the virtual IP.
+    clock offset. For each address of a Service of type LoadBalancer, it shows the holder and its backups. The exit code
+    is 1 if no host or more than one host holds an address.
 
     \b
     Examples:
@@ -32,6 +33,7 @@ def status(context: click.Context, output: Output) -> None:
     from kfctl.api.client import call
     from kfctl.cli.exit_codes import FAILED
     from kfctl.output.formatting import echo_json
+    from kfctl.output.service_addresses import has_failed
     from kfctl.output.vip import document, holders, page
 
     overview = call(config_of(context), lambda client: client.overview())
@@ -39,7 +41,8 @@ def status(context: click.Context, output: Output) -> None:
         echo_json(document(overview))
     else:
         click.echo(page(overview))
-    if overview.cluster is not None and overview.cluster.vip is not None and len(holders(overview)) != 1:
+    has_vip = overview.cluster is not None and overview.cluster.vip is not None
+    if (has_vip and len(holders(overview)) != 1) or has_failed(overview):
         context.exit(FAILED)
 
 
@@ -76,7 +79,8 @@ def rotate_key(context: click.Context, timeout: float, dry_run: bool, output: Ou
     """Rotate the key that authenticates VRRP advertisements.
 
     All control-plane hosts must be reachable. The virtual IP stays available. If advertisements are not authenticated
-    yet, this command turns authentication on.
+    yet, this command turns authentication on. Service addresses have a separate key, which is also rotated. That
+    needs the nodes that may hold them.
 
     The coordinator also rotates the key automatically every 30 days.
 

@@ -104,7 +104,7 @@ def _findings(overview: Overview) -> Iterator[Finding]:
 
 
 def _problems(overview: Overview) -> Iterator[Finding]:
-    for each in overview.health.problems if overview.health else ():
+    for each in (*(overview.health.problems if overview.health else ()), *overview.service_problems):
         host = each.hosts[0] if len(each.hosts) == 1 else ""
         yield Finding(each.message, each.detail, each.command, host, each.severity, each.reason)
 

@@ -10,6 +10,7 @@ from kubefort.model.overview import HostOverview, Overview
 from kubefort.model.vip import VipStatus
 from kubefort.model.vip_status import status_of
 
+from kfctl.output import service_addresses
 from kfctl.output.formatting import columns, duration
 
 
@@ -76,11 +77,16 @@ def document(overview: Overview) -> dict[str, object]:
             {"name": each.name, "connected": each.connected, "clockOffset": each.clock, "status": each.status}
             for each in members(overview)
         ],
+        "services": service_addresses.document(overview),
     }
 
 
 def page(overview: Overview) -> str:
     """Return the text that `kfctl vip status` prints."""
+    return "\n\n".join(filter(None, (_virtual_ip(overview), service_addresses.page(overview))))
+
+
+def _virtual_ip(overview: Overview) -> str:
     vip = overview.cluster.vip if overview.cluster else None
     if vip is None:
         return "The cluster has no virtual IP."

@@ -5,6 +5,7 @@ from __future__ import annotations
 from kubefort.errors import KubefortError, Refused, Unavailable
 from kubefort.kubeadm.addresses import canonical, service_address
 from kubefort.model.cluster import CONTROL_PLANE
+from kubefort.model.service_addresses import in_pool
 from kubefort.system.retry import within
 
 from kubefort_coordinator.api.permissions import is_privileged_label
@@ -91,6 +92,7 @@ def check_addresses(record: ClusterRecord, host: HostRecord, hosts: list[HostRec
     for other in hosts:
         owners += [(other.address, other.name), (second_address(cluster, other) or "", other.name)]
     own = {canonical(each) for each in (host.address, second_address(cluster, host)) if each}
+    owners += [(each, "serviceLoadBalancer") for each in own if in_pool(cluster.service_load_balancer, each)]
     for address, owner in owners:
         if address and owner != host.name and canonical(address) in own:
             raise Refused(f"address {address} is already used by {owner}", "give this host another address")

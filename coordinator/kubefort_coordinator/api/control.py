@@ -26,6 +26,7 @@ from kubefort_coordinator.api.authorization import CALLER
 from kubefort_coordinator.api.operators import OperatorCalls
 from kubefort_coordinator.cluster import backup_coverage, bundle_admission, fleet_ca
 from kubefort_coordinator.cluster.health import cluster as cluster_health
+from kubefort_coordinator.cluster.services import holders, keys
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired.render import node_of, running_version
 from kubefort_coordinator.engine import planner
@@ -139,6 +140,8 @@ class Control(OperatorCalls):
             address=coordinator.records.settings().address,
             csrs=external_ca.pending_csrs(coordinator.records),
             fleet_cas=fleet_ca.certificates(coordinator),
+            service_addresses=holders.overview(coordinator),
+            service_problems=holders.problems(coordinator),
         )
 
     async def WatchEvents(
@@ -199,6 +202,7 @@ class Control(OperatorCalls):
         self._coordinator.records.require_host(request.name)
         with self._coordinator.publisher.transaction(request.name):
             self._coordinator.publisher.update_host(request.name, key_hashes=())
+            keys.mark_exposed(self._coordinator)
             for token in self._coordinator.records.tokens():
                 if token.host == request.name:  # the host may have seen it
                     self._coordinator.records.delete_token(token.id)

@@ -33,6 +33,7 @@ from kubefort_coordinator.artifacts.bundles import CHUNK
 from kubefort_coordinator.cluster import fleet_ca, self_upgrade, snapshots
 from kubefort_coordinator.cluster.preflight import check_clock
 from kubefort_coordinator.context import Coordinator
+from kubefort_coordinator.desired.service_addresses import key_names, with_addresses_of
 from kubefort_coordinator.engine.runner import Runner
 from kubefort_coordinator.pki import external_ca
 from kubefort_coordinator.pki.keystore import may_fetch
@@ -64,7 +65,7 @@ class Fleet(FleetServiceServicer):
         self._check_machine_id(host, hello.hello.machine_id)
         self._check_generation(host, hello.hello.generation)
         self._check_clock(host, hello.hello.time)
-        self._handshake(host, hello.hello)
+        held = self._handshake(host, hello.hello)
         session = self._coordinator.sessions.session(host)
         session.holds, session.checks = hello.hello.holds, hello.hello.checks
         session.checks_health, session.trusts = hello.hello.checks_health, hello.hello.trusts[:64]
@@ -72,7 +73,7 @@ class Fleet(FleetServiceServicer):
         counted = self._coordinator.sessions.connected(host)
         reader = asyncio.create_task(self._read(host, request_iterator))
         try:
-            async for message in self._messages(host, reader):
+            async for message in self._messages(host, reader, held):
                 yield message
         finally:
             # Do this first: a second cancellation could interrupt the await, and the host would stay connected forever.
@@ -139,7 +140,8 @@ class Fleet(FleetServiceServicer):
                 msgspec.structs.replace(record, observed_generation=status.observed_generation)
             )
 
-    def _handshake(self, host: str, hello: wire.Hello) -> None:
+    def _handshake(self, host: str, hello: wire.Hello) -> NodeSpec | None:
+        """Return the spec that the host has. Raises Refused if it follows a newer coordinator."""
         try:
             held = document.decode(hello.spec, NodeSpec, f"spec of {host}") if hello.spec else None
         except (InvalidInput, RecursionError) as error:
@@ -152,6 +154,7 @@ class Fleet(FleetServiceServicer):
                 self._refusal_reported.add(host)
                 self._coordinator.events.warn_rarely(host, "CoordinatorReplaced", f"{error.message}: {error.hint}")
             raise
+        return held
 
     def _check_clock(self, host: str, time: float) -> None:
         try:
@@ -159,19 +162,25 @@ class Fleet(FleetServiceServicer):
         except Refused as error:
             self._coordinator.events.warn_rarely(host, "ClockSkew", error.message)
 
-    async def _messages(self, host: str, reader: asyncio.Task[None]) -> AsyncIterator[wire.ConnectResponse]:
+    async def _messages(
+        self, host: str, reader: asyncio.Task[None], held: NodeSpec | None
+    ) -> AsyncIterator[wire.ConnectResponse]:
         """Yield each new spec and each pending request for the host."""
         changed = self._coordinator.publisher.notifier(host)
         reader.add_done_callback(lambda _: changed.notify())
-        sent = 0
+        sent: NodeSpec | None = None
         asked: set[str] = set()
         while not reader.done():
             seen = changed.count
             check_key(CALLER.get(), self._coordinator.records)
             may_send = self._coordinator.fencing.may_send_spec(host)
             spec = self._coordinator.publisher.spec(host)
-            if may_send and spec.generation > sent:
-                sent = spec.generation
+            if held is not None and self._addresses_predate(spec):
+                spec = with_addresses_of(spec, held)
+            else:
+                held = None
+            if may_send and (sent is None or (spec.generation >= sent.generation and spec != sent)):
+                sent = spec
                 yield wire.ConnectResponse(spec=document.encode(spec))
                 continue
             questions = dict(self._pending_requests(host))
@@ -182,6 +191,12 @@ class Fleet(FleetServiceServicer):
             await changed.wait(seen)
         if not reader.cancelled() and (error := reader.exception()) is not None:
             raise error
+
+    def _addresses_predate(self, spec: NodeSpec) -> bool:
+        """Return whether the Service addresses are still those of a backup. Until then, each host keeps its own."""
+        services = self._coordinator.records.services()
+        served = spec.cluster.service_load_balancer is not None and spec.reaches("node")
+        return served and services is not None and services.term != spec.term
 
     def _pending_requests(self, host: str) -> Iterator[tuple[str, wire.ConnectResponse]]:
         trusted = self._coordinator.sessions.session(host).trusts
@@ -232,7 +247,11 @@ class Fleet(FleetServiceServicer):
     async def FetchSecret(self, request: wire.FetchSecretRequest, context: Any) -> wire.FetchSecretResponse:
         spec = self._coordinator.publisher.spec(CALLER.get().name)
         own_file = spec.reaches("prepared") and request.name in map(secret_name, sources(spec.cluster))
-        if not own_file and not (spec.reaches("etcd") and may_fetch(spec.node.role, request.name)):
+        if (
+            not own_file
+            and request.name not in key_names(spec)
+            and not (spec.reaches("etcd") and may_fetch(spec.node.role, request.name))
+        ):
             raise Refused(f"{spec.node.name} ({spec.node.role}) may not fetch {request.name}")
         return wire.FetchSecretResponse(content=self._coordinator.credentials.secret(request.name, spec.node.name))
 

@@ -10,6 +10,7 @@ from kubefort.model.versions import parse
 from kubefort.system import log
 
 from kubefort_coordinator.clients.kubernetes import drain
+from kubefort_coordinator.cluster.services.holders import move_away
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired.render import version_of
 from kubefort_coordinator.state.records import Cordon
@@ -46,6 +47,7 @@ async def hold(coordinator: Coordinator, name: str, *, keep: bool = False) -> Co
 async def release(coordinator: Coordinator, name: str) -> None:
     """Restore the schedulability that a node had before `hold`."""
     host = coordinator.records.host(name)
+    coordinator.timers.reset("service-addresses", name)
     coordinator.timers.reset("drain", name)
     if host is None or host.cordon is None:
         return
@@ -56,10 +58,12 @@ async def release(coordinator: Coordinator, name: str) -> None:
 
 
 async def evict_pods(coordinator: Coordinator, name: str, settings: DrainSettings) -> str:
-    """Evict the pods of a cordoned node. Returns what the drain is waiting for, or "" when it is complete.
+    """Evict the pods of a cordoned node, once its Service addresses have moved. Returns what to wait for, or "".
 
     Raises KubefortError if a pod must not be evicted, or if the drain times out and `settings.on_timeout` is "stop".
     """
+    if wait := move_away(coordinator, name):
+        return wait
     kubernetes = coordinator.kubernetes()
     pods = await drain.pods_of(kubernetes, name)
     remaining = settings.timeout_s - coordinator.timers.elapsed("drain", name)

@@ -15,6 +15,7 @@ from kubefort.system import log
 
 from kubefort_coordinator.cluster import etcd_repair, replication, vip
 from kubefort_coordinator.cluster.host_health import not_converged
+from kubefort_coordinator.cluster.services import keys
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.controllers import reboot_schedule
 from kubefort_coordinator.desired.key_versions import versions
@@ -72,7 +73,8 @@ async def _snapshot(coordinator: Coordinator) -> Document | None:
 
 
 async def _rotate(coordinator: Coordinator) -> Document | None:
-    return VipRotateKeyArguments() if rotation_due(coordinator) else None
+    due = rotation_due(coordinator) or keys.rotation_due(coordinator, ROTATE_AFTER_S)
+    return VipRotateKeyArguments() if due else None
 
 
 JOBS: tuple[tuple[str, Callable[[Coordinator], Awaitable[Document | None]]], ...] = (

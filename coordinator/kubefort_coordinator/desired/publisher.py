@@ -15,6 +15,7 @@ from kubefort.system import log
 from kubefort_coordinator.artifacts.bundles import Bundles
 from kubefort_coordinator.desired import key_versions, version_overrides
 from kubefort_coordinator.desired.render import next_spec, reaches, render, shared_peers, version_of
+from kubefort_coordinator.desired.service_addresses import by_node, with_addresses
 from kubefort_coordinator.pki.keystore import Pki, may_fetch
 from kubefort_coordinator.state.records import ClusterRecord, HostRecord, Records
 from kubefort_coordinator.state.records.changes import HOST_LOCAL_FIELDS, ClusterChanges, HostChanges
@@ -100,6 +101,7 @@ class Publisher:
         hosts, forced = self._records.hosts(), set(force)
         copies = self._bundles.copies() if record.store_epoch else {}
         known = shared_peers(record.cluster, hosts)
+        addresses = by_node(self._records.service_addresses())
         with self._records.transaction():
             for host in hosts:
                 if only and host.name not in only:
@@ -110,6 +112,7 @@ class Publisher:
                     artifacts = published.artifacts  # The bundle is gone, but the agent needs these to repair drift.
                 upcoming = self.artifacts(host.node_upgrade.version, host) if host.node_upgrade else ()
                 rendered = render(record, known, host, artifacts, upcoming, self._secret_digests(record, host), copies)
+                rendered = with_addresses(rendered, record, addresses.get(host.address, ()))
                 spec = next_spec(published, rendered, force=host.name in forced)
                 if spec is not None:
                     self._records.put_spec(spec)

@@ -18,6 +18,7 @@ from kubefort.model.spec import STAGES, Artifact, Node, NodeSpec, Stage, Upgrade
 
 from kubefort_coordinator.desired.key_versions import rotating_keys
 from kubefort_coordinator.desired.load_balancers import balancer_mode, balancer_of
+from kubefort_coordinator.desired.service_addresses import SERVICE_FIELDS, with_addresses_of
 from kubefort_coordinator.desired.workers import worker_settings
 from kubefort_coordinator.state.records import ClusterRecord, HostRecord
 
@@ -243,20 +244,21 @@ _STORE = ("store_epoch", "bundles")
 def changed_since(held: NodeSpec, published: NodeSpec, now: float) -> list[str]:
     """Return the fields in which the host's spec differs from the published one.
 
-    The generation, the term, the store fields and HOST_OWNED_FIELDS are ignored. So is a pause that is over at `now`.
+    The generation, the term, the store fields, SERVICE_FIELDS and HOST_OWNED_FIELDS are ignored. So is a pause that is
+    over at `now`.
     """
     if held.paused_until <= now:
         held = msgspec.structs.replace(held, paused_until=published.paused_until)
-    fields = [
-        name for name in NodeSpec.__struct_fields__ if name not in ("generation", "term", *_STORE, *HOST_OWNED_FIELDS)
-    ]
+    ignored = ("generation", "term", *_STORE, *SERVICE_FIELDS, *HOST_OWNED_FIELDS)
+    fields = [name for name in NodeSpec.__struct_fields__ if name not in ignored]
     return [name for name in fields if getattr(held, name) != getattr(published, name)]
 
 
 def next_spec(published: NodeSpec | None, rendered: NodeSpec, *, force: bool = False) -> NodeSpec | None:
-    """Return `rendered` with the next generation, or None if nothing changed."""
+    """Return `rendered` with the next generation, or None if nothing changed. SERVICE_FIELDS need no generation."""
     if published is None:
         return msgspec.structs.replace(rendered, generation=1)
-    if not force and msgspec.structs.replace(published, generation=0) == rendered:
-        return None
+    same = msgspec.structs.replace(rendered, generation=published.generation)
+    if not force and with_addresses_of(published, same) == same:
+        return None if same == published else same
     return msgspec.structs.replace(rendered, generation=published.generation + 1)

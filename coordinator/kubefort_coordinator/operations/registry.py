@@ -15,7 +15,7 @@ from kubefort_coordinator.operations.lifecycle import adopt, bootstrap, join, re
 from kubefort_coordinator.operations.node import drain, labels
 from kubefort_coordinator.operations.reconfigure import convert, load_balancer, restart, settings
 from kubefort_coordinator.operations.upgrade import cluster, component, multi_minor, reboot, self_upgrade
-from kubefort_coordinator.operations.vip import move, rotate_key
+from kubefort_coordinator.operations.vip import move, rotate_key, service_pool
 
 GROUPS: Mapping[str, tuple[Kind, ...]] = {
     # Row and column of `INTERRUPTIONS` → the kinds that it applies to.
@@ -37,7 +37,7 @@ GROUPS: Mapping[str, tuple[Kind, ...]] = {
     "vip": (move.KIND, rotate_key.KIND),
     "drain": (drain.DRAIN,),
     "cordon": (drain.CORDON, drain.UNCORDON),
-    "label": (labels.KIND,),
+    "label": (labels.KIND, service_pool.KIND),
     "snapshot": (
         snapshot.SAVE,
         snapshot.VERIFY,

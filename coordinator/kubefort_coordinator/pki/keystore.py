@@ -30,6 +30,9 @@ from kubefort.system.paths import LOCAL_OPERATOR
 from kubefort_coordinator.state.records import FleetCARecord
 from kubefort_coordinator.util import encryption
 
+SERVICE_KEY = "service-key-"
+"""Followed by a version: the secret that authenticates the advertisements of Service addresses."""
+
 _FLEET = "pki/fleet-ca"
 _CLUSTER: dict[CAName, str] = {"kubernetes": "ca", "etcd": "etcd/ca", "front-proxy": "front-proxy-ca"}
 _ALL_HOSTS = ("pki/ca.crt",)
@@ -187,6 +190,10 @@ class Pki:
 
     def secret(self, name: str, versions: Sequence[int] = (1,)) -> bytes:
         """Return a cluster secret (see `may_fetch` for the names). The first of `versions` is the active one."""
+        if name.startswith(SERVICE_KEY):  # derived, so that every backup and every coordinator has every version
+            return hmac.digest(
+                hmac.digest(b"service keys", self.snapshot_key.encode(), "sha256"), name.encode(), "sha256"
+            )
         if name == "pki/sa.pub":
             return b"".join(_public(self._read(_path_of("pki/sa.key", version))) for version in versions)
         if name == SIGNING:

@@ -14,6 +14,7 @@ Purpose = Literal[
     "import-failed",
     "paused-not-converged",
     "reboot",
+    "service-addresses",
     "snapshot-copy",
 ]
 

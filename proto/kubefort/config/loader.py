@@ -92,6 +92,8 @@ def problems(
 def _overlay(current: Cluster, file: ClusterFile, explicit: Named) -> Cluster:
     named = [each.name for each in msgspec.structs.fields(Cluster) if each.encode_name in explicit]
     values = {name: getattr(file, name) or getattr(file if name in ROLLED_OUT else current, name) for name in named}
+    if "service_load_balancer" in named:  # null turns it off
+        values["service_load_balancer"] = file.service_load_balancer
     components = dict(current.components)
     for name, given in (explicit.get("components") or {}).items():
         own = (each.name for each in msgspec.structs.fields(ComponentSettings) if each.encode_name in given)

@@ -34,6 +34,15 @@ vip: null
 loadBalancer: none
 loadBalancerPort: 8443
 
+# Addresses for Services of type LoadBalancer: unused addresses in the network of the nodes.
+serviceLoadBalancer: null
+# serviceLoadBalancer:
+#   addresses: [10.0.0.200-10.0.0.220]    # ranges, CIDRs or single addresses
+#   interface: ""                         # if empty, the interface whose subnet contains the address
+#   vrid: 52                              # 1 to 255, unique in the network
+#   loadBalancerClass: kubefort.io/vrrp
+#   requireClass: false                   # if true, Services without a class are left to another load balancer
+
 # Pod and Service subnets: one each, or one IPv4 and one IPv6. Each host gets a /24 (IPv6: /64) of the pod subnet.
 podSubnets: [10.244.0.0/16]
 serviceSubnets: [10.96.0.0/12]

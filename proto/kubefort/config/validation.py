@@ -17,6 +17,7 @@ from kubefort.config.components import component_problems
 from kubefort.config.flag_check import value_problems
 from kubefort.config.problem import Problem as Problem
 from kubefort.config.reboot_schedule import schedule_problems
+from kubefort.config.service_pool import pool_problems
 from kubefort.config.trusted_keys import key_problems
 from kubefort.errors import InvalidInput
 from kubefort.kubeadm.names import BALANCERS, PORTS, PROXY, components_of
@@ -93,6 +94,7 @@ def validate(cluster: Cluster, hosts: Iterable[HostEntry] = ()) -> list[Problem]
     if cluster.vip is not None:
         found += _vip(cluster.vip, hosts)
     found += _load_balancer(cluster)
+    found += pool_problems(cluster, hosts, _key)
     found += _snapshots(cluster.etcd_snapshots)
     found += schedule_problems(cluster.reboot_schedule)
     found += _external(cluster)

@@ -37,6 +37,17 @@ API_NOT_CHECKED = "APICheckFailed"
 AGENT_TIMEOUT = "AgentNotResponding"
 NOT_SUPPORTED = "HealthCheckUnsupported"
 
+# Reasons for Service addresses. All but the last are also reasons of Events on the Service.
+POOL_EXHAUSTED = "AddressPoolExhausted"
+ADDRESS_IN_USE = "AddressInUse"
+ADDRESS_NOT_IN_POOL = "AddressNotInPool"
+INVALID_ADDRESS_REQUEST = "InvalidAddressRequest"
+ADDRESS_CONFLICT = "AddressConflict"
+NO_ELIGIBLE_NODE = "NoEligibleNode"
+ADDRESS_NOT_HELD = "AddressNotHeld"
+ADDRESS_HELD_TWICE = "AddressHeldTwice"
+SERVICES_NOT_WATCHED = "ServicesNotWatched"
+
 
 class HostHealth(AgentReport, frozen=True):
     """An agent's answer to CheckHealth. Everything in it was measured after the request arrived.

@@ -18,6 +18,7 @@ from kubefort.model.cluster import (
 )
 from kubefort.model.document import Document
 from kubefort.model.keys import Key, KeyStep
+from kubefort.model.service_addresses import ServiceLoadBalancer
 
 PhaseStatus = Literal["pending", "running", "done", "failed"]
 OperationStatus = Literal["queued", "running", "succeeded", "failed", "aborted", "paused"]
@@ -153,6 +154,12 @@ class VipMoveArguments(Document, frozen=True):
 
 class VipRotateKeyArguments(Document, frozen=True):
     """Rotate the key that authenticates VRRP advertisements."""
+
+
+class ServicePoolArguments(Document, frozen=True):
+    """Set the pool of addresses for Services of type LoadBalancer. None turns it off."""
+
+    pool: ServiceLoadBalancer | None = None
 
 
 class StoreArguments(Document, frozen=True):

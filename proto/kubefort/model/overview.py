@@ -6,7 +6,7 @@ from typing import Literal
 
 from kubefort.model.cluster import CAName, Cluster, RunMode, StoreKind, Taint
 from kubefort.model.document import Document
-from kubefort.model.health import ClusterHealth
+from kubefort.model.health import ClusterHealth, Problem
 from kubefort.model.operation import OperationState
 from kubefort.model.spec import Stage
 from kubefort.model.status import CertificateState, NodeStatus
@@ -97,6 +97,24 @@ class BackupOverview(Document, frozen=True):
     changed: tuple[str, ...] = ()
 
 
+class ServiceAddressOverview(Document, frozen=True):
+    """An address of a Service (namespace/name). Hosts are listed by name.
+
+    Attributes:
+        holders: The connected hosts that report holding it. There should be exactly one.
+        candidates: The hosts that may hold it, the preferred one first.
+        draining: Former holders that still serve open connections.
+        local: Whether externalTrafficPolicy is Local.
+    """
+
+    address: str
+    service: str
+    holders: tuple[str, ...] = ()
+    candidates: tuple[str, ...] = ()
+    draining: tuple[str, ...] = ()
+    local: bool = False
+
+
 class Overview(Document, frozen=True):
     """The coordinator's view of the cluster.
 
@@ -124,3 +142,5 @@ class Overview(Document, frozen=True):
     health: ClusterHealth | None = None
     redacted: bool = False
     fleet_cas: tuple[CertificateState, ...] = ()
+    service_addresses: tuple[ServiceAddressOverview, ...] = ()
+    service_problems: tuple[Problem, ...] = ()

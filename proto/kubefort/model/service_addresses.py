@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import ipaddress
 from typing import NamedTuple
 
@@ -10,6 +11,8 @@ from kubefort.model.document import Document
 Address = ipaddress.IPv4Address | ipaddress.IPv6Address
 
 DEFAULT_CLASS = "kubefort.io/vrrp"
+ADDRESSES_ANNOTATION = "kubefort.io/load-balancer-ips"
+"""Requests addresses for a Service: one for each IP family, separated by a comma."""
 MAX_CANDIDATES = 3
 MAX_POOL = 4096
 """The most addresses in a pool. It bounds the coordinator's record, a spec, and a host's report."""
@@ -93,7 +96,26 @@ def parse_range(text: str) -> AddressRange:
     return AddressRange(first, last)
 
 
+@functools.lru_cache(maxsize=2)
+def _ranges(texts: tuple[str, ...]) -> tuple[AddressRange, ...]:
+    return tuple(map(parse_range, texts))
+
+
 def in_pool(pool: ServiceLoadBalancer | None, address: str) -> bool:
     """Return whether a valid address is in the pool."""
+    if pool is None:
+        return False
     parsed = ipaddress.ip_address(address)
-    return pool is not None and any(parse_range(each).includes(parsed) for each in pool.addresses)
+    return any(each.includes(parsed) for each in _ranges(pool.addresses))
+
+
+@functools.lru_cache(maxsize=2)
+def usable_addresses(texts: tuple[str, ...]) -> tuple[str, ...]:
+    """Return the addresses of a valid pool in order, without those that may be a network or broadcast address.
+
+    Those end in .0 or .255, or for IPv6 in 64 zero bits (RFC 4291, 2.6.1).
+    """
+    found = (each.first + step for each in _ranges(texts) for step in range(each.size))
+    return tuple(
+        str(each) for each in found if (int(each) % 256 not in (0, 255) if each.version == 4 else int(each) % 2**64)
+    )

@@ -7,7 +7,7 @@ Unavailable   no server responded, or all are temporarily failing; the caller ca
 from __future__ import annotations
 
 import json
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
 from typing import TypeVar
 from urllib.parse import quote, urlencode
 
@@ -17,7 +17,7 @@ from kubefort.model.text import one_line, printable
 
 from kubefort_coordinator.clients.kubernetes import http
 from kubefort_coordinator.clients.kubernetes.paths import KNOWN, Kind, group_path, object_path
-from kubefort_coordinator.clients.kubernetes.statuses import with_printable_status
+from kubefort_coordinator.clients.kubernetes.statuses import parse, with_printable_status
 
 T = TypeVar("T")
 
@@ -89,6 +89,10 @@ class KubernetesClient:
             self._last = index
             return found
         raise failure
+
+    def lines(self, server: str, path: str) -> AsyncGenerator[bytes, None]:
+        """Yield the lines of one server's response to a watch request, for as long as the server sends them."""
+        return http.lines(self._context, server, path, self.timeout)
 
     async def ready(self) -> tuple[bool, str]:
         """Return whether /readyz succeeds on any server and, if not, the reason. Never raises."""
@@ -288,7 +292,7 @@ def _text(server: str, response: http.Response) -> str:
 
 def _document(server: str, response: http.Response) -> Object:
     try:
-        document = json.loads(response.body) if response.body else {}
+        document = parse(response.body) if response.body else {}
     except ValueError:
         document = {"message": response.body[:500].decode(errors="replace").strip()}
         if response.code < 400:

@@ -9,8 +9,10 @@ from __future__ import annotations
 import contextlib
 import logging
 import os
+import socket
 import ssl
 import sys
+from collections.abc import AsyncGenerator, AsyncIterator
 from dataclasses import dataclass
 from typing import Any
 
@@ -25,6 +27,14 @@ import httpx  # noqa: E402
 logging.getLogger("httpx").setLevel(logging.WARNING)  # httpx logs every request at level INFO.
 
 MAX_RESPONSE_BYTES = 256 * 1024 * 1024
+MAX_LINE_BYTES = 16 * 1024 * 1024
+# A watch is silent most of the time. These options notice within 8 s that its server has lost power.
+_KEEPALIVE = (
+    (socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1),
+    (socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, 5),
+    (socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 1),
+    (socket.IPPROTO_TCP, socket.TCP_KEEPCNT, 3),
+)
 # No compression: a small compressed body could expand far beyond MAX_RESPONSE_BYTES.
 _HEADERS = {
     "Accept": "application/json",
@@ -84,6 +94,48 @@ async def request(
 async def _send(
     context: ssl.SSLContext, server: str, method: str, path: str, body: bytes, content_type: str, timeout: float
 ) -> Response:
+    async with _open(context, server, method, path, body, content_type, timeout) as response:
+        chunks: list[bytes] = []
+        async for chunk in response.aiter_raw():
+            if response.num_bytes_downloaded > MAX_RESPONSE_BYTES:
+                raise Unavailable(f"the response from {server} exceeds the limit of {MAX_RESPONSE_BYTES} bytes")
+            chunks.append(chunk)
+        return Response(response.status_code, b"".join(chunks))
+
+
+async def lines(context: ssl.SSLContext, server: str, path: str, timeout: float) -> AsyncGenerator[bytes, None]:
+    """Yield the lines of the response to a GET as they arrive. Raises Unavailable unless the status is 200.
+
+    `timeout` applies only to connecting; the caller limits the duration.
+    """
+    try:
+        async with _open(context, server, "GET", path, b"", "", httpx.Timeout(timeout, read=None)) as response:
+            if response.status_code != 200:
+                raise Unavailable(f"{server} returned HTTP {response.status_code}")
+            connection = response.extensions["network_stream"].get_extra_info("socket")
+            for option in _KEEPALIVE:
+                connection.setsockopt(*option)
+            rest = b""
+            async for chunk in response.aiter_raw():
+                *complete, rest = (rest + chunk).split(b"\n")
+                if len(rest) > MAX_LINE_BYTES:
+                    raise Unavailable(f"a line from {server} exceeds the limit of {MAX_LINE_BYTES} bytes")
+                for line in complete:
+                    yield line
+    except (httpx.HTTPError, httpx.InvalidURL, OSError) as error:
+        raise Unavailable(f"request to {server} failed: {_describe(error)}") from error
+
+
+@contextlib.asynccontextmanager
+async def _open(
+    context: ssl.SSLContext,
+    server: str,
+    method: str,
+    path: str,
+    body: bytes,
+    content_type: str,
+    timeout: float | httpx.Timeout,
+) -> AsyncIterator[httpx.Response]:
     async with contextlib.AsyncExitStack() as cleanup:
 
         async def trace(event: str, info: dict[str, Any]) -> None:
@@ -97,12 +149,7 @@ async def _send(
         # "target" sends the path verbatim. httpx would resolve an object named ".." to the namespace that contains it.
         extensions = {"target": path.encode(), "trace": trace}
         async with client.stream(method, server, content=body, headers=headers, extensions=extensions) as response:
-            chunks: list[bytes] = []
-            async for chunk in response.aiter_raw():
-                if response.num_bytes_downloaded > MAX_RESPONSE_BYTES:
-                    raise Unavailable(f"the response from {server} exceeds the limit of {MAX_RESPONSE_BYTES} bytes")
-                chunks.append(chunk)
-            return Response(response.status_code, b"".join(chunks))
+            yield response
 
 
 def _describe(error: BaseException) -> str:

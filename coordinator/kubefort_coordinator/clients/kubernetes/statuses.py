@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+import json
 import re
 from typing import Any
 
@@ -10,6 +12,25 @@ from kubefort.model.text import one_line
 
 MAX_TEXT = 1 << 16
 _ESCAPE = re.compile(rb'\\[^"]')
+_TOKEN = re.compile(rb'"(?:[^"\\]|\\.)*"|[][{}]')
+_MAX_DEPTH = 100
+
+
+def parse(body: bytes) -> Any:
+    """Parse JSON. The author of an object can nest its managedFields too deeply for Python; those parts become null."""
+    with contextlib.suppress(RecursionError):
+        return json.loads(body)
+    kept, start, depth = [], 0, 0
+    for token in _TOKEN.finditer(body):
+        if token[0] in b"[{":
+            depth += 1
+            if depth == _MAX_DEPTH:
+                kept += [body[start : token.start()], b"null"]
+        elif token[0] in b"]}":
+            if depth == _MAX_DEPTH:
+                start = token.end()
+            depth -= 1
+    return json.loads(b"".join(kept) + (b"" if depth else body[start:]))
 
 
 def with_printable_status(document: Object, body: bytes) -> Object:

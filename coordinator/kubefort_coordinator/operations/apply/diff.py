@@ -32,6 +32,7 @@ from kubefort.model.operation import (
     ConvertArguments,
     LoadBalancerArguments,
     NodeChange,
+    ServicePoolArguments,
     StoreArguments,
 )
 from kubefort.system import signatures
@@ -47,6 +48,7 @@ CHANGEABLE = {
     "store",
     "trusted_keys",
     "reboot_schedule",
+    "service_load_balancer",
     *ROLLED_OUT,
 }
 """Settings that can be changed on a running cluster."""
@@ -96,6 +98,7 @@ def changes(
     if errors:
         raise InvalidInput("\n".join(errors), "revert these settings and re-run the command; nothing was changed")
     found = Changes()
+    _service_pool(found, cluster, file, named)
     modes = _run_modes(found, cluster, members, file, named)
     _configure(found, cluster, members, file, named, modes)
     _load_balancer(found, cluster, file, named)
@@ -274,6 +277,13 @@ def _node_change(host: HostRecord, labels: dict[str, str], taints: tuple[Taint, 
         tuple(taint for taint in taints if taint not in host.taints),
         tuple(f"{taint.key}:{taint.effect}" for taint in host.taints if (taint.key, taint.effect) not in wanted),
     )
+
+
+def _service_pool(found: Changes, cluster: Cluster, file: ClusterFile, named: Named) -> None:
+    old, new = cluster.service_load_balancer, file.service_load_balancer
+    if "serviceLoadBalancer" in named and old != new:
+        found.note_each("serviceLoadBalancer", _by_name(old), _by_name(new))
+        found.operations.append(("service-pool", ServicePoolArguments(new)))
 
 
 def _load_balancer(found: Changes, cluster: Cluster, file: ClusterFile, named: Named) -> None:

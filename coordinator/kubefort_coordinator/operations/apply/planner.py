@@ -12,8 +12,9 @@ from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.engine.planner import Planner, Steps
 from kubefort_coordinator.operations.ha import store
 from kubefort_coordinator.operations.reconfigure import convert, load_balancer, settings
+from kubefort_coordinator.operations.vip import service_pool
 
-_KINDS = {kind.name: kind for kind in (convert.KIND, settings.KIND, load_balancer.KIND, store.KIND)}
+_KINDS = {kind.name: kind for kind in (convert.KIND, settings.KIND, load_balancer.KIND, store.KIND, service_pool.KIND)}
 
 
 def plan(arguments: ApplyArguments, coordinator: Coordinator) -> Steps:

@@ -14,6 +14,7 @@ from kubefort_coordinator.clients.etcd.quorum import remove_blocker, without_quo
 from kubefort_coordinator.cluster import cordon, snapshots
 from kubefort_coordinator.cluster.etcd_members import member_health, member_of, transfer_leadership
 from kubefort_coordinator.cluster.host_health import OFFLINE_AFTER_S, not_converged
+from kubefort_coordinator.cluster.services.keys import mark_exposed
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired.render import reaches
 from kubefort_coordinator.engine.phase import DONE, Done, Outcome, Phase, Wait
@@ -186,6 +187,8 @@ class DeleteHost(Phase):
             if host is not None:
                 self._keep_labels_and_taints(coordinator, host)
                 coordinator.records.delete_host(self.host)
+                if host.leaving:
+                    mark_exposed(coordinator)
                 coordinator.events.record(self.host, "HostRemoved", f"{self.host} was removed")
             if not coordinator.records.hosts():
                 coordinator.records.delete_cluster()

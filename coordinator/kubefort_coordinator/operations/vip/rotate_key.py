@@ -9,10 +9,21 @@ from kubefort_coordinator.engine.operation import Kind
 from kubefort_coordinator.engine.phase import Phase
 from kubefort_coordinator.operations.vip.move import require_virtual_ip
 from kubefort_coordinator.operations.vip.phases import AcceptNewKey, DropOldKeys, SendNewKey
+from kubefort_coordinator.operations.vip.service_key_phases import AcceptServiceKey, DropServiceKey, SendServiceKey
 
 
-def phases(_: VipRotateKeyArguments, __: Coordinator) -> tuple[Phase, ...]:
-    return (AcceptNewKey(), SendNewKey(), DropOldKeys())
+def phases(_: VipRotateKeyArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
+    cluster = coordinator.records.require_cluster().cluster
+    return (
+        *((AcceptNewKey(), SendNewKey(), DropOldKeys()) if cluster.vip else ()),
+        *((AcceptServiceKey(), SendServiceKey(), DropServiceKey()) if cluster.service_load_balancer else ()),
+    )
+
+
+def check(_: VipRotateKeyArguments, coordinator: Coordinator) -> None:
+    """Raise Refused if the cluster has neither a virtual IP nor Service addresses."""
+    if coordinator.records.require_bootstrapped_cluster().cluster.service_load_balancer is None:
+        require_virtual_ip(coordinator)
 
 
 KIND = Kind(
@@ -21,5 +32,5 @@ KIND = Kind(
     title=lambda arguments: "Rotate the VRRP authentication key",
     hosts=lambda arguments: (),
     phases=phases,
-    check=lambda arguments, coordinator: require_virtual_ip(coordinator),
+    check=check,
 )

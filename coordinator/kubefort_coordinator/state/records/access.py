@@ -8,6 +8,7 @@ from typing import TypeVar
 
 from kubefort.errors import KubefortError, Refused
 from kubefort.model.document import Document, decode, encode
+from kubefort.model.service_addresses import ServiceAddress
 from kubefort.model.spec import NodeSpec
 from kubefort.model.status import Event
 
@@ -18,6 +19,7 @@ from kubefort_coordinator.state.records.documents import (
     HostRecord,
     OperationRecord,
     OperatorRecord,
+    ServicesRecord,
     Settings,
     SnapshotRecord,
     TokenRecord,
@@ -39,6 +41,7 @@ class Records:
         self.watchers: list[Callable[[str, str], None]] = []
         self._hosts: dict[str, tuple[bytes, HostRecord]] = {}
         self._fleet_ca = b"{}", FleetCARecord()
+        self._services = b"{}", ServicesRecord()
 
     def transaction(self) -> AbstractContextManager[None]:
         return self.store.transaction()
@@ -123,7 +126,24 @@ class Records:
             for snapshot in self.snapshots():
                 self.delete_snapshot(snapshot.name)
             self.delete_csrs("")
+            self.delete_services()
             self._delete("cluster", "cluster")
+
+    def services(self) -> ServicesRecord | None:
+        """Return the Service addresses, or None if there is no pool and nothing is left to clean up. Cached."""
+        body = self.store.get("services", "services")
+        if body is not None and self._services[0] != body:
+            self._services = body, decode(body, ServicesRecord, "record services")
+        return None if body is None else self._services[1]
+
+    def service_addresses(self) -> tuple[ServiceAddress, ...]:
+        return (self.services() or ServicesRecord()).addresses
+
+    def put_services(self, record: ServicesRecord) -> None:
+        self._put("services", "services", record)
+
+    def delete_services(self) -> None:
+        self._delete("services", "services")
 
     def hosts(self) -> list[HostRecord]:
         """Return all hosts in enrolment order."""

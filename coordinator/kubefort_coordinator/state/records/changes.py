@@ -19,6 +19,7 @@ from kubefort_coordinator.state.records.documents import (
     NodeUpgradeState,
     RebootState,
     Rotation,
+    ServiceKeys,
     UpgradeRecord,
 )
 
@@ -56,6 +57,7 @@ class ClusterChanges(TypedDict, total=False):
     store_epoch: int
     health_baseline: HealthBaseline | None
     overrides: dict[str, str]
+    service_keys: ServiceKeys
 
 
 class HostChanges(TypedDict, total=False):

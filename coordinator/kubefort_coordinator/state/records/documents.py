@@ -10,6 +10,7 @@ from kubefort.model.document import Document
 from kubefort.model.keys import Key, KeyStep
 from kubefort.model.operation import OperationState
 from kubefort.model.overview import IdentityState, SigningRequest, SnapshotOverview
+from kubefort.model.service_addresses import ServiceAddress
 from kubefort.model.spec import (
     Artifact,
     EtcdMembership,
@@ -166,6 +167,28 @@ class Rotation(Document, frozen=True):
     finished: KeyStep = ""
 
 
+class ServiceKeys(Document, frozen=True):
+    """The versions of the key that authenticates the advertisements of Service addresses.
+
+    Attributes:
+        other: The version that is also accepted during a rotation, or 0.
+        rotated: When the last rotation ended or the pool was added, in seconds since 1970.
+        exposed: Whether a host that is no longer trusted may know the key.
+    """
+
+    signing: int = 1
+    other: int = 0
+    rotated: float = 0.0
+    exposed: bool = False
+
+
+class ServicesRecord(Document, frozen=True):
+    """The addresses of Services and their nodes. `term` is the coordinator's term when they were last decided."""
+
+    addresses: tuple[ServiceAddress, ...] = ()
+    term: int = 0
+
+
 class ClusterRecord(Document, frozen=True):
     """The cluster's configuration and progress.
 
@@ -209,6 +232,7 @@ class ClusterRecord(Document, frozen=True):
     store_epoch: int = 0
     health_baseline: HealthBaseline | None = None
     overrides: dict[str, str] = {}
+    service_keys: ServiceKeys = ServiceKeys()
 
     def labels_and_taints_of(self, name: str) -> LabelsAndTaints:
         """Return the labels and taints that a host's node gets when it joins."""

@@ -1,0 +1,168 @@
+"""What a load balancer reads from Services, EndpointSlices and Nodes, and what it writes. Authors are not trusted."""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import time
+from dataclasses import dataclass
+
+from kubefort.model.document import Object
+from kubefort.model.service_addresses import ADDRESSES_ANNOTATION, parse_address
+
+from kubefort_coordinator.clients.kubernetes.client import MERGE, KubernetesClient, readiness
+from kubefort_coordinator.clients.kubernetes.paths import KNOWN, object_path
+from kubefort_coordinator.clients.kubernetes.watch import key_of
+
+MANAGER = "kubefort-load-balancer"
+"""The field manager of the statuses that Kubefort writes, and the source of its Events."""
+SERVICE_NAME = "kubernetes.io/service-name"
+EXCLUDED = "node.kubernetes.io/exclude-from-external-load-balancers"
+SLICE_PATHS = ("/apis/discovery.k8s.io/v1/endpointslices", "/apis/discovery.k8s.io/v1beta1/endpointslices")
+"""Kubernetes 1.20 has only the second."""
+
+_METALLB = ("metallb.io/", "metallb.universe.tf/")
+_MAX_TEXT, _MAX_INGRESS = 200, 16
+
+
+@dataclass(frozen=True, slots=True)
+class Service:
+    """A Service that is of type LoadBalancer, or that still has a status from Kubefort.
+
+    Attributes:
+        key: namespace/name.
+        version: The resource version.
+        created: RFC 3339, so it sorts by time.
+        families: IP versions, the primary one first.
+        needs_all: Whether ipFamilyPolicy is RequireDualStack.
+        requested, requested_ip: The annotation and spec.loadBalancerIP, not validated.
+        local: Whether externalTrafficPolicy is Local.
+        ingress: The addresses in the status. An entry that has only a host name is "".
+        own_status: Whether Kubefort wrote that status.
+        metallb: Whether it has one of MetalLB's annotations.
+    """
+
+    key: str
+    uid: str = ""
+    version: str = ""
+    created: str = ""
+    balanced: bool = True
+    load_balancer_class: str = ""
+    families: tuple[int, ...] = (4,)
+    needs_all: bool = False
+    requested: str = ""
+    requested_ip: str = ""
+    local: bool = False
+    health_check_node_port: int = 0
+    ingress: tuple[str, ...] = ()
+    own_status: bool = False
+    metallb: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Endpoints:
+    """The nodes on which one EndpointSlice of a Service has a ready endpoint."""
+
+    service: str
+    nodes: frozenset[str]
+
+
+@dataclass(frozen=True, slots=True)
+class NodeState:
+    """The part of a Node that decides whether it may hold addresses."""
+
+    ready: bool = False
+    cordoned: bool = False
+    excluded: bool = False
+
+
+def service_of(found: Object) -> Service | None:
+    """Summarize a Service, or return None if it does not concern a load balancer."""
+    metadata, spec = found["metadata"], found.get("spec") or {}
+    ingress = ((found.get("status") or {}).get("loadBalancer") or {}).get("ingress") or ()
+    own_status = bool(ingress) and any(map(_owns_ingress, metadata.get("managedFields") or ()))
+    if spec.get("type") != "LoadBalancer" and not own_status:
+        return None
+    annotations = metadata.get("annotations") or {}
+    # Kubernetes 1.20 has no ipFamilies.
+    families = spec.get("ipFamilies") or ("IPv6" if ":" in spec.get("clusterIP", "") else "IPv4",)
+    local = spec.get("externalTrafficPolicy") == "Local"
+    return Service(
+        key=key_of(found),
+        uid=metadata.get("uid", ""),
+        version=metadata.get("resourceVersion", ""),
+        created=metadata.get("creationTimestamp", ""),
+        balanced=spec.get("type") == "LoadBalancer",
+        load_balancer_class=spec.get("loadBalancerClass") or "",
+        families=tuple(dict.fromkeys(6 if each == "IPv6" else 4 for each in families)),
+        needs_all=spec.get("ipFamilyPolicy") == "RequireDualStack",
+        requested=annotations.get(ADDRESSES_ANNOTATION, "").strip()[:_MAX_TEXT],
+        requested_ip=spec.get("loadBalancerIP", "").strip()[:_MAX_TEXT],
+        local=local,
+        health_check_node_port=spec.get("healthCheckNodePort", 0) if local else 0,
+        ingress=tuple(_canonical(each.get("ip", "")) for each in ingress[:_MAX_INGRESS]),
+        own_status=own_status,
+        metallb=any(name.startswith(_METALLB) for name in annotations),
+    )
+
+
+def _owns_ingress(entry: Object) -> bool:
+    fields: object = entry.get("fieldsV1")
+    for name in ("f:status", "f:loadBalancer", "f:ingress"):
+        fields = fields.get(name) if isinstance(fields, dict) else None
+    return entry.get("manager") == MANAGER and fields is not None
+
+
+def _canonical(text: str) -> str:
+    with contextlib.suppress(ValueError):
+        return str(parse_address(text))
+    return ""
+
+
+def endpoints_of(found: Object) -> Endpoints:
+    """Summarize an EndpointSlice. An endpoint without a condition is ready, as the API defines."""
+    metadata = found["metadata"]
+    ready = (each for each in found.get("endpoints") or () if (each.get("conditions") or {}).get("ready") is not False)
+    nodes = (each.get("nodeName") or (each.get("topology") or {}).get("kubernetes.io/hostname") for each in ready)
+    name = (metadata.get("labels") or {}).get(SERVICE_NAME, "")
+    return Endpoints(f"{metadata['namespace']}/{name}", frozenset(filter(None, nodes)))
+
+
+def node_of(found: Object) -> NodeState:
+    """Summarize a Node."""
+    cordoned = bool((found.get("spec") or {}).get("unschedulable"))
+    return NodeState(readiness(found)[0], cordoned, EXCLUDED in (found["metadata"].get("labels") or {}))
+
+
+async def write_status(api: KubernetesClient, service: Service, addresses: tuple[str, ...]) -> None:
+    """Set the addresses in a Service's status. Raises ApiError 409 if the Service has changed since it was read.
+
+    API servers before 1.30 drop ipMode.
+    """
+    namespace, _, name = service.key.partition("/")
+    path = f"{object_path('v1', KNOWN['v1', 'Service'], namespace, name)}/status?fieldManager={MANAGER}"
+    status = {"loadBalancer": {"ingress": [{"ip": each, "ipMode": "VIP"} for each in addresses] or None}}
+    await api.request("PATCH", path, {"metadata": {"resourceVersion": service.version}, "status": status}, MERGE)
+
+
+async def write_event(api: KubernetesClient, service: Service, reason: str, message: str, *, warning: bool) -> None:
+    """Create an Event on a Service. Its name depends on its content, so a restarted coordinator adds no duplicate."""
+    namespace, _, name = service.key.partition("/")
+    digest = hashlib.sha256(f"{service.uid} {reason} {message}".encode()).hexdigest()[:16]
+    now = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime())
+    subject = {"apiVersion": "v1", "kind": "Service", "namespace": namespace, "name": name, "uid": service.uid}
+    await api.create_if_missing(
+        {
+            "apiVersion": "v1",
+            "kind": "Event",
+            "metadata": {"namespace": namespace, "name": f"{name}.{digest}"},
+            "involvedObject": subject,
+            "type": "Warning" if warning else "Normal",
+            "reason": reason,
+            "message": message,
+            "source": {"component": MANAGER},
+            "firstTimestamp": now,
+            "lastTimestamp": now,
+            "count": 1,
+        }
+    )

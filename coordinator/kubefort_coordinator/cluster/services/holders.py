@@ -1,0 +1,181 @@
+"""Who holds the Service addresses according to the hosts, what is wrong with them, and the move before a drain."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+
+from kubefort.model import health
+from kubefort.model.health import Problem
+from kubefort.model.overview import ServiceAddressOverview
+from kubefort.model.service_addresses import ServiceAddress
+from kubefort.model.status import ServiceAddressStatus
+
+from kubefort_coordinator.cluster.host_health import OFFLINE_AFTER_S
+from kubefort_coordinator.context import Coordinator
+from kubefort_coordinator.desired.service_addresses import by_node
+from kubefort_coordinator.desired.service_progress import Notice
+from kubefort_coordinator.state.records import HostRecord
+
+SETTLE_S = 10.0
+"""Seconds in which the hosts have applied a change of candidates and reported the result."""
+MOVE_TIMEOUT_S = 60.0
+"""The longest that a drain waits for addresses. The former holder serves its connections for 30 s."""
+MAX_PROBLEMS = 50
+
+_COMMANDS = {
+    health.POOL_EXHAUSTED: "add addresses to serviceLoadBalancer in cluster.yaml, then: kfctl apply",
+    health.ADDRESS_CONFLICT: "find the machine with this MAC address, or remove the address from the pool",
+    health.ADDRESS_NOT_HELD: "kfctl vip status\non these nodes: journalctl -u kubefort-vip -n 50",
+    health.ADDRESS_HELD_TWICE: "kfctl vip status\ncheck that VRRP (IP protocol 112) passes between these nodes",
+}
+_ERRORS = (health.ADDRESS_CONFLICT, health.ADDRESS_NOT_HELD, health.ADDRESS_HELD_TWICE)
+"""The other reasons are warnings: any author of a Service can cause them."""
+
+
+def reported(coordinator: Coordinator, name: str) -> ServiceAddressStatus | None:
+    """Return what a host does with its addresses; None if it is disconnected or kubefort-vip does not respond."""
+    session = coordinator.sessions.session(name)
+    return session.status.service_addresses if session.connections > 0 and session.status is not None else None
+
+
+def involved(coordinator: Coordinator) -> list[HostRecord]:
+    """Return the hosts whose specs have Service addresses."""
+    nodes = by_node(coordinator.records.service_addresses())
+    return [host for host in coordinator.records.hosts() if host.address in nodes] if nodes else []
+
+
+@dataclass(frozen=True)
+class Report:
+    """What one host says. If it is not `known`, the host is disconnected and may hold any of its addresses."""
+
+    name: str
+    known: bool
+    held: frozenset[str]
+    draining: frozenset[str]
+    unable: frozenset[str]
+    conflicts: dict[str, str]
+
+
+class Reports:
+    """The hosts' reports. A host is believed only about the addresses that it was given."""
+
+    def __init__(self, coordinator: Coordinator) -> None:
+        self.by_node: dict[str, Report] = {}
+        for host in involved(coordinator):
+            session, status = coordinator.sessions.session(host.name), reported(coordinator, host.name)
+            status = status or ServiceAddressStatus()
+            known = session.connections > 0 and session.status is not None
+            lists = (frozenset(status.held), frozenset(status.draining), frozenset(status.unable))
+            self.by_node[host.address] = Report(host.name, known, *lists, status.conflicts)
+
+    def of(self, *nodes: str) -> list[Report]:
+        return [self.by_node[node] for node in nodes if node in self.by_node]
+
+    def holders(self, entry: ServiceAddress) -> tuple[str, ...]:
+        return tuple(each.name for each in self.of(*entry.candidates, *entry.draining) if entry.address in each.held)
+
+    def may_use(self, node: str, address: str) -> bool:
+        """Return whether a node may still hold an address or have connections to it."""
+        return any(not each.known or address in each.held or address in each.draining for each in self.of(node))
+
+
+def is_settling(coordinator: Coordinator, address: str) -> bool:
+    """Return whether an address's candidates changed so recently that the reports may be outdated."""
+    changed = coordinator.services.changed.get(address)
+    return changed is not None and coordinator.monotonic() - changed < SETTLE_S
+
+
+def overview(coordinator: Coordinator) -> tuple[ServiceAddressOverview, ...]:
+    """Return each address with its nodes."""
+    reports = Reports(coordinator)
+    return tuple(
+        ServiceAddressOverview(
+            entry.address,
+            entry.service,
+            holders=reports.holders(entry),
+            candidates=tuple(each.name for each in reports.of(*entry.candidates)),
+            draining=tuple(each.name for each in reports.of(*entry.draining) if entry.address in each.draining),
+            local=bool(entry.health_check_node_port),
+        )
+        for entry in coordinator.records.service_addresses()
+    )
+
+
+def notices(coordinator: Coordinator) -> Iterator[Notice]:
+    """Yield a notice for each address that does not have exactly one holder."""
+    reports = Reports(coordinator)
+    for entry in coordinator.records.service_addresses():
+        if not is_settling(coordinator, entry.address) and (found := _fault(entry, reports)):
+            yield Notice(entry.service, *found)
+
+
+def _fault(entry: ServiceAddress, reports: Reports) -> tuple[str, str] | None:
+    address, holders, nodes = entry.address, reports.holders(entry), reports.of(*entry.candidates)
+    if len(holders) > 1:
+        return health.ADDRESS_HELD_TWICE, f"{address} is held by {' and '.join(sorted(holders))}"
+    for each in nodes:
+        if mac := each.conflicts.get(address):
+            return health.ADDRESS_CONFLICT, f"{each.name} reports that another machine ({mac}) answers for {address}"
+    if holders or not all(each.known for each in nodes):  # a disconnected host is a finding of its own
+        return None
+    if entry.health_check_node_port and all(address in each.unable for each in nodes):
+        return health.NO_ELIGIBLE_NODE, f"no node holds {address}: no eligible node has a ready endpoint"
+    if not nodes:
+        return health.ADDRESS_NOT_HELD, f"no node holds {address}: no node is Ready and eligible"
+    return health.ADDRESS_NOT_HELD, f"none of {', '.join(sorted(each.name for each in nodes))} holds {address}"
+
+
+def problems(coordinator: Coordinator) -> tuple[Problem, ...]:
+    """Return the lines for `kfctl doctor`, errors first."""
+    progress, found = coordinator.services, list[Problem]()
+    if progress.error:
+        message, command = (
+            "changes to Services of type LoadBalancer are not applied",
+            "kfctl logs kube-apiserver --tail 50",
+        )
+        found.append(Problem(health.SERVICES_NOT_WATCHED, message, progress.error, command, severity="warning"))
+    every = sorted((*notices(coordinator), *progress.notices), key=lambda each: each.reason not in _ERRORS)
+    for number, each in enumerate(every[:MAX_PROBLEMS], 1):
+        namespace, _, name = each.service.partition("/")
+        command = _COMMANDS.get(each.reason, f"kubectl describe service {name} --namespace {namespace}")
+        more = (
+            f"{len(every) - number} more problems of Services are not shown"
+            if len(every) > number == MAX_PROBLEMS
+            else ""
+        )
+        message = f"Service {each.service}: {each.message}"
+        found.append(
+            Problem(each.reason, message, more, command, severity="error" if each.reason in _ERRORS else "warning")
+        )
+    return tuple(found)
+
+
+def move_away(coordinator: Coordinator, name: str) -> str:
+    """Return what a cordoned host waits for until other nodes serve its addresses, or "". See MOVE_TIMEOUT_S.
+
+    The controller makes the move. An address that no other node can take stays, and follows its pod later.
+    """
+    wait = _unmoved(coordinator, coordinator.records.require_host(name))
+    if coordinator.timers.elapsed("service-addresses", name, active=bool(wait)) <= MOVE_TIMEOUT_S:
+        return wait
+    message = f"the drain of {name} continues after waiting {MOVE_TIMEOUT_S:g} s for {wait}"
+    coordinator.events.warn_rarely(name, "ServiceAddressNotMoved", message)
+    return ""
+
+
+def _unmoved(coordinator: Coordinator, host: HostRecord) -> str:
+    own = by_node(coordinator.records.service_addresses()).get(host.address)
+    if not own or coordinator.sessions.disconnected_for(host.name) > OFFLINE_AFTER_S:
+        return ""
+    if host.name not in coordinator.services.leaving:
+        return f"other nodes to be chosen for the Service addresses of {host.name}"
+    reports = Reports(coordinator)
+    for entry in own:
+        if entry.candidates and host.address in entry.draining:
+            what, holders = f"{entry.address} ({entry.service})", reports.holders(entry)
+            if not holders or host.name in holders:
+                return f"another node to take {what} from {host.name}"
+            if reports.may_use(host.address, entry.address):
+                return f"the connections to {what} on {host.name} to finish"
+    return ""

@@ -1,0 +1,134 @@
+"""Choose the nodes that may hold each address. Pure.
+
+The preferred holder of an address changes only if it must, or if that evens out the load. The backups are the nodes
+that follow it in the order of names. So a node exchanges advertisements with about four others, however many addresses
+and nodes there are. Addresses of Local Services add to that, because they follow their pods.
+"""
+
+from __future__ import annotations
+
+import bisect
+import zlib
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+
+from kubefort.model.service_addresses import MAX_CANDIDATES
+
+ENOUGH = 2
+"""With fewer eligible nodes than this, nothing could fail over, so the reserve is used too."""
+
+
+@dataclass(frozen=True, slots=True)
+class Member:
+    """A node that may hold addresses.
+
+    Attributes:
+        reachable: Whether its agent would apply a new spec now.
+        leaving: Whether an operation is draining it.
+        reserve: Whether it is a control plane with the label that excludes it from load balancers.
+    """
+
+    name: str
+    address: str
+    ready: bool = True
+    reachable: bool = True
+    cordoned: bool = False
+    leaving: bool = False
+    reserve: bool = False
+
+
+@dataclass(frozen=True)
+class Demand:
+    """An address, its present candidates, and the names of the nodes that it is restricted to (None: any node)."""
+
+    address: str
+    previous: tuple[str, ...] = ()
+    nodes: frozenset[str] | None = None
+
+
+class _Choice:
+    """The ready nodes that an address may use, in tiers from best to worst. Each tier is sorted by name."""
+
+    def __init__(self, members: Iterable[Member]) -> None:
+        ready = sorted((each for each in members if each.ready), key=lambda each: each.name)
+        staying = [each for each in ready if not each.leaving]
+        if sum(not each.reserve and not each.cordoned for each in staying) >= ENOUGH:
+            staying = [each for each in staying if not each.reserve]
+        tiers: dict[tuple[bool, bool], list[Member]] = {}
+        for each in staying or ready:
+            tiers.setdefault((each.cordoned, each.reserve), []).append(each)
+        ordered = [tiers[key] for key in sorted(tiers)]
+        self.rank = {each.address: number for number, tier in enumerate(ordered) for each in tier}
+        reachable = [kept for tier in ordered if (kept := [each for each in tier if each.reachable])]
+        self.tiers = reachable or ordered
+        self.best = [each.address for each in self.tiers[0]] if self.tiers else []
+
+    def backups(self, holder: Member) -> Iterator[str]:
+        for tier in self.tiers:
+            start = bisect.bisect_right(tier, holder.name, key=lambda each: each.name)
+            following = (tier[(start + step) % len(tier)] for step in range(min(len(tier), MAX_CANDIDATES)))
+            yield from (each.address for each in following if each is not holder)
+
+
+@dataclass
+class _Slot:
+    """An address and its holder. If `fixed` is not empty, those are its ready candidates."""
+
+    demand: Demand
+    choice: _Choice
+    holder: str = ""
+    fixed: list[str] = field(default_factory=list)
+
+
+def place(members: Sequence[Member], demands: Sequence[Demand]) -> dict[str, tuple[str, ...]]:
+    """Return address → the advertise addresses of its candidates, the preferred holder first."""
+    by_address, by_name = {each.address: each for each in members}, {each.name: each for each in members}
+    choices = {
+        nodes: _Choice(members if nodes is None else (by_name[name] for name in nodes if name in by_name))
+        for nodes in {each.nodes for each in demands}
+    }
+    slots = [_keep(each, choices[each.nodes], by_address) for each in demands]
+    load = Counter(slot.holder for slot in slots if slot.holder)
+    for slot in sorted(slots, key=lambda each: len(each.choice.best)):  # those with little choice first
+        if not slot.holder and slot.choice.best:
+            slot.holder = min(slot.choice.best, key=load.__getitem__)
+            load[slot.holder] += 1
+    movable = [slot for slot in slots if slot.holder and not slot.fixed]
+    while _move_one(movable, load):
+        pass
+    return {slot.demand.address: _candidates(slot, by_address) for slot in slots}
+
+
+def _keep(demand: Demand, choice: _Choice, members: Mapping[str, Member]) -> _Slot:
+    """Keep the holder or else a backup, if it is still among the best nodes."""
+    allowed = sorted((each for each in demand.previous if each in choice.rank), key=choice.rank.__getitem__)
+    if any(not members[each].reachable for each in allowed):
+        # That node would not advertise to a new candidate, which would then take the address too.
+        return _Slot(demand, choice, allowed[0], allowed)
+    kept = allowed and choice.rank[allowed[0]] == choice.rank[choice.best[0]]
+    return _Slot(demand, choice, allowed[0] if kept else "")
+
+
+def _move_one(slots: Sequence[_Slot], load: Counter[str]) -> bool:
+    """Move an address from the busiest node that has two more than another. Return whether there was one."""
+    idlest = {choice: min(choice.best, key=load.__getitem__) for choice in {slot.choice for slot in slots}}
+    uneven = (slot for slot in slots if load[slot.holder] - load[idlest[slot.choice]] > 1)
+    slot = max(uneven, key=lambda each: load[each.holder], default=None)
+    if slot is not None:
+        load[slot.holder] -= 1
+        slot.holder = idlest[slot.choice]
+        load[slot.holder] += 1
+    return slot is not None
+
+
+def _candidates(slot: _Slot, members: Mapping[str, Member]) -> tuple[str, ...]:
+    chosen = slot.fixed
+    if slot.holder and not chosen:
+        backups = [*slot.choice.backups(members[slot.holder])][: MAX_CANDIDATES - 1]
+        if len({slot.choice.rank[each] for each in backups}) == 1 and zlib.crc32(slot.demand.address.encode()) & 1:
+            backups.reverse()  # so that a failed node's addresses do not all go to one node
+        chosen = [slot.holder, *backups]
+    # A node that is not Ready may only be cut off from the API. It stays, last, unless there is a replacement.
+    silent = (members[each] for each in slot.demand.previous if each in members and not members[each].ready)
+    return (*chosen, *(each.address for each in silent if not (each.leaving and chosen)))[:MAX_CANDIDATES]

@@ -1,0 +1,74 @@
+"""The operation that turns on, changes or turns off the pool of Service addresses. It restarts no component."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import ClassVar
+
+from kubefort.config.validation import validate
+from kubefort.errors import InvalidInput
+from kubefort.model.cluster import Cluster
+from kubefort.model.operation import ServicePoolArguments
+from kubefort.model.service_addresses import in_pool
+from msgspec.structs import replace
+
+from kubefort_coordinator.context import Coordinator
+from kubefort_coordinator.engine.operation import Kind
+from kubefort_coordinator.engine.phase import DONE, Outcome, Phase, Wait
+from kubefort_coordinator.util.text import format_names
+
+
+@dataclass(frozen=True)
+class UpdateServices(Phase):
+    """Wait until the controller has applied the pool to the Services."""
+
+    name: ClassVar[str] = "update-services"
+    deadline: ClassVar[float] = 300.0
+
+    @property
+    def title(self) -> str:
+        return "Update the Services of type LoadBalancer"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        pool, progress = coordinator.records.require_cluster().cluster.service_load_balancer, coordinator.services
+        done = progress.pool == pool and not progress.unwritten if pool else coordinator.records.services() is None
+        return (
+            DONE if done else Wait(f"the Services to be updated{f' ({progress.error})' if progress.error else ''}", 0.3)
+        )
+
+
+def _changed(arguments: ServicePoolArguments, coordinator: Coordinator) -> Cluster:
+    return replace(coordinator.records.require_bootstrapped_cluster().cluster, service_load_balancer=arguments.pool)
+
+
+def check(arguments: ServicePoolArguments, coordinator: Coordinator) -> None:
+    """Raise InvalidInput if the pool is invalid, or gains an address that a host has."""
+    old = coordinator.records.require_cluster().cluster.service_load_balancer
+    found = (each for each in validate(_changed(arguments, coordinator)) if each.severity == "error")
+    errors = [str(each) for each in found if each.path.startswith("serviceLoadBalancer")] or [
+        f"serviceLoadBalancer.addresses: {address} is an address of host {host.name}"
+        for host in coordinator.records.hosts()
+        for address in dict.fromkeys((host.address, *host.facts.addresses))
+        if in_pool(arguments.pool, address) and not in_pool(old, address)
+    ]
+    if errors:
+        raise InvalidInput("; ".join(errors), "fix cluster.yaml and re-run the command; nothing was changed")
+
+
+def warnings(arguments: ServicePoolArguments, coordinator: Coordinator) -> tuple[str, ...]:
+    """Name the Services that lose their addresses."""
+    entries = coordinator.records.service_addresses()
+    lost = [f"{each.service} ({each.address})" for each in entries if not in_pool(arguments.pool, each.address)]
+    return (f"these Services lose their addresses and open connections: {format_names(lost)}",) if lost else ()
+
+
+KIND = Kind(
+    name="service-pool",
+    arguments=ServicePoolArguments,
+    title=lambda arguments: f"{'Set' if arguments.pool else 'Remove'} the pool of Service addresses",
+    hosts=lambda arguments: (),
+    phases=lambda arguments, coordinator: (UpdateServices(),),
+    check=check,
+    begin=lambda arguments, coordinator: coordinator.publisher.update_cluster(cluster=_changed(arguments, coordinator)),
+    warnings=warnings,
+)

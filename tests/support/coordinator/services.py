@@ -1,0 +1,52 @@
+"""A coordinator with a pool of Service addresses, and hosts whose reports the test makes."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+from kubefort.model.cluster import Cluster
+from kubefort.model.service_addresses import ServiceLoadBalancer
+from kubefort.model.status import Facts, NodeStatus, ServiceAddressStatus
+from kubefort_coordinator.context import Coordinator
+from kubefort_coordinator.state.records import ClusterRecord, HostRecord, Settings
+from msgspec.structs import replace
+
+POOL = ServiceLoadBalancer(("192.0.2.200-192.0.2.203",))
+NODES = {"cp1": "192.0.2.1", "w1": "192.0.2.2", "w2": "192.0.2.3", "w3": "192.0.2.4", "w4": "192.0.2.5"}
+
+
+def with_pool(directory: Path) -> Coordinator:
+    """Return a coordinator to which all NODES are connected."""
+    coordinator = Coordinator(directory)
+    coordinator.pki.ensure_snapshot_key()
+    coordinator.records.put_settings(Settings(NODES["cp1"]))
+    coordinator.records.put_cluster(
+        ClusterRecord(Cluster("v1.36.2", service_load_balancer=POOL), "cp1", bootstrapped=True)
+    )
+    for index, (name, address) in enumerate(NODES.items()):
+        host = HostRecord(name, "worker", address, Facts(name, name, address), index, "node", ("key",), joined=True)
+        coordinator.records.put_host(replace(host, role="control-plane") if name == "cp1" else host)
+        coordinator.sessions.connected(name)
+    coordinator.publisher.publish()
+    return coordinator
+
+
+def set_pool(coordinator: Coordinator, pool: ServiceLoadBalancer | None) -> None:
+    cluster = coordinator.records.require_cluster().cluster
+    coordinator.publisher.update_cluster(cluster=replace(cluster, service_load_balancer=pool))
+
+
+def report(coordinator: Coordinator, name: str, **fields: Any) -> None:
+    """Make a host report that it has converged, with these fields of ServiceAddressStatus."""
+    facts, generation = coordinator.records.require_host(name).facts, coordinator.publisher.generation(name)
+    coordinator.sessions.status(
+        name, NodeStatus(generation, True, facts, service_addresses=ServiceAddressStatus(**fields))
+    )
+
+
+def candidates(coordinator: Coordinator, service: str) -> list[str]:
+    """Return the names of the candidates for a Service's address."""
+    names = {address: name for name, address in NODES.items()}
+    entries = (each for each in coordinator.records.service_addresses() if each.service == service)
+    return [names[node] for each in entries for node in each.candidates]

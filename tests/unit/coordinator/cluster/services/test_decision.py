@@ -1,0 +1,160 @@
+"""From Services to specs, and from the hosts' reports to drains, findings and key rotations."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from kfctl.output import diagnosis, service_addresses
+from kubefort.errors import InvalidInput
+from kubefort.model import health
+from kubefort.model.operation import ApplyArguments, DrainSettings, ServicePoolArguments, VipRotateKeyArguments
+from kubefort.model.overview import Overview
+from kubefort.model.service_addresses import ServiceLoadBalancer
+from kubefort_coordinator.api.control import Control
+from kubefort_coordinator.clients.kubernetes.services import NodeState, Service
+from kubefort_coordinator.cluster import cordon
+from kubefort_coordinator.cluster.services import holders, keys
+from kubefort_coordinator.cluster.services.decision import decide
+from kubefort_coordinator.context import Coordinator
+from kubefort_coordinator.desired.service_addresses import key_names
+from kubefort_coordinator.engine.phase import DONE
+from kubefort_coordinator.engine.runner import Runner
+from kubefort_coordinator.operations.apply import planner
+from kubefort_coordinator.operations.registry import KINDS, interruption
+from kubefort_coordinator.state.records import Cordon
+
+from tests.support.coordinator.services import NODES, candidates, report, set_pool, with_pool
+
+WEB, ADDRESS = "shop/web", "192.0.2.200"
+STATES = {name: NodeState(ready=True, excluded=name == "cp1") for name in NODES}
+
+
+def run_pass(coordinator: Coordinator, later: float = 0.0) -> None:
+    now = coordinator.monotonic() + later
+    coordinator.monotonic = lambda: now
+    decide(coordinator, {WEB: Service(WEB)}, STATES, {})
+
+
+def overview(coordinator: Coordinator) -> Overview:
+    return Control(coordinator, Runner(coordinator, KINDS, interruption)).overview()
+
+
+@pytest.fixture
+def coordinator(tmp_path: Path) -> Iterator[Coordinator]:
+    """Yield a coordinator whose one address is held by w1, with w2 and w3 as backups."""
+    result = with_pool(tmp_path)
+    run_pass(result)
+    for name in NODES:
+        report(result, name, held=(ADDRESS,) if name == "w1" else ())
+    run_pass(result, holders.SETTLE_S + 1)
+    yield result
+    result.close()
+
+
+def test_only_candidates_get_the_address_and_the_key_without_a_new_generation(coordinator: Coordinator) -> None:
+    specs = {name: coordinator.publisher.spec(name) for name in NODES}
+    assert {name for name, spec in specs.items() if spec.service_addresses} == {"w1", "w2", "w3"}
+    assert {name for name, spec in specs.items() if key_names(spec)} == {"w1", "w2", "w3"}
+    assert {spec.generation for spec in specs.values()} == {1}
+
+
+def test_restarted_coordinator_publishes_the_same_specs(coordinator: Coordinator) -> None:
+    before = [coordinator.publisher.spec(name) for name in NODES]
+    restarted = Coordinator(coordinator.directory)
+    restarted.publisher.publish()
+    run_pass(restarted)
+    assert [restarted.publisher.spec(name) for name in NODES] == before
+    restarted.close()
+
+
+def test_turning_off_withdraws_addresses_without_the_api(coordinator: Coordinator) -> None:
+    set_pool(coordinator, None)
+    assert not any(coordinator.publisher.spec(name).service_addresses for name in NODES)
+
+
+async def test_drain_waits_for_the_new_holder_and_for_connections(coordinator: Coordinator) -> None:
+    coordinator.publisher.update_host("w1", cordon=Cordon())
+    assert await cordon.evict_pods(coordinator, "w1", DrainSettings())  # it returns before it needs the API
+    run_pass(coordinator)
+    (entry,) = coordinator.publisher.spec("w1").service_addresses
+    assert entry.draining == (NODES["w1"],)
+    assert NODES["w1"] not in entry.candidates
+    assert holders.move_away(coordinator, "w1")
+    report(coordinator, "w1")
+    assert holders.move_away(coordinator, "w1")
+    report(coordinator, candidates(coordinator, WEB)[0], held=(ADDRESS,))
+    report(coordinator, "w1", draining=(ADDRESS,))
+    run_pass(coordinator, 20)
+    assert holders.move_away(coordinator, "w1")
+    report(coordinator, "w1")
+    assert not holders.move_away(coordinator, "w1")
+    run_pass(coordinator)
+    assert not coordinator.publisher.spec("w1").service_addresses
+
+
+def test_host_that_never_lets_go_delays_a_drain_only_for_a_while(coordinator: Coordinator) -> None:
+    coordinator.publisher.update_host("w1", cordon=Cordon())
+    assert holders.move_away(coordinator, "w1")
+    run_pass(coordinator, holders.MOVE_TIMEOUT_S + 1)
+    assert not holders.move_away(coordinator, "w1")
+    assert "ServiceAddressNotMoved" in [event.reason for _, event in coordinator.records.events()]
+
+
+@pytest.mark.parametrize(
+    ("name", "fields", "reason"),
+    [
+        ("w4", {"held": (ADDRESS,), "conflicts": {ADDRESS: "02:00:00:00:00:01"}}, ""),
+        ("w2", {"held": (ADDRESS,)}, health.ADDRESS_HELD_TWICE),
+        ("w1", {}, health.ADDRESS_NOT_HELD),
+        ("w1", {"conflicts": {ADDRESS: "02:00:00:00:00:01"}}, health.ADDRESS_CONFLICT),
+    ],
+)
+async def test_findings(coordinator: Coordinator, name: str, fields: dict[str, object], reason: str) -> None:
+    report(coordinator, name, **fields)
+    seen = overview(coordinator)
+    found = [each.reason for each in diagnosis.findings(seen) if each.reason.startswith("Address")]
+    assert found == ([reason] if reason else [])
+    assert service_addresses.has_failed(seen) == bool(reason)
+    assert service_addresses.document(seen)[0]["holder"] == ("" if reason else "w1")
+    assert WEB in service_addresses.page(seen)
+
+
+async def test_revoked_host_loses_its_address_and_its_key_is_replaced(coordinator: Coordinator) -> None:
+    (old,) = key_names(coordinator.publisher.spec("w1"))
+    assert not keys.rotation_due(coordinator, 1000.0)
+    coordinator.publisher.update_host("w1", key_hashes=())
+    keys.mark_exposed(coordinator)
+    run_pass(coordinator)
+    assert keys.rotation_due(coordinator, 1000.0)
+    steps = []
+    for phase in KINDS["vip-rotate-key"].phases(VipRotateKeyArguments(), coordinator):
+        for name in candidates(coordinator, WEB):
+            assert await phase.run(coordinator) != DONE
+            spec = coordinator.publisher.spec(name)
+            assert spec.service_key is not None
+            ids = tuple(key.id for key in (spec.service_key, *spec.other_service_keys))
+            report(coordinator, name, send_key_id=ids[0], key_ids=ids)
+        assert await phase.run(coordinator) == DONE
+        steps.append(ids)
+    assert steps == [(1, 2), (2, 1), (2,)]
+    (new,) = key_names(coordinator.publisher.spec("w2"))
+    assert coordinator.pki.secret(new) != coordinator.pki.secret(old)
+    assert not key_names(coordinator.publisher.spec("w1"))
+    assert not keys.rotation_due(coordinator, 1000.0)
+
+
+def plan(coordinator: Coordinator, setting: str) -> list[object]:
+    content = f"apiVersion: kubefort.dev/v1\nkind: Cluster\n{setting}\n".encode()
+    return [each for _, each in planner.plan(ApplyArguments(content=content, name="f"), coordinator).operations]
+
+
+def test_apply_changes_and_removes_the_pool(coordinator: Coordinator) -> None:
+    smaller = ServicePoolArguments(ServiceLoadBalancer(("192.0.2.203",)))
+    assert plan(coordinator, "") == []
+    assert plan(coordinator, "serviceLoadBalancer: null") == [ServicePoolArguments()]
+    assert plan(coordinator, "serviceLoadBalancer: {addresses: [192.0.2.203]}") == [smaller]
+    assert WEB in KINDS["service-pool"].warnings(smaller, coordinator)[0]
+    with pytest.raises(InvalidInput):
+        plan(coordinator, f"serviceLoadBalancer: {{addresses: [{NODES['w2']}]}}")

@@ -1,0 +1,41 @@
+"""Validation of serviceLoadBalancer."""
+
+from __future__ import annotations
+
+import pytest
+from kubefort.config.validation import validate
+from kubefort.model.cluster import Cluster, HostEntry, VirtualIP
+from kubefort.model.service_addresses import ServiceLoadBalancer, usable_addresses
+
+
+def severities(pool: ServiceLoadBalancer) -> set[str]:
+    cluster = Cluster("v1.34.3", endpoint="10.0.0.50:6443", vip=VirtualIP("10.0.0.100"), service_load_balancer=pool)
+    return {each.severity for each in validate(cluster, [HostEntry("cp1", "control-plane", "10.0.0.1")])}
+
+
+@pytest.mark.parametrize("text", ["10.0.0.200-10.0.0.220", "10.0.0.200 - 10.0.0.200", "10.0.0.192/28", "10.0.0.7"])
+def test_valid(text: str) -> None:
+    assert severities(ServiceLoadBalancer((text,))) == set()
+
+
+@pytest.mark.parametrize(
+    "texts",
+    [
+        *("", "pool", "10.0.0.200-220", "10.0.0.220-10.0.0.200", "10.0.0.200-fd00::1", "10.0.0.201/28", "010.0.0.7"),
+        *("10.0.0.99-10.0.0.101", "10.0.0.1", "10.0.0.50", "10.244.3.1", "10.96.0.1", "10.0.0.192/28 10.0.0.200"),
+        *("172.16.0.0/12", "fd00::/64", "0.0.0.0/0", "10.0.0.255", "10.0.0.0", "fd00::", "127.0.0.2", "224.0.0.18"),
+        *("169.254.169.254", "fe80::1", "fd00::1%eth0", "::ffff:10.0.0.7"),
+    ],
+)
+def test_invalid(texts: str) -> None:
+    assert "error" in severities(ServiceLoadBalancer(tuple(texts.split())))
+
+
+def test_other_fields() -> None:
+    for fields in ({"vrid": 51}, {"vrid": 0}, {"interface": "a b"}, {"load_balancer_class": ""}):
+        assert severities(ServiceLoadBalancer(("10.0.0.7",), **fields)) == {"error"}  # type: ignore[arg-type]
+
+
+def test_network_and_broadcast_addresses_are_skipped() -> None:
+    assert severities(ServiceLoadBalancer(("10.0.1.0/24",))) == {"warning"}
+    assert usable_addresses(("10.0.1.254-10.0.2.1", "fd00::/127")) == ("10.0.1.254", "10.0.2.1", "fd00::1")
