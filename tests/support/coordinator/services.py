@@ -19,6 +19,7 @@ NODES = {"cp1": "192.0.2.1", "w1": "192.0.2.2", "w2": "192.0.2.3", "w3": "192.0.
 def with_pool(directory: Path) -> Coordinator:
     """Return a coordinator to which all NODES are connected."""
     coordinator = Coordinator(directory)
+    coordinator.pki.ensure_fleet_ca()
     coordinator.pki.ensure_snapshot_key()
     coordinator.records.put_settings(Settings(NODES["cp1"]))
     coordinator.records.put_cluster(
