@@ -7,7 +7,7 @@ import sys
 from tests.lab import Lab
 from tests.lab.artifacts import CURRENT
 from tests.lab.shell import LabError
-from tests.support.cluster import blackout, checks, vip_failover
+from tests.support.cluster import blackout, checks, services, vip_failover
 from tests.support.cluster.operator import Operator
 
 LAB = "demo"
@@ -15,9 +15,10 @@ VERSION = CURRENT
 
 
 def up() -> None:
-    """Build a five-host cluster, cut the power of the virtual IP's holder and then of all hosts, and leave it up."""
+    """Build a five-host cluster, cut the power of one host and then of all, publish a Service, and leave it up."""
     Lab(LAB).down()
     operator = Operator.with_hosts(Lab(LAB), "trixie", VERSION, 3, 2)
+    services.configure(operator, 20)
     try:
         operator.build()
         checks.deploy_echo(operator)
@@ -26,6 +27,8 @@ def up() -> None:
             checks.nothing_to_change(operator)
         vip_failover.survive(operator)
         blackout.survive(operator)
+        with operator.steps.step("create a Service of type LoadBalancer, until its address answers"):
+            address = services.publish(operator)
     finally:
         print(f"\n{operator.steps.table()}\n")
     print(
@@ -36,7 +39,9 @@ def up() -> None:
         "  kfctl status\n"
         "  kubectl get pods -A\n\n"
         "To delete it:\n"
-        "  make demo-down"
+        "  make demo-down\n\n"
+        f"The Service {services.NAME} has its own address. The page at http://{address}/ says:\n"
+        f"  {services.fetch(address)}"
     )
 
 

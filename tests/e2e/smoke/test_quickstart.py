@@ -6,7 +6,7 @@ import pytest
 
 from tests.lab import Lab
 from tests.lab.artifacts import CURRENT
-from tests.support.cluster import blackout, checks, vip_failover
+from tests.support.cluster import blackout, checks, services, vip_failover
 from tests.support.cluster.operator import ADMIN, Operator
 
 pytestmark = [pytest.mark.smoke, pytest.mark.timeout(1500)]
@@ -15,6 +15,7 @@ pytestmark = [pytest.mark.smoke, pytest.mark.timeout(1500)]
 @pytest.fixture(scope="module")
 def operator(lab: Lab) -> Operator:
     operator = Operator.with_hosts(lab, "trixie", CURRENT, 3, 2)
+    services.configure(operator, 10)
     operator.build()
     checks.deploy_echo(operator)
     return operator
@@ -28,6 +29,12 @@ def test_five_hosts_become_a_cluster(operator: Operator) -> None:
     }
 
 
+def test_a_service_gets_an_address_that_serves_its_page(operator: Operator) -> None:
+    address = services.publish(operator)
+    assert address in {services.pool_address(operator, index) for index in range(10)}
+    operator.retry("kfctl vip status lists it", lambda: address in operator.first.run("kfctl", "vip", "status"), 20)
+
+
 def test_plan_shows_no_changes(operator: Operator) -> None:
     checks.nothing_to_change(operator)
 
@@ -36,7 +43,7 @@ def test_a_second_join_and_a_second_init_change_nothing(operator: Operator) -> N
     worker = operator.workers[0]
     before = operator.get("node", worker.name)["metadata"]["uid"]
     worker.run(*operator.token(), timeout=120)
-    operator.first.run("kfctl", "init", "--bundle=/root/bundle", f"--vip={operator.vip}", timeout=120)
+    operator.first.run(*operator.init_command(), timeout=120)
     assert operator.get("node", worker.name)["metadata"]["uid"] == before
 
 
@@ -59,7 +66,9 @@ def test_vip_fails_over_quickly_after_power_cut(operator: Operator) -> None:
 
 
 def test_cluster_survives_power_cut_of_all_hosts(operator: Operator) -> None:
+    address = services.address_of(operator)
     blackout.survive(operator)
+    services.wait_for_page(operator, address)
 
 
 def test_drift_is_corrected_and_reported(operator: Operator) -> None:

@@ -58,7 +58,7 @@ class Load:
 
     def __enter__(self) -> Load:
         self._address = self.operator.vip or self.operator.first.address
-        self._context = _admin_tls_context(self.operator.first.read(ADMIN))
+        self._context = admin_tls_context(self.operator.first.read(ADMIN))
         self._stop, self._lock = threading.Event(), threading.Lock()
         self._number = 0
         self._threads: list[threading.Thread] = []
@@ -223,7 +223,7 @@ class Load:
             self.reconnects += 1
 
 
-def _admin_tls_context(kubeconfig: str) -> ssl.SSLContext:
+def admin_tls_context(kubeconfig: str) -> ssl.SSLContext:
     document = yaml.safe_load(kubeconfig)
     cluster, user = document["clusters"][0]["cluster"], document["users"][0]["user"]
     context = ssl.create_default_context(cadata=base64.b64decode(cluster["certificate-authority-data"]).decode())

@@ -39,6 +39,7 @@ class Operator:
         version: Kubernetes version, for which the lab builds a bundle.
         vip: The cluster's virtual IP, or "" for none.
         settings: Additional cluster.yaml settings.
+        service_addresses: The range of addresses for Services of type LoadBalancer, or "" for none.
     """
 
     lab: Lab
@@ -49,6 +50,7 @@ class Operator:
     vip: str = ""
     steps: Steps = field(default_factory=Steps)
     settings: dict[str, Any] = field(default_factory=dict)
+    service_addresses: str = ""
 
     @property
     def hosts(self) -> list[Host]:
@@ -86,9 +88,12 @@ class Operator:
         """Run `kfctl init` on the first host and return its output."""
         with self.steps.step("copy the bundle to cp1"):
             self.first.put(bundle.ensure(self.version), BUNDLE)
-        vip = [f"--vip={self.vip}"] if self.vip else []
         with self.steps.step("kfctl init on cp1"):
-            return self.first.run("kfctl", "init", f"--bundle={BUNDLE}", *vip, *arguments, timeout=600)
+            return self.first.run(*self.init_command(), *arguments, timeout=600)
+
+    def init_command(self) -> list[str]:
+        flags = {"bundle": BUNDLE, "vip": self.vip, "service-addresses": self.service_addresses}
+        return ["kfctl", "init", *(f"--{name}={value}" for name, value in flags.items() if value)]
 
     def role(self, host: Host) -> str:
         return "worker" if host in self.workers else "control-plane"
@@ -125,6 +130,7 @@ class Operator:
             "kind": "Cluster",
             "kubernetesVersion": self.version,
             **({"vip": {"address": self.vip}} if self.vip else {}),
+            **({"serviceLoadBalancer": {"addresses": [self.service_addresses]}} if self.service_addresses else {}),
             "hosts": [{"name": host.name, "role": self.role(host), "address": host.address} for host in self.hosts],
             **self.settings,
         }
