@@ -86,6 +86,7 @@ class Bench:
         self.operator = Operator.with_hosts(lab, "trixie", CURRENT, 3, 1)
         self.peer = f"{self.operator.vip.rpartition('.')[0]}.251"
         self.addresses: list[str] = []
+        self.interval_s = 0.0
         self._kubeconfig = directory / "admin.conf"
         binary = bundle.ensure(CURRENT) / "bin/kubectl"
         self._kubectl = (str(binary), f"--kubeconfig={self._kubeconfig}", f"--cache-dir={directory}")
@@ -105,7 +106,7 @@ class Bench:
         self._kubeconfig.write_text(operator.first.read(ADMIN))
         status = json.loads(operator.first.run("kfctl", "vip", "status", "--output=json"))
         self.interval_s = status["hosts"][0]["status"]["interval_ms"] / 1000
-        operator.kubectl("label", "nodes", "--all", f"{services.EXCLUDED}-")
+        # Without an eligible worker, the control-plane hosts hold the Service addresses.
         operator.kubectl("label", "node", worker.name, f"{services.EXCLUDED}=")
         operator.kubectl("create", "configmap", CONFIG_MAP, "--from-literal=sent=0")
         ports = [{"port": services.HTTP_PORT, "targetPort": 8080, "nodePort": NODE_PORT}]
@@ -177,7 +178,7 @@ class Bench:
                 clients["write"] = stack.enter_context(Writer(survivor.address, context))
                 clients["watch"] = stack.enter_context(Watcher(self._kubectl, operator.vip))
                 clients["peer_watch"] = stack.enter_context(Watcher(self._kubectl, self.peer))
-                stack.callback(_print_logs, clients, time.monotonic())
+                stack.callback(_print_logs, clients)
             until("every client sees 20 writes", lambda: all(len(c.seen) >= 20 for c in clients.values()), 60)
             time.sleep(0 if watch else 2)
             held = self._held_by(victim)
@@ -197,7 +198,7 @@ class Bench:
                 dead = time.monotonic()
                 victim.disk.cut()
                 killed = thread.submit(victim.kill)
-                say(f"cut the power of {victim.name}")
+                say(f"cut the power of {victim.name} at {cut:.2f}")
                 targets = [(self.peer, 6443), *((address, services.HTTP_PORT) for address in timed)]
                 connected = first_connections(targets, LIMIT_S)
                 killed.result()
@@ -211,7 +212,8 @@ class Bench:
 
             if watch:
                 result.write, result.watch = recovery("write"), recovery("watch")
-            self.holders()  # every address must answer while the host is off
+            for address in self.addresses:  # every address must answer while the host is off
+                services.wait_for_page(operator, address, 5)
             # The host returns as a backup without keepalived, so it sends the peer's client nothing.
             victim.wait_off()
             victim.disk.detach()
@@ -219,6 +221,9 @@ class Bench:
             if watch:
                 result.peer_watch = recovery("peer_watch")
         victim.wait_boot()
+        if min(result.service, result.peer_address) < self.interval_s:
+            say(f"too fast for a failover, so an address had just moved: {result}")
+            return None
         return result
 
     def cost(self) -> dict[str, float]:
@@ -240,18 +245,17 @@ def _link_down(interface: str) -> None:
 
 def _used(host: Host) -> tuple[float, float, float]:
     """Return the resident MB and the CPU seconds of kubefort-vip and its children, and the time."""
-    script = "main=$(systemctl show -P MainPID kubefort-vip); for p in $main $(pgrep -P $main); do cat /proc/$p/stat; done"
+    script = "m=$(systemctl show -P MainPID kubefort-vip); for p in $m $(pgrep -P $m); do cat /proc/$p/stat; done"
     stats = [line.rpartition(") ")[2].split() for line in host.run("sh", "-c", script).splitlines()]
     ticks = sum(int(value) for fields in stats for value in fields[11:15])
     resident = sum(int(fields[21]) for fields in stats) * os.sysconf("SC_PAGE_SIZE")
     return resident / 2**20, ticks / os.sysconf("SC_CLK_TCK"), time.monotonic()
 
 
-def _print_logs(clients: dict[str, Sightings], begin: float) -> None:
+def _print_logs(clients: dict[str, Sightings]) -> None:
     for name, client in clients.items():
         for at, text in client.log[:8] if isinstance(client, Watcher) else ():
-            clock = time.time() - time.monotonic() + at
-            say(f"  {name}, {time.strftime('%H:%M:%S', time.localtime(clock))} (+{at - begin:.2f} s): {text}")
+            say(f"  {name} at {at:.2f}: {text}")
 
 
 def row(event: str, pairs: Iterable[tuple[float | None, float | None]]) -> dict[str, Any]:
@@ -280,6 +284,7 @@ def measure(bench: Bench) -> dict[str, Any]:
     bench.recover()
     bench.grow(MANY)
     bench.holders()
+    time.sleep(5)  # the cost of holding the addresses, not of receiving them
     cost = bench.cost()
     many = [bench.round(watch=False) for _ in range(ROUNDS)]
     event = f"power cut until a Service address answers, {MANY} addresses"

@@ -11,6 +11,7 @@ import time
 from collections.abc import Iterator
 
 import pytest
+from kubefort.model import health
 
 from tests.lab import Host, Lab, bundle, each
 from tests.lab.artifacts import CURRENT
@@ -96,8 +97,8 @@ def test_a_requested_address_goes_to_the_first_service_that_asks(operator: Opera
     assert services.address_of(operator, "requested") == wanted
     services.wait_for_page(operator, wanted)
     services.apply(operator, service("rival", loadBalancerIP=wanted))
-    operator.retry("an event on the second Service", lambda: warnings(operator, "rival"), 30)
-    operator.retry("a finding of kfctl doctor", lambda: findings(operator, "rival"), 30)
+    operator.retry("an event on the second Service", lambda: health.ADDRESS_IN_USE in warnings(operator, "rival"), 30)
+    operator.retry("a finding of kfctl doctor", lambda: health.ADDRESS_IN_USE in findings(operator, "rival"), 30)
     assert "rival" not in services.assigned(operator)
     operator.kubectl("delete", "service", "rival")
 
@@ -131,17 +132,21 @@ def test_udp_reaches_the_cluster_dns(operator: Operator) -> None:
 
 
 def test_vip_status_shows_that_the_addresses_are_spread(operator: Operator) -> None:
-    actual = services.holders(operator, services.assigned(operator).values())
-    assert sorted(actual.values()) == ["w1", "w1", "w2", "w2"]
-    expected = {address: [name] for address, name in actual.items()}
-    operator.retry(f"kfctl vip status shows {expected}", lambda: reported_holders(operator) == expected, 30)
+    addresses = services.assigned(operator).values()
+
+    def agrees() -> bool:
+        actual = services.holders(operator, addresses)
+        spread = sorted(actual.values()) == ["w1", "w1", "w2", "w2"]
+        return spread and reported_holders(operator) == {address: [name] for address, name in actual.items()}
+
+    operator.retry("each worker holds two addresses, as kfctl vip status shows", agrees, 30)
 
 
 def test_an_exhausted_pool_is_reported_until_an_address_is_free(operator: Operator) -> None:
     freed = services.address_of(operator, "classy")
     services.apply(operator, service("late"))
-    operator.retry("an event on the Service", lambda: warnings(operator, "late"), 30)
-    operator.retry("a finding of kfctl doctor", lambda: findings(operator, "late"), 30)
+    operator.retry("an event on the Service", lambda: health.POOL_EXHAUSTED in warnings(operator, "late"), 30)
+    operator.retry("a finding of kfctl doctor", lambda: health.POOL_EXHAUSTED in findings(operator, "late"), 30)
     assert "late" not in services.assigned(operator)
     operator.kubectl("delete", "service", "classy")
     assert services.address_of(operator, "late") == freed
@@ -168,7 +173,7 @@ def test_a_drain_moves_the_address_and_breaks_no_connection(operator: Operator) 
         assert services.echoes(old)
         with BackgroundCommand(operator.first, "kfctl", "node", "drain", previous, "--yes") as drain:
             moved = 0
-            while moved < 15:  # three seconds after the move
+            while moved < 50:  # at least ten seconds after the move
                 assert services.echoes(old), drain.output
                 moved += services.holders(operator, [address])[address] != previous
                 assert moved or drain.running, f"the address is still on {previous}:\n{drain.output}"
@@ -181,9 +186,21 @@ def test_a_drain_moves_the_address_and_breaks_no_connection(operator: Operator) 
     assert visitors.failed == []
 
 
+def test_services_keep_their_addresses_across_restarts(operator: Operator) -> None:
+    before = services.assigned(operator)
+    operator.first.run("systemctl", "restart", "kubefort-coordinator")
+    each(lambda host: host.run("systemctl", "restart", "kubefort-agent", "kubefort-vip"), operator.workers)
+    services.apply(operator, service("after"))
+    new = services.address_of(operator, "after")  # the allocator works again
+    assert new not in before.values()
+    assert services.assigned(operator) == {**before, "after": new}
+    for address in (before[NAME], before["requested"], new):
+        services.wait_for_page(operator, address)
+
+
 def test_an_address_fails_over_without_the_coordinator_and_the_api(operator: Operator) -> None:
     address = services.address_of(operator)
-    operator.retry("both workers are candidates", lambda: both_are_candidates(operator, address), 60)
+    time.sleep(10)  # a restarted node takes its addresses back after five seconds
     victim = operator.lab.host(services.holder(operator, address))
     units = ("kubefort-coordinator", "kubefort-agent", "kubelet")
     operator.first.run("systemctl", "stop", *units)
@@ -195,25 +212,13 @@ def test_an_address_fails_over_without_the_coordinator_and_the_api(operator: Ope
             time.sleep(3)
         print(visitors.summary())
         assert services.holder(operator, address) != victim.name
-        assert len(visitors.failed) < 40, "two seconds allow for a busy machine; make bench-failover measures it"
+        assert 0 < len(visitors.failed) < 40, "two seconds allow for a busy machine; make bench-failover measures it"
     finally:
         victim.start()
         operator.first.run("pkill", "-CONT", "-x", "kube-apiserver")
         operator.first.run("systemctl", "start", *units)
     victim.wait_boot()
-    checks.api_servers_ready(operator)
-
-
-def test_services_keep_their_addresses_across_restarts(operator: Operator) -> None:
-    before = services.assigned(operator)
-    operator.first.run("systemctl", "restart", "kubefort-coordinator")
-    each(lambda host: host.run("systemctl", "restart", "kubefort-agent", "kubefort-vip"), operator.workers)
-    services.apply(operator, service("after"))
-    new = services.address_of(operator, "after")  # the allocator works again
-    assert new not in before.values()
-    assert services.assigned(operator) == {**before, "after": new}
-    for address in (before[NAME], before["requested"], new):
-        services.wait_for_page(operator, address)
+    checks.healthy(operator)
 
 
 def test_a_reset_hands_over_and_leaves_nothing(operator: Operator, before_join: dict[str, leftovers.Snapshot]) -> None:

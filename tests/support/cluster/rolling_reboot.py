@@ -88,6 +88,7 @@ def without_downtime(operator: Operator, address: str) -> None:
     assert min(load.done, len(visitors.durations)) > 100
     assert load.lost() == []
     assert available.fewest == MIN_AVAILABLE
+    operator.retry("every host accepts commands", lambda: each(boot_id, operator.hosts), 120)
     after = each(boot_id, operator.hosts)
     assert [host.name for host, old, new in zip(operator.hosts, before, after, strict=True) if old == new] == []
     assert checks.kubelets(operator) == {operator.version}  # also asserts that no node is cordoned
