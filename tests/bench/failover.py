@@ -1,6 +1,6 @@
-"""make bench-failover: what clients notice of a power cut, beside Debian's keepalived. The last line is JSON.
+"""make bench-failover: what clients notice of a power cut, compared with keepalived. The last line is JSON.
 
-Three control-plane hosts run kubefort-vip and keepalived with the same advertisement interval, each with its own
+Three control-plane hosts run kubefort-vip and Debian's keepalived at the same interval, each with its own
 address for the API. A worker runs the pod behind the Services. Each round cuts the power of the host that holds the
 virtual IP, keepalived's address and Service addresses, so both sides see the same event. The clock starts just before
 the link goes down. The etcd leader is wherever the last election left it.

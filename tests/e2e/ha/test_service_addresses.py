@@ -96,11 +96,11 @@ def test_a_requested_address_goes_to_the_first_service_that_asks(operator: Opera
     services.apply(operator, service("requested", loadBalancerIP=wanted))
     assert services.address_of(operator, "requested") == wanted
     services.wait_for_page(operator, wanted)
-    services.apply(operator, service("rival", loadBalancerIP=wanted))
-    operator.retry("an event on the second Service", lambda: health.ADDRESS_IN_USE in warnings(operator, "rival"), 30)
-    operator.retry("a finding of kfctl doctor", lambda: health.ADDRESS_IN_USE in findings(operator, "rival"), 30)
-    assert "rival" not in services.assigned(operator)
-    operator.kubectl("delete", "service", "rival")
+    services.apply(operator, service("second", loadBalancerIP=wanted))
+    operator.retry("an event on the second Service", lambda: health.ADDRESS_IN_USE in warnings(operator, "second"), 30)
+    operator.retry("a finding of kfctl doctor", lambda: health.ADDRESS_IN_USE in findings(operator, "second"), 30)
+    assert "second" not in services.assigned(operator)
+    operator.kubectl("delete", "service", "second")
 
 
 def test_a_service_of_another_class_is_left_alone(operator: Operator) -> None:

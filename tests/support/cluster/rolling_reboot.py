@@ -21,7 +21,7 @@ def _is_emulated(operator: Operator) -> bool:
 
 
 def deploy(operator: Operator) -> str:
-    """Deploy a workload that is fit for rolling restarts, and return the address of its Service.
+    """Deploy a workload that tolerates rolling restarts, and return the address of its Service.
 
     An evicted pod serves on until every kube-proxy has stopped sending it connections.
     """
