@@ -15,9 +15,13 @@ from kubefort_agent.resources import LiveFile
 
 CONFIG: Path = KUBERNETES / "haproxy/haproxy.cfg"
 
-# If a server has just stopped, a new connection is retried on the next one at once. A /readyz status other than 200
-# shortens the check interval, so a server that is shutting down is taken out while it still responds. If no server is
+# If a server has just stopped, a new connection is retried on the next one at once. One /readyz status other than
+# 200 is enough, so a server that is shutting down is taken out while it still responds. If no server is
 # ready, as during an etcd leader election, all servers are used, because most requests still succeed.
+#
+# A server that responds with another status is only drained (L7OKC), and keeps its connections. One that does not
+# respond is down, and its connections are closed, because their watches would wait for ever. The checks have their own
+# backend for the sake of a longer connect timeout, which includes their TLS handshake.
 _CONFIG = """\
 # Written by Kubefort.
 global
@@ -31,7 +35,7 @@ defaults
     option tcpka
     option redispatch 1
     retries 3
-    timeout connect 2s
+    timeout connect 500ms
     timeout check 2s
     timeout client 1h
     timeout server 1h
@@ -43,8 +47,13 @@ frontend kube-apiserver
 
 backend kube-apiserver
     balance leastconn
+    default-server on-marked-down shutdown-sessions
+{tracking}
+
+backend checks
+    timeout connect 2s
     option httpchk GET /readyz
-    http-check expect status 200
+    http-check expect error-status L7OKC status 200
     default-server check check-ssl verify required ca-file {ca} verifyhost kubernetes
     default-server inter 2s fastinter 200ms fall 2 rise 2
 {servers}
@@ -75,6 +84,7 @@ def settings(spec: Balancer) -> LiveFile:
         listen=f"{address(spec)}:{spec.port}" + (" v4v6" if address(spec) == "::" else ""),
         ca=PKI / "ca.crt",
         servers="\n".join(f"    server {each} {host_port(each)}" for each in servers(spec)),
+        tracking="\n".join(f"    server {each} {host_port(each)} track checks/{each}" for each in servers(spec)),
         status=STATUS_PORT,
     )
     return LiveFile(CONFIG, text.encode(), "haproxy", signal.SIGUSR2)

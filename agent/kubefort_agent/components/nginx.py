@@ -38,7 +38,7 @@ stream {{
     server {{
         listen {listen} so_keepalive=on;
         proxy_pass kube-apiserver;
-        proxy_connect_timeout 2s;
+        proxy_connect_timeout 500ms;
         proxy_timeout 1h;
         proxy_socket_keepalive on;
     }}

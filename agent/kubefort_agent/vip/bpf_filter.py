@@ -12,7 +12,7 @@ import struct
 _SO_ATTACH_FILTER = 26
 _LOAD_BYTE, _LOAD_HALF, _LOAD_BYTE_AFTER_HEADER, _HEADER_TO_X = 0x30, 0x28, 0x50, 0xB1
 _STORE, _LOAD_STORED_TO_X, _SHIFT_LEFT, _ADD, _ADD_X, _SUBTRACT_X = 0x02, 0x61, 0x64, 0x04, 0x0C, 0x1C
-_EQUAL, _RETURN = 0x15, 0x06
+_AND, _EQUAL, _RETURN = 0x54, 0x15, 0x06
 _ACCEPT = 0xFFFF
 # Bytes that may follow the addresses: none, VRRPv2 authentication data, the HMAC trailer, or both.
 _TAIL_SIZES = (0, 8, 28, 36)
@@ -88,6 +88,12 @@ def icmpv6(kind: int) -> list[Instruction]:
         (_RETURN, 0, 0, _ACCEPT),
         (_RETURN, 0, 0, 0),
     ]
+
+
+def tcp_syn(*, ip_header: bool) -> list[Instruction]:
+    """Build a filter for a raw TCP socket that accepts a SYN without ACK. Only IPv4 includes the IP header."""
+    flags = [(_HEADER_TO_X, 0, 0, 0), (_LOAD_BYTE_AFTER_HEADER, 0, 0, 13)] if ip_header else [(_LOAD_BYTE, 0, 0, 13)]
+    return [*flags, (_AND, 0, 0, 0x12), (_EQUAL, 0, 1, 0x02), (_RETURN, 0, 0, _ACCEPT), (_RETURN, 0, 0, 0)]
 
 
 def attach(sock: socket.socket, instructions: list[Instruction], *, discard: bool = True) -> None:

@@ -31,6 +31,7 @@ NFT = ("/usr/sbin/nft", "/sbin/nft", "/usr/bin/nft")
 SS = ("/usr/bin/ss", "/bin/ss", "/usr/sbin/ss")
 # If this process does not remove the address, the kernel does so this many seconds after the drain ends.
 _GRACE_S = 5
+_PREPARED_S = 0.7
 _LOOPBACK = 1
 # This DSCP value marks forwarded packets, so that they cannot loop between two hosts.
 FORWARDED_DSCP = 63
@@ -163,6 +164,12 @@ class Drain:
             self.stop_serving()
             return
         self._serving_until = now + self._config.drain_s
+
+    def claimed(self, now: float) -> None:
+        """Stop serving. Also stop forwarding, unless `prepare` was called for this takeover and not an earlier one."""
+        self.stop_serving()
+        if self.deadline is not None and now - (self.deadline - self._config.drain_s) > _PREPARED_S:
+            self.stop_forwarding()
 
     def stop_serving(self) -> None:
         self._serving_until = 0.0

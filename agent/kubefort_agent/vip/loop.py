@@ -10,6 +10,7 @@ from kubefort.model.vip import VipReply, VipRequest, VipStatus
 
 from kubefort_agent.vip import codec, realtime
 from kubefort_agent.vip.arp import ConflictDetector
+from kubefort_agent.vip.connections import Connections
 from kubefort_agent.vip.drain import Drain
 from kubefort_agent.vip.eligibility import Eligibility
 from kubefort_agent.vip.events import Events
@@ -45,6 +46,7 @@ class Loop:
         self._sockets: VrrpSockets | None = None
         self._ownership: Ownership | None = None
         self._drain = Drain(self._kernel, self._config)
+        self._connections = Connections(self._config, self._drain, lambda: self._sequences.next(self._group.sequence))
         self._detector: ConflictDetector | None = None
         self._links: dict[int, str] = {}
         self._eligibility = Eligibility()
@@ -116,6 +118,7 @@ class Loop:
             self._ownership.deadline if self._ownership else None,
             self._eligibility.deadline,
             self._drain.deadline,
+            self._connections.deadline,
             self._retry_at,
             self._poll_at,
             self._sequences.deadline,
@@ -128,10 +131,10 @@ class Loop:
             received = self._group.receive(packet, now)
             if received is not None:
                 self._stop_detecting()
-                self._perform(
-                    now,
-                    self._machine.receive(now, received.source, received.priority, received.interval, received.offer),
-                )
+                heard = (received.source, received.priority, received.interval, received.offer)
+                self._perform(now, self._machine.receive(now, *heard), rival=received.priority > 0)
+                if received.priority:
+                    self._connections.advertised(now, received.source)
             if self._sockets is None:
                 return
 
@@ -186,6 +189,7 @@ class Loop:
         if self._ownership is not None:
             self._ownership.timer(now)
         self._drain.timer(now)
+        self._connections.timer(now)
         if self._retry_at is not None and now >= self._retry_at:
             self._join_group(now)
         if now >= self._poll_at:
@@ -245,10 +249,11 @@ class Loop:
         if self._sockets is not None:
             self._sockets.close()
         self._stop_detecting()
+        self._connections.close()
         self._sockets, self._ownership = None, None
         self._machine.reason = reason
 
-    def _perform(self, now: float, actions: list[Action]) -> None:
+    def _perform(self, now: float, actions: list[Action], rival: bool = False) -> None:
         for action in actions:
             if isinstance(action, Send):
                 self._send(action)
@@ -261,15 +266,18 @@ class Loop:
             elif isinstance(action, Claim):
                 try:
                     self._stop_detecting()
-                    self._drain.stop_serving()
+                    self._drain.claimed(now)
                     self._ownership.claim(now)
+                    self._connections.claimed(now)
                     self._machine.postpone(monotonic() - now)
                 except Unavailable as error:
                     self._leave_and_retry(now, f"cannot add the VIP: {error.message}")
                     return
             elif isinstance(action, Announce):
                 self._ownership.announce(now)
+                self._connections.contested(now)
             elif isinstance(action, Release):
+                self._connections.released(reset=rival and not action.drain)
                 if action.drain:
                     self._drain.serve(now, self._config.interface)
                 else:
@@ -316,6 +324,7 @@ class Loop:
             self._drain.clean()
             self._drain = Drain(self._kernel, config)
         self._group.configure(config)
+        self._connections.configure(config, self._drain)
         self._perform(now, self._machine.reconfigure(now, settings(config)))
         if config.health != old.health:
             self._eligibility.configure(config.health, now)
@@ -366,6 +375,7 @@ class Loop:
             holder=self._ownership is not None and self._ownership.held,
             eligibility=self._eligibility,
             drain=self._drain,
+            connections=self._connections,
             denied=self._denied,
             warnings=self._warnings,
             events=self._events.recent,

@@ -4,7 +4,7 @@
          ▲                    ▲ ◀──higher priority, or handover──┘
          └──shutdown, link down┴── from both states
 
-It extends the RFC in four ways:
+It extends the RFC in these ways, and lets the backups take turns (turns.py):
 
 - An unhealthy router lowers its priority instead of leaving the group.
 - In a planned handover, the master keeps the VIP until it receives an advertisement from its successor.
@@ -20,6 +20,7 @@ from enum import Enum
 import msgspec
 from kubefort.model.vip import VipFile
 
+from kubefort_agent.vip import turns
 from kubefort_agent.vip.codec import pack
 
 HEALTH_PENALTY = 100
@@ -109,9 +110,9 @@ class StateMachine:
 
     # Each of these is set on entry to the state that uses it: by `startup`, `_become_master` or `_hand_over`.
     master_interval: float
-    _preempt_from: float
     _grace_used: bool
     _sent_at: float
+    _claimed_at: float
     _announced_at: float
     _ignored_count: int
     _ignored_since: float
@@ -129,9 +130,7 @@ class StateMachine:
         self.stopping = False
         self._preparing: tuple[bytes, str] | None = None
         self._live_master: tuple[bytes, float] | None = None
-        self._hold_until = 0.0
-        self._ignored_until = 0.0
-        self._take_until = 0.0
+        self._preempt_from = self._hold_until = self._ignored_until = self._take_until = 0.0
 
     def priority(self, now: float) -> int:
         """Return the priority that this router advertises at time `now`."""
@@ -275,12 +274,16 @@ class StateMachine:
             return []
         # Do not forward connections to an unhealthy master. If they are reset, the clients reconnect to this host.
         self._live_master = None if self._is_unhealthy(now, priority) else (source, now + 2 * interval)
-        if priority >= self.priority(now) or not self._preempts(now, priority):
+        own = self.priority(now)
+        if priority >= own or not self._preempts(now, priority):
             self.master_interval = interval
-            self.deadline = now + self.master_down_interval(now)
-        else:
-            # Preempt the live master: let the master down timer expire, and do not extend it.
-            self._grace_used = True
+            self.deadline = now + self.master_down_interval(now) + turns.after_silence(own, priority, interval)
+            return []
+        # Preempt the live master: let the master down timer expire, and do not extend it.
+        self._grace_used = True
+        if self._is_unhealthy(now, priority) and self.deadline is not None:
+            wait = turns.after_failed_check(own, priority + HEALTH_PENALTY, interval)
+            self.deadline = min(self.deadline, now + wait + self.skew_time(now))
         return []
 
     def _receive_as_master(self, now: float, source: bytes, priority: int, interval: float) -> list[Action]:
@@ -295,13 +298,11 @@ class StateMachine:
                 return [Release(drain=True)]
             return self._become_backup(now, "handed over", interval, drain=True)
         if higher:
+            # A router that has only just claimed the VIP lost a race, and has nothing to drain.
+            drain = self.healthy and (priority == TAKE_PRIORITY or now - self._claimed_at > self.settings.interval)
+            reason = f"preempted by priority {priority} (local priority {own})"
             # Advertise once more, so that the winner detects the second master and announces the VIP to clients again.
-            return [
-                Send(own),
-                *self._become_backup(
-                    now, f"preempted by priority {priority} (local priority {own})", interval, drain=self.healthy
-                ),
-            ]
+            return [Send(own), *self._become_backup(now, reason, interval, drain)]
         if self._is_ignored(now):
             self._ignored_until = now + IGNORED_HOLD_S
             reason = (
@@ -353,7 +354,7 @@ class StateMachine:
 
     def _become_master(self, now: float, reason: str) -> list[Action]:
         self._become(State.MASTER, reason)
-        self._announced_at, self._ignored_count = now, 0
+        self._claimed_at, self._announced_at, self._ignored_count = now, now, 0
         # Claim before advertising, so that this host already serves the VIP when the old master releases it.
         return [Claim(), *self._advertise(now)]
 

@@ -13,7 +13,7 @@ Sample = tuple[dict[str, str], float]
 
 def text(status: VipStatus) -> str:
     """Render the status in the Prometheus text exposition format, version 0.0.4."""
-    health, peers = status.health, status.peers
+    health, peers, flows = status.health, status.peers, status.connections
     offsets = [({"peer": p.address}, p.clock_offset_s) for p in peers if p.clock_offset_s is not None]
     metrics = (
         _metric("holder", "gauge", "Whether this host holds the virtual IP.", status.holder),
@@ -44,6 +44,11 @@ def text(status: VipStatus) -> str:
         _metric("healthy", "gauge", "Whether this host is eligible to hold the virtual IP.", health.healthy),
         _metric("health_checks_total", "counter", "Health checks run.", health.checks),
         _metric("health_check_failures_total", "counter", "Failed health checks.", health.failures),
+        _metric("connections_known", "gauge", "Connections in the holder's list.", flows.known),
+        _metric("connection_subscribers", "gauge", "Backups that receive this holder's list.", flows.subscribers),
+        _metric("connection_tickles_total", "counter", "Tickle ACKs sent to clients.", flows.tickles),
+        _metric("connection_resets_total", "counter", "Connections aborted after losing the address.", flows.resets),
+        _metric("connection_messages_refused_total", "counter", "Rejected messages about connections.", flows.rejected),
         _metric("late_timers_total", "counter", "Late timers that forced a check for a master.", status.late_timers),
         _metric(
             "worst_timer_delay_seconds", "gauge", "Longest timer delay since startup.", status.worst_late_ms / 1000

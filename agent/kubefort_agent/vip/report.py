@@ -8,6 +8,7 @@ import msgspec
 from kubefort.model.vip import VipEvent, VipFile, VipStatus
 
 from kubefort_agent.vip import codec
+from kubefort_agent.vip.connections import Connections
 from kubefort_agent.vip.drain import Drain
 from kubefort_agent.vip.eligibility import Eligibility
 from kubefort_agent.vip.group import Group
@@ -33,6 +34,7 @@ def document(
     holder: bool,
     eligibility: Eligibility,
     drain: Drain,
+    connections: Connections,
     denied: list[str],
     warnings: list[str],
     events: Iterable[VipEvent],
@@ -68,9 +70,12 @@ def document(
         foreign_routers=tuple(group.foreign_routers.values()),
         checksum=form,  # type: ignore[arg-type]
         draining=drain.state(now),  # type: ignore[arg-type]
+        connections=connections.status(),
         late_timers=machine.late_timers,
         worst_late_ms=round(counters.worst_late * 1000, 3),
         real_time=not denied,
-        warnings=tuple(one for one in (*denied, *warnings, eligibility.warning, drain.warning) if one),
+        warnings=tuple(
+            one for one in (*denied, *warnings, *connections.warnings(now), eligibility.warning, drain.warning) if one
+        ),
         events=tuple(events),
     )

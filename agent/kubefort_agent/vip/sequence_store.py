@@ -10,6 +10,7 @@ from __future__ import annotations
 import mmap
 import os
 import struct
+import time
 from pathlib import Path
 
 import msgspec
@@ -55,6 +56,12 @@ class SequenceStore:
         for name, number in saved.seen.items():
             address, _, key_id = name.rpartition("/")
             verifier.seen[codec.pack(address), int(key_id)] = number
+
+    def next(self, sequence: auth.Sequence) -> int:
+        """Take the next sequence number and record it."""
+        number = sequence.next(time.time())
+        self.record(sequence)
+        return number
 
     def record(self, sequence: auth.Sequence) -> None:
         """Record the sequence number that was just used."""

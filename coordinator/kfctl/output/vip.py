@@ -123,6 +123,8 @@ def _facts(seen: tuple[Member, ...]) -> Iterator[tuple[str, str]]:
         yield "Group", f"VRID {_all(s.vrid for s in known)}, VRRP version {_all(s.version for s in known)}"
         yield "Advertisements", f"every {_all(s.interval_ms for s in known)}ms"
         yield "Authentication", _all(_authentication(status) for status in known)
+    if len(held) == 1 and held[0].status is not None and (shared := held[0].status.connections).subscribers:
+        yield "Connections", f"{shared.known}, known to {shared.subscribers} of {len(seen) - 1} backups"
 
 
 def _all(values: Iterator[object]) -> str:

@@ -11,10 +11,11 @@ from kubefort.kubeadm.names import BALANCERS, PORTS, PROXY_PORTS
 from kubefort.kubeadm.proxy import proxy_ports
 from kubefort.model.cluster import Cluster
 from kubefort.model.spec import NodeSpec
+from kubefort.model.vip import CONNECTIONS_PORT
 from kubefort.system.paths import ENROLMENT_PORT, FLEET_PORT
 
 Protocol = Literal["tcp", "udp", "vrrp"]
-Owner = Literal["coordinator", "api", "etcd", "vip", "balancer", "balancer-status", "node", "node-ports"]
+Owner = Literal["coordinator", "api", "etcd", "vip", "api-vip", "balancer", "balancer-status", "node", "node-ports"]
 
 BALANCER_STATUS_PORT = 8404
 NODE_PORTS = (30000, 32767)
@@ -57,6 +58,7 @@ TABLE = (
     Port(_ETCD_CLIENT, "etcd", "etcd clients", "Control-plane hosts, the coordinator"),
     Port(_ETCD_PEER, "etcd", "etcd peers", "Control-plane hosts"),
     Port(0, "vip", "Virtual IP, Service addresses", "The other hosts that share an address", "vrrp"),
+    Port(CONNECTIONS_PORT, "api-vip", "Connections to reset after a failover", "Control-plane hosts", "udp"),
     Port(kubelet.PORT, "node", "Kubelet API", "API servers, the coordinator"),
     Port(_PROXY_HEALTH, "node", "kube-proxy health", "Your load balancers"),
     Port(NODE_PORTS[0], "node-ports", "NodePort Services", "Your clients", "tcp", NODE_PORTS[1]),
@@ -84,6 +86,7 @@ def of_host(spec: NodeSpec) -> tuple[Port, ...]:
         "coordinator": control_plane,
         "api": control_plane,
         "etcd": control_plane and not cluster.external_etcd,
+        "api-vip": control_plane and cluster.vip is not None,
         "vip": (control_plane and cluster.vip is not None) or cluster.service_load_balancer is not None,
         "balancer": balancer is not None or (control_plane and cluster.load_balancer in BALANCERS),
         "balancer-status": balancer is not None,

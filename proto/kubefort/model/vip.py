@@ -16,6 +16,8 @@ from kubefort.errors import InvalidInput
 
 CONFIG_PATH = Path("/etc/kubefort/vip.json")
 SOCKET_PATH = Path("/run/kubefort-vip/vip.sock")
+CONNECTIONS_PORT = 7445
+"""The UDP port on which the holder of the virtual IP tells the backups its connections."""
 
 AuthMode = Literal["off", "receive-only", "permissive", "enforce"]
 
@@ -209,6 +211,24 @@ class HealthStatus(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_o
     failures: int = 0
 
 
+class ConnectionStatus(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    """The clients' connections to the virtual IP, which are reset after an unplanned move.
+
+    Attributes:
+        known: The length of the list that the holder has sent or a backup has received. Some may be closed by now.
+        subscribers: The backups to which this holder sends its list.
+        tickles: How often this host has prompted a client to reset a connection.
+        resets: The connections that this host has aborted after it lost the address.
+        rejected: The messages that were malformed, forged or replayed.
+    """
+
+    known: int = 0
+    subscribers: int = 0
+    tickles: int = 0
+    resets: int = 0
+    rejected: int = 0
+
+
 class ForeignRouter(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """A router whose advertisements were rejected. `cause` is a key of VipStatus.rejected; `message` is for people."""
 
@@ -260,6 +280,7 @@ class VipStatus(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only
     auth_key_ids: tuple[int, ...] = ()
     checksum: Literal["", "with-pseudo-header", "without-pseudo-header"] = ""
     draining: Literal["", "serving", "forwarding"] = ""
+    connections: ConnectionStatus = ConnectionStatus()
     late_timers: int = 0
     worst_late_ms: float = 0.0
     real_time: bool = False

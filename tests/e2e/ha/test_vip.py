@@ -95,6 +95,29 @@ def test_planned_move_breaks_no_request_watch_or_exec_session(operator: Operator
         assert (load.failed, load.missed(), load.reconnects) == ([], 0, 0)
 
 
+@pytest.mark.parametrize("process", ["kube-apiserver", "etcd"])
+def test_watches_continue_when_a_process_of_the_holder_is_frozen(operator: Operator, process: str) -> None:
+    checks.api_servers_ready(operator)
+    previous = checks.one_holder(operator)
+    host = next(each for each in operator.control_planes if each.name == previous)
+    with Load(operator, writes=4, reads=2, watches=3, name=f"frozen-{process}") as load:
+        until("the watches see writes", lambda: all(load.seen), 30)
+        with HolderMonitor(operator) as monitor:
+            signal("STOP", process)(host)
+            try:
+                until("another host holds the address", lambda: {*monitor.holders()} - {previous}, 30)
+                moved, seen = time.monotonic(), {*load.created}
+                # Without a reset, they would see nothing until the process continues.
+                until("every watch sees a new write", lambda: all(each - seen for each in load.seen), 10)
+                say(f"{process} frozen: watches continued {time.monotonic() - moved:.2f} s after the move")
+                assert load.reconnects >= load.watches
+            finally:
+                signal("CONT", process)(host)
+        load.settle()
+        assert load.missed() == 0
+    checks.api_servers_ready(operator)
+
+
 def test_at_most_one_holder_and_healthy_hosts_are_preferred(operator: Operator) -> None:
     say(f"KUBEFORT_KILLS={KILLS} KUBEFORT_SEED={SEED}")
     rng, outages = random.Random(SEED), dict[str, list[float]]()

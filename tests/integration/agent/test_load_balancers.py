@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import shutil
 import subprocess
 import tempfile
@@ -158,3 +159,25 @@ def test_all_servers_are_used_if_none_is_ready(haproxy: Crowd, servers: dict[str
         server.ready = False
     time.sleep(5)
     assert haproxy.only(ONE, TWO)
+
+
+def test_connections_are_closed_if_an_api_server_hangs_but_not_if_it_is_unready(
+    directory: Path, servers: dict[str, Server]
+) -> None:
+    path = directory / "haproxy.cfg"
+    settings = text("haproxy", Balancer("haproxy", PORT, (ONE, TWO)), directory)
+    path.write_bytes(settings.replace(b"inter 2s", b"inter 500ms"))
+    with subprocess.Popen(arguments("haproxy", path), user=USER, cwd="/") as running:
+        try:
+            until("haproxy serves", lambda: answers(directory), 20)
+            watch = connect(PORT, directory)
+            used = servers[who(watch)]
+            used.ready = False
+            with Crowd(PORT, directory) as crowd:
+                until("it gets no new connections", lambda: crowd.only(*{ONE, TWO} - {used.address}), 20)
+            assert who(watch) == used.address
+            used.frozen = True
+            with contextlib.suppress(ConnectionResetError):
+                assert watch.sock.recv(1) == b""
+        finally:
+            running.terminate()

@@ -26,7 +26,10 @@ def ca(directory: Path) -> CertificateAuthority:
 
 
 class Server(http.server.ThreadingHTTPServer):
-    """A server at `address`. If `ready` is false, /readyz returns 500 but other requests still succeed."""
+    """A server at `address`. If `ready` is false, /readyz returns 500 but other requests still succeed.
+
+    If `frozen` is true, it accepts connections but responds to no request.
+    """
 
     daemon_threads = True
     request_queue_size = 128
@@ -34,6 +37,7 @@ class Server(http.server.ThreadingHTTPServer):
     def __init__(self, address: str, directory: Path) -> None:
         super().__init__((address, API_PORT), Handler)
         self.ready = True
+        self.frozen = False
         self.address = address
         signer = ca(directory)
         key = identity.new_key()
@@ -66,6 +70,8 @@ class Handler(http.server.BaseHTTPRequestHandler):
     server: Server
 
     def do_GET(self) -> None:
+        while self.server.frozen:
+            time.sleep(0.05)
         body = self.server.address.encode()
         self.send_response(200 if self.server.ready or self.path != "/readyz" else 500)
         self.send_header("Content-Length", str(len(body)))

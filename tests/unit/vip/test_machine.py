@@ -85,7 +85,8 @@ def test_priority_0_shortens_the_timer_to_the_skew_time() -> None:
 )
 def test_master_yields_to_a_higher_priority_or_address(received: int, source: bytes, yields: bool) -> None:
     router = master(253, A)
-    actions = router.receive(0.35, source, received, I)
+    router.timer(0.41)
+    actions = router.receive(0.45, source, received, I)
     assert (router.state is State.BACKUP) == yields
     assert (Release(drain=True) in actions) == yields
 

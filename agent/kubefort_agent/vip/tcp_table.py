@@ -1,0 +1,121 @@
+"""List, watch and reset this host's TCP connections on one local address. See tickle.py for the format of a flow.
+
+The generators do one short, non-blocking step at a time, so the caller can stop between any two connections.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import socket
+import struct
+from collections.abc import Generator
+
+from kubefort_agent.vip import bpf_filter
+from kubefort_agent.vip.codec import pack, text
+
+_NETLINK_SOCK_DIAG, _SOCK_DIAG_BY_FAMILY, _SOCK_DESTROY = 4, 20, 21
+_HEADER = struct.Struct("=IHHII")
+_REQUEST, _ACK, _DUMP = 1, 4, 0x300
+_ERROR, _DONE = 2, 3
+_BYTECODE, _SOURCE_IS = 1, 7
+# ESTABLISHED, SYN_SENT, SYN_RECV, FIN_WAIT1 and CLOSE_WAIT: the states in which a client may still wait for data.
+_STATES = sum(1 << state for state in (1, 2, 3, 4, 8))
+_SOCKET_ID_SIZE = 48
+_SO_RCVBUFFORCE = 33
+
+
+def flows(address: bytes) -> Generator[bytes]:
+    """Yield the flows of the connections to a packed address. Raises OSError if the kernel cannot list them."""
+    for family, found in _sockets(address):
+        # An IPv6 socket has an IPv4 client's address in its last four bytes.
+        client = found[20:24] if family == socket.AF_INET else found[36 - len(address) : 36]
+        if client != address:
+            yield address + client + found[:4]
+
+
+def reset(address: bytes) -> Generator[int]:
+    """Abort each connection of a packed local address, and yield 1 if it still existed, otherwise 0.
+
+    The other end gets a reset only while the host has the address. Raises OSError if the kernel was built without
+    CONFIG_INET_DIAG_DESTROY.
+    """
+    with _open() as netlink:
+        for family, found in _sockets(address):
+            netlink.send(_message(_SOCK_DESTROY, _ACK, family, found))
+            number = -struct.unpack_from("=i", netlink.recv(256), _HEADER.size)[0]
+            if number not in (0, errno.ENOENT, errno.ESTALE):
+                raise OSError(number, os.strerror(number))
+            yield int(not number)
+
+
+def _sockets(address: bytes) -> Generator[tuple[int, bytes]]:
+    """Yield the family and the inet_diag_sockid of each socket with this local address (sock_diag(7))."""
+    own = socket.AF_INET if len(address) == 4 else socket.AF_INET6
+    condition = struct.pack("=BBxxi", own, len(address) * 8, -1) + address
+    size = 4 + len(condition)
+    only_address = struct.pack("=HHBBH", 4 + size, _BYTECODE, _SOURCE_IS, size, size + 4) + condition
+    for family in sorted({own, socket.AF_INET6}):
+        with _open() as netlink:
+            netlink.send(_message(_SOCK_DIAG_BY_FAMILY, _DUMP, family, bytes(_SOCKET_ID_SIZE) + only_address))
+            for body in _replies(netlink):
+                yield family, body[4 : 4 + _SOCKET_ID_SIZE]
+
+
+def _replies(netlink: socket.socket) -> Generator[bytes]:
+    while True:
+        data, at = netlink.recv(32768), 0
+        while at < len(data):
+            size, kind, _, _, _ = _HEADER.unpack_from(data, at)
+            if kind in (_ERROR, _DONE):
+                if number := -struct.unpack_from("=i", data, at + _HEADER.size)[0]:
+                    raise OSError(number, os.strerror(number))
+                return
+            yield data[at + _HEADER.size : at + size]
+            at += (size + 3) & ~3
+
+
+def _open() -> socket.socket:
+    # The kernel builds each reply within the send or recv call, so there is nothing to wait for.
+    return socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_NONBLOCK, _NETLINK_SOCK_DIAG)
+
+
+def _message(kind: int, flags: int, family: int, rest: bytes) -> bytes:
+    body = struct.pack("=BBxxI", family, socket.IPPROTO_TCP, _STATES) + rest
+    return _HEADER.pack(_HEADER.size + len(body), kind, _REQUEST | flags, 0, 0) + body
+
+
+class NewConnections:
+    """Sees each SYN for a local address, which costs far less than listing the connections again and again.
+
+    Raises OSError if the host does not have the address.
+    """
+
+    def __init__(self, address: bytes) -> None:
+        self._address = address
+        family = socket.AF_INET if len(address) == 4 else socket.AF_INET6
+        self._socket = socket.socket(family, socket.SOCK_RAW | socket.SOCK_NONBLOCK, socket.IPPROTO_TCP)
+        try:
+            self._socket.bind((text(address), 0))
+            bpf_filter.attach(self._socket, bpf_filter.tcp_syn(ip_header=len(address) == 4))
+            self._socket.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, 1 << 20)
+        except OSError:
+            self.close()
+            raise
+
+    def close(self) -> None:
+        self._socket.close()
+
+    def read(self, limit: int) -> list[bytes]:
+        """Return the flows of up to `limit` connections that began since the last call."""
+        found = []
+        for _ in range(limit):
+            try:
+                data, sender = self._socket.recvfrom(64)
+            except OSError:
+                break
+            at = (data[0] & 15) * 4 if len(self._address) == 4 else 0
+            client = pack(sender[0].partition("%")[0])
+            if client != self._address:
+                found.append(self._address + client + data[at + 2 : at + 4] + data[at : at + 2])
+        return found
