@@ -254,6 +254,7 @@ class Loop:
         self._machine.reason = reason
 
     def _perform(self, now: float, actions: list[Action], rival: bool = False) -> None:
+        """Carry out the actions. `rival` means that they answer an advertisement of another holder."""
         for action in actions:
             if isinstance(action, Send):
                 self._send(action)

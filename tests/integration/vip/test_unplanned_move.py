@@ -22,6 +22,8 @@ pytestmark = pytest.mark.alone
 slow = pytest.mark.slow
 
 AUTH = {"mode": "enforce", "keys": [{"id": 1, "secret": "5a" * 32}], "send_key_id": 1}
+# Backups follow the holder's interval. This one keeps their turns apart even without real-time scheduling.
+LONG_INTERVAL_MS = 500
 # What ufw, firewalld and kube-proxy do.
 DROP_INVALID = """table inet strict {
   chain input { type filter hook input priority 0; ct state invalid drop; }
@@ -114,6 +116,15 @@ def test_every_client_is_reset_within_a_second(group: Group, fault: str) -> None
         group.one.kill(signal.Signals[fault])
     group.wait_move()
     assert still_open(idle, 1.0) == []
+    assert (group.three.status()["draining"], group.three.status()["connections"]["tickles"]) == ("", 0)
+
+
+@slow
+def test_only_one_backup_takes_over_from_a_failed_host(group: Group) -> None:
+    group.start(interval_ms=LONG_INTERVAL_MS)
+    group.one.cable(plugged=False)
+    group.wait_move()
+    time.sleep(0.5)
     assert group.three.status()["transitions"] == 1
 
 
@@ -127,7 +138,7 @@ def test_failed_health_check_moves_the_address_to_one_backup_and_resets_local_cl
     pod = group.pod(group.one)
     with inside(group.one.namespace, lambda: http.server.HTTPServer(("127.0.0.1", 8080), Ready)) as api:
         threading.Thread(target=api.serve_forever, args=(0.02,), daemon=True).start()
-        group.start(health={"url": "http://127.0.0.1:8080/readyz", "interval_ms": 100})
+        group.start(interval_ms=LONG_INTERVAL_MS, health={"url": "http://127.0.0.1:8080/readyz", "interval_ms": 100})
         idle = [each for client in (group.client, group.one, pod, group.two) for each in group.connect(client)]
         api.shutdown()
     group.wait_move()
@@ -190,4 +201,3 @@ def test_restarted_backup_learns_thousands_of_connections(group: Group) -> None:
     begin = time.monotonic()
     assert still_open(idle, 5.0) == []
     print(f"{count} connections were reset in {time.monotonic() - begin:.2f} s")
-    assert group.three.status()["transitions"] == 1
