@@ -20,7 +20,7 @@ CONFIG: Path = KUBERNETES / "haproxy/haproxy.cfg"
 # ready, as during an etcd leader election, all servers are used, because most requests still succeed.
 #
 # A server that responds with another status is only drained (L7OKC), and keeps its connections. One that does not
-# respond is down, and its connections are closed, because their watches would wait for ever. The checks have their own
+# respond is down, and its connections are closed, because their watches would wait forever. The checks have their own
 # backend for the sake of a longer connect timeout, which includes their TLS handshake.
 _CONFIG = """\
 # Written by Kubefort.

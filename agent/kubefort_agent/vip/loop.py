@@ -132,7 +132,7 @@ class Loop:
             if received is not None:
                 self._stop_detecting()
                 heard = (received.source, received.priority, received.interval, received.offer)
-                self._perform(now, self._machine.receive(now, *heard), rival=received.priority > 0)
+                self._perform(now, self._machine.receive(now, *heard), contested=received.priority > 0)
                 if received.priority:
                     self._connections.advertised(now, received.source)
             if self._sockets is None:
@@ -253,8 +253,8 @@ class Loop:
         self._sockets, self._ownership = None, None
         self._machine.reason = reason
 
-    def _perform(self, now: float, actions: list[Action], rival: bool = False) -> None:
-        """Carry out the actions. `rival` means that they answer an advertisement of another holder."""
+    def _perform(self, now: float, actions: list[Action], contested: bool = False) -> None:
+        """Carry out the actions. `contested` means that they answer an advertisement of another holder."""
         for action in actions:
             if isinstance(action, Send):
                 self._send(action)
@@ -278,7 +278,7 @@ class Loop:
                 self._ownership.announce(now)
                 self._connections.contested(now)
             elif isinstance(action, Release):
-                self._connections.released(reset=rival and not action.drain)
+                self._connections.released(reset=contested and not action.drain)
                 if action.drain:
                     self._drain.serve(now, self._config.interface)
                 else:

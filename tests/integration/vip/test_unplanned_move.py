@@ -22,7 +22,7 @@ pytestmark = pytest.mark.alone
 slow = pytest.mark.slow
 
 AUTH = {"mode": "enforce", "keys": [{"id": 1, "secret": "5a" * 32}], "send_key_id": 1}
-# Backups follow the holder's interval. This one keeps their turns apart even without real-time scheduling.
+# Backups follow the holder's interval. This one keeps them apart even without real-time scheduling.
 LONG_INTERVAL_MS = 500
 # What ufw, firewalld and kube-proxy do.
 DROP_INVALID = """table inet strict {
