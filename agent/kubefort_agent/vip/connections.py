@@ -136,7 +136,7 @@ class Connections:
             self._channel.send(Message(RENEW if self._renewed else SUBSCRIBE, self._channel.codec.session), source)
             self._renewed = now
         self._advertised = now
-        if self._has_sockets and not self._held and self._drain.state(now) != "serving":
+        if self._has_sockets and not self._held and not self._drain.serves(now):
             self._has_sockets = False
             self._jobs["reset"] = self._reset()
 
@@ -216,7 +216,7 @@ class Connections:
         if before is None and len(self._subscribers) >= _MAX_SUBSCRIBERS:
             return
         self._subscribers[sender] = _Subscriber(message.session, now)
-        if not self._is_settled() and self._drain.state(now) != "serving":
+        if not self._is_settled() and not self._drain.serves(now):
             return
         if message.kind == SUBSCRIBE or before is None or before.session != message.session:
             self._list_at = now
@@ -227,7 +227,7 @@ class Connections:
         if sender != self._followed:
             return
         self._answered = now
-        if message.kind == ONLY_FLOWS and not self._held and self._drain.state(now) == "serving":
+        if message.kind == ONLY_FLOWS and not self._held and self._drain.serves(now):
             # This was no planned move, but for example the end of a network partition.
             self._reset_before_release()
             self._drain.stop_serving()

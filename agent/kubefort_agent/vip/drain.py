@@ -99,7 +99,11 @@ class Drain:
     def state(self, now: float) -> str:
         if self.deadline is not None:
             return "forwarding"
-        return "serving" if now < self._serving_until else ""
+        return "serving" if self.serves(now) else ""
+
+    def serves(self, now: float) -> bool:
+        """Return whether this host serves drained connections. After two moves in a row it also still forwards."""
+        return now < self._serving_until
 
     def prepare(self, now: float, interface: str, old_master: bytes) -> bool:
         """Start to install the forwarding rules. Return False if this host cannot forward."""

@@ -171,6 +171,14 @@ def test_planned_move_resets_only_the_clients_that_cannot_be_forwarded(group: Gr
     assert still_open(idle, 3.0) == [0, 1, 2]
 
 
+def test_two_planned_moves_in_a_row_keep_the_connections_of_the_second_holder(group: Group) -> None:
+    group.start()
+    assert group.one.ask("move", to=group.two.address)["ok"]
+    idle = group.connect(group.client, group.two)
+    assert group.two.ask("move", to=group.three.address)["ok"]
+    assert still_open(idle, 1.0) == [0]
+
+
 @slow
 def test_failover_soon_after_planned_moves_forwards_nothing_to_the_failed_host(group: Group) -> None:
     group.start()
