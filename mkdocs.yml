@@ -68,6 +68,7 @@ nav:
       - tasks/run-modes.md
       - tasks/container-runtime.md
       - tasks/load-balancer.md
+      - tasks/service-addresses.md
       - tasks/virtual-ip.md
       - tasks/certificates.md
       - tasks/external-ca-etcd.md

@@ -15,7 +15,7 @@ ADDRESSES_ANNOTATION = "kubefort.io/load-balancer-ips"
 """Requests addresses for a Service: one for each IP family, separated by a comma."""
 MAX_CANDIDATES = 3
 MAX_POOL = 4096
-"""The most addresses in a pool. It bounds the coordinator's record, a spec, and a host's report."""
+"""The most addresses in a pool. It bounds the coordinator state, a spec, and a host's report."""
 
 
 class ServiceLoadBalancer(Document, frozen=True):

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 
+from kubefort.errors import InvalidInput
 from kubefort.model.cluster import CONTROL_PLANE
-from kubefort.model.service_addresses import MAX_CANDIDATES, ServiceAddress
+from kubefort.model.service_addresses import MAX_CANDIDATES, ServiceAddress, ServiceLoadBalancer, in_pool
 from msgspec.structs import replace
 
 from kubefort_coordinator.clients.kubernetes.services import NodeState, Service
@@ -16,6 +17,19 @@ from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired.render import second_address
 from kubefort_coordinator.desired.service_addresses import by_node
 from kubefort_coordinator.state.records import HostRecord, ServicesRecord
+
+
+def require_no_host_address(
+    coordinator: Coordinator, pool: ServiceLoadBalancer | None, old: ServiceLoadBalancer | None = None
+) -> None:
+    """Raise InvalidInput if a valid pool gains an address of a host. With IPVS, hosts have those of the `old` pool."""
+    for host in coordinator.records.hosts():
+        for address in (host.address, *host.facts.addresses):
+            if in_pool(pool, address) and not in_pool(old, address):
+                raise InvalidInput(
+                    f"serviceLoadBalancer.addresses: {address} is an address of host {host.name}",
+                    "choose unused addresses and re-run the command",
+                )
 
 
 def decide(

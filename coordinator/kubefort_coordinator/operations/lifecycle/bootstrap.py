@@ -15,6 +15,7 @@ from kubefort.model.spec import VipKey
 
 from kubefort_coordinator.artifacts.flag_names import require_known_flags
 from kubefort_coordinator.cluster import stored_files
+from kubefort_coordinator.cluster.services.decision import require_no_host_address
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired.load_balancers import require_image
 from kubefort_coordinator.desired.render import reaches
@@ -87,6 +88,7 @@ def check_settings(arguments: BootstrapArguments, coordinator: Coordinator) -> N
     problems = [each for each in validate(arguments.cluster, entries(arguments)) if each.severity == "error"]
     if problems:
         raise InvalidInput("; ".join(map(str, problems)), "fix cluster.yaml and check it with `kfctl config validate`")
+    require_no_host_address(coordinator, arguments.cluster.service_load_balancer)
     if len(arguments.manifests) != len(arguments.cluster.pod_network_manifests):
         raise InvalidInput("the request does not include the pod network manifests", "re-run `kfctl init`")
     if arguments.cluster.store == "etcd":

@@ -12,6 +12,7 @@ from kubefort.model.operation import ServicePoolArguments
 from kubefort.model.service_addresses import in_pool
 from msgspec.structs import replace
 
+from kubefort_coordinator.cluster.services.decision import require_no_host_address
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.engine.operation import Kind
 from kubefort_coordinator.engine.phase import DONE, Outcome, Phase, Wait
@@ -43,16 +44,11 @@ def _changed(arguments: ServicePoolArguments, coordinator: Coordinator) -> Clust
 
 def check(arguments: ServicePoolArguments, coordinator: Coordinator) -> None:
     """Raise InvalidInput if the pool is invalid, or gains an address that a host has."""
-    old = coordinator.records.require_cluster().cluster.service_load_balancer
     found = (each for each in validate(_changed(arguments, coordinator)) if each.severity == "error")
-    errors = [str(each) for each in found if each.path.startswith("serviceLoadBalancer")] or [
-        f"serviceLoadBalancer.addresses: {address} is an address of host {host.name}"
-        for host in coordinator.records.hosts()
-        for address in dict.fromkeys((host.address, *host.facts.addresses))
-        if in_pool(arguments.pool, address) and not in_pool(old, address)
-    ]
-    if errors:
+    if errors := [str(each) for each in found if each.path.startswith("serviceLoadBalancer")]:
         raise InvalidInput("; ".join(errors), "fix cluster.yaml and re-run the command; nothing was changed")
+    old = coordinator.records.require_cluster().cluster.service_load_balancer
+    require_no_host_address(coordinator, arguments.pool, old)
 
 
 def warnings(arguments: ServicePoolArguments, coordinator: Coordinator) -> tuple[str, ...]:
