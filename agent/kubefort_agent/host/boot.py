@@ -85,7 +85,7 @@ class RebootCheck:
 
 
 async def is_shutdown_blocked() -> bool:
-    """Return whether a program holds a "block" lock on shutdown. Before version 257, systemd lets root ignore it."""
+    """Return whether a process holds a "block" lock on shutdown. Before version 257, systemd lets root ignore it."""
     return "shutdown" in await _logind("BlockInhibited")
 
 

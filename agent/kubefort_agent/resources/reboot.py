@@ -98,4 +98,4 @@ class Rebooted(Resource):
         if await os_update.is_running():
             return "a package update is still running"
         blocked = await boot.is_shutdown_blocked()
-        return "a program inhibits the shutdown; see `systemd-inhibit --list`" if blocked else ""
+        return "a process inhibits the shutdown; see `systemd-inhibit --list`" if blocked else ""

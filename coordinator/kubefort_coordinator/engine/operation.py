@@ -34,6 +34,7 @@ class Kind:
         satisfied: Returns whether the cluster is already in the requested state, so that no operation is needed.
         check: Raises if the operation must not start. Changes nothing.
         begin: Updates the coordinator state in the transaction that starts the operation.
+        resumed_by_request: Returns whether an identical request resumes a stopped operation, or starts a new one.
         rechecks: The names of the phases that run again after a resume, although they were done.
         withdraw: Undoes `begin`, as far as the hosts have not changed, after a phase has raised Withdrawn.
         interrupts: Returns whether the new operation aborts a running one, whatever the concurrency table says.
@@ -54,6 +55,7 @@ class Kind:
     satisfied: Callable[[Any, Coordinator], bool] = lambda arguments, coordinator: False
     check: Callable[[Any, Coordinator], None] = lambda arguments, coordinator: None
     begin: Callable[[Any, Coordinator], None] = lambda arguments, coordinator: None
+    resumed_by_request: Callable[[OperationRecord, Coordinator], bool] = lambda stopped, coordinator: True
     rechecks: tuple[str, ...] = ()
     withdraw: Callable[[Coordinator], None] = lambda coordinator: None
     interrupts: Callable[[Any, OperationRecord], bool] = lambda arguments, running: False

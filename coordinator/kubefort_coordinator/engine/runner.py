@@ -74,7 +74,8 @@ class Runner:
         elif same is not None and not dry_run:
             if same.state.status == "running":
                 return self.state(same.state.id)
-            if same.state.status in _RESUMABLE and not journal.outdated(self._records, same):
+            resumable = same.state.status in _RESUMABLE and kind.resumed_by_request(same, self._coordinator)
+            if resumable and not journal.outdated(self._records, same):
                 with self._records.transaction():
                     for running in filter(partial(kind.interrupts, arguments), self._running()):
                         self.abort(running.state.id)

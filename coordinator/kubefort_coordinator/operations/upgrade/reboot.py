@@ -20,7 +20,7 @@ from kubefort_coordinator.operations.upgrade.health_gate import HealthGate
 from kubefort_coordinator.operations.upgrade.reboot_phases import RebootNodes
 from kubefort_coordinator.phases import change
 from kubefort_coordinator.phases.shift_traffic import shift_traffic_phases
-from kubefort_coordinator.state.records import RebootState
+from kubefort_coordinator.state.records import OperationRecord, RebootState
 from kubefort_coordinator.util.text import format_names
 
 
@@ -113,6 +113,11 @@ def satisfied(arguments: RebootArguments, coordinator: Coordinator) -> bool:
     return not arguments.hosts and not suspends_schedule(each.state for each in coordinator.records.operations())
 
 
+def resumed_by_request(stopped: OperationRecord, coordinator: Coordinator) -> bool:
+    """Return whether repeating the command means "continue". Later, it must not skip the hosts that rebooted then."""
+    return stopped.state.status != "aborted" and coordinator.clock() - stopped.state.ended < 86400.0
+
+
 def begin(arguments: RebootArguments, coordinator: Coordinator) -> None:
     coordinator.publisher.update_cluster(health_baseline=None)
     for name in arguments.hosts:
@@ -144,6 +149,7 @@ KIND = Kind(
     satisfied=satisfied,
     check=check,
     begin=begin,
+    resumed_by_request=resumed_by_request,
     ended=ended,
     warnings=lambda arguments, coordinator: tuple(_warnings(arguments, coordinator)),
 )

@@ -12,25 +12,29 @@ import pytest
 from kubefort.model import reasons
 from kubefort.model.spec import NodeSpec, RebootSpec
 from kubefort.system import files
+from kubefort_agent.desired import resources
 from kubefort_agent.host import Host, boot, os_update
+from kubefort_agent.host.facts import HostFacts
 from kubefort_agent.resources import reboot
 from kubefort_agent.resources.base import ResourceError
+
+from tests.support.agent.specs import CP1, W1, make_spec
 
 REQUEST = RebootSpec(7, "reboot", "old")
 
 
 @pytest.fixture
-def programs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+def binaries(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """Return a directory that comes first in PATH. Its systemctl reports no active unit."""
     directory = tmp_path / "bin"
     monkeypatch.setenv("PATH", f"{directory}:{os.environ['PATH']}")
     monkeypatch.setattr(reboot, "SHUTDOWN_WAIT_S", 0.0)
-    program(directory, "systemctl", '[ "$1" = reboot ]')
-    program(directory, "busctl", """echo 's "sleep"'""")
+    binary(directory, "systemctl", '[ "$1" = reboot ]')
+    binary(directory, "busctl", """echo 's "sleep"'""")
     return directory
 
 
-def program(directory: Path, name: str, body: str) -> None:
+def binary(directory: Path, name: str, body: str) -> None:
     files.write(directory / name, f'#!/bin/sh\necho "{name} $*" >>{directory}/calls\n{body}\n', 0o755)
 
 
@@ -44,31 +48,40 @@ def machine(root: Path, current: RebootSpec | None, *, connected: bool = True, b
     return Host(root, current_spec=lambda: spec if connected else None)
 
 
-async def test_only_the_named_boot_ends_and_only_while_the_coordinator_asks(tmp_path: Path, programs: Path) -> None:
+async def test_only_the_named_boot_ends_and_only_while_the_coordinator_asks(tmp_path: Path, binaries: Path) -> None:
     resource = reboot.Rebooted(REQUEST)
     assert await resource.diff(machine(tmp_path, REQUEST, boot_id="new")) == ()
     for host in (machine(tmp_path, REQUEST, connected=False), machine(tmp_path, None)):
         assert await resource.diff(host)
         await resource.apply(host)
-    assert "systemctl reboot" not in calls(programs)
+    assert "systemctl reboot" not in calls(binaries)
     await resource.apply(machine(tmp_path, REQUEST))
-    assert calls(programs)[-1] == "systemctl reboot"
+    assert calls(binaries)[-1] == "systemctl reboot"
 
 
 @pytest.mark.parametrize(("name", "body"), [("busctl", """echo 's "shutdown:sleep"'"""), ("systemctl", "true")])
-async def test_an_inhibitor_or_a_running_update_delays_it(tmp_path: Path, programs: Path, name: str, body: str) -> None:
-    program(programs, name, body)
+async def test_an_inhibitor_or_a_running_update_delays_it(tmp_path: Path, binaries: Path, name: str, body: str) -> None:
+    binary(binaries, name, body)
     await reboot.Rebooted(REQUEST).apply(machine(tmp_path, REQUEST))
-    assert "systemctl reboot" not in calls(programs)
+    assert "systemctl reboot" not in calls(binaries)
 
 
-async def test_a_refused_reboot_is_an_error_unless_the_host_is_shutting_down(tmp_path: Path, programs: Path) -> None:
-    program(programs, "systemctl", "false")
+async def test_a_refused_reboot_is_an_error_unless_the_host_is_shutting_down(tmp_path: Path, binaries: Path) -> None:
+    binary(binaries, "systemctl", "false")
     with pytest.raises(ResourceError) as raised:
         await reboot.Rebooted(REQUEST).apply(machine(tmp_path, REQUEST))
     assert raised.value.reason == reasons.REBOOT_FAILED
-    program(programs, "busctl", "echo b true")
+    binary(binaries, "busctl", "echo b true")
     await reboot.Rebooted(REQUEST).apply(machine(tmp_path, REQUEST))
+
+
+def test_the_reboot_comes_last_and_stops_the_api_server_but_not_etcd() -> None:
+    facts = HostFacts(containerd_version="1.7.24")
+    plane, worker = (resources(make_spec(node=node, reboot=REQUEST), facts)[-1] for node in (CP1, W1))
+    assert worker == reboot.Rebooted(REQUEST)
+    assert isinstance(plane, reboot.Rebooted)
+    stopped = {each.key.split()[-1] for group in plane.stopped for each in group}
+    assert stopped == {"kube-apiserver", "kube-controller-manager", "kube-scheduler"}
 
 
 def update(root: Path, family: str) -> None:
@@ -77,20 +90,20 @@ def update(root: Path, family: str) -> None:
     subprocess.run(["sh", "update", family, "7"], cwd=directory, check=True, capture_output=True)
 
 
-async def test_a_failed_update_reports_its_output_for_its_own_request_only(tmp_path: Path, programs: Path) -> None:
-    program(programs, "dnf", "echo no such mirror >&2; exit 1")
+async def test_a_failed_update_reports_its_output_for_its_own_request_only(tmp_path: Path, binaries: Path) -> None:
+    binary(binaries, "dnf", "echo no such mirror >&2; exit 1")
     update(tmp_path, "el")
-    assert "--exclude=kubefort,kubelet,kubeadm,kubectl" in calls(programs)[0].split()
+    assert "--exclude=kubefort,kubelet,kubeadm,kubectl" in calls(binaries)[0].split()
     with pytest.raises(ResourceError, match="no such mirror"):
         await reboot.UpdatedPackages(RebootSpec(7, "update"), "el").diff(Host(tmp_path))
     assert await reboot.UpdatedPackages(RebootSpec(8, "update"), "el").diff(Host(tmp_path))
 
 
-async def test_zypper_updates_all_but_the_kept_packages(tmp_path: Path, programs: Path) -> None:
+async def test_zypper_updates_all_but_the_kept_packages(tmp_path: Path, binaries: Path) -> None:
     table = "S | Repository | Name | Current\n--+--\nv | Main | kubefort  | 1\nv | Main | glibc     | 2"
-    program(programs, "zypper", f"case $* in *list-updates) echo '{table}' ;; *' update '*) exit 102 ;; esac")
+    binary(binaries, "zypper", f"case $* in *list-updates) echo '{table}' ;; *' update '*) exit 102 ;; esac")
     update(tmp_path, "suse")
-    assert calls(programs)[-1] == "zypper --non-interactive update glibc"
+    assert calls(binaries)[-1] == "zypper --non-interactive update glibc"
     assert await reboot.UpdatedPackages(RebootSpec(7, "update"), "suse").diff(Host(tmp_path)) == ()
 
 
@@ -114,15 +127,15 @@ def test_newer_kernel(running: str, installed: str, newer: bool) -> None:
     assert boot.newer_kernel(running, [running, installed]) == (installed if newer else "")
 
 
-async def test_the_answer_is_unknown_from_a_change_until_the_next_check(tmp_path: Path, programs: Path) -> None:
-    program(programs, "needs-restarting", "true")
+async def test_the_answer_is_unknown_from_a_change_until_the_next_check(tmp_path: Path, binaries: Path) -> None:
+    binary(binaries, "needs-restarting", "true")
     files.write(tmp_path / "var/lib/rpm/rpmdb.sqlite", "1")
     check = boot.RebootCheck(tmp_path, "6.1.0-9-amd64")
     assert (check.reason(), await check.refresh(), await check.refresh(), check.reason()) == (None, True, False, "")
-    program(programs, "needs-restarting", "echo glibc; exit 1")
+    binary(binaries, "needs-restarting", "echo glibc; exit 1")
     for name in ("var/lib/rpm/rpmdb.sqlite", "run/reboot-required", "boot/vmlinuz-6.1.0-18-amd64"):
         before = check.reason()
         files.write(tmp_path / name, "22")
         assert (check.reason(), await check.refresh()) == (None, True)
         assert check.reason() not in (None, "", before)
-    assert calls(programs) == ["needs-restarting -r"] * 2
+    assert calls(binaries) == ["needs-restarting -r"] * 2

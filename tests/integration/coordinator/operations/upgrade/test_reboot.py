@@ -140,6 +140,21 @@ async def test_a_host_that_does_not_return_pauses_and_is_not_rebooted_again(runn
     assert ((await hosts.resume(state.id)).status, hosts.log) == ("succeeded", ["reboot w-1", "reboot w-2"])
 
 
+@pytest.mark.parametrize(("later", "abort", "reboots"), [(60, False, 1), (60, True, 2), (7 * 86400, False, 2)])
+async def test_the_same_command_resumes_only_a_recent_pause(
+    running: Running, later: int, abort: bool, reboots: int
+) -> None:
+    hosts, coordinator = await machines(running, SMALL), running.world.coordinator
+    hosts.broken.add("w-2")
+    state = await hosts.reboot("w-1", "w-2", update=True)
+    if abort:
+        running.world.server.runner.abort(state.id)
+    hosts.broken.clear()
+    coordinator.clock = lambda: state.ended + later
+    assert (await hosts.reboot("w-1", "w-2", update=True)).status == "succeeded"
+    assert (hosts.log.count("reboot w-1"), hosts.log.count("reboot w-2")) == (reboots, 1)
+
+
 async def test_an_aborted_request_does_not_reach_a_host_that_returns_later(running: Running) -> None:
     hosts = await machines(running, SMALL)
     world, host = running.world, running.world.host_named("w-1")

@@ -1,0 +1,51 @@
+"""What `kfctl nodes`, `kfctl doctor` and validation say about reboots."""
+
+from __future__ import annotations
+
+import pytest
+from kfctl.output.diagnosis import findings
+from kfctl.output.status import hosts
+from kubefort.config.validation import validate
+from kubefort.model.cluster import Cluster, RebootSchedule
+from kubefort.model.operation import OperationState, OperationStatus
+from kubefort.model.overview import Overview
+from kubefort.model.status import Facts
+from msgspec.structs import replace
+
+from tests.support.kfctl.overviews import host, overview
+
+
+def cluster(*, scheduled: bool, unresolved: bool = False, last: OperationStatus = "succeeded") -> Overview:
+    worker = host("w1", role="worker")
+    assert worker.status is not None
+    facts = Facts("w1", "m", worker.address, kernel="6.1.0-9-amd64", time=worker.last_seen)
+    status = replace(worker.status, facts=facts, booted=facts.time - 300, reboot_required="a newer kernel")
+    reboot = OperationState("reboot-2", "reboot", "Reboot w1", last, ())
+    seen = overview(replace(worker, status=status, reboot_unresolved=unresolved), vip=False, operations=(reboot,))
+    assert seen.cluster is not None
+    schedule = RebootSchedule(("Sun 02:00-04:00",) if scheduled else ())
+    return replace(seen, cluster=replace(seen.cluster, reboot_schedule=schedule))
+
+
+def test_nodes_shows_the_kernel_the_uptime_and_a_required_reboot() -> None:
+    assert hosts(cluster(scheduled=False), boots=True).split()[-3:] == ["6.1.0-9-amd64", "5m", "required"]
+
+
+@pytest.mark.parametrize(
+    ("seen", "reasons"),
+    [
+        (cluster(scheduled=False), ["RebootRequired"]),
+        (cluster(scheduled=True), []),
+        (cluster(scheduled=True, unresolved=True), ["RebootUnresolved"]),
+        (cluster(scheduled=True, last="aborted"), ["RebootStopped"]),
+        (cluster(scheduled=False, last="paused"), ["RebootStopped", "RebootRequired"]),
+    ],
+)
+def test_doctor_reports_the_reboots_that_will_not_happen_unattended(seen: Overview, reasons: list[str]) -> None:
+    assert [each.reason for each in findings(seen)] == reasons
+
+
+def test_an_invalid_schedule_is_rejected() -> None:
+    schedule = RebootSchedule(("Sun 02:00-04:00", "weekly"), max_unavailable=0, reboot_timeout_minutes=0)
+    paths = [each.path for each in validate(Cluster("v1.36.2", reboot_schedule=schedule)) if each.severity == "error"]
+    assert paths == [f"rebootSchedule.{name}" for name in ("windows[1]", "maxUnavailable", "rebootTimeoutMinutes")]
