@@ -65,10 +65,12 @@ def main(arguments: Sequence[str] | None = None) -> int:
     paths.update(zip(names, map(Path, values), strict=True))
     try:
         if command == "cleanup":
-            if paths["--services"].exists():
-                Rules(paths["--run-dir"]).remove()
-            if paths["--config"].exists() or not paths["--services"].exists():
-                cleanup(paths["--config"])
+            try:
+                if paths["--config"].exists() or not paths["--services"].exists():
+                    cleanup(paths["--config"])
+            finally:
+                if paths["--services"].exists():
+                    Rules(paths["--run-dir"]).remove()
         elif command == "probe":
             print(msgspec.json.encode(probe(vip.load(paths["--config"]), PROBE_DURATION_S)).decode())
         elif command == "metrics":

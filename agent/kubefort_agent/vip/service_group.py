@@ -16,14 +16,17 @@ from kubefort_agent.vip.sockets import Packet, VrrpSockets
 
 _PRIORITY = 100
 _BATCH = 2048
-# A peer is silent after three intervals. The rest allows for the jitter of this node's own timer.
-_MISSED = 2.8
+# A peer is silent after three intervals, with a margin for the jitter of its timer.
+_MISSED = 3.1
 # A peer needs to hear this node only every fifth interval if this node holds none of their addresses.
 _STANDBY_FACTOR = 5
 
 
 class ServiceGroup:
-    """Holds the keys, the sequence numbers and the counters. Raises OSError if the directories are not usable."""
+    """Holds the keys, the sequence numbers and the counters. Raises OSError if the directories are not usable.
+
+    Call `receive` once per interval and at `deadline`, when the first peer would become silent.
+    """
 
     def __init__(self, run_dir: Path, state_dir: Path) -> None:
         self._sequence = auth.Sequence()
@@ -31,6 +34,7 @@ class ServiceGroup:
         self._store = SequenceStore(run_dir / "services", state_dir / "services")
         self._store.restore(self._sequence, self._verifier)
         self.sent = self.received = 0
+        self.deadline = float("inf")
         self.rejected: dict[str, int] = {}
 
     def configure(self, config: ServicesFile, peers: Mapping[bytes, Peer]) -> None:
@@ -75,10 +79,13 @@ class ServiceGroup:
                     changed |= self._accept(packet, now)
                 except (CodecError, auth.AuthError) as error:
                     self._count(error.cause)
+        self.deadline = float("inf")
         for peer in self._peers.values():
             if 0 < peer.expires <= now:
                 peer.forget()
                 changed = True
+            elif 0 < peer.expires < self.deadline:
+                self.deadline = peer.expires
         return changed
 
     def _accept(self, packet: Packet, now: float) -> bool:

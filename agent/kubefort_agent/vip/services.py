@@ -25,12 +25,13 @@ from kubefort_agent.vip.service_rules import Rules, ruleset
 from kubefort_agent.vip.sockets import VrrpSockets
 from kubefort_agent.vip.status import Client, StatusServer
 
-_POLL_INTERVAL_S = 0.25
+_POLL_INTERVAL_S = 0.45
 _RETRY_S = 0.5
 _HAND_OVER_S = 2.5
 _REPEATS_S = (0.05, 0.3, 1.0, 3.0)
 _REFRESH_S = 60.0
 _LISTEN_INTERVALS = 3
+_SLACK = 1.02
 
 
 class Services:
@@ -52,7 +53,7 @@ class Services:
         self._forwarding, self._fresh = Forwarding(), False
         self._stamp = self._forwarding_stamp = (0, 0)
         self._repeats: list[tuple[float, list[Entry]]] = []
-        self._tick_at = self._read_at = monotonic()
+        self.deadline = self._tick_at = self._read_at = monotonic()
         self._decide_at = self._poll_at = self._open_at = self._refresh_at = self._fresh_until = 0.0
         self._stop_at: float | None = None
         self._gateways: dict[bytes, bytes] | None = None
@@ -63,10 +64,6 @@ class Services:
     @property
     def config(self) -> ServicesFile:
         return self._election.config
-
-    @property
-    def deadline(self) -> float:
-        return min(self._tick_at, self._decide_at, self._repeats[0][0] if self._repeats else self._tick_at)
 
     def reads(self) -> list[int]:
         numbers = [self._kernel.fileno(), *self._status.filenos()]
@@ -89,15 +86,19 @@ class Services:
         if self._kernel.fileno() in ready:
             self._on_kernel_events(now)
         asked = [responder for responder in self._responders.values() if responder.fileno() in ready]
-        if asked or now >= self.deadline or self._rules.fileno() in ready:
-            self._run(now, asked)
+        # A wakeup costs more than its work, so use those for the API's virtual IP to tick a little early.
+        tick = now >= self._tick_at - self.config.interval_ms / 2500
+        if tick or asked or now >= self.deadline or self._rules.fileno() in ready:
+            self._run(now, asked, tick=tick)
         self._status.step(now, ready)
+        self.deadline = min(self._tick_at, self._decide_at, self._repeats[0][0] if self._repeats else self._tick_at)
+        if self._sockets is not None:
+            self.deadline = min(self.deadline, self._group.deadline)
 
-    def _run(self, now: float, asked: list[Responder]) -> None:
+    def _run(self, now: float, asked: list[Responder], *, tick: bool) -> None:
         interval = self.config.interval_ms / 1000
-        tick = now >= self._tick_at
         if tick:
-            self._tick_at = now + interval
+            self._tick_at = now + interval * _SLACK
             if now >= self._poll_at:
                 self._poll(now)
         self._stalled |= now - self._read_at > 3 * interval
@@ -231,7 +232,7 @@ class Services:
             able = reachable and self._stop_at is None and (address in ready or address in unsure)
             sure = address in ready and (self._fresh or not entry.config.local)
             self._election.set_ability(now, entry, able=able, sure=sure)
-        self._decide_at = 0.0
+        self.deadline = self._decide_at = 0.0
 
     def _open(self, now: float) -> None:
         """Open the sockets that are missing. Try again later if an interface or the source address is not usable."""

@@ -24,8 +24,12 @@ def test_200_addresses_of_both_families_fail_over_and_return(lab: Lab) -> None:
     one, two, _ = cluster.nodes
     sample = cluster.addresses[::33]
     assert all(map(cluster.answers, sample))
-    one.host.cable(False)
-    cluster.wait_holder(two, absent=[one])
+    with cluster.connect(sample[0]) as old:
+        one.host.cable(False)
+        cluster.wait_holder(two, absent=[one])
+        old.sendall(b"?\n")
+        with pytest.raises(ConnectionResetError):
+            old.recv(9)
     assert all(map(cluster.answers, sample))
     assert one.held() == set()
     one.host.cable(True)
@@ -146,7 +150,7 @@ def test_a_node_that_cannot_forward_takes_nothing(lab: Lab) -> None:
 def test_only_the_service_port_is_open_and_the_api_address_is_not_disturbed(lab: Lab) -> None:
     cluster = Cluster(lab, 2, pool(2))
     for node in cluster.nodes:
-        node.host.write()
+        node.host.write(preempt=True)
     cluster.start()
     lab.wait_holder(1)
     (one, two), address = cluster.nodes, cluster.addresses[0]

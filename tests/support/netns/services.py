@@ -22,7 +22,7 @@ KEY = {"id": 1, "secret": "5e" * 32}
 
 
 def pool(count: int, *, ipv6: bool = False) -> list[str]:
-    """Return addresses in the lab's network. Beyond the first 200, IPv4 ones need a route on the client."""
+    """Return addresses in the lab's network, which has room for 215 of IPv4."""
     first = ipaddress.ip_address("fd99::1:0" if ipv6 else "10.99.0.40")
     return [str(first + number) for number in range(count)]
 
@@ -129,12 +129,18 @@ class Cluster:
             return False
 
 
-def measure(lab: Lab, count: int, rounds: int = 3, idle_s: float = 10.0) -> dict[str, Any]:
+def measure(lab: Lab, count: int, rounds: int = 3, idle_s: float = 10.0, *, api: bool = False) -> dict[str, Any]:
     """Measure three nodes that share `count` addresses (at most 200), all held by one node, which then loses power.
 
     Memory and CPU are those of the busiest process. A fail-over ends when the last address in the list answers.
+    With `api`, the same processes also run a virtual IP for the API, without its health check.
     """
-    cluster = Cluster(lab, 3, pool(count)).start()
+    cluster = Cluster(lab, 3, pool(count))
+    for node in cluster.nodes if api else ():
+        peers = [other.address for other in cluster.nodes if other is not node]
+        auth = {"mode": "enforce", "keys": [{"id": 1, "secret": "a1" * 32}], "send_key_id": 1}
+        node.host.write(addresses=["10.99.0.30/32"], peers=peers, auth=auth)
+    cluster.start()
     holder, last = cluster.nodes[0], cluster.addresses[-1]
     time.sleep(4)  # The announcements are repeated for 3 s.
     pids = [node.host.process.pid for node in cluster.nodes if node.host.process]
@@ -159,6 +165,7 @@ def measure(lab: Lab, count: int, rounds: int = 3, idle_s: float = 10.0) -> dict
     pages = max(int(Path(f"/proc/{pid}/statm").read_text().split()[1]) for pid in pids)
     return {
         "addresses": count,
+        "api": api,
         "rss_mb": round(pages * os.sysconf("SC_PAGE_SIZE") / 1e6, 1),
         "cpu_percent": round(100 * cpu, 2),
         "failover_s": sorted(outages)[len(outages) // 2],
