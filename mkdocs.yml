@@ -81,6 +81,7 @@ nav:
       - security.md
       - concepts/health.md
       - concepts/virtual-ip.md
+      - concepts/service-addresses.md
       - concepts/data-retention.md
       - concepts/glossary.md
   - Reference:

@@ -130,6 +130,7 @@ class Election:
         """
         decision = Decision()
         claims: dict[bytes, dict[bytes, int]] = {address: {} for address in self.peers}
+        successors: set[bytes] = set()
         for entry in self.entries.values():
             holders: list[tuple[int, bytes]] = []
             ready: list[tuple[int, bytes]] = []
@@ -150,12 +151,14 @@ class Election:
                 self._preempt(now, entry, decision, min(holders), forwarded)
             else:
                 self._probe(now, entry, decision)
+            if entry.held and (holders or ready):
+                successors.add(min(holders + ready)[1])
             if (own := entry.claim) is not None:
                 for peer in entry.peers:
                     claims[peer.address][entry.name] = own
         second = pack(self.config.second_address) if self.config.second_address else b""
         for address, peer in self.peers.items():
-            peer.tell(second, claims[address])
+            peer.tell(second, claims[address], successor=address in successors)
         return decision
 
     def _keep(self, now: float, entry: Entry, decision: Decision, release: bool, contested: bool) -> None:

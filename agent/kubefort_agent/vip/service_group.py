@@ -18,7 +18,7 @@ _PRIORITY = 100
 _BATCH = 2048
 # A peer is silent after three intervals, with a margin for the jitter of its timer.
 _MISSED = 3.1
-# A peer needs to hear this node only every fifth interval if this node holds none of their addresses.
+# Only a successor must notice quickly that this node has failed. Other peers hear it every fifth interval.
 _STANDBY_FACTOR = 5
 
 
@@ -57,7 +57,7 @@ class ServiceGroup:
             if now < peer.due and not leaving:
                 continue
             # Packets for a dead peer wait for its MAC address, and many of them would fill the socket's buffer.
-            interval = config.interval_ms * (1 if peer.holds_shared and peer.expires else _STANDBY_FACTOR)
+            interval = config.interval_ms * (1 if peer.successor and peer.expires else _STANDBY_FACTOR)
             for addresses in peer.outgoing():
                 advertisement = Advertisement(3, config.vrid, 0 if leaving else _PRIORITY, interval, addresses)
                 number = self._sequence.next(time.time())

@@ -40,6 +40,7 @@ class Peer:
         second_address: The peer's packed address in the other IP family, or b"".
         expires: When the peer counts as silent, or 0 if it is silent.
         left: Whether the peer's last advertisement said that its process stops.
+        successor: Whether the peer is the next in line for an address that this node holds.
         due: When the next advertisement must be sent to the peer.
     """
 
@@ -48,19 +49,20 @@ class Peer:
         self.claims: dict[bytes, int] = {}
         self.second_address = b""
         self.expires = self.due = 0.0
-        self.left = self.holds_shared = False
+        self.left = self.successor = False
         self._name, self._own_name = identifier(address, 4), identifier(own, 4)
         self._body = b""
         self._version = self._acknowledged = self._known = self._collecting = _NO_VERSION
         self._pages: dict[int, bytes] = {}
 
-    def tell(self, second_address: bytes, claims: dict[bytes, int]) -> None:
-        """Set this node's claims. If they differ from the last ones, an advertisement is due at once."""
+    def tell(self, second_address: bytes, claims: dict[bytes, int], *, successor: bool = False) -> None:
+        """Set this node's claims. If anything differs from the last call, an advertisement is due at once."""
+        if successor != self.successor:
+            self.successor, self.due = successor, 0.0
         second = _MAPPED + second_address if len(second_address) == 4 else second_address.ljust(_ADDRESS, b"\0")
         body = second + b"".join(name + bytes((claim,)) for name, claim in claims.items())
         if body != self._body:
             self._body, self._version, self.due = body, identifier(body, 4), 0.0
-            self.holds_shared = any(claim & HOLDS for claim in claims.values())
 
     def outgoing(self) -> list[tuple[bytes, ...]]:
         """Return the address list of each advertisement to send now."""

@@ -93,6 +93,23 @@ def test_a_dead_or_stopped_process_is_replaced_and_answers_nothing(lab: Lab, num
 
 
 @slow
+def test_the_third_candidate_is_told_often_once_it_is_next_in_line(lab: Lab) -> None:
+    cluster = Cluster(lab, 3, pool(1)).start()
+    one, two, three = cluster.nodes
+
+    def received() -> int:
+        before = three.status()["received"]
+        time.sleep(2)
+        return int(three.status()["received"] - before)
+
+    assert received() < 14
+    two.forwards([])
+    wait_for(lambda: received() > 17, "advertisements every 100 ms")
+    one.host.kill()
+    cluster.wait_holder(three, absent=[one])
+
+
+@slow
 def test_a_split_heals_to_one_holder(lab: Lab) -> None:
     cluster = Cluster(lab, 2, pool(1)).start()
     one, two = cluster.nodes
