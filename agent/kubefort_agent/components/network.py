@@ -24,15 +24,25 @@ def routes(context: Context) -> Iterator[Resource]:
 
 def virtual_ip(context: Context) -> Iterator[Resource]:
     """Yield the keys, the configuration and the unit of kubefort-vip. Each needs the ones before it."""
-    spec, unit = context.spec, Unit(VIP_UNIT, "", restart_on=context.restarted("kubefort-vip"))
+    spec = context.spec
     api = spec.cluster.vip if spec.reaches("node") and spec.is_control_plane else None
     if api is not None:
         yield from (Secret(CACHE_DIRECTORY / key.secret, key.secret) for key in spec.vip_keys)
         yield VipConfig(spec, api)
-        yield unit
+        yield _unit(context)
     # After the unit of the API's address, so that no failure here can keep that from starting.
+    yield from service_addresses(context)
+
+
+def service_addresses(context: Context) -> Iterator[Resource]:
+    """Yield the keys and the configuration of the Service addresses, and the unit if the virtual IP has not."""
+    spec = context.spec
     if holds_service_addresses(spec):
         yield from (Secret(CACHE_DIRECTORY / key.secret, key.secret) for key in service_keys(spec))
         yield ServicesConfig(spec)
-        if api is None:
-            yield unit
+        if spec.cluster.vip is None or not spec.is_control_plane:
+            yield _unit(context)
+
+
+def _unit(context: Context) -> Unit:
+    return Unit(VIP_UNIT, "", restart_on=context.restarted("kubefort-vip"))

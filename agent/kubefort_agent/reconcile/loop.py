@@ -21,6 +21,7 @@ from kubefort_agent.components.network import routes, virtual_ip
 from kubefort_agent.components.probes import Probe
 from kubefort_agent.host import Host, cleanup, facts, memory
 from kubefort_agent.host.facts import HostFacts
+from kubefort_agent.reconcile.address_follower import AddressFollower
 from kubefort_agent.reconcile.certwatch import CertificateWatch
 from kubefort_agent.reconcile.converge import (
     CLUSTER,
@@ -120,7 +121,7 @@ class Reconciler:
         if outcome.applied:
             self.certificates.check_soon()
         await self.health.expect(spec, self._desired.probes(spec), outcome)
-        if spec is self._specs.spec:
+        if self._specs.is_current(spec):
             self.report.record_outcome(spec, outcome, self._checked[1] if self._checked else None)
         return outcome.in_sync
 
@@ -152,11 +153,14 @@ class Reconciler:
         replaced = {key for resource in resources for key in resource.replaces}
         removed, stuck = await self._remove(wanted | replaced, late=False)
         repair = self._specs.was_reached(spec)
-        outcome = await converge(
-            self._host, resources, self._ledger, self.report.in_progress, is_due=self._is_due, repair=repair, vip=vip
-        )
+        async with AddressFollower(self._host, self._specs, self._ledger, spec) as follower:
+            current, progress = follower.current(resources), self.report.in_progress
+            outcome = await converge(
+                self._host, current, self._ledger, progress, is_due=self._is_due, repair=repair, vip=vip
+            )
         if outcome.in_sync:
             self._specs.mark_reached(spec)
+        if outcome.in_sync and not follower.acted:  # otherwise this would remove what the newer spec needs
             more, stuck = await self._remove(wanted, late=True)
             removed += more
             if outcome.applied or removed:

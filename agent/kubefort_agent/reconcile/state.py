@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 from pathlib import Path
 
+import msgspec
 from kubefort.errors import InvalidInput, Refused
 from kubefort.model.artifact_rules import PACKAGE_VERSION, name_problem, problem
 from kubefort.model.document import decode, encode
@@ -34,6 +35,10 @@ class SpecFile:
     @property
     def generation(self) -> int:
         return self.spec.generation if self.spec else 0
+
+    def is_current(self, spec: NodeSpec) -> bool:
+        """Return whether this is the stored spec, apart from its Service addresses, which have no generation."""
+        return spec is self.spec or (self.spec is not None and _digest(spec) == _digest(self.spec))
 
     def was_reached(self, spec: NodeSpec) -> bool:
         """Return whether this host has ever been in sync with exactly this spec, even before an agent restart."""
@@ -103,4 +108,5 @@ def _refuse_paths(spec: NodeSpec) -> None:
 
 
 def _digest(spec: NodeSpec) -> str:
-    return hashlib.sha256(encode(spec)).hexdigest()
+    lasting = msgspec.structs.replace(spec, service_addresses=(), service_key=None, other_service_keys=())
+    return hashlib.sha256(encode(lasting)).hexdigest()

@@ -33,7 +33,7 @@ def test_invalid(texts: str) -> None:
 
 def test_other_fields() -> None:
     for fields in ({"vrid": 51}, {"vrid": 0}, {"interface": "a b"}, {"load_balancer_class": ""}):
-        assert severities(ServiceLoadBalancer(("10.0.0.7",), **fields)) == {"error"}  # type: ignore[arg-type]
+        assert severities(ServiceLoadBalancer(("10.0.0.7",), **fields)) == {"error"}
 
 
 def test_network_and_broadcast_addresses_are_skipped() -> None:
