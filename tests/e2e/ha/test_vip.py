@@ -106,10 +106,9 @@ def test_watches_continue_when_a_process_of_the_holder_is_frozen(operator: Opera
             signal("STOP", process)(host)
             try:
                 until("another host holds the address", lambda: {*monitor.holders()} - {previous}, 30)
-                moved, seen = time.monotonic(), {*load.created}
+                old = len(load.created)
                 # Without a reset, they would see nothing until the process continues.
-                until("every watch sees a new write", lambda: all(each - seen for each in load.seen), 10)
-                say(f"{process} frozen: watches continued {time.monotonic() - moved:.2f} s after the move")
+                until("every watch sees a new write", lambda: all(s & {*load.created[old:]} for s in load.seen), 10)
                 assert load.reconnects >= load.watches
             finally:
                 signal("CONT", process)(host)

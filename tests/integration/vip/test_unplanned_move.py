@@ -172,7 +172,7 @@ def test_planned_move_resets_only_the_clients_that_cannot_be_forwarded(group: Gr
 
 
 def test_two_planned_moves_in_a_row_keep_the_connections_of_the_second_holder(group: Group) -> None:
-    group.start()
+    group.start(interval_ms=LONG_INTERVAL_MS)
     assert group.one.ask("move", to=group.two.address)["ok"]
     idle = group.connect(group.client, group.two)
     assert group.two.ask("move", to=group.three.address)["ok"]
@@ -181,7 +181,7 @@ def test_two_planned_moves_in_a_row_keep_the_connections_of_the_second_holder(gr
 
 @slow
 def test_failover_soon_after_planned_moves_forwards_nothing_to_the_failed_host(group: Group) -> None:
-    group.start()
+    group.start(interval_ms=LONG_INTERVAL_MS)
     assert group.one.ask("move", to=group.two.address)["ok"]
     time.sleep(0.5)
     assert group.two.ask("move", to=group.one.address)["ok"]
