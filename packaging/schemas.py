@@ -35,6 +35,7 @@ from kubefort_agent.vip.sequence_store import _Saved
 from kubefort_coordinator.cluster.backup_coverage import Receipt
 from kubefort_coordinator.operations.registry import KINDS, PLANNERS
 from kubefort_coordinator.state import records
+from kubefort_coordinator.state.records.addons import AddonRecord
 from kubefort_coordinator.state.store.etcd import Change, Head
 
 from schema_compat import Schema, incompatibilities
@@ -69,6 +70,7 @@ DOCUMENTS: dict[str, Any] = {
     "store/token": records.TokenRecord,
     "store/request": records.CSRRecord,
     "store/operation": records.OperationRecord,
+    "store/addon": AddonRecord,
     "store/snapshot": records.SnapshotRecord,
     "store/etcd-head": Head,
     "store/etcd-entry": list[Change],

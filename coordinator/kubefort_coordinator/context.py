@@ -10,7 +10,7 @@ from pathlib import Path
 
 from kubefort.kubeadm.addresses import host_port
 from kubefort.model.cluster import StoreKind
-from kubefort.model.health import HostHealth
+from kubefort.model.health import HostHealth, Problem
 from kubefort.model.spec import Upgrade
 from kubefort.model.status import Check
 from kubefort.system.paths import DATABASE, ENROLMENT_PORT, FLEET_PORT
@@ -84,6 +84,7 @@ class Coordinator:
         self.services = ServiceProgress()
         self.sessions = AgentSessions(self.changed, clock)
         self.budgets: defaultdict[str, HostBudgets] = defaultdict(HostBudgets)
+        self.addon_drift: dict[str, Problem] = {}  # by add-on, from the last check
         self.logs = LogRelay(self.publisher.notifier)
         self.holds = TrafficPauses(self.publisher.notifier)
         self.remote_checks: RemoteChecks[Upgrade, tuple[Check, ...]] = RemoteChecks(self.publisher.notifier)

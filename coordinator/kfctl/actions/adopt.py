@@ -88,7 +88,7 @@ async def adopt(options: AdoptOptions, timeout: float, dry_run: bool, output: Ou
     if dry_run:
         print_result(output, f"{options.cluster_file} matches this cluster", "dry-run", clusterFile=text)
         return
-    arguments = AdoptArguments(file.cluster(), host, file.hosts, options.ignored, (), found.kubelet, options.proceed)
+    arguments = AdoptArguments(file.cluster(), host, file.hosts, options.ignored, found.kubelet, options.proceed)
     arguments = msgspec.structs.replace(arguments, images=images(found))
     report = reporter(output)
     try:

@@ -5,9 +5,10 @@ from __future__ import annotations
 from pathlib import Path
 
 import click
-from kubefort.config import loader, provided
+from kubefort.config import addon_files, loader, provided
 from kubefort.errors import Refused
 from kubefort.model.operation import ApplyArguments, Plan
+from msgspec.structs import replace
 
 from kfctl.actions.operation import follow_queue
 from kfctl.api.client import Client, connect
@@ -16,10 +17,10 @@ from kfctl.output.formatting import echo_json
 from kfctl.output.progress import reporter
 
 
-async def show(config: Path, file: Path, output: Output) -> bool:
+async def show(config: Path, file: Path, output: Output, remove_pod_network: bool = False) -> bool:
     """Print the changes that the file would make and the operations that make them. Return whether there are any."""
     async with connect(config) as client:
-        plan = await _send(client, file, dry_run=True)
+        plan = await send(client, file, dry_run=True, remove_pod_network=remove_pod_network)
     if output == "json":
         echo_json({"differences": plan.differences, "operations": plan.operations})
     else:
@@ -27,10 +28,10 @@ async def show(config: Path, file: Path, output: Output) -> bool:
     return bool(plan.operations)
 
 
-async def apply(config: Path, file: Path, timeout: float, output: Output) -> None:
+async def apply(config: Path, file: Path, timeout: float, output: Output, remove_pod_network: bool = False) -> None:
     """Apply the file and follow the operations, which continue if kfctl exits. Raises KubefortError if one fails."""
     async with connect(config) as client:
-        plan = await _send(client, file, dry_run=False)
+        plan = await send(client, file, dry_run=False, remove_pod_network=remove_pod_network)
         if plan.operations:
             await follow_queue(client, plan.operations[0].id, timeout, output, warn_first=True)
     status = "applied" if plan.operations else "unchanged"
@@ -38,15 +39,17 @@ async def apply(config: Path, file: Path, timeout: float, output: Output) -> Non
     reporter(output).result(text, status=status, differences=plan.differences)
 
 
-async def _send(client: Client, file: Path, *, dry_run: bool) -> Plan:
+async def send(client: Client, file: Path, *, dry_run: bool, remove_pod_network: bool = False) -> Plan:
+    """Store the files that cluster.yaml names, and return the plan. Unless `dry_run` is set, start it."""
     content = loader.read(file)
     overview = await client.overview()
     if overview.redacted:  # the file would be compared with incomplete settings
         raise Refused(f"cannot compare or apply {file}: you need the role admin", "run `kfctl operator list`")
     current = overview.cluster
     parsed, _ = loader.parse(content, str(file), current)
-    stored = await client.store_files(provided.read(parsed, file.parent, current), dry_run)
-    plan = await client.start_plan("apply", ApplyArguments(str(file), content, stored), dry_run)
+    addons = addon_files.read(replace(parsed, pod_network=(current or parsed).pod_network), file.parent)
+    stored = await client.store_files(provided.read(parsed, file.parent, current) | addons, dry_run)
+    plan = await client.start_plan("apply", ApplyArguments(str(file), content, stored, remove_pod_network), dry_run)
     for warning in plan.warnings:
         click.echo(f"warning: {warning}", err=True)
     return plan

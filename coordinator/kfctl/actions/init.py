@@ -3,21 +3,24 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import partial
 from pathlib import Path
 
-from kubefort.config import loader, manifests, provided
+from kubefort.config import addon_files, loader, provided
 from kubefort.config.loader import ClusterFile
 from kubefort.errors import InvalidInput, Refused
 from kubefort.kubeadm.addresses import host_port
 from kubefort.model.bundle import read_manifest
 from kubefort.model.cluster import CONTROL_PLANE, WORKER, Cluster, HostEntry, Role
+from kubefort.model.health import COMPLETE_PHASE
 from kubefort.model.operation import BootstrapArguments, OperationState
 from kubefort.model.overview import Overview
 from kubefort.model.provided import with_sources
 from kubefort.pki import identity
 from kubefort.system import paths
+from msgspec.structs import replace
 
-from kfctl.actions import bundles
+from kfctl.actions import apply, bundles
 from kfctl.actions.init_config import InitOptions, differences, requested_cluster, version_to_download
 from kfctl.actions.join import needs_plugin
 from kfctl.api import credentials
@@ -71,7 +74,7 @@ async def _init(
         await kubectl.set_up(report)
         report.result(f"The cluster already exists and was not changed.\n{_next_steps()}", status="unchanged")
         return
-    operation = await _operation(options, file, host, client, overview, report)
+    operation = await _operation(options, file, host, client, overview, timeout, report)
     await join_first(client, host, address, options.ignored, report)
     others = [entry for entry in file.hosts if entry.name != host]
     await invite(client, address, others, report)
@@ -100,6 +103,7 @@ def read_input(options: InitOptions, note: Callable[[str], None]) -> tuple[Clust
         return ClusterFile(api_version="kubefort.dev/v1", kind="Cluster"), host
     file, warnings = loader.load(options.cluster_file)
     provided.read(file, config_directory(options))
+    addon_files.read(file, config_directory(options))
     bundles.require_signed(options.bundles, file.trusted_keys)
     for warning in warnings:
         note(f"warning: {warning}")
@@ -132,7 +136,13 @@ def _bootstrap(overview: Overview) -> OperationState | None:
 
 
 async def _operation(
-    options: InitOptions, file: ClusterFile, host: str, client: Client, overview: Overview, report: Reporter
+    options: InitOptions,
+    file: ClusterFile,
+    host: str,
+    client: Client,
+    overview: Overview,
+    timeout: float,
+    report: Reporter,
 ) -> OperationState:
     """Return the running bootstrap. Resume a stopped one or start a new one if necessary."""
     await _add_bundles(options, file.trusted_keys, client, report)
@@ -140,14 +150,19 @@ async def _operation(
     if earlier is not None and earlier.status == "running":
         report.note(f"{earlier.title} is already running")
         return earlier
-    if earlier is not None and not options.names_cluster:
+    is_complete = earlier is not None and any((p.name, p.status) == (COMPLETE_PHASE, "done") for p in earlier.phases)
+    if is_complete and overview.addons and options.cluster_file:  # it stopped at an add-on, which the file may fix
+        for step in (await apply.send(client, options.cluster_file, dry_run=False)).operations:
+            raise_unless_succeeded(await follow(partial(client.states, step.id), report, timeout))
+    if earlier is not None and (not options.names_cluster or (is_complete and overview.addons)):
         report.note(f"resuming: {earlier.title}")
         return await client.resume(earlier.id, options.ignored)
     cluster, warnings = requested_cluster(options, file, [b.kubernetes_version for b in await client.bundles()])
     for warning in warnings:
         report.note(f"warning: {warning}")
-    stored = await client.store_files(provided.read(cluster, config_directory(options)))
-    cluster = with_sources(cluster, lambda source: stored.get(source, source))
+    directory = config_directory(options)
+    stored = await client.store_files(provided.read(cluster, directory) | addon_files.read(cluster, directory))
+    cluster = addon_files.with_stored(with_sources(cluster, lambda source: stored.get(source, source)), stored)
     if earlier is not None and overview.cluster is not None:
         changed = differences(overview.cluster, cluster)
         if not changed and not file.hosts:
@@ -165,14 +180,12 @@ def config_directory(options: InitOptions) -> Path:
 
 
 def arguments(options: InitOptions, file: ClusterFile, cluster: Cluster, host: str) -> BootstrapArguments:
-    """Build the bootstrap request, including the podNetworkManifests files (relative to cluster.yaml)."""
-    directory = config_directory(options)
+    """Build the bootstrap request."""
     return BootstrapArguments(
         cluster=cluster,
         first=host,
         hosts=file.hosts,
         ignored_checks=options.ignored,
-        manifests=tuple(manifests.read(directory / each) for each in cluster.pod_network_manifests),
     )
 
 
@@ -261,6 +274,7 @@ async def dry_init(options: InitOptions, output: Output) -> None:
     steps += [f"set up the coordinator on {host}: {host_port(address, paths.FLEET_PORT)}"] if not running else []
     steps += [f"add bundle {directory}" for directory in options.bundles]
     steps += [f"create cluster {cluster.name} with Kubernetes {cluster.kubernetes_version}", *phases]
+    cluster = replace(cluster, addons=tuple(replace(each, values={}) for each in cluster.addons))  # they can be secrets
     text = "\n".join(
         [*(f"warning: {w}" for w in warnings), "Dry run. These steps would run:", *(f"  {step}" for step in steps)]
     )

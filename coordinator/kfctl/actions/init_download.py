@@ -36,7 +36,6 @@ def with_bundle(options: InitOptions, sources: Sources, output: Output) -> InitO
     if not version:
         return options
     cluster, _ = requested_cluster(options, file, [version])
-    init.arguments(options, file, cluster, host)
     node = Node(host, asyncio.run(init.own_address(options, file, host)), CONTROL_PLANE)
     if not is_member:
         asyncio.run(_check_host(cluster, node, options.ignored))

@@ -5,7 +5,7 @@ from __future__ import annotations
 import tempfile
 from pathlib import Path
 
-from kubefort.config import loader, provided, strict_yaml
+from kubefort.config import addon_files, loader, provided, strict_yaml
 from kubefort.config.flag_check import name_problems
 from kubefort.errors import InvalidInput
 from kubefort.model.bundle import BundleArtifact, read_bundle
@@ -17,6 +17,7 @@ async def validate(path: Path, bundle: Path | None) -> list[str]:
     content = loader.read(path)
     file, warnings = loader.parse(content, str(path))
     provided.read(file, path.parent)
+    addon_files.read(file, path.parent)
     cluster, binaries = file.cluster(), dict[str, BundleArtifact]()
     if bundle is not None:
         manifest = read_bundle(bundle, file.trusted_keys).manifest

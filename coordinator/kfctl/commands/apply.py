@@ -13,15 +13,22 @@ from kfctl.cli.options import Output, config_of, mutating, output_option, run, t
 @click.option(
     "-f", "--file", type=click.Path(path_type=Path), required=True, metavar="FILE", help="The cluster.yaml to apply."
 )
+@click.option(
+    "--remove-pod-network", is_flag=True, help="Allow the removal of the add-on that provides the pod network."
+)
 @timeout_option("60m")
 @mutating()
 @output_option
 @click.pass_context
-def command(context: click.Context, file: Path, timeout: float, dry_run: bool, output: Output) -> None:
+def command(
+    context: click.Context, file: Path, remove_pod_network: bool, timeout: float, dry_run: bool, output: Output
+) -> None:
     """Apply a changed cluster.yaml to the running cluster.
 
     Changes roll out to one host at a time. You can change run modes, component settings, node labels and taints, the
     names in the API server certificate, the load balancer, the etcd snapshot settings and the coordinator's store.
+    Add-ons are installed, changed and removed last.
+
     Settings that the file omits keep their current values. If the file changes an immutable setting, the command fails
     before it changes anything.
 
@@ -38,4 +45,7 @@ def command(context: click.Context, file: Path, timeout: float, dry_run: bool, o
     from kfctl.actions.apply import apply, show
 
     config = config_of(context)
-    run(show(config, file, output) if dry_run else apply(config, file, timeout, output))
+    if dry_run:
+        run(show(config, file, output, remove_pod_network))
+    else:
+        run(apply(config, file, timeout, output, remove_pod_network))

@@ -22,8 +22,8 @@ from kfctl.cli.options import Output, config_of, output_option, run
 def command(context: click.Context, file: Path | None, output: Output) -> None:
     """Show drift, or preview a changed cluster.yaml.
 
-    Without --file, the command shows how each host differs from its desired state. With --file, it shows what
-    `kfctl apply` would change. It never changes anything.
+    Without --file, the command shows how each host and add-on differs from its desired state. With --file, it shows
+    what `kfctl apply` would change. It never changes anything.
 
     The exit code is 0 if there are no changes and 3 if there are changes. It is 1 if no changes were found but the
     state of a host is unknown.
@@ -60,6 +60,7 @@ def command(context: click.Context, file: Path | None, output: Output) -> None:
             lines.append("not converged yet")
         if lines:
             changes[host.name] = lines
+    changes |= {f"add-on {each.name}": [each.pending] for each in overview.addons if each.pending}
     if output == "json":
         echo_json({"changes": changes, "unknown": unknown})
     else:

@@ -18,6 +18,9 @@ def page(overview: Overview) -> str:
     parts = [_cluster(overview)]
     if overview.hosts:
         parts.append(hosts(overview))
+    if overview.addons:
+        rows = ((each.name, each.source, each.pending or "none") for each in overview.addons)
+        parts.append(columns([("ADD-ON", "SOURCE", "PENDING CHANGES"), *rows]))
     parts += [_operation(operation, overview.time) for operation in running(overview)]
     if queued := [each for each in overview.operations if each.status == "queued"]:
         parts.append("\n".join(f"Queued: {each.title} ({each.id}), after {each.after}" for each in queued))

@@ -14,7 +14,8 @@ from kubefort.config.validation import check_host_name
 from kubefort.errors import InvalidInput, Refused, Unavailable
 from kubefort.kubeadm.certificates import certificate
 from kubefort.kubeadm.run_modes import require_run_mode, run_modes
-from kubefort.model import document, provided
+from kubefort.model import document
+from kubefort.model.addons import MAX_BYTES
 from kubefort.model.cluster import Role
 from kubefort.model.log import LogQuery
 from kubefort.model.overview import HostOverview, Overview, SnapshotOverview
@@ -25,6 +26,7 @@ from kubefort_coordinator.agents.sessions import is_reachable
 from kubefort_coordinator.api.authorization import CALLER
 from kubefort_coordinator.api.operators import OperatorCalls
 from kubefort_coordinator.cluster import backup_coverage, bundle_admission, fleet_ca
+from kubefort_coordinator.cluster.addons import drift
 from kubefort_coordinator.cluster.health import cluster as cluster_health
 from kubefort_coordinator.cluster.services import holders, keys
 from kubefort_coordinator.context import Coordinator
@@ -63,6 +65,8 @@ class Control(OperatorCalls):
         if chosen is None:
             raise InvalidInput(f"unknown kind of plan {request.kind!r}", f"choose from {', '.join(PLANNERS)}")
         arguments = document.decode(request.arguments, chosen.arguments, f"arguments of {request.kind}")
+        if chosen.precheck:
+            await chosen.precheck(self._coordinator)
         if request.dry_run:
             plan = await planner.preview(chosen, arguments, self._runner, self._coordinator)
         else:
@@ -139,6 +143,7 @@ class Control(OperatorCalls):
             store=coordinator.store_kind,
             address=coordinator.records.settings().address,
             csrs=external_ca.pending_csrs(coordinator.records),
+            addons=drift.overview(coordinator),
             fleet_cas=fleet_ca.certificates(coordinator),
             service_addresses=holders.overview(coordinator),
             service_problems=holders.problems(coordinator),
@@ -261,8 +266,8 @@ class Control(OperatorCalls):
         return wire.AddBundleResponse(kubernetes_version=manifest.kubernetes_version)
 
     async def StoreFile(self, request: wire.StoreFileRequest, context: Any) -> wire.StoreFileResponse:
-        if len(request.content) > provided.MAX_BYTES:
-            raise InvalidInput(f"the file has {len(request.content)} bytes, expected at most {provided.MAX_BYTES}")
+        if len(request.content) > MAX_BYTES:
+            raise InvalidInput(f"the file has {len(request.content)} bytes, expected at most {MAX_BYTES}")
         return wire.StoreFileResponse(source=self._coordinator.pki.store_file(request.content, request.dry_run))
 
     async def ListBundles(self, request: wire.ListBundlesRequest, context: Any) -> wire.ListBundlesResponse:

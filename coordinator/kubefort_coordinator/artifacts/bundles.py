@@ -169,6 +169,9 @@ class Bundles:
                 return binary
         return None
 
+    def path(self, version: str, artifact: BundleArtifact) -> Path:
+        return self._directory / version / artifact.file
+
     def restore_tool(self, version: str) -> Path:
         """Return the executable that restores etcd snapshots. Raises Refused if the bundle has none."""
         manifest = self.get(version)

@@ -1,4 +1,4 @@
-"""The files that the operator provides for `files`, `registries` and `proxy`. See kubefort.model.provided."""
+"""The files that the operator provides for `files`, `registries`, `proxy` and `addons`. See kubefort.model.provided."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from kubefort_coordinator.state.records import Records
 def require(coordinator: Coordinator, cluster: Cluster) -> None:
     """Raise InvalidInput unless the coordinator has every file that the settings name."""
     stored = coordinator.pki.stored_files()
-    for source in provided.sources(cluster):
+    for source in (*provided.sources(cluster), *(source for each in cluster.all_addons for source in each.files)):
         if not provided.is_stored(source) or provided.secret_name(source) not in stored:
             raise InvalidInput(
                 f"the coordinator does not have the file {source}",
@@ -29,5 +29,11 @@ def prune(coordinator: Coordinator) -> None:
 def in_use(records: Records) -> set[str]:
     """Return the secret names of the files that the cluster, a host, or an operation that may still run refers to."""
     unfinished = (each for each in records.operations() if each.state.status not in ("succeeded", "aborted"))
-    texts = (records.cluster(), [host.fields for host in records.hosts()], [each.arguments for each in unfinished])
+    charts = [each.chart for each in records.addons()]
+    texts = (
+        records.cluster(),
+        charts,
+        [host.fields for host in records.hosts()],
+        [each.arguments for each in unfinished],
+    )
     return set(map(provided.secret_name, provided.references(document.encode(texts).decode())))

@@ -14,6 +14,7 @@ from kubefort.model.operation import VipRotateKeyArguments
 from kubefort.system import log
 
 from kubefort_coordinator.cluster import etcd_repair, replication, vip
+from kubefort_coordinator.cluster.addons import drift
 from kubefort_coordinator.cluster.host_health import not_converged
 from kubefort_coordinator.cluster.services import keys
 from kubefort_coordinator.context import Coordinator
@@ -84,6 +85,7 @@ JOBS: tuple[tuple[str, Callable[[Coordinator], Awaitable[Document | None]]], ...
     ("etcd-snapshot", _snapshot),
     ("vip-rotate-key", _rotate),
     ("reboot", reboot_schedule.due),
+    (drift.REPAIR, drift.repair_due),
 )
 """Each kind of operation, with a function that returns its arguments if it is due and None otherwise."""
 

@@ -22,6 +22,7 @@ from kubefort.errors import InvalidInput, KubefortError, Refused
 from kubefort.model import document
 from kubefort.system import files, paths
 
+from kubefort_coordinator.clients.helm import WORKSPACE
 from kubefort_coordinator.cluster import backup_coverage, snapshots
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.state.audit import SPOOL
@@ -35,6 +36,7 @@ _EXCLUDED = {
     "packages",
     "snapshots",
     SPOOL,
+    WORKSPACE,
     *(a + b for a in (RECORD, REPLICA) for b in ("", "-wal", "-shm")),
 }
 _NAME = re.compile(r"(?!\.\.?\Z)[^\0]{1,200}")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import datetime
 from collections.abc import Callable
 
 from kubefort.kubeadm.certificates import Certificate
@@ -41,6 +42,15 @@ class Credentials:
         record = self._records.require_cluster()
         versions = key_versions.versions(record, name, self._records.require_host(host) if host else None)
         return self._pki.cluster_ca(name, versions)
+
+    def temporary_admin(self, lifetime: datetime.timedelta) -> tuple[bytes, bytes, bytes]:
+        """Return `client_tls` with a new key, for a subprocess. With an external CA, the key is the usual one."""
+        ca = self.ca("kubernetes")
+        if not ca.key:
+            return self.client_tls("kubernetes", "system:masters")
+        key = identity.new_key()
+        certificate = ca.sign(identity.new_csr(key, COMMON_NAME), COMMON_NAME, ("system:masters",), lifetime=lifetime)
+        return ca.certificate.encode(), certificate.encode(), key.encode()
 
     def client_tls(self, name: CAName, *organizations: str) -> tuple[bytes, bytes, bytes]:
         """Return the CA certificate, client certificate and key (all PEM) with which the coordinator connects.

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Any
 
@@ -37,6 +37,7 @@ class Planner:
     Attributes:
         plan: Returns the steps and changes nothing. Raises if it can tell that a later step would be refused.
         identity: Returns the bytes by which a repeated request is recognized.
+        precheck: Reads from the cluster what `plan` needs to know.
         predictable: Whether a dry run can list the phases of later operations before the earlier ones have run.
     """
 
@@ -45,6 +46,7 @@ class Planner:
     plan: Callable[[Any, Coordinator], Steps]
     identity: Callable[[Any], bytes] = encode
     predictable: bool = False
+    precheck: Callable[[Coordinator], Awaitable[None]] | None = None
 
 
 async def preview(planner: Planner, arguments: Document, runner: Runner, coordinator: Coordinator) -> Plan:

@@ -13,7 +13,7 @@ from kubefort_coordinator.operations.etcd import defragment, rebuild, restore, s
 from kubefort_coordinator.operations.ha import force_sync, store
 from kubefort_coordinator.operations.lifecycle import adopt, bootstrap, join, reset
 from kubefort_coordinator.operations.node import drain, labels
-from kubefort_coordinator.operations.reconfigure import convert, load_balancer, restart, settings
+from kubefort_coordinator.operations.reconfigure import addons, convert, load_balancer, restart, settings
 from kubefort_coordinator.operations.upgrade import cluster, component, multi_minor, reboot, self_upgrade
 from kubefort_coordinator.operations.vip import move, rotate_key, service_pool
 
@@ -33,6 +33,8 @@ GROUPS: Mapping[str, tuple[Kind, ...]] = {
         rotate_fleet_ca.KIND,
         self_upgrade.KIND,
         store.KIND,
+        addons.KIND,
+        addons.REPAIR,
     ),
     "vip": (move.KIND, rotate_key.KIND),
     "drain": (drain.DRAIN,),

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from typing import ClassVar
 
 from kubefort.model.cluster import CONTROL_PLANE
+from kubefort.model.health import COMPLETE_PHASE
 
 from kubefort_coordinator.clients.kubernetes.client import KubernetesClient
 from kubefort_coordinator.clients.kubernetes.node_labels import node_patch
@@ -70,14 +71,16 @@ class RegisterNodes(Phase):
     """Set the labels, taints and pod CIDRs of nodes, then wait until each is Ready and its host has converged.
 
     With `podNetwork: external`, a node may lack its network plugin, which the operator can install only afterwards.
+    So may any node with `before_addons`, unless the pod network is the routed one.
     """
 
     hosts: tuple[str, ...] = ()
+    before_addons: bool = False
     name: ClassVar[str] = "register-nodes"
 
     @property
     def title(self) -> str:
-        return f"Wait for {', '.join(self.hosts)} to be Ready"
+        return f"Wait for {', '.join(self.hosts)} to {'register' if self.before_addons else 'be Ready'}"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         kubernetes = coordinator.kubernetes()
@@ -102,7 +105,8 @@ class RegisterNodes(Phase):
         if patch:
             await kubernetes.patch_node(host.name, patch)
         ready, why = await kubernetes.node_ready(host.name)
-        if not ready and not (cluster.pod_network == "external" and lacks_plugin(current)):
+        plugin_follows = cluster.pod_network == "external" or (cluster.pod_network == "manifest" and self.before_addons)
+        if not ready and not (plugin_follows and lacks_plugin(current)):
             return f"node {host.name} to be Ready ({why})"
         if host.role == CONTROL_PLANE and reaches(host, "control-plane"):
             serving, why = await coordinator.kubernetes(host.name).ready()
@@ -115,7 +119,7 @@ class RegisterNodes(Phase):
 class CompleteBootstrap(Phase):
     """Mark the cluster as bootstrapped. Each host that enrols later gets its own join operation."""
 
-    name: ClassVar[str] = "complete-bootstrap"
+    name: ClassVar[str] = COMPLETE_PHASE
 
     @property
     def title(self) -> str:

@@ -5,7 +5,6 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import ClassVar
 
-from kubefort.config.manifests import objects
 from kubefort.errors import Refused
 from kubefort.model.removed_flags import in_version
 
@@ -42,23 +41,6 @@ class ApplyObjects(Phase):
             version,
         )
         await install(coordinator.kubernetes(), wanted)
-        return DONE
-
-
-@dataclass(frozen=True)
-class ApplyPodNetwork(Phase):
-    """Apply the manifests of a third-party pod network, in the order given."""
-
-    manifests: tuple[str, ...] = ()
-    name: ClassVar[str] = "apply-pod-network"
-
-    @property
-    def title(self) -> str:
-        return "Install the pod network from podNetworkManifests"
-
-    async def run(self, coordinator: Coordinator) -> Outcome:
-        for number, content in enumerate(self.manifests):
-            await install(coordinator.kubernetes(), objects(content, f"podNetworkManifests[{number}]"))
         return DONE
 
 

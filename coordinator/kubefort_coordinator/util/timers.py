@@ -6,6 +6,7 @@ from collections.abc import Callable
 from typing import Literal
 
 Purpose = Literal[
+    "addon-check",
     "drain",
     "etcd-data-lost",
     "etcd-unreachable",

@@ -32,6 +32,8 @@ __all__ = [
 
 Named = Mapping[str, Any]
 
+_MAY_BE_EMPTY = (*ROLLED_OUT, "addons", "pod_network_manifests")
+
 HINT = "see docs/reference/cluster-yaml.md, or `kfctl config print-defaults` for a complete example"
 
 
@@ -91,7 +93,7 @@ def problems(
 
 def _overlay(current: Cluster, file: ClusterFile, explicit: Named) -> Cluster:
     named = [each.name for each in msgspec.structs.fields(Cluster) if each.encode_name in explicit]
-    values = {name: getattr(file, name) or getattr(file if name in ROLLED_OUT else current, name) for name in named}
+    values = {name: getattr(file, name) or getattr(file if name in _MAY_BE_EMPTY else current, name) for name in named}
     if "service_load_balancer" in named:  # null turns it off
         values["service_load_balancer"] = file.service_load_balancer
     components = dict(current.components)

@@ -25,19 +25,27 @@ def objects(content: str, name: str) -> list[Object]:
                 "set apiVersion, kind and metadata.name in every document",
             )
     if not found:
-        raise InvalidInput(f"{name} contains no Kubernetes objects", "check the path in podNetworkManifests")
+        raise InvalidInput(f"{name} contains no Kubernetes objects", "check the path in cluster.yaml")
     return found
+
+
+def load(path: Path) -> list[Object]:
+    """Return the objects of a manifest file. Raises InvalidInput."""
+    return objects(_text(path), str(path))
 
 
 def read(path: Path) -> str:
     """Validate a manifest file and return its content. Raises InvalidInput."""
+    objects(content := _text(path), str(path))
+    return content
+
+
+def _text(path: Path) -> str:
     try:
-        content = path.read_text(encoding="utf-8")
+        return path.read_text(encoding="utf-8")
     except (OSError, UnicodeDecodeError) as error:
         reason = error.strerror if isinstance(error, OSError) else "not a text file"
-        raise InvalidInput(f"cannot read {path}: {reason}", "check the path in podNetworkManifests") from error
-    objects(content, str(path))
-    return content
+        raise InvalidInput(f"cannot read {path}: {reason}", "check the path in cluster.yaml") from error
 
 
 def files(path: Path) -> list[Path]:

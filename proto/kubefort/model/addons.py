@@ -58,6 +58,18 @@ class Addon(Document, frozen=True):
     timeout_seconds: int = 300
     images: tuple[str, ...] = ()
 
+    @property
+    def source(self) -> str:
+        """Return what the add-on is made of, for display."""
+        if self.chart is None:
+            return "manifests"
+        return f"chart {self.chart.name} {self.chart.version}" if self.chart.repository else "local chart"
+
+    @property
+    def files(self) -> tuple[str, ...]:
+        """Return the paths or references of the files that the operator provides."""
+        return (*self.manifests, *self.values_files, *([self.chart.path] if self.chart and self.chart.path else []))
+
 
 def substitute(text: str, variables: Mapping[str, str]) -> str:
     """Replace the placeholders in `text`. `variables` maps each placeholder to its value."""

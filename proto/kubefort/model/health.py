@@ -12,6 +12,9 @@ ADDONS_CHECK = "Addons"
 PLUGIN_PHASE = "check-network-plugin"
 """The phase that ends `init` and `join` with `podNetwork: external`. It does not require the nodes to be Ready."""
 
+COMPLETE_PHASE = "complete-bootstrap"
+"""The phase of `init` after which the cluster accepts other operations. Add-ons are installed after it."""
+
 # Reasons that agents report. docs/concepts/health.md describes every reason.
 DNS_TIMEOUT = "DNSTimeout"
 DNS_FAILED = "DNSLookupFailed"
@@ -29,6 +32,8 @@ ADDON_CANNOT_START = "AddonCannotStart"
 ADDON_UNSCHEDULABLE = "AddonUnschedulable"
 ADDON_NOT_READY = "AddonNotReady"
 ADDON_MISSING = "AddonMissing"
+ADDON_FAILED = "AddonNotInstalled"
+ADDON_MODIFIED = "AddonModified"
 NODE_NOT_READY = "NodeNotReady"
 NETWORK_PLUGIN_MISSING = "NetworkPluginMissing"
 POLICY_NOT_ENFORCED = "NetworkPolicyNotEnforced"

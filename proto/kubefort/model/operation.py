@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Literal
 
+from kubefort.model.addons import Addon
 from kubefort.model.cluster import (
     Cluster,
     ComponentSettings,
@@ -30,14 +31,12 @@ class BootstrapArguments(Document, frozen=True):
     Attributes:
         first: The name of the first control-plane host.
         hosts: The hosts listed in cluster.yaml. The operation waits for each of them.
-        manifests: The YAML contents of podNetworkManifests, in order.
     """
 
     cluster: Cluster
     first: str
     hosts: tuple[HostEntry, ...] = ()
     ignored_checks: tuple[str, ...] = ()
-    manifests: tuple[str, ...] = ()
 
 
 class AdoptArguments(BootstrapArguments, frozen=True):
@@ -128,6 +127,23 @@ class ApplyArguments(Document, frozen=True):
     name: str
     content: bytes
     stored: dict[str, str] = {}
+    remove_pod_network: bool = False
+
+
+class AddonArguments(Document, frozen=True):
+    """Change the add-ons to `addons` and `pod_network_manifests`, whose files are stored on the coordinator.
+
+    Attributes:
+        install: The names of the add-ons that are new, changed or incomplete. A repair uses only this field.
+        remove: The names of the add-ons that are removed, for display.
+        remove_pod_network: Whether the pod network may be deleted.
+    """
+
+    addons: tuple[Addon, ...] = ()
+    pod_network_manifests: tuple[str, ...] = ()
+    install: tuple[str, ...] = ()
+    remove: tuple[str, ...] = ()
+    remove_pod_network: bool = False
 
 
 class LoadBalancerArguments(Document, frozen=True):

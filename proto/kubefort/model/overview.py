@@ -115,6 +115,14 @@ class ServiceAddressOverview(Document, frozen=True):
     local: bool = False
 
 
+class AddonOverview(Document, frozen=True):
+    """An add-on. `source` says what it is made of, and `pending` what `kfctl apply` would do, or is ""."""
+
+    name: str
+    source: str = ""
+    pending: str = ""
+
+
 class Overview(Document, frozen=True):
     """The coordinator's view of the cluster.
 
@@ -141,6 +149,7 @@ class Overview(Document, frozen=True):
     backup: BackupOverview | None = None
     health: ClusterHealth | None = None
     redacted: bool = False
+    addons: tuple[AddonOverview, ...] = ()
     fleet_cas: tuple[CertificateState, ...] = ()
     service_addresses: tuple[ServiceAddressOverview, ...] = ()
     service_problems: tuple[Problem, ...] = ()

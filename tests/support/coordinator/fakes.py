@@ -202,7 +202,7 @@ class FakeKubernetes:
         workers = [name for name in self.hosts if self.coordinators[-1].records.require_host(name).role == "worker"]
         return not workers, f"no API server on {', '.join(workers)}" if workers else ""
 
-    async def apply(self, wanted: dict[str, Any]) -> dict[str, Any]:
+    async def apply(self, wanted: dict[str, Any], manager: str = "") -> dict[str, Any]:
         self.objects.append(wanted)
         return wanted
 
@@ -212,6 +212,13 @@ class FakeKubernetes:
         if kind == "Node" and self.coordinators[-1].records.host(name) is None:
             return self.nodes.get(name)
         return await self._node(name) if kind == "Node" else None
+
+    async def is_namespaced(self, api_version: str, kind: str) -> bool:
+        return kind != "Namespace"
+
+    async def metadata(self, kind: str, name: str, namespace: str = "", api_version: str = "v1") -> Any:
+        found = (each["metadata"] for each in self.objects if (each["kind"], each["metadata"]["name"]) == (kind, name))
+        return next(found, None)
 
     async def pod_log(self, namespace: str, name: str, container: str) -> str:
         return self.pod_logs.get(name, "")

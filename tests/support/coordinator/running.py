@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from kubefort.config import addon_files, manifests
 from kubefort.model import document
 from kubefort.model.cluster import Cluster, HostEntry
 from kubefort.model.operation import BootstrapArguments, OperationState
@@ -88,3 +89,9 @@ async def serving(directory: Path, limits: Limits | None = None) -> AsyncIterato
         yield Running(world, fakes)
     finally:
         await world.close()
+
+
+def stored_manifests(running: Running, *texts: str) -> tuple[str, ...]:
+    """Store manifests as kfctl does, and return their references."""
+    coordinator = running.fakes.kubernetes.coordinators[-1]
+    return tuple(coordinator.pki.store_file(addon_files.pack(manifests.objects(text, "test"))) for text in texts)

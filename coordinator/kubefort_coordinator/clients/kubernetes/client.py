@@ -6,6 +6,7 @@ Unavailable   no server responded, or all are temporarily failing; the caller ca
 
 from __future__ import annotations
 
+import builtins
 import json
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
 from typing import TypeVar
@@ -24,6 +25,7 @@ T = TypeVar("T")
 FIELD_MANAGER = "kubefort"
 APPLY = "application/apply-patch+yaml"
 MERGE = "application/merge-patch+json"
+_METADATA = "application/json;as=PartialObjectMetadata{};g=meta.k8s.io;v=v1,application/json"
 _PAGE = 500
 _BUSY = {429, 500, 502, 503, 504}
 
@@ -34,6 +36,10 @@ class ApiError(KubefortError):
     def __init__(self, code: int, reason: str, message: str) -> None:
         super().__init__(f"the API server refused ({code} {reason}): {message}")
         self.code, self.reason = code, reason
+
+
+class NotServed(Unavailable):
+    """The API server does not know a kind. A new CustomResourceDefinition takes a moment to be served."""
 
 
 class KubernetesClient:
@@ -57,6 +63,11 @@ class KubernetesClient:
         self._last = 0
         self._kinds = dict(KNOWN)
 
+    @property
+    def server(self) -> str:
+        """The server that responded last."""
+        return self.servers[self._last]
+
     async def request(
         self, method: str, path: str, body: object = None, content_type: str = "application/json"
     ) -> Object:
@@ -75,13 +86,16 @@ class KubernetesClient:
         path: str,
         body: bytes = b"",
         content_type: str = "application/json",
+        accept: str = "application/json",
     ) -> T:
         """Return the result of `read` for the first response for which it does not raise Unavailable."""
         failure = Unavailable("no API server is known")
         for index in self._order():
             server = self.servers[index]
             try:
-                response = await http.request(self._context, server, method, path, body, content_type, self.timeout)
+                response = await http.request(
+                    self._context, server, method, path, body, content_type, self.timeout, accept
+                )
                 found = read(server, response)
             except Unavailable as error:
                 failure = error
@@ -125,6 +139,28 @@ class KubernetesClient:
                 return None
             raise
 
+    async def metadata(self, kind: str, name: str, namespace: str = "", api_version: str = "v1") -> Object | None:
+        """Return only the metadata of an object, or None if it or its kind does not exist."""
+        try:
+            path = await self._served_path(api_version, kind, namespace, name)
+            return dict((await self._send(_document, "GET", path, accept=_METADATA.format("")))["metadata"])
+        except NotServed:
+            return None
+        except ApiError as error:
+            if error.code == 404:
+                return None
+            raise
+
+    async def list_metadata(self, kind: str, namespace: str, labels: str) -> builtins.list[Object]:
+        """Return only the metadata of the few objects of a core kind that match a label selector."""
+        path = f"{object_path('v1', await self._kind('v1', kind), namespace)}?{urlencode({'labelSelector': labels})}"
+        page = await self._send(_document, "GET", path, accept=_METADATA.format("List"))
+        return [each["metadata"] for each in page.get("items") or ()]
+
+    async def is_namespaced(self, api_version: str, kind: str) -> bool:
+        """Return whether objects of a kind have a namespace. Raises NotServed if the kind does not exist."""
+        return (await self._kind(api_version, kind)).namespaced
+
     async def list(
         self, kind: str, namespace: str = "", api_version: str = "v1", labels: str = "", fields: str = ""
     ) -> list[Object]:
@@ -146,9 +182,9 @@ class KubernetesClient:
                 return
             query["continue"] = following
 
-    async def apply(self, wanted: Object) -> Object:
-        """Create or update an object of any kind with a forced server-side apply, as the field manager kubefort."""
-        query = urlencode({"fieldManager": FIELD_MANAGER, "force": "true"})
+    async def apply(self, wanted: Object, manager: str = FIELD_MANAGER) -> Object:
+        """Create or update an object of any kind with a forced server-side apply, as the field manager `manager`."""
+        query = urlencode({"fieldManager": manager, "force": "true"})
         try:
             return await self.request("PATCH", f"{await self._path_of(wanted)}?{query}", wanted, APPLY)
         except ApiError as error:
@@ -182,6 +218,15 @@ class KubernetesClient:
                 return False
             raise
         return True
+
+    async def delete_exactly(self, kind: str, name: str, namespace: str, api_version: str, uid: str) -> None:
+        """Delete an object and its dependents, unless it is gone or another object has taken its name."""
+        options = {"propagationPolicy": "Background", "preconditions": {"uid": uid}}
+        try:
+            await self.request("DELETE", await self._served_path(api_version, kind, namespace, name), options)
+        except ApiError as error:
+            if error.code not in (404, 409):
+                raise
 
     async def evict(self, namespace: str, name: str, api_version: str = "policy/v1") -> str:
         """Request a pod's eviction. Return "" if it is terminating or gone, otherwise the API's reason for refusing.
@@ -223,6 +268,17 @@ class KubernetesClient:
         namespace = metadata.get("namespace") or ("default" if kind.namespaced else "")
         return object_path(wanted["apiVersion"], kind, namespace, metadata["name"])
 
+    async def _served_path(self, api_version: str, kind: str, namespace: str, name: str) -> str:
+        """Return an object's path, in the group's preferred version if an upgrade has removed `api_version`."""
+        try:
+            return object_path(api_version, await self._kind(api_version, kind), namespace, name)
+        except NotServed:
+            groups = {each["name"]: each for each in (await self.request("GET", "/apis"))["groups"]}
+            if (group := groups.get(api_version.rpartition("/")[0])) is None:
+                raise
+        preferred = group["preferredVersion"]["groupVersion"]
+        return object_path(preferred, await self._kind(preferred, kind), namespace, name)
+
     async def _kind(self, api_version: str, kind: str) -> Kind:
         known = self._kinds.get((api_version, kind))
         if known:
@@ -237,8 +293,7 @@ class KubernetesClient:
             if "/" not in resource["name"]:
                 self._kinds[(api_version, resource["kind"])] = Kind(resource["name"], bool(resource["namespaced"]))
         if (api_version, kind) not in self._kinds:
-            # A new CustomResourceDefinition takes a moment to be served.
-            raise Unavailable(f"the API server does not serve {kind} of {api_version} (yet)")
+            raise NotServed(f"the API server does not serve {kind} of {api_version} (yet)")
         return self._kinds[(api_version, kind)]
 
 

@@ -77,6 +77,7 @@ async def request(
     body: bytes = b"",
     content_type: str = "application/json",
     timeout: float = 10.0,
+    accept: str = "application/json",
 ) -> Response:
     """Send one request to `server` ("https://host:port") and read the whole response, whatever its status code.
 
@@ -84,7 +85,7 @@ async def request(
     Raises Unavailable if no complete response arrives; the server may have applied the request anyway.
     """
     try:
-        return await within(timeout, _send(context, server, method, path, body, content_type, timeout))
+        return await within(timeout, _send(context, server, method, path, body, content_type, timeout, accept))
     except (TimeoutError, httpx.TimeoutException) as error:
         raise Unavailable(f"request to {server} timed out after {timeout:g} s") from error
     except (httpx.HTTPError, httpx.InvalidURL, OSError) as error:  # httpx does not wrap every ssl.SSLError.
@@ -92,7 +93,14 @@ async def request(
 
 
 async def _send(
-    context: ssl.SSLContext, server: str, method: str, path: str, body: bytes, content_type: str, timeout: float
+    context: ssl.SSLContext,
+    server: str,
+    method: str,
+    path: str,
+    body: bytes,
+    content_type: str,
+    timeout: float,
+    accept: str,
 ) -> Response:
     async with _open(context, server, method, path, body, content_type, timeout) as response:
         chunks: list[bytes] = []
@@ -145,7 +153,7 @@ async def _open(
 
         client = httpx.AsyncClient(verify=context, trust_env=False, timeout=timeout, headers=_HEADERS)
         await cleanup.enter_async_context(client)
-        headers = {"Content-Type": content_type} if body else {}
+        headers = {"Accept": accept} | ({"Content-Type": content_type} if body else {})
         # "target" sends the path verbatim. httpx would resolve an object named ".." to the namespace that contains it.
         extensions = {"target": path.encode(), "trace": trace}
         async with client.stream(method, server, content=body, headers=headers, extensions=extensions) as response:

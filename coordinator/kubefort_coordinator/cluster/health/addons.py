@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-import asyncio
-import functools
 import re
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 from typing import Literal
 
-from kubefort.config import manifests
 from kubefort.errors import KubefortError
 from kubefort.kubeadm.names import PROXY
 from kubefort.kubeadm.proxy import proxy_mode
@@ -22,9 +19,11 @@ from kubefort.system.retry import within
 
 from kubefort_coordinator.clients.kubernetes import workloads
 from kubefort_coordinator.clients.kubernetes.client import KubernetesClient, readiness
+from kubefort_coordinator.cluster.addons import content
 from kubefort_coordinator.cluster.health.network import lacks_plugin, plugin_missing
 from kubefort_coordinator.cluster.host_health import pod_ready
 from kubefort_coordinator.context import Coordinator
+from kubefort_coordinator.state.records.addons import AddonRecord
 from kubefort_coordinator.util.text import format_names
 
 SYSTEM = "kube-system"
@@ -72,30 +71,30 @@ class PodFault:
     container: str = ""
 
 
-async def installed(coordinator: Coordinator) -> tuple[Addon, ...]:
-    """List the pod network's workloads, kube-proxy and CoreDNS: each depends on those before it."""
+def installed(coordinator: Coordinator, *, essential: bool) -> tuple[Addon, ...]:
+    """List the pod network's workloads, kube-proxy and CoreDNS, each of which depends on those before it.
+
+    Unless `essential` is set, the workloads of the other add-ons follow.
+    """
     # Another pod network may replace kube-proxy. The routed one cannot.
     cluster = coordinator.records.require_cluster().cluster
     routed = cluster.pod_network == "routed"
     proxy = Addon("DaemonSet", SYSTEM, PROXY, "error" if routed else None)
-    origins = [each for each in coordinator.records.operations() if each.state.kind in ("bootstrap", "adopt")]
-    given = origins[-1].arguments.get("manifests") if origins else None
-    network = await asyncio.to_thread(_workloads, tuple(given)) if isinstance(given, list) else ()
-    return (
-        *network,
+    records = [content.record_of(coordinator, each) for each in cluster.all_addons]
+    network = [each for each in records if any(ref.network for ref in each.objects)]
+    others = [] if essential else [each for each in records if each not in network]
+    return (  # the check for drift reports the missing objects of add-ons
+        *(workload for each in network for workload in workloads_of(each, None)),
         *([proxy] if proxy_mode(cluster) != "none" else []),
         *([COREDNS] if cluster.dns != "none" else []),
+        *(workload for each in others for workload in workloads_of(each, None)),
     )
 
 
-@functools.lru_cache(maxsize=1)
-def _workloads(contents: tuple[str, ...]) -> tuple[Addon, ...]:
-    return tuple(
-        Addon(each["kind"], each["metadata"].get("namespace") or "default", each["metadata"]["name"])
-        for content in contents
-        for each in manifests.objects(content, "podNetworkManifests")
-        if each["kind"] in workloads.KINDS and each["apiVersion"] == "apps/v1"
-    )
+def workloads_of(record: AddonRecord, if_missing: Literal["error"] | None) -> list[Addon]:
+    """Return the Deployments, StatefulSets and DaemonSets of an add-on."""
+    found = (ref for ref in record.objects if ref.kind in workloads.KINDS and ref.api_version == "apps/v1")
+    return [Addon(ref.kind, ref.namespace, ref.name, if_missing) for ref in found]
 
 
 async def check(api: KubernetesClient, addon: Addon, node: str = "") -> AddonState:

@@ -13,6 +13,7 @@ from kubefort.model.overview import HostOverview, Overview
 from kubefort.system.retry import within
 
 from kubefort_coordinator.clients.kubernetes.client import KubernetesClient
+from kubefort_coordinator.cluster.addons import drift
 from kubefort_coordinator.cluster.health import addons, hosts
 from kubefort_coordinator.cluster.health.addons import COREDNS, SYSTEM, AddonState
 from kubefort_coordinator.cluster.health.network import check_policies
@@ -66,10 +67,12 @@ def _reconnected(overview: Overview, answered: Collection[str], found: ClusterHe
     return [Problem(health.AGENT_TIMEOUT, message, detail, "kfctl doctor    # check again", names)]
 
 
-async def check_addons(coordinator: Coordinator, node: str = "") -> list[AddonState]:
-    """Check every add-on, or with `node` only the pods that this node needs. Raises what the API client raises."""
+async def check_addons(coordinator: Coordinator, node: str = "", *, essential: bool = True) -> list[AddonState]:
+    """Check `addons.installed`; with `node`, only the pods that it needs. Raises the client's errors."""
     api = _client(coordinator)
-    return await asyncio.gather(*(addons.check(api, addon, node) for addon in await addons.installed(coordinator)))
+    return await asyncio.gather(
+        *(addons.check(api, addon, node) for addon in addons.installed(coordinator, essential=essential))
+    )
 
 
 async def _check_api(
@@ -78,11 +81,12 @@ async def _check_api(
     async def read() -> tuple[list[AddonState], list[Problem]]:
         api, pod_network = _client(coordinator), coordinator.records.require_cluster().cluster.pod_network
         states, nodes, policies = await asyncio.gather(
-            check_addons(coordinator),
+            check_addons(coordinator, essential=False),
             addons.check_nodes(api, members, known, external=pod_network == "external"),
             check_policies(api, pod_network),
         )
-        return states, [*nodes, *policies]
+        await drift.check(coordinator, api)
+        return states, [*nodes, *drift.problems(coordinator), *policies]
 
     if not members:
         return [], []

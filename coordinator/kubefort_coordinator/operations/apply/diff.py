@@ -49,6 +49,8 @@ CHANGEABLE = {
     "trusted_keys",
     "reboot_schedule",
     "service_load_balancer",
+    "addons",
+    "pod_network_manifests",
     *ROLLED_OUT,
 }
 """Settings that can be changed on a running cluster."""

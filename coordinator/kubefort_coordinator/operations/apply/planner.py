@@ -8,13 +8,18 @@ from kubefort.model.cluster import RunMode
 from kubefort.model.document import Document
 from kubefort.model.operation import ApplyArguments, ConfigureArguments, ConvertArguments
 
+from kubefort_coordinator.cluster.addons import drift
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.engine.planner import Planner, Steps
 from kubefort_coordinator.operations.ha import store
-from kubefort_coordinator.operations.reconfigure import convert, load_balancer, settings
+from kubefort_coordinator.operations.reconfigure import addons, convert, load_balancer, settings
 from kubefort_coordinator.operations.vip import service_pool
 
-_KINDS = {kind.name: kind for kind in (convert.KIND, settings.KIND, load_balancer.KIND, store.KIND, service_pool.KIND)}
+_KINDS = {
+    kind.name: kind
+    for kind in (addons.KIND, convert.KIND, settings.KIND, load_balancer.KIND, store.KIND, service_pool.KIND)
+}
+_ADDON_FIELDS = {"addons": "addons", "pod_network_manifests": "podNetworkManifests"}
 
 
 def plan(arguments: ApplyArguments, coordinator: Coordinator) -> Steps:
@@ -23,7 +28,7 @@ def plan(arguments: ApplyArguments, coordinator: Coordinator) -> Steps:
     Raises InvalidInput if the file is invalid or changes an immutable setting, and Refused if an operation cannot run.
     """
     # Imported here, so that the YAML parser takes no memory until a file is applied.
-    from kubefort.config import loader
+    from kubefort.config import addon_files, loader
 
     from kubefort_coordinator.operations.apply.diff import changes
 
@@ -32,6 +37,12 @@ def plan(arguments: ApplyArguments, coordinator: Coordinator) -> Steps:
     file = provided.with_sources(file, lambda source: arguments.stored.get(source, source))
     named = loader.explicit_settings(arguments.content, arguments.name)
     found = changes(cluster, coordinator.store_kind, coordinator.hosts.members(), file, named)
+    given = {name: getattr(file, name) for name, key in _ADDON_FIELDS.items() if key in named}
+    wanted = addon_files.with_stored(msgspec.structs.replace(cluster, **given), arguments.stored)
+    lines, step = addons.changes(coordinator, wanted, remove_pod_network=arguments.remove_pod_network)
+    if lines:  # last, because they can depend on the other settings, and one that fails must not hold those up
+        found.differences += lines
+        found.operations.append(("addons", step))
     _check(found.operations, coordinator)
     if file.profile == "cis" != cluster.profile:
         warnings.append(
@@ -58,4 +69,4 @@ def _identity(arguments: ApplyArguments) -> bytes:
     return arguments.content + "".join(arguments.stored.values()).encode()
 
 
-PLANNER = Planner("apply", ApplyArguments, plan, identity=_identity, predictable=True)
+PLANNER = Planner("apply", ApplyArguments, plan, identity=_identity, predictable=True, precheck=drift.refresh)

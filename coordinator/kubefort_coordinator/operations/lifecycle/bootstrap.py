@@ -16,6 +16,7 @@ from kubefort.model.spec import VipKey
 from kubefort_coordinator.artifacts.flag_names import require_known_flags
 from kubefort_coordinator.cluster import stored_files
 from kubefort_coordinator.cluster.services.decision import require_no_host_address
+from kubefort_coordinator.cluster.addons import charts
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired.load_balancers import require_image
 from kubefort_coordinator.desired.render import reaches
@@ -24,10 +25,11 @@ from kubefort_coordinator.engine.operation import Kind
 from kubefort_coordinator.engine.phase import Phase
 from kubefort_coordinator.operations.ha import store
 from kubefort_coordinator.operations.lifecycle.addon_phases import final_check
+from kubefort_coordinator.phases.addons import install_phases
 from kubefort_coordinator.phases.control_plane import StartControlPlane, StartFirstControlPlane, WaitForApiServer
 from kubefort_coordinator.phases.hosts import Preflight, PrepareHosts, WaitForHosts
 from kubefort_coordinator.phases.nodes import CompleteBootstrap, RegisterNodes, StartNodes
-from kubefort_coordinator.phases.objects import ApplyAddons, ApplyObjects, ApplyPodNetwork
+from kubefort_coordinator.phases.objects import ApplyAddons, ApplyObjects
 from kubefort_coordinator.pki import external_ca
 from kubefort_coordinator.state.records import ClusterRecord
 
@@ -47,6 +49,14 @@ def phases(arguments: BootstrapArguments, _: Coordinator) -> tuple[Phase, ...]:
     first = arguments.first
     others = tuple(each.name for each in expected if each.role == CONTROL_PLANE and each.name != first)
     workers = tuple(each.name for each in expected if each.role == WORKER)
+    addons = install_phases(arguments.cluster.all_addons)
+    check = final_check(arguments.cluster, all_hosts)
+    # The cluster is complete before its add-ons are, so that `kfctl apply` can fix one that fails.
+    last = (
+        (CompleteBootstrap(), *addons, RegisterNodes(hosts=all_hosts), check)
+        if addons
+        else (check, CompleteBootstrap())
+    )
     return (
         WaitForHosts(hosts=all_hosts),
         Preflight(hosts=all_hosts),
@@ -58,12 +68,10 @@ def phases(arguments: BootstrapArguments, _: Coordinator) -> tuple[Phase, ...]:
         ApplyObjects(),
         StartNodes(hosts=(first, *workers)),
         ApplyAddons(),
-        *((ApplyPodNetwork(manifests=arguments.manifests),) if arguments.manifests else ()),
         *((StartNodes(hosts=others),) if others else ()),
-        RegisterNodes(hosts=all_hosts),
+        RegisterNodes(hosts=all_hosts, before_addons=bool(addons)),
         *((ApplyObjects(),) if others else ()),
-        final_check(arguments.cluster, all_hosts),
-        CompleteBootstrap(),
+        *last,
         *(store.phases("etcd") if arguments.cluster.store == "etcd" else ()),
     )
 
@@ -89,8 +97,6 @@ def check_settings(arguments: BootstrapArguments, coordinator: Coordinator) -> N
     if problems:
         raise InvalidInput("; ".join(map(str, problems)), "fix cluster.yaml and check it with `kfctl config validate`")
     require_no_host_address(coordinator, arguments.cluster.service_load_balancer)
-    if len(arguments.manifests) != len(arguments.cluster.pod_network_manifests):
-        raise InvalidInput("the request does not include the pod network manifests", "re-run `kfctl init`")
     if arguments.cluster.store == "etcd":
         store.require_three_control_planes(sum(each.role == CONTROL_PLANE for each in entries(arguments)))
     for given in arguments.cluster.certificate_authorities.values():
@@ -99,6 +105,8 @@ def check_settings(arguments: BootstrapArguments, coordinator: Coordinator) -> N
     if unsupported := unknown(arguments.cluster, version):
         raise InvalidInput(f"{version} does not support {', '.join(unsupported)}", "remove it from cluster.yaml")
     coordinator.bundles.require_signed(version, arguments.cluster.trusted_keys)  # before any of its binaries runs
+    if any(each.chart for each in arguments.cluster.addons):
+        charts.binary(coordinator, arguments.cluster)
     require_known_flags(arguments.cluster, coordinator.bundles)
     require_etcd_flags(arguments.cluster, coordinator.bundles.get(version).etcd_version)
     artifacts = coordinator.bundles.artifacts(version)

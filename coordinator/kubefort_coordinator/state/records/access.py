@@ -12,6 +12,7 @@ from kubefort.model.service_addresses import ServiceAddress
 from kubefort.model.spec import NodeSpec
 from kubefort.model.status import Event
 
+from kubefort_coordinator.state.records.addons import AddonRecord
 from kubefort_coordinator.state.records.documents import (
     ClusterRecord,
     CSRRecord,
@@ -121,10 +122,12 @@ class Records:
         self._put("cluster", "cluster", record)
 
     def delete_cluster(self) -> None:
-        """Delete the cluster record, its CSRs and its snapshot records, which are of no use to another cluster."""
+        """Delete the cluster record, and those of its CSRs, snapshots and add-ons."""
         with self.transaction():
             for snapshot in self.snapshots():
                 self.delete_snapshot(snapshot.name)
+            for addon in self.addons():
+                self.delete_addon(addon.key)
             self.delete_csrs("")
             self.delete_services()
             self._delete("cluster", "cluster")
@@ -144,6 +147,18 @@ class Records:
 
     def delete_services(self) -> None:
         self._delete("services", "services")
+
+    def addons(self) -> list[AddonRecord]:
+        return self._all("addon", AddonRecord)
+
+    def addon(self, key: str) -> AddonRecord | None:
+        return self._get("addon", key, AddonRecord)
+
+    def put_addon(self, record: AddonRecord) -> None:
+        self._put("addon", record.key, record)
+
+    def delete_addon(self, key: str) -> None:
+        self._delete("addon", key)
 
     def hosts(self) -> list[HostRecord]:
         """Return all hosts in enrolment order."""

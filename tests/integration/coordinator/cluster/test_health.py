@@ -25,7 +25,7 @@ from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.operations.lifecycle import addon_phases
 
 from tests.support.coordinator.fakes import workload
-from tests.support.coordinator.running import Running, arguments
+from tests.support.coordinator.running import Running, arguments, stored_manifests
 from tests.support.coordinator.world import LONG, World
 
 HOSTS = (HostEntry("cp-1", "control-plane"), HostEntry("w-1", "worker"))
@@ -66,8 +66,8 @@ def failing(reason: str) -> HostHealth:
     return HostHealth(checks=(Check(reason, "error", "no response"),))
 
 
-async def bootstrap(running: Running, manifests: tuple[str, ...] = (), **cluster: Any) -> OperationState:
-    state = await running.start("bootstrap", msgspec.structs.replace(arguments(HOSTS, **cluster), manifests=manifests))
+async def bootstrap(running: Running, **cluster: Any) -> OperationState:
+    state = await running.start("bootstrap", arguments(HOSTS, **cluster))
     for entry in HOSTS:
         await running.join(entry.name, entry.role)
     return await running.end(state.id)
@@ -112,7 +112,7 @@ async def test_the_state_of_an_addon_pod_decides_reason_and_severity(running: Ru
 
 
 async def test_the_workloads_of_the_pod_network_are_checked_and_may_replace_kube_proxy(running: Running) -> None:
-    await bootstrap(running, (FLANNEL,), pod_network="manifest", pod_network_manifests=("flannel.yaml",))
+    await bootstrap(running, pod_network="manifest", pod_network_manifests=stored_manifests(running, FLANNEL))
     running.fakes.kubernetes.addons["kube-proxy"] = None
     assert await reasons(running) == []
     break_addon(running, "flannel", CRASHING)

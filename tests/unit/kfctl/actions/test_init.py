@@ -17,7 +17,7 @@ from kubefort.config import kubectl
 from kubefort.config.loader import ClusterFile
 from kubefort.errors import InvalidInput, KubefortError, Refused
 from kubefort.firewall.rules import Rules
-from kubefort.model import document
+from kubefort.model import document, provided
 from kubefort.model.cluster import Cluster, VirtualIP
 from kubefort.model.operation import BootstrapArguments, OperationState
 from kubefort.model.overview import HostOverview, Overview
@@ -129,7 +129,8 @@ async def test_pod_network_manifests_are_relative_to_cluster_yaml(
         "apiVersion: kubefort.dev/v1\nkind: Cluster\npodNetwork: manifest\npodNetworkManifests: [net/a.yaml]\n"
     )
     await init(dataclasses.replace(options, cluster_file=directory / "cluster.yaml"), 30, "text")
-    assert bootstrap_request(fake).manifests == (text,)
+    (reference,) = bootstrap_request(fake).cluster.pod_network_manifests
+    assert provided.is_stored(reference)
 
 
 async def test_init_on_a_finished_cluster_changes_nothing(

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 
 import grpc.aio
-import msgspec
 import pytest
 from kubefort.model import document
 from kubefort.model.cluster import HostEntry, VirtualIP
@@ -15,7 +14,7 @@ from kubefort.pki import identity
 from kubefort.v1 import fleet_pb2
 from kubefort_coordinator.phases.control_plane import StartFirstControlPlane
 
-from tests.support.coordinator.running import ENTRIES, Running, arguments, events
+from tests.support.coordinator.running import ENTRIES, Running, arguments, events, stored_manifests
 
 
 async def test_bootstrap_creates_a_cluster_of_all_hosts(running: Running) -> None:
@@ -152,10 +151,12 @@ async def test_protocol_mismatch_is_refused_and_recorded_once(running: Running, 
 async def test_the_manifests_of_a_pod_network_are_applied_in_order(running: Running) -> None:
     hosts = (HostEntry("cp-1", "control-plane"),)
     wanted = arguments(hosts, pod_network="manifest", pod_network_manifests=("a.yaml", "b.yaml"))
-    with pytest.raises(grpc.aio.AioRpcError, match="pod network manifests"):
+    with pytest.raises(grpc.aio.AioRpcError, match="a.yaml"):
         await running.start("bootstrap", wanted)
     texts = [f"apiVersion: v1\nkind: Namespace\nmetadata: {{name: {name}}}\n" for name in ("net-a", "net-b")]
-    state = await running.start("bootstrap", msgspec.structs.replace(wanted, manifests=tuple(texts)))
+    state = await running.start(
+        "bootstrap", arguments(hosts, pod_network="manifest", pod_network_manifests=stored_manifests(running, *texts))
+    )
     await running.join("cp-1", "control-plane")
     assert (await running.end(state.id)).status == "succeeded"
     names = [each["metadata"]["name"] for each in running.fakes.kubernetes.objects]

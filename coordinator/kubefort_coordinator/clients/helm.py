@@ -1,0 +1,102 @@
+"""Run the helm binary, version 3 or 4. Values and credentials reach it only as files in a private directory."""
+
+from __future__ import annotations
+
+import base64
+import contextlib
+import shutil
+import tempfile
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+
+from kubefort.errors import KubefortError
+from kubefort.model import document
+from kubefort.model.addons import Chart
+from kubefort.system import files, process
+
+WORKSPACE = "helm-workspace"
+"""The directory, in the coordinator's, in which helm runs."""
+DESCRIPTION = "Installed by Kubefort"
+_PULL_TIMEOUT_S = 120.0
+_HISTORY = 5
+
+
+class HelmFailed(KubefortError):
+    """helm failed. The message is its error output, which can quote values."""
+
+
+class Helm:
+    """helm with an empty home directory, so that it uses no plugins, repositories or credentials of the host."""
+
+    def __init__(self, binary: Path, directory: Path) -> None:
+        self._binary, self._directory = binary, directory
+        self._chart: list[str] = []
+
+    def connect(self, server: str, ca: bytes, certificate: bytes, key: bytes) -> None:
+        """Write the kubeconfig. The certificates and the key are PEM."""
+        authority, client, secret = (base64.b64encode(each).decode() for each in (ca, certificate, key))
+        config = {
+            "apiVersion": "v1",
+            "kind": "Config",
+            "clusters": [{"name": "cluster", "cluster": {"server": server, "certificate-authority-data": authority}}],
+            "users": [{"name": "user", "user": {"client-certificate-data": client, "client-key-data": secret}}],
+            "contexts": [{"name": "default", "context": {"cluster": "cluster", "user": "user"}}],
+            "current-context": "default",
+        }
+        self._write("kubeconfig", document.encode(config))
+
+    def load(self, chart: bytes, values: Sequence[str]) -> None:
+        """Set the chart archive and the values files for `template` and `upgrade`."""
+        self._chart = [self._write("chart.tgz", chart)]
+        self._chart += [f"--values={self._write(f'values-{n}.yaml', each.encode())}" for n, each in enumerate(values)]
+
+    async def pull(self, chart: Chart, proxy: Mapping[str, str]) -> Path:
+        """Download a chart from its repository, and return the archive. `proxy` holds environment variables."""
+        target, url = self._directory / "pulled", chart.repository.rstrip("/")
+        files.make_directory(target, 0o700)
+        source = (f"{url}/{chart.name}",) if url.startswith("oci://") else (chart.name, f"--repo={url}")
+        await self._run("pull", *source, f"--version={chart.version}", f"--destination={target}", env=proxy)
+        return next(target.iterdir())
+
+    async def template(self, name: str, namespace: str, version: str, api_versions: Sequence[str]) -> str:
+        """Return the chart's manifest for a Kubernetes version, rendered without the cluster."""
+        known = (f"--kube-version={version}", *(f"--api-versions={each}" for each in api_versions))
+        return await self._run("template", name, *self._chart, f"--namespace={namespace}", "--no-hooks", *known)
+
+    async def upgrade(self, name: str, namespace: str, timeout_s: float) -> None:
+        """Install or upgrade a release with exactly the loaded values. Wait for its hooks, but not its workloads."""
+        flags = [f"--namespace={namespace}", f"--timeout={timeout_s:.0f}s", f"--history-max={_HISTORY}"]
+        if not (await self._run("version", "--template={{.Version}}")).startswith("v3."):
+            flags.append("--server-side=false")  # as Helm 3 does, so that a release can pass between the two
+        flags += ["--install", "--reset-values", f"--description={DESCRIPTION}"]
+        await self._run("upgrade", name, *self._chart, *flags, timeout=timeout_s + 60)
+
+    async def uninstall(self, name: str, namespace: str, timeout_s: float, *, hooks: bool) -> None:
+        flags = (f"--namespace={namespace}", f"--timeout={timeout_s:.0f}s", *(() if hooks else ("--no-hooks",)))
+        await self._run("uninstall", name, *flags, timeout=timeout_s + 60)
+
+    def _write(self, name: str, content: bytes) -> str:
+        files.write(self._directory / name, content, 0o600)
+        return str(self._directory / name)
+
+    async def _run(self, *argv: str, timeout: float = _PULL_TIMEOUT_S, env: Mapping[str, str] | None = None) -> str:
+        homes = ("HOME", "TMPDIR", "HELM_CACHE_HOME", "HELM_CONFIG_HOME", "HELM_DATA_HOME")
+        own = dict.fromkeys(homes, str(self._directory)) | {"KUBECONFIG": str(self._directory / "kubeconfig")}
+        own |= {"HELM_DRIVER": "secret", **({"NO_PROXY": "*", "no_proxy": "*"} if env is None else env)}
+        try:
+            return (await process.run(str(self._binary), *argv, timeout=timeout, env=own)).stdout
+        except process.CommandFailed as error:
+            how = f"timed out after {timeout:.0f} s" if error.code is None else f"exit code {error.code}"
+            raise HelmFailed(f"helm {argv[0]}: {error.stderr.strip() or how}") from None
+
+
+@contextlib.contextmanager
+def session(binary: Path, directory: Path) -> Iterator[Helm]:
+    """Yield helm with a private directory under `directory`. Also deletes what a killed coordinator left there."""
+    shutil.rmtree(directory / WORKSPACE, ignore_errors=True)
+    files.make_directory(directory / WORKSPACE, 0o700)
+    private = tempfile.mkdtemp(dir=directory / WORKSPACE)
+    try:
+        yield Helm(binary, Path(private))
+    finally:
+        shutil.rmtree(private, ignore_errors=True)

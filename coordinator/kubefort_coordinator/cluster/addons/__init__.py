@@ -1,0 +1,1 @@
+"""Install, check and prune the add-ons of cluster.yaml."""

@@ -1,0 +1,101 @@
+"""The operations that change the add-ons to a new list, and that recreate their deleted objects."""
+
+from __future__ import annotations
+
+from kubefort.config.addons import problems
+from kubefort.errors import InvalidInput
+from kubefort.model.addons import Addon
+from kubefort.model.cluster import Cluster
+from kubefort.model.operation import AddonArguments
+from msgspec.structs import replace
+
+from kubefort_coordinator.cluster import stored_files
+from kubefort_coordinator.cluster.addons import charts, content, drift
+from kubefort_coordinator.cluster.addons.prune import require_network_kept
+from kubefort_coordinator.context import Coordinator
+from kubefort_coordinator.engine.operation import Kind
+from kubefort_coordinator.engine.phase import Phase
+from kubefort_coordinator.phases.addons import PruneAddons, RepairAddon, install_phases
+
+_FIELDS = {"manifests": "manifests", "chart": "chart", "namespace": "namespace", "values_files": "values"}
+
+
+def changes(coordinator: Coordinator, new: Cluster, *, remove_pod_network: bool) -> tuple[list[str], AddonArguments]:
+    """Return the differences between the installed add-ons and those of `new`, and the arguments that remove them."""
+    before = coordinator.records.require_cluster().cluster.all_addons
+    old, lines, install = {each.name: each for each in before}, [], []
+    for addon in new.all_addons:
+        change = _change(old.get(addon.name), addon) or drift.pending(coordinator, addon)
+        if change:
+            install.append(addon.name)
+        elif old[addon.name] != addon:
+            change = "change wait, timeoutSeconds or images"
+        lines += [f"addons.{addon.name}: {change}"] if change else []
+    names, gone = [each.name for each in new.all_addons], content.removed(coordinator, new.all_addons)
+    remove = tuple(name for name in dict.fromkeys((*(each.name for each in gone), *[*old][::-1])) if name not in names)
+    lines += [f"addons.{name}: remove" for name in remove]
+    lines += [f"addons.{each.name}: remove its earlier installation" for each in gone if each.name in names]
+    if [name for name in old if name in names] != [name for name in names if name in old]:
+        lines.append(f"addons: change the order to {', '.join(names)}")
+    return lines, AddonArguments(new.addons, new.pod_network_manifests, tuple(install), remove, remove_pod_network)
+
+
+def _change(old: Addon | None, new: Addon) -> str:
+    """Describe a change without any of the values."""
+    if old is None:
+        return f"install {new.source}"
+    parts = [word for name, word in _FIELDS.items() if getattr(old, name) != getattr(new, name)]
+    return (f"change {', '.join(parts)}" if parts else "") + (
+        f" ({old.source} -> {new.source})" if old.source != new.source else ""
+    )
+
+
+def _cluster(arguments: AddonArguments, coordinator: Coordinator) -> Cluster:
+    cluster = coordinator.records.require_bootstrapped_cluster().cluster
+    return replace(cluster, addons=arguments.addons, pod_network_manifests=arguments.pod_network_manifests)
+
+
+def _check(arguments: AddonArguments, coordinator: Coordinator) -> None:
+    cluster = _cluster(arguments, coordinator)
+    if found := list(problems(cluster)):
+        raise InvalidInput("; ".join(map(str, found)), "fix cluster.yaml and check it with `kfctl config validate`")
+    installs_chart = any(each.chart for each in cluster.all_addons if each.name in arguments.install)
+    if installs_chart or any(each.release for each in content.removed(coordinator, cluster.all_addons)):
+        charts.binary(coordinator, cluster)
+    if not arguments.remove_pod_network and not arguments.install:  # otherwise the pod network may only be moving
+        require_network_kept(coordinator, cluster.all_addons)
+
+
+def _begin(arguments: AddonArguments, coordinator: Coordinator) -> None:
+    cluster = _cluster(arguments, coordinator)
+    stored_files.require(coordinator, cluster)
+    for position, addon in enumerate(cluster.all_addons):
+        record = content.record_of(coordinator, addon)
+        coordinator.records.put_addon(replace(record, position=position, ready=record.ready or not addon.wait))
+    coordinator.publisher.update_cluster(cluster=cluster)
+
+
+def _phases(arguments: AddonArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
+    installed = (each for each in _cluster(arguments, coordinator).all_addons if each.name in arguments.install)
+    prune = PruneAddons(removed=arguments.remove, remove_pod_network=arguments.remove_pod_network)
+    return (*install_phases(installed), prune)
+
+
+KIND = Kind(
+    name="addons",
+    arguments=AddonArguments,
+    title=lambda arguments: f"Change add-ons: {', '.join(arguments.install + arguments.remove) or 'settings'}",
+    hosts=lambda _: (),
+    phases=_phases,
+    check=_check,
+    begin=_begin,
+)
+
+REPAIR = Kind(
+    name=drift.REPAIR,
+    arguments=AddonArguments,
+    title=lambda arguments: f"Repair add-ons: {', '.join(arguments.install)}",
+    hosts=lambda _: (),
+    phases=lambda arguments, _: tuple(RepairAddon(addon=name) for name in arguments.install),
+    yields=lambda running, coordinator: True,
+)
