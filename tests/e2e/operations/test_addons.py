@@ -1,4 +1,4 @@
-"""Add-ons on a real cluster: a pod network at bootstrap, and a chart through `apply` while the coordinator is killed."""
+"""Add-ons on a real cluster: a pod network at bootstrap, and a chart that is applied while the coordinator dies."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ def apply_and_kill(operator: Operator, status: str) -> None:
     """Start `apply`, and kill the coordinator while the release has this status. The operation must end by itself."""
     with operator.first.popen("kfctl", "apply", "-f", FILE, "--yes") as command:
         operator.retry(f"the release is {status}", lambda: status in statuses(operator), 90)
-        assert PASSWORD not in operator.first.run("ps", "-eww", "-o", "args", "e")
+        assert PASSWORD not in operator.first.run("ps", "axeww")
         operator.first.run("systemctl", "kill", "--kill-whom=main", "--signal=KILL", "kubefort-coordinator")
         command.terminate()
 
@@ -97,7 +97,7 @@ def test_a_chart_is_installed_changed_and_removed_while_the_coordinator_is_kille
     host.write("/root/addons/web/templates/hook.yaml", hook(4))
 
     write(operator, {"name": "broken", "chart": {"repository": "https://127.0.0.1:1", "name": "x", "version": "1.0.0"}})
-    init = ("kfctl", "init", "--bundle", BUNDLE, "-f", FILE, "--yes")
+    init = ("kfctl", "init", "--bundle", BUNDLE, "--config", FILE, "--yes")
     code, output = host.run_coded(*init, check=False, timeout=300)
     print(output)
     assert code == 1

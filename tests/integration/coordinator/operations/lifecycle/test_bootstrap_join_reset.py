@@ -151,7 +151,7 @@ async def test_protocol_mismatch_is_refused_and_recorded_once(running: Running, 
 async def test_the_manifests_of_a_pod_network_are_applied_in_order(running: Running) -> None:
     hosts = (HostEntry("cp-1", "control-plane"),)
     wanted = arguments(hosts, pod_network="manifest", pod_network_manifests=("a.yaml", "b.yaml"))
-    with pytest.raises(grpc.aio.AioRpcError, match="a.yaml"):
+    with pytest.raises(grpc.aio.AioRpcError, match=r"a\.yaml"):
         await running.start("bootstrap", wanted)
     texts = [f"apiVersion: v1\nkind: Namespace\nmetadata: {{name: {name}}}\n" for name in ("net-a", "net-b")]
     state = await running.start(

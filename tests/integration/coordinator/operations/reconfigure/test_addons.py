@@ -1,0 +1,242 @@
+"""Install, change, prune and repair add-ons with a real API server, etcd and helm. No controllers or nodes run."""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import http.server
+import secrets
+import threading
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from kubefort.errors import Refused
+from kubefort.model import document
+from kubefort.model.addons import Chart
+from kubefort_coordinator.clients.helm import WORKSPACE
+from kubefort_coordinator.clients.kubernetes import releases
+from kubefort_coordinator.cluster.addons import drift
+from kubefort_coordinator.phases import addons as phases
+
+from tests.lab import artifacts, conda
+from tests.support.conformance.api_server import ApiServer, api_server
+from tests.support.coordinator.addons import Object, Site, site_of, thing
+
+HELM_4 = conda.Package(
+    "kubernetes-helm-4.2.0-h519d9b9_0.conda", "3ffe57d53a8e727ac8c896efad0c2cd334bda2aa9d79332a0b63beccbbff693b"
+)
+PASSWORD = "s3cr3t-value"
+CLAIM = thing(
+    "PersistentVolumeClaim",
+    "data",
+    spec={"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1"}}},
+)
+PAGE = thing("ConfigMap", "page", data={"text": "{{ .Values.text }}"})
+
+
+def config_map(name: str, **data: str) -> Object:
+    return thing("ConfigMap", name, data=data)
+
+
+def daemon_set(path: str) -> Object:
+    pod = {"containers": [{"name": "a", "image": "a"}], "volumes": [{"name": "a", "hostPath": {"path": path}}]}
+    spec = {"selector": {"matchLabels": {"a": "b"}}, "template": {"metadata": {"labels": {"a": "b"}}, "spec": pod}}
+    return thing("DaemonSet", "plugin", "apps/v1", spec=spec)
+
+
+def hook(events: str) -> Object:
+    """Return a hook that never ends, because no node runs it."""
+    found = thing("Pod", "hook", spec={"restartPolicy": "Never", "containers": [{"name": "a", "image": "a"}]})
+    return found | {"metadata": {"name": "hook", "annotations": {"helm.sh/hook": events}}}
+
+
+@pytest.fixture(scope="module")
+async def server(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[ApiServer]:
+    flag = "--disable-admission-plugins=ServiceAccount"
+    async with api_server(tmp_path_factory.mktemp("api"), artifacts.CURRENT, flag) as running:
+        yield running
+
+
+@pytest.fixture(
+    scope="module", params=["3", pytest.param("3.9", marks=pytest.mark.slow), pytest.param("4", marks=pytest.mark.slow)]
+)
+def helm(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    if request.param == "4":
+        conda.unpack(HELM_4, directory := tmp_path_factory.mktemp("helm"))
+        return directory / "bin/helm"
+    return artifacts.helm() if request.param == "3" else artifacts.helm("v1.20.0")
+
+
+@pytest.fixture
+async def site(server: ApiServer, tmp_path: Path, helm: Path) -> AsyncIterator[Site]:
+    async with site_of(server, tmp_path, helm, f"test-{secrets.token_hex(4)}") as found:
+        yield found
+
+
+async def statuses(site: Site, name: str) -> list[str]:
+    return [each.status for each in await releases.history(site.server.client, site.namespace, name)]
+
+
+async def repair(site: Site, monkeypatch: pytest.MonkeyPatch) -> bool:
+    """Do what the scheduler does, and return whether it started a repair."""
+    monkeypatch.setattr(drift, "MIN_INTERVAL_S", 0.0)
+    monkeypatch.setattr(drift, "SECONDS_PER_OBJECT", 0.0)
+    if (arguments := await drift.repair_due(site.coordinator)) is not None:
+        await site.end(site.runner.begin(drift.REPAIR, arguments))
+    return arguments is not None
+
+
+async def test_pruning_deletes_only_what_manifests_created_and_no_data(site: Site) -> None:
+    api, group = site.server.client, f"{site.namespace}.example"
+    await api.apply(thing("Namespace", site.namespace))
+    await api.apply(config_map("theirs", own="1") | {"metadata": {"name": "theirs", "namespace": site.namespace}})
+    version = {"name": "v1", "served": True, "storage": True, "schema": {"openAPIV3Schema": {"type": "object"}}}
+    spec = {"group": group, "scope": "Namespaced", "names": {"kind": "Toy", "plural": "toys"}, "versions": [version]}
+    crd = thing("CustomResourceDefinition", f"toys.{group}", "apiextensions.k8s.io/v1", spec=spec)
+    address = config_map("api", at="${KUBEFORT_API_HOST}:${KUBEFORT_API_PORT}")
+    kept = (thing("Toy", "ball", f"{group}/v1"), crd, CLAIM, config_map("theirs", new="2"), config_map("replaced"))
+    await site.apply(site.manifests("one", *kept, address))
+    assert (await site.get("ConfigMap", "api"))["data"] == {"at": "api.example:8443"}
+    assert (await site.start(site.manifests("one", *kept, address))).operations == ()
+
+    await site.apply(site.manifests("one", *kept))
+    assert {*await site.config_maps()} == {"theirs", "replaced"}
+    await api.delete("ConfigMap", "replaced", site.namespace)
+    await api.apply(config_map("") | {"metadata": {"name": "replaced", "namespace": site.namespace}})
+    state = await site.apply()
+    assert {*await site.config_maps()} == {"theirs", "replaced"}
+    assert (await site.get("ConfigMap", "theirs"))["data"] == {"own": "1", "new": "2"}
+    assert await site.get("Toy", "ball", f"{group}/v1") is None
+    assert "deletionTimestamp" not in (await site.get("PersistentVolumeClaim", "data"))["metadata"]
+    assert len(state.phases[-1].warnings.splitlines()) == 2  # the CRD and the claim
+    assert (site.coordinator.records.addons(), site.coordinator.pki.stored_files()) == ([], set())
+
+
+async def test_a_chart_is_installed_changed_repaired_and_removed(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    (site.directory / "values.yaml").write_text("text: overridden")
+    first = site.chart("web", PAGE, CLAIM, config_map("old"), values={"text": PASSWORD}, valuesFiles=["values.yaml"])
+    plan = await site.start(first, dry_run=True)
+    assert (len(plan.differences), site.coordinator.records.addons()) == (1, [])
+    await site.apply(first)
+    assert (await site.get("ConfigMap", "page"))["data"] == {"text": PASSWORD}
+    records = site.coordinator.records
+    assert PASSWORD.encode() not in document.encode((plan, records.cluster(), records.operations(), records.addons()))
+    assert not [*(site.coordinator.directory / WORKSPACE).iterdir()]
+
+    await site.apply(site.chart("web", PAGE, valuesFiles=["values.yaml"]))
+    assert (await site.get("ConfigMap", "page"))["data"] == {"text": "overridden"}
+    assert ({*await site.config_maps()}, await site.reasons()) == ({"page"}, [])
+
+    await site.server.client.delete("ConfigMap", "page", site.namespace)
+    assert await site.reasons() == ["AddonMissing"]
+    assert await repair(site, monkeypatch)
+    assert ({*await site.config_maps()}, await site.reasons()) == ({"page"}, [])
+    await site.helm("upgrade", "web", str(site.directory / "web"), "--set=text=manual")
+    assert (await site.reasons(), await repair(site, monkeypatch)) == (["AddonModified"], False)
+
+    await site.apply(site.chart("web", PAGE, CLAIM, values={"text": "last"}))
+    await site.apply()
+    assert (await site.config_maps(), await statuses(site, "web")) == ({}, [])
+    assert "deletionTimestamp" not in (await site.get("PersistentVolumeClaim", "data"))["metadata"]
+
+
+async def test_deleted_objects_of_manifests_come_back(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    addon = site.manifests("one", config_map("a"))
+    await site.apply(addon)
+    assert not await repair(site, monkeypatch)
+    for fix in (lambda: repair(site, monkeypatch), lambda: site.apply(addon)):
+        await site.server.client.delete("ConfigMap", "a", site.namespace)
+        assert await site.reasons() == ["AddonMissing"]
+        assert await fix()
+        assert ({*await site.config_maps()}, await site.reasons()) == ({"a"}, [])
+
+
+async def test_an_object_that_moves_between_addons_survives(site: Site) -> None:
+    moving = config_map("moving", key="value")
+    await site.apply(site.manifests("a", config_map("moving", key="value", old="gone")))
+    before = await site.config_maps()
+    await site.apply(site.manifests("b", moving))
+    assert (await site.get("ConfigMap", "moving"))["data"] == {"key": "value"}
+    await site.apply(site.chart("c", moving))
+    await site.apply(site.chart("c"), site.chart("d", moving))
+    await site.apply(site.manifests("d", moving))
+    assert await site.config_maps() == before
+    await site.apply()
+    assert await site.config_maps() == {}
+
+
+async def test_the_release_of_someone_else_is_neither_changed_nor_removed(site: Site) -> None:
+    addon = site.chart("web", PAGE, values={"text": "ours"})
+    await site.helm("install", "web", str(site.directory / "web"), "--create-namespace", "--set=text=theirs")
+    await site.apply(addon, status="failed")
+    await site.apply()
+    assert await statuses(site, "web") == ["deployed"]
+    assert (await site.get("ConfigMap", "page"))["data"] == {"text": "theirs"}
+
+
+async def test_a_release_heals_after_helm_was_killed(site: Site) -> None:
+    async def kill_at(status: str, *addons: Object) -> None:
+        state = (await site.start(*addons)).operations[0]
+        while status not in await statuses(site, "web") or not await site.get("Pod", "hook"):
+            assert site.runner.state(state.id).status == "running"
+            await asyncio.sleep(0.1)
+        site.runner.abort(state.id)
+        await site.server.client.delete("Pod", "hook", site.namespace)
+        assert await site.reasons() == ["AddonNotInstalled"]
+
+    await kill_at("pending-install", site.chart("web", config_map("a"), hook("post-install")))
+    await site.apply(site.chart("web", config_map("b")))
+    await kill_at("pending-upgrade", site.chart("web", config_map("c"), hook("post-upgrade")))
+    await site.apply(site.chart("web", config_map("d"), hook("pre-delete")))
+    assert ({*await site.config_maps()}, await statuses(site, "web")) == ({"d"}, ["superseded", "deployed"])
+    await kill_at("uninstalling")
+    await site.apply(site.chart("web", config_map("e")))
+    assert ({*await site.config_maps()}, await statuses(site, "web")) == ({"e"}, ["deployed"])
+
+
+@pytest.mark.parametrize("fault", ["template", "object", "kind", "workload"])
+async def test_a_bad_addon_is_named_and_can_be_removed(site: Site, fault: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(phases, "NOT_SERVED_TIMEOUT_S", 0.0)
+    make: dict[str, Any] = {
+        "template": lambda: site.chart("faulty", config_map("{{ fail .Values.text }}"), values={"text": PASSWORD}),
+        "object": lambda: site.manifests("faulty", config_map("a"), config_map("Not_Valid")),
+        "kind": lambda: site.manifests("faulty", thing("Toy", "a", "missing.example/v1")),
+        "workload": lambda: site.manifests("faulty", daemon_set("/tmp"), wait=True, timeoutSeconds=1),
+    }
+    state = await site.apply(make[fault](), status="failed")
+    assert ("faulty" in state.error, PASSWORD in state.error) == (True, False)
+    assert await site.reasons() == ["AddonNotInstalled"]
+    await site.apply()
+    assert (await site.reasons(), await site.config_maps()) == ([], {})
+
+
+async def test_the_pod_network_may_move_but_is_removed_only_on_request(site: Site) -> None:
+    await site.apply(site.manifests("old", daemon_set("/etc/cni/net.d")))
+    await site.apply(site.manifests("new", daemon_set("/etc/cni/net.d")))
+    with pytest.raises(Refused):
+        await site.start()
+    await site.apply(site.manifests("new", config_map("a")), status="failed")
+    assert await site.get("DaemonSet", "plugin", "apps/v1")
+    await site.apply(remove_pod_network=True)
+    assert await site.get("DaemonSet", "plugin", "apps/v1") is None
+
+
+@pytest.mark.parametrize("source", ["repository", "bundle"])
+async def test_a_remote_chart_is_fetched_once(site: Site, source: str) -> None:
+    site.chart("web", PAGE)
+    served = site.directory / "repository"
+    await site.helm("package", str(site.directory / "web"), f"--destination={served}")
+    await site.helm("repo", "index", str(served))
+    handler = functools.partial(http.server.SimpleHTTPRequestHandler, directory=str(served))
+    with http.server.ThreadingHTTPServer(("127.0.0.1", 0), handler) as web:
+        threading.Thread(target=web.serve_forever, args=(0.05,), daemon=True).start()
+        chart = Chart("", f"http://127.0.0.1:{web.server_port if source == 'repository' else 1}", "web", "1.0.0")
+        site.write_bundle({chart.artifact_name: served / "web-1.0.0.tgz"} if source == "bundle" else {})
+        addon = site.chart("web") | {"chart": {"repository": chart.repository, "name": "web", "version": "1.0.0"}}
+        await site.apply(addon | {"values": {"text": "one"}})
+        web.shutdown()
+    site.write_bundle({})
+    await site.apply(addon | {"values": {"text": "two"}})
+    assert (await site.get("ConfigMap", "page"))["data"] == {"text": "two"}
