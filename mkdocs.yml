@@ -60,7 +60,7 @@ nav:
       - tasks/reboots.md
       - tasks/change-settings.md
       - tasks/files.md
-      - Install add-ons: tasks/addons.md
+      - tasks/addons.md
       - Add-on examples: tasks/addon-examples.md
       - tasks/registries-and-proxy.md
       - tasks/kubelet.md

@@ -27,5 +27,4 @@ def worker_settings(cluster: Cluster, balancer: Balancer | None) -> Cluster:
         etcd_snapshots=EtcdSnapshots(),
         external_etcd=(),
         etcd_cert_sans=(),
-        pod_network_manifests=(),
     )

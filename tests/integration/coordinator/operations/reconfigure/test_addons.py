@@ -153,6 +153,7 @@ async def test_deleted_objects_of_manifests_come_back(site: Site, monkeypatch: p
         assert ({*await site.config_maps()}, await site.reasons()) == ({"a"}, [])
 
 
+@pytest.mark.slow
 async def test_an_object_that_moves_between_addons_survives(site: Site) -> None:
     moving = config_map("moving", key="value")
     await site.apply(site.manifests("a", config_map("moving", key="value", old="gone")))
@@ -223,6 +224,7 @@ async def test_the_pod_network_may_move_but_is_removed_only_on_request(site: Sit
     assert await site.get("DaemonSet", "plugin", "apps/v1") is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("source", ["repository", "bundle"])
 async def test_a_remote_chart_is_fetched_once(site: Site, source: str) -> None:
     site.chart("web", PAGE)

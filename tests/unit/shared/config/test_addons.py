@@ -1,0 +1,65 @@
+"""Validate `addons`, and read the files that they name."""
+
+from __future__ import annotations
+
+import io
+import os
+import tarfile
+from pathlib import Path
+
+import pytest
+from kubefort.config import addon_files, addons
+from kubefort.errors import InvalidInput
+from kubefort.model.addons import Addon, Chart
+from kubefort.model.cluster import Cluster
+from kubefort.system import files
+
+
+def cluster(*listed: Addon) -> Cluster:
+    return Cluster("v1.34.3", pod_network="manifest", addons=listed)
+
+
+@pytest.mark.parametrize(
+    ("addon", "path"),
+    [
+        (Addon("a"), ""),
+        (Addon("a", ("a.yaml",), Chart("a")), ""),
+        (Addon("a", ("a.yaml",), values={"a": 1}), ""),
+        (Addon("--post-renderer", ("a.yaml",)), ".name"),
+        (Addon("first", ("a.yaml",)), ".name"),
+        (Addon("a", ("https://example.org/a.yaml",)), ".manifests[0]"),
+        (Addon("a", chart=Chart("", "https://user:secret@example.org", "a", "1.0.0")), ".chart.repository"),
+        (Addon("a", chart=Chart("", "oci://example.org/charts", "a", "^1.0")), ".chart.version"),
+    ],
+)
+def test_invalid_addons(addon: Addon, path: str) -> None:
+    found = addons.problems(cluster(Addon("first", ("a.yaml",)), addon))
+    assert [each.path for each in found] == [f"addons[1]{path}"]
+
+
+def test_a_chart_directory_always_gives_the_same_archive_without_ignored_files(tmp_path: Path) -> None:
+    for name in ("Chart.yaml", "templates/a.yaml", "templates/.a.swp", ".git/HEAD", "docs/a", "files/a.bak"):
+        files.write(tmp_path / "web" / name, "a: b")
+    files.write(tmp_path / "web/.helmignore", "# comment\ndocs/\n*.bak\n")
+    settings = cluster(Addon("web", chart=Chart("web")))
+    (archive,) = addon_files.read(settings, tmp_path).values()
+    with tarfile.open(fileobj=io.BytesIO(archive)) as tar:
+        assert tar.getnames() == ["chart/.helmignore", "chart/Chart.yaml", "chart/templates/a.yaml"]
+    os.utime(tmp_path / "web/Chart.yaml", (1, 1))
+    assert [*addon_files.read(settings, tmp_path).values()] == [archive]
+
+
+@pytest.mark.parametrize(
+    "addon",
+    [
+        Addon("faulty", ("missing.yaml",)),
+        Addon("faulty", ("list.yaml",)),
+        Addon("faulty", chart=Chart(".")),
+        Addon("faulty", chart=Chart("list.yaml")),
+        Addon("faulty", chart=Chart("", "oci://example.org", "a", "1.0.0"), values_files=("list.yaml",)),
+    ],
+)
+def test_a_bad_file_names_its_addon(addon: Addon, tmp_path: Path) -> None:
+    files.write(tmp_path / "list.yaml", "- a")
+    with pytest.raises(InvalidInput, match="faulty"):
+        addon_files.read(cluster(addon), tmp_path)
