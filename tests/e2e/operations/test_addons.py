@@ -100,7 +100,7 @@ def test_a_chart_is_installed_changed_and_removed_while_the_coordinator_is_kille
     init = ("kfctl", "init", "--bundle", BUNDLE, "--config", FILE, "--yes")
     code, output = host.run_coded(*init, check=False, timeout=300)
     print(output)
-    assert code == 1
+    assert (code, "broken" in output) == (1, True)
     write(operator)
     print(host.run(*init, timeout=200))
 

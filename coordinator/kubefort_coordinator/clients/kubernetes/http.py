@@ -102,7 +102,7 @@ async def _send(
     timeout: float,
     accept: str,
 ) -> Response:
-    async with _open(context, server, method, path, body, content_type, timeout) as response:
+    async with _open(context, server, method, path, body, content_type, timeout, accept) as response:
         chunks: list[bytes] = []
         async for chunk in response.aiter_raw():
             if response.num_bytes_downloaded > MAX_RESPONSE_BYTES:
@@ -143,6 +143,7 @@ async def _open(
     body: bytes,
     content_type: str,
     timeout: float | httpx.Timeout,
+    accept: str = "application/json",
 ) -> AsyncIterator[httpx.Response]:
     async with contextlib.AsyncExitStack() as cleanup:
 
