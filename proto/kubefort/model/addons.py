@@ -71,6 +71,22 @@ class Addon(Document, frozen=True):
         return (*self.manifests, *self.values_files, *([self.chart.path] if self.chart and self.chart.path else []))
 
 
+class AddonArguments(Document, frozen=True):
+    """Change the add-ons to `addons` and `pod_network_manifests`, whose files are stored on the coordinator.
+
+    Attributes:
+        install: The names of the add-ons that are new, changed or incomplete. A repair uses only this field.
+        remove: The names of the add-ons that are removed, for display.
+        remove_pod_network: Whether the pod network may be deleted.
+    """
+
+    addons: tuple[Addon, ...] = ()
+    pod_network_manifests: tuple[str, ...] = ()
+    install: tuple[str, ...] = ()
+    remove: tuple[str, ...] = ()
+    remove_pod_network: bool = False
+
+
 def substitute(text: str, variables: Mapping[str, str]) -> str:
     """Replace the placeholders in `text`. `variables` maps each placeholder to its value."""
     for placeholder, value in variables.items():

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import Literal
 
-from kubefort.model.addons import Addon
 from kubefort.model.cluster import (
     Cluster,
     ComponentSettings,
@@ -127,22 +126,6 @@ class ApplyArguments(Document, frozen=True):
     name: str
     content: bytes
     stored: dict[str, str] = {}
-    remove_pod_network: bool = False
-
-
-class AddonArguments(Document, frozen=True):
-    """Change the add-ons to `addons` and `pod_network_manifests`, whose files are stored on the coordinator.
-
-    Attributes:
-        install: The names of the add-ons that are new, changed or incomplete. A repair uses only this field.
-        remove: The names of the add-ons that are removed, for display.
-        remove_pod_network: Whether the pod network may be deleted.
-    """
-
-    addons: tuple[Addon, ...] = ()
-    pod_network_manifests: tuple[str, ...] = ()
-    install: tuple[str, ...] = ()
-    remove: tuple[str, ...] = ()
     remove_pod_network: bool = False
 
 

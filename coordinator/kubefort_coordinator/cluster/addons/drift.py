@@ -8,10 +8,9 @@ from collections.abc import Iterator
 
 from kubefort.errors import KubefortError
 from kubefort.model import health
-from kubefort.model.addons import Addon
+from kubefort.model.addons import Addon, AddonArguments
 from kubefort.model.document import Object
 from kubefort.model.health import Problem
-from kubefort.model.operation import AddonArguments
 from kubefort.model.overview import AddonOverview
 from kubefort.system.retry import within
 

@@ -15,8 +15,8 @@ from kubefort.model.spec import VipKey
 
 from kubefort_coordinator.artifacts.flag_names import require_known_flags
 from kubefort_coordinator.cluster import stored_files
-from kubefort_coordinator.cluster.services.decision import require_no_host_address
 from kubefort_coordinator.cluster.addons import charts
+from kubefort_coordinator.cluster.services.decision import require_no_host_address
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired.load_balancers import require_image
 from kubefort_coordinator.desired.render import reaches

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 from kubefort.config.addons import problems
 from kubefort.errors import InvalidInput
-from kubefort.model.addons import Addon
+from kubefort.model.addons import Addon, AddonArguments
 from kubefort.model.cluster import Cluster
-from kubefort.model.operation import AddonArguments
 from msgspec.structs import replace
 
 from kubefort_coordinator.cluster import stored_files
