@@ -34,11 +34,11 @@ class Helm:
 
     def connect(self, server: str, ca: bytes, certificate: bytes, key: bytes) -> None:
         """Write the kubeconfig. The certificates and the key are PEM."""
-        authority, client, secret = (base64.b64encode(each).decode() for each in (ca, certificate, key))
+        ca_data, client, secret = (base64.b64encode(each).decode() for each in (ca, certificate, key))
         config = {
             "apiVersion": "v1",
             "kind": "Config",
-            "clusters": [{"name": "cluster", "cluster": {"server": server, "certificate-authority-data": authority}}],
+            "clusters": [{"name": "cluster", "cluster": {"server": server, "certificate-authority-data": ca_data}}],
             "users": [{"name": "user", "user": {"client-certificate-data": client, "client-key-data": secret}}],
             "contexts": [{"name": "default", "context": {"cluster": "cluster", "user": "user"}}],
             "current-context": "default",

@@ -76,7 +76,7 @@ def annotations_of(live: Object | None) -> dict[str, str]:
 
 
 def is_ours(records: Records, live: Object) -> bool:
-    """Return whether an add-on created the object with this metadata, and nobody has asked Helm to keep it."""
+    """Return whether an add-on created the object with this metadata, and Helm is not told to keep it."""
     found = annotations_of(live)
     if RELEASE_NAME not in found:
         return CREATED in found
