@@ -6,6 +6,7 @@ when it changes. On a Unix socket of its own, it answers the VipRequest "status"
 
 from __future__ import annotations
 
+import functools
 import ipaddress
 from pathlib import Path
 
@@ -115,8 +116,14 @@ class ServicesReply(msgspec.Struct, frozen=True, kw_only=True):
 
 def _require_addresses(*addresses: str) -> None:
     for address in addresses:
-        if "%" in address or str(ipaddress.ip_address(address)) != address:
+        if not _is_canonical(address):
             raise ValueError(f"{address!r} is not an IP address in its canonical form")
+
+
+# kubefort-vip reloads the file between two advertisements, and ipaddress is slow.
+@functools.lru_cache(maxsize=8192)
+def _is_canonical(address: str) -> bool:
+    return "%" not in address and str(ipaddress.ip_address(address)) == address
 
 
 def _require_interface(name: str) -> None:
