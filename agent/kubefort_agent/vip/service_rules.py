@@ -53,7 +53,7 @@ def _table(family: str, addresses: list[SharedAddress], gateways: Mapping[bytes,
         early.append(f"icmpv6 type nd-neighbor-solicit {ours} fib daddr type != local drop")
     lines = "\n    ".join(early)
     # The first chain runs between conntrack and DNAT. The second sees only packets that kube-proxy did not translate
-    # or reject, which would go back to the network in search of the address.
+    # or reject, which would be sent to the network again in search of the address.
     return f"""{table} {{ }}
 flush {table}
 {table} {{
@@ -143,7 +143,7 @@ class Rules:
             self._warn("nft is not installed")
             return False
         try:
-            # A file, because the rules for many addresses do not fit a pipe.
+            # A file, because the rules for many addresses exceed the buffer of a pipe.
             self._path.write_text(self._started[0])
             self._child = os.posix_spawn(self._nft, (self._nft, "-f", str(self._path)), {"PATH": ""})
             self._descriptor = syscalls.pidfd_open(self._child)

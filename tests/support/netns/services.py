@@ -22,7 +22,7 @@ KEY = {"id": 1, "secret": "5e" * 32}
 
 
 def pool(count: int, *, ipv6: bool = False) -> list[str]:
-    """Return addresses in the lab's network, which has room for 215 of IPv4."""
+    """Return addresses in the lab's network: at most 215 with IPv4."""
     first = ipaddress.ip_address("fd99::1:0" if ipv6 else "10.99.0.40")
     return [str(first + number) for number in range(count)]
 
