@@ -82,7 +82,8 @@ def source(operator: Operator, tmp_path_factory: pytest.TempPathFactory) -> Iter
             else:
                 references.append(each["ref"])
         # The real kubeadm would list a newer etcd and CoreDNS than the lab has. Static pods need no server binaries.
-        binaries = {name: (built / "bin" / name).read_bytes() for name in ("kubelet", "kubectl", "etcdctl", "etcdutl")}
+        names = ("kubelet", "kubectl", "etcdctl", "etcdutl", "helm")
+        binaries = {name: (built / "bin" / name).read_bytes() for name in names}
         binaries["kubeadm"] = mirror.kubeadm(references)
         found = Mirror(mirror.releases(CURRENT, manifest["etcdVersion"], "amd64", binaries), registry, pinned)
         with serving(found.handle, address=address) as found.proxy:
@@ -134,6 +135,30 @@ def test_pod_starts_from_a_pinned_image_in_a_private_home_directory(operator: Op
     options = (f"--image={source.pinned}", "--image-pull-policy=Never", f"--overrides={overrides}")
     kubectl(operator, "run", "pinned", *options, "--command", "--", "sleep", "600")
     kubectl(operator, "wait", "--for=condition=Ready", "pod/pinned", "--timeout=55s")
+
+
+def test_chart_and_its_image_reach_a_running_cluster_in_a_bundle(operator: Operator, source: Mirror) -> None:
+    """Only `bundle create` gets the proxy and the mirror, so the coordinator and containerd can download nothing."""
+    host, chart = operator.first, {"apiVersion": "v2", "name": "web", "version": "1.0.0"}
+    container = {"name": "web", "image": "{{ .Values.image }}", "command": ["sleep", "600"]}
+    pod = {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "web"}}
+    template = json.dumps({**pod, "spec": {"nodeName": "cp1", "containers": [container]}}, indent=1)
+    index = {"apiVersion": "v1", "entries": {"web": [{**chart, "urls": ["web-1.0.0.tgz"]}]}}
+    contents = {"web/Chart.yaml": json.dumps(chart).encode(), "web/templates/pod.yaml": template.encode()}
+    source.files |= {"/index.yaml": json.dumps(index).encode(), "/web-1.0.0.tgz": mirror.tarball(contents)}
+    image = "registry.k8s.io/busybox:amd64"
+    repository = {"repository": "http://charts.invalid", "name": "web", "version": "1.0.0"}
+    operator.settings["addons"] = [{"name": "web", "chart": repository, "values": {"image": image}}]
+    host.write("/root/addons.yaml", operator.cluster_file())
+    kubelet = host.run("systemctl", "show", "--property=MainPID", "kubelet")
+    flags = ("--config=/root/addons.yaml", f"--base=/var/lib/kubefort/coordinator/bundles/{CURRENT}")
+    host.run(*source.kfctl("bundle", "create", *flags, "--output-dir=/root/extended"), timeout=300)
+    operator.kfctl("bundle", "add", "/root/extended")
+    operator.kfctl("apply", "-f", "/root/addons.yaml", "--yes", timeout=200)
+    kubectl(operator, "wait", "--for=condition=Ready", "pod/web", "--timeout=55s")
+    assert "io.cri-containerd.pinned=pinned" in host.run("ctr", "-n", "k8s.io", "images", "ls", f"name=={image}")
+    assert host.run("systemctl", "show", "--property=MainPID", "kubelet") == kubelet
+    assert not host.exists("/usr/local/bin/helm")
 
 
 def test_kubectl_follows_a_new_certificate(operator: Operator) -> None:
