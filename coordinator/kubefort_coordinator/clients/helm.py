@@ -9,6 +9,7 @@ import tempfile
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
+from kubefort.config.charts import pull_arguments
 from kubefort.errors import KubefortError
 from kubefort.model import document
 from kubefort.model.addons import Chart
@@ -52,10 +53,9 @@ class Helm:
 
     async def pull(self, chart: Chart, proxy: Mapping[str, str]) -> Path:
         """Download a chart from its repository, and return the archive. `proxy` holds environment variables."""
-        target, url = self._directory / "pulled", chart.repository.rstrip("/")
+        target = self._directory / "pulled"
         files.make_directory(target, 0o700)
-        source = (f"{url}/{chart.name}",) if url.startswith("oci://") else (chart.name, f"--repo={url}")
-        await self._run("pull", *source, f"--version={chart.version}", f"--destination={target}", env=proxy)
+        await self._run(*pull_arguments(chart, target), env=proxy)
         return next(target.iterdir())
 
     async def template(self, name: str, namespace: str, version: str, api_versions: Sequence[str]) -> str:

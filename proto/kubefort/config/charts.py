@@ -18,23 +18,25 @@ from kubefort.system.process import CommandFailed, run
 TIMEOUT_S = 300
 
 
-async def pull(
-    helm: Path, chart: Chart, target: Path, mirrors: Mapping[str, str] = {}, env: Mapping[str, str] = {}
-) -> None:
-    """Download the archive of a chart from its repository to the file `target`, or into that existing directory.
-
-    `mirrors` maps the hosts of oci:// repositories to the URLs that replace them. Raises Unavailable.
-    """
+def pull_arguments(chart: Chart, directory: Path, mirrors: Mapping[str, str] = {}) -> list[str]:
+    """Return helm's arguments to download a chart. `mirrors` maps the hosts of oci:// repositories to other URLs."""
     url = urlsplit(chart.repository.rstrip("/"))
     source = [chart.name, f"--repo={url.geturl()}"]
     if url.scheme == "oci":
         scheme, _, host = mirrors.get(url.netloc, f"https://{url.netloc}").partition("://")
         source = [f"oci://{host}{url.path}/{chart.name}", *(["--plain-http"] if scheme == "http" else [])]
+    return ["pull", *source, f"--version={chart.version}", f"--destination={directory}"]
+
+
+async def pull(helm: Path, chart: Chart, target: Path, mirrors: Mapping[str, str] = {}) -> None:
+    """Download the archive of a chart from its repository to the file `target`, or into that existing directory.
+
+    Raises Unavailable.
+    """
     target.parent.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(dir=target.parent, prefix=".pull-") as work:
         try:
-            flags = (f"--version={chart.version}", f"--destination={work}")
-            await run(str(helm), "pull", *source, *flags, timeout=TIMEOUT_S, env=env)
+            await run(str(helm), *pull_arguments(chart, Path(work), mirrors), timeout=TIMEOUT_S)
         except CommandFailed as error:
             raise Unavailable(
                 f"cannot download the chart {chart.name} {chart.version} from {chart.repository}: "

@@ -13,6 +13,7 @@ from kubefort.model import addons
 from kubefort.model.addons import HELM, Addon, Chart
 from kubefort.model.cluster import Cluster
 from kubefort.model.document import Object
+from kubefort.system import paths
 from msgspec.structs import replace
 
 from kubefort_coordinator.clients import helm
@@ -38,8 +39,13 @@ def binary(coordinator: Coordinator, cluster: Cluster) -> Path:
         return found
     raise Refused(
         f"cannot install or remove charts: the bundle for {cluster.kubernetes_version} has no helm binary",
-        "recreate it with `kfctl bundle create`, then run `kfctl bundle add`",
+        f"to add helm and change no other file, run `kfctl bundle create --base {_stored(cluster)} --output-dir DIR`, "
+        "then `kfctl bundle add DIR`",
     )
+
+
+def _stored(cluster: Cluster) -> Path:
+    return paths.COORDINATOR / "bundles" / cluster.kubernetes_version
 
 
 def _from_bundles(coordinator: Coordinator, cluster: Cluster, kind: str, name: str) -> Path | None:
@@ -67,8 +73,8 @@ async def fetch(coordinator: Coordinator, addon: Addon) -> None:
             except HelmFailed as error:
                 raise KubefortError(
                     f"no bundle has the chart {chart.name} {chart.version}, and the download failed: {error.message}",
-                    "check the name and version; in an air gap, run `kfctl bundle create --config cluster.yaml` "
-                    "and `kfctl bundle add`, then re-run the command",
+                    "check the name and version; in an air gap, run `kfctl bundle create --config cluster.yaml --base "
+                    f"DIR` with a copy of {_stored(cluster)}, and `kfctl bundle add`; then re-run the command",
                 ) from error
     coordinator.records.put_addon(replace(record, chart=(chart.artifact_name, coordinator.pki.store_file(archive))))
 
