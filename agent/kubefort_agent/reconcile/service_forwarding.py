@@ -19,7 +19,7 @@ from kubefort.errors import KubefortError
 from kubefort.kubeadm.proxy import proxy_mode
 from kubefort.kubeadm.run_modes import holds_service_addresses
 from kubefort.model import vip_services
-from kubefort.model.spec import NodeSpec
+from kubefort.model.spec import Node, NodeSpec
 from kubefort.model.vip_services import Forwarding
 from kubefort.system import files
 from kubefort.system.process import run
@@ -92,6 +92,12 @@ async def has_endpoint(address: str, port: int) -> bool | None:
         return None
 
 
+async def _node_has_endpoint(node: Node, port: int) -> bool | None:
+    """In nftables mode or with nodePortAddresses, kube-proxy listens only in the IP families of the Service."""
+    answer = await has_endpoint(node.address, port)
+    return await has_endpoint(node.second_address, port) if answer is None and node.second_address else answer
+
+
 class ForwardingWatch:
     """Keeps the Forwarding file of kubefort-vip up to date."""
 
@@ -132,7 +138,7 @@ class ForwardingWatch:
         ports_in_use = sorted({self._ports[address] for address in addresses} - {0})
         for at in range(0, len(ports_in_use), 64):
             batch = ports_in_use[at : at + 64]
-            found = await asyncio.gather(*(has_endpoint(spec.node.address, port) for port in batch))
+            found = await asyncio.gather(*(_node_has_endpoint(spec.node, port) for port in batch))
             answers.update(zip(batch, found, strict=True))
         # kube-proxy does not answer while it restarts, but its rules keep working.
         result = Forwarding(

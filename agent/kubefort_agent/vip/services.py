@@ -259,7 +259,7 @@ class Services:
     def _open_one(self, now: float, name: str, size: int, addresses: list[bytes]) -> None:
         """Open the responder for addresses of `size` bytes, or with 0 the sockets for advertisements."""
         if not name:
-            raise Unavailable(f"no interface is in the network of {codec.text(addresses[0])}")
+            raise Unavailable(f"{codec.text(addresses[0])} is in no local subnet; set serviceLoadBalancer.interface")
         if (name, size) not in self._responders and (size or self._sockets is None):
             link = self._kernel.link(name)
             if link is None or not link.up:

@@ -33,11 +33,14 @@ RETRY_AFTER_S = 3600.0
 
 
 def rotation_due(coordinator: Coordinator) -> bool:
-    """Return whether the virtual IP key is old or missing, no operation is running, and all its hosts are ready."""
-    record = coordinator.records.cluster()
+    """Return whether a VRRP key is due, no operation is running, and all hosts of the virtual IP are ready.
+
+    One operation rotates the keys of the virtual IP and of the Service addresses, so it always needs those hosts.
+    """
+    record, services = coordinator.records.cluster(), keys.rotation_due(coordinator, ROTATE_AFTER_S)
     if record is None or record.cluster.vip is None or not record.bootstrapped:
-        return False
-    if record.vip_keys and coordinator.clock() - record.vip_rotated < ROTATE_AFTER_S:
+        return services
+    if not services and record.vip_keys and coordinator.clock() - record.vip_rotated < ROTATE_AFTER_S:
         return False
     if coordinator.hosts.are_changing():
         return False
@@ -74,8 +77,7 @@ async def _snapshot(coordinator: Coordinator) -> Document | None:
 
 
 async def _rotate(coordinator: Coordinator) -> Document | None:
-    due = rotation_due(coordinator) or keys.rotation_due(coordinator, ROTATE_AFTER_S)
-    return VipRotateKeyArguments() if due else None
+    return VipRotateKeyArguments() if rotation_due(coordinator) else None
 
 
 JOBS: tuple[tuple[str, Callable[[Coordinator], Awaitable[Document | None]]], ...] = (

@@ -34,6 +34,8 @@ BUSY_INTERVAL_S, IDLE_INTERVAL_S, RETRY_S = 2.0, 60.0, 5.0
 MAX_SELECTED = 100
 """With more Local Services than this, all EndpointSlices are watched instead of listing their names in the request."""
 EVENTS_PER_PASS = 20
+EVENT_CHECK_S = 300.0
+"""The API server deletes an Event after an hour. It is created again within this time if its problem lasts."""
 
 
 def _session(coordinator: Coordinator) -> tuple[str, ...] | None:
@@ -75,7 +77,7 @@ class _Controller:
         self._refused = ""
         self._noticed: dict[Notice, float] = {}
         self._events: list[tuple[Service, Notice]] = []
-        self._announced: set[tuple[str, Notice]] = set()
+        self._announced: dict[tuple[str, Notice], float] = {}
 
     async def run(self, session: tuple[str, ...]) -> None:
         coordinator = self._coordinator
@@ -203,12 +205,15 @@ class _Controller:
         return refused
 
     async def _write_events(self) -> None:
-        """Write one Event for each problem, however long it lasts."""
-        self._announced &= {(service.uid, notice) for service, notice in self._events}
+        """Keep one Event for each problem, however long it lasts."""
+        now, current = self._coordinator.monotonic(), {(service.uid, notice) for service, notice in self._events}
+        self._announced = {
+            key: at for key, at in self._announced.items() if key in current and now < at + EVENT_CHECK_S
+        }
         todo = [(service, notice) for service, notice in self._events if (service.uid, notice) not in self._announced]
         for service, notice in todo[:EVENTS_PER_PASS]:
             await _event(self._coordinator.kubernetes(), service, notice, warning=True)
-            self._announced.add((service.uid, notice))
+            self._announced[service.uid, notice] = now
         if len(todo) > EVENTS_PER_PASS:
             self._wake.set()
 

@@ -7,6 +7,7 @@ import re
 from collections.abc import Callable, Iterator, Sequence
 
 from kubefort.config.problem import Problem
+from kubefort.kubeadm.proxy import needs_strict_arp
 from kubefort.model.cluster import Cluster, HostEntry
 from kubefort.model.service_addresses import MAX_POOL, AddressRange, parse_range, usable_addresses
 
@@ -32,6 +33,9 @@ def pool_problems(
         yield Problem(f"{_PATH}.loadBalancerClass", f'"{pool.load_balancer_class}" must look like example.org/name')
     if pool.require_class and re.match(r"v1\.2[01]\.", cluster.kubernetes_version):
         yield Problem(f"{_PATH}.requireClass", "Services have a loadBalancerClass only in Kubernetes 1.22 and newer")
+    ipvs = cluster.kube_proxy.get("ipvs")
+    if needs_strict_arp(cluster) and isinstance(ipvs, dict) and ipvs.get("strictARP") is False:
+        yield Problem("kubeProxy.ipvs.strictARP", "must be true, or every node answers for every address of the pool")
     if not 1 <= len(pool.addresses) <= 256:
         yield Problem(
             f"{_PATH}.addresses", f"needs 1 to 256 entries such as {_EXAMPLES}; to turn it off, set {_PATH}: null"

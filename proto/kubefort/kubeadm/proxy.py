@@ -26,10 +26,14 @@ def proxy_configuration(cluster: Cluster, kubeconfig: str) -> dict[str, Any]:
         "clusterCIDR": ",".join(cluster.pod_subnets),
         "mode": rules(parse(cluster.kubernetes_version)).kube_proxy_mode,
     }
-    if cluster.service_load_balancer is not None and proxy_mode(cluster) == "ipvs":
-        # IPVS puts every Service address on every node, and each would answer ARP requests for it.
+    if needs_strict_arp(cluster):
         document["ipvs"] = {"strictARP": True}
     return merged(document, cluster.kube_proxy)
+
+
+def needs_strict_arp(cluster: Cluster) -> bool:
+    """IPVS puts every address of the pool on every node, and each would answer ARP requests for it."""
+    return cluster.service_load_balancer is not None and proxy_mode(cluster) == "ipvs"
 
 
 def proxy_mode(cluster: Cluster) -> str:

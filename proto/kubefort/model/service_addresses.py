@@ -46,6 +46,7 @@ class ServiceAddress(Document, frozen=True):
         revision: Rises whenever the candidates change.
         health_check_node_port: kube-proxy's health check for the Service, or 0 unless externalTrafficPolicy is Local.
         draining: Former candidates that may still hold the address or its connections. They hand it over.
+        former: The preferred holder before the last move, while it is in service. It stays a candidate or draining.
     """
 
     address: str
@@ -54,6 +55,7 @@ class ServiceAddress(Document, frozen=True):
     revision: int = 0
     health_check_node_port: int = 0
     draining: tuple[str, ...] = ()
+    former: str = ""
 
 
 class AddressRange(NamedTuple):

@@ -22,6 +22,7 @@ SLICE_PATHS = ("/apis/discovery.k8s.io/v1/endpointslices", "/apis/discovery.k8s.
 """Kubernetes 1.20 has only the second."""
 
 _METALLB = ("metallb.io/", "metallb.universe.tf/")
+_UNPROXIED = ("service.kubernetes.io/service-proxy-name", "service.kubernetes.io/headless")
 _MAX_TEXT, _MAX_INGRESS = 200, 16
 
 
@@ -40,6 +41,7 @@ class Service:
         ingress: The addresses in the status. An entry that has only a host name is "".
         own_status: Whether Kubefort wrote that status.
         metallb: Whether it has one of MetalLB's annotations.
+        unproxied: The label that makes kube-proxy ignore it, or "".
     """
 
     key: str
@@ -57,6 +59,7 @@ class Service:
     ingress: tuple[str, ...] = ()
     own_status: bool = False
     metallb: bool = False
+    unproxied: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,6 +106,7 @@ def service_of(found: Object) -> Service | None:
         ingress=tuple(_canonical(each.get("ip", "")) for each in ingress[:_MAX_INGRESS]),
         own_status=own_status,
         metallb=any(name.startswith(_METALLB) for name in annotations),
+        unproxied=next((name for name in _UNPROXIED if name in (metadata.get("labels") or {})), ""),
     )
 
 

@@ -75,6 +75,8 @@ def _is_served(pool: ServiceLoadBalancer, service: Service, may_write_status: bo
 
 def _requests(service: Service) -> dict[int, str]:
     """Return IP version → the requested address. Raises ValueError with a message for the Service's author."""
+    if service.unproxied:  # no node would hold its address, which is an error of the cluster
+        raise ValueError(f"it gets no address, because kube-proxy ignores Services with the label {service.unproxied}")
     texts = service.requested.split(",") if service.requested else []
     found: dict[int, str] = {}
     for text in (*texts, *filter(None, (service.requested_ip,))):

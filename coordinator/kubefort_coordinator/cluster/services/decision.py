@@ -54,7 +54,8 @@ def decide(
         for address, owner in owners.items()
         if not owner.local or owner.key in endpoints
     ]
-    placed = place([*_members(coordinator, trusted, nodes)], demands)
+    members = [*_members(coordinator, trusted, nodes)]
+    placed, staying = place(members, demands), {each.address for each in members if each.ready and not each.leaving}
     reports, new = holders.Reports(coordinator), list[ServiceAddress]()
     for address, owner in owners.items():
         entry = replace(before[address], service=owner.key, health_check_node_port=owner.health_check_node_port)
@@ -63,17 +64,23 @@ def decide(
             coordinator.services.changed[address] = coordinator.monotonic()
             # The time keeps the revision rising if the address was free in between, or the state was restored.
             entry = replace(entry, revision=max(entry.revision + 1, int(coordinator.clock())))
+        # The holder forwards connections only to a node that shares the address, and they can last for days.
+        former = entry.candidates[0] if entry.candidates and entry.candidates[:1] != candidates[:1] else entry.former
+        former = former if former in staying else ""
         settling = holders.is_settling(coordinator, address)
-        former = (node for node in (*entry.candidates, *entry.draining) if node in trusted and node not in candidates)
-        draining = [node for node in former if settling or reports.may_use(node, address)]
+        dropped = (node for node in (*entry.candidates, *entry.draining) if node in trusted and node not in candidates)
+        draining = [node for node in dropped if settling or node == former or reports.may_use(node, address)]
         if len(draining) > MAX_CANDIDATES:
-            draining.sort(key=lambda node: not reports.may_use(node, address))
-        new.append(replace(entry, candidates=candidates, draining=tuple(draining[:MAX_CANDIDATES])))
-    _store(coordinator, ServicesRecord(tuple(sorted(new, key=_order)), record.term), hosts)
+            draining.sort(key=lambda node: not (node == former or reports.may_use(node, address)))
+        new.append(replace(entry, candidates=candidates, draining=tuple(draining[:MAX_CANDIDATES]), former=former))
+    # After a restore, the hosts keep their own addresses until the term is stored. That needs the nodes of all of them.
+    complete, stored = len(demands) == len(owners), coordinator.records.services()
+    term = record.term if complete or stored is None else stored.term
+    _store(coordinator, ServicesRecord(tuple(sorted(new, key=_order)), term), hosts)
     progress = coordinator.services
     progress.pool, progress.notices = pool, tuple(allocation.notices)
     progress.changed = {address: time for address, time in progress.changed.items() if address in owners}
-    if len(demands) == len(owners):
+    if complete:
         progress.leaving = frozenset(host.name for host in hosts if host.cordon is not None)
     return allocation.addresses
 

@@ -25,7 +25,7 @@ MAX_PROBLEMS = 50
 
 _COMMANDS = {
     health.POOL_EXHAUSTED: "add addresses to serviceLoadBalancer in cluster.yaml, then: kfctl apply",
-    health.ADDRESS_CONFLICT: "find the machine with this MAC address, or remove the address from the pool",
+    health.ADDRESS_CONFLICT: "find the machine with this MAC address; a removed or revoked host must be switched off",
     health.ADDRESS_NOT_HELD: "kfctl vip status\non these nodes: journalctl -u kubefort-vip -n 50",
     health.ADDRESS_HELD_TWICE: "kfctl vip status\ncheck that VRRP (IP protocol 112) passes between these nodes",
 }

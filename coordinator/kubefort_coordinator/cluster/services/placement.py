@@ -82,7 +82,10 @@ class _Slot:
 
 
 def place(members: Sequence[Member], demands: Sequence[Demand]) -> dict[str, tuple[str, ...]]:
-    """Return address → the advertise addresses of its candidates, the preferred holder first."""
+    """Return address → the advertise addresses of its candidates, the preferred holder first.
+
+    `demands` are in order of age. To even out the load, the newest addresses move, which are the least relied on.
+    """
     by_address, by_name = {each.address: each for each in members}, {each.name: each for each in members}
     choices = {
         nodes: _Choice(members if nodes is None else (by_name[name] for name in nodes if name in by_name))
@@ -94,7 +97,7 @@ def place(members: Sequence[Member], demands: Sequence[Demand]) -> dict[str, tup
         if not slot.holder and slot.choice.best:
             slot.holder = min(slot.choice.best, key=load.__getitem__)
             load[slot.holder] += 1
-    movable = [slot for slot in slots if slot.holder and not slot.fixed]
+    movable = [slot for slot in reversed(slots) if slot.holder and not slot.fixed]
     while _move_one(movable, load):
         pass
     return {slot.demand.address: _candidates(slot, by_address) for slot in slots}
@@ -114,7 +117,8 @@ def _move_one(slots: Sequence[_Slot], load: Counter[str]) -> bool:
     """Move an address from the busiest node that has two more than another. Return whether there was one."""
     idlest = {choice: min(choice.best, key=load.__getitem__) for choice in {slot.choice for slot in slots}}
     uneven = (slot for slot in slots if load[slot.holder] - load[idlest[slot.choice]] > 1)
-    slot = max(uneven, key=lambda each: load[each.holder], default=None)
+    # Each move risks connections, so prefer an address that has to move anyway.
+    slot = max(uneven, key=lambda each: (load[each.holder], each.holder not in each.demand.previous[:1]), default=None)
     if slot is not None:
         load[slot.holder] -= 1
         slot.holder = idlest[slot.choice]

@@ -1,4 +1,4 @@
-"""The operation that turns on, changes or turns off the pool of Service addresses. It restarts no component."""
+"""The operation that turns on, changes or turns off the pool of Service addresses."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from typing import ClassVar
 
 from kubefort.config.validation import validate
 from kubefort.errors import InvalidInput
+from kubefort.kubeadm.proxy import proxy_mode
 from kubefort.model.cluster import Cluster
 from kubefort.model.operation import ServicePoolArguments
 from kubefort.model.service_addresses import in_pool
@@ -16,6 +17,7 @@ from kubefort_coordinator.cluster.services.decision import require_no_host_addre
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.engine.operation import Kind
 from kubefort_coordinator.engine.phase import DONE, Outcome, Phase, Wait
+from kubefort_coordinator.phases.objects import ApplyAddons
 from kubefort_coordinator.util.text import format_names
 
 
@@ -36,6 +38,12 @@ class UpdateServices(Phase):
         return (
             DONE if done else Wait(f"the Services to be updated{f' ({progress.error})' if progress.error else ''}", 0.3)
         )
+
+
+def phases(_: ServicePoolArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
+    """In IPVS mode, kube-proxy has strictARP while there is a pool. Its DaemonSet must be rolled out for that."""
+    ipvs = proxy_mode(coordinator.records.require_cluster().cluster) == "ipvs"
+    return (*((ApplyAddons(),) if ipvs else ()), UpdateServices())
 
 
 def _changed(arguments: ServicePoolArguments, coordinator: Coordinator) -> Cluster:
@@ -63,7 +71,7 @@ KIND = Kind(
     arguments=ServicePoolArguments,
     title=lambda arguments: f"{'Set' if arguments.pool else 'Remove'} the pool of Service addresses",
     hosts=lambda arguments: (),
-    phases=lambda arguments, coordinator: (UpdateServices(),),
+    phases=phases,
     check=check,
     begin=lambda arguments, coordinator: coordinator.publisher.update_cluster(cluster=_changed(arguments, coordinator)),
     warnings=warnings,

@@ -32,8 +32,9 @@ def test_destinations_of_each_proxy_mode(listing: str, expected: set[str]) -> No
     assert destinations(listing) == expected
 
 
+@pytest.mark.parametrize("node", [NODE, Node("w1", "::1", "worker", second_address=NODE.address)])
 async def test_an_address_needs_rules_and_a_local_one_an_endpoint(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, node: Node
 ) -> None:
     endpoints = 0
 
@@ -49,7 +50,7 @@ async def test_an_address_needs_rules_and_a_local_one_an_endpoint(
     server = await asyncio.start_server(health, NODE.address)
     ports = {"10.0.0.1": 0, "10.0.0.2": server.sockets[0].getsockname()[1], "10.0.0.3": 0}
     shared = tuple(ServiceAddress(each, "a/b", health_check_node_port=port) for each, port in ports.items())
-    spec, watch = make_spec(make_cluster(), NODE, service_addresses=shared), ForwardingWatch(lambda: None, tmp_path)
+    spec, watch = make_spec(make_cluster(), node, service_addresses=shared), ForwardingWatch(lambda: None, tmp_path)
     path = tmp_path / vip_services.FORWARDING_PATH.relative_to("/")
     path.parent.mkdir(parents=True)
 

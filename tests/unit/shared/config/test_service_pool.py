@@ -36,6 +36,12 @@ def test_other_fields() -> None:
         assert severities(ServiceLoadBalancer(("10.0.0.7",), **fields)) == {"error"}
 
 
+def test_ipvs_needs_strict_arp() -> None:
+    proxy: dict[str, object] = {"mode": "ipvs", "ipvs": {"strictARP": False}}
+    cluster = Cluster("v1.34.3", kube_proxy=proxy, service_load_balancer=ServiceLoadBalancer(("10.0.0.7",)))
+    assert [each.path for each in validate(cluster) if each.severity == "error"] == ["kubeProxy.ipvs.strictARP"]
+
+
 def test_network_and_broadcast_addresses_are_skipped() -> None:
     assert severities(ServiceLoadBalancer(("10.0.1.0/24",))) == {"warning"}
     assert usable_addresses(("10.0.1.254-10.0.2.1", "fd00::/127")) == ("10.0.1.254", "10.0.2.1", "fd00::1")

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 from kubefort.kubeadm.addresses import node_api
 from kubefort.kubeadm.names import OWN_PROXY, PROXY, READ_AT_START
-from kubefort.kubeadm.proxy import proxy_configuration
+from kubefort.kubeadm.proxy import needs_strict_arp, proxy_configuration
 from kubefort.model.cluster import Cluster
 from kubefort.model.document import Object, encode
 from kubefort.model.spec import Artifact
@@ -109,7 +109,8 @@ def _daemon_set(cluster: Cluster, rules: Rules, reference: str) -> Object:
     if cluster.load_balancer != "none":
         metadata["annotations"] = {"kubefort.io/api-server": node_api(cluster, cluster.endpoint)}
     if cluster.kube_proxy:
-        digest = hashlib.sha256(encode(cluster.kube_proxy)).hexdigest()[:16]
+        read = {**cluster.kube_proxy, **({"strictARP": True} if needs_strict_arp(cluster) else {})}
+        digest = hashlib.sha256(encode(read)).hexdigest()[:16]
         metadata.setdefault("annotations", {})[READ_AT_START] = digest
     return {
         "apiVersion": "apps/v1",

@@ -36,6 +36,7 @@ HOST = "10.0.0.9"
         ({"requested": "\x1b[2J\ud800"}, (), health.INVALID_ADDRESS_REQUEST),
         ({"balanced": False, "ingress": (A,), "own_status": True}, (), ""),
         ({"metallb": True, "ingress": (A,), "own_status": True}, (), ""),
+        ({"unproxied": "service.kubernetes.io/headless"}, (), health.INVALID_ADDRESS_REQUEST),
         ({"metallb": True}, None, ""),
         ({"load_balancer_class": "example.org/other"}, None, ""),
         ({"ingress": (HOST,)}, None, ""),

@@ -9,6 +9,7 @@ import pytest
 from kfctl.output import diagnosis, service_addresses
 from kubefort.errors import InvalidInput
 from kubefort.model import health
+from kubefort.model.cluster import VirtualIP
 from kubefort.model.operation import ApplyArguments, DrainSettings, ServicePoolArguments, VipRotateKeyArguments
 from kubefort.model.overview import Overview
 from kubefort.model.service_addresses import ServiceLoadBalancer
@@ -18,12 +19,15 @@ from kubefort_coordinator.cluster import cordon
 from kubefort_coordinator.cluster.services import holders, keys
 from kubefort_coordinator.cluster.services.decision import decide
 from kubefort_coordinator.context import Coordinator
+from kubefort_coordinator.controllers import scheduler
 from kubefort_coordinator.desired.service_addresses import key_names
 from kubefort_coordinator.engine.phase import DONE
 from kubefort_coordinator.engine.runner import Runner
 from kubefort_coordinator.operations.apply import planner
 from kubefort_coordinator.operations.registry import KINDS, interruption
+from kubefort_coordinator.phases.objects import ApplyAddons
 from kubefort_coordinator.state.records import Cordon
+from msgspec.structs import replace
 
 from tests.support.coordinator.services import NODES, candidates, report, set_pool, with_pool
 
@@ -94,6 +98,37 @@ async def test_drain_waits_for_the_new_holder_and_for_connections(coordinator: C
     assert not coordinator.publisher.spec("w1").service_addresses
 
 
+def test_former_holder_shares_the_address_for_its_connections_until_it_is_drained(coordinator: Coordinator) -> None:
+    states = STATES | {"w1": NodeState(ready=True, cordoned=True)}
+    for _ in range(2):
+        decide(coordinator, {WEB: Service(WEB)}, states, {})
+        report(coordinator, "w1")
+        coordinator.services.changed.clear()
+    (entry,) = coordinator.publisher.spec("w1").service_addresses
+    assert entry.draining == (NODES["w1"],)
+    coordinator.publisher.update_host("w1", cordon=Cordon())
+    run_pass(coordinator)
+    assert not coordinator.publisher.spec("w1").service_addresses
+
+
+def test_hosts_keep_their_addresses_after_a_restore_until_the_endpoints_are_known(coordinator: Coordinator) -> None:
+    record, services = coordinator.records.require_cluster(), {WEB: Service(WEB, local=True)}
+    coordinator.records.put_cluster(replace(record, term=record.term + 1))
+    for endpoints, term in (({}, record.term), ({WEB: frozenset({"w4"})}, record.term + 1)):
+        decide(coordinator, services, STATES, endpoints)
+        stored = coordinator.records.services()
+        assert stored is not None
+        assert stored.term == term
+
+
+def test_pool_rolls_out_kube_proxy_only_in_ipvs_mode(coordinator: Coordinator) -> None:
+    for mode in ("iptables", "ipvs"):
+        cluster = coordinator.records.require_cluster().cluster
+        coordinator.publisher.update_cluster(cluster=replace(cluster, kube_proxy={"mode": mode}))
+        phases = KINDS["service-pool"].phases(ServicePoolArguments(), coordinator)
+        assert any(isinstance(each, ApplyAddons) for each in phases) == (mode == "ipvs")
+
+
 def test_host_that_never_lets_go_delays_a_drain_only_for_a_while(coordinator: Coordinator) -> None:
     coordinator.publisher.update_host("w1", cordon=Cordon())
     assert holders.move_away(coordinator, "w1")
@@ -143,6 +178,15 @@ async def test_revoked_host_loses_its_address_and_its_key_is_replaced(coordinato
     assert coordinator.pki.secret(new) != coordinator.pki.secret(old)
     assert not key_names(coordinator.publisher.spec("w1"))
     assert not keys.rotation_due(coordinator, 1000.0)
+
+
+def test_rotation_is_not_scheduled_while_a_host_of_the_virtual_ip_is_down(coordinator: Coordinator) -> None:
+    keys.mark_exposed(coordinator)
+    assert scheduler.rotation_due(coordinator)
+    record = coordinator.records.require_cluster()
+    coordinator.records.put_cluster(replace(record, cluster=replace(record.cluster, vip=VirtualIP("192.0.2.100"))))
+    assert keys.rotation_due(coordinator, 1000.0)
+    assert not scheduler.rotation_due(coordinator)
 
 
 def plan(coordinator: Coordinator, setting: str) -> list[object]:

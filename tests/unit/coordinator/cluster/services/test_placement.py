@@ -85,3 +85,14 @@ def test_any_state_settles_on_nodes_that_can_serve(
         if able:
             assert not able[found[0]].leaving or all(m.leaving for m in able.values())
     assert place(members, [replace(each, previous=placed[each.address]) for each in demands]) == placed
+
+
+def test_newest_address_moves_to_even_out_the_load() -> None:
+    placed = again([node("w1"), node("w2")], {"old": ("w1",), "new": ("w1",)})
+    assert (placed["old"][0], placed["new"][0]) == ("w1", "w2")
+
+
+def test_drain_moves_only_the_addresses_of_the_drained_node() -> None:
+    members = [node("w1", leaving=True), node("w2"), node("w3")]
+    placed = again(members, {"a": ("w2",), "b": ("w1", "w2"), "c": ("w2",)})
+    assert [placed[each][0] for each in "abc"] == ["w2", "w3", "w2"]
