@@ -12,6 +12,7 @@ import contextlib
 import itertools
 import math
 import os
+import time
 from collections.abc import Callable, Generator
 
 import msgspec
@@ -123,8 +124,8 @@ class Connections:
 
     def _reset_before_release(self) -> None:
         """Abort this host's connections while it still has the address, without which no reset can be sent."""
-        self._jobs["reset"], end = self._reset(), monotonic() + _LAST_RESETS_S
-        self._work("reset", end)
+        self._jobs["reset"] = self._reset()
+        self._work("reset", time.thread_time() + _LAST_RESETS_S)
         self._jobs.pop("reset", None)
 
     def advertised(self, now: float, source: bytes) -> None:
@@ -146,10 +147,12 @@ class Connections:
         if now - self._polled >= _POLL_EARLIEST_S:
             self._poll(now)
         if self._rounds and now >= self._rounds[0] and "tickle" not in self._jobs:
+            # The first round is the one that clients wait for, so it sends half as many packets.
+            quick = len(self._rounds) == len(_ROUNDS_S)
             del self._rounds[0]
-            self._jobs["tickle"] = self._tickle(only_local=self._drain.state(now) == "forwarding")
+            self._jobs["tickle"] = self._tickle(only_local=self._drain.state(now) == "forwarding", quick=quick)
         if self._jobs and now >= self._worked + _PAUSE_S:
-            end = monotonic() + _SLICE_S
+            end = time.thread_time() + _SLICE_S
             for name in list(self._jobs):
                 self._work(name, end)
             self._worked = monotonic()
@@ -264,13 +267,13 @@ class Connections:
         if listed >= MAX_LISTED:
             self._problems["list"] = f"more than {MAX_LISTED} connections: the others are not reset if this host fails"
 
-    def _tickle(self, only_local: bool) -> Generator[None]:
+    def _tickle(self, only_local: bool, quick: bool) -> Generator[None]:
         """Tickle the known clients. During a drain, only those on this host have lost their connections."""
         source = pack(self._config.source)
         for flow in self._known:
             server, client = tickle.addresses(flow)
             if server in self._addresses and (client == source or not only_local):
-                self._tickles += self._tickler.send(flow)
+                self._tickles += self._tickler.send(flow, quick)
             yield
 
     def _reset(self) -> Generator[None]:
@@ -281,8 +284,9 @@ class Connections:
                     yield
 
     def _work(self, name: str, end: float) -> None:
+        """Run a job until the CPU time `end`. Time in which this process was not scheduled does not count."""
         for _ in self._jobs[name]:
-            if monotonic() >= end:
+            if time.thread_time() >= end:
                 return
         del self._jobs[name]
 

@@ -5,7 +5,7 @@ new master, nftables forwards a TCP packet for the VIP to the old master, unless
 or has a local socket. The old master replies directly to the client.
 
 Connections from the new master itself and from its pods cannot be forwarded, because the kernel drops replies whose
-source is a local address. They are reset immediately. Connections that remain when the drain ends are reset too.
+source is a local address. connections.py resets them at once, and those that remain when the drain ends.
 """
 
 from __future__ import annotations
@@ -28,7 +28,6 @@ from kubefort_agent.vip.realtime import log
 
 TABLE = "kubefort_vip"
 NFT = ("/usr/sbin/nft", "/sbin/nft", "/usr/bin/nft")
-SS = ("/usr/bin/ss", "/bin/ss", "/usr/sbin/ss")
 # If this process does not remove the address, the kernel does so this many seconds after the drain ends.
 _GRACE_S = 5
 _PREPARED_S = 0.7
@@ -86,7 +85,7 @@ class Drain:
         self._kernel, self._config = kernel, config
         self._cidrs = (*config.addresses, *config.extra_addresses)
         self._family = "ip6" if ":" in config.source else "ip"
-        self._nft, self._ss = (next((path for path in paths if os.access(path, os.X_OK)), "") for paths in (NFT, SS))
+        self._nft = next((path for path in NFT if os.access(path, os.X_OK)), "")
         self._child = self._descriptor = -1
         self._serving_until = 0.0
         self.deadline: float | None = None
@@ -130,16 +129,6 @@ class Drain:
     def timer(self, now: float) -> None:
         if self.deadline is not None and now >= self.deadline:
             self.stop_forwarding()
-        if 0 < self._serving_until <= now:
-            self._serving_until = 0.0
-            self._reset_connections()
-
-    def _reset_connections(self) -> None:
-        """Reset the remaining connections to the VIP. Their packets no longer arrive, so clients could hang forever."""
-        hosts = [ipaddress.ip_interface(cidr).ip for cidr in self._cidrs]
-        words = [word for host in hosts for word in ("or", "src", f"[{host}]" if host.version == 6 else str(host))]
-        if self._ss:
-            self._run(self._ss, "--kill", "--tcp", "--numeric", "--no-header", *words[1:])
 
     def stop_forwarding(self) -> None:
         if self.deadline is not None:

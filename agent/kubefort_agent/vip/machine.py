@@ -117,6 +117,8 @@ class StateMachine:
     _ignored_count: int
     _ignored_since: float
     _offer_until: float
+    _offer: Send
+    _predecessor: bytes
 
     def __init__(self, settings: Settings, healthy: bool) -> None:
         self.settings = settings
@@ -208,14 +210,11 @@ class StateMachine:
     def receive(self, now: float, source: bytes, priority: int, interval: float, offer: bool = False) -> list[Action]:
         """Handle a valid advertisement. `interval` is the sender's interval in seconds. See Send for `offer`."""
         released = self.timer(now) if self._is_too_late(now) else []
-        return released + self._dispatch(now, source, priority, interval, offer)
-
-    def _dispatch(self, now: float, source: bytes, priority: int, interval: float, offer: bool) -> list[Action]:
         if self.state is State.BACKUP:
-            return self._receive_as_backup(now, source, priority, interval, offer)
+            return released + self._receive_as_backup(now, source, priority, interval, offer)
         if self.state is State.MASTER:
-            return self._receive_as_master(now, source, priority, interval)
-        return []
+            return released + self._receive_as_master(now, source, priority, interval)
+        return released
 
     def timer(self, now: float) -> list[Action]:
         if self.deadline is None or now < self.deadline:
@@ -247,7 +246,9 @@ class StateMachine:
             if self.stopping:
                 return [Send(0), *self.leave("stopped, no backup took over")]
             self._become(State.MASTER, "handover timed out, no backup took over")
-        return self._advertise(now, self.deadline)
+        # Repeat an offer: it may have been lost, and this advertisement cancels one that has not been acted on.
+        again = [self._offer] if self.handing_over and now < self._offer_until - PREPARE_TIMEOUT_S else []
+        return [*self._advertise(now, self.deadline), *again]
 
     def postpone(self, seconds: float) -> None:
         """Delay the master's next advertisement by `seconds`, because a slow claim delayed the previous one."""
@@ -297,6 +298,8 @@ class StateMachine:
                 self.leave("stopped, handed over")
                 return [Release(drain=True)]
             return self._become_backup(now, "handed over", interval, drain=True)
+        if higher and source == self._predecessor and now - self._claimed_at < 2 * self.settings.interval:
+            return []  # It crossed this router's first advertisement, on which the predecessor lets go.
         if higher:
             # A router that has only just claimed the VIP lost a race, and has nothing to drain.
             drain = self.healthy and (priority == TAKE_PRIORITY or now - self._claimed_at > self.settings.interval)
@@ -344,15 +347,15 @@ class StateMachine:
         """Become the master. If the current master is alive, first set up forwarding of its connections."""
         if not self.settings.drain or self._live_master is None or not self._master_is_alive(now):
             return self._become_master(now, reason)
-        source = self._live_master[0]
-        self._preparing = (source, reason)
+        self._preparing = (self._live_master[0], reason)
         self.deadline = now + PREPARE_TIMEOUT_S
-        return [Prepare(source)]
+        return [Prepare(self._live_master[0])]
 
     def _master_is_alive(self, now: float) -> bool:
         return self._live_master is not None and now <= self._live_master[1]
 
     def _become_master(self, now: float, reason: str) -> list[Action]:
+        self._predecessor = self._preparing[0] if self._preparing else b""
         self._become(State.MASTER, reason)
         self._claimed_at, self._announced_at, self._ignored_count = now, now, 0
         # Claim before advertising, so that this host already serves the VIP when the old master releases it.
@@ -374,7 +377,8 @@ class StateMachine:
         unit = self.settings.interval if self.settings.version == 3 else 1.0
         self._offer_until = now + (OFFER_TIMEOUT_S if offer else unit + 0.05)
         self.deadline = now + self.settings.interval if offer else self._offer_until
-        return [Send(0, to, offer)]
+        self._offer = Send(0, to, offer)
+        return [self._offer]
 
     def _advertise_if_master(self, now: float) -> list[Action]:
         """Advertise immediately if this router is the master and is not handing over."""
@@ -391,6 +395,5 @@ class StateMachine:
         if state is not self.state:
             self.transitions += 1
         self.state, self.reason = state, reason
-        self.handing_over = False
+        self.handing_over = self._grace_used = False
         self._preparing = self._live_master = None
-        self._grace_used = False

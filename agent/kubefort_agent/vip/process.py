@@ -15,6 +15,7 @@ from kubefort_agent.vip.realtime import file_stamp, log, monotonic
 from kubefort_agent.vip.services import Services
 
 _POLL_INTERVAL_S = 0.5
+_RESTART_SERVICES_S = 5.0
 
 
 class Process:
@@ -29,7 +30,7 @@ class Process:
         self._invalid: dict[Path, tuple[int, int]] = {}
         self._denied: list[str] = []
         self._stopping = False
-        self._poll_at = 0.0
+        self._poll_at = self._services_at = 0.0
 
     def run(self) -> None:
         """Run until SIGTERM or SIGINT. All addresses are handed over or given up before this returns."""
@@ -74,12 +75,24 @@ class Process:
                 self._api.close()
                 self._api = None
         if self._services is not None:
-            self._services.step(monotonic(), ready)
+            try:
+                self._services.step(monotonic(), ready)
+            except Exception as error:  # noqa: BLE001 - No fault in one part may end the other.
+                self._on_services_failure(error)
         if now >= self._poll_at:
             self._poll_at = now + _POLL_INTERVAL_S
             if not self._stopping:
                 self._start_parts()
         return now
+
+    def _on_services_failure(self, error: Exception) -> None:
+        """Keep the API's virtual IP: the same fault may hit all control-plane hosts. Otherwise, let systemd restart."""
+        if self._api is None:
+            raise error
+        log(3, f"cannot hold Service addresses, trying again in {_RESTART_SERVICES_S:g} s: {error!r}")
+        if self._services is not None:
+            self._services.abandon()
+        self._services, self._services_at = None, monotonic() + _RESTART_SERVICES_S
 
     def _on_signals(self, now: float) -> None:
         numbers = self._signals.read()
@@ -101,10 +114,14 @@ class Process:
                 if path == self._api_path:
                     self._api = Loop(path, *self._directories)
                     self._api.start(self._denied)
-                elif (config := vip_services.load(path)) is not None:
+                elif monotonic() >= self._services_at and (config := vip_services.load(path)) is not None:
                     self._services = Services(path, config, *self._directories)
             except KubefortError as error:
                 self._invalid[path] = stamp
                 log(3, error.message)
+            except Exception as error:
+                if path == self._api_path:
+                    raise
+                self._on_services_failure(error)
         if self._api is not None and self._services is not None:
             self._api.ignore(self._services.config.vrid)

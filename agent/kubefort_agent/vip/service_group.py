@@ -16,6 +16,8 @@ from kubefort_agent.vip.sockets import Packet, VrrpSockets
 
 _PRIORITY = 100
 _BATCH = 2048
+# The most CPU time for one batch. A flood must not delay the advertisements for the API's virtual IP.
+_BATCH_S = 0.02
 # A peer is silent after three intervals, with a margin for the jitter of its timer.
 _MISSED = 3.1
 # Only a successor must notice quickly that this node has failed. Other peers hear it every fifth interval.
@@ -71,14 +73,16 @@ class ServiceGroup:
             peer.due = now + (interval - 0.9 * config.interval_ms) / 1000
 
     def receive(self, sockets: VrrpSockets, now: float) -> bool:
-        """Read all advertisements, then expire the silent peers. Return whether any peer's claims changed."""
-        changed = False
+        """Read the advertisements, then expire the silent peers. Return whether any peer's claims changed."""
+        changed, end = False, time.thread_time() + _BATCH_S
         for packet in sockets.receive(_BATCH):
             if packet.payload[1:2] == bytes((self._config.vrid,)):  # IPv6 has no socket filter.
                 try:
                     changed |= self._accept(packet, now)
                 except (CodecError, auth.AuthError) as error:
                     self._count(error.cause)
+            if time.thread_time() >= end:
+                break
         self.deadline = float("inf")
         for peer in self._peers.values():
             if 0 < peer.expires <= now:

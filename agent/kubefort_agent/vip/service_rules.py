@@ -21,6 +21,7 @@ from kubefort_agent.vip.realtime import log
 
 TABLE = "kubefort_services"
 _TIMEOUT_S = 2.0
+_KILL_WAIT_S = 0.05
 _RETRY_S = 10.0
 
 
@@ -110,14 +111,16 @@ class Rules:
 
     def remove(self) -> None:
         """Delete the rules, and wait for that."""
-        self._wait()
+        self.wait()
         self.want(ruleset((), {}), {})
         self.step(0.0)
-        self._wait()
+        self.wait()
 
-    def _wait(self) -> None:
-        if self._descriptor >= 0:
-            select.select([self._descriptor], [], [], _TIMEOUT_S)
+    def wait(self, seconds: float = _TIMEOUT_S) -> None:
+        """Wait for nft to end, and kill it after `seconds`."""
+        if self._descriptor >= 0 and not select.select([self._descriptor], [], [], seconds)[0]:
+            os.kill(self._child, signal.SIGKILL)
+            select.select([self._descriptor], [], [], _KILL_WAIT_S)
         self._reap(self._deadline)
 
     def _reap(self, now: float) -> bool:
@@ -125,11 +128,11 @@ class Rules:
         if self._child <= 0:
             return True
         ended, status = os.waitpid(self._child, os.WNOHANG)
-        if not ended and now < self._deadline:
-            return False
         if not ended:
-            os.kill(self._child, signal.SIGKILL)
-            _, status = os.waitpid(self._child, 0)
+            if now >= self._deadline:
+                # Do not wait: nft cannot die while it waits in the kernel, for example for kube-proxy's transaction.
+                os.kill(self._child, signal.SIGKILL)
+            return False
         if self._descriptor >= 0:
             os.close(self._descriptor)
         self._child = self._descriptor = -1

@@ -21,7 +21,7 @@ from kubefort_agent.vip.codec import CodecError
 HOLDS = 0x80
 RANK = 0x7F
 _HEADER = struct.Struct("!4s4s4sBBxx")
-_PAGE = 960
+_PAGE, _MAX_PAGES = 960, 72
 _ID, _CLAIM, _ADDRESS = 7, 8, 16
 _NO_VERSION = bytes(4)
 _MAPPED = bytes(10) + b"\xff\xff"
@@ -82,6 +82,8 @@ class Peer:
         if len(data) < _HEADER.size or len(data) % _ADDRESS:
             raise CodecError("length", f"a Service advertisement cannot have {len(data)} bytes")
         version, acknowledged, receiver, page, pages = _HEADER.unpack_from(data)
+        if pages > _MAX_PAGES or len(data) > _HEADER.size + _PAGE:
+            raise CodecError("length", f"a Service advertisement cannot have {pages} pages of {len(data)} bytes")
         if receiver != self._own_name:
             raise CodecError("wrong-receiver", "the advertisement was made for another node")
         if acknowledged != self._acknowledged and acknowledged != self._version:

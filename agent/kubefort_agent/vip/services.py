@@ -77,10 +77,18 @@ class Services:
             self._rank(now)
 
     def close(self) -> None:
+        self._close_all()
+        self._rules.remove()
+
+    def abandon(self) -> None:
+        """Close without waiting for nft, because the process goes on. The next instance replaces the rules."""
+        self._close_all()
+        self._rules.wait(0.0)
+
+    def _close_all(self) -> None:
         self._close_sockets()
         self._status.close()
         self._kernel.close()
-        self._rules.remove()
 
     def step(self, now: float, ready: set[int]) -> None:
         if self._kernel.fileno() in ready:

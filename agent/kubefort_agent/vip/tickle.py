@@ -33,8 +33,8 @@ def addresses(one: bytes) -> tuple[bytes, bytes]:
     return one[:size], one[size:-4]
 
 
-def packets(one: bytes) -> list[bytes]:
-    """Build the IP packets that tickle the client of a flow: an ACK, then a SYN-ACK.
+def packets(one: bytes, quick: bool = False) -> list[bytes]:
+    """Build the IP packets that tickle the client of a flow: an ACK (unless `quick`), then a SYN-ACK.
 
     Connection tracking in front of the client finds the ACK out of its window, so a firewall drops it and a NAT does
     not translate it. It lets a SYN-ACK pass unchecked, which the client answers in the same way (RFC 5961 section 4).
@@ -46,7 +46,7 @@ def packets(one: bytes) -> list[bytes]:
     else:
         header = struct.pack("!IHBB", 6 << 28, 20, socket.IPPROTO_TCP, _TTL) + pair
     built = []
-    for flags in (_ACK, _SYN_ACK):
+    for flags in (_SYN_ACK,) if quick else (_ACK, _SYN_ACK):
         start = ports + struct.pack("!IIBBH", 0, 0, 5 << 4, flags, 1024)
         total = checksum(pair + struct.pack("!HH", socket.IPPROTO_TCP, 20) + start)
         built.append(header + start + struct.pack("!HH", total, 0))
@@ -64,11 +64,11 @@ class Tickler:
         while self._sockets:
             self._sockets.popitem()[1].close()
 
-    def send(self, one: bytes) -> bool:
+    def send(self, one: bytes, quick: bool = False) -> bool:
         """Tickle the client of one flow. Return False if nothing could be sent."""
         _, client = addresses(one)
         sent = False
-        for packet in packets(one):
+        for packet in packets(one, quick):
             try:
                 self._socket(len(client)).sendto(packet, (text(client), 0))
                 sent = True

@@ -9,6 +9,8 @@ import time
 
 import pytest
 from kubefort_agent.host.conntrack import destinations_in_use
+from kubefort_agent.vip.auth import trailer
+from kubefort_agent.vip.codec import Advertisement, encode, pack
 
 from tests.support.netns.hosts import Lab, sh, wait_for
 from tests.support.netns.services import PORT, Cluster, entries, pool
@@ -31,7 +33,7 @@ def test_200_addresses_of_both_families_fail_over_and_return(lab: Lab) -> None:
         with pytest.raises(ConnectionResetError):
             old.recv(9)
     assert all(map(cluster.answers, sample))
-    assert one.held() == set()
+    wait_for(lambda: not one.held(), "the node without a link lets go")
     one.host.cable(True)
     cluster.wait_holder(one)
     assert all(map(cluster.answers, sample))
@@ -194,6 +196,35 @@ def test_only_the_service_port_is_open_and_the_api_address_is_not_disturbed(lab:
     wait_for(lambda: "kubefort_services" not in one.host.inside("nft", "list", "tables"), "the rules are removed")
     status = one.host.status()
     assert (status["holder"], status["transitions"], status["foreign_routers"]) == (True, transitions, [])
+
+
+def test_a_failure_of_the_service_addresses_does_not_end_the_api_address(lab: Lab) -> None:
+    cluster = Cluster(lab, 1, pool(1))
+    (node,) = cluster.nodes
+    obstacle = node.host.run_dir / "services"
+    obstacle.touch()
+    node.host.vip()
+    lab.wait_holder(1)
+    assert not (node.host.run_dir / "services.sock").exists()
+
+
+@slow
+def test_a_flood_of_forged_service_advertisements_does_not_move_the_api_address(lab: Lab) -> None:
+    cluster = Cluster(lab, 2, pool(1))
+    one, two = cluster.nodes
+    one.host.write()
+    cluster.start()
+    lab.wait_holder(1)
+    source, target = pack(two.address), pack(one.address)
+    advertisement = Advertisement(3, 52, 100, 100, (bytes(4),) * 244)
+    packet = encode(advertisement, source, target, trailer(1, b"wrong", 1, advertisement, source))
+    with inside(two.host.namespace, lambda: socket.socket(socket.AF_INET, socket.SOCK_RAW, 112)) as raw:
+        raw.setsockopt(socket.IPPROTO_IP, socket.IP_TTL, 255)
+        end = time.monotonic() + 3
+        while time.monotonic() < end:
+            raw.sendto(packet, (one.address, 0))
+    assert one.status()["rejected"]["auth-forged"] > 100
+    assert (one.host.status()["holder"], one.host.status()["transitions"]) == (True, 2)
 
 
 def test_conntrack_tells_when_the_last_connection_has_ended(lab: Lab) -> None:

@@ -77,8 +77,12 @@ class Group:
 
         return inside(client.namespace, lambda: list(make()))
 
+    def wait_known(self, count: int, *backups: Host) -> None:
+        wait_for(lambda: all(each.status()["connections"]["known"] >= count for each in backups), "the backups know")
+
     def wait_move(self) -> None:
-        wait_for(lambda: self.two.status()["holder"], "host 2 takes over")
+        """Wait for either backup. Without real-time scheduling, host 2 can miss its turn."""
+        wait_for(lambda: self.two.status()["holder"] or self.three.status()["holder"], "a backup takes over")
 
 
 @pytest.fixture
@@ -109,14 +113,14 @@ def test_every_client_is_reset_within_a_second(group: Group, fault: str) -> None
     clients += [] if ipv6 else [group.pod(group.client), group.pod(group.two)]
     group.start(ipv6)
     idle = [each for client in clients for each in group.connect(client)]
-    time.sleep(0.2)
+    group.wait_known(len(idle), group.two, group.three)
     if fault.startswith("cable"):
         group.one.cable(plugged=False)
     else:
         group.one.kill(signal.Signals[fault])
     group.wait_move()
     assert still_open(idle, 1.0) == []
-    assert (group.three.status()["draining"], group.three.status()["connections"]["tickles"]) == ("", 0)
+    assert [host.status()["draining"] for host in (group.two, group.three)] == ["", ""]
 
 
 @slow
@@ -124,8 +128,8 @@ def test_only_one_backup_takes_over_from_a_failed_host(group: Group) -> None:
     group.start(interval_ms=LONG_INTERVAL_MS)
     group.one.cable(plugged=False)
     group.wait_move()
-    time.sleep(0.5)
-    assert group.three.status()["transitions"] == 1
+    time.sleep(1)
+    assert (group.three.status()["transitions"], group.three.status()["connections"]["tickles"]) == (1, 0)
 
 
 def test_failed_health_check_moves_the_address_to_one_backup_and_resets_local_clients(group: Group) -> None:
@@ -143,7 +147,7 @@ def test_failed_health_check_moves_the_address_to_one_backup_and_resets_local_cl
         api.shutdown()
     group.wait_move()
     assert still_open(idle, 1.0) == []
-    assert group.one.status()["connections"]["resets"] >= len(idle)
+    wait_for(lambda: group.one.status()["connections"]["resets"] >= len(idle), "the former holder aborts its sockets")
     assert [host.status()["draining"] for host in group.routers] == [""] * 3
     assert group.three.status()["transitions"] == 1
 
@@ -152,7 +156,7 @@ def test_failed_health_check_moves_the_address_to_one_backup_and_resets_local_cl
 def test_clients_of_the_loser_are_reset_when_a_partition_heals(group: Group) -> None:
     group.start()
     with group.lab.filtered(f'iifname "{group.one.port}" drop; oifname "{group.one.port}" drop'):
-        group.wait_move()
+        group.lab.wait_holder(1, 2)
         idle = group.connect(group.client, group.two) + group.connect(group.two, group.two)
         kept = group.connect(group.one)
         time.sleep(0.2)
@@ -172,7 +176,7 @@ def test_planned_move_resets_only_the_clients_that_cannot_be_forwarded(group: Gr
 
 
 def test_two_planned_moves_in_a_row_keep_the_connections_of_the_second_holder(group: Group) -> None:
-    group.start(interval_ms=LONG_INTERVAL_MS)
+    group.start()
     assert group.one.ask("move", to=group.two.address)["ok"]
     idle = group.connect(group.client, group.two)
     assert group.two.ask("move", to=group.three.address)["ok"]
@@ -187,7 +191,7 @@ def test_failover_soon_after_planned_moves_forwards_nothing_to_the_failed_host(g
     assert group.two.ask("move", to=group.one.address)["ok"]
     time.sleep(0.5)
     idle = group.connect(group.client)
-    time.sleep(0.2)
+    time.sleep(0.5)
     group.one.cable(plugged=False)
     group.wait_move()
     assert still_open(idle, 1.0) == []

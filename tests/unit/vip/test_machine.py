@@ -214,7 +214,7 @@ def test_leaving_the_group_releases_the_vip() -> None:
 def test_master_keeps_advertising_after_an_offer_until_the_successor_advertises() -> None:
     router = master(254, drain=True)
     assert router.move(1.0, B) == [Send(0, B, offer=True)]
-    assert router.timer(1.1) == [Send(254)]  # Keeps the other backups from timing out.
+    assert router.timer(1.1) == [Send(254), Send(0, B, offer=True)]  # Keeps the other backups from timing out.
     assert router.handing_over
     assert router.receive(1.15, B, 253, I) == [Release(drain=True)]
 

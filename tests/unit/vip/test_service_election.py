@@ -109,3 +109,11 @@ def test_an_advertisement_for_another_node_is_rejected() -> None:
     with pytest.raises(CodecError) as caught:
         Peer(pack(A), pack(C)).receive(*sender.outgoing())
     assert caught.value.cause == "wrong-receiver"
+
+
+def test_a_peer_cannot_send_more_claims_than_any_pool_has() -> None:
+    sender = Peer(pack(B), pack(A))
+    sender.tell(b"", {identifier(number.to_bytes(4)): 0 for number in range(5 * 4096)})
+    with pytest.raises(CodecError) as caught:
+        Peer(pack(A), pack(B)).receive(sender.outgoing()[0])
+    assert caught.value.cause == "length"

@@ -5,7 +5,7 @@ from __future__ import annotations
 import itertools
 
 import pytest
-from kubefort_agent.vip.machine import HEALTH_PENALTY, Release, Send, StateMachine
+from kubefort_agent.vip.machine import HEALTH_PENALTY, Claim, Prepare, Release, Send, State, StateMachine
 
 from tests.support.vip.machine import A, B, I, machine, master
 
@@ -43,3 +43,24 @@ def test_priorities_of_another_implementation_keep_the_timing_of_the_rfc() -> No
 
 def test_router_that_held_the_address_for_an_instant_does_not_drain() -> None:
     assert master(253, B).receive(0.302, A, 254, I) == [Send(253), Release(drain=False)]
+
+
+def test_successor_that_missed_an_offer_gets_another() -> None:
+    holder = master(254, A, drain=True)
+    assert holder.move(0.35, B) == [Send(0, B, offer=True)]
+    assert holder.timer(0.46) == [Send(254), Send(0, B, offer=True)]
+    # There is no offer that the successor could not complete in time.
+    assert [holder.timer(0.46 + step * I)[1:] for step in range(1, 9)][-2:] == [[], []]
+
+
+def test_advertisement_that_crosses_the_successors_first_does_not_leave_the_address_without_a_holder() -> None:
+    successor = machine(253, B, drain=True)
+    successor.startup(0.0)
+    successor.receive(0.1, A, 0, I, offer=True)
+    assert successor.timer(0.102) == [Prepare(A)]
+    assert successor.prepared(0.199) == [Claim(), Send(253)]
+    assert successor.receive(0.201, A, 254, I) == []
+    successor.timer(0.3)
+    successor.timer(0.4)
+    assert successor.state is State.MASTER
+    assert Release(drain=True) in successor.receive(0.41, A, 254, I)
