@@ -9,8 +9,6 @@ import time
 
 import pytest
 from kubefort_agent.host.conntrack import destinations_in_use
-from kubefort_agent.vip.auth import trailer
-from kubefort_agent.vip.codec import Advertisement, encode, pack
 
 from tests.support.netns.hosts import Lab, sh, wait_for
 from tests.support.netns.services import PORT, Cluster, entries, pool
@@ -206,25 +204,6 @@ def test_a_failure_of_the_service_addresses_does_not_end_the_api_address(lab: La
     node.host.vip()
     lab.wait_holder(1)
     assert not (node.host.run_dir / "services.sock").exists()
-
-
-@slow
-def test_a_flood_of_forged_service_advertisements_does_not_move_the_api_address(lab: Lab) -> None:
-    cluster = Cluster(lab, 2, pool(1))
-    one, two = cluster.nodes
-    one.host.write()
-    cluster.start()
-    lab.wait_holder(1)
-    source, target = pack(two.address), pack(one.address)
-    advertisement = Advertisement(3, 52, 100, 100, (bytes(4),) * 244)
-    packet = encode(advertisement, source, target, trailer(1, b"wrong", 1, advertisement, source))
-    with inside(two.host.namespace, lambda: socket.socket(socket.AF_INET, socket.SOCK_RAW, 112)) as raw:
-        raw.setsockopt(socket.IPPROTO_IP, socket.IP_TTL, 255)
-        end = time.monotonic() + 3
-        while time.monotonic() < end:
-            raw.sendto(packet, (one.address, 0))
-    assert one.status()["rejected"]["auth-forged"] > 100
-    assert (one.host.status()["holder"], one.host.status()["transitions"]) == (True, 2)
 
 
 def test_conntrack_tells_when_the_last_connection_has_ended(lab: Lab) -> None:

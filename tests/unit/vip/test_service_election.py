@@ -2,14 +2,22 @@
 
 from __future__ import annotations
 
+import itertools
+import time
+from pathlib import Path
+from unittest import mock
+
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from kubefort.model.vip import VipAuth, VipKey
 from kubefort.model.vip_services import ServicesFile, SharedAddress
-from kubefort_agent.vip.codec import CodecError, pack
+from kubefort_agent.vip.auth import trailer
+from kubefort_agent.vip.codec import Advertisement, CodecError, encode, pack
 from kubefort_agent.vip.service_election import Election
+from kubefort_agent.vip.service_group import ServiceGroup
 from kubefort_agent.vip.service_wire import HOLDS, Peer, identifier
+from kubefort_agent.vip.sockets import Packet
 
 NODES = A, B, C = "10.0.0.1", "10.0.0.2", "10.0.0.3"
 AUTH = VipAuth(mode="enforce", keys=(VipKey(id=1, secret="ab" * 32),), send_key_id=1)
@@ -117,3 +125,15 @@ def test_a_peer_cannot_send_more_claims_than_any_pool_has() -> None:
     with pytest.raises(CodecError) as caught:
         Peer(pack(A), pack(B)).receive(sender.outgoing()[0])
     assert caught.value.cause == "length"
+
+
+def test_a_flood_of_forged_advertisements_takes_less_cpu_time_than_an_interval(tmp_path: Path) -> None:
+    group, own, source = ServiceGroup(tmp_path, tmp_path), config(A, NODES), pack(B)
+    group.configure(own, Election(own).peers)
+    advertisement = Advertisement(3, own.vrid, 100, 100, (bytes(4),) * 244)
+    forged = encode(advertisement, source, pack(A), trailer(1, b"wrong", 1, advertisement, source))
+    flood = itertools.repeat(Packet(source, pack(A), 255, forged, False), 100_000)
+    begin = time.thread_time()
+    assert not group.receive(mock.Mock(receive=lambda _: flood), 1.0)
+    assert time.thread_time() - begin < 0.1
+    assert 0 < group.rejected["auth-forged"] < 100_000
