@@ -90,10 +90,7 @@ def _replace_files(cluster: C, directory: Path, change: Callable[[str, Callable[
 
 def _manifests(path: Path) -> bytes:
     """Pack a file, or the manifests in a directory in the order of their names, as `kubectl apply -f` reads them."""
-    paths = [path]
-    if path.is_dir():
-        paths = sorted(each for each in path.iterdir() if each.suffix in (".yaml", ".yml", ".json") and each.is_file())
-    if not paths:
+    if not (paths := manifests.files(path)):
         raise InvalidInput(f"{path} has no .yaml, .yml or .json files", _HINT)
     return pack(found for each in paths for found in manifests.load(each))
 

@@ -52,7 +52,7 @@ def files(path: Path) -> list[Path]:
     """Return the files of an entry of `manifests`: the file itself, or the YAML and JSON files of a directory."""
     if not path.is_dir():
         return [path]
-    return sorted(each for each in path.iterdir() if each.suffix in (".yaml", ".yml", ".json"))
+    return sorted(each for each in path.iterdir() if each.suffix in (".yaml", ".yml", ".json") and each.is_file())
 
 
 def _expand(document: Any) -> Iterator[Any]:

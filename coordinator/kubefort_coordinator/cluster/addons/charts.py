@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import datetime
 from collections.abc import Collection, Iterator, Sequence
@@ -44,6 +45,20 @@ def binary(coordinator: Coordinator, cluster: Cluster) -> Path:
     )
 
 
+def require_installable(coordinator: Coordinator, cluster: Cluster, addon: Addon) -> None:
+    """Raise Refused if a chart lacks helm, or would be downloaded although the cluster accepts only signed bundles."""
+    if (chart := addon.chart) is None:
+        return
+    binary(coordinator, cluster)
+    is_stored = chart.path or content.record_of(coordinator, addon).chart[0] == chart.artifact_name
+    if cluster.trusted_keys and not is_stored and not _from_bundles(coordinator, cluster, "chart", chart.artifact_name):
+        raise Refused(
+            f"cannot download the chart {chart.name} {chart.version}: trustedKeys is set, and no signed bundle has it",
+            f"run `kfctl bundle create --config cluster.yaml --base DIR` with a copy of {_stored(cluster)}, then "
+            "`kfctl bundle sign` and `kfctl bundle add`; or download the chart yourself, and set its path",
+        )
+
+
 def _stored(cluster: Cluster) -> Path:
     return paths.COORDINATOR / "bundles" / cluster.kubernetes_version
 
@@ -64,6 +79,7 @@ async def fetch(coordinator: Coordinator, addon: Addon) -> None:
     if chart is None or chart.path or record.chart[0] == chart.artifact_name:
         return
     cluster = coordinator.records.require_cluster().cluster
+    require_installable(coordinator, cluster, addon)
     if found := _from_bundles(coordinator, cluster, "chart", chart.artifact_name):
         archive = _read(found, chart)
     else:
@@ -133,13 +149,27 @@ async def install(coordinator: Coordinator, addon: Addon) -> None:
         raise
     history = await releases.history(api, record.namespace, record.name)
     record = await _observed(api, record, history)
+    await _unmark_kept(api, record, history[-1])
     records.put_addon(replace(record, release=record.release and replace(record.release, revision=history[-1].uid)))
+
+
+async def _unmark_kept(api: KubernetesClient, record: AddonRecord, latest: Revision) -> None:
+    """Remove CREATED from the objects that the chart itself keeps. Otherwise POLICY counts as set by `_prepare`."""
+    manifest = (await releases.content(api, latest)).manifest
+    for _, each in releases.documents(manifest) if POLICY in manifest else ():
+        await asyncio.sleep(0)
+        if inventory.annotations_of(each["metadata"]).get(POLICY) == "keep":
+            for ref in (r for r in record.objects if (r.kind, r.name) == (each["kind"], each["metadata"]["name"])):
+                if CREATED in inventory.annotations_of(await inventory.metadata(api, ref)):
+                    await inventory.annotate(api, ref, {CREATED: None})
 
 
 async def is_own(api: KubernetesClient, record: AddonRecord, latest: Revision) -> bool:
     """Return whether the release that ends with this revision is the add-on's."""
     info = (await releases.content(api, latest)).info
-    is_recorded = record.release is not None and record.release.first_deployed in ("", info.first_deployed)
+    # "" means that helm was interrupted. Had it succeeded, the revision would have the description.
+    known = (info.first_deployed,) if latest.status == "deployed" else ("", info.first_deployed)
+    is_recorded = record.release is not None and record.release.first_deployed in known
     return is_recorded or info.description == helm.DESCRIPTION
 
 
@@ -156,6 +186,7 @@ async def _refs(api: KubernetesClient, record: AddonRecord, manifest: str) -> li
     """Return the text and the reference of each object of a manifest whose kind exists."""
     found = []
     for text, each in releases.documents(manifest):
+        await asyncio.sleep(0)  # a large chart takes seconds to parse
         with contextlib.suppress(NotServed):
             found.append(
                 (text, inventory.ref_of(record.name, each, await inventory.locate(api, each, record.namespace)))

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import base64
 import contextlib
 import gzip
 import hashlib
 import io
+import json
 import re
 from collections.abc import Iterable, Iterator
 from typing import Any
@@ -100,4 +102,7 @@ def _strings(data: Any) -> Iterator[str]:
         for each in data.values() if isinstance(data, dict) else data:
             yield from _strings(each)
     elif isinstance(data, (str, int)):
-        yield from (line for line in map(str.strip, str(data).splitlines()) if len(line) >= 6)
+        text = str(data)
+        yield from (line for line in map(str.strip, text.splitlines()) if len(line) >= 6)
+        if len(text) >= 6:  # as a quoted string, and as the data of a Secret
+            yield from (json.dumps(text, ensure_ascii=False)[1:-1], base64.b64encode(text.encode()).decode())

@@ -26,6 +26,8 @@ MIN_INTERVAL_S = 25.0
 SECONDS_PER_OBJECT = 1.0
 """The background check runs at most this often, so that its cost does not grow with the add-ons."""
 RETRY_AFTER_S = 300.0
+MAX_REPAIRS = 3
+"""Within RETRY_AFTER_S. If something keeps deleting an object, each repair would run a chart's hooks again."""
 _CONCURRENT = 8
 _APPLY = "kfctl apply -f cluster.yaml"
 
@@ -119,14 +121,13 @@ async def repair_due(coordinator: Coordinator) -> AddonArguments | None:
     if not records or coordinator.timers.elapsed("addon-check", "") < interval:
         return None
     states = [each.state for each in coordinator.records.operations()]
-    last = next((each for each in reversed(states) if each.kind == REPAIR), None)
-    failed = last is not None and any(phase.warnings for phase in last.phases)
+    recent = [each for each in states if each.kind == REPAIR and 0 <= coordinator.clock() - each.ended < RETRY_AFTER_S]
     if any(each.status == "running" for each in states):
         return None
     coordinator.timers.reset("addon-check", "")
     coordinator.timers.elapsed("addon-check", "")
     await refresh(coordinator)
-    if last is not None and failed and 0 <= coordinator.clock() - last.ended < RETRY_AFTER_S:
+    if len(recent) >= MAX_REPAIRS or any(phase.warnings for each in recent for phase in each.phases):
         return None
     cluster = coordinator.records.require_cluster().cluster
     names = tuple(

@@ -105,8 +105,8 @@ def check_settings(arguments: BootstrapArguments, coordinator: Coordinator) -> N
     if unsupported := unknown(arguments.cluster, version):
         raise InvalidInput(f"{version} does not support {', '.join(unsupported)}", "remove it from cluster.yaml")
     coordinator.bundles.require_signed(version, arguments.cluster.trusted_keys)  # before any of its binaries runs
-    if any(each.chart for each in arguments.cluster.addons):
-        charts.binary(coordinator, arguments.cluster)
+    for addon in arguments.cluster.addons:
+        charts.require_installable(coordinator, arguments.cluster, addon)
     require_known_flags(arguments.cluster, coordinator.bundles)
     require_etcd_flags(arguments.cluster, coordinator.bundles.get(version).etcd_version)
     artifacts = coordinator.bundles.artifacts(version)

@@ -58,8 +58,9 @@ def _check(arguments: AddonArguments, coordinator: Coordinator) -> None:
     cluster = _cluster(arguments, coordinator)
     if found := list(problems(cluster)):
         raise InvalidInput("; ".join(map(str, found)), "fix cluster.yaml and check it with `kfctl config validate`")
-    installs_chart = any(each.chart for each in cluster.all_addons if each.name in arguments.install)
-    if installs_chart or any(each.release for each in content.removed(coordinator, cluster.all_addons)):
+    for addon in (each for each in cluster.all_addons if each.name in arguments.install):
+        charts.require_installable(coordinator, cluster, addon)
+    if any(each.release for each in content.removed(coordinator, cluster.all_addons)):
         charts.binary(coordinator, cluster)
     if not arguments.remove_pod_network and not arguments.install:  # otherwise the pod network may only be moving
         require_network_kept(coordinator, cluster.all_addons)

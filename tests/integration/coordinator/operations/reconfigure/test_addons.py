@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import base64
 import functools
 import http.server
 import secrets
@@ -14,11 +15,13 @@ from typing import Any
 import pytest
 from kubefort.errors import Refused
 from kubefort.model import document
-from kubefort.model.addons import Chart
+from kubefort.model.addons import Addon, Chart
 from kubefort_coordinator.clients.helm import WORKSPACE
 from kubefort_coordinator.clients.kubernetes import releases
-from kubefort_coordinator.cluster.addons import drift
+from kubefort_coordinator.cluster.addons import charts, drift
 from kubefort_coordinator.phases import addons as phases
+from kubefort_coordinator.state.records.addons import AddonRecord, Release
+from msgspec.structs import replace
 
 from tests.lab import artifacts, conda
 from tests.support.conformance.api_server import ApiServer, api_server
@@ -175,6 +178,44 @@ async def test_the_release_of_someone_else_is_neither_changed_nor_removed(site: 
     await site.apply()
     assert await statuses(site, "web") == ["deployed"]
     assert (await site.get("ConfigMap", "page"))["data"] == {"text": "theirs"}
+
+
+async def test_a_release_that_someone_installed_after_an_interrupted_attempt_stays(site: Site) -> None:
+    site.coordinator.records.put_addon(AddonRecord("web", site.namespace, release=Release()))
+    site.chart("web", config_map("theirs"))
+    await site.helm("install", "web", str(site.directory / "web"), "--create-namespace")
+    await site.apply()
+    assert (await statuses(site, "web"), {*await site.config_maps()}) == (["deployed"], {"theirs"})
+
+
+async def test_a_chart_can_begin_to_keep_an_object(site: Site) -> None:
+    kept = config_map("") | {"metadata": {"name": "kept", "annotations": {"helm.sh/resource-policy": "keep"}}}
+    await site.apply(site.chart("web", config_map("kept"), config_map("other")))
+    broken = site.chart("web", config_map("{{ fail (b64enc .Values.text) }}"), values={"text": PASSWORD})
+    state = await site.apply(broken, status="failed")  # marks every object, because none was rendered
+    assert base64.b64encode(PASSWORD.encode()).decode() not in state.error
+    await site.apply(site.chart("web", kept, config_map("other")))
+    await site.apply()
+    assert {*await site.config_maps()} == {"kept"}
+
+
+async def test_repairs_pause_if_something_keeps_deleting_an_object(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    await site.apply(site.manifests("one", config_map("a")))
+    for expected in (*[True] * drift.MAX_REPAIRS, False):
+        await site.server.client.delete("ConfigMap", "a", site.namespace)
+        assert await repair(site, monkeypatch) == expected
+    assert await site.reasons() == ["AddonMissing"]
+
+
+async def test_with_trusted_keys_a_chart_is_not_downloaded(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    records, chart = site.coordinator.records, Chart("", "https://charts.example", "web", "1.0.0")
+    cluster = replace(records.require_cluster().cluster, trusted_keys=("key",))
+    monkeypatch.setattr(type(site.coordinator.bundles), "require_signed", lambda *_: None)
+    charts.require_installable(site.coordinator, cluster, Addon("web", chart=Chart("local")))
+    with pytest.raises(Refused):
+        charts.require_installable(site.coordinator, cluster, Addon("web", chart=chart))
+    site.write_bundle({chart.artifact_name: Path(__file__)})
+    charts.require_installable(site.coordinator, cluster, Addon("web", chart=chart))
 
 
 async def test_a_release_heals_after_helm_was_killed(site: Site) -> None:
