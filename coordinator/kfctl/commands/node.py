@@ -18,7 +18,7 @@ from kfctl.cli.options import (
     timeout_option,
 )
 from kfctl.cli.rollout_options import drain_options
-from kfctl.commands._node_reboot import reboot
+from kfctl.commands.restart import reboot
 
 
 @click.group()

@@ -1,10 +1,27 @@
-"""kfctl restart: restart a component on one host at a time."""
+"""kfctl restart and kfctl node reboot: restart a component, or whole hosts, in a rollout."""
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
+
 import click
 
-from kfctl.cli.options import Output, config_of, mutating, output_option, run, timeout_option
+from kfctl.cli.options import (
+    DURATION,
+    SKIP_PROMPT,
+    Output,
+    config_of,
+    confirm,
+    mutating,
+    output_option,
+    run,
+    timeout_option,
+)
+from kfctl.cli.rollout_options import order_options
+from kfctl.commands.upgrade import batch_options
+
+if TYPE_CHECKING:
+    from kfctl.actions.upgrade import UpgradeOptions
 
 
 @click.command()
@@ -45,3 +62,73 @@ def command(
     from kfctl.actions.operation import perform
 
     run(perform(config_of(context), "restart", RestartArguments(component, hosts), timeout, dry_run, output))
+
+
+@click.command()
+@click.argument("hosts", nargs=-1, metavar="[HOST]...")
+@click.option("--all", "all_hosts", is_flag=True, help="Reboot every host of the cluster.")
+@click.option("--if-required", is_flag=True, help="Reboot only the hosts that require it, as shown by `kfctl nodes`.")
+@click.option("--update", is_flag=True, help="First update each drained host's packages with apt, dnf or zypper.")
+@click.option(
+    "--reboot-timeout",
+    type=DURATION,
+    default="20m",
+    show_default=True,
+    help="Pause the rollout if a host takes longer than this to return, or to become healthy after that.",
+)
+@order_options
+@batch_options
+@timeout_option("12h")
+@mutating(yes=SKIP_PROMPT)
+@output_option
+@click.pass_context
+def reboot(
+    context: click.Context,
+    hosts: tuple[str, ...],
+    all_hosts: bool,
+    if_required: bool,
+    update: bool,
+    reboot_timeout: float,
+    rollout: UpgradeOptions,
+    timeout: float,
+    dry_run: bool,
+    yes: bool,
+    output: Output,
+) -> None:
+    """Drain and reboot hosts, and optionally update their packages.
+
+    Control-plane hosts go first, one at a time, followed by the workers. Each host is uncordoned when it is healthy
+    with a new boot ID, and the cluster must pass health checks before the next one starts. The rollout pauses if a
+    host does not return or an update fails.
+
+    With --update and --if-required, every host is drained and updated, and is then rebooted only if it requires it.
+
+    The coordinator does the work, and continues if you close kfctl or its own host reboots. To follow it again, run
+    `kfctl operation watch`.
+
+    \b
+    Examples:
+      # Reboot w1
+      kfctl node reboot w1
+      # Patch all hosts, two workers at a time
+      kfctl node reboot --all --update --if-required --max-unavailable 2
+    """
+    from kubefort.model.reboot import RebootArguments
+
+    from kfctl.actions.reboot import reboot as perform
+
+    if all_hosts == bool(hosts):
+        raise click.UsageError("pass either host names or --all")
+    arguments = RebootArguments(
+        hosts,
+        all_hosts,
+        if_required,
+        update,
+        timeout_s=reboot_timeout,
+        max_unavailable=rollout.max_unavailable,
+        drain=rollout.drain,
+        gate=rollout.gate,
+        groups=rollout.groups,
+        skip_unreachable=rollout.skip_unreachable,
+    )
+    run(perform(config_of(context), arguments, timeout, dry_run, output, None if yes else confirm))

@@ -73,7 +73,6 @@ def test_the_manual_page_includes_the_examples() -> None:
 def test_the_main_help_lists_every_command_module_once_with_its_summary() -> None:
     listed = [entry for section in SECTIONS.values() for entry in section.items()]
     modules = {module.name.replace("_", "-") for module in pkgutil.iter_modules(kfctl_commands.__path__)}
-    modules -= {"-node-reboot"}  # a subcommand of `node`
     assert sorted(name for name, _ in listed) == sorted(modules)
     summaries = {
         context.info_name: each.get_short_help_str(200) for each, context in walk(cli, ROOT) if context.parent is ROOT
