@@ -30,9 +30,11 @@ def newer_kernel(running: str, installed: Iterable[str]) -> str:
     """Return the newest installed kernel release of the same flavor if it is newer than `running`, or ""."""
 
     def parse(release: str) -> tuple[str, tuple[int, ...]]:
-        base, debug, _ = release.partition("+debug")
+        base, *variant = re.split(r"(?=\+(?:debug|rt|64k)\b)", release, maxsplit=1)
         found = _RELEASE.fullmatch(base)
-        return (found["flavor"] + debug, tuple(map(int, re.split("[.-]", found["version"])))) if found else ("", ())
+        if found is None:
+            return "", ()
+        return "".join((found["flavor"], *variant)), tuple(map(int, re.split("[.-]", found["version"])))
 
     flavor, version = parse(running)
     newer = [each for each in installed if version and parse(each)[0] == flavor and parse(each)[1] > version]
@@ -76,11 +78,13 @@ class RebootCheck:
             return f"kernel {kernel} is installed"
         if marker := next((name for name in _MARKERS if (self._root / name).exists()), ""):
             return f"/{marker} exists"
-        if shutil.which("needs-restarting") and any((self._root / name).exists() for name in _RPM_DATABASES):
+        if shutil.which("dnf") and any((self._root / name).exists() for name in _RPM_DATABASES):
             with contextlib.suppress(CommandFailed):
-                output = await run("needs-restarting", "-r", check=False, timeout=120)
-                if output.code == 1 and output.stdout.strip():  # an error also exits with 1, but writes to stderr
-                    return "needs-restarting reports updated core packages"
+                # The separate command `needs-restarting` is in a package that most hosts lack.
+                output = await run("dnf", "needs-restarting", "-r", check=False, timeout=120)
+                # An error also exits with 1, and plugins print to stdout. Only the list of packages tells them apart.
+                if output.code == 1 and (packages := re.findall(r"^ +\* (\S+)$", output.stdout, re.MULTILINE)):
+                    return f"updated since the boot: {', '.join(packages)}"
         return ""
 
 

@@ -31,6 +31,8 @@ debian() {
         [ $tries -lt 2 ] || { [ $tries -lt 120 ] && lslocks --notruncate | grep -q lists/lock; } || return 100
         sleep 5
     done
+    # apt refuses to run after a power loss during an update. If this fails, apt waits for the lock or says why.
+    dpkg --force-confdef --force-confold --configure --pending
     apt-get --yes --quiet --with-new-pkgs -o Dir::Etc::Preferences="$PWD/preferences" -o DPkg::Lock::Timeout=600 \\
         -o Dpkg::Options::=--force-confdef -o Dpkg::Options::=--force-confold upgrade
 }

@@ -26,7 +26,8 @@ def test_the_leader_and_the_virtual_ip_holder_reboot_without_a_failed_request(la
     before = {host.name: host.read(BOOT_ID) for host in operator.hosts}
     with Load(operator) as load:
         print(shell.run("kfctl", "node", "reboot", *names, "--yes", "--timeout=4m", timeout=300))
+        load.settle()
     print(load.summary())
     assert sorted(host.name for host in operator.hosts if host.read(BOOT_ID) != before[host.name]) == names
     assert not load.failed, load.reasons()
-    assert not load.lost()
+    assert (load.lost(), load.missed()) == ([], 0)

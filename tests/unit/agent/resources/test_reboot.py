@@ -8,17 +8,19 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import cast
 
+import msgspec
 import pytest
 from kubefort.model import reasons
-from kubefort.model.spec import NodeSpec, RebootSpec
+from kubefort.model.cluster import ComponentSettings, RunMode
+from kubefort.model.spec import Artifact, Balancer, BalancerKind, NodeSpec, RebootSpec
 from kubefort.system import files
 from kubefort_agent.desired import resources
 from kubefort_agent.host import Host, boot, os_update
 from kubefort_agent.host.facts import HostFacts
 from kubefort_agent.resources import reboot
-from kubefort_agent.resources.base import ResourceError
+from kubefort_agent.resources.base import Resource, ResourceError
 
-from tests.support.agent.specs import CP1, W1, make_spec
+from tests.support.agent.specs import CP1, W1, make_cluster, make_spec
 
 REQUEST = RebootSpec(7, "reboot", "old")
 
@@ -84,6 +86,20 @@ def test_the_reboot_comes_last_and_stops_the_api_server_but_not_etcd() -> None:
     assert stopped == {"kube-apiserver", "kube-controller-manager", "kube-scheduler"}
 
 
+@pytest.mark.parametrize("kind", ["haproxy", "nginx"])
+@pytest.mark.parametrize("mode", ["static-pod", "systemd", "docker"])
+def test_in_every_run_mode_what_is_stopped_is_started_again(mode: RunMode, kind: BalancerKind) -> None:
+    names = ("kube-apiserver", "kube-controller-manager", "kube-scheduler", kind)
+    cluster = make_cluster(load_balancer=kind, components=dict.fromkeys(names, ComponentSettings(run_mode=mode)))
+    spec = make_spec(cluster, reboot=REQUEST, balancer=Balancer(kind, 8443, (CP1.address,)))
+    more = (Artifact("image", kind, "4" * 64, 1, f"{kind}:1"), *(Artifact("binary", n, "5" * 64, 1) for n in names[:3]))
+    spec = msgspec.structs.replace(spec, artifacts=(*spec.artifacts, *more))
+    *wanted, last = resources(spec, HostFacts(containerd_version="1.7.24"))
+    assert isinstance(last, reboot.Rebooted)
+    for name, each in zip(names, (each for group in last.stopped for each in group), strict=True):
+        assert (name in each.key, each in wanted, type(each).stop is Resource.stop) == (True, True, False)
+
+
 def update(root: Path, family: str) -> None:
     directory = Host(root).path(os_update.DIRECTORY)
     files.write(directory / "update", os_update.SCRIPT)
@@ -97,6 +113,14 @@ async def test_a_failed_update_reports_its_output_for_its_own_request_only(tmp_p
     with pytest.raises(ResourceError, match="no such mirror"):
         await reboot.UpdatedPackages(RebootSpec(7, "update"), "el").diff(Host(tmp_path))
     assert await reboot.UpdatedPackages(RebootSpec(8, "update"), "el").diff(Host(tmp_path))
+
+
+def test_an_interrupted_dpkg_run_is_finished_before_apt_upgrades(tmp_path: Path, binaries: Path) -> None:
+    binary(binaries, "apt-config", "true")
+    binary(binaries, "dpkg", "touch configured")
+    binary(binaries, "apt-get", "case $* in *upgrade) [ -f configured ] || exit 100 ;; esac")
+    update(tmp_path, "debian")
+    assert os_update.exit_code(Host(tmp_path).path(os_update.DIRECTORY), 7) == 0
 
 
 async def test_zypper_updates_all_but_the_kept_packages(tmp_path: Path, binaries: Path) -> None:
@@ -118,6 +142,9 @@ async def test_zypper_updates_all_but_the_kept_packages(tmp_path: Path, binaries
         ("6.8.0-45-generic-64k", "6.8.0-100-generic-64k", True),
         ("5.14.0-427.el9.x86_64", "5.14.0-427.5.1.el9_4.x86_64", True),
         ("5.14.0-427.el9.x86_64", "5.14.0-503.el9.x86_64+debug", False),
+        ("5.14.0-427.el9.x86_64", "5.14.0-503.el9.x86_64+rt", False),
+        ("5.14.0-427.el9.aarch64+64k", "5.14.0-503.el9.aarch64", False),
+        ("5.14.0-427.el9.aarch64+64k", "5.14.0-503.el9.aarch64+64k", True),
         ("5.14.0-427.el9.x86_64", "0-rescue-9f1c", False),
         ("5.14.21-150500.55.7-default", "5.14.21-150500.55.19-default", True),
         ("6.9.1-arch1-1", "linux", False),
@@ -128,14 +155,14 @@ def test_newer_kernel(running: str, installed: str, newer: bool) -> None:
 
 
 async def test_the_answer_is_unknown_from_a_change_until_the_next_check(tmp_path: Path, binaries: Path) -> None:
-    binary(binaries, "needs-restarting", "true")
+    binary(binaries, "dnf", "echo Updating Subscription Management repositories.; exit 1")
     files.write(tmp_path / "var/lib/rpm/rpmdb.sqlite", "1")
     check = boot.RebootCheck(tmp_path, "6.1.0-9-amd64")
     assert (check.reason(), await check.refresh(), await check.refresh(), check.reason()) == (None, True, False, "")
-    binary(binaries, "needs-restarting", "echo glibc; exit 1")
+    binary(binaries, "dnf", "echo '  * glibc'; exit 1")
     for name in ("var/lib/rpm/rpmdb.sqlite", "run/reboot-required", "boot/vmlinuz-6.1.0-18-amd64"):
         before = check.reason()
         files.write(tmp_path / name, "22")
         assert (check.reason(), await check.refresh()) == (None, True)
         assert check.reason() not in (None, "", before)
-    assert calls(binaries) == ["needs-restarting -r"] * 2
+    assert calls(binaries) == ["dnf needs-restarting -r"] * 2
