@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
+import msgspec
 from kubefort.errors import KubefortError
 from kubefort.model.operation import DrainSettings
 from kubefort.model.versions import parse
@@ -13,7 +14,7 @@ from kubefort_coordinator.clients.kubernetes import drain
 from kubefort_coordinator.cluster.services.holders import move_away
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired.render import version_of
-from kubefort_coordinator.state.records import Cordon
+from kubefort_coordinator.state.records import Cordon, HostRecord
 
 LOG = log.get("cordons")
 RETRY_INTERVAL_S = 5.0
@@ -40,6 +41,9 @@ async def hold(coordinator: Coordinator, name: str, *, keep: bool = False) -> Co
         cordon = Cordon(before, keep)
         coordinator.publisher.update_host(name, cordon=cordon)
         coordinator.events.record(name, "Cordoned", f"node {name} was cordoned")
+    elif keep and not cordon.keep:
+        cordon = msgspec.structs.replace(cordon, keep=True)
+        coordinator.publisher.update_host(name, cordon=cordon)
     await set_unschedulable(coordinator, name, True)
     return cordon
 
@@ -95,11 +99,22 @@ def _first(waits: list[str]) -> str:
 
 
 def orphaned(coordinator: Coordinator) -> list[str]:
-    """Return the hosts that are still cordoned for an operation that is no longer running."""
+    """Return the hosts that are still cordoned for an operation that is no longer running, and can be released."""
     busy = {
         name for record in coordinator.records.operations() if record.state.status == "running" for name in record.hosts
     }
-    return [host.name for host in coordinator.records.hosts() if host.cordon is not None and host.name not in busy]
+    held = (host for host in coordinator.records.hosts() if host.cordon is not None and host.name not in busy)
+    return [host.name for host in held if not is_away(coordinator, host)]
+
+
+def is_away(coordinator: Coordinator, host: HostRecord) -> bool:
+    """Return whether a stopped reboot left the host down or unhealthy. Its node can be Ready for 50 s nevertheless."""
+    if host.reboot.step in ("pending", "done"):
+        return False
+    session = coordinator.sessions.session(host.name)
+    if not session.connections or session.status is None or not session.status.healthy:
+        return True
+    return bool(coordinator.sessions.not_converged(host.name, coordinator.publisher.generation(host.name)))
 
 
 async def run(coordinator: Coordinator) -> None:

@@ -12,7 +12,7 @@ from kubefort.model import windows
 from kubefort.model.operation import GateSettings
 
 from kubefort_coordinator.clients.kubernetes.metrics import Requests
-from kubefort_coordinator.cluster import health_gates
+from kubefort_coordinator.cluster import cordon, health_gates
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.engine.phase import DONE, Outcome, Pause, Phase, Wait
 from kubefort_coordinator.state.records import HealthBaseline
@@ -62,7 +62,7 @@ class HealthGate(Phase):
         return f"Check cluster health{before}"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        if self.hosts and all(coordinator.hosts.has_version(name, self.version) for name in self.hosts):
+        if self.hosts and all(self._is_done(coordinator, name) for name in self.hosts):
             return DONE
         if opening := self._opening(coordinator):
             return Wait(f"the maintenance window that opens on {opening:%A at %H:%M}", 30.0)
@@ -89,6 +89,11 @@ class HealthGate(Phase):
             f"to skip a health check, re-run `kfctl {start}` with --ignore-gates NAME",
         )
 
+    def _is_done(self, coordinator: Coordinator, name: str) -> bool:
+        if self.reboot:
+            return coordinator.records.require_host(name).reboot.step == "done"
+        return coordinator.hosts.has_version(name, self.version)
+
     def _opening(self, coordinator: Coordinator) -> datetime | None:
         if not self.hosts or self.watch.begun is not None:
             return None
@@ -104,6 +109,9 @@ class HealthGate(Phase):
 
     async def _waits(self, coordinator: Coordinator) -> str:
         record, watch, ignored = coordinator.records.require_cluster(), self.watch, self.settings.ignored
+        for host in map(coordinator.records.require_host, self.hosts if self.reboot else ()):
+            if host.cordon and not cordon.is_away(coordinator, host):  # since a pause; pods may be waiting for it
+                await cordon.release(coordinator, host.name)
         before = record.health_baseline or HealthBaseline()
         checks = (
             condition(coordinator, before) for name, condition in health_gates.CONDITIONS.items() if name not in ignored

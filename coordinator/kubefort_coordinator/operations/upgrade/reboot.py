@@ -149,6 +149,7 @@ KIND = Kind(
     satisfied=satisfied,
     check=check,
     begin=begin,
+    rechecks=(HealthGate.name,),  # a resume repeats only the phases of a single host, and not those of a batch
     resumed_by_request=resumed_by_request,
     ended=ended,
     warnings=lambda arguments, coordinator: tuple(_warnings(arguments, coordinator)),

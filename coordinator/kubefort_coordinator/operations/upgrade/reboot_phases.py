@@ -9,17 +9,19 @@ Repeating it after a resume therefore cannot reboot a host twice.
 
 from __future__ import annotations
 
+import contextlib
 from dataclasses import dataclass, field
 from typing import ClassVar
 
 from kubefort.errors import KubefortError, Unavailable
 from kubefort.model import reasons
+from kubefort.model.cluster import CONTROL_PLANE
 from kubefort.model.reboot import RebootArguments
 from kubefort.model.spec import RebootSpec
 from kubefort.model.status import NodeStatus
 from msgspec.structs import replace
 
-from kubefort_coordinator.cluster import cordon, host_health
+from kubefort_coordinator.cluster import cordon, etcd_members, host_health
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired.render import running_version
 from kubefort_coordinator.engine.phase import Done, Outcome, Pause, Phase, wait_concurrently
@@ -117,11 +119,14 @@ class RebootNodes(Phase):
 
     async def _reboot(self, coordinator: Coordinator, name: str, state: RebootState) -> str:
         status = _status(coordinator, name)
-        if status is None:
-            return self._limited(coordinator, name, f"{name} to reboot and return")
-        if status.boot_id != state.boot_id:
+        if status and status.boot_id not in ("", state.boot_id):
             coordinator.events.record(name, "Rebooted", f"{name} rebooted into kernel {status.facts.kernel}")
             return _save(coordinator, name, replace(state, step="rebooted", request=None))
+        if state.request is not None and await _endangers_quorum(coordinator, name):
+            _save(coordinator, name, replace(state, request=None))
+            return f"etcd to tolerate a reboot of {name}"
+        if status is None:
+            return self._limited(coordinator, name, f"{name} to reboot and return")
         if state.request is None:
             request = RebootSpec(coordinator.publisher.generation(name), "reboot", state.boot_id)
             return await self._request(coordinator, name, replace(state, request=request))
@@ -156,7 +161,11 @@ class RebootNodes(Phase):
         if not coordinator.sessions.session(name).connections:
             return self._limited(coordinator, name, f"the agent on {name} to connect")
         coordinator.timers.reset("reboot", name)
-        return await node_phases.drain_host(coordinator, name, self.arguments.drain) or _save(coordinator, name, state)
+        wait = await node_phases.drain_host(coordinator, name, self.arguments.drain)
+        if coordinator.records.require_host(name).role == CONTROL_PLANE and "nodes" not in self.arguments.gate.ignored:
+            # The gate was passed before the drain and the update, which may have taken hours.
+            wait = wait or host_health.other_control_plane_healthy(coordinator, name)
+        return wait or _save(coordinator, name, state)
 
     def _limited(self, coordinator: Coordinator, name: str, wait: str) -> str:
         """Return `wait`, or raise _Stuck if the host has been at its current step for too long."""
@@ -166,6 +175,14 @@ class RebootNodes(Phase):
                 f"run `kfctl doctor`, and check the console of {name} if it is unreachable",
             )
         return wait
+
+
+async def _endangers_quorum(coordinator: Coordinator, name: str) -> bool:
+    """Check again while a request is open: an inhibitor or a lost connection can delay the reboot for a long time."""
+    host = coordinator.records.require_host(name)
+    with contextlib.suppress(Unavailable):  # as expected if the host has the only member
+        return host.etcd is not None and bool(await etcd_members.prepare_stop(coordinator, host))
+    return False
 
 
 def _save(coordinator: Coordinator, name: str, state: RebootState) -> str:

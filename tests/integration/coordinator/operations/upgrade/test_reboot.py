@@ -11,10 +11,11 @@ import grpc.aio
 import pytest
 from kubefort.model import reasons
 from kubefort.model.cluster import RebootSchedule
-from kubefort.model.operation import ConfigureArguments, GateSettings, OperationState
+from kubefort.model.operation import ConfigureArguments, GateSettings, NodeArguments, OperationState
 from kubefort.model.reboot import RebootArguments
 from kubefort.model.spec import NodeSpec
 from kubefort.model.status import NodeStatus, Pending
+from kubefort_coordinator.cluster import cordon
 from kubefort_coordinator.controllers.reboot_schedule import due
 from msgspec.structs import replace
 
@@ -136,8 +137,50 @@ async def test_a_host_that_does_not_return_pauses_and_is_not_rebooted_again(runn
     coordinator.monotonic = lambda: clock() + 1300
     assert ((await running.end(state.id)).status, hosts.log) == ("paused", ["reboot w-1"])
     assert coordinator.publisher.spec("w-1").reboot is None
+    assert (cordon.orphaned(coordinator), running.fakes.kubernetes.log) == ([], ["cordon w-1"])
     hosts.dead.clear()
+    await hosts.report()
+    await running.world.until(lambda: "uncordon w-1" in running.fakes.kubernetes.log)
     assert ((await hosts.resume(state.id)).status, hosts.log) == ("succeeded", ["reboot w-1", "reboot w-2"])
+
+
+async def test_a_drain_keeps_the_cordon_that_a_stopped_reboot_left(running: Running) -> None:
+    hosts, coordinator = await machines(running, SMALL), running.world.coordinator
+    hosts.dead.add("w-1")
+    state = await running.start("reboot", RebootArguments(("w-1",), gate=GateSettings(0.0)))
+    await running.world.until(lambda: bool(hosts.log))
+    running.world.server.runner.abort(state.id)
+    assert (await running.end((await running.start("drain", NodeArguments("w-1"))).id)).status == "succeeded"
+    assert coordinator.records.require_host("w-1").cordon is None
+    assert running.fakes.kubernetes.log == ["cordon w-1"]
+
+
+async def test_a_resumed_batch_passes_its_gate_again(running: Running) -> None:
+    hosts, runner = await machines(running, SMALL), running.world.server.runner
+    hosts.broken.update(("w-1", "w-2"))
+    state = await hosts.reboot("w-1", "w-2", update=True, max_unavailable="2")
+    hosts.broken.clear()
+    running.fakes.kubernetes.not_ready = "no network"
+    runner.resume(state.id)
+    await running.world.until(lambda: any(each.waiting_for for each in runner.state(state.id).phases))
+    assert [each.name for each in runner.state(state.id).phases if each.waiting_for] == ["gate"]
+    running.fakes.kubernetes.not_ready = ""
+    assert (await running.end(state.id)).status == "succeeded"
+
+
+async def test_a_delayed_reboot_is_withdrawn_while_another_etcd_member_is_down(running: Running) -> None:
+    hosts, world, etcd = await machines(running, ENTRIES[:3]), running.world, running.fakes.etcd
+    host = world.host_named("cp-3")
+    host.fault = lambda spec, status: replace(status, boot_id="boot-0")  # an inhibitor delays it
+    state = await running.start("reboot", RebootArguments(("cp-3",), gate=GateSettings(0.0)))
+    await world.until(lambda: world.coordinator.publisher.spec("cp-3").reboot is not None)
+    etcd.sick.update(etcd.members_[1].client_urls)
+    await world.until(lambda: world.coordinator.publisher.spec("cp-3").reboot is None)
+    host.fault = partial(hosts.act, "cp-3")
+    await hosts.report()
+    assert hosts.log == []
+    etcd.sick.clear()
+    assert ((await running.end(state.id)).status, hosts.log) == ("succeeded", ["reboot cp-3"])
 
 
 @pytest.mark.parametrize(("later", "abort", "reboots"), [(60, False, 1), (60, True, 2), (7 * 86400, False, 2)])
