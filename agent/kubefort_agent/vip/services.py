@@ -308,8 +308,10 @@ class Services:
         self._rank(now)
 
     def _close_sockets(self) -> None:
-        for each in (*self._responders.values(), *([self._sockets] if self._sockets else [])):
-            each.close()
+        for responder in self._responders.values():
+            responder.close()
+        if self._sockets is not None:
+            self._sockets.close()
         self._responders, self._sockets = {}, None
         for peer in self._election.peers.values():
             peer.forget()

@@ -24,7 +24,7 @@ class FakeApi(KubernetesClient):
     async def get(self, kind: str, name: str, namespace: str = "", api_version: str = "v1") -> Object | None:
         return self.objects.get((kind, name))
 
-    async def apply(self, wanted: Object) -> Object:
+    async def apply(self, wanted: Object, manager: str = "") -> Object:
         self.objects[(wanted["kind"], wanted["metadata"]["name"])] = copy.deepcopy(wanted)
         self.written.append(wanted["metadata"]["name"])
         return wanted
