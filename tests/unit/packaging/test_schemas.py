@@ -22,7 +22,9 @@ NOT_DOCUMENTS = {
     "kubefort_coordinator.api.auditing",  # reads one field of any operation's arguments
     # never leave the memory of kubefort-vip
     *(f"kubefort_agent.vip.{name}" for name in ("auth", "codec", "group", "health", "machine", "netlink", "report")),
-    "kubefort_agent.vip.sockets",
+    *(f"kubefort_agent.vip.{name}" for name in ("sockets", "connections", "flow_messages", "service_election")),
+    "kubefort_agent.reconcile.service_forwarding",  # defined by kube-proxy
+    "kubefort.config.charts",  # defined by Helm
     # the output of journalctl and etcdutl
     "kubefort_agent.host.journal",
     "kubefort.system.etcdutl",
