@@ -199,8 +199,8 @@ def test_only_the_service_port_is_open_and_the_api_address_is_not_disturbed(lab:
 def test_a_failure_of_the_service_addresses_does_not_end_the_api_address(lab: Lab) -> None:
     cluster = Cluster(lab, 1, pool(1))
     (node,) = cluster.nodes
-    obstacle = node.host.run_dir / "services"
-    obstacle.touch()
+    blocker = node.host.run_dir / "services"
+    blocker.touch()
     node.host.vip()
     lab.wait_holder(1)
     assert not (node.host.run_dir / "services.sock").exists()

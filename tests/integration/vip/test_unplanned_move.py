@@ -81,7 +81,7 @@ class Group:
         wait_for(lambda: all(each.status()["connections"]["known"] >= count for each in backups), "the backups know")
 
     def wait_move(self) -> None:
-        """Wait for either backup. Without real-time scheduling, host 2 can miss its turn."""
+        """Wait for either backup. Without real-time scheduling, host 2 can wake up late."""
         wait_for(lambda: self.two.status()["holder"] or self.three.status()["holder"], "a backup takes over")
 
 
