@@ -30,7 +30,7 @@ from kubefort_coordinator.state.records import HostRecord, OperationRecord
 
 ROLLOUTS = (
     *("upgrade", "upgrade-component", "self-upgrade", "convert", "restart", "configure", "load-balancer"),
-    *("renew", "rotate", "rotate-fleet-ca", "store"),
+    *("renew", "rotate", "rotate-fleet-ca", "store", "reboot", "addons", "repair-addons"),
 )
 """The kinds of operation in the rows "upgrade" and "rolling" of the concurrency table."""
 
