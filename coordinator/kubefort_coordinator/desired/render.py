@@ -11,7 +11,7 @@ from kubefort.errors import InvalidInput
 from kubefort.kubeadm.addresses import node_prefix
 from kubefort.kubeadm.kubelet import for_host
 from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS, OWN_PROXY, PROXY, components_of
-from kubefort.model.cluster import CONTROL_PLANE, ROLLED_OUT, Cluster, ComponentSettings, RebootSchedule, RunMode
+from kubefort.model.cluster import CONTROL_PLANE, NO_REBOOT_SCHEDULE, ROLLED_OUT, Cluster, ComponentSettings, RunMode
 from kubefort.model.provided import files_for
 from kubefort.model.removed_flags import in_version
 from kubefort.model.spec import STAGES, Artifact, Node, NodeSpec, Stage, Upgrade
@@ -181,7 +181,7 @@ def render(
     cluster = msgspec.structs.replace(cluster, files=files_for(cluster, host.role), store="sqlite")  # see store_epoch
     cluster = msgspec.structs.replace(cluster, trusted_keys=())  # only the coordinator verifies signatures
     cluster = msgspec.structs.replace(cluster, addons=(), pod_network_manifests=())  # the coordinator installs them
-    cluster = msgspec.structs.replace(cluster, reboot_schedule=RebootSchedule())  # hosts do not act on it
+    cluster = msgspec.structs.replace(cluster, reboot_schedule=NO_REBOOT_SCHEDULE)  # hosts do not act on it
     record = msgspec.structs.replace(record, cluster=in_version(cluster, version_of(record, host)))
     hosts, node_upgrade = tuple(hosts), host.node_upgrade
     peers = sorted(

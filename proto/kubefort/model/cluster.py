@@ -134,6 +134,10 @@ class RebootSchedule(Document, frozen=True):
     reboot_timeout_minutes: int = 20
 
 
+NO_REBOOT_SCHEDULE = RebootSchedule()
+"""The default. Only this very object is left out of a document. An older agent would refuse an equal one."""
+
+
 class ContainerRuntime(Document, frozen=True):
     """The source of containerd, runc and the CNI plugins. With "auto", the bundle provides what a host lacks."""
 
@@ -244,7 +248,7 @@ class Cluster(Document, frozen=True):
     cert_sans: tuple[str, ...] = ()
     components: dict[str, ComponentSettings] = {}
     etcd_snapshots: EtcdSnapshots = EtcdSnapshots()
-    reboot_schedule: RebootSchedule = RebootSchedule()
+    reboot_schedule: RebootSchedule = NO_REBOOT_SCHEDULE
     certificate_authorities: dict[CAName, ProvidedCA] = {}
     external_etcd: tuple[str, ...] = ()
     store: StoreKind = "sqlite"

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+
 from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS
 from kubefort.kubeadm.ports import node_ports
 from kubefort.model.addons import Addon
@@ -51,3 +53,8 @@ def test_worker_keeps_the_settings_that_it_uses() -> None:
     cluster = spec_of("worker").cluster
     assert cluster.component("kubelet") == KUBELET
     assert (node_ports(cluster), cluster.external_cas) == ((20000, 21000), ("kubernetes",))
+
+
+def test_spec_names_no_unused_setting_because_an_older_agent_would_refuse_it() -> None:
+    spec = json.loads(encode(spec_of("control-plane", Cluster("v1.36.2"))))
+    assert {*spec["cluster"]} == {"kubernetesVersion"}
