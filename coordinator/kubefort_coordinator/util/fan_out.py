@@ -1,0 +1,74 @@
+"""Do the same work for many hosts, a bounded number at a time, so that no host can fail or hold up the others."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable
+from dataclasses import dataclass
+from typing import Generic, TypeVar
+
+from kubefort.errors import KubefortError
+
+T = TypeVar("T")
+
+AT_ONCE = 64
+
+
+@dataclass(frozen=True)
+class Answers(Generic[T]):
+    """The outcome of `fan_out`. Each host is in exactly one field, and each field is in the order of the request.
+
+    Attributes:
+        results: What the work returned.
+        failures: What the work raised; a TimeoutError if it was cancelled for taking too long.
+        not_asked: The hosts whose turn had not come when the total time ran out.
+    """
+
+    results: dict[str, T]
+    failures: dict[str, KubefortError | OSError]
+    not_asked: tuple[str, ...]
+
+
+async def fan_out(
+    hosts: Iterable[str],
+    work: Callable[[str], Awaitable[T]],
+    *,
+    timeout: float | None,
+    at_once: int = AT_ONCE,
+    total: float | None = None,
+) -> Answers[T]:
+    """Await `work(host)` for each host, in order, and at most `at_once` at a time.
+
+    Each call has `timeout` seconds from its own start, and all together have `total` seconds. None means no limit.
+    KubefortError and OSError, which includes TimeoutError, count as failures of the host. Any other exception is a bug:
+    it cancels the remaining work and is raised.
+    """
+    names = list(dict.fromkeys(hosts))
+    remaining = iter(names)
+    results: dict[str, T] = {}
+    failures: dict[str, KubefortError | OSError] = {}
+    clock = asyncio.get_running_loop().time
+    end = None if total is None else clock() + total
+
+    async def worker() -> None:
+        while (end is None or clock() < end) and (host := next(remaining, None)) is not None:
+            limits = (end, None if timeout is None else clock() + timeout)
+            try:
+                async with asyncio.timeout_at(min((each for each in limits if each is not None), default=None)):
+                    results[host] = await work(host)
+            except (KubefortError, OSError) as error:
+                failures[host] = error
+            await asyncio.sleep(0)  # work that never waits must not block the event loop for the whole fleet
+
+    workers = [asyncio.create_task(worker()) for _ in range(min(at_once, len(names)))]
+    try:
+        await asyncio.gather(*workers)
+    finally:
+        for each in workers:
+            each.cancel()
+        await asyncio.gather(*workers, return_exceptions=True)
+    return Answers(
+        {name: results[name] for name in names if name in results},
+        {name: failures[name] for name in names if name in failures},
+        tuple(remaining),
+    )
