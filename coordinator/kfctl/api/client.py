@@ -12,7 +12,7 @@ import grpc
 import grpc.aio
 import msgspec
 from kubefort.errors import KubefortError, Refused, Unavailable
-from kubefort.model import bounds, document
+from kubefort.model import bounds, document, fleet
 from kubefort.model.access import AuditEntry
 from kubefort.model.document import Document
 from kubefort.model.health import NOT_SUPPORTED, ClusterHealth, Problem
@@ -118,16 +118,19 @@ class Client:
             return None  # the command itself reports why the coordinator cannot be used
         return answer.trust
 
-    async def overview(self) -> Overview:
-        answer = await self._call(self._stub.GetOverview(wire.GetOverviewRequest(), timeout=REQUEST_TIMEOUT_S))
-        return document.decode(answer.overview, Overview, "the coordinator's overview")
+    async def overview(self, query: fleet.HostQuery = fleet.ALL_HOSTS) -> Overview:
+        """Return the state of the cluster, with the hosts that `query` selects and a summary of all hosts."""
+        return await self._overview(query, wire.GetOverviewRequest())
 
-    async def checked_overview(self) -> Overview:
-        """Return the overview after the coordinator has checked hosts, nodes and add-ons. `health` is never None."""
-        answer = await self._call(
-            self._stub.GetOverview(wire.GetOverviewRequest(check_health=True), timeout=REQUEST_TIMEOUT_S)
-        )
+    async def _overview(self, query: fleet.HostQuery, request: wire.GetOverviewRequest) -> Overview:
+        request.query = document.encode(query)
+        answer = await self._call(self._stub.GetOverview(request, timeout=REQUEST_TIMEOUT_S))
         overview = document.decode(answer.overview, Overview, "the coordinator's overview")
+        return overview if overview.summary.hosts else fleet.queried(overview, query)
+
+    async def checked_overview(self, query: fleet.HostQuery = fleet.ALL_HOSTS) -> Overview:
+        """Return the overview after the coordinator has checked hosts, nodes and add-ons. `health` is never None."""
+        overview = await self._overview(query, wire.GetOverviewRequest(check_health=True))
         if overview.health is not None:
             return overview
         message, detail = "add-ons, cluster DNS and Services were not checked", "the coordinator is older than kfctl"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from kubefort.model.fleet import host_state
 from kubefort.model.health import AGENT_TIMEOUT
 from kubefort.model.operation import OperationState
 from kubefort.model.overview import HostOverview, Overview
@@ -58,19 +59,6 @@ def _cluster(overview: Overview) -> str:
         ),
     ]
     return columns(rows)
-
-
-def host_state(host: HostOverview, now: float) -> str:
-    """Return the value of the STATUS column for a host (docs/concepts/health.md)."""
-    if not host.connected:
-        return "Unreachable"
-    if host.status is None:
-        return "Unknown"
-    if host.paused_until > now:
-        return "Paused"
-    if host.status.observed_generation != host.generation or not host.status.converged:
-        return "Converging"
-    return "Ready" if host.status.healthy else "NotReady"
 
 
 def hosts(overview: Overview, *, boots: bool = False) -> str:

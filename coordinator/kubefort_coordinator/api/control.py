@@ -14,7 +14,7 @@ from kubefort.config.validation import check_host_name
 from kubefort.errors import InvalidInput, Refused, Unavailable
 from kubefort.kubeadm.certificates import certificate
 from kubefort.kubeadm.run_modes import require_run_mode, run_modes
-from kubefort.model import document
+from kubefort.model import document, fleet
 from kubefort.model.addons import MAX_BYTES
 from kubefort.model.cluster import Role
 from kubefort.model.log import LogQuery
@@ -89,6 +89,7 @@ class Control(OperatorCalls):
         return wire.ResumeOperationResponse(operation=document.encode(state))
 
     async def GetOverview(self, request: wire.GetOverviewRequest, context: Any) -> wire.GetOverviewResponse:
+        query = document.decode(request.query or b"{}", fleet.HostQuery, "the host query")
         checked = await cluster_health.check(self._coordinator) if request.check_health else None
         hosts, sessions = self._coordinator.records.hosts(), self._coordinator.sessions
         disconnected = [host for host in hosts if not sessions.session(host.name).connections]
@@ -97,7 +98,7 @@ class Control(OperatorCalls):
         overview = (
             cluster_health.with_health(self.overview(unreachable), *checked) if checked else self.overview(unreachable)
         )
-        return wire.GetOverviewResponse(overview=document.encode(overview))
+        return wire.GetOverviewResponse(overview=document.encode(fleet.queried(overview, query)))
 
     def overview(self, unreachable: Collection[str] = ()) -> Overview:
         """Return the state of the cluster as one document. `unreachable` hosts do not respond on the network."""

@@ -12,6 +12,7 @@ from kubefort.model.spec import Stage
 from kubefort.model.status import CertificateState, NodeStatus
 
 IdentityState = Literal["valid", "expired", "revoked"]
+HostState = Literal["NotReady", "Unreachable", "Unknown", "Converging", "Paused", "Ready"]
 
 
 class SigningRequest(Document, frozen=True):
@@ -38,6 +39,7 @@ class HostOverview(Document, frozen=True):
         diverged: Spec fields that changed after the restored coordinator backup was made. The host keeps its values.
         unreachable: The agent is disconnected and its address does not respond at all, not even with a TCP reset.
         reboot_unresolved: The host requires a reboot for the same reason as right after its last one.
+        state: The STATUS column. After a health check, it also reflects the errors that the check found.
     """
 
     name: str
@@ -61,6 +63,35 @@ class HostOverview(Document, frozen=True):
     diverged: tuple[str, ...] = ()
     unreachable: bool = False
     reboot_unresolved: bool = False
+    state: HostState = "Unknown"
+
+
+class CertificateExpiry(Document, frozen=True):
+    """The certificate `name` on `host` expires at the Unix time `not_after`."""
+
+    host: str
+    name: str
+    not_after: float
+
+
+class FleetSummary(Document, frozen=True):
+    """Numbers of hosts. All but `matched` count the whole fleet, whatever the query selects.
+
+    Attributes:
+        matched: The hosts that match the query, before its offset and limit.
+        agent_versions: Hosts that have not reported are counted under "".
+        run_modes: Component → run mode → hosts.
+        earliest_expiry: The first to expire of all certificates that hosts have reported.
+    """
+
+    hosts: int = 0
+    matched: int = 0
+    states: dict[HostState, int] = {}
+    roles: dict[str, int] = {}
+    kubernetes_versions: dict[str, int] = {}
+    agent_versions: dict[str, int] = {}
+    run_modes: dict[str, dict[RunMode, int]] = {}
+    earliest_expiry: CertificateExpiry | None = None
 
 
 class SnapshotOverview(Document, frozen=True):
@@ -128,6 +159,7 @@ class Overview(Document, frozen=True):
 
     Attributes:
         time: The Unix time on the coordinator's clock.
+        hosts: The hosts that the query selects; see kubefort.model.fleet.HostQuery.
         previous_version: The version that `kfctl upgrade rollback` would restore.
         store: The store that currently holds the coordinator state, which can differ from the cluster settings.
         address: The address of the coordinator that responded.
@@ -153,3 +185,4 @@ class Overview(Document, frozen=True):
     fleet_cas: tuple[CertificateState, ...] = ()
     service_addresses: tuple[ServiceAddressOverview, ...] = ()
     service_problems: tuple[Problem, ...] = ()
+    summary: FleetSummary = FleetSummary()

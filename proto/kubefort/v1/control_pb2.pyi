@@ -282,16 +282,20 @@ class GetOverviewRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     CHECK_HEALTH_FIELD_NUMBER: _builtins.int
+    QUERY_FIELD_NUMBER: _builtins.int
     check_health: _builtins.bool
     """Check hosts, nodes and add-ons first. This takes up to 25 s if some do not respond."""
+    query: _builtins.bytes
+    """HostQuery (kubefort.model.fleet), JSON. Empty selects all hosts."""
     def __init__(
         self,
         *,
         check_health: _builtins.bool = ...,
+        query: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["check_health", b"check_health"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["check_health", b"check_health", "query", b"query"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -302,16 +306,22 @@ class GetOverviewResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     OVERVIEW_FIELD_NUMBER: _builtins.int
+    REMAINING_FIELD_NUMBER: _builtins.int
     overview: _builtins.bytes
     """Overview, JSON."""
+    @_builtins.property
+    def remaining(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The selected hosts that did not fit into this message, in order. Ask for them by name."""
+
     def __init__(
         self,
         *,
         overview: _builtins.bytes = ...,
+        remaining: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["overview", b"overview"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["overview", b"overview", "remaining", b"remaining"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1,0 +1,146 @@
+"""Count, select and order the hosts of an overview, so that no caller needs the status of every host."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from typing import Annotated, Literal, NamedTuple, get_args
+
+import msgspec
+
+from kubefort.model import selector
+from kubefort.model.cluster import CONTROL_PLANE, RunMode
+from kubefort.model.document import Document
+from kubefort.model.health import AGENT_TIMEOUT, ClusterHealth
+from kubefort.model.overview import CertificateExpiry, FleetSummary, HostOverview, HostState, Overview
+
+STATES: tuple[HostState, ...] = get_args(HostState)
+"""The worst first."""
+_RANKS = {state: rank for rank, state in enumerate(STATES)}
+_Count = Annotated[int, msgspec.Meta(ge=0)]
+
+
+class HostQuery(Document, frozen=True):
+    """Selects the hosts of an overview. A host must match every field that is set.
+
+    The result lists unhealthy hosts first (see STATES), then control-plane hosts, and is otherwise in enrolment order.
+
+    Attributes:
+        selector: A label selector in kubectl's syntax, for the labels that an operator set.
+        contains: A part of the name.
+        limit: The most hosts to return after skipping `offset`. None returns all, and 0 none.
+    """
+
+    names: tuple[str, ...] = ()
+    selector: str = ""
+    role: Literal["", "control-plane", "worker"] = ""
+    states: tuple[HostState, ...] = ()
+    contains: str = ""
+    offset: _Count = 0
+    limit: _Count | None = None
+
+
+ALL_HOSTS, NO_HOSTS, CONTROL_PLANES = HostQuery(), HostQuery(limit=0), HostQuery(role="control-plane")
+
+
+class Traits(NamedTuple):
+    """What the summary counts. Most hosts have the same traits."""
+
+    role: str
+    kubernetes_version: str
+    agent_version: str
+    run_modes: tuple[tuple[str, RunMode], ...]
+
+
+class Row(NamedTuple):
+    """What is needed to count and select a host. `expiry` is (Unix time, name) of its first certificate to expire."""
+
+    name: str
+    state: HostState
+    traits: Traits
+    labels: dict[str, str]
+    expiry: tuple[float, str] | None
+
+
+def host_state(host: HostOverview, now: float) -> HostState:
+    """Return the state of a host according to its agent's last report (docs/concepts/health.md)."""
+    if not host.connected:
+        return "Unreachable"
+    if host.status is None:
+        return "Unknown"
+    if host.paused_until > now:
+        return "Paused"
+    if host.status.observed_generation != host.generation or not host.status.converged:
+        return "Converging"
+    return "Ready" if host.status.healthy else "NotReady"
+
+
+def row_of(host: HostOverview, now: float) -> Row:
+    status = host.status
+    traits = Traits(host.role, host.kubernetes_version, status.version if status else "", (*host.run_modes.items(),))
+    expiries = [(each.not_after, each.name) for each in status.certificates if each.not_after > 0] if status else []
+    return Row(host.name, host_state(host, now), traits, host.labels, min(expiries, default=None))
+
+
+def with_problems(rows: Sequence[Row], health: ClusterHealth | None) -> Sequence[Row]:
+    """Return the rows with another state for each Ready host that an error of the health check names."""
+    failed: dict[str, HostState] = {}
+    for each in reversed(health.problems if health else ()):
+        if each.severity == "error":
+            failed |= dict.fromkeys(each.hosts, "Unknown" if each.reason == AGENT_TIMEOUT else "NotReady")
+    if not failed:
+        return rows
+    return [
+        row._replace(state=failed[row.name]) if row.name in failed and row.state == "Ready" else row for row in rows
+    ]
+
+
+def matching(rows: Iterable[Row], query: HostQuery) -> list[Row]:
+    """Return all rows that match, in order, ignoring `offset` and `limit`. Raises InvalidInput for a bad selector."""
+    names, states, found = frozenset(query.names), frozenset(query.states), list(rows)
+    if names:
+        found = [row for row in found if row.name in names]
+    if query.role:
+        found = [row for row in found if row.traits.role == query.role]
+    if states:
+        found = [row for row in found if row.state in states]
+    if query.contains:
+        found = [row for row in found if query.contains in row.name]
+    for requirement in selector.parse(query.selector):
+        found = [row for row in found if requirement.matches(row.labels)]
+    return sorted(found, key=lambda row: 2 * _RANKS[row.state] + (row.traits.role != CONTROL_PLANE))
+
+
+def select(rows: Sequence[Row], query: HostQuery) -> tuple[list[Row], FleetSummary]:
+    """Return the rows that a query asks for, and the summary of all rows. Raises InvalidInput."""
+    matched = matching(rows, query)
+    roles, kubernetes, agents = Counter[str](), Counter[str](), Counter[str]()
+    modes: dict[str, dict[RunMode, int]] = {}
+    for traits, count in Counter([row.traits for row in rows]).items():
+        roles[traits.role] += count
+        kubernetes[traits.kubernetes_version] += count
+        agents[traits.agent_version] += count
+        for component, mode in traits.run_modes:
+            counts = modes.setdefault(component, {})
+            counts[mode] = counts.get(mode, 0) + count
+    first = min([(row.expiry, row.name) for row in rows if row.expiry], default=None)
+    summary = FleetSummary(
+        hosts=len(rows),
+        matched=len(matched),
+        states=dict(Counter([row.state for row in rows])),
+        roles=dict(roles),
+        kubernetes_versions=dict(kubernetes),
+        agent_versions=dict(agents),
+        run_modes=modes,
+        earliest_expiry=CertificateExpiry(first[1], first[0][1], first[0][0]) if first else None,
+    )
+    return matched[query.offset :][: query.limit], summary
+
+
+def queried(overview: Overview, query: HostQuery = ALL_HOSTS) -> Overview:
+    """Apply a query to an overview that lists every host, as that of an older coordinator does."""
+    hosts = {host.name: host for host in overview.hosts}
+    rows = with_problems([row_of(host, overview.time) for host in overview.hosts], overview.health)
+    page, summary = select(rows, query)
+    chosen = tuple(msgspec.structs.replace(hosts[row.name], state=row.state) for row in page)
+    return msgspec.structs.replace(overview, hosts=chosen, summary=summary)
