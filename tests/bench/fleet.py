@@ -1,119 +1,177 @@
-"""make bench-fleet: measure the coordinator's memory and CPU time in upgrades of 10, 100, 500 and 2,000 hosts.
+"""make bench-fleet: measure the coordinator with 100, 1,000 and 5,000 hosts on the `routed` network, with both stores.
 
-The agents run the real link and reconciler on simulated hosts, in a separate process. The API server and etcd are
-fakes, so their cost is not included. Three hosts are control planes, and 10% of the workers upgrade at a time.
+Real: the coordinator's process, its SQLite file or a one-member etcd, kfctl, and each host's link and reconciler, with
+its own certificate, source address and TLS connection. The hosts run in processes of their own, at the lowest priority.
+Simulated: what an agent does to its host, the Kubernetes API and the cluster's etcd. The last two are fakes in the
+coordinator's process, so the cost of HTTP requests to them is not included.
+
+Steps:
+    rest: `kb_per_host` above a coordinator with three hosts, `idle_cpu_percent` of one core, and `kfctl status`.
+    restart: `reconnect_s`, from SIGTERM until every host has reported to the new process, and `kfctl status` meanwhile.
+    frozen: `kfctl status` while one agent is stopped with SIGSTOP.
+    upgrade: The coordinator's processor time for `kfctl upgrade apply`, with 10% of the workers at a time.
+
+`status_s` is the highest of the three medians. In the last line, each top-level field is that of the largest fleet with
+the worse store, and `growth` is its processor time per host in the upgrade over that of the smallest fleet.
 
 Environment:
-    BENCH_HOSTS: Comma-separated fleet sizes to measure instead.
+    BENCH_HOSTS, BENCH_STORES, BENCH_STEPS: Comma-separated fleet sizes, stores and steps to measure instead of all.
+    BENCH_REST_S: Seconds over which the idle processor time is measured (60).
+    BENCH_PROFILE: Comma-separated steps for which to print a profile of the coordinator's main thread.
 """
 
 from __future__ import annotations
 
-import asyncio
+import contextlib
 import json
 import os
-import resource
+import statistics
 import sys
-import tempfile
 import time
-from pathlib import Path
-from typing import Any
+from collections.abc import Callable, Iterator
+from typing import Any, cast
 
-import msgspec
-from kubefort.model.operation import GateSettings, UpgradeArguments
-from kubefort.pki.identity import Identity
+from kubefort.model.cluster import StoreKind
 from kubefort.system import log
-from kubefort_coordinator.cluster.host_health import not_converged
-from kubefort_coordinator.context import Coordinator
-from kubefort_coordinator.daemon.server import Server
-from kubefort_coordinator.main import setup
 
-from tests.support.fleet.agents import SimulatedFleet
-from tests.support.fleet.cluster import NEW, OLD, fakes, names, populate
-from tests.support.pdeathsig import MORTAL
+from tests.support.fleet.cluster import NEW, PLANES, names
+from tests.support.fleet.running import RunningFleet, enter_namespace, running_fleet
 
-HOSTS = "10,100,500,2000"
+Row = dict[str, Any]
+REST_S = float(os.environ.get("BENCH_REST_S", "60"))
+GOALS = ("kb_per_host", "reconnect_s", "status_s", "idle_cpu_percent")
 
 
-def resident_mb() -> float:
-    lines = Path("/proc/self/status").read_text().splitlines()
-    return next(int(line.split()[1]) for line in lines if line.startswith("VmRSS")) / 1000
+def setting(name: str, default: str) -> list[str]:
+    return os.environ.get(name, default).split(",")
 
 
-def cpu_seconds() -> float:
-    used = resource.getrusage(resource.RUSAGE_SELF)
-    return used.ru_utime + used.ru_stime
+def status(fleet: RunningFleet, *, healthy: bool | None) -> float:
+    """Return the seconds that `kfctl status` takes. `healthy` is the verdict to expect, or None for either."""
+    seconds, result = fleet.kfctl("status")
+    expected = (0, 1) if healthy is None else (0 if healthy else 1,)
+    assert result.returncode in expected, f"{result.stdout[-3000:]}{result.stderr}"
+    assert result.stdout, f"kfctl did not reach the coordinator: {result.stderr}"
+    return seconds
 
 
-async def coordinate(directory: Path, count: int) -> None:
-    """Run a coordinator that upgrades the fleet once all agents are connected. Print its port, then the result."""
-    log.setup("error")
-    setup(directory / "state", "127.0.0.1", None, None)
-    coordinator, fake_clients = Coordinator(directory / "state", enrolment_port=0, fleet_port=0), fakes()
-    fake_clients.install(coordinator)
-    identities = populate(coordinator, directory, count)
-    (directory / "identities").write_bytes(msgspec.json.encode(identities))
-    server = Server(coordinator)
-    await server.start("127.0.0.1")
-    print(coordinator.fleet_port, flush=True)
-    while coordinator.sessions.connected_count < count or any(
-        not_converged(coordinator, name) for name in names(count)
-    ):
-        await asyncio.sleep(1.0)
-    at_rest, began, used = resident_mb(), time.monotonic(), cpu_seconds()
-    arguments = UpgradeArguments(NEW, names(count), "10%", gate=GateSettings(0.0))
-    id = server.runner.begin("upgrade", arguments).id
-    peak = at_rest
-    async for state in server.runner.watch(id):
-        peak, last = max(peak, resident_mb()), state
-    if last.status != "succeeded":
-        raise SystemExit(f"the upgrade {last.status}: {last.error}")
-    result = {
-        "hosts": count,
-        "at_rest_mb": round(at_rest),
-        "most_mb": round(peak),
-        "took_s": round(time.monotonic() - began, 1),
-        "processor_ms_per_host": round((cpu_seconds() - used) * 1000 / count, 1),
+def timings(name: str, seconds: list[float]) -> Row:
+    return {f"status_{name}_s": round(statistics.median(seconds), 2), f"status_{name}_max_s": round(max(seconds), 2)}
+
+
+def rest(fleet: RunningFleet) -> Row:
+    seconds = [status(fleet, healthy=True) for _ in range(5)]
+    time.sleep(REST_S / 4)
+    began, used = time.monotonic(), fleet.coordinator.cpu_seconds()
+    time.sleep(REST_S)
+    share = (fleet.coordinator.cpu_seconds() - used) / (time.monotonic() - began)
+    resident = fleet.coordinator.resident_kb()
+    assert fleet.ready() == fleet.count, "hosts disconnected at rest"
+    return {"rest_kb": round(resident), "idle_cpu_percent": round(100 * share, 1), **timings("rest", seconds)}
+
+
+def restart(fleet: RunningFleet) -> Row:
+    began = time.monotonic()
+    fleet.restart_coordinator()
+    serving, seconds = time.monotonic() - began, [status(fleet, healthy=None)]
+    while fleet.ready() != fleet.count:
+        assert time.monotonic() - began < 900, f"only {fleet.ready()} hosts reconnected"
+        seconds.append(status(fleet, healthy=None))
+        time.sleep(1.0)
+    return {
+        "serving_s": round(serving, 1),
+        "reconnect_s": round(time.monotonic() - began, 1),
+        "restart_cpu_s": round(fleet.coordinator.cpu_seconds(), 1),
+        **timings("restart", seconds),
     }
-    print(json.dumps(result), flush=True)
-    while coordinator.sessions.connected_count:  # gRPC prints a traceback for each stream that it has to end itself
-        await asyncio.sleep(0.5)
-    await server.stop()
-    coordinator.close()
 
 
-async def measure(count: int) -> dict[str, Any]:
-    """Start a coordinator process, run `count` agents against it, and return its result."""
-    with tempfile.TemporaryDirectory(prefix="fleet-", dir="/dev/shm") as temporary:
-        directory = Path(temporary)
-        argv = [*MORTAL, sys.executable, "-m", "tests.bench.fleet", str(directory), str(count)]
-        child = await asyncio.create_subprocess_exec(*argv, stdout=asyncio.subprocess.PIPE)
-        assert child.stdout is not None
-        port = int(await child.stdout.readline())
-        identities = msgspec.json.decode((directory / "identities").read_bytes(), type=dict[str, Identity])
-        fleet = SimulatedFleet(directory / "hosts", f"127.0.0.1:{port}", identities, OLD)
-        agents = asyncio.create_task(fleet.run())
-        output = await child.stdout.readline()
-        agents.cancel()
-        await asyncio.wait({agents})
-        if await child.wait() != 0:
-            raise SystemExit(f"the coordinator of {count} hosts exited with {child.returncode}")
-        assert sorted(fleet.order) == sorted(names(count))
-        found: dict[str, Any] = json.loads(output)
-        return found
+def frozen(fleet: RunningFleet) -> Row:
+    fleet.hosts[-1].process.suspend()
+    seconds = [status(fleet, healthy=None) for _ in range(3)]
+    fleet.hosts[-1].process.resume()
+    fleet.wait_until_ready()
+    return timings("frozen", seconds)
+
+
+def upgrade(fleet: RunningFleet) -> Row:
+    used = fleet.coordinator.cpu_seconds()
+    seconds, result = fleet.kfctl("upgrade", "apply", NEW, "--max-unavailable=10%", "--min-healthy-time=1s", "--yes")
+    assert result.returncode == 0, f"{result.stdout[-3000:]}{result.stderr[-3000:]}"
+    time.sleep(2.0)  # the last phase sends every host a new spec
+    fleet.wait_until_ready()
+    used = fleet.coordinator.cpu_seconds() - used
+    restarted = sorted(name for each in fleet.hosts for name in each.ask())
+    assert restarted == sorted(names(fleet.count)), "each kubelet must restart exactly once"
+    return {
+        "upgrade_s": round(seconds, 1),
+        "upgrade_cpu_ms_per_host": round(1000 * used / fleet.count, 1),
+        "upgraded_kb": round(fleet.coordinator.resident_kb()),
+    }
+
+
+STEPS: dict[str, Callable[[RunningFleet], Row]] = {each.__name__: each for each in (rest, restart, frozen, upgrade)}
+
+
+@contextlib.contextmanager
+def profiled(fleet: RunningFleet, step: str) -> Iterator[None]:
+    wanted = step in setting("BENCH_PROFILE", "") and step != "restart"
+    if wanted:
+        fleet.coordinator.ask("profile")
+    yield
+    if wanted:
+        fleet.coordinator.ask("print-profile")
+
+
+def idle_kb(store: StoreKind) -> float:
+    """Return the memory of a coordinator that has only the control-plane hosts, and has answered `kfctl status`."""
+    with running_fleet(PLANES, store) as fleet:
+        fleet.wait_until_ready()
+        status(fleet, healthy=True)
+        return fleet.coordinator.resident_kb()
+
+
+def measure(count: int, store: StoreKind, idle: float) -> Row:
+    row: Row = {"hosts": count, "store": store}
+    with running_fleet(count, store) as fleet:
+        fleet.wait_until_ready()
+        for step in setting("BENCH_STEPS", ",".join(STEPS)):
+            with profiled(fleet, step):
+                found = STEPS[step](fleet)
+            print(f"{count} hosts, {store}, {step}: {json.dumps(found)}", file=sys.stderr, flush=True)
+            row |= found
+    if "rest_kb" in row:
+        row |= {"idle_kb": round(idle), "kb_per_host": round((row["rest_kb"] - idle) / (count - PLANES), 1)}
+    if medians := [row[f"status_{step}_s"] for step in STEPS if f"status_{step}_s" in row]:
+        row["status_s"] = max(medians)
+    return row
+
+
+def summary(rows: list[Row]) -> Row:
+    """Return the goals' fields for the largest fleet, each from the store that did worse."""
+    most, least = max(row["hosts"] for row in rows), min(row["hosts"] for row in rows)
+    largest = [row for row in rows if row["hosts"] == most]
+    result = {"hosts": most, **{name: max(row[name] for row in largest) for name in GOALS if name in largest[0]}}
+    if (cost := "upgrade_cpu_ms_per_host") in largest[0]:
+        base = {row["store"]: row[cost] for row in rows if row["hosts"] == least}
+        result["growth"] = round(max(row[cost] / base[row["store"]] for row in largest), 2)
+    return result
 
 
 def main() -> None:
-    """Print one row for each fleet size, then all rows as JSON."""
-    if len(sys.argv) == 3:
-        asyncio.run(coordinate(Path(sys.argv[1]), int(sys.argv[2])))
-        return
+    """Print the result of each step, then everything as JSON."""
+    from tests.support.servers import binaries
+
     log.setup("error")
+    stores = cast(list[StoreKind], setting("BENCH_STORES", "sqlite,etcd"))
+    if "etcd" in stores:
+        binaries.etcd()  # may need the network
+    enter_namespace()
     rows = []
-    for count in map(int, os.environ.get("BENCH_HOSTS", HOSTS).split(",")):
-        rows.append(asyncio.run(measure(count)))
-        print("  ".join(f"{name} {value}" for name, value in rows[-1].items()), file=sys.stderr, flush=True)
-    print(json.dumps({"fleet": rows}))
+    for store in stores:
+        idle = idle_kb(store) if "rest" in setting("BENCH_STEPS", "rest") else 0.0
+        rows += [measure(int(count), store, idle) for count in setting("BENCH_HOSTS", "100,1000,5000")]
+    print(json.dumps({**summary(rows), "fleets": rows}))
 
 
 if __name__ == "__main__":

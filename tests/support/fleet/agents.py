@@ -1,25 +1,31 @@
-"""Run hundreds of agents, with the real link and reconciler, on simulated hosts.
+"""Run thousands of agents, with the real link and reconciler, on simulated hosts.
 
-Each host has one component, a kubelet that takes a moment to restart in another version and records that it did.
+Each host has one resource, a kubelet that takes a moment to restart in another version and records that it did. Its
+facts, certificates and probe results are made up, in the sizes that a real host reports.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Iterator, Mapping, Sequence
+import functools
+import time
+import uuid
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import NoReturn
+from typing import Literal, NoReturn
 from unittest import mock
 
+import msgspec
 from kubefort.errors import KubefortError
+from kubefort.model.health import HostHealth
 from kubefort.model.log import LogQuery
 from kubefort.model.spec import NodeSpec
-from kubefort.model.status import Check
+from kubefort.model.status import CertificateState, Check, Condition, Facts, RuntimeStatus
 from kubefort.pki.identity import Identity
 from kubefort.system import paths
-from kubefort_agent.components.probes import Probe
+from kubefort_agent.components.probes import Probe, probes
 from kubefort_agent.host import Host
 from kubefort_agent.host.facts import HostFacts
 from kubefort_agent.reconcile.ledger import Ledger
@@ -30,6 +36,11 @@ from kubefort_agent.resources import Resource
 from kubefort_agent.service.link import Link
 
 RESTART_S = 0.05
+_CERTIFICATES: tuple[tuple[str, int, Literal["", "this"]], ...] = (
+    ("ca", 3650, ""),
+    ("kubelet", 365, ""),
+    ("kubelet-serving", 365, "this"),
+)
 
 
 @dataclass(frozen=True)
@@ -60,22 +71,69 @@ class SimulatedHost:
         host = Host(fleet.directory / name)
         identity.save(host.path(paths.IDENTITY))
         specs, report = SpecFile(host.path(paths.SPEC)), Report(name, host.root)
+        report.certificates(_certificates())
+        report.runtime(RuntimeStatus(own_containerd="2.1.4"))
+
+        async def health() -> HostHealth:
+            return HostHealth(report.status().conditions)
+
         self.reconciler = Reconciler(host, specs, Ledger(host.path(paths.LEDGER)), self, _nothing_to_check, report)
         self.link = Link(
-            lambda: (fleet.coordinator,),
+            lambda: (fleet.coordinator_of(name),),
             host.path(paths.IDENTITY),
             report,
             lambda spec: self.reconciler.accept(spec, name),
             lambda: specs.spec,
             _no_log,
+            elsewhere=lambda: (fleet.coordinator_of(name),),
             check=lambda _: _nothing_to_check(),
+            health=health,
         )
 
     def resources(self, spec: NodeSpec, facts: HostFacts) -> tuple[Resource, ...]:
         return (Kubelet(spec.running.cluster.kubernetes_version, self),)
 
     def probes(self, spec: NodeSpec) -> Sequence[Probe]:
-        return ()
+        return probes(spec)
+
+
+def _certificates() -> tuple[CertificateState, ...]:
+    now, key_id = time.time(), "3f:a9:12:7c"
+    return tuple(
+        CertificateState(name, "kubernetes", key_id, now, now + days * 86400, served)
+        for name, days, served in _CERTIFICATES
+    )
+
+
+@functools.cache
+def _fixed_facts(root: Path, address: str) -> Facts:
+    name = root.name
+    product_uuid, system = str(uuid.uuid5(uuid.NAMESPACE_DNS, name)), "Debian GNU/Linux 13 (trixie)"
+    return Facts(
+        name,
+        f"machine-{name}",
+        address,
+        (address,) if address else (),
+        product_uuid,
+        system,
+        "6.12.48+deb13-amd64",
+        "x86_64",
+        16,
+        64 << 30,
+        2,
+    )
+
+
+def _facts(root: Path, address: str) -> Facts:
+    return msgspec.structs.replace(_fixed_facts(root, address), time=time.time())
+
+
+async def _all_healthy(_: object, wanted: Iterable[Probe]) -> tuple[Condition, ...]:
+    return tuple(Condition(probe.component, True) for probe in wanted)
+
+
+def _do_nothing(*_: object) -> None:
+    """Replace a function. Unlike a mock, this does not record its calls."""
 
 
 def _no_log(_: LogQuery) -> NoReturn:
@@ -102,6 +160,10 @@ class SimulatedFleet:
         self._now: set[str] = set()
         self.hosts = [SimulatedHost(self, name, identity, version) for name, identity in identities.items()]
 
+    def coordinator_of(self, name: str) -> str:
+        """Return the address at which this host reaches the coordinator."""
+        return self.coordinator
+
     @contextlib.contextmanager
     def restarting(self, host: SimulatedHost) -> Iterator[None]:
         self.order.append(host.name)
@@ -111,14 +173,17 @@ class SimulatedFleet:
         self._now.discard(host.name)
 
     async def run(self) -> None:
-        """Run until cancelled, without gathering facts from this machine or syncing to its disk."""
+        """Run until cancelled, without reading, watching or syncing anything on this machine."""
 
         async def gather(root: Path) -> HostFacts:
             return HostFacts()
 
         with (
             mock.patch("kubefort_agent.host.facts.gather", gather),
-            mock.patch("kubefort_agent.host.memory.release_free_memory"),
-            mock.patch("os.fsync"),
+            mock.patch("kubefort_agent.host.facts.report", _facts),
+            mock.patch("kubefort_agent.reconcile.probes.Prober.check", _all_healthy),
+            mock.patch("kubefort_agent.reconcile.drift_watch.DriftWatcher.listen", _do_nothing),
+            mock.patch("kubefort_agent.host.memory.release_free_memory", _do_nothing),
+            mock.patch("os.fsync", _do_nothing),
         ):
             await asyncio.gather(*(work for host in self.hosts for work in (host.reconciler.run(), host.link.run())))

@@ -18,6 +18,7 @@ from tests.support.coordinator.fakes import FakeKubernetes, Fakes, bundle
 
 OLD, NEW = "v1.35.6", "v1.36.2"
 PLANES = 3
+HOST_SUBNET, POD_SUBNET = "10.0.0.0/16", "10.128.0.0/9"
 
 
 class QuickKubernetes(FakeKubernetes):
@@ -40,6 +41,11 @@ def names(hosts: int) -> tuple[str, ...]:
     return tuple(f"cp-{i + 1}" if i < PLANES else f"w-{i + 1 - PLANES:04}" for i in range(hosts))
 
 
+def address_of(index: int) -> str:
+    """Return the address of the host at this position in `names`."""
+    return f"10.0.{(index + 1) >> 8}.{(index + 1) & 255}"
+
+
 def fakes() -> Fakes:
     made = Fakes()
     made.kubernetes = QuickKubernetes()
@@ -54,14 +60,13 @@ def populate(coordinator: Coordinator, directory: Path, hosts: int) -> dict[str,
     for version in (OLD, NEW):
         coordinator.bundles.add(bundle(directory / version, version))
     identities, records = {}, coordinator.records
-    # A cluster with thousands of hosts would not use host routes as its pod network.
-    cluster = Cluster(OLD, endpoint="192.0.2.1:6443", pod_network="manifest")
+    cluster = Cluster(OLD, endpoint="192.0.2.1:6443", pod_network="routed", pod_subnets=(POD_SUBNET,))
     first = (("cp-1", "https://10.0.0.1:2380"),)
     coordinator.pki.ensure_cluster_keys(cluster.key_algorithm)
     with coordinator.publisher.transaction():
         records.put_cluster(ClusterRecord(cluster, "cp-1", bootstrapped=True))
         for index, name in enumerate(names(hosts)):
-            key, address = identity.new_key(), f"10.0.{(index + 1) >> 8}.{(index + 1) & 255}"
+            key, address = identity.new_key(), address_of(index)
             request = identity.new_csr(key, name)
             certificate = coordinator.pki.fleet_ca.sign(request, name, (identity.AGENTS,))
             identities[name] = Identity(key, certificate, coordinator.pki.fleet_ca.certificate)
