@@ -37,6 +37,7 @@ from kubefort_coordinator.cluster.backup_coverage import Receipt
 from kubefort_coordinator.operations.registry import KINDS, PLANNERS
 from kubefort_coordinator.state import records
 from kubefort_coordinator.state.records.addons import AddonRecord
+from kubefort_coordinator.state.records.operations import PhaseRecord
 from kubefort_coordinator.state.store.etcd import Change, Head
 
 from schema_compat import Schema, incompatibilities
@@ -72,6 +73,7 @@ DOCUMENTS: dict[str, Any] = {
     "store/token": records.TokenRecord,
     "store/request": records.CSRRecord,
     "store/operation": records.OperationRecord,
+    "store/phase": PhaseRecord,
     "store/addon": AddonRecord,
     "store/snapshot": records.SnapshotRecord,
     "store/etcd-head": Head,

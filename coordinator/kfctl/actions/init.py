@@ -150,7 +150,8 @@ async def _operation(
     if earlier is not None and earlier.status == "running":
         report.note(f"{earlier.title} is already running")
         return earlier
-    is_complete = earlier is not None and any((p.name, p.status) == (COMPLETE_PHASE, "done") for p in earlier.phases)
+    phases = (await client.whole(earlier)).phases if earlier is not None else ()
+    is_complete = any((phase.name, phase.status) == (COMPLETE_PHASE, "done") for phase in phases)
     if is_complete and overview.addons and options.cluster_file:  # it stopped at an add-on, which the file may fix
         for step in (await apply.send(client, options.cluster_file, dry_run=False)).operations:
             raise_unless_succeeded(await follow(partial(client.states, step.id), report, timeout))

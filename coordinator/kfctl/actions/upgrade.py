@@ -127,6 +127,7 @@ async def show_plan(
             return False
         request = options.arguments(normalize_version(version))
         operation, *later = await _start(client, request, multi_minor=multi_minor, dry_run=True)
+        overview = await _with_all_phases(client, overview)
     print_plan(overview, request, operation, output, later)
     return True
 
@@ -164,6 +165,12 @@ def print_plan(
     target = f"{request.version} --multi-minor" if later else request.version
     command = "rollback" if request.rollback else f"apply {target}"
     click.echo(f"Nothing was changed. To proceed, run: kfctl upgrade {command}")
+
+
+async def _with_all_phases(client: Client, overview: Overview) -> Overview:
+    """Return the overview with complete upgrades instead of their summaries."""
+    operations = [await client.whole(each) if each.kind in KINDS else each for each in overview.operations]
+    return msgspec.structs.replace(overview, operations=tuple(operations))
 
 
 def durations(overview: Overview) -> dict[str, float]:
@@ -227,6 +234,7 @@ async def rollback(config: Path, options: UpgradeOptions, timeout: float, dry_ru
             )
         request = options.arguments(overview.previous_version, rollback=True)
         if dry_run:
+            overview = await _with_all_phases(client, overview)
             print_plan(overview, request, await client.start("upgrade", request, dry_run=True), output)
             return
         await _start_and_follow(client, request, timeout, output)
@@ -255,6 +263,7 @@ async def show_status(config: Path, output: Output) -> None:
     """Print the newest upgrade and the hosts' versions."""
     async with connect(config) as client:
         overview = await client.overview()
+        overview = await _with_all_phases(client, overview) if output == "json" else overview
     last = _newest(overview)
     queued = [each for each in overview.operations if each.kind in KINDS and each.status == "queued"]
     hosts = members(overview)
@@ -272,6 +281,7 @@ async def show_status(config: Path, output: Output) -> None:
 def tree(operation: OperationState, now: float) -> str:
     """Format an operation and its phases, with the duration of each and what the running phase is waiting for."""
     lines = [f"{operation.title} ({operation.id}): {operation.status}, started {clock(operation.created)}"]
+    lines += [f"  {SYMBOLS['done']} {operation.earlier_phases} earlier phases"] if operation.earlier_phases else []
     for phase in operation.phases:
         line = f"  {SYMBOLS[phase.status]} {phase.title}"
         if phase.status in ("done", "failed"):
@@ -281,6 +291,7 @@ def tree(operation: OperationState, now: float) -> str:
             if phase.waiting_for and operation.status == "running":
                 line += f"\n      waiting for {phase.waiting_for}"
         lines.append(line)
+    lines += [f"  {SYMBOLS['pending']} {operation.later_phases} later phases"] if operation.later_phases else []
     lines += [f"{operation.error}"] if operation.error else []
     lines += [f"{operation.hint}"] if operation.hint and operation.status != "succeeded" else []
     return "\n".join(lines)

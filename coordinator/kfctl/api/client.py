@@ -17,8 +17,9 @@ from kubefort.model.access import AuditEntry
 from kubefort.model.document import Document
 from kubefort.model.health import NOT_SUPPORTED, ClusterHealth, Problem
 from kubefort.model.log import LogLine, LogQuery
-from kubefort.model.operation import OperationState, Plan
+from kubefort.model.operation import OperationState, PhaseState, Plan
 from kubefort.model.overview import Overview
+from kubefort.model.phases import with_phases
 from kubefort.model.status import Event
 from kubefort.pki import identity
 from kubefort.v1 import control_pb2 as wire
@@ -165,13 +166,33 @@ class Client:
         answer = await self._call(self._stub.ResumeOperation(request, timeout=REQUEST_TIMEOUT_S))
         return _operation(answer.operation)
 
+    async def operation(self, id: str) -> OperationState:
+        """Return an operation with all its phases. The overview has only a summary of one that has many."""
+        call = self._stub.WatchOperation(wire.WatchOperationRequest(id=id, once=True), timeout=REQUEST_TIMEOUT_S)
+        try:
+            answer = await self._call(call.read())
+        finally:
+            call.cancel()
+        if answer is grpc.aio.EOF:
+            raise Unavailable(f"the coordinator at {self.address} did not send {id}", "re-run the command")
+        return _operation(answer.operation)
+
+    async def whole(self, state: OperationState) -> OperationState:
+        """Return an operation of the overview with all its phases."""
+        return await self.operation(state.id) if state.earlier_phases or state.later_phases else state
+
     async def states(self, id: str) -> AsyncIterator[OperationState]:
         """Yield the states of an operation until it finishes."""
         try:
             while True:
                 channel = self._channel
-                async for answer in self._stub.WatchOperation(wire.WatchOperationRequest(id=id)):
+                phases: tuple[PhaseState, ...] = ()
+                async for answer in self._stub.WatchOperation(wire.WatchOperationRequest(id=id, differences=True)):
                     state = _operation(answer.operation)
+                    if answer.positions:
+                        changes = zip(answer.positions, state.phases, strict=True)
+                        state = with_phases(msgspec.structs.replace(state, phases=phases), changes)
+                    phases = state.phases
                     if state.kind == FLEET_CA_ROTATION:
                         await self.follow_fleet_ca()
                     if self._channel is not channel:

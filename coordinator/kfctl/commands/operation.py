@@ -177,6 +177,8 @@ def _print_dry_run(context: click.Context, verb: str, id: str, output: Output) -
     operation = next((each for each in overview.operations if each.id == id), None)
     if operation is None:
         raise Refused(f"operation {id} not found", "run `kfctl operation list` to list the operations")
+    if operation.later_phases:
+        operation = call(config_of(context), lambda client: client.operation(id))
     left = [phase.title for phase in operation.phases if phase.status != "done"]
     text = "\n  ".join([f"would {verb} {operation.title} ({operation.status}); remaining phases:", *left])
     print_result(output, text, "dry-run", id=id, left=left)

@@ -6,6 +6,7 @@ import time
 
 import rich.live
 from kubefort.model.operation import OperationState
+from kubefort.model.phases import MANY, summarized
 from kubefort.model.text import printable_lines
 from rich.console import Console, ConsoleOptions, RenderResult
 from rich.table import Table
@@ -31,6 +32,8 @@ class Live:
         operation = self._operation
         if operation is None:
             return
+        warnings = [phase.warnings for phase in operation.phases if phase.warnings]
+        operation = summarized(operation)
         table = Table(title=f"{operation.title} ({operation.id})", title_justify="left", box=None, expand=False)
         for heading in ("", "PHASE", "TIME", ""):
             table.add_column(heading, overflow="fold")
@@ -38,23 +41,26 @@ class Live:
         hidden = min(done, max(0, len(operation.phases) + _RESERVED_LINES - console.height))
         if operation.status != "running" or hidden < 2:
             hidden = 0
-        else:  # collapse finished phases: the terminal would otherwise cut off the running ones at the bottom
-            table.add_row(Text(*_SYMBOLS["done"]), f"{hidden} earlier phases")
+        if earlier := hidden + operation.earlier_phases:  # the terminal would cut off the running phases at the bottom
+            table.add_row(Text(*_SYMBOLS["done"]), f"{earlier} earlier phases")
         for phase in operation.phases[hidden:]:
             symbol, style = _SYMBOLS[phase.status]
             waiting = f"waiting for {phase.waiting_for}" if phase.status == "running" and phase.waiting_for else ""
             table.add_row(
                 Text(symbol, style), Text(phase.title), elapsed(phase), Text(printable_lines(waiting), "yellow")
             )
+        if operation.later_phases:
+            table.add_row(Text(*_SYMBOLS["pending"]), f"{operation.later_phases} later phases")
         yield table
-        yield from (Text(printable_lines(phase.warnings), "yellow") for phase in operation.phases if phase.warnings)
+        yield from (Text(printable_lines(each), "yellow") for each in warnings)
 
     def state(self, operation: OperationState) -> None:
         self._operation = operation
         if self._live is None:
             self._live = rich.live.Live(self, console=self._console, refresh_per_second=4)
             self._live.start()
-        self._live.refresh()
+        if len(operation.phases) <= MANY:  # a large rollout changes more often than anybody can read
+            self._live.refresh()
         if operation.status != "running":
             self.close()
 

@@ -11,7 +11,8 @@ from typing import Protocol
 
 import click
 from kubefort.errors import KubefortError, Unavailable
-from kubefort.model.operation import OperationState
+from kubefort.model.operation import OperationState, PhaseState
+from kubefort.model.phases import MANY, changed_positions
 from kubefort.model.text import printable_lines
 from kubefort.system.retry import backoff, within
 
@@ -36,9 +37,12 @@ class Lines:
 
     def __init__(self) -> None:
         self._shown: dict[int, tuple[str, str]] = {}
+        self._phases: tuple[PhaseState, ...] = ()
 
     def state(self, operation: OperationState) -> None:
-        for number, phase in enumerate(operation.phases):
+        changed, self._phases = changed_positions(self._phases, operation.phases), operation.phases
+        for number in changed:
+            phase = operation.phases[number]
             now = (phase.status, phase.waiting_for if phase.status == "running" else "")
             before = self._shown.get(number, ("pending", ""))
             if now == before:
@@ -61,10 +65,21 @@ class Lines:
 
 
 class Json:
-    """Prints one JSON object for each change: {"type": "operation" | "note" | "result", ...}."""
+    """Prints one JSON object for each change: {"type": "operation" | "note" | "result", ...}.
+
+    Between the first and the last state of an operation with many phases, it prints only the phases that change.
+    """
+
+    def __init__(self) -> None:
+        self._phases: tuple[PhaseState, ...] = ()
 
     def state(self, operation: OperationState) -> None:
-        self._write("operation", operation=operation)
+        before, self._phases = self._phases, operation.phases
+        if operation.status == "running" and len(before) == len(operation.phases) > MANY:
+            for position in changed_positions(before, operation.phases):
+                self._write("phase", id=operation.id, position=position, phase=operation.phases[position])
+        else:
+            self._write("operation", operation=operation)
 
     def note(self, text: str) -> None:
         self._write("note", message=text)

@@ -95,5 +95,6 @@ def _operation(operation: OperationState, now: float) -> str:
     for phase in operation.phases:
         if phase.status == "running":
             lines.append(f"  {phase.title}" + (f": waiting for {phase.waiting_for}" if phase.waiting_for else ""))
-    done = sum(phase.status == "done" for phase in operation.phases)
-    return "\n".join([*lines, f"  {done} of {len(operation.phases)} phases done"])
+    done = operation.earlier_phases + sum(phase.status == "done" for phase in operation.phases)
+    total = operation.earlier_phases + len(operation.phases) + operation.later_phases
+    return "\n".join([*lines, f"  {done} of {total} phases done"])

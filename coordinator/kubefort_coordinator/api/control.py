@@ -19,6 +19,7 @@ from kubefort.model.addons import MAX_BYTES
 from kubefort.model.cluster import Role
 from kubefort.model.log import LogQuery
 from kubefort.model.overview import HostOverview, Overview, SnapshotOverview
+from kubefort.model.phases import summarized
 from kubefort.system.retry import within
 from kubefort.v1 import control_pb2 as wire
 
@@ -32,6 +33,7 @@ from kubefort_coordinator.cluster.services import holders, keys
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired.render import node_of, running_version
 from kubefort_coordinator.engine import planner
+from kubefort_coordinator.engine.progress import differences
 from kubefort_coordinator.engine.runner import Runner
 from kubefort_coordinator.operations.registry import PLANNERS
 from kubefort_coordinator.pki import external_ca
@@ -77,8 +79,14 @@ class Control(OperatorCalls):
     async def WatchOperation(
         self, request: wire.WatchOperationRequest, context: Any
     ) -> AsyncIterator[wire.WatchOperationResponse]:
-        async for state in self._runner.watch(request.id):
-            yield wire.WatchOperationResponse(operation=document.encode(state))
+        if request.once:
+            yield wire.WatchOperationResponse(operation=document.encode(self._runner.state(request.id)))
+        elif request.differences:
+            async for state, positions in differences(self._runner.watch(request.id)):
+                yield wire.WatchOperationResponse(operation=document.encode(state), positions=positions)
+        else:
+            async for state in self._runner.watch(request.id):
+                yield wire.WatchOperationResponse(operation=document.encode(state))
 
     async def AbortOperation(self, request: wire.AbortOperationRequest, context: Any) -> wire.AbortOperationResponse:
         state = self._runner.pause(request.id) if request.pause else self._runner.abort(request.id)
@@ -137,7 +145,7 @@ class Control(OperatorCalls):
             time=coordinator.clock(),
             cluster=record.cluster if record else None,
             hosts=tuple(hosts),
-            operations=tuple(self._runner.states()),
+            operations=tuple(map(summarized, self._runner.states())),
             previous_version=record.upgrade.old if record and record.upgrade else "",
             snapshots=tuple(map(_snapshot_overview, coordinator.records.snapshots())),
             backup=backup_coverage.last_backup(coordinator.directory, coordinator.records),

@@ -16,6 +16,7 @@ from kubefort.kubeadm.certificates import certificate
 from kubefort.model import bounds, document
 from kubefort.model.access import AuditEntry
 from kubefort.model.health import HostHealth
+from kubefort.model.operation import OperationState
 from kubefort.model.provided import secret_name, sources
 from kubefort.model.spec import EtcdRestore, NodeSpec
 from kubefort.model.status import Check, Event, NodeStatus
@@ -353,6 +354,10 @@ class Fleet(FleetServiceServicer):
     ) -> AsyncIterator[wire.WatchOwnOperationResponse]:
         name = CALLER.get().name
         while (record := self._coordinator.records.operation_of(name)) is None:
+            if (host := self._coordinator.records.host(name)) is not None and host.joined:  # its join was pruned
+                joined = OperationState("", "join", f"Join {name}", "succeeded", ())
+                yield wire.WatchOwnOperationResponse(operation=document.encode(joined))
+                return
             await self._coordinator.changed.wait(self._coordinator.changed.count)
         if request.resume:
             own_operation.resume_join(self._coordinator.records, self._runner, record, tuple(request.ignored_checks))

@@ -102,10 +102,9 @@ class Redactor:
 
     def _refresh(self) -> None:
         """Collect the secret values. Operations hold those that are being rolled out, and recent earlier ones."""
-        store = self._records.store
-        cluster, operations = store.get("cluster", "cluster") or b"{}", store.items("operation")
-        if (sources := (cluster, [name for name, _ in operations])) != self._sources:
-            data = [msgspec.json.decode(body) for body in (cluster, *(body for _, body in operations))]
+        cluster, operations = self._records.store.get("cluster", "cluster") or b"{}", self._records.operations()
+        if (sources := (cluster, [each.state.id for each in operations])) != self._sources:
+            data = [msgspec.json.decode(cluster), *(each.arguments for each in operations)]
             self._sources, self._secrets = sources, sorted({*secret_values(data)} - _HARMLESS, key=len, reverse=True)
 
     def _text(self, text: str) -> str:

@@ -2,15 +2,21 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Mapping
 from typing import Any
 
 import msgspec
 from kubefort.model.document import Document, encode
+from kubefort.model.operation import PhaseState
+from kubefort.model.phases import with_phases
 
+from kubefort_coordinator.engine.phase import Phase
 from kubefort_coordinator.state.records import OperationRecord, Records
 
 ENDED_KEPT = 100
+LARGE, LARGE_KEPT = 1000, 2
+"""Of the ended operations with more than LARGE hosts and phases, only the newest LARGE_KEPT of each kind are kept."""
 
 
 def new_id(records: Records, kind: str) -> str:
@@ -60,16 +66,44 @@ def _supersedes(later: OperationRecord, record: OperationRecord) -> bool:
 
 
 def prune(records: Records) -> None:
-    """Delete old operations, except those that created the cluster, last changed a host, or hold up a queue."""
+    """Delete old operations, except those that created the cluster, hold up a queue, or left a host unfinished."""
     operations = records.operations()
-    ended = [each.state.id for each in operations if each.state.status != "running" and not each.deferred]
-    origins = [each.state.id for each in operations if each.state.kind in ("bootstrap", "adopt")][-1:]
-    newest = [records.operation_of(host.name) for host in records.hosts()]
-    awaited = [each.state.after for each in operations if each.deferred]
-    kept = {*origins, *awaited, *(each.state.id for each in newest if each is not None)}
-    for id in ended[:-ENDED_KEPT]:
-        if id not in kept:
+    ended = [each for each in operations if each.state.status != "running" and not each.deferred]
+    old, large = {each.state.id for each in ended[:-ENDED_KEPT]}, Counter[str]()
+    for each in reversed(ended):
+        if len(each.hosts) + len(each.state.phases) > LARGE:
+            large[each.state.kind] += 1
+            if large[each.state.kind] > LARGE_KEPT:
+                old.add(each.state.id)
+    old -= {*[each.state.id for each in operations if each.state.kind in ("bootstrap", "adopt")][-1:]}
+    old -= {each.state.after for each in operations if each.deferred}
+    if not old:
+        return
+    newest_for, seen = dict[str, set[str]](), set[str]()
+    for each in reversed(operations):
+        if each.state.id in old:
+            newest_for[each.state.id] = {*each.hosts} - seen
+        seen.update(each.hosts)
+    stopped = set[str]()  # a success must stay for as long as an earlier failure on the same host does
+    for each in operations:
+        id, succeeded = each.state.id, each.state.status == "succeeded"
+        hosts = filter(None, map(records.host, newest_for.get(id, ())))
+        if id in old and all(succeeded and host.joined and host.name not in stopped for host in hosts):
             records.delete_operation(id)
+        elif not succeeded:
+            stopped.update(each.hosts)
+
+
+def of_phases(phases: Iterable[Phase]) -> tuple[PhaseState, ...]:
+    """Return phases in the form in which they are journalled before they start."""
+    return tuple(PhaseState(name=phase.name, title=phase.title, host=phase.host) for phase in phases)
+
+
+def update_phase(records: Records, id: str, position: int, **changes: object) -> None:
+    """Write one phase of an operation with these fields changed."""
+    record = records.require_operation(id)
+    phase = msgspec.structs.replace(record.state.phases[position], **changes)
+    records.put_operation(msgspec.structs.replace(record, state=with_phases(record.state, [(position, phase)])))
 
 
 def update(records: Records, record: OperationRecord, **changes: object) -> None:

@@ -58,12 +58,14 @@ class Phase(ABC):
         host: The host that the phase acts on; "" if it acts on several.
         name: The stable identifier of the phase in the journal and in JSON output.
         deadline: Seconds that the phase may take, counted again from zero after a resume.
+        timeout_hint: What to run if the deadline passes; by default, the command that resumes the operation.
         exclusive: Whether `run` must not overlap with that of another exclusive phase.
     """
 
     host: str = ""
     name: ClassVar[str]
     deadline: ClassVar[float] = 900.0
+    timeout_hint: ClassVar[str] = ""
     exclusive: ClassVar[bool] = False
 
     @property

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import time
 from collections.abc import AsyncIterator, Callable, Mapping
 from functools import partial
 from typing import Literal
@@ -11,7 +12,7 @@ from typing import Literal
 import msgspec
 from kubefort.errors import InvalidInput, KubefortError, Refused, Unavailable
 from kubefort.model.document import Document
-from kubefort.model.operation import OperationState, PhaseState
+from kubefort.model.operation import OperationState
 from kubefort.system import log
 from kubefort.system.retry import within
 
@@ -20,12 +21,16 @@ from kubefort_coordinator.engine import journal, queue
 from kubefort_coordinator.engine.concurrency import Policy
 from kubefort_coordinator.engine.operation import Kind
 from kubefort_coordinator.engine.phase import Done, Outcome, Pause, Phase, Wait, Withdrawn
+from kubefort_coordinator.engine.progress import Progress
 from kubefort_coordinator.state.records import OperationRecord
 from kubefort_coordinator.util import memory
 
 LOG = log.get("operations")
 
 _RESUMABLE = ("failed", "aborted", "paused")
+REST_FACTOR, MAX_REST_S = 4, 2.0
+"""A waiting phase rests this multiple of the processor time that its last run took. Every status of every host is a
+change, so a phase that looks at all hosts would otherwise look at each of them once for every other host."""
 
 
 class Runner:
@@ -40,8 +45,9 @@ class Runner:
         self._records = coordinator.records
         self._kinds = kinds
         self._policy = policy
-        self._waiting: dict[str, str] = {}
+        self._progress = Progress()
         self._tasks: dict[str, asyncio.Task[None]] = {}
+        self._trimmer = memory.Trimmer()
         self._exclusive_lock = asyncio.Lock()
 
     # Operator requests
@@ -96,7 +102,7 @@ class Runner:
             requested_by=requested_by,
         )
         if dry_run:
-            return msgspec.structs.replace(state, phases=self._journal(kind.phases(arguments, self._coordinator)))
+            return msgspec.structs.replace(state, phases=journal.of_phases(kind.phases(arguments, self._coordinator)))
         for id in interrupted:
             self.abort(id)
         with self._coordinator.publisher.transaction():
@@ -196,9 +202,9 @@ class Runner:
         while True:
             seen = self._coordinator.changed.count
             state = self.state(id)
-            if state != last:
+            if state is not last and state != last:
                 yield state
-                last = state
+            last = state
             if state.status != "running":
                 return
             await self._coordinator.changed.wait(seen)
@@ -229,10 +235,10 @@ class Runner:
         for id, task in list(self._tasks.items()):
             if task.done():
                 del self._tasks[id]
-                self._waiting.pop(id, None)
+                self._progress.forget(id)
                 with contextlib.suppress(asyncio.CancelledError):
                     task.result()
-                memory.trim()
+                self._trimmer.request()
 
     def _ahead(self, record: OperationRecord) -> OperationState | None:
         """Return the operation that must finish before this one can start, if any."""
@@ -270,7 +276,7 @@ class Runner:
         """Record what the operation changes when it begins, and journal it with its phases."""
         with self._coordinator.publisher.transaction():
             kind.begin(arguments, self._coordinator)
-            state = msgspec.structs.replace(state, phases=self._journal(kind.phases(arguments, self._coordinator)))
+            state = msgspec.structs.replace(state, phases=journal.of_phases(kind.phases(arguments, self._coordinator)))
             record = OperationRecord(state, journal.stored(arguments), kind.hosts(arguments), request=request)
             self._records.put_operation(record)
 
@@ -291,19 +297,21 @@ class Runner:
             phases = kind.phases(msgspec.convert(record.arguments, kind.arguments), self._coordinator)
             if [(each.name, each.host) for each in phases] != [(each.name, each.host) for each in record.state.phases]:
                 # The cluster or Kubefort has changed. Starting over is safe, because phases are idempotent.
-                journal.update(self._records, record, phases=self._journal(phases))
+                journal.update(self._records, record, phases=journal.of_phases(phases))
             for index, phase in enumerate(phases):
                 if self._records.require_operation(id).pausing:
                     self._end(self._records.require_operation(id), status="paused", hint=journal.resume_hint(id))
                     return
                 if self._records.require_operation(id).state.phases[index].status != "done":
-                    self._phase(id, index, status="running", started=self._coordinator.clock())
+                    self._progress.position[id] = index
+                    journal.update_phase(self._records, id, index, status="running", started=self._coordinator.clock())
                     LOG.info(phase.title, operation=id, phase=phase.name)
                     done = await self._until_done(id, phase)
                     if isinstance(done, Pause):
                         self._stop(id, KubefortError(done.why, done.hint), "paused")
                         return
-                    self._phase(id, index, status="done", ended=self._coordinator.clock(), warnings=done.warnings)
+                    now = self._coordinator.clock()
+                    journal.update_phase(self._records, id, index, status="done", ended=now, warnings=done.warnings)
         except Withdrawn as error:
             with self._coordinator.publisher.transaction():
                 kind.withdraw(self._coordinator)
@@ -326,19 +334,22 @@ class Runner:
         changed = self._coordinator.changed
         end = self._coordinator.monotonic() + phase.deadline
         while True:
-            seen = changed.count
+            seen, used = changed.count, time.thread_time()
             outcome = await self._once(phase, end)
             if not isinstance(outcome, Wait):
-                self._waiting.pop(id, None)
+                self._progress.waiting.pop(id, None)
                 return outcome
-            if self._waiting.get(id) != outcome.what:
-                self._waiting[id] = outcome.what
+            if self._progress.waiting.get(id) != outcome.what:
+                self._progress.waiting[id] = outcome.what
                 changed.notify()
                 seen += 1
             remaining = end - self._coordinator.monotonic()
             if remaining <= 0:
-                raise KubefortError(f"{phase.title}: timed out after {phase.deadline:.0f} s waiting for {outcome.what}")
-            await changed.wait(seen, min(remaining, outcome.retry_after))
+                message = f"{phase.title}: timed out after {phase.deadline:.0f} s waiting for {outcome.what}"
+                raise KubefortError(message, phase.timeout_hint)
+            rest = min(MAX_REST_S, REST_FACTOR * (time.thread_time() - used))
+            await asyncio.sleep(rest)
+            await changed.wait(seen, max(0.0, min(remaining, outcome.retry_after) - rest))
 
     async def _once(self, phase: Phase, end: float) -> Outcome:
         try:
@@ -354,9 +365,6 @@ class Runner:
     def _running(self) -> list[OperationRecord]:
         return [record for record in self._records.operations() if record.state.status == "running"]
 
-    def _journal(self, phases: tuple[Phase, ...]) -> tuple[PhaseState, ...]:
-        return tuple(PhaseState(name=phase.name, title=phase.title, host=phase.host) for phase in phases)
-
     def _end(self, record: OperationRecord, **changes: object) -> None:
         kind = self._kinds.get(record.state.kind)
         with self._records.transaction():
@@ -365,12 +373,6 @@ class Runner:
                 kind.ended(self._coordinator)
             if changes["status"] == "succeeded":
                 queue.advance(self._coordinator, record)
-
-    def _phase(self, id: str, index: int, **changes: object) -> None:
-        record = self._records.require_operation(id)
-        phases = list(record.state.phases)
-        phases[index] = msgspec.structs.replace(phases[index], **changes)
-        journal.update(self._records, record, phases=tuple(phases))
 
     def _stop(self, id: str, error: KubefortError, status: Literal["failed", "paused"]) -> None:
         record = self._records.require_operation(id)
@@ -388,12 +390,7 @@ class Runner:
     def _with_waiting(self, state: OperationState) -> OperationState:
         if state.status != "running":
             return state
-        index = next((i for i, phase in enumerate(state.phases) if phase.status != "done"), None)
-        if index is None:
-            return state
-        waiting = self._waiting.get(state.id, "")
+        waiting = self._progress.waiting.get(state.id, "")
         if not waiting and (ahead := self._ahead(self._records.require_operation(state.id))):
             waiting = f"operation {ahead.id} ({ahead.title}) to finish"
-        phases = list(state.phases)
-        phases[index] = msgspec.structs.replace(phases[index], waiting_for=waiting)
-        return msgspec.structs.replace(state, phases=tuple(phases))
+        return self._progress.with_waiting(state, waiting)

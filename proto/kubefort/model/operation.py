@@ -361,6 +361,9 @@ class OperationState(Document, frozen=True):
 
     `superseded_by` is the ID of a later operation of the same kind that replaced this failed one, or "". Only the
     overview sets it.
+
+    `earlier_phases` and `later_phases` count the phases that a summary leaves out before and after `phases`. The
+    earlier ones are done. See kubefort.model.phases.
     """
 
     id: str
@@ -377,6 +380,8 @@ class OperationState(Document, frozen=True):
     after: str = ""
     next: str = ""
     superseded_by: str = ""
+    earlier_phases: int = 0
+    later_phases: int = 0
 
 
 class Plan(Document, frozen=True):

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from contextlib import AbstractContextManager
+import contextlib
+from collections.abc import Callable, Iterator
 from typing import TypeVar
 
 from kubefort.errors import KubefortError, Refused
@@ -25,6 +25,7 @@ from kubefort_coordinator.state.records.documents import (
     SnapshotRecord,
     TokenRecord,
 )
+from kubefort_coordinator.state.records.operations import Operations
 from kubefort_coordinator.state.store import Store
 
 D = TypeVar("D", bound=Document)
@@ -43,9 +44,24 @@ class Records:
         self._hosts: dict[str, tuple[bytes, HostRecord]] = {}
         self._fleet_ca = b"{}", FleetCARecord()
         self._services = b"{}", ServicesRecord()
+        self._operations = Operations(store)
+        self._depth = 0
 
-    def transaction(self) -> AbstractContextManager[None]:
-        return self.store.transaction()
+    @contextlib.contextmanager
+    def transaction(self) -> Iterator[None]:
+        """Commit all enclosed writes or none. Transactions nest."""
+        self._depth += 1
+        try:
+            with self.store.transaction():
+                yield
+            if self._depth == 1:
+                self._operations.committed()
+        except BaseException:
+            if self._depth == 1:
+                self._operations.rolled_back()
+            raise
+        finally:
+            self._depth -= 1
 
     def _get(self, kind: str, name: str, type_: type[D]) -> D | None:
         body = self.store.get(kind, name)
@@ -225,10 +241,10 @@ class Records:
 
     def operations(self) -> list[OperationRecord]:
         """Return all operations, in the order in which they were started or last resumed."""
-        return self._all("operation", OperationRecord)
+        return self._operations.all()
 
     def operation(self, id: str) -> OperationRecord | None:
-        return self._get("operation", id, OperationRecord)
+        return self._operations.get(id)
 
     def require_operation(self, id: str) -> OperationRecord:
         """Return an operation record. Raises Refused for an unknown ID."""
@@ -238,10 +254,16 @@ class Records:
         return record
 
     def put_operation(self, record: OperationRecord) -> None:
-        self._put("operation", record.state.id, record)
+        with self.transaction():
+            changed = self._operations.put(record)
+        if changed:
+            self._changed("operation", record.state.id)
 
     def delete_operation(self, id: str) -> bool:
-        return self._delete("operation", id)
+        with self.transaction():
+            found = self._operations.delete(id)
+        self._changed("operation", id)
+        return found
 
     def snapshots(self) -> list[SnapshotRecord]:
         """Return all etcd snapshots, oldest first."""

@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+import json
 from collections.abc import AsyncIterator, Callable
 
 import msgspec
@@ -7,6 +8,8 @@ import pytest
 from kfctl.output.progress import Json, Lines, follow, raise_unless_succeeded
 from kubefort.errors import KubefortError, Refused, Unavailable
 from kubefort.model.operation import OperationState, PhaseState
+from kubefort.model.phases import with_phases
+from msgspec.structs import replace
 
 from tests.support.kfctl.cli import json_lines
 from tests.support.kfctl.fake_coordinator import operation
@@ -156,3 +159,17 @@ def test_aborted_operation_raises_and_succeeded_does_not() -> None:
     raise_unless_succeeded(operation("succeeded"))
     with pytest.raises(KubefortError, match="the operation was aborted"):
         raise_unless_succeeded(operation("aborted"))
+
+
+def test_json_prints_only_the_changed_phases_of_a_large_operation(capsys: pytest.CaptureFixture[str]) -> None:
+    phases = tuple(PhaseState("step", f"Do {number}") for number in range(500))
+    first, report = OperationState("upgrade-1", "upgrade", "Upgrade", "running", phases), Json()
+    second = with_phases(first, [(300, PhaseState("step", "Do 300", "running"))])
+    for state in (first, second, replace(second, status="aborted")):
+        report.state(state)
+    lines = [json.loads(line) for line in capsys.readouterr().out.splitlines()]
+    assert [(line["type"], line.get("position")) for line in lines] == [
+        ("operation", None),
+        ("phase", 300),
+        ("operation", None),
+    ]
