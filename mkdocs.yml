@@ -50,6 +50,7 @@ nav:
       - tasks/containerd.md
       - tasks/adopt-kubeadm.md
       - tasks/add-nodes.md
+      - tasks/unattended-joins.md
       - tasks/remove-nodes.md
       - tasks/drain-and-pause.md
       - tasks/backups.md

@@ -10,11 +10,13 @@ import contextlib
 import os
 import shlex
 import signal
+import tempfile
 import uuid
+from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-from tests.lab import network, qemu, vm_image
+from tests.lab import machine, network, qemu, vm_image
 from tests.lab.host import Host, HostOff
 from tests.lab.machine import process_start
 from tests.lab.paths import locked
@@ -50,6 +52,16 @@ class DiskFile:
         pass
 
 
+def write_seed(directory: Path, name: str, files: Mapping[str, str]) -> None:
+    """Write the NoCloud volume (file name -> content) that the machine `name` gets. `directory` is the lab's."""
+    with locked("machine"):
+        machine.install({"genisoimage": "genisoimage"})
+    with tempfile.TemporaryDirectory() as content:
+        for file, text in files.items():
+            Path(content, file).write_text(text)
+        run("genisoimage", "-quiet", "-volid", "cidata", "-joliet", "-rock", "-o", directory / f"{name}.seed", content)
+
+
 class VirtualMachine(Host):
     """A host in a virtual machine; its suite is one of vm_image.SUITES, its image a name from vm_image.ensure."""
 
@@ -81,7 +93,7 @@ class VirtualMachine(Host):
     def remove(self) -> None:
         self.kill()
         self.wait_off()
-        for suffix in ("disk", "swap", "console", "pid"):
+        for suffix in ("disk", "swap", "seed", "console", "pid"):
             self._file(suffix).unlink(missing_ok=True)
         self._socket("qmp").unlink(missing_ok=True)
 
@@ -129,6 +141,7 @@ class VirtualMachine(Host):
         self._socket("ssh").unlink(missing_ok=True)
         prefix = self.address.rpartition(".")[0]
         mac = "52:54:" + ":".join(f"{int(part):02x}" for part in self.address.split("."))
+        seed = self._file("seed")
         run(
             *qemu.boot_arguments(
                 self.accelerator,
@@ -139,6 +152,7 @@ class VirtualMachine(Host):
             ),
             *("-m", str(MEMORY_MIB), "-uuid", str(uuid.uuid5(uuid.NAMESPACE_DNS, f"{self.name}.{self.lab}"))),
             *("-drive", f"if=virtio,file={self._file('swap')},format=raw,cache=unsafe", "-device", "virtio-rng-pci"),
+            *(("-drive", f"if=virtio,file={seed},format=raw,readonly=on") if seed.exists() else ()),
             *("-netdev", f"tap,id=lab,ifname={self.cable()},script=no,downscript=no"),
             *("-device", f"virtio-net-pci,netdev=lab,id=eth0,mac={mac},romfile="),
             *("-netdev", f"user,id=ssh,ipv6=off,restrict=on,hostfwd=tcp:{self._ssh_address}:{SSH_PORT}-:22"),

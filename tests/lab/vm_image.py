@@ -33,8 +33,22 @@ PACKAGES = (
 SUITES = {
     "trixie": ("etcd-client", "ufw"),
     "forky": ("firewalld", "network-manager"),
+    "trixie+cloud-init": ("cloud-init",),
 }
-"""Suite -> its additional packages."""
+"""Suite, with an optional +variant -> its additional packages."""
+
+CLOUD_CONFIG = """\
+datasource_list: [NoCloud]
+network: {config: disabled}
+users: []
+locale: false
+resize_rootfs: false
+growpart: {mode: "off"}
+ssh_deletekeys: false
+ssh_genkeytypes: [ed25519]
+"""
+"""cloud-init's settings on lab hosts. The lab sets up the network, and the rest would be slow on an emulated CPU."""
+CLOUD_CONFIG_FILE = "etc/cloud/cloud.cfg.d/99-lab.cfg"
 
 CONFIGURE = Path(__file__).parent / "vm-configure"
 SIZE_GIB = 20
@@ -57,6 +71,7 @@ def ensure(suite: str) -> str:
     with locked("machine"):
         machine.install(TOOLS)
     recipe = "\0".join([MIRROR, str(SIZE_GIB), *PACKAGES, *SUITES[suite], CONFIGURE.read_text()])
+    recipe += CLOUD_CONFIG if "cloud-init" in SUITES[suite] else ""
     name = f"{suite}-{hashlib.sha256(recipe.encode()).hexdigest()[:12]}"
 
     def build(target: Path) -> None:
@@ -69,6 +84,7 @@ def ensure(suite: str) -> str:
 
 
 def _install(suite: str, root: Path) -> None:
+    release = suite.partition("+")[0]
     run(
         # In its own mount namespace, so that a killed build leaves nothing mounted.
         *("unshare", "--mount", "mmdebstrap", "--mode=root", "--variant=minbase", f"--keyring={KEYRING}"),
@@ -76,9 +92,11 @@ def _install(suite: str, root: Path) -> None:
         f"--include={','.join((*PACKAGES, *SUITES[suite]))}",
         '--aptopt=Acquire::Check-Valid-Until "false"',  # the Release file of testing expires after a week on a mirror
         *("--dpkgopt=force-unsafe-io", "--dpkgopt=path-exclude=/usr/share/doc/*"),
-        *(suite, root, f"deb {MIRROR} {suite} main"),
+        *(release, root, f"deb {MIRROR} {release} main"),
         timeout=1800,
     )
+    if "cloud-init" in SUITES[suite]:
+        (root / CLOUD_CONFIG_FILE).write_text(CLOUD_CONFIG)
 
 
 def _pack(root: Path, target: Path) -> None:

@@ -3,30 +3,56 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass
+from typing import TypeVar
 
 from kubefort.errors import Refused, Unavailable
 from kubefort.model.health import PLUGIN_PHASE
 from kubefort.model.operation import OperationState
 from kubefort.pki import fleet_ca, identity
+from kubefort.system.retry import backoff
 
 from kfctl.cli.options import Output
 from kfctl.local import enrolment, kubectl, this_host
 from kfctl.local.enrolment import JoinTarget, Member, can_verify, enrol, enrolled, own_state, own_states, start_agent
-from kfctl.output.formatting import print_result
+from kfctl.output.formatting import duration, print_result
 from kfctl.output.progress import Reporter, follow, raise_unless_succeeded, reporter
 
+T = TypeVar("T")
+
 _JOINING = ("bootstrap", "adopt", "join")
+PROGRESS_S = 60.0
 
 
 @dataclass(frozen=True)
 class JoinOptions:
-    """The arguments of `kfctl join`. An empty `address` is autodetected."""
+    """The arguments of `kfctl join`. An empty `address` is autodetected. `wait_s` bounds the wait for a coordinator."""
 
     target: JoinTarget
     address: str
     ignored: tuple[str, ...]
+    wait_s: float = 0.0
+
+
+async def when_available(attempt: Callable[[], Awaitable[T]], wait_s: float, note: Callable[[str], None]) -> T:
+    """Repeat an attempt for up to `wait_s` seconds while it raises Unavailable. Notes the cause every PROGRESS_S."""
+    end, pauses, next_note = time.monotonic() + wait_s, backoff(1.0, 15.0), 0.0
+    while True:
+        try:
+            return await attempt()
+        except Unavailable as error:
+            now = time.monotonic()
+            if not wait_s:
+                raise
+            if now >= end:
+                message = f"timed out after {duration(wait_s)} waiting for the coordinator: {error.message}"
+                raise Unavailable(message, error.hint) from error
+            if now >= next_note:
+                note(f"waiting up to {duration(end - now)} for the coordinator: {error.message}")
+                next_note = now + PROGRESS_S
+        await asyncio.sleep(min(next(pauses), end - now))
 
 
 async def _own_address(options: JoinOptions) -> str:
@@ -40,10 +66,15 @@ async def join(options: JoinOptions, timeout: float, output: Output) -> None:
     this_host.require_root("join")
     name = this_host.hostname()
     report = reporter(output)
-    try:
+
+    async def start() -> tuple[Member, OperationState | None]:
         async with this_host.wait_for_lock("join", "re-run the command in a moment to follow the same join"):
             member, state = await ensure_enrolled(options, name, report)
             await start_agent(member)
+        return member, state
+
+    try:
+        member, state = await when_available(start, options.wait_s, report.note)
         if member.node:
             report.result(f"{name} was readmitted to the cluster.", host=name, status="readmitted")
             return

@@ -221,8 +221,18 @@ class Client:
         except grpc.aio.AioRpcError as error:
             raise as_user_error(error, self.address) from error
 
-    async def create_token(self, role: str, lifetime_s: float, uses: int, host: str = "") -> wire.CreateTokenResponse:
-        request = wire.CreateTokenRequest(role=role, lifetime_s=lifetime_s, uses=uses, host=host)
+    async def create_token(
+        self,
+        role: str,
+        lifetime_s: float,
+        uses: int,
+        host: str = "",
+        labels: Mapping[str, str] | None = None,
+        taints: bytes = b"",
+    ) -> wire.CreateTokenResponse:
+        request = wire.CreateTokenRequest(
+            role=role, lifetime_s=lifetime_s, uses=uses, host=host, labels=labels, taints=taints
+        )
         return await self._call(self._stub.CreateToken(request, timeout=REQUEST_TIMEOUT_S))
 
     async def tokens(self) -> list[wire.Token]:

@@ -7,7 +7,7 @@ from typing import BinaryIO
 
 import click
 
-from kfctl.cli.options import Output, ignore_option, mutating, output_option, run, timeout_option
+from kfctl.cli.options import DURATION, Output, ignore_option, mutating, output_option, run, timeout_option
 
 TOKEN_VARIABLE = "KUBEFORT_TOKEN"  # noqa: S105 - a name
 
@@ -44,6 +44,12 @@ def read_token(given: str | None, file: BinaryIO | None) -> str:
     metavar="ADDRESS",
     help="IP address at which the other hosts reach this host. Detected automatically by default.",
 )
+@click.option(
+    "--wait",
+    type=DURATION,
+    help="How long to wait for a coordinator that cannot be reached. A refusal still fails at once. By default, the "
+    "command does not wait.",
+)
 @ignore_option
 @timeout_option("20m")
 @mutating()
@@ -54,6 +60,7 @@ def command(
     token_file: BinaryIO | None,
     ca_cert_hash: str,
     advertise_address: str | None,
+    wait: float | None,
     ignored: tuple[str, ...],
     timeout: float,
     dry_run: bool,
@@ -73,10 +80,12 @@ def command(
       kfctl join 10.0.0.1 --token abcdef.0123456789abcdef --ca-cert-hash sha256:1f2e...
       # Read the token from standard input, to keep it out of the process list
       kfctl join 10.0.0.1 --token-file - --ca-cert-hash sha256:1f2e...
+      # Wait up to an hour for a coordinator that is not running yet
+      kfctl join 10.0.0.1 --token-file - --ca-cert-hash sha256:1f2e... --wait 1h
     """
     from kfctl.actions.join import JoinOptions, dry_join, join
     from kfctl.local.enrolment import JoinTarget
 
     target = JoinTarget.parse(address, read_token(token, token_file), ca_cert_hash)
-    options = JoinOptions(target, advertise_address or "", ignored)
+    options = JoinOptions(target, advertise_address or "", ignored, wait or 0.0)
     run(dry_join(options, output) if dry_run else join(options, timeout, output))

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import click
 
-from kfctl.cli.options import DURATION, Output, config_of, mutating, output_option
+from kfctl.cli.options import DURATION, Output, config_of, ignore_option, mutating, output_option, run
 
 ROLES = ["control-plane", "worker"]
 
@@ -40,14 +42,61 @@ def command() -> None:
     metavar="NAME",
     help="Admit only the host with this name, even if a host or a Kubernetes Node already has the name.",
 )
+@click.option("--label", "labels", multiple=True, metavar="KEY=VALUE", help="Label for the nodes. Can be repeated.")
+@click.option(
+    "--taint", "taints", multiple=True, metavar="KEY=VALUE:EFFECT", help="Taint for the nodes. Can be repeated."
+)
+@click.option(
+    "--packages",
+    type=click.Path(path_type=Path),
+    metavar="DIR",
+    help="For user data: directory with the packages of a release and their SHA256SUMS. Hosts verify these checksums.",
+)
+@click.option(
+    "--package-url", default="", metavar="URL", help="For user data: URL at which the hosts find a copy of --packages."
+)
+@click.option("--preinstalled", is_flag=True, help="For user data: install nothing, because the image has Kubefort.")
+@click.option(
+    "--hostname-prefix",
+    default="",
+    metavar="PREFIX",
+    help="For user data: name each host PREFIX and a hash of its machine ID. By default, hosts keep their names.",
+)
+@ignore_option
 @mutating()
-@output_option
+@click.option(
+    "-o",
+    "--output",
+    type=click.Choice(["text", "json", "cloud-init"]),
+    default="text",
+    show_default=True,
+    help="Output format.",
+)
 @click.pass_context
-def create(context: click.Context, role: str, ttl: float, uses: int, host: str, dry_run: bool, output: Output) -> None:
+def create(
+    context: click.Context,
+    role: str,
+    ttl: float,
+    uses: int,
+    host: str,
+    labels: tuple[str, ...],
+    taints: tuple[str, ...],
+    packages: Path | None,
+    package_url: str,
+    preinstalled: bool,
+    hostname_prefix: str,
+    ignored: tuple[str, ...],
+    dry_run: bool,
+    output: str,
+) -> None:
     """Create a join token and print the join command.
 
     Run the printed command as root on the new host. The token is shown only once. Without --host, it admits only
     a name that no host and no Kubernetes Node has.
+
+    With -o cloud-init, the command prints user data that installs Kubefort, waits for the coordinator and joins. The
+    user data contains the token, so keep it secret. The flags for user data, and --ignore-preflight-errors, apply only
+    to this format.
 
     \b
     Examples:
@@ -55,21 +104,14 @@ def create(context: click.Context, role: str, ttl: float, uses: int, host: str, 
       kfctl token create
       # Create a token for two control-plane hosts
       kfctl token create --role control-plane --uses 2 --ttl 2h
+      # Print user data for 20 workers
+      kfctl token create -o cloud-init --uses 20 --packages dist --package-url https://files.example.com/kubefort
     """
-    from kfctl.api.client import call
-    from kfctl.output.formatting import duration, echo_json, print_result
+    from kfctl.actions import tokens
 
-    if dry_run:
-        text = (
-            f"would create a {role} token{f' for {host}' if host else ''}, valid for {duration(ttl)} and {uses} use(s)"
-        )
-        print_result(output, text, "dry-run", role=role, uses=uses)
-        return
-    response = call(config_of(context), lambda client: client.create_token(role, ttl, uses, host))
-    if output == "json":
-        echo_json({"token": response.token, "joinCommand": response.join_command, "role": role, "uses": uses})
-    else:
-        click.echo(response.join_command)
+    token = tokens.TokenOptions(role, ttl, uses, host, labels, taints)
+    data = tokens.UserDataOptions(packages, package_url, preinstalled, hostname_prefix, ignored)
+    run(tokens.create(config_of(context), token, data, dry_run, output))
 
 
 @command.command("list")

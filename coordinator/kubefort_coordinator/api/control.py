@@ -16,7 +16,7 @@ from kubefort.kubeadm.certificates import certificate
 from kubefort.kubeadm.run_modes import require_run_mode, run_modes
 from kubefort.model import document, fleet
 from kubefort.model.addons import MAX_BYTES
-from kubefort.model.cluster import Role
+from kubefort.model.cluster import Role, Taint
 from kubefort.model.log import LogQuery
 from kubefort.model.overview import HostOverview, Overview, SnapshotOverview
 from kubefort.model.phases import summarized
@@ -37,6 +37,7 @@ from kubefort_coordinator.engine.progress import differences
 from kubefort_coordinator.engine.runner import Runner
 from kubefort_coordinator.operations.registry import PLANNERS
 from kubefort_coordinator.pki import external_ca
+from kubefort_coordinator.pki.tokens import LIFETIME_S
 from kubefort_coordinator.state.records import SnapshotRecord
 from kubefort_coordinator.util import memory
 
@@ -190,12 +191,25 @@ class Control(OperatorCalls):
         role = cast(Role, request.role)
         if request.host:
             check_host_name(request.host)
+        labels, taints = dict(request.labels), document.decode(request.taints or b"[]", tuple[Taint, ...], "the taints")
         token = self._coordinator.tokens.create(
-            role, request.lifetime_s, request.uses, host=request.host, created_by=CALLER.get().name
+            role,
+            request.lifetime_s,
+            request.uses,
+            host=request.host,
+            created_by=CALLER.get().name,
+            labels=labels,
+            taints=taints,
         )
         settings, ca_cert_hash = self._coordinator.records.settings(), self._coordinator.pki.ca_cert_hash
         command = f"kfctl join {settings.address} --token {token} --ca-cert-hash {ca_cert_hash}"
-        return wire.CreateTokenResponse(token=token, join_command=command)
+        return wire.CreateTokenResponse(
+            token=token,
+            join_command=command,
+            address=settings.address,
+            ca_cert_hash=ca_cert_hash,
+            expires=self._coordinator.clock() + (request.lifetime_s or LIFETIME_S),
+        )
 
     async def ListTokens(self, request: wire.ListTokensRequest, context: Any) -> wire.ListTokensResponse:
         now = self._coordinator.clock()

@@ -69,7 +69,8 @@ def role_for_request(method: str, request: Any, records: Records) -> OperatorRol
         )
     if name == "CreateToken":
         fields = {field.name for field, _ in request.ListFields()}
-        return _operator_if(request.role == WORKER and fields <= {"role", "lifetime_s", "uses"})
+        ordinary = request.role == WORKER and not any(map(is_privileged_label, request.labels))
+        return _operator_if(ordinary and fields <= {"role", "lifetime_s", "uses", "labels", "taints"})
     if name == "DeleteToken":
         token = records.token(request.id.partition(".")[0])
         return _operator_if(token is None or token.role == WORKER)

@@ -10,11 +10,12 @@ import re
 import secrets
 import string
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 
 import msgspec
+from kubefort.config.validation import check_labels_and_taints
 from kubefort.errors import InvalidInput, Refused
-from kubefort.model.cluster import Role
+from kubefort.model.cluster import Role, Taint
 from kubefort.system import log
 
 from kubefort_coordinator.state.records import Records, TokenRecord
@@ -24,6 +25,7 @@ LIFETIME_S = 24 * 3600.0
 _FORM = re.compile(r"([a-z0-9]{6})\.([a-z0-9]{16})")
 _ALPHABET = string.ascii_lowercase + string.digits
 _HINT = "create a new token with `kfctl token create`"
+_MAX_LABELS = 64
 _WINDOW_S = 60.0
 _TRIES_PER_ADDRESS = 10
 _TRIES_PER_TOKEN = 60
@@ -70,19 +72,34 @@ class Tokens:
         self._log = SampledLog(log.get("tokens"))
 
     def create(
-        self, role: Role, lifetime_s: float = 0.0, uses: int = 0, *, host: str = "", created_by: str = ""
+        self,
+        role: Role,
+        lifetime_s: float = 0.0,
+        uses: int = 0,
+        *,
+        host: str = "",
+        created_by: str = "",
+        labels: Mapping[str, str] | None = None,
+        taints: tuple[Taint, ...] = (),
     ) -> str:
         """Return a new token, and delete long-expired ones. 0 selects the defaults: 24 hours and one use."""
         if lifetime_s < 0 or uses < 0:
             raise InvalidInput("a token's lifetime and number of uses must not be negative")
         if host and uses > 1:
             raise InvalidInput(f"a token for the host {host} can be used only once", "omit --uses")
+        labels = dict(labels or {})
+        if len(labels) + len(taints) > _MAX_LABELS:
+            raise InvalidInput(f"a token can have at most {_MAX_LABELS} labels and taints")
+        if problems := [each.message for each in check_labels_and_taints("", labels, taints)]:
+            raise InvalidInput("; ".join(problems))
         for old in self._records.tokens():
             if old.expires < self._clock() - LIFETIME_S:
                 self._records.delete_token(old.id)
         id, secret = _random(6), _random(16)
         expires = self._clock() + (lifetime_s or LIFETIME_S)
-        self._records.put_token(TokenRecord(id, _hash(secret), role, uses or 1, expires, host, created_by))
+        self._records.put_token(
+            TokenRecord(id, _hash(secret), role, uses or 1, expires, host, created_by, labels, taints)
+        )
         return f"{id}.{secret}"
 
     def check(self, token: str, address: str, *, spent_before: bool = False) -> TokenRecord:

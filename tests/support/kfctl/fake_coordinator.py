@@ -6,6 +6,7 @@ import asyncio
 import datetime
 import ipaddress
 import threading
+import time
 from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass, field
 from typing import Any
@@ -176,7 +177,13 @@ class FakeCoordinator(ControlServiceServicer, EnrolmentServiceServicer, FleetSer
     async def CreateToken(self, request: Any, context: Any) -> control_pb2.CreateTokenResponse:
         await self._note("CreateToken", request, context)
         token = "abcdef.0123456789abcdef"
-        return control_pb2.CreateTokenResponse(token=token, join_command=f"kfctl join 10.0.0.1 --token {token}")
+        return control_pb2.CreateTokenResponse(
+            token=token,
+            join_command=f"kfctl join 10.0.0.1 --token {token}",
+            address="10.0.0.1",
+            ca_cert_hash=f"sha256:{'0' * 64}",
+            expires=time.time() + request.lifetime_s,
+        )
 
     async def ListTokens(self, request: Any, context: Any) -> control_pb2.ListTokensResponse:
         await self._note("ListTokens", request, context)

@@ -329,8 +329,6 @@ class OperatorRecord(Document, frozen=True):
 class TokenRecord(Document, frozen=True):
     """A join token: its public ID and the hash of its secret. `expires` is in seconds since 1970.
 
-    `created_by` is the name of the operator who created it.
-
     `host` is the only name that may enrol with the token, even if that name is in use; "" admits any unused name.
     """
 
@@ -340,7 +338,9 @@ class TokenRecord(Document, frozen=True):
     uses_left: int
     expires: float
     host: str = ""
-    created_by: str = ""
+    created_by: str = ""  # the name of an operator
+    labels: dict[str, str] = {}
+    taints: tuple[Taint, ...] = ()
 
 
 class SnapshotRecord(SnapshotOverview, frozen=True, kw_only=True):

@@ -11,7 +11,7 @@ import msgspec
 import pytest
 from kubefort.errors import InvalidInput, KubefortError, Refused
 from kubefort.model import document
-from kubefort.model.cluster import Cluster, HostEntry, VirtualIP
+from kubefort.model.cluster import Cluster, HostEntry, Taint, VirtualIP
 from kubefort.pki import identity
 from kubefort.pki.ca import CertificateAuthority
 from kubefort.pki.identity import Identity
@@ -248,3 +248,14 @@ async def test_retry_after_a_lost_response_reuses_the_token(world: World) -> Non
             )
         )
     assert answer.operation_id == "join-1"
+
+
+async def test_every_host_of_a_token_gets_its_labels_and_taints(world: World) -> None:
+    records, taints = world.coordinator.records, (Taint("dedicated", "NoSchedule", "batch"),)
+    records.put_cluster(CLUSTER)
+    token = world.coordinator.tokens.create("worker", uses=2, labels={"pool": "batch"}, taints=taints)
+    for name in ("w-1", "w-2"):
+        await world.host(name).enrol(token)
+        assert (records.require_host(name).labels, records.require_host(name).taints) == ({"pool": "batch"}, taints)
+    with pytest.raises(InvalidInput):
+        world.coordinator.tokens.create("worker", labels={"not a key": ""})

@@ -58,6 +58,7 @@ async def test_operator_manages_workers_but_cannot_reach_admin(running: Running)
             stub.AbortOperation(wire.AbortOperationRequest(id="upgrade-9")),
             stub.CreateToken(wire.CreateTokenRequest(role="control-plane")),
             stub.CreateToken(wire.CreateTokenRequest(role="worker", host="w-1")),
+            stub.CreateToken(wire.CreateTokenRequest(role="worker", labels={"node-restriction.kubernetes.io/a": "b"})),
             stub.DeleteToken(wire.DeleteTokenRequest(id=admins_token[:6])),
             stub.RevokeHost(wire.RevokeHostRequest(name="cp-1")),
             stub.SetOperatorRole(wire.SetOperatorRoleRequest(name="otto", role="admin")),

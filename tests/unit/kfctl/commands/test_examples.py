@@ -99,7 +99,7 @@ def test_output_flag_always_selects_the_format(path: str) -> None:
     else:
         assert found["-o"] is found["--output"]
         assert isinstance(found["-o"].type, click.Choice)
-        assert list(found["-o"].type.choices) == ["text", "json"]
+        assert list(found["-o"].type.choices) == ["text", "json", *(["cloud-init"] if path == "token create" else [])]
 
 
 @pytest.mark.parametrize("path", sorted(COMMANDS))
