@@ -17,6 +17,7 @@ from kubefort.system.paths import DATABASE, ENROLMENT_PORT, FLEET_PORT
 
 from kubefort_coordinator.agents.budgets import HostBudgets
 from kubefort_coordinator.agents.log_relay import LogRelay
+from kubefort_coordinator.agents.pacing import Pacing
 from kubefort_coordinator.agents.remote_checks import RemoteChecks
 from kubefort_coordinator.agents.sessions import AgentSessions
 from kubefort_coordinator.agents.traffic_pause import TrafficPauses
@@ -82,7 +83,8 @@ class Coordinator:
         self.fencing = Fencing(self.records, self.publisher, self.events, lambda: self.clock())
 
         self.services = ServiceProgress()
-        self.sessions = AgentSessions(self.changed, clock)
+        self.pacing = Pacing(self.records)
+        self.sessions = AgentSessions(self.changed, clock, self.pacing.of)
         self.budgets: defaultdict[str, HostBudgets] = defaultdict(HostBudgets)
         self.addon_drift: dict[str, Problem] = {}  # by add-on, from the last check
         self.logs = LogRelay(self.publisher.notifier)

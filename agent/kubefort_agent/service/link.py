@@ -27,6 +27,7 @@ from kubefort_agent.service import logs
 from kubefort_agent.service.coordinator_client import translated
 from kubefort_agent.service.identity import validity_error
 from kubefort_agent.service.logs import Read
+from kubefort_agent.service.pace import Pace
 
 if TYPE_CHECKING:
     from kubefort.v1.fleet_pb2_grpc import FleetServiceAsyncStub
@@ -79,6 +80,7 @@ class Link:
         self._stub: FleetServiceAsyncStub | None = None
         self._last, self._last_contact = "", time.monotonic()
         self._has_spec = False
+        self._pace, self._left = Pace(), False
 
     def stub(self) -> FleetServiceAsyncStub | None:
         return self._stub
@@ -96,7 +98,8 @@ class Link:
             if time.monotonic() - started > STABLE_AFTER_S:
                 pauses = backoff(0.5, 10.0)
             soon = self._replicas() and time.monotonic() - self._last_contact < TIMEOUT
-            await asyncio.sleep(min(next(pauses), 1.0) if soon else next(pauses))
+            pause = min(next(pauses), 1.0) if soon else next(pauses)
+            await asyncio.sleep(min(pause, 1.0) if self._left else self._pace.pause(pause))
 
     def _replicas(self) -> str:
         """Return the comma-separated addresses of all coordinator replicas, or "" if there is a single coordinator."""
@@ -117,7 +120,7 @@ class Link:
             _log.error("cannot determine the coordinator's address", error=str(error))
             return
         for address in known:
-            presented = fingerprint(self._identity / "tls.crt")
+            presented, contact, self._left = fingerprint(self._identity / "tls.crt"), self._last_contact, False
             try:
                 await self._stream(address)
                 _log.info("disconnected from the coordinator", address=address)
@@ -128,23 +131,34 @@ class Link:
                     self._refused()
             except Exception:  # noqa: BLE001 - the agent must keep managing the host
                 _log.error("internal error in kubefort-agent", trace=traceback.format_exc())
+            if self._left or (self._pace.spread_s and self._last_contact != contact):
+                return  # the whole fleet may have lost this stream, and must not try the next address at once
 
     async def _stream(self, address: str) -> None:
         """Run one stream until it closes or fails, or the client certificate on disk changes."""
         from kubefort.pki import fleet_ca
-        from kubefort.pki.identity import Identity, channel
+        from kubefort.pki.identity import Identity, channel, ping_interval
         from kubefort.v1.fleet_pb2_grpc import FleetServiceStub
 
         presented = fingerprint(self._identity / "tls.crt")
         who = Identity.load(self._identity)
         trusts = fleet_ca.digest(who.ca) if self._follow is not None else ""
-        async with channel(address, who) as open_channel:
+        ping_s = max(self._pace.ping_s, ping_interval(address))
+        self._pace.begin_stream()
+        async with channel(address, who, ping_s) as open_channel:
             stub: FleetServiceAsyncStub = FleetServiceStub(open_channel)
             answers: set[asyncio.Task[None]] = set()
             with translated():
-                call = stub.Connect(self._requests(presented, trusts))
+                call = stub.Connect(self._requests(presented, trusts, ping_s))
                 try:
                     async for answer in call:
+                        if answer.HasField("pace"):
+                            self._pace.follow(answer.pace)
+                            self._report.changed.set()
+                            if self._stub is None and self._pace.needs_new_channel(ping_s, ping_interval(address)):
+                                self._left, self._last = True, address
+                                return
+                            continue
                         if self._stub is None:
                             _log.info("connected", address=address)
                             self._stub, self._last = stub, address
@@ -203,8 +217,8 @@ class Link:
             _log.error("spec refused", error=str(error))
             self._report.event("SpecRefused", str(error), kind="Warning")
 
-    async def _requests(self, identity: object, trusts: str = "") -> AsyncIterator[Request]:
-        """Yield the hello, then the status on every change and every ten seconds, and the events."""
+    async def _requests(self, identity: object, trusts: str = "", ping_s: float = 0.0) -> AsyncIterator[Request]:
+        """Yield the hello, then the status on every change and at the pace, and the events."""
         report, held = self._report, self._held()
         yield Request(
             hello=fleet_pb2.Hello(
@@ -219,12 +233,14 @@ class Link:
                 checks=self._check is not None,
                 checks_health=self._health is not None,
                 trusts=trusts,
+                ping_s=ping_s,
             )
         )
         alone = not self._replicas()
         while fingerprint(self._identity / "tls.crt") == identity and not (alone and self._replicas()):
             report.changed.clear()
-            yield Request(status=bounds.encode(report.status(), bounds.MAX_STATUS_BYTES))
+            if self._pace.take_turn(status := report.status()):
+                yield Request(status=bounds.encode(status, bounds.MAX_STATUS_BYTES))
             while report.events:
                 event = report.events[0]
                 yield Request(event=bounds.encode(event, bounds.MAX_EVENT_BYTES))
@@ -232,4 +248,5 @@ class Link:
                     report.events.popleft()
             with contextlib.suppress(TimeoutError):
                 await within(STATUS_INTERVAL_S, report.changed.wait())
+        self._left = True
         _log.info("reconnecting: the client certificate changed or coordinator replicas were added")

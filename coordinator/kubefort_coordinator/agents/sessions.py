@@ -11,25 +11,30 @@ import msgspec
 from kubefort.model.status import NodeStatus
 from kubefort.system.retry import within
 
+from kubefort_coordinator.agents.pacing import DEFAULT_PING_S, Pace
 from kubefort_coordinator.util.notifier import Notifier
 
 KUBELET_PORT = 10250
 TIMEOUT_S = 0.5
 """Seconds to wait for a TCP response. On a local network, a running host responds almost immediately."""
+NOTIFY_S_PER_HOST = 0.25 / 5000
+"""In a large fleet, changes are announced together after this delay, because each waiter looks at every host."""
 
 
-@dataclass
+@dataclass(slots=True)
 class AgentSession:
     """The latest information about a host's agent.
 
     Attributes:
         disconnected_at: When the agent last disconnected, in monotonic seconds.
-        last_seen: When the agent last connected or reported, in seconds since 1970.
+        last_seen: When the agent last connected or reported, in seconds since 1970. See also `heard`.
         refused: Why a client with this host's certificate was rejected; `refused_hint` says what to do.
         holds: Whether the agent can pause traffic to etcd.
         checks: Whether the agent runs preflight checks on request.
         checks_health: Whether the agent runs a health check on request.
         trusts: The digest of the CA bundle with which the agent last connected.
+        paced: Whether the agent was told to report only changes.
+        asked: How often the coordinator has asked for a status that was not due.
     """
 
     disconnected_at: float
@@ -42,6 +47,23 @@ class AgentSession:
     checks: bool = False
     checks_health: bool = False
     trusts: str = ""
+    paced: bool = False
+    asked: int = 0
+    _seen_at: float = 0.0
+
+    def saw(self, now: float) -> None:
+        self.last_seen, self._seen_at = now, time.monotonic()
+
+    def heard(self, now: float) -> None:
+        """Count a ping of an agent that reports only changes as a repetition of its status.
+
+        The host's time advances too, so that its difference from `last_seen` remains the clock skew.
+        """
+        if self.status is not None and (passed := time.monotonic() - self._seen_at) >= DEFAULT_PING_S:
+            facts = self.status.facts
+            facts = msgspec.structs.replace(facts, time=facts.time and facts.time + passed)
+            self.status = msgspec.structs.replace(self.status, facts=facts)
+            self.saw(now)
 
 
 async def is_reachable(address: str) -> bool:
@@ -64,14 +86,22 @@ def _stable_fields(status: NodeStatus) -> NodeStatus:
 class AgentSessions:
     """Keeps an AgentSession per host, and notifies `changed` of every change."""
 
-    def __init__(self, changed: Notifier, clock: Callable[[], float] = time.time) -> None:
-        self._changed = changed
+    def __init__(
+        self, changed: Notifier, clock: Callable[[], float] = time.time, pace: Callable[[str], Pace] = lambda _: Pace()
+    ) -> None:
+        self._changed, self._pace = changed, pace
         self._clock = clock
         self._started = time.monotonic()
         self._hosts: dict[str, AgentSession] = {}
 
     def session(self, host: str) -> AgentSession:
-        return self._hosts.setdefault(host, AgentSession(self._started))
+        return self._hosts.get(host) or self._hosts.setdefault(host, AgentSession(self._started))
+
+    def _notify(self, host: str) -> None:
+        if self._pace(host).spread_s:
+            self._changed.notify_within(NOTIFY_S_PER_HOST * len(self._hosts))
+        else:
+            self._changed.notify()
 
     @property
     def connected_count(self) -> int:
@@ -79,16 +109,23 @@ class AgentSessions:
         return sum(session.connections > 0 for session in self._hosts.values())
 
     def disconnected_for(self, host: str) -> float:
-        """Return the seconds since a host disconnected, at most since this coordinator started. 0 if connected."""
+        """Return the seconds since a host disconnected, at most since this coordinator started. 0 if connected.
+
+        The time for which a worker of a large fleet may wait before it reconnects does not count.
+        """
         session = self.session(host)
-        return 0.0 if session.connections else time.monotonic() - session.disconnected_at
+        if session.connections:
+            return 0.0
+        pace = self._pace(host)
+        excused = pace.spread_s + (0.0 if session.last_seen else pace.ping_s)  # it may still wait for a dead leader
+        return max(time.monotonic() - session.disconnected_at - excused, 1e-6)
 
     def connected(self, host: str) -> AgentSession:
         """Count a connection. Pass the returned session to `disconnected`."""
         session = self.session(host)
         session.connections += 1
-        session.last_seen = self._clock()
-        self._changed.notify()
+        session.saw(self._clock())
+        self._notify(host)
         return session
 
     def disconnected(self, host: str, counted: AgentSession | None = None) -> None:
@@ -96,15 +133,16 @@ class AgentSessions:
         session = counted or self.session(host)
         session.connections -= 1
         session.disconnected_at = time.monotonic()
-        self._changed.notify()
+        self._notify(host)
 
     def status(self, host: str, status: NodeStatus) -> None:
         """Store a status. Notify only if it changed, because most reports repeat the previous one."""
         session = self.session(host)
         differs = session.status is None or _stable_fields(status) != _stable_fields(session.status)
-        session.status, session.last_seen = status, self._clock()
+        session.status = status
+        session.saw(self._clock())
         if differs:
-            self._changed.notify()
+            self._notify(host)
 
     def forget(self, host: str) -> None:
         self._hosts.pop(host, None)

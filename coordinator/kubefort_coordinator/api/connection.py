@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import secrets
 import socket
 from collections.abc import Callable
@@ -12,6 +13,14 @@ from kubefort_coordinator.util.budget import Budget
 
 _INBOUND, _OUTBOUND = 32 * KIB, 256 * KIB
 """Bytes per read."""
+_TCP_OPTIONS = (
+    (socket.IPPROTO_TCP, socket.TCP_NODELAY, 1),
+    # The kernel notices a dead host or a broken network after 15 seconds, at no cost to this process.
+    (socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1),
+    (socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, 10),
+    (socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 1),
+    (socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 15_000),
+)
 
 
 class Account:
@@ -45,11 +54,13 @@ class Connection:
         self.key, self.closed = "", False
         self.buffered = self.calls = self.answering = 0
         self._loop = asyncio.get_running_loop()
-        self.opened = self._loop.time()
+        self.opened = self._last_read = self._loop.time()
         self._client, self._changed = client, changed
         self._server = socket.socket(socket.AF_UNIX)
         self._unsent: dict[socket.socket, memoryview] = {}
         self._pause: asyncio.TimerHandle | None = None
+        self._deadline: asyncio.TimerHandle | None = None
+        self._heard: Callable[[], None] | None = None
 
     @property
     def member(self) -> bool:
@@ -59,7 +70,8 @@ class Connection:
         """Connect to gRPC's Unix socket."""
         try:
             self._client.setblocking(False)
-            self._client.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            for option in _TCP_OPTIONS:
+                self._client.setsockopt(*option)
             self._server.setblocking(False)
             self._server.bind(f"\0{self.name}")
             self._server.connect(path)
@@ -76,12 +88,30 @@ class Connection:
         if not self.closed and self._server not in self._unsent:
             self._listen(self._client)
 
+    def expect(self, silence_s: float, heard: Callable[[], None] | None) -> None:
+        """Close the connection if the client sends nothing for `silence_s` seconds. Call `heard` after each read."""
+        self._heard = heard
+        if self._deadline is not None:
+            self._deadline.cancel()
+        if not self.closed:
+            self._deadline = self._loop.call_at(self._last_read + silence_s, self._check_silence, silence_s)
+
+    def _check_silence(self, silence_s: float) -> None:
+        with contextlib.suppress(OSError):  # unread bytes mean that the coordinator is slow, not the client
+            if self._client.recv(1, socket.MSG_PEEK):
+                self._last_read = self._loop.time()
+        if self._loop.time() - self._last_read >= silence_s:
+            self.close()
+        else:
+            self.expect(silence_s, self._heard)
+
     def close(self) -> None:
         if self.closed:
             return
         self.closed = True
-        if self._pause is not None:
-            self._pause.cancel()
+        for timer in (self._pause, self._deadline):
+            if timer is not None:
+                timer.cancel()
         self._unsent.clear()
         for each in (self._client, self._server):
             self._loop.remove_reader(each.fileno())
@@ -103,6 +133,9 @@ class Connection:
             self._pause = self._loop.call_later(max(delay, 0.02), self.resume)
         elif size := self._copy(self._client, self._server, _INBOUND):
             self.buffered += size
+            self._last_read = self._loop.time()
+            if self._heard is not None:
+                self._heard()
             self.account.budget.charge(max(size, READ_COST))
             self._changed(self)
 

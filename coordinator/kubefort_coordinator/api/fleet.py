@@ -26,7 +26,7 @@ from kubefort.system import log
 from kubefort.v1 import fleet_pb2 as wire
 from kubefort.v1.fleet_pb2_grpc import FleetServiceServicer
 
-from kubefort_coordinator.api import own_operation
+from kubefort_coordinator.api import own_operation, pace
 from kubefort_coordinator.api.authorization import CALLER, check_key
 from kubefort_coordinator.api.host_limits import limited
 from kubefort_coordinator.artifacts import throttle
@@ -74,6 +74,8 @@ class Fleet(FleetServiceServicer):
         counted = self._coordinator.sessions.connected(host)
         reader = asyncio.create_task(self._read(host, request_iterator))
         try:
+            if first := pace.begin(self._coordinator, host, hello.hello.ping_s):
+                yield first
             async for message in self._messages(host, reader, held):
                 yield message
         finally:
@@ -200,6 +202,7 @@ class Fleet(FleetServiceServicer):
         return served and services is not None and services.term != spec.term
 
     def _pending_requests(self, host: str) -> Iterator[tuple[str, wire.ConnectResponse]]:
+        yield from pace.request(self._coordinator, host)
         trusted = self._coordinator.sessions.session(host).trusts
         if (trust := fleet_ca.trust_update(self._coordinator, CALLER.get().key, trusted)) is not None:
             yield trust.ca, wire.ConnectResponse(trust=trust)

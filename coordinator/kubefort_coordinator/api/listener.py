@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import collections
 import socket
+from collections.abc import Callable
 
 from kubefort.system import log
 
@@ -25,9 +26,9 @@ _ACCEPTS = 32
 class Listener:
     """Shares a port fairly among source addresses, and then among hosts and operators."""
 
-    def __init__(self, listening: socket.socket, path: str, limits: Limits) -> None:
-        """Take over a listening socket. `path` is gRPC's Unix socket."""
-        self.limits = limits
+    def __init__(self, listening: socket.socket, path: str, limits: Limits, is_worker: Callable[[str], bool]) -> None:
+        """Take over a listening socket. `path` is gRPC's Unix socket. `is_worker` recognizes a worker's address."""
+        self.limits, self._is_worker = limits, is_worker
         self.port: int = listening.getsockname()[1]
         self.connections: dict[str, Connection] = {}
         self._socket, self._path = listening, path
@@ -36,6 +37,8 @@ class Listener:
         self._silent: dict[socket.socket, tuple[str, asyncio.TimerHandle]] = {}
         self._waiting: dict[str, collections.deque[socket.socket]] = {}
         self._waiting_count = 0
+        self._ahead: dict[str, None] = {}  # the waiting addresses that are not a worker's
+        self._admitting = False
         self._outsiders: dict[str, Account] = {}
         self._members: dict[str, Account] = {}
         self._places = 0
@@ -51,6 +54,7 @@ class Listener:
             self._socket.close()
         for client in list(self._silent):
             self._close_silent(client)
+        self._ahead.clear()
         while self._waiting:
             for client in self._waiting.popitem()[1]:
                 client.close()
@@ -116,6 +120,8 @@ class Listener:
         self._loop.remove_reader(client.fileno())
         self._waiting.setdefault(address, collections.deque()).append(client)
         self._waiting_count += 1
+        if not self._is_worker(address):
+            self._ahead[address] = None
         if self._waiting_count > self.limits.waiting:
             busiest = max(self._waiting, key=lambda each: len(self._waiting[each]))
             self._dequeue(busiest, newest=False).close()
@@ -127,18 +133,34 @@ class Listener:
         queue = self._waiting.pop(address)
         client = queue.pop() if newest else queue.popleft()
         self._waiting_count -= 1
+        ahead = address in self._ahead
+        self._ahead.pop(address, None)
         if queue:
             self._waiting[address] = queue
+            if ahead:
+                self._ahead[address] = None
         return client
 
     def _admit(self) -> None:
-        """Give free places to the waiting addresses in turn. If none is free, make one for an address without any."""
-        while self._places < self.limits.outsiders:
+        """Admit one connection in each pass of the event loop, so that thousands of agents cannot make passes long."""
+        if self._waiting and not self._admitting:
+            self._admitting = True
+            self._loop.call_soon(self._admit_one)
+
+    def _admit_one(self) -> None:
+        """Give a free place to the waiting addresses in turn. If none is free, make one for an address without any.
+
+        The first place of an operator or a control-plane host goes before those of workers.
+        """
+        self._admitting = False
+        if self._places < self.limits.outsiders:
             most = self.limits.outsider.connections
-            address = next((each for each in self._waiting if self._places_of(each) < most), None)
-            if address is None:
-                return
-            self._open(address)
+            ahead = (each for each in self._ahead if each not in self._outsiders)
+            in_turn = (each for each in self._waiting if self._places_of(each) < most)
+            if (address := next(ahead, None) or next(in_turn, None)) is not None:
+                self._open(address)
+                self._admit()
+            return
         newcomer = next((each for each in self._waiting if each not in self._outsiders), None)
         if newcomer is not None:
             busiest = max(self._outsiders.values(), key=lambda each: len(each.connections))
@@ -147,6 +169,7 @@ class Listener:
                 self._drop(oldest, "another address needs the place")
                 self._vacate(oldest, busiest, refill=False)
                 self._open(newcomer)
+                self._admit()
 
     def _places_of(self, address: str) -> int:
         return len(self._outsiders[address].connections) if address in self._outsiders else 0

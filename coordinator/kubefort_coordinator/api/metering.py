@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import contextvars
 import dataclasses
 import urllib.parse
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -26,6 +27,8 @@ _FRAMING = 48
 """Bytes that TLS, HTTP/2 and gRPC add to a message. They would add up to the quota while a log is followed."""
 _MAX_YEARS = 200
 """The limit of every floating-point field of a request: each is a duration or a Unix time, in seconds."""
+
+CONNECTION: contextvars.ContextVar[Connection] = contextvars.ContextVar("connection")
 
 
 def _parse(data: bytes, decode: Callable[[bytes], Any]) -> Any:
@@ -128,6 +131,7 @@ class MeteringInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc, unu
         """Count a running call, and yield the first argument of its handler."""
         try:
             connection = self._connection(context)
+            CONNECTION.set(connection)
             account = connection.account
             requests = _Requests(connection, context, handler.request_deserializer, self._listener().limits.request_s)
             account.calls += 1

@@ -7,7 +7,7 @@ import contextlib
 import os
 import socket
 import tempfile
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import grpc.aio
@@ -19,8 +19,9 @@ from kubefort_coordinator.api.metering import MeteringInterceptor
 from kubefort_coordinator.state.records import Records
 
 _OPTIONS = (
-    ("grpc.keepalive_time_ms", 10_000),
-    ("grpc.keepalive_timeout_ms", 5_000),
+    # Only a last resort: clients ping more often, and Connection notices when they stop or their host dies.
+    ("grpc.keepalive_time_ms", 120_000),
+    ("grpc.keepalive_timeout_ms", 20_000),
     ("grpc.keepalive_permit_without_calls", 1),
     ("grpc.http2.min_recv_ping_interval_without_data_ms", 1_000),
     ("grpc.http2.min_ping_interval_without_data_ms", 1_000),
@@ -51,14 +52,14 @@ class Port:
         self._limits = limits
         self._open = contextlib.ExitStack()
 
-    def bind(self, listen: str, port: int, credentials: Any) -> int:
-        """Bind the port, and return its number. Raises KubefortError if it is in use."""
+    def bind(self, listen: str, port: int, credentials: Any, is_worker: Callable[[str], bool]) -> int:
+        """Bind the port, and return its number. Raises KubefortError if it is in use. See Listener for `is_worker`."""
         # The socket's file is deleted at once. Only this process can reach it then, and a crash leaves nothing behind.
         with tempfile.TemporaryDirectory(dir=os.environ.get("RUNTIME_DIRECTORY")) as directory:
             self.server.add_secure_port(f"unix:{directory}/grpc", credentials)
             descriptor = os.open(f"{directory}/grpc", os.O_PATH)
         self._open.callback(os.close, descriptor)
-        self.listener = Listener(_listen(listen, port), f"/proc/self/fd/{descriptor}", self._limits)
+        self.listener = Listener(_listen(listen, port), f"/proc/self/fd/{descriptor}", self._limits, is_worker)
         self._open.callback(self.listener.close)
         return self.listener.port
 

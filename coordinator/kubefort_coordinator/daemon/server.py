@@ -46,8 +46,9 @@ class Server:
         certificate = ServerCertificate(coordinator)
         server_only = certificate.credentials(mutual=False)
         mutual = certificate.credentials(mutual=True)
-        coordinator.enrolment_port = self._enrolment.bind(listen, coordinator.enrolment_port, server_only)
-        coordinator.fleet_port = self._fleet.bind(listen, coordinator.fleet_port, mutual)
+        is_worker = coordinator.pacing.is_worker_address
+        coordinator.enrolment_port = self._enrolment.bind(listen, coordinator.enrolment_port, server_only, is_worker)
+        coordinator.fleet_port = self._fleet.bind(listen, coordinator.fleet_port, mutual, is_worker)
         coordinator.bundles.recover()
         snapshots.clear(coordinator)
         if snapshots.ensure_key(coordinator):  # older releases created it with the first snapshot

@@ -60,7 +60,7 @@ async def wait_for_agents(coordinator: Coordinator) -> None:
 
     The wait is limited, because agents that keep connecting and disconnecting would otherwise prolong it forever.
     """
-    deadline = coordinator.monotonic() + RECONNECT_S
+    deadline = coordinator.monotonic() + RECONNECT_S + (pace := coordinator.pacing.workers()).ping_s + pace.spread_s
     while coordinator.monotonic() < deadline:
         seen = coordinator.changed.count
         if not any(

@@ -13,9 +13,18 @@ class Notifier:
     def __init__(self) -> None:
         self.count = 0
         self._event = asyncio.Event()
+        self._timer: asyncio.TimerHandle | None = None
+
+    def notify_within(self, seconds: float) -> None:
+        """Wake all waiters after at most `seconds`, once for all changes until then."""
+        if self._timer is None:
+            self._timer = asyncio.get_running_loop().call_later(seconds, self.notify)
 
     def notify(self) -> None:
         """Wake all waiters."""
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
         self.count += 1
         self._event.set()
         self._event = asyncio.Event()

@@ -32,9 +32,11 @@ NO_RETRY_OPTIONS = ("grpc.enable_retries", 0)
 """Disables gRPC's transparent retries. On a connection that the server is closing, gRPC retries a call endlessly and
 without delay, using gigabytes within seconds. Callers have their own retries with backoff."""
 
+PING_S, FAILOVER_PING_S = 10.0, 3.0
+"""Seconds of silence after which a client pings a single coordinator, and replicated coordinators."""
+
 _OPTIONS: tuple[tuple[str, int], ...] = (
     NO_RETRY_OPTIONS,
-    ("grpc.keepalive_time_ms", 10_000),
     ("grpc.keepalive_timeout_ms", 5_000),
     ("grpc.keepalive_permit_without_calls", 1),
     ("grpc.http2.max_pings_without_data", 0),
@@ -46,7 +48,6 @@ _OPTIONS: tuple[tuple[str, int], ...] = (
 )
 
 _FAILOVER_OPTIONS = {
-    "grpc.keepalive_time_ms": 3_000,
     "grpc.keepalive_timeout_ms": 4_000,
     "grpc.http2.ping_timeout_ms": 4_000,
     "grpc.max_reconnect_backoff_ms": 1_000,
@@ -238,11 +239,17 @@ class Identity:
         return (certificate.not_valid_after_utc - datetime.datetime.now(datetime.timezone.utc)) / whole
 
 
-def _channel(address: str, credentials: Any) -> grpc.aio.Channel:
+def ping_interval(address: str) -> float:
+    """Return the default seconds between pings on a channel to `address`."""
+    return FAILOVER_PING_S if "," in address else PING_S
+
+
+def _channel(address: str, credentials: Any, ping_s: float = 0.0) -> grpc.aio.Channel:
     import grpc.aio
 
     options: tuple[tuple[str, object], ...]
     options = (*_OPTIONS, ("grpc.ssl_target_name_override", SERVER_NAME), ("grpc.enable_http_proxy", 0))
+    options += (("grpc.keepalive_time_ms", round(1000 * (ping_s or ping_interval(address)))),)
     if "," in address:  # gRPC uses the first address that responds
         address, options = (
             f"{'ipv6' if '[' in address else 'ipv4'}:{address}",
@@ -251,14 +258,14 @@ def _channel(address: str, credentials: Any) -> grpc.aio.Channel:
     return grpc.aio.secure_channel(address, credentials, options=options)
 
 
-def channel(address: str, identity: Identity) -> grpc.aio.Channel:
+def channel(address: str, identity: Identity, ping_s: float = 0.0) -> grpc.aio.Channel:
     """Return an mTLS channel to FleetService and ControlService at `address`: host:port, or IP:port,IP:port."""
     import grpc
 
     credentials = grpc.ssl_channel_credentials(
         identity.ca.encode(), identity.key.encode(), identity.certificate.encode()
     )
-    return _channel(address, credentials)
+    return _channel(address, credentials, ping_s)
 
 
 def enrolment_channel(address: str, ca: str) -> grpc.aio.Channel:

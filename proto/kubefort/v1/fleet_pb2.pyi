@@ -142,6 +142,7 @@ class Hello(_message.Message):
     CHECKS_HEALTH_FIELD_NUMBER: _builtins.int
     TERM_FIELD_NUMBER: _builtins.int
     TRUSTS_FIELD_NUMBER: _builtins.int
+    PING_S_FIELD_NUMBER: _builtins.int
     version: _builtins.str
     protocol: _builtins.int
     generation: _builtins.int
@@ -162,6 +163,8 @@ class Hello(_message.Message):
     """
     trusts: _builtins.str
     """The SHA-256 (hex) of the CA bundle with which the agent verified this connection. Empty if it cannot apply a Trust."""
+    ping_s: _builtins.float
+    """The seconds of silence after which the agent pings on this connection. 0 if it does not support Pace."""
     def __init__(
         self,
         *,
@@ -176,10 +179,11 @@ class Hello(_message.Message):
         checks_health: _builtins.bool = ...,
         term: _builtins.int = ...,
         trusts: _builtins.str = ...,
+        ping_s: _builtins.float = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["checks", b"checks", "checks_health", b"checks_health", "generation", b"generation", "holds", b"holds", "machine_id", b"machine_id", "protocol", b"protocol", "spec", b"spec", "term", b"term", "time", b"time", "trusts", b"trusts", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["checks", b"checks", "checks_health", b"checks_health", "generation", b"generation", "holds", b"holds", "machine_id", b"machine_id", "ping_s", b"ping_s", "protocol", b"protocol", "spec", b"spec", "term", b"term", "time", b"time", "trusts", b"trusts", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -195,6 +199,7 @@ class ConnectResponse(_message.Message):
     CHECKS_FIELD_NUMBER: _builtins.int
     HEALTH_FIELD_NUMBER: _builtins.int
     TRUST_FIELD_NUMBER: _builtins.int
+    PACE_FIELD_NUMBER: _builtins.int
     spec: _builtins.bytes
     """NodeSpec, JSON."""
     @_builtins.property
@@ -207,6 +212,8 @@ class ConnectResponse(_message.Message):
     def health(self) -> Global___CheckHealth: ...
     @_builtins.property
     def trust(self) -> Global___Trust: ...
+    @_builtins.property
+    def pace(self) -> Global___Pace: ...
     def __init__(
         self,
         *,
@@ -216,16 +223,47 @@ class ConnectResponse(_message.Message):
         checks: Global___RunChecks | None = ...,
         health: Global___CheckHealth | None = ...,
         trust: Global___Trust | None = ...,
+        pace: Global___Pace | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["checks", b"checks", "health", b"health", "hold", b"hold", "log", b"log", "message", b"message", "spec", b"spec", "trust", b"trust"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["checks", b"checks", "health", b"health", "hold", b"hold", "log", b"log", "message", b"message", "pace", b"pace", "spec", b"spec", "trust", b"trust"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["checks", b"checks", "health", b"health", "hold", b"hold", "log", b"log", "message", b"message", "spec", b"spec", "trust", b"trust"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["checks", b"checks", "health", b"health", "hold", b"hold", "log", b"log", "message", b"message", "pace", b"pace", "spec", b"spec", "trust", b"trust"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_message: _TypeAlias = _typing.Literal["spec", "log", "hold", "checks", "health", "trust"]  # noqa: Y015
+    _WhichOneofReturnType_message: _TypeAlias = _typing.Literal["spec", "log", "hold", "checks", "health", "trust", "pace"]  # noqa: Y015
     _WhichOneofArgType_message: _TypeAlias = _typing.Literal["message", b"message"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_message) -> _WhichOneofReturnType_message | None: ...
 
 Global___ConnectResponse: _TypeAlias = ConnectResponse  # noqa: Y015
+
+@_typing.final
+class Pace(_message.Message):
+    """Slows down a worker of a large fleet, and asks for its status now. With 0, the agent keeps its default."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PING_S_FIELD_NUMBER: _builtins.int
+    REPORT_S_FIELD_NUMBER: _builtins.int
+    SPREAD_S_FIELD_NUMBER: _builtins.int
+    ping_s: _builtins.float
+    """The seconds of silence after which to ping."""
+    report_s: _builtins.float
+    """The seconds after which to repeat a status that has not changed."""
+    spread_s: _builtins.float
+    """After losing the connection, wait for a random time of up to these seconds before each attempt."""
+    def __init__(
+        self,
+        *,
+        ping_s: _builtins.float = ...,
+        report_s: _builtins.float = ...,
+        spread_s: _builtins.float = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ping_s", b"ping_s", "report_s", b"report_s", "spread_s", b"spread_s"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Pace: _TypeAlias = Pace  # noqa: Y015
 
 @_typing.final
 class HoldRequests(_message.Message):

@@ -36,6 +36,9 @@ async def check_liveness(coordinator: Coordinator) -> None:
     """
     session = coordinator.sessions.session
     last_seen = {host.name: session(host.name).last_seen for host in coordinator.records.hosts()}
+    for name in last_seen:  # the workers of a large fleet report only changes, unless they are asked
+        session(name).asked += 1
+        coordinator.publisher.notifier(name).notify()
     deadline = coordinator.monotonic() + LIVENESS_TIMEOUT_S
     while silent := [
         name for name, at in last_seen.items() if session(name).connections and session(name).last_seen == at
