@@ -93,6 +93,7 @@ class AgentSessions:
         self._clock = clock
         self._started = time.monotonic()
         self._hosts: dict[str, AgentSession] = {}
+        self.troubled: set[str] = set()  # disconnected, or reported an unhealthy component, since the last good status
 
     def session(self, host: str) -> AgentSession:
         return self._hosts.get(host) or self._hosts.setdefault(host, AgentSession(self._started))
@@ -133,6 +134,7 @@ class AgentSessions:
         session = counted or self.session(host)
         session.connections -= 1
         session.disconnected_at = time.monotonic()
+        self.troubled.add(host)
         self._notify(host)
 
     def status(self, host: str, status: NodeStatus) -> None:
@@ -141,11 +143,13 @@ class AgentSessions:
         differs = session.status is None or _stable_fields(status) != _stable_fields(session.status)
         session.status = status
         session.saw(self._clock())
+        (self.troubled.discard if status.healthy else self.troubled.add)(host)
         if differs:
             self._notify(host)
 
     def forget(self, host: str) -> None:
         self._hosts.pop(host, None)
+        self.troubled.discard(host)
         self._changed.notify()
 
     def not_converged(self, name: str, generation: int) -> str:

@@ -11,7 +11,6 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 
 import msgspec
 from kubefort.model.operation import GateName
-from kubefort.model.reboot import RebootArguments
 from kubefort.system.paths import KUBERNETES
 from kubefort.system.process import CommandFailed, run
 
@@ -29,25 +28,47 @@ TOLERATED_FAILURES = 3
 """Number of failed requests that is always tolerated, so that a small sample does not fail the gate."""
 
 
-def participants(coordinator: Coordinator) -> list[HostRecord]:
-    """Return the members, except those that the last upgrade or a running reboot skips: they may be offline."""
+def _skipped(coordinator: Coordinator) -> set[str]:
     upgrade = coordinator.records.require_cluster().upgrade
     skipped = {*upgrade.skipped} if upgrade else set()
     for each in coordinator.records.operations():
         if (each.state.kind, each.state.status) == ("reboot", "running"):
-            skipped.update(msgspec.convert(each.arguments, RebootArguments).skipped)
+            skipped.update(msgspec.convert(each.arguments.get("skipped", ()), tuple[str, ...]))
+    return skipped
+
+
+def participants(coordinator: Coordinator) -> list[HostRecord]:
+    """Return the members, except those that the last upgrade or a running reboot skips: they may be offline."""
+    skipped = _skipped(coordinator)
     return [host for host in coordinator.hosts.members() if host.name not in skipped]
 
 
+async def _readiness(coordinator: Coordinator) -> dict[str, tuple[bool, str] | None]:
+    """Return whether each node that the survey chooses is Ready, or None if it has not registered."""
+    survey, kubernetes, skipped = coordinator.node_survey, coordinator.kubernetes(), _skipped(coordinator)
+    planes = (host.name for host in coordinator.hosts.control_planes())
+    names = survey.to_read({*planes, *coordinator.sessions.troubled} - skipped, coordinator.monotonic())
+    if names is None:
+        found = {node["metadata"]["name"]: readiness(node) async for page in kubernetes.pages("Node") for node in page}
+        survey.listed(len(found), coordinator.monotonic())
+        return {host.name: found.get(host.name) for host in participants(coordinator)}
+    members = [
+        host.name for host in filter(None, map(coordinator.records.host, sorted(names - skipped))) if host.joined
+    ]
+    read = await asyncio.gather(*(kubernetes.get("Node", name) for name in members))
+    return {name: readiness(node) if node else None for name, node in zip(members, read, strict=True)}
+
+
 async def nodes(coordinator: Coordinator, baseline: HealthBaseline) -> str:
-    """Check that every node and every API server is ready."""
-    found = {node["metadata"]["name"]: node for node in await coordinator.kubernetes().list("Node")}
-    for host in participants(coordinator):
-        if host.name not in found:
-            return f"node {host.name} to register"
-        ready, why = readiness(found[host.name])
-        if not ready:
-            return f"node {host.name} to be Ready ({why})"
+    """Check that the nodes and all API servers are ready. In a large cluster, not every call reads every node."""
+    waits = {
+        name: f"node {name} to register" if found is None else f"node {name} to be Ready ({found[1]})"
+        for name, found in (await _readiness(coordinator)).items()
+        if found is None or not found[0]
+    }
+    coordinator.node_survey.found(waits)
+    if waits:
+        return next(iter(waits.values()))
     servers = await asyncio.gather(
         *(coordinator.kubernetes(host.name).ready() for host in coordinator.hosts.control_planes())
     )

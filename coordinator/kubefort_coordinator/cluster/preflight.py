@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable
+from itertools import islice
 
 import msgspec
 from kubefort.errors import Refused
+from kubefort.model.cluster import CONTROL_PLANE
 from kubefort.model.spec import Upgrade
 from kubefort.model.status import Check
 from kubefort.model.text import one_line
@@ -14,10 +15,21 @@ from kubefort.model.text import one_line
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired.render import artifacts_for
 from kubefort_coordinator.state.records import HostRecord
+from kubefort_coordinator.util.fan_out import fan_out
+from kubefort_coordinator.util.text import format_names
 
 MAX_SKEW_S = 30.0
 RESPONSE_TIMEOUT_S = 60.0
 """Seconds that a node has to run its checks. They take about one, but more than 15 on a host with no idle CPU."""
+WORKER_TIMEOUT_S = 20.0
+"""Seconds that a worker has while all hosts are asked. It gets the full time before its own step."""
+TOTAL_TIMEOUT_S = 120.0
+AT_ONCE = 256
+MAX_FINDINGS = 50
+
+UNANSWERED = Check(
+    "Preflight", "warning", "the agent did not finish the checks in time; they run again before the host is upgraded"
+)
 
 Found = tuple[str, Check]
 """A host's name, and a check that it did not pass."""
@@ -77,35 +89,50 @@ def _downgrade_ignored(found: Iterable[Check], ignored: Iterable[str]) -> list[C
 
 
 async def of_members(
-    coordinator: Coordinator, version: str, ignored: tuple[str, ...] = (), among: list[HostRecord] | None = None
+    coordinator: Coordinator,
+    version: str,
+    ignored: tuple[str, ...] = (),
+    among: list[HostRecord] | None = None,
+    *,
+    total_s: float = TOTAL_TIMEOUT_S,
+    final: bool = False,
 ) -> list[Found]:
-    """Check the connected nodes that do not run `version` yet, concurrently. Ignored errors become warnings."""
+    """Check the connected nodes that do not run `version` yet, AT_ONCE at a time. Ignored errors become warnings.
+
+    A worker that has not answered in its time, or after `total_s` seconds, gets the warning UNANSWERED. That is an
+    error for a control-plane host, and with `final` for every host.
+    """
     hosts = coordinator.hosts.members() if among is None else among
     hosts = [host for host in hosts if coordinator.sessions.session(host.name).connections]
-    hosts = [host for host in hosts if not coordinator.hosts.has_version(host.name, version)]
-    answers = await asyncio.gather(*(_of_member(coordinator, host, version) for host in hosts))
-    return [
-        (host.name, check)
-        for host, found in zip(hosts, answers, strict=True)
-        for check in _downgrade_ignored(found, (*coordinator.publisher.spec(host.name).ignored_checks, *ignored))
-    ]
+    due = {host.name: host for host in hosts if not coordinator.hosts.has_version(host.name, version)}
+    required = {name for name, host in due.items() if final or host.role == CONTROL_PLANE}
+
+    def ask(name: str) -> Awaitable[tuple[Check, ...]]:
+        return _ask(coordinator, due[name], version, RESPONSE_TIMEOUT_S if name in required else WORKER_TIMEOUT_S)
+
+    order = sorted(due, key=lambda name: name not in required)
+    answers = await fan_out(order, ask, timeout=None, at_once=AT_ONCE, total=None if final else total_s)
+    for error in answers.failures.values():
+        if not isinstance(error, TimeoutError):
+            raise error
+    message, hint = "the agent did not finish the checks in time", "run `journalctl -u kubefort-agent` on the host"
+    found: list[Found] = []
+    for name, host in due.items():
+        status, silence = coordinator.sessions.session(name).status, Check("Preflight", "error", message, hint)
+        answer = answers.results.get(name, (silence if name in required else UNANSWERED,))
+        own = (*(status.warnings if status else ()), *clock(coordinator, name), *answer)
+        skipped = (*coordinator.publisher.spec(host.name).ignored_checks, *ignored) if own else ()
+        found += ((name, check) for check in _downgrade_ignored(own, skipped))
+    return found
 
 
-async def _of_member(coordinator: Coordinator, host: HostRecord, version: str) -> list[Check]:
+async def _ask(coordinator: Coordinator, host: HostRecord, version: str, timeout: float) -> tuple[Check, ...]:
     """Run the checks on one node. An agent that is too old to run them gets a warning instead."""
-    session, cluster = coordinator.sessions.session(host.name), coordinator.records.require_cluster().cluster
-    found = [*(session.status.warnings if session.status else ()), *clock(coordinator, host.name)]
-    if not session.checks:
-        outdated = Check("Preflight", "warning", "the agent is too old to run the checks", "run `kfctl self-upgrade`")
-        return [*found, outdated]
-    upgrade = Upgrade(
-        version, artifacts_for(cluster, host, coordinator.publisher.artifacts(version, host)), "artifacts"
-    )
-    try:
-        return [*found, *await coordinator.remote_checks.ask(host.name, upgrade, RESPONSE_TIMEOUT_S)]
-    except TimeoutError:
-        message = f"the agent did not finish the checks within {RESPONSE_TIMEOUT_S:.0f} s"
-        return [*found, Check("Preflight", "error", message, "run `journalctl -u kubefort-agent` on the host")]
+    if not coordinator.sessions.session(host.name).checks:
+        return (Check("Preflight", "warning", "the agent is too old to run the checks", "run `kfctl self-upgrade`"),)
+    cluster = coordinator.records.require_cluster().cluster
+    artifacts = artifacts_for(cluster, host, coordinator.publisher.artifacts(version, host))
+    return await coordinator.remote_checks.ask(host.name, Upgrade(version, artifacts, "artifacts"), timeout)
 
 
 def by_check(found: Iterable[Found]) -> dict[Check, list[str]]:
@@ -123,9 +150,11 @@ def report(found: Iterable[Found]) -> str:
         matching = {check: names for check, names in hosts.items() if check.severity == severity}
         if matching:
             lines.append(f"{len(matching)} {severity}{'s' if len(matching) > 1 else ''}:")
-        for check, names in matching.items():
-            lines.append(f"  {', '.join(names)}: [{check.name}] {check.message}")
+        for check, names in islice(matching.items(), MAX_FINDINGS):
+            lines.append(f"  {format_names(names, 50)}: [{check.name}] {check.message}")
             lines += [f"    {line}" for line in check.hint.splitlines()]
+        if len(matching) > MAX_FINDINGS:
+            lines.append(f"  and {len(matching) - MAX_FINDINGS} more")
     return "\n".join(lines)
 
 

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
-import asyncio
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass
 from typing import ClassVar
 
 from kubefort.errors import KubefortError, Unavailable
 
 from kubefort_coordinator.context import Coordinator
+from kubefort_coordinator.util.fan_out import fan_out
+
+AT_ONCE = 32
+"""How many hosts of a batch may have a request open to the API server. The hosts themselves all work at once."""
 
 
 @dataclass(frozen=True)
@@ -87,11 +90,21 @@ def wait_for_all(waits: list[str], retry_after: float = 5.0) -> Outcome:
     return Wait(pending[0] + more, retry_after)
 
 
-async def wait_concurrently(work: Iterable[Awaitable[str]], retry_after: float = 0.5) -> Outcome:
-    """Run one step for each host of a batch concurrently. A host that raises Unavailable does not block the others."""
-    waits = []
-    for result in await asyncio.gather(*work, return_exceptions=True):
-        if isinstance(result, BaseException) and not isinstance(result, Unavailable):
-            raise result
-        waits.append(result.message if isinstance(result, Unavailable) else result)
-    return wait_for_all(waits, retry_after)
+async def wait_concurrently(
+    hosts: Iterable[str], step: Callable[[str], Awaitable[str]], finished: set[str], retry_after: float = 0.5
+) -> Outcome:
+    """Run one step for each host of a batch, AT_ONCE at a time. A host that raises Unavailable does not block others.
+
+    `finished` collects the hosts whose step returned "", which later calls skip. It is emptied when all have finished.
+    """
+    names = [name for name in hosts if name not in finished]
+    answers = await fan_out(names, step, timeout=None, at_once=AT_ONCE)
+    waits = answers.results
+    for name, error in answers.failures.items():
+        if not isinstance(error, Unavailable):
+            raise error
+        waits[name] = error.message
+    finished.update(name for name in names if not waits[name])
+    if not any(waits.values()):
+        finished.clear()
+    return wait_for_all([waits[name] for name in names], retry_after)

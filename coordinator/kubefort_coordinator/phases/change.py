@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from dataclasses import dataclass, field
+from functools import partial
 from typing import ClassVar, cast
 
 import msgspec
@@ -23,6 +24,7 @@ from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.engine.phase import Done, Outcome, Pause, Phase, wait_concurrently
 from kubefort_coordinator.state.records import Attempt, HostRecord
 from kubefort_coordinator.state.records.changes import HostChanges
+from kubefort_coordinator.util.text import first_lines
 
 
 @dataclass
@@ -32,10 +34,13 @@ class _Progress:
     Attributes:
         watches: By host and by whether it is being reverted.
         failures: Host → the final report on its failure.
+        reverting: Whether a host of the batch has been told to revert.
     """
 
     watches: dict[tuple[str, bool], StartupWatch] = field(default_factory=dict)
     failures: dict[str, str] = field(default_factory=dict)
+    finished: set[str] = field(default_factory=set)
+    reverting: bool = False
 
 
 @dataclass(frozen=True)
@@ -91,9 +96,10 @@ class ChangeHosts(Phase):
         """Return how to undo the whole operation, as a sentence that starts with "to"."""
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        outcome = await wait_concurrently(
-            (self._step(coordinator, each) for each in self.targets), self.poll_interval_s
-        )
+        attempts = (self._attempt(coordinator.records.require_host(name)) for name in self.targets)
+        self.progress.reverting = any(each and each.failure for each in attempts)
+        step = partial(self._step, coordinator)
+        outcome = await wait_concurrently(self.targets, step, self.progress.finished, self.poll_interval_s)
         failures = self.progress.failures
         if not isinstance(outcome, Done) or not failures:
             return outcome
@@ -105,7 +111,7 @@ class ChangeHosts(Phase):
             self.hint(coordinator),
             f"to leave the hosts as they are now, run `kfctl operation abort {id}`",
         )
-        return Pause("\n".join(failures[name] for name in sorted(failures)), "\n".join(hints))
+        return Pause("\n".join(first_lines([failures[name] for name in sorted(failures)])), "\n".join(hints))
 
     async def _step(self, coordinator: Coordinator, name: str) -> str:
         host = coordinator.records.require_host(name)
@@ -114,7 +120,7 @@ class ChangeHosts(Phase):
         if (attempt := self._attempt(host)) and attempt.failure:
             return await self._recover(coordinator, name, attempt.failure)
         if self.changes(coordinator, host):
-            if self._any_failed(coordinator):
+            if self.progress.failures or self.progress.reverting:
                 return ""
             if wait := await self.prepare(coordinator, host):
                 return wait
@@ -130,10 +136,6 @@ class ChangeHosts(Phase):
     def _attempt(self, host: HostRecord) -> Attempt | None:
         """Return the host's attempt, unless a different change, which was aborted, left it behind."""
         return host.attempt if host.attempt is not None and host.attempt.change == self.change_id else None
-
-    def _any_failed(self, coordinator: Coordinator) -> bool:
-        attempts = (self._attempt(coordinator.records.require_host(name)) for name in self.targets)
-        return bool(self.progress.failures) or any(each and each.failure for each in attempts)
 
     def _change(self, coordinator: Coordinator, host: HostRecord) -> None:
         changes = self.changes(coordinator, host)
@@ -179,6 +181,7 @@ class ChangeHosts(Phase):
         changes = {key: msgspec.convert(value, fields[key]) for key, value in attempt.previous.items()}
         changes["attempt"] = msgspec.structs.replace(attempt, failure=failure)
         coordinator.publisher.update_host(name, **cast(HostChanges, changes))
+        self.progress.reverting = True
         coordinator.events.record(name, "Reverting", f"{self.title}: reverting {name}: {failure}", warning=True)
         return await self._recover(coordinator, name, failure)
 

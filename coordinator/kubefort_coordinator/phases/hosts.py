@@ -6,11 +6,13 @@ from dataclasses import dataclass
 from typing import ClassVar
 
 from kubefort.errors import KubefortError
+from kubefort.model.cluster import CONTROL_PLANE
 
-from kubefort_coordinator.cluster import health_gates, host_health, preflight
+from kubefort_coordinator.cluster import health_gates, host_health, preflight, unchecked
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired.render import reaches
 from kubefort_coordinator.engine.phase import DONE, Done, Outcome, Phase, Wait, wait_for_all
+from kubefort_coordinator.util.text import format_names
 
 
 @dataclass(frozen=True)
@@ -27,7 +29,7 @@ class WaitForHosts(Phase):
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         missing = [name for name in self.hosts if coordinator.records.host(name) is None]
-        return Wait(f"{', '.join(missing)} to join (run `kfctl join` on each host)") if missing else DONE
+        return Wait(f"{format_names(missing, 20)} to join (run `kfctl join` on each host)") if missing else DONE
 
 
 @dataclass(frozen=True)
@@ -70,10 +72,20 @@ class PreflightMembers(Phase):
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         hosts = health_gates.participants(coordinator)  # a skipped host that reconnects cannot fail the upgrade
-        waits = [host_health.healthy(coordinator, host.name) for host in hosts]
+        offline = unchecked.offline_workers(coordinator, hosts)
+        waits = [
+            host_health.healthy(coordinator, host.name)
+            for host in hosts
+            if host.role == CONTROL_PLANE
+            or not (coordinator.sessions.session(host.name).connections or host.name in offline)
+        ]
         if any(waits):  # right after a coordinator restart, no agent is connected to run the checks
             return wait_for_all(waits)
-        return _require_no_errors(await preflight.of_members(coordinator, self.version, self.ignored, hosts))
+        found = await preflight.of_members(coordinator, self.version, self.ignored, hosts)
+        found += ((name, preflight.UNANSWERED) for name in sorted(offline))
+        done = _require_no_errors(found)
+        unchecked.defer(coordinator, (name for name, check in found if check == preflight.UNANSWERED))
+        return done
 
 
 def _require_no_errors(found: list[preflight.Found]) -> Done:

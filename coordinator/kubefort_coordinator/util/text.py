@@ -9,3 +9,8 @@ def format_names(names: Sequence[str], most: int = 5) -> str:
     """Join names with commas. Beyond `most` names, end with "and N more"."""
     more = f" and {len(names) - most} more" if len(names) > most else ""
     return ", ".join(names[:most]) + more
+
+
+def first_lines(lines: Sequence[str], most: int = 20) -> list[str]:
+    """Return at most `most` of the lines, followed by "and N more" if there are more."""
+    return [*lines[:most], f"and {len(lines) - most} more"] if len(lines) > most else [*lines]

@@ -6,7 +6,8 @@ Each does nothing if no rotation is in progress, which happens if the rotation e
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from functools import partial
 from typing import ClassVar
 
 import msgspec
@@ -14,6 +15,7 @@ from kubefort.kubeadm.run_modes import run_modes
 from kubefort.model.keys import STEPS, Key, KeyStep, restarted_for
 
 from kubefort_coordinator.cluster import host_health
+from kubefort_coordinator.cluster.slices import in_slices
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired.key_versions import has_reached_step
 from kubefort_coordinator.desired.render import reaches
@@ -67,6 +69,7 @@ class ApplyKeyStepOnWorkers(Phase):
 
     step: KeyStep = "accept"
     hosts: tuple[str, ...] = ()
+    finished: set[str] = field(default_factory=set, init=False, compare=False, repr=False)
     name: ClassVar[str] = "apply-key-step-on-workers"
 
     @property
@@ -77,11 +80,9 @@ class ApplyKeyStepOnWorkers(Phase):
         rotation = coordinator.records.require_cluster().rotation
         if rotation is None:
             return DONE
-        with coordinator.publisher.transaction():
-            for name in self.hosts:
-                if not has_reached_step(coordinator.records.require_host(name), self.step):
-                    _apply_step(coordinator, name, self.step, rotation.keys)
-        return await wait_concurrently(host_health.keys_applied(coordinator, name) for name in self.hosts)
+        due = [name for name in self.hosts if not has_reached_step(coordinator.records.require_host(name), self.step)]
+        await in_slices(coordinator, due, lambda name: _apply_step(coordinator, name, self.step, rotation.keys))
+        return await wait_concurrently(self.hosts, partial(host_health.keys_applied, coordinator), self.finished)
 
 
 @dataclass(frozen=True)

@@ -33,6 +33,7 @@ from kubefort_coordinator.operations.reconfigure.settings_phases import (
 )
 from kubefort_coordinator.phases import change
 from kubefort_coordinator.phases.objects import ApplyAddons, ApplyObjects
+from kubefort_coordinator.util.text import format_names
 
 ORDER = (*convert.ORDER, *BALANCERS, "kubelet")
 ADDONS = frozenset({"kube-proxy", "coredns"})
@@ -145,7 +146,7 @@ def title(arguments: ConfigureArguments) -> str:
     what += ["etcd snapshots"] if arguments.snapshots else []
     what += ["the reboot schedule"] if arguments.reboot_schedule else []
     what += ["trusted keys"] if arguments.trusted_keys is not None else []
-    return f"Reconfigure {', '.join(what) or 'the API servers'}"
+    return f"Reconfigure {format_names(what, 20) or 'the API servers'}"
 
 
 KIND = Kind(

@@ -29,6 +29,8 @@ from kubefort_coordinator.operations.upgrade.cluster_phases import (
     CompleteUpgrade,
     DistributeArtifacts,
     SnapshotEtcd,
+    leave_upgrade,
+    left_in_upgrade,
     plan_of,
 )
 from kubefort_coordinator.operations.upgrade.compatibility import check_compatibility, checks
@@ -42,6 +44,7 @@ from kubefort_coordinator.phases.objects import ApplyAddons, ApplyObjects
 from kubefort_coordinator.phases.shift_traffic import downtime_warning, shift_traffic_phases
 from kubefort_coordinator.phases.snapshots import replication_phases
 from kubefort_coordinator.state.records import OperationRecord
+from kubefort_coordinator.util.text import first_lines
 
 
 def phases(arguments: UpgradeArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
@@ -76,7 +79,7 @@ def phases(arguments: UpgradeArguments, coordinator: Coordinator) -> tuple[Phase
             for batch, gate in zip(plan.workers, gates, strict=True)
             for phase in (
                 HealthGate(rollout.single_host(batch), batch, version, gate),
-                UpgradeNodes(rollout.single_host(batch), version, batch, drain),
+                UpgradeNodes(rollout.single_host(batch), version, batch, drain, arguments.ignored_checks),
             )
         ),
         HealthGate(settings=last),
@@ -89,7 +92,7 @@ def check(arguments: UpgradeArguments, coordinator: Coordinator) -> None:
     record, target = coordinator.records.require_bootstrapped_cluster(), parse(arguments.version)
     members = coordinator.hosts.members()
     rollout.check(arguments, coordinator)
-    coordinator.hosts.require_unpaused(*(name for name in arguments.hosts if name not in arguments.skipped))
+    coordinator.hosts.require_unpaused(*sorted({*arguments.hosts} - {*arguments.skipped}))
     if arguments.rollback:
         rollback.check(arguments, coordinator)
         return
@@ -152,7 +155,7 @@ def warnings(arguments: UpgradeArguments, coordinator: Coordinator) -> tuple[str
     record = coordinator.records.require_cluster()
     found = [
         upgrades.untested_version_warning(parse(arguments.version)),
-        *_unreachable_warnings(arguments, coordinator),
+        *first_lines([*_unreachable_warnings(arguments, coordinator)]),
     ]
     found.append(version_overrides.etcd_warning(*_etcd(arguments, coordinator)))
     if unsupported := unknown(record.cluster, arguments.version):
@@ -163,8 +166,9 @@ def warnings(arguments: UpgradeArguments, coordinator: Coordinator) -> tuple[str
 def _unreachable_warnings(arguments: UpgradeArguments, coordinator: Coordinator) -> Iterator[str]:
     """Yield a warning for each host that is skipped or unreachable."""
     record = coordinator.records.require_cluster()
+    skipped = {*arguments.skipped}
     for host in coordinator.hosts.members():
-        if host.name in arguments.skipped:
+        if host.name in skipped:
             later = f"run `kfctl upgrade apply {arguments.version}` to upgrade it when it is reachable again"
             yield f"{host.name} stays at {version_of(record, host)}; {later}"
         elif not coordinator.sessions.session(host.name).connections:
@@ -212,6 +216,10 @@ def interrupts(arguments: UpgradeArguments, running: OperationRecord) -> bool:
 def ended(coordinator: Coordinator) -> None:
     change.ended(coordinator)
     end_smoke_tests(coordinator)
+    if names := left_in_upgrade(coordinator):  # aborted during its last phase
+        with coordinator.publisher.transaction():
+            for name in names:
+                leave_upgrade(coordinator, name)
 
 
 KIND: Kind = Kind(

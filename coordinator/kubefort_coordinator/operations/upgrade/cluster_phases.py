@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from functools import partial
 from typing import ClassVar
 
 import msgspec
@@ -13,7 +14,8 @@ from kubefort.model.versions import parse, rules
 from kubefort_coordinator.clients.kubernetes.install import install
 from kubefort_coordinator.clients.kubernetes.objects.rbac import rbac
 from kubefort_coordinator.clients.kubernetes.workloads import rollout_status
-from kubefort_coordinator.cluster import health_gates, host_health, snapshots
+from kubefort_coordinator.cluster import health_gates, host_health, snapshots, unchecked
+from kubefort_coordinator.cluster.slices import in_slices
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired.render import version_of
 from kubefort_coordinator.engine.phase import DONE, Done, Outcome, Phase, wait_for_all
@@ -39,6 +41,10 @@ class CheckCluster(Phase):
     ignored: tuple[GateName, ...] = ()
     name: ClassVar[str] = "check-cluster"
     deadline: ClassVar[float] = 120.0
+    timeout_hint: ClassVar[str] = (
+        "run `kfctl doctor` and fix the problem; an upgrade of Kubernetes and a reboot can skip unreachable workers "
+        "with --on-unreachable=skip"
+    )
 
     @property
     def title(self) -> str:
@@ -48,7 +54,9 @@ class CheckCluster(Phase):
         hosts = [] if "nodes" in self.ignored else health_gates.participants(coordinator)
         checks = [check for name, check in health_gates.CONDITIONS.items() if name not in (*self.ignored, "pods")]
         waits = [host_health.healthy(coordinator, host.name) for host in hosts]
-        waits += [await check(coordinator, HealthBaseline()) for check in checks]
+        if not any(waits):
+            coordinator.node_survey.reset()
+            waits = [await check(coordinator, HealthBaseline()) for check in checks]
         if any(waits):
             return wait_for_all(waits, 2.0)
         compared = not {"pods", "errors"} <= {*self.ignored}
@@ -76,24 +84,26 @@ class DistributeArtifacts(Phase):
         hosts = self.hosts(coordinator)
         changes = {host.name: self.record_changes(coordinator, host) for host in hosts}
         workers = [host.name for host in hosts if host.role != CONTROL_PLANE and changes[host.name]]
-        if workers:
-            with coordinator.publisher.transaction(*workers):  # one transaction: there may be hundreds
-                for name in workers:
-                    coordinator.publisher.update_host(name, **changes[name])
+        await in_slices(coordinator, workers, lambda name: coordinator.publisher.update_host(name, **changes[name]))
+        offline = unchecked.offline_workers(coordinator, hosts)
+        hosts = [host for host in hosts if host.name not in offline]
         waits: list[str] = []
         downloading = ""
         for host in hosts:
             plane = host.role == CONTROL_PLANE
             if plane and downloading:
                 continue
-            coordinator.publisher.update_host(host.name, **changes[host.name])
+            if plane:
+                coordinator.publisher.update_host(host.name, **changes[host.name])
             wait = host_health.not_converged(coordinator, host.name)
             waits.append(wait)
             if plane:
                 downloading = wait
         if not plan_of(coordinator).rollback:
             require_usable(coordinator, self.version, (host.name for host in hosts))
-        return wait_for_all(waits)
+        if any(waits) or not offline:
+            return wait_for_all(waits)
+        return Done(unchecked.defer(coordinator, offline))
 
     def hosts(self, coordinator: Coordinator) -> list[HostRecord]:
         """Return the hosts that need the artifacts."""
@@ -182,14 +192,25 @@ class CompleteUpgrade(Phase):
         waits = [rollout_status(each, absent) for each in (proxy, dns) if each is not None]
         if any(waits):
             return wait_for_all(waits, 1.0)
-        plan, hosts = plan_of(coordinator), health_gates.participants(coordinator)
+        plan = plan_of(coordinator)
         if not plan.done:
             with coordinator.publisher.transaction():
                 coordinator.publisher.update_cluster(upgrade=msgspec.structs.replace(plan, done=True))
-                for host in hosts:
-                    coordinator.publisher.update_host(
-                        host.name, version="", node_upgrade=None, smoke_test=None, attempt=None
-                    )
-            version = coordinator.records.require_cluster().cluster.kubernetes_version
-            coordinator.events.record("", "Upgraded", f"the cluster now runs {version}")
+                version = coordinator.records.require_cluster().cluster.kubernetes_version
+                coordinator.events.record("", "Upgraded", f"the cluster now runs {version}")
+        await in_slices(coordinator, left_in_upgrade(coordinator), partial(leave_upgrade, coordinator))
         return DONE
+
+
+def left_in_upgrade(coordinator: Coordinator) -> list[str]:
+    """Return the hosts whose records still describe an upgrade that has completed."""
+    record = coordinator.records.require_cluster()
+    plan = record.upgrade
+    if plan is None or not plan.done:
+        return []
+    current, hosts = record.cluster.kubernetes_version, health_gates.participants(coordinator)
+    return [host.name for host in hosts if host.node_upgrade is not None or host.version == current]
+
+
+def leave_upgrade(coordinator: Coordinator, name: str) -> None:
+    coordinator.publisher.update_host(name, version="", node_upgrade=None, smoke_test=None, attempt=None)

@@ -11,7 +11,11 @@ from kubefort.model.versions import Version, parse
 from kubefort_coordinator.clients.kubernetes import apis, metrics
 from kubefort_coordinator.cluster import host_health, preflight
 from kubefort_coordinator.context import Coordinator
-from kubefort_coordinator.util.text import format_names
+from kubefort_coordinator.util.fan_out import fan_out
+from kubefort_coordinator.util.text import first_lines, format_names
+
+ANSWER_S = 30.0
+"""Seconds after which a dry run goes on without the hosts, or the checks, that have not answered."""
 
 
 async def deprecated_api_requests(coordinator: Coordinator, current: Version, target: Version) -> list[str]:
@@ -42,13 +46,14 @@ async def deprecated_api_objects(coordinator: Coordinator, current: Version, tar
 
 async def nodes(coordinator: Coordinator, current: Version, target: Version) -> list[str]:
     """Warn about nodes with disk pressure."""
-    found = []
-    for node in await coordinator.kubernetes().list("Node"):
-        name, status = node["metadata"]["name"], node.get("status") or {}
-        for condition in status.get("conditions") or []:
-            if condition["type"] == "DiskPressure" and condition["status"] == "True":
-                found.append(f"{name} has disk pressure: its kubelet may garbage-collect the new images")
-    return found
+    found = [
+        f"{node['metadata']['name']} has disk pressure: its kubelet may garbage-collect the new images"
+        async for page in coordinator.kubernetes().pages("Node")
+        for node in page
+        for condition in (node.get("status") or {}).get("conditions") or []
+        if condition["type"] == "DiskPressure" and condition["status"] == "True"
+    ]
+    return first_lines(found)
 
 
 async def unhealthy(coordinator: Coordinator, current: Version, target: Version) -> list[str]:
@@ -57,18 +62,19 @@ async def unhealthy(coordinator: Coordinator, current: Version, target: Version)
         host.name for host in coordinator.hosts.members() if coordinator.sessions.session(host.name).connections
     ]
     waits = [host_health.settled(coordinator, name) for name in connected]
-    return [f"the upgrade will not start while waiting for {wait}" for wait in waits if wait]
+    return first_lines([f"the upgrade will not start while waiting for {wait}" for wait in waits if wait])
 
 
 async def checks(coordinator: Coordinator, version: str, ignored: tuple[str, ...]) -> list[str]:
     """Run preflight on the cluster's hosts, and return one message for each failed check, errors first."""
-    found = preflight.by_check(await preflight.of_members(coordinator, version, ignored))
-    return [
+    found = preflight.by_check(await preflight.of_members(coordinator, version, ignored, total_s=ANSWER_S))
+    lines = [
         f"{prefix}{format_names(names)}: {preflight.describe(check)}"
         for severity, prefix in (("error", "preflight would fail on "), ("warning", ""))
         for check, names in found.items()
         if check.severity == severity
     ]
+    return first_lines(lines, preflight.MAX_FINDINGS)
 
 
 CHECKS: tuple[Callable[[Coordinator, Version, Version], Awaitable[list[str]]], ...] = (
@@ -82,10 +88,10 @@ CHECKS: tuple[Callable[[Coordinator, Version, Version], Awaitable[list[str]]], .
 async def check_compatibility(coordinator: Coordinator, version: str) -> tuple[str, ...]:
     """Return the warnings of all checks, including one if the cluster could not be queried."""
     current = parse(coordinator.records.require_cluster().cluster.kubernetes_version)
-    found: list[str] = []
-    try:
-        for check in CHECKS:
-            found += await check(coordinator, current, parse(version))
-    except KubefortError as error:
-        found.append(f"cannot check the cluster for APIs removed in {version}: {error.message}")
-    return tuple(found)
+    by_name, target = {check.__name__: check for check in CHECKS}, parse(version)
+    answers = await fan_out(by_name, lambda name: by_name[name](coordinator, current, target), timeout=ANSWER_S)
+    found = [warning for warnings in answers.results.values() for warning in warnings]
+    for error in answers.failures.values():
+        why = error.message if isinstance(error, KubefortError) else f"no answer within {ANSWER_S:.0f} s"
+        found.append(f"cannot check the cluster for APIs removed in {version}: {why}")
+    return tuple(dict.fromkeys(found))

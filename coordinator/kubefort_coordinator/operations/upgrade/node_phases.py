@@ -15,16 +15,20 @@ from kubefort.model.removed_flags import in_version
 from kubefort.model.versions import parse
 
 from kubefort_coordinator.clients.kubernetes.node_labels import node_patch
-from kubefort_coordinator.cluster import cordon, etcd_members, host_health
+from kubefort_coordinator.cluster import cordon, etcd_members, host_health, preflight, unchecked
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired.render import labelled_node_of, version_of
 from kubefort_coordinator.desired.version_overrides import etcd_revert_blocker, etcd_version
+from kubefort_coordinator.engine.phase import Outcome, Pause, Wait, Withdrawn, wait_for_all
+from kubefort_coordinator.operations.upgrade.smoke_test_phases import require_usable
 from kubefort_coordinator.phases.change import ChangeHosts
 from kubefort_coordinator.state.records import HostRecord, NodeUpgradeState
 from kubefort_coordinator.state.records.changes import HostChanges
 from kubefort_coordinator.util.text import format_names
 
 POLL_INTERVAL_S = 0.5
+RETURN_TIMEOUT_S = 120.0
+"""How long a worker that missed the first checks may be disconnected before its step pauses the upgrade."""
 
 
 def switch_version(coordinator: Coordinator, name: str, node_upgrade: NodeUpgradeState) -> None:
@@ -70,6 +74,8 @@ class UpgradeNodes(ChangeHosts):
     version: str = ""
     hosts: tuple[str, ...] = ()
     settings: DrainSettings = field(default_factory=DrainSettings)
+    ignored: tuple[str, ...] = ()
+    checked: set[str] = field(default_factory=set, init=False, compare=False, repr=False)
     name: ClassVar[str] = "upgrade-nodes"
     deadline: ClassVar[float] = 86400.0
 
@@ -88,6 +94,34 @@ class UpgradeNodes(ChangeHosts):
     @property
     def change_id(self) -> str:
         return f"upgrade {self.version}"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        deferred = (name for name in unchecked.among(coordinator, self.hosts) if name not in self.checked)
+        due = [host for host in map(coordinator.records.require_host, deferred) if self.changes(coordinator, host)]
+        if due and (outcome := await self._check_late(coordinator, due)):
+            return outcome
+        return await super().run(coordinator)
+
+    async def _check_late(self, coordinator: Coordinator, hosts: list[HostRecord]) -> Wait | Pause | None:
+        """Do what these workers missed at the start of the upgrade, before any host of the batch is drained."""
+        names, resume = [host.name for host in hosts], "then run `kfctl upgrade resume`"
+        if absent := [name for name in names if coordinator.sessions.disconnected_for(name) > RETURN_TIMEOUT_S]:
+            hint = f"run `systemctl status kubefort-agent` on the host, {resume}\n{unchecked.SKIP_HINT}"
+            return Pause(f"cannot upgrade {format_names(absent)}: the agent is not connected", hint)
+        try:
+            require_usable(coordinator, self.version, names)
+        except Withdrawn as error:  # other hosts are already upgraded
+            return Pause(error.message, error.hint)
+        if isinstance(wait := wait_for_all([host_health.healthy(coordinator, name) for name in names]), Wait):
+            return wait
+        found = await preflight.of_members(coordinator, self.version, self.ignored, hosts, final=True)
+        if any(check.severity == "error" for _, check in found):
+            hint = f"fix the errors, {resume}; to skip a check, re-run the command with --ignore-preflight-errors=NAME"
+            return Pause(f"preflight found {preflight.report(found)}", hint)
+        for name, check in found:
+            coordinator.events.record(name, "PreflightWarning", preflight.describe(check), warning=True)
+        self.checked.update(names)
+        return None
 
     def changes(self, coordinator: Coordinator, host: HostRecord) -> HostChanges:
         if coordinator.hosts.has_version(host.name, self.version) or has_switched(coordinator, host.name):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import fnmatch
 import shutil
+from collections import Counter
 from collections.abc import Iterator
 from itertools import pairwise
 from typing import TypeVar
@@ -18,6 +19,7 @@ from kubefort.model.operation import GateSettings, UpgradeArguments
 from kubefort_coordinator.cluster.rollout_order import rollout_order
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.state.records import UpgradeRecord
+from kubefort_coordinator.util.text import format_names
 
 A = TypeVar("A", bound=UpgradeArguments)
 
@@ -46,21 +48,23 @@ def _expand(groups: tuple[tuple[str, ...], ...], workers: list[str]) -> tuple[tu
         for pattern in patterns:
             if not fnmatch.filter(workers, pattern):
                 raise InvalidInput(
-                    f"no worker matches {pattern}", f"choose from the workers: {', '.join(workers) or 'none'}"
+                    f"no worker matches {pattern}", f"choose from the workers: {format_names(workers, 20) or 'none'}"
                 )
         group = [name for pattern in patterns for name in fnmatch.filter(remaining, pattern)]
         found.append(tuple(dict.fromkeys(group)))
-        remaining = [name for name in remaining if name not in group]
+        taken = {*group}
+        remaining = [name for name in remaining if name not in taken]
     return tuple(group for group in found if group)
 
 
 def require_same_hosts(arguments: UpgradeArguments, coordinator: Coordinator) -> None:
     """Raise Refused if a host joined after the upgrade started: it would be upgraded without a drain or a gate."""
-    joined = [host.name for host in coordinator.hosts.members() if host.name not in arguments.hosts]
+    planned = {*arguments.hosts}
+    joined = [host.name for host in coordinator.hosts.members() if host.name not in planned]
     if joined:
         command = "rollback" if arguments.rollback else f"apply {arguments.version}"
         raise Refused(
-            f"{', '.join(joined)} joined after this upgrade started and is not part of its plan",
+            f"{format_names(joined, 20)} joined after this upgrade started and is not part of its plan",
             f"run `kfctl upgrade {command}` to continue with all hosts",
         )
 
@@ -75,8 +79,8 @@ def plan_for(arguments: UpgradeArguments, coordinator: Coordinator) -> UpgradeRe
 
 def make_plan(arguments: UpgradeArguments, coordinator: Coordinator) -> UpgradeRecord:
     """Return the control-plane hosts in rollout order and the workers in batches."""
-    record = coordinator.records.require_cluster()
-    hosts = [coordinator.records.require_host(name) for name in arguments.hosts if name not in arguments.skipped]
+    record, skipped = coordinator.records.require_cluster(), {*arguments.skipped}
+    hosts = [coordinator.records.require_host(name) for name in arguments.hosts if name not in skipped]
     planes = [host.name for host in hosts if host.role == CONTROL_PLANE]
     workers = [host.name for host in hosts if host.role != CONTROL_PLANE]
     size = upgrades.max_unavailable_count(arguments.max_unavailable, len(workers))
@@ -102,9 +106,9 @@ def single_host(batch: tuple[str, ...]) -> str:
 
 
 def _groups(arguments: UpgradeArguments, workers: list[str]) -> Iterator[list[str]]:
-    named = [name for group in arguments.groups for name in group]
+    named, known = {name for group in arguments.groups for name in group}, {*workers}
     for group in arguments.groups:
-        yield [name for name in group if name in workers]
+        yield [name for name in group if name in known]
     yield [name for name in workers if name not in named]
 
 
@@ -126,12 +130,13 @@ def check(arguments: UpgradeArguments, coordinator: Coordinator) -> None:
     members = coordinator.hosts.members()
     if {host.name for host in members} != {*arguments.hosts} or len(members) != len(arguments.hosts):
         raise InvalidInput(
-            f"an upgrade must include all hosts: {', '.join(host.name for host in members)}", "list each host once"
+            f"an upgrade must include all hosts: {format_names([host.name for host in members], 20)}",
+            "list each host once",
         )
     upgrades.max_unavailable_count(arguments.max_unavailable, len(members))
     workers = {host.name for host in members if host.role != CONTROL_PLANE}
-    named = [*arguments.skipped, *(name for group in arguments.groups for name in group)]
-    wrong = [name for name in named if name not in workers or named.count(name) > 1]
+    named = Counter((*arguments.skipped, *(name for group in arguments.groups for name in group)))
+    wrong = [name for name in named if name not in workers or named[name] > 1]
     if wrong:
         raise InvalidInput(
             f"{', '.join(dict.fromkeys(wrong))}: not a worker, or listed twice", "run `kfctl nodes` to list the hosts"

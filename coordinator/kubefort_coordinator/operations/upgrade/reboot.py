@@ -63,7 +63,8 @@ def resolve(arguments: RebootArguments, coordinator: Coordinator) -> RebootArgum
     if arguments.all == bool(arguments.hosts):
         raise InvalidInput("expected either host names or --all", "run `kfctl nodes` to list the hosts")
     plan = rollout.resolve(_rollout(arguments), coordinator)
-    hosts = [name for name in plan.hosts if name not in plan.skipped]
+    skipped = {*plan.skipped}
+    hosts = [name for name in plan.hosts if name not in skipped]
     if arguments.if_required and not arguments.update:
         hosts = [name for name in hosts if _may_require_reboot(coordinator, name)]
     return replace(

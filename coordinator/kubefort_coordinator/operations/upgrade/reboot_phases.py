@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import contextlib
 from dataclasses import dataclass, field
+from functools import partial
 from typing import ClassVar
 
 from kubefort.errors import KubefortError, Unavailable
@@ -27,7 +28,7 @@ from kubefort_coordinator.desired.render import running_version
 from kubefort_coordinator.engine.phase import Done, Outcome, Pause, Phase, wait_concurrently
 from kubefort_coordinator.operations.upgrade import node_phases
 from kubefort_coordinator.state.records import RebootState
-from kubefort_coordinator.util.text import format_names
+from kubefort_coordinator.util.text import first_lines, format_names
 
 UPDATE_TIMEOUT_S = 2 * 3600.0
 
@@ -49,6 +50,7 @@ class RebootNodes(Phase):
 
     hosts: tuple[str, ...] = ()
     arguments: RebootArguments = field(default_factory=RebootArguments)
+    finished: set[str] = field(default_factory=set, init=False, compare=False, repr=False)
     name: ClassVar[str] = "reboot-nodes"
     deadline: ClassVar[float] = 86400.0
 
@@ -58,9 +60,9 @@ class RebootNodes(Phase):
         return f"Drain{', update' if update else ''} and reboot {format_names(self.hosts)}{condition}"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        steps = (self._step(coordinator, name) for name in self.hosts)
+        step = partial(self._step, coordinator)
         try:
-            outcome = await wait_concurrently(steps, node_phases.POLL_INTERVAL_S)
+            outcome = await wait_concurrently(self.hosts, step, self.finished, node_phases.POLL_INTERVAL_S)
         except _Stuck as error:
             running = (each.state for each in coordinator.records.operations() if each.state.status == "running")
             id = next((each.id for each in running if each.kind == "reboot"), "ID")
@@ -70,7 +72,8 @@ class RebootNodes(Phase):
             return outcome
         states = {name: coordinator.records.require_host(name).reboot for name in self.hosts}
         unresolved = {name: state.unresolved for name, state in states.items() if state.boot_id and state.unresolved}
-        return Done("\n".join(f"{name} still requires a reboot: {why}" for name, why in unresolved.items()))
+        lines = [f"{name} still requires a reboot: {why}" for name, why in unresolved.items()]
+        return Done("\n".join(first_lines(lines)))
 
     async def _step(self, coordinator: Coordinator, name: str) -> str:
         steps = {

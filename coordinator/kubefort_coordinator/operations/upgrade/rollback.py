@@ -49,12 +49,13 @@ def phases(arguments: UpgradeArguments, coordinator: Coordinator) -> tuple[Phase
 def make_plan(arguments: UpgradeArguments, coordinator: Coordinator) -> UpgradeRecord:
     """Return a plan with the upgraded hosts in reverse order, and those that the upgrade has cordoned."""
     upgrade = require_upgrade(coordinator)
-    order = [*upgrade.control_planes, *(name for batch in upgrade.workers for name in batch)]
+    names = (*upgrade.control_planes, *(name for batch in upgrade.workers for name in batch))
+    order = {name: position for position, name in enumerate(names)}
     hosts = [host for host in coordinator.hosts.members() if host.name not in arguments.skipped]
     upgraded = [
         host for host in hosts if has_upgraded(coordinator, host, upgrade) or (host.cordon and host.node_upgrade)
     ]
-    upgraded.sort(key=lambda host: order.index(host.name) if host.name in order else len(order), reverse=True)
+    upgraded.sort(key=lambda host: order.get(host.name, len(order)), reverse=True)
     workers = [host.name for host in upgraded if host.role != CONTROL_PLANE]
     return msgspec.structs.replace(
         upgrade,

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass, field
+from functools import partial
 from typing import ClassVar
 
 from kubefort.model.operation import DrainSettings
@@ -50,6 +51,7 @@ class RollBackNodes(Phase):
     version: str = ""
     hosts: tuple[str, ...] = ()
     settings: DrainSettings = field(default_factory=DrainSettings)
+    finished: set[str] = field(default_factory=set, init=False, compare=False, repr=False)
     name: ClassVar[str] = "roll-back-nodes"
     deadline: ClassVar[float] = 86400.0
 
@@ -58,7 +60,7 @@ class RollBackNodes(Phase):
         return f"Drain and roll back {format_names(self.hosts)} to {self.version}"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        return await wait_concurrently(self._roll_back_host(coordinator, name) for name in self.hosts)
+        return await wait_concurrently(self.hosts, partial(self._roll_back_host, coordinator), self.finished)
 
     async def _roll_back_host(self, coordinator: Coordinator, name: str) -> str:
         if has_switched(coordinator, name):

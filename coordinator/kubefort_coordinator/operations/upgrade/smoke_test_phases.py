@@ -5,6 +5,7 @@ from __future__ import annotations
 import secrets
 from collections.abc import Iterable
 from dataclasses import dataclass
+from functools import partial
 from typing import ClassVar
 
 import msgspec
@@ -13,7 +14,8 @@ from kubefort.model import reasons
 from kubefort.model.cluster import CONTROL_PLANE
 from kubefort.model.spec import Artifact, SmokeTestSpec
 
-from kubefort_coordinator.cluster import health_gates, host_health
+from kubefort_coordinator.cluster import health_gates, host_health, unchecked
+from kubefort_coordinator.cluster.slices import in_slices
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired import version_overrides
 from kubefort_coordinator.desired.render import artifacts_for
@@ -54,25 +56,26 @@ class TryArtifacts(Phase):
         skipped = [
             host.name for host in hosts if CHECK.lower() in map(str.lower, (*self.ignored, *host.ignored_checks))
         ]
-        hosts = [host for host in hosts if host.name not in skipped]
+        offline = unchecked.offline_workers(coordinator, hosts)
+        left_out = {*skipped}
+        hosts = [host for host in hosts if host.name not in left_out]
         if self.component == "etcd":
             hosts = [host for host in hosts if host.role == CONTROL_PLANE]
         # Only a component's smoke test downloads anything. See DistributeArtifacts for why etcd members take turns.
         turns = [[host] for host in hosts if self.component and host.role == CONTROL_PLANE]
         for group in (*turns, [host for host in hosts if [host] not in turns]):
-            self._request(coordinator, [host for host in group if host.smoke_test is None])
-            waits = [host_health.not_converged(coordinator, host.name) for host in group]
+            due = [host.name for host in group if host.smoke_test is None]
+            await in_slices(coordinator, due, partial(self._request, coordinator))
+            waits = [host_health.not_converged(coordinator, host.name) for host in group if host.name not in offline]
             require_usable(coordinator, self.version, (host.name for host in group))
             if any(waits):
                 return wait_for_all(waits)
-        return Done(f"nothing was tried on {format_names(skipped)}: {CHECK} is ignored" if skipped else "")
+        ignored = f"nothing was tried on {format_names(skipped)}: {CHECK} is ignored" if skipped else ""
+        return Done("\n".join(filter(None, (ignored, unchecked.defer(coordinator, offline)))))
 
-    def _request(self, coordinator: Coordinator, hosts: list[HostRecord]) -> None:
-        if hosts:
-            with coordinator.publisher.transaction(*(host.name for host in hosts)):
-                for host in hosts:
-                    smoke_test = SmokeTestSpec(secrets.token_hex(8), self._artifacts(coordinator, host))
-                    coordinator.publisher.update_host(host.name, smoke_test=smoke_test)
+    def _request(self, coordinator: Coordinator, name: str) -> None:
+        artifacts = self._artifacts(coordinator, coordinator.records.require_host(name))
+        coordinator.publisher.update_host(name, smoke_test=SmokeTestSpec(secrets.token_hex(8), artifacts))
 
     def _artifacts(self, coordinator: Coordinator, host: HostRecord) -> tuple[Artifact, ...]:
         """Return the host's artifacts to try, each with the version that it must report."""

@@ -69,9 +69,8 @@ class UpgradeRecord(Document, frozen=True, forbid_unknown_fields=False):
     """An upgrade that has started and has not yet completed.
 
     Attributes:
-        control_planes: The control-plane hosts in rollout order.
-        workers: The workers, in batches.
-        skipped: The hosts that are left out of the rollout.
+        control_planes, workers: The control-plane hosts in rollout order, and the workers in batches.
+        skipped, unchecked: The hosts that are left out of the rollout, and the workers that missed its first checks.
         snapshot: The name of the etcd snapshot that was saved before the upgrade.
         adopted: Whether the cluster's own Kubernetes objects have been updated to the new version.
         rollback: Whether hosts are rolling back. The rollout then covers only those that had left the old version.
@@ -86,6 +85,7 @@ class UpgradeRecord(Document, frozen=True, forbid_unknown_fields=False):
     skipped: tuple[str, ...] = ()
     adopted: bool = False
     rollback: bool = False
+    unchecked: tuple[str, ...] = ()
 
 
 class NodeUpgradeState(Document, frozen=True, forbid_unknown_fields=False):

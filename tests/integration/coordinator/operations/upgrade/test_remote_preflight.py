@@ -11,8 +11,11 @@ from kubefort.model.operation import OperationState
 from kubefort.model.spec import NodeSpec, Upgrade
 from kubefort.model.status import Check
 from kubefort.v1 import control_pb2
-from kubefort_coordinator.cluster import preflight
-from kubefort_coordinator.engine.phase import Wait
+from kubefort_coordinator.cluster import preflight, unchecked
+from kubefort_coordinator.context import Coordinator
+from kubefort_coordinator.engine.phase import Outcome, Wait
+from kubefort_coordinator.operations.upgrade import node_phases
+from kubefort_coordinator.operations.upgrade.cluster_phases import CheckCluster
 from kubefort_coordinator.phases.hosts import PreflightMembers
 
 from tests.support.coordinator.agent import Checks
@@ -66,19 +69,65 @@ async def test_preflight_waits_for_a_disconnected_host(running: Running) -> None
     assert await PreflightMembers(version=NEW).run(running.world.coordinator) == Wait("the agent on w-2 to connect")
 
 
-async def test_old_agent_is_a_warning_and_a_timeout_is_an_error(
+async def test_old_agents_and_silent_workers_are_warnings_and_a_silent_control_plane_is_an_error(
     running: Running, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await cluster(running)
     coordinator = running.world.coordinator
     coordinator.sessions.session("w-1").checks = False
     monkeypatch.setattr(preflight, "RESPONSE_TIMEOUT_S", 0.0)
+    monkeypatch.setattr(preflight, "WORKER_TIMEOUT_S", 0.0)
     monkeypatch.setattr(coordinator.remote_checks, "pending", lambda _: {})
     found = dict(await preflight.of_members(coordinator, NEW))
     assert (found["w-1"].severity, "too old" in found["w-1"].message) == ("warning", True)
-    assert (found["w-2"].severity, "did not finish" in found["w-2"].message) == ("error", True)
+    assert (found["cp-2"].severity, found["w-2"]) == ("error", preflight.UNANSWERED)
     with pytest.raises(InvalidInput, match="no longer pending"):
         coordinator.remote_checks.answer("w-2", "any", ())
+
+
+async def test_a_silent_worker_is_checked_before_its_own_step(
+    running: Running, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await cluster_with_failed_checks(running)
+    coordinator = running.world.coordinator
+    ask = coordinator.remote_checks.ask
+
+    async def slow(host: str, question: Upgrade, timeout: float) -> tuple[Check, ...]:
+        if host == "w-2" and timeout == preflight.WORKER_TIMEOUT_S:
+            raise TimeoutError
+        return await ask(host, question, timeout)
+
+    monkeypatch.setattr(coordinator.remote_checks, "ask", slow)
+    assert f"w-2: {preflight.describe(preflight.UNANSWERED)}" in await plan(running)
+    state = await upgrade(running, options())
+    assert (state.status, "w-2: [DiskSpace]" in state.error) == ("paused", True)
+    assert [coordinator.hosts.has_version(name, NEW) for name in ("w-1", "w-2")] == [True, False]
+    assert "cordon w-2" not in running.fakes.kubernetes.log
+    running.world.host_named("w-2").preflight = ()
+    assert (await upgrade(running, options())).status == "succeeded"
+
+
+async def test_a_worker_that_dies_after_the_start_stops_only_its_own_step(
+    running: Running, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await cluster(running)
+    coordinator, check = running.world.coordinator, CheckCluster.run
+
+    async def check_then_die(self: CheckCluster, coordinator: Coordinator) -> Outcome:
+        outcome = await check(self, coordinator)
+        if not isinstance(outcome, Wait):
+            await running.world.host_named("w-2").stop()
+        return outcome
+
+    monkeypatch.setattr(CheckCluster, "run", check_then_die)
+    monkeypatch.setattr(unchecked, "OFFLINE_AFTER_S", 0.0)
+    monkeypatch.setattr(node_phases, "RETURN_TIMEOUT_S", 0.0)
+    state = await upgrade(running, options())
+    assert [(each.name, each.host) for each in state.phases if each.status == "failed"] == [("upgrade-nodes", "w-2")]
+    named = [each.name for each in state.phases if "w-2" in each.warnings]
+    assert (state.status, named) == ("paused", ["preflight", "distribute-artifacts", "try-artifacts"])
+    assert (await upgrade(running, options(skip_unreachable=True))).status == "succeeded"
+    assert [coordinator.hosts.has_version(name, NEW) for name in ("w-1", "w-2")] == [True, False]
 
 
 @pytest.fixture

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import AsyncIterator, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -26,6 +27,9 @@ class Api:
         if self.unreachable:
             raise Unavailable("connection refused")
         return ""
+
+    async def pages(self, kind: str, **_: str) -> AsyncIterator[Sequence[dict[str, Any]]]:
+        yield await self.list(kind)
 
     async def list(self, kind: str, **_: str) -> list[dict[str, Any]]:
         return [self.node] if kind == "Node" else []

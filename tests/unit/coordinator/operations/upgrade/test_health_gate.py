@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -33,6 +33,9 @@ class Api:
             raise Unavailable("connection refused")
         self.listed += kind == "Node"
         return []
+
+    async def pages(self, kind: str, **_: str) -> AsyncIterator[Sequence[dict[str, Any]]]:
+        yield await self.list(kind)
 
     async def metrics(self) -> str:
         line = 'apiserver_request_total{{code="{}",resource="pods"}} {}'

@@ -1,0 +1,45 @@
+"""Decide which Nodes a health gate reads, so that the gate between two hosts does not list 5,000 of them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+NODES_PER_HOST = 100
+"""Listing all Nodes may cost this many for each host that has changed. A smaller cluster is therefore always listed."""
+LIST_INTERVAL_S = 600.0
+MAX_SINGLE_READS = 25
+
+
+class NodeSurvey:
+    """What has happened since all Nodes were last listed. Kept in memory only, so a new coordinator lists them."""
+
+    def __init__(self) -> None:
+        self._listed_at: float | None = None
+        self._nodes = self._changed = 0
+        self._batch: set[str] = set()
+        self._batch_ended = False
+        self._not_ready: set[str] = set()
+
+    def reset(self) -> None:
+        """Make the next gate list all Nodes."""
+        self._listed_at = None
+
+    def changing(self, name: str) -> None:
+        """Note that a rollout is about to change a node."""
+        if self._batch_ended:
+            self._batch, self._batch_ended = set(), False
+        self._changed += name not in self._batch
+        self._batch.add(name)
+
+    def to_read(self, suspects: Iterable[str], now: float) -> set[str] | None:
+        """Return `suspects`, the last batch and the nodes that were not Ready; None if all Nodes must be listed."""
+        names = {*suspects, *self._batch, *self._not_ready}
+        if self._listed_at is None or now - self._listed_at > LIST_INTERVAL_S or len(names) > MAX_SINGLE_READS:
+            return None
+        return None if max(1, self._changed) * NODES_PER_HOST >= self._nodes else names
+
+    def listed(self, nodes: int, now: float) -> None:
+        self._listed_at, self._nodes, self._changed = now, nodes, 0
+
+    def found(self, not_ready: Iterable[str]) -> None:
+        self._not_ready, self._batch_ended = {*not_ready}, True
