@@ -72,6 +72,18 @@ contents:
   - src: packaging/etc/agent.yaml
     dst: /usr/share/kubefort/agent.yaml
     file_info: {mode: 0644}
+  - dst: /usr/share/kubefort/monitoring
+    type: dir
+    file_info: {mode: 0755}
+  - src: packaging/monitoring/rules.yml
+    dst: /usr/share/kubefort/monitoring/rules.yml
+    file_info: {mode: 0644}
+  - src: packaging/monitoring/grafana.json
+    dst: /usr/share/kubefort/monitoring/grafana.json
+    file_info: {mode: 0644}
+  - src: docs/reference/alerts.md
+    dst: /usr/share/kubefort/monitoring/alerts.md
+    file_info: {mode: 0644}
   - src: build/packages/${KUBEFORT_ARCH}/sbom.cdx.json
     dst: /usr/share/kubefort/sbom.cdx.json
     expand: true

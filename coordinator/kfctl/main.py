@@ -28,6 +28,7 @@ SECTIONS = {
         "doctor": "Diagnose problems and suggest fixes.",
         "logs": "Print the logs of a cluster component.",
         "events": "Show events from the cluster's hosts.",
+        "metrics": "Set up monitoring with Prometheus.",
         "plan": "Show drift, or preview a changed cluster.yaml.",
         "operation": "List, watch, pause, resume or abort operations.",
     },

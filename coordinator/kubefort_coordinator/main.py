@@ -27,6 +27,7 @@ from kubefort_coordinator.cluster import snapshots
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.daemon import backup
 from kubefort_coordinator.daemon.leadership import LeaderElection
+from kubefort_coordinator.daemon.metrics.endpoint import Endpoint
 from kubefort_coordinator.pki import operators
 from kubefort_coordinator.state import audit
 from kubefort_coordinator.state.records import Records, Settings
@@ -79,10 +80,12 @@ def parser() -> argparse.ArgumentParser:
     for flag, port, clients in (
         ("--enrolment-port", paths.ENROLMENT_PORT, "hosts that join with a token"),
         ("--fleet-port", paths.FLEET_PORT, "agents and kfctl"),
+        ("--metrics-port", paths.METRICS_PORT, "Prometheus"),
     ):
         command.add_argument(
             flag, type=int, default=port, metavar="PORT", help=f"Port for {clients} (default: {port})."
         )
+    command.add_argument("--no-metrics", action="store_true", help="Do not open the metrics port.")
 
     command = add_command(
         "backup",
@@ -165,8 +168,10 @@ def setup(state_dir: Path, address: str, csr: Path | None, certificate_out: Path
         coordinator.close()
 
 
-async def run(state_dir: Path, listen: str, enrolment_port: int, fleet_port: int) -> None:
-    """Serve until SIGTERM or SIGINT."""
+async def run(
+    state_dir: Path, listen: str, enrolment_port: int, fleet_port: int, metrics_port: int | None = None
+) -> None:
+    """Serve until SIGTERM or SIGINT. Without `metrics_port`, no metrics are served."""
     most = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))  # a connection uses three, and the default is 1,024
     election = LeaderElection(
@@ -175,12 +180,15 @@ async def run(state_dir: Path, listen: str, enrolment_port: int, fleet_port: int
         lambda store: Coordinator(state_dir, store, enrolment_port=enrolment_port, fleet_port=fleet_port),
     )
     work, heartbeat = asyncio.create_task(election.run()), asyncio.create_task(watchdog(election.summary))
+    metrics = None if metrics_port is None else asyncio.create_task(Endpoint(election, metrics_port).run())
     for number in (signal.SIGTERM, signal.SIGINT):
         asyncio.get_running_loop().add_signal_handler(number, work.cancel)
     with contextlib.suppress(asyncio.CancelledError):
         await work
     notify("STOPPING=1")
     heartbeat.cancel()
+    if metrics is not None:
+        metrics.cancel()
 
 
 def main() -> None:
@@ -197,7 +205,12 @@ def main() -> None:
         elif arguments.command == "snapshots":
             print(document.encode(list_snapshots(arguments.state_dir)).decode())
         else:
-            asyncio.run(run(arguments.state_dir, arguments.listen, arguments.enrolment_port, arguments.fleet_port))
+            ports = (
+                arguments.enrolment_port,
+                arguments.fleet_port,
+                None if arguments.no_metrics else arguments.metrics_port,
+            )
+            asyncio.run(run(arguments.state_dir, arguments.listen, *ports))
     except KubefortError as error:
         sys.exit(f"kubefort-coordinator: {error}")
 

@@ -168,7 +168,7 @@ class Report:
         """Emit an event for an applied resource. `touched` is the Unix time of the drift, or 0 if unknown."""
         if drift:
             when = time.strftime(", changed at %H:%M:%S", time.localtime(touched)) if touched else ""
-            self.event("DriftRepaired", f"{key}: restored{when}", diff=diff, kind="Warning")
+            self.event(reasons.DRIFT_REPAIRED, f"{key}: restored{when}", diff=diff, kind="Warning")
         else:
             self.event("Applied", f"{key}: applied", diff=diff)
 

@@ -35,6 +35,7 @@ class AgentSession:
         trusts: The digest of the CA bundle with which the agent last connected.
         paced: Whether the agent was told to report only changes.
         asked: How often the coordinator has asked for a status that was not due.
+        drift_repairs: The number of DriftRepaired events that the agent sent to this coordinator.
     """
 
     disconnected_at: float
@@ -49,6 +50,7 @@ class AgentSession:
     trusts: str = ""
     paced: bool = False
     asked: int = 0
+    drift_repairs: int = 0
     _seen_at: float = 0.0
 
     def saw(self, now: float) -> None:

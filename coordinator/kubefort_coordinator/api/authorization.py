@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import contextvars
+import time
 import urllib.parse
 from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass
@@ -20,6 +21,7 @@ from kubefort.system import log
 from kubefort_coordinator.api.access import ACCESS
 from kubefort_coordinator.api.live_calls import Call, LiveCalls
 from kubefort_coordinator.state.records import Records
+from kubefort_coordinator.util.rpc_counts import RpcCounts
 from kubefort_coordinator.util.sampled_log import SampledLog
 
 LOG = log.get("access")
@@ -137,6 +139,7 @@ class AuthorizationInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc
         self._records = records
         self._calls = LiveCalls(records)
         self._auditor = auditor
+        self.counts = RpcCounts()
 
     def _admit(self, method: str, context: Any) -> Caller:
         pems = context.auth_context().get("x509_pem_cert") or [b""]
@@ -149,11 +152,12 @@ class AuthorizationInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc
 
     async def _enter(self, method: str, context: Any) -> None:
         """Set CALLER, or abort the call if it is not allowed."""
+        self.counts.started[method] += 1
         try:
             CALLER.set(self._admit(method, context))
         except KubefortError as error:
             _REFUSALS.warning("call refused", address_of(context.peer()), method=method, error=error.message)
-            await _abort(context, error)
+            await self._abort(method, context, error)
 
     def _track(self, method: str, context: Any) -> contextlib.AbstractContextManager[Call]:
         return self._calls.track(CALLER.get().name, lambda: self._admit(method, context))
@@ -161,11 +165,14 @@ class AuthorizationInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc
     def _unary(self, method: str, inner: Handler) -> Handler:
         async def call(request: Any, context: Any) -> Any:
             await self._enter(method, context)
+            begin = time.monotonic()
             try:
                 with self._track(method, context) as live:
                     return await live.run(lambda: inner(request, context))
             except KubefortError as error:
-                await _abort(context, error)
+                await self._abort(method, context, error)
+            finally:
+                self.counts.finished(method, time.monotonic() - begin)
 
         return call
 
@@ -179,7 +186,7 @@ class AuthorizationInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc
                             check_key(CALLER.get(), self._records)  # it may have been revoked just now
                             yield answer
             except KubefortError as error:
-                await _abort(context, error)
+                await self._abort(method, context, error)
 
         return call
 
@@ -204,7 +211,7 @@ class AuthorizationInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc
             return grpc.unary_stream_rpc_method_handler(self._stream(method, handler.unary_stream), **serializers)
         return grpc.unary_unary_rpc_method_handler(self._unary(method, handler.unary_unary), **serializers)
 
-
-async def _abort(context: Any, error: KubefortError) -> None:
-    code, details = status_of(error)
-    await context.abort(code, details)
+    async def _abort(self, method: str, context: Any, error: KubefortError) -> None:
+        code, details = status_of(error)
+        self.counts.errors[method, code.name] += 1
+        await context.abort(code, details)

@@ -18,6 +18,7 @@ from kubefort.model.access import AuditEntry
 from kubefort.model.health import HostHealth
 from kubefort.model.operation import OperationState
 from kubefort.model.provided import secret_name, sources
+from kubefort.model.reasons import DRIFT_REPAIRED
 from kubefort.model.spec import EtcdRestore, NodeSpec
 from kubefort.model.status import Check, Event, NodeStatus
 from kubefort.model.text import printable
@@ -227,6 +228,7 @@ class Fleet(FleetServiceServicer):
             elif what == "event":
                 event = bounds.decode(message.event, Event, bounds.MAX_EVENT_BYTES, f"event of {host}")
                 self._coordinator.events.receive(host, event)
+                self._coordinator.sessions.session(host).drift_repairs += event.reason == DRIFT_REPAIRED
 
     async def SignCertificate(self, request: wire.SignCertificateRequest, context: Any) -> wire.SignCertificateResponse:
         spec = self._coordinator.publisher.spec(CALLER.get().name)

@@ -42,7 +42,7 @@ class LeaderElection:
 
     Attributes:
         make: Builds the coordinator for an etcd store or, given None, for the local SQLite file.
-        serving: The coordinator while this process serves, otherwise None.
+        serving: The coordinator while this process serves, otherwise None. `server` is its server.
     """
 
     directory: Path
@@ -50,6 +50,7 @@ class LeaderElection:
     make: Callable[[Store | None], Coordinator]
     config: Path = paths.COORDINATORS
     serving: Coordinator | None = field(default=None, init=False)
+    server: Server | None = field(default=None, init=False)
     _last_error: str = field(default="", init=False)
     _full_etcd: FullEtcd = field(default_factory=FullEtcd, init=False)
 
@@ -58,6 +59,11 @@ class LeaderElection:
         if self.serving is not None:
             return f"{self.serving.sessions.connected_count} agents are connected"
         return self._last_error or "standing by"
+
+    def own_address(self) -> str:
+        """Return the address of this host if it is one of several coordinators, otherwise ""."""
+        config = coordinators.load(self.config)
+        return config.address if config else ""
 
     async def run(self) -> None:
         """Run until cancelled. Raises KubefortError if a standalone coordinator cannot continue."""
@@ -148,7 +154,7 @@ class LeaderElection:
         server, tasks = Server(coordinator), list[asyncio.Task[object]]()
         try:
             await server.start(self.listen)
-            self.serving = coordinator
+            self.serving, self.server = coordinator, server
             notify("READY=1")
             tasks += [asyncio.create_task(server.wait()), asyncio.create_task(coordinator.moves.wait())]
             tasks += map(
@@ -165,7 +171,7 @@ class LeaderElection:
             for each in done:
                 each.result()
         finally:
-            self.serving = None
+            self.serving = self.server = None
             for each in tasks:
                 each.cancel()
             await server.stop()

@@ -59,7 +59,7 @@ class Port:
             self.server.add_secure_port(f"unix:{directory}/grpc", credentials)
             descriptor = os.open(f"{directory}/grpc", os.O_PATH)
         self._open.callback(os.close, descriptor)
-        self.listener = Listener(_listen(listen, port), f"/proc/self/fd/{descriptor}", self._limits, is_worker)
+        self.listener = Listener(listen_on(listen, port), f"/proc/self/fd/{descriptor}", self._limits, is_worker)
         self._open.callback(self.listener.close)
         return self.listener.port
 
@@ -75,7 +75,8 @@ class Port:
             await asyncio.sleep(0)  # relay gRPC's last frames
 
 
-def _listen(listen: str, port: int) -> socket.socket:
+def listen_on(listen: str, port: int) -> socket.socket:
+    """Return a listening TCP socket. Raises KubefortError if the port is in use."""
     host = listen.strip("[]")
     everywhere = host == "::"
     if everywhere and not socket.has_dualstack_ipv6():

@@ -32,6 +32,7 @@ class Server:
         self._coordinator = coordinator
         self.runner = Runner(coordinator, KINDS, interruption)
         gate = AuthorizationInterceptor(coordinator.records, Auditor(coordinator))
+        self.rpcs = gate.counts
         limits = limits or Limits()
         self._enrolment = Port(coordinator.records, (gate,), limits, streams=4, message_bytes=64 * KIB)
         self._fleet = Port(coordinator.records, (gate,), limits, streams=64, message_bytes=16 * MIB)
@@ -61,6 +62,10 @@ class Server:
         self._loops = [asyncio.create_task(each) for each in (self.runner.run(), certificate.run(), *loops)]
         self._loops.append(asyncio.create_task(service_addresses.run(coordinator)))
         LOG.info("listening", enrolment=coordinator.enrolment_port, fleet=coordinator.fleet_port)
+
+    def connections(self) -> dict[str, int]:
+        """Return the number of open connections of each port, after `start`."""
+        return {"enrolment": len(self._enrolment.listener.connections), "fleet": len(self._fleet.listener.connections)}
 
     async def wait(self) -> None:
         """Wait until the runner or another background loop fails, and raise its error."""

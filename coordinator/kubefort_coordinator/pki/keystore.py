@@ -171,11 +171,12 @@ class Pki:
                 files.sync_directory(target.parent)
                 files.sync_directory(path.parent)
 
-    def server(self, address: str) -> tuple[str, str]:
-        """Return the key and certificate chain (PEM) for the gRPC servers. Only the key is stored on disk."""
+    def server(self, address: str, key: str = "") -> tuple[str, str]:
+        """Return a server's key and certificate chain (PEM). Without `key`, the one that is stored on disk is used."""
         ca, name = self._trusted()[0], f"{_versioned('pki/server', self._fleet().version)}.key"
-        self._make(name, identity.new_key)
-        key = self._read(name).decode()
+        if not key:
+            self._make(name, identity.new_key)
+            key = self._read(name).decode()
         dns = [identity.SERVER_NAME, "localhost", socket.gethostname().lower()]
         addresses = ["127.0.0.1", "::1"]
         try:

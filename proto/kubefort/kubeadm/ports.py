@@ -12,7 +12,7 @@ from kubefort.kubeadm.proxy import proxy_ports
 from kubefort.model.cluster import Cluster
 from kubefort.model.spec import NodeSpec
 from kubefort.model.vip import CONNECTIONS_PORT
-from kubefort.system.paths import ENROLMENT_PORT, FLEET_PORT
+from kubefort.system.paths import ENROLMENT_PORT, FLEET_PORT, METRICS_PORT
 
 Protocol = Literal["tcp", "udp", "vrrp"]
 Owner = Literal["coordinator", "api", "etcd", "vip", "api-vip", "balancer", "balancer-status", "node", "node-ports"]
@@ -53,6 +53,7 @@ _PROXY_HEALTH, _PROXY_METRICS = PROXY_PORTS
 TABLE = (
     Port(ENROLMENT_PORT, "coordinator", "Enrolment", "Joining hosts, other coordinators"),
     Port(FLEET_PORT, "coordinator", "Coordinator API, with mutual TLS", "Agents, `kfctl`"),
+    Port(METRICS_PORT, "coordinator", "Metrics, with mutual TLS", "Prometheus"),
     Port(PORTS["kube-apiserver"][0], "api", "kube-apiserver", "All hosts, API clients"),
     Port(Cluster("").load_balancer_port, "balancer", "HAProxy or NGINX (`loadBalancerPort`)", "All hosts, API clients"),
     Port(_ETCD_CLIENT, "etcd", "etcd clients", "Control-plane hosts, the coordinator"),

@@ -35,3 +35,6 @@ SELF_UPGRADE_ROLLED_BACK = "SelfUpgradeRolledBack"
 
 REBOOT_FAILED = "RebootFailed"
 """systemd did not accept the request to reboot the host."""
+
+DRIFT_REPAIRED = "DriftRepaired"
+"""The reason of an event, not of a pending entry: the agent restored a resource that something else had changed."""

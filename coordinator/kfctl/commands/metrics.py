@@ -1,0 +1,53 @@
+"""kfctl metrics: let Prometheus scrape the coordinators."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import click
+
+from kfctl.cli.options import Output, config_of, mutating, output_option, run
+
+
+@click.group()
+def command() -> None:
+    """Set up monitoring with Prometheus.
+
+    Each coordinator serves metrics for itself, and the leader also for every host. Prometheus needs a client
+    certificate to read them.
+    """
+
+
+@command.command()
+@click.argument("directory", type=click.Path(path_type=Path, file_okay=False))
+@click.option("--name", default="prometheus", show_default=True, help="Name of the viewer to create.")
+@click.option("--group", default="", metavar="GROUP", help="Group that may read the private key, such as prometheus.")
+@mutating()
+@output_option
+@click.pass_context
+def setup(context: click.Context, directory: Path, name: str, group: str, dry_run: bool, output: Output) -> None:
+    """Write credentials for Prometheus, and print its scrape configuration.
+
+    The first run needs the role admin. It creates a viewer, and writes its key, the fleet CA and the coordinators'
+    addresses to DIRECTORY.
+
+    Later runs use only the credentials in DIRECTORY. They renew the certificate if it is due, follow a rotation of the
+    fleet CA, and update the addresses. Run the command daily. Prometheus notices the changes without a reload.
+
+    \b
+    Examples:
+      # Create the credentials, and a file for scrape_config_files in prometheus.yml
+      kfctl metrics setup /etc/prometheus/kubefort --group prometheus > /etc/prometheus/kubefort.yml
+    """
+    from kfctl.actions import metrics
+    from kfctl.output.formatting import print_result
+
+    done = run(metrics.setup(config_of(context), directory.absolute(), name, group, dry_run=dry_run))
+    verb = ("create" if done.created else "update") if dry_run else ("created" if done.created else "updated")
+    if output == "text":
+        note = f"{'would ' if dry_run else ''}{verb} the credentials of the viewer {done.name} in {directory}"
+        click.echo(note, err=True)
+    status = "dry-run" if dry_run else verb
+    print_result(
+        output, done.config.rstrip(), status, operator=done.name, targets=done.targets, scrapeConfig=done.config
+    )

@@ -1,0 +1,1 @@
+"""Prometheus metrics of the coordinator and of all hosts."""

@@ -1,0 +1,80 @@
+"""Every metric of Kubefort. docs/reference/metrics.md has the same table, and a test compares the two."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Literal
+
+ALL: list[Metric] = []
+
+
+@dataclass(frozen=True, eq=False)
+class Metric:
+    name: str
+    kind: Literal["gauge", "counter"]
+    labels: tuple[str, ...]
+    help: str
+
+
+Sample = tuple[Metric, float, tuple[str, ...]]
+"""A metric, a value, and the values of the metric's labels."""
+
+
+def _add(name: str, labels: str, help: str) -> Metric:
+    ALL.append(Metric(f"kubefort_{name}", "counter" if name.endswith("_total") else "gauge", (*labels.split(),), help))
+    return ALL[-1]
+
+
+BUILD = _add("coordinator_build_info", "version", "Always 1.")
+LEADER = _add("coordinator_leader", "", "1 if this coordinator serves agents and kfctl, 0 if it follows.")
+STORE = _add("coordinator_store_info", "store", "Always 1. The store is sqlite or etcd.")
+STORE_SIZE = _add("coordinator_store_size_bytes", "", "Size of the local database, with its write-ahead log.")
+CLIENT_EXPIRY = _add(
+    "scrape_certificate_expiration_timestamp_seconds", "", "Expiry of the client certificate of this scrape."
+)
+
+CONNECTIONS = _add("coordinator_connections", "port", "Open connections to the enrolment port or the fleet port.")
+RPCS = _add("coordinator_rpcs_started_total", "method", "Calls that were started.")
+RPC_ERRORS = _add("coordinator_rpc_errors_total", "method code", "Calls that were answered with an error.")
+RPCS_TIMED = _add("coordinator_unary_rpcs_finished_total", "method", "Finished calls that have a single response.")
+RPC_SECONDS = _add("coordinator_unary_rpc_seconds_total", "method", "Time that those calls took.")
+
+CLUSTER = _add("cluster_info", "name kubernetes_version", "Always 1.")
+HOSTS = _add("hosts", "role state", "Hosts in each state, according to their last reports.")
+OPERATIONS = _add("operations", "kind status", "Operations in the journal.")
+OPERATION_FAILED = _add("operation_failed", "kind", "1 if an operation failed and no later one replaced it.")
+PHASES = _add("operation_phases", "kind status", "Phases of the running operations.")
+PROGRESS = _add(
+    "operation_progress_timestamp_seconds", "kind", "When the slowest running operation last started or ended a phase."
+)
+VIP_HOLDERS = _add("cluster_vip_holders", "", "Hosts that report holding the virtual IP. Absent without a virtual IP.")
+VIP_UNKNOWN = _add("cluster_vip_unknown_hosts", "", "Hosts that might hold the virtual IP, but are not connected.")
+ADDRESS_HOLDERS = _add("service_address_holders", "address service", "Hosts that report holding a Service address.")
+ADDRESS_PROBLEMS = _add("service_address_problems", "reason", "Problems of Service addresses, as in kfctl doctor.")
+FLEET_CA_EXPIRY = _add("fleet_ca_expiration_timestamp_seconds", "", "Expiry of the fleet CA.")
+SNAPSHOT = _add("etcd_snapshot_timestamp_seconds", "", "When the newest verified etcd snapshot was saved, or 0.")
+UPLOAD = _add(
+    "etcd_snapshot_uploaded_timestamp_seconds", "", "When the newest snapshot in S3 was saved, or 0. Absent without S3."
+)
+SNAPSHOT_INTERVAL = _add("etcd_snapshot_interval_seconds", "", "Interval of scheduled snapshots, or 0 if they are off.")
+BACKUP = _add("backup_timestamp_seconds", "", "When the last coordinator backup was made, or 0.")
+BACKUP_OUTDATED = _add(
+    "backup_outdated", "", "1 if there is no backup, or if keys or hosts changed after the last one."
+)
+
+HOST = _add("host_info", "host role kubernetes_version agent_version", "Always 1.")
+CONNECTED = _add("host_connected", "host", "1 if the agent is connected.")
+CONVERGED = _add("host_converged", "host", "1 if the host matches its current spec.")
+HEALTHY = _add("host_healthy", "host", "1 if all components of the host are healthy.")
+DRIFT = _add("host_drift_repairs_total", "host", "Resources that the agent restored after drift.")
+EXPIRY = _add(
+    "host_certificate_expiration_timestamp_seconds", "host", "Earliest expiry of a certificate or CA of the host."
+)
+COMPONENT = _add(
+    "host_component_healthy", "host component", "1 if the component is healthy. For a worker, present only while 0."
+)
+PENDING = _add("host_pending_resources", "host", "Reasons why the host has not converged. Absent if there is none.")
+LAST_SEEN = _add("host_last_seen_timestamp_seconds", "host", "Last report of a disconnected host to this leader.")
+PAUSED = _add("host_paused", "host", "1 while the host is paused, otherwise absent.")
+REBOOT = _add("host_reboot_required", "host", "1 while the host requires a reboot, otherwise absent.")
+VIP_HOLDER = _add("host_vip_holder", "host", "1 if this connected control-plane host holds the virtual IP.")

@@ -1,0 +1,72 @@
+"""The samples of one host. A healthy worker has six, and nothing that a host reports can add series without limit."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+
+import kubefort
+from kubefort.kubeadm.names import BALANCERS, CONTROL_PLANE_COMPONENTS
+from kubefort.model.cluster import CONTROL_PLANE
+from kubefort.model.overview import HostOverview
+from kubefort.model.status import NodeStatus
+
+from kubefort_coordinator.daemon.metrics import catalog
+from kubefort_coordinator.daemon.metrics.catalog import Sample
+from kubefort_coordinator.state.records import HostRecord
+
+OTHER = "other"
+COMPONENTS = frozenset({*CONTROL_PLANE_COMPONENTS, *BALANCERS, "kubelet", "kube-proxy", "containerd", "docker"})
+MAX_VERSIONS = 16
+_VERSION = re.compile(r"[0-9]{1,4}\.[0-9]{1,4}\.[0-9]{1,4}[0-9A-Za-z.+~-]{0,24}")
+
+
+class Versions:
+    """The agent versions that may be label values: the first MAX_VERSIONS well-formed ones that this process saw."""
+
+    def __init__(self) -> None:
+        self._known = {kubefort.__version__}
+
+    def label(self, version: str) -> str:
+        if version not in self._known and len(self._known) < MAX_VERSIONS and _VERSION.fullmatch(version):
+            self._known.add(version)
+        return version if not version or version in self._known else OTHER
+
+
+def samples(
+    host: HostOverview, record: HostRecord, drift_repairs: int, versions: Versions, now: float
+) -> Iterator[Sample]:
+    """Yield the samples of a host. The last report of a disconnected host counts only for version and certificates."""
+    name, status = (host.name,), host.status
+    agent = versions.label(status.version) if status else ""
+    yield catalog.HOST, 1, (host.name, host.role, host.kubernetes_version, agent)
+    yield catalog.CONNECTED, host.connected, name
+    yield catalog.DRIFT, drift_repairs, name
+    expiries = [record.certificate_not_after]
+    for each in status.certificates if status else ():
+        expiries += each.not_after, each.served_not_after
+    if earliest := min((each for each in expiries if each > 0), default=0.0):
+        yield catalog.EXPIRY, earliest, name
+    if host.paused_until > now:
+        yield catalog.PAUSED, 1, name
+    if not host.connected and host.last_seen:
+        yield catalog.LAST_SEEN, host.last_seen, name
+    if host.connected and status is not None:
+        yield from _reported(host, status)
+
+
+def _reported(host: HostOverview, status: NodeStatus) -> Iterator[Sample]:
+    name = (host.name,)
+    yield catalog.CONVERGED, status.converged and status.observed_generation == host.generation, name
+    components: dict[str, bool] = {}
+    for each in status.conditions:
+        component = each.name if each.name in COMPONENTS else OTHER
+        components[component] = each.ok and components.get(component, True)
+    yield catalog.HEALTHY, all(components.values()), name
+    for component, healthy in components.items():
+        if not healthy or host.role == CONTROL_PLANE:
+            yield catalog.COMPONENT, healthy, (host.name, component)
+    if status.pending:
+        yield catalog.PENDING, len(status.pending), name
+    if status.reboot_required:
+        yield catalog.REBOOT, 1, name
