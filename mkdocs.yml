@@ -76,6 +76,7 @@ nav:
       - tasks/three-coordinators.md
       - tasks/operators-and-tokens.md
       - tasks/audit.md
+      - tasks/monitoring.md
       - tasks/troubleshoot.md
   - Concepts:
       - concepts/architecture.md
@@ -92,6 +93,8 @@ nav:
       - reference/cis.md
       - reference/package.md
       - reference/ports.md
+      - reference/metrics.md
+      - reference/alerts.md
       - reference/connection-limits.md
       - reference/host-network.md
       - reference/host-limits.md

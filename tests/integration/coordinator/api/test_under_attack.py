@@ -31,7 +31,7 @@ async def test_coordinator_serves_others_in_bounded_memory_and_logs_little(tmp_p
     bound = coordinator.tokens.create("worker", host="honest")  # needs no API server
     artifact = await asyncio.to_thread(_large_artifact, coordinator)
     coordinator.close()
-    ports = (f"--enrolment-port={world.enrolment_port}", f"--fleet-port={world.fleet_port}")
+    ports = (f"--enrolment-port={world.enrolment_port}", f"--fleet-port={world.fleet_port}", "--metrics-port=0")
     command = ("-m", "kubefort_coordinator.main", f"--state-dir={tmp_path / 'state'}", "run", "--listen=127.0.0.1")
     with (tmp_path / "log").open("wb") as log:
         server = await asyncio.create_subprocess_exec(sys.executable, *command, *ports, stderr=log)

@@ -110,6 +110,7 @@ COMMANDS = {
     "convert": "--component etcd --to systemd",
     "restart": "etcd",
     "load-balancer set": "haproxy",
+    "metrics setup": "scrape --dry-run",
     "operator list": "",
     "operator request": "",
     "operator create": "alice --csr alice.csr",

@@ -1,0 +1,88 @@
+# Cases for `promtool test rules`, for the alerts that take hours. Each check lists all alerts that fire.
+rule_files: [rules.yml]
+evaluation_interval: 4m
+tests:
+  - name: All is well
+    interval: 4m
+    input_series:
+      - {series: 'up{job="kubefort",instance="a"}', values: 1x60}
+      - {series: 'kubefort_coordinator_leader{job="kubefort",instance="a"}', values: 1x60}
+      - {series: 'kubefort_scrape_certificate_expiration_timestamp_seconds{job="kubefort",instance="a"}', values: 2678400x60}
+      - {series: 'kubefort_host_certificate_expiration_timestamp_seconds{job="kubefort",instance="a",host="w1"}', values: 2678400x60}
+      - {series: 'kubefort_fleet_ca_expiration_timestamp_seconds{job="kubefort",instance="a"}', values: 15638400x60}
+      - {series: 'kubefort_operation_progress_timestamp_seconds{job="kubefort",instance="a",kind="upgrade"}', values: 0+240x60}
+      - {series: 'kubefort_etcd_snapshot_timestamp_seconds{job="kubefort",instance="a"}', values: 0+240x60}
+      - {series: 'kubefort_etcd_snapshot_uploaded_timestamp_seconds{job="kubefort",instance="a"}', values: 0+240x60}
+      - {series: 'kubefort_etcd_snapshot_interval_seconds{job="kubefort",instance="a"}', values: 3600x60}
+    promql_expr_test:
+      - {expr: &firing 'count by (alertname) (ALERTS{alertstate="firing"})', eval_time: 236m, exp_samples: []}
+
+  - name: Certificates expire in 20 days
+    interval: 4m
+    input_series:
+      - {series: 'up{job="kubefort",instance="a"}', values: 1x60}
+      - {series: 'kubefort_coordinator_leader{job="kubefort",instance="a"}', values: 1x60}
+      - {series: 'kubefort_scrape_certificate_expiration_timestamp_seconds{job="kubefort",instance="a"}', values: 1728000x60}
+      - {series: 'kubefort_host_certificate_expiration_timestamp_seconds{job="kubefort",instance="a",host="w0"}', values: 1728000x60}
+      - {series: 'kubefort_host_certificate_expiration_timestamp_seconds{job="kubefort",instance="a",host="w1"}', values: 1728000x60}
+      - {series: 'kubefort_host_certificate_expiration_timestamp_seconds{job="kubefort",instance="a",host="w2"}', values: 1728000x60}
+      - {series: 'kubefort_fleet_ca_expiration_timestamp_seconds{job="kubefort",instance="a"}', values: 15465600x60}
+    promql_expr_test:
+      - {expr: *firing , eval_time: 56m, exp_samples: []}
+      - {expr: *firing , eval_time: 64m, exp_samples: [{labels: '{alertname="KubefortScrapeCertificateExpiring"}', value: 1}, {labels: '{alertname="KubefortCertificateExpiring"}', value: 1}, {labels: '{alertname="KubefortFleetCAExpiring"}', value: 1}]}
+
+  - name: Certificates expire in 6 days
+    interval: 4m
+    input_series:
+      - {series: 'up{job="kubefort",instance="a"}', values: 1x60}
+      - {series: 'kubefort_coordinator_leader{job="kubefort",instance="a"}', values: 1x60}
+      - {series: 'kubefort_host_certificate_expiration_timestamp_seconds{job="kubefort",instance="a",host="w0"}', values: 518400x60}
+      - {series: 'kubefort_host_certificate_expiration_timestamp_seconds{job="kubefort",instance="a",host="w1"}', values: 518400x60}
+      - {series: 'kubefort_host_certificate_expiration_timestamp_seconds{job="kubefort",instance="a",host="w2"}', values: 518400x60}
+    promql_expr_test:
+      - {expr: *firing , eval_time: 8m, exp_samples: []}
+      - {expr: *firing , eval_time: 72m, exp_samples: [{labels: '{alertname="KubefortCertificateAboutToExpire"}', value: 1}]}
+
+  - name: An operation stays in one phase
+    interval: 4m
+    input_series:
+      - {series: 'up{job="kubefort",instance="a"}', values: 1x60}
+      - {series: 'kubefort_coordinator_leader{job="kubefort",instance="a"}', values: 1x60}
+      - {series: 'kubefort_operation_progress_timestamp_seconds{job="kubefort",instance="a",kind="upgrade"}', values: 0x60}
+    promql_expr_test:
+      - {expr: *firing , eval_time: 60m, exp_samples: []}
+      - {expr: *firing , eval_time: 80m, exp_samples: [{labels: '{alertname="KubefortOperationStuck"}', value: 1}]}
+
+  - name: Snapshots stop
+    interval: 4m
+    input_series:
+      - {series: 'up{job="kubefort",instance="a"}', values: 1x60}
+      - {series: 'kubefort_coordinator_leader{job="kubefort",instance="a"}', values: 1x60}
+      - {series: 'kubefort_etcd_snapshot_timestamp_seconds{job="kubefort",instance="a"}', values: 0x60}
+      - {series: 'kubefort_etcd_snapshot_uploaded_timestamp_seconds{job="kubefort",instance="a"}', values: 0x60}
+      - {series: 'kubefort_etcd_snapshot_interval_seconds{job="kubefort",instance="a"}', values: 3600x60}
+    promql_expr_test:
+      - {expr: *firing , eval_time: 172m, exp_samples: []}
+      - {expr: *firing , eval_time: 188m, exp_samples: [{labels: '{alertname="KubefortSnapshotTooOld"}', value: 1}, {labels: '{alertname="KubefortSnapshotNotUploaded"}', value: 1}]}
+
+  - name: Scheduled snapshots are off
+    interval: 4m
+    input_series:
+      - {series: 'up{job="kubefort",instance="a"}', values: 1x60}
+      - {series: 'kubefort_coordinator_leader{job="kubefort",instance="a"}', values: 1x60}
+      - {series: 'kubefort_etcd_snapshot_timestamp_seconds{job="kubefort",instance="a"}', values: 0x60}
+      - {series: 'kubefort_etcd_snapshot_uploaded_timestamp_seconds{job="kubefort",instance="a"}', values: 0x60}
+      - {series: 'kubefort_etcd_snapshot_interval_seconds{job="kubefort",instance="a"}', values: 0x60}
+    promql_expr_test:
+      - {expr: *firing , eval_time: 72m, exp_samples: []}
+
+  - name: The backup is outdated for a day, with a failover in between
+    interval: 4m
+    input_series:
+      - {series: 'up{job="kubefort",instance="a"}', values: 1x400}
+      - {series: 'kubefort_coordinator_leader{job="kubefort",instance="a"}', values: 1x400}
+      - {series: 'kubefort_backup_outdated{job="kubefort",instance="a"}', values: 1x100 stale}
+      - {series: 'kubefort_backup_outdated{job="kubefort",instance="b"}', values: _x102 1x300}
+    promql_expr_test:
+      - {expr: *firing , eval_time: 23h, exp_samples: []}
+      - {expr: *firing , eval_time: 1448m, exp_samples: [{labels: '{alertname="KubefortBackupOutdated"}', value: 1}]}
