@@ -2,7 +2,7 @@
 rule_files: [rules.yml]
 evaluation_interval: 4m
 tests:
-  - name: All is well
+  - name: A healthy cluster
     interval: 4m
     input_series:
       - {series: 'up{job="kubefort",instance="a"}', values: 1x60}

@@ -28,7 +28,7 @@ from kubefort_coordinator.engine import journal
 from kubefort_coordinator.state.records import ClusterRecord, OperationRecord
 
 BATCH = 100
-"""Hosts that are rendered before other work gets a turn."""
+"""Hosts that are rendered before the event loop runs other work."""
 FAILURES_CHECKED = 10
 """The newest failed operations of each kind that count. Each one is compared with the whole journal."""
 
