@@ -27,6 +27,7 @@ from kubefort.model.health import HostHealth
 from kubefort.model.log import LogLine, LogQuery
 from kubefort.model.operation import OperationState, Plan
 from kubefort.model.overview import Overview
+from kubefort.model.routes import RouteTable, RouteUpdate
 from kubefort.model.spec import Artifact, NodeSpec, Upgrade
 from kubefort.model.status import Check, Event, Facts, NodeStatus
 from kubefort_agent.host import edits
@@ -38,6 +39,8 @@ from kubefort_coordinator.operations.registry import KINDS, PLANNERS
 from kubefort_coordinator.state import records
 from kubefort_coordinator.state.records.addons import AddonRecord
 from kubefort_coordinator.state.records.operations import PhaseRecord
+from kubefort_coordinator.state.records.routes import RoutesRecord
+from kubefort_coordinator.state.records.specs import SharedSpec, StoredSpec
 from kubefort_coordinator.state.store.etcd import Change, Head
 
 from schema_compat import Schema, incompatibilities
@@ -47,7 +50,8 @@ SCHEMAS = PROTO / "schemas"
 BASELINE, PROTO_BASELINE = "baseline/documents.json", "baseline/proto.binpb"
 
 DOCUMENTS: dict[str, Any] = {
-    "wire/node-spec": NodeSpec,  # also in the store, and the agent's spec.json
+    "wire/node-spec": NodeSpec,  # also the agent's spec.json
+    "wire/route-update": RouteUpdate,
     "wire/node-status": NodeStatus,
     "wire/event": Event,  # also in the store
     "wire/facts": Facts,
@@ -68,6 +72,9 @@ DOCUMENTS: dict[str, Any] = {
     "store/cluster": records.ClusterRecord,
     "store/fleet-ca": records.FleetCARecord,
     "store/services": records.ServicesRecord,
+    "store/routes": RoutesRecord,
+    "store/spec": StoredSpec,
+    "store/shared-spec": SharedSpec,
     "store/host": records.HostRecord,
     "store/operator": records.OperatorRecord,
     "store/token": records.TokenRecord,
@@ -79,6 +86,7 @@ DOCUMENTS: dict[str, Any] = {
     "store/etcd-head": Head,
     "store/etcd-entry": list[Change],
     "files/agent-config": AgentConfig,
+    "files/agent-routes": RouteTable,
     "files/agent-edit": edits.Record,
     "files/agent-ledger": tuple[Entry, ...],
     "files/backup-receipt": Receipt,

@@ -30,6 +30,8 @@ from kubefort_coordinator.desired.credentials import Credentials
 from kubefort_coordinator.desired.fencing import Fencing
 from kubefort_coordinator.desired.hosts import HostQueries
 from kubefort_coordinator.desired.publisher import Publisher
+from kubefort_coordinator.desired.route_feed import RouteFeed
+from kubefort_coordinator.desired.routes import PodRoutes
 from kubefort_coordinator.desired.service_progress import ServiceProgress
 from kubefort_coordinator.pki.keystore import Pki
 from kubefort_coordinator.pki.tokens import Tokens
@@ -81,7 +83,8 @@ class Coordinator:
         self.hosts = HostQueries(self.records, lambda: self.clock())
         self.credentials = Credentials(self.records, self.pki, lambda: self.clock())
         self.publisher = Publisher(self.records, self.bundles, self.pki)
-        self.fencing = Fencing(self.records, self.publisher, self.events, lambda: self.clock())
+        self.routes = RouteFeed(self.records, PodRoutes(self.records))
+        self.fencing = Fencing(self.records, self.publisher, self.routes, self.events, lambda: self.clock())
 
         self.node_survey = NodeSurvey()
         self.services = ServiceProgress()

@@ -5,21 +5,29 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from kubefort.kubeadm.run_modes import holds_service_addresses
+from kubefort.model.spec import NodeSpec
 
 from kubefort_agent.components.component import Context
 from kubefort_agent.components.vip import VipConfig
 from kubefort_agent.components.vip_services import ServicesConfig, service_keys
-from kubefort_agent.resources import Resource, Route, Secret, Unit
+from kubefort_agent.resources import PodRoutes, Resource, Secret, Unit
 from kubefort_agent.resources.secret import CACHE_DIRECTORY
 
 VIP_UNIT = "kubefort-vip.service"
 
 
+def pod_routes(spec: NodeSpec) -> PodRoutes | None:
+    """Return the routes to the pods of the other hosts, or None if the host needs none."""
+    if not spec.reaches("node") or spec.cluster.pod_network != "routed":
+        return None
+    peers = ((cidr, via) for peer in spec.peers for cidr in peer.pod_cidrs if (via := peer.address_towards(cidr)))
+    return PodRoutes(spec.cluster.pod_subnets, spec.node.pod_cidrs, tuple(peers))
+
+
 def routes(context: Context) -> Iterator[Resource]:
-    """Yield the routes to the pods of the other hosts."""
-    if context.spec.reaches("node") and context.spec.cluster.pod_network == "routed":
-        for peer in context.spec.peers:
-            yield from (Route(cidr, via) for cidr in peer.pod_cidrs if (via := peer.address_towards(cidr)))
+    """Yield `pod_routes`, if the host needs them."""
+    if found := pod_routes(context.spec):
+        yield found
 
 
 def virtual_ip(context: Context) -> Iterator[Resource]:

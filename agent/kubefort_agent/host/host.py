@@ -11,10 +11,12 @@ from typing import TypeVar
 
 from kubefort.errors import Unavailable
 from kubefort.model.spec import Artifact, NodeSpec
+from kubefort.system.paths import ROUTES
 
 from kubefort_agent.host.containerd import Containerd
 from kubefort_agent.host.netlink import Routes
 from kubefort_agent.host.pki import Pki
+from kubefort_agent.host.route_file import RouteFile
 from kubefort_agent.host.systemd import Systemd
 
 T = TypeVar("T")
@@ -68,6 +70,11 @@ class Host:
     def __post_init__(self) -> None:
         self.containerd.root = self.root
 
+    @functools.cached_property
+    def route_file(self) -> RouteFile:
+        """The cluster's route table, read on first use."""
+        return RouteFile(self.path(ROUTES))
+
     def path(self, path: Path | str) -> Path:
         """Return an absolute host path, prefixed with `root`."""
         return _join(self.root, str(path))
@@ -92,7 +99,6 @@ class Host:
         """Discard the state that the system interfaces have cached."""
         self.systemd.clear_cache()
         self.containerd.clear_cache()
-        self.routes.clear_cache()
 
 
 @functools.lru_cache(1024)

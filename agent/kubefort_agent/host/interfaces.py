@@ -22,12 +22,12 @@ def on_subnet_of(address: str, root: Path) -> list[str]:
 
 def on_subnets_of(addresses: Iterable[str], root: Path) -> list[list[str]]:
     """Return `on_subnet_of` for each address, and read the routing table only once."""
-    direct = (route for route in table(root) if not route.gateway)
+    direct = table(root, skip_next_hops=True)
     subnets = [route for route in direct if 0 < route.network.prefixlen < route.network.max_prefixlen]
     return [[route.device for route in _direct(address, subnets)] for address in addresses]
 
 
 def behind_gateway(addresses: Iterable[str], root: Path) -> list[str]:
     """Return the addresses that the host cannot reach directly, and that therefore cannot be a route's next hop."""
-    routes = [route for route in table(root) if not route.gateway]
+    routes = list(table(root, skip_next_hops=True))
     return [address for address in addresses if not _direct(address, routes)]

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import ipaddress
-from collections.abc import Iterator
+import os
+from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import NamedTuple
 
 from kubefort.errors import KubefortError, Unavailable
+from kubefort.model.routes import pack_network
 
+from kubefort_agent.host import route_socket
 from kubefort_agent.host.child import Child
 
 _RTF_OWN = 0x80000000 | 0x00100000
@@ -27,21 +30,31 @@ class Entry(NamedTuple):
     flags: int
 
 
-def table(root: Path = Path("/")) -> Iterator[Entry]:
-    """Yield the routes in /proc/net/route (hexadecimal, little-endian) and /proc/net/ipv6_route (hexadecimal)."""
+def table(root: Path = Path("/"), *, skip_next_hops: bool = False) -> Iterator[Entry]:
+    """Yield the routes in /proc/net/route (hexadecimal, little-endian) and /proc/net/ipv6_route (hexadecimal).
+
+    `skip_next_hops` leaves out the routes with a gateway, of which a large cluster has thousands.
+    """
     for line in _lines(root / "proc/net/route")[1:]:
         device, network, gateway, flags, _, _, _, mask, *_ = line.split()
-        found = ipaddress.IPv4Network((_ipv4(network), str(_ipv4(mask))), strict=False)
-        yield Entry(device, found, str(_ipv4(gateway)) if int(gateway, 16) else "", int(flags, 16))
+        if not (skip_next_hops and int(gateway, 16)):
+            found = ipaddress.IPv4Network((_ipv4(network), str(_ipv4(mask))), strict=False)
+            yield Entry(device, found, str(_ipv4(gateway)) if int(gateway, 16) else "", int(flags, 16))
     for line in _lines(root / "proc/net/ipv6_route"):
         network, length, _, _, gateway, _, _, _, flags, device = line.split()
-        via = str(ipaddress.IPv6Address(int(gateway, 16))) if int(gateway, 16) else ""
-        yield Entry(device, ipaddress.IPv6Network((int(network, 16), int(length, 16))), via, int(flags, 16))
+        if not (skip_next_hops and int(gateway, 16)):
+            via = str(ipaddress.IPv6Address(int(gateway, 16))) if int(gateway, 16) else ""
+            yield Entry(device, ipaddress.IPv6Network((int(network, 16), int(length, 16))), via, int(flags, 16))
 
 
-def kernel_routes(root: Path = Path("/")) -> set[tuple[str, str]]:
-    """Return (destination, gateway) for each route that has a gateway."""
-    return {(str(route.network), route.gateway) for route in table(root) if route.gateway}
+def is_within(destination: bytes, subnets: Iterable[bytes]) -> bool:
+    """Return whether a destination is a part of one of the subnets. For the format, see `route_socket`."""
+    for subnet in subnets:
+        if len(subnet) == len(destination) and destination[-1] >= subnet[-1]:
+            differing = int.from_bytes(destination, "big") ^ int.from_bytes(subnet, "big")
+            if not differing >> 8 * len(subnet) - subnet[-1]:
+                return True
+    return False
 
 
 def host_networks(root: Path) -> set[str]:
@@ -63,7 +76,7 @@ def interface_of(address: str, root: Path) -> str:
         rows = (line.split() for line in _lines(root / "proc/net/if_inet6"))
         found = [row[-1] for row in rows if int(row[0], 16) == int(wanted)]
     else:
-        direct = (route for route in table(root) if not route.gateway and wanted in route.network)
+        direct = (route for route in table(root, skip_next_hops=True) if wanted in route.network)
         found = [route.device for route in sorted(direct, key=lambda route: -route.network.prefixlen)]
     if not found:
         raise Unavailable(
@@ -84,37 +97,27 @@ def _ipv4(hexadecimal: str) -> ipaddress.IPv4Address:
 
 
 class Routes:
-    """Changes routes through netlink, in a child process (netlink_child).
-
-    The routing table is cached until `clear_cache` or a change, because every Route resource reads the whole table.
-    """
+    """Reads and changes the kernel's routes, and removes devices in a child process (netlink_child)."""
 
     def __init__(self) -> None:
         self._child = Child("kubefort_agent.host.netlink_child", timeout=30.0)
-        self._known: set[tuple[str, str]] | None = None
 
-    def clear_cache(self) -> None:
-        self._known = None
+    def read(self) -> list[route_socket.KernelRoute]:
+        """See `route_socket.read`."""
+        return route_socket.read()
 
-    def known(self, root: Path) -> set[tuple[str, str]]:
-        """Return the cached result of `kernel_routes`."""
-        if self._known is None:
-            self._known = kernel_routes(root)
-        return self._known
+    def change(self, routes: Mapping[bytes, bytes]) -> dict[bytes, int]:
+        """See `route_socket.change`."""
+        return route_socket.change(routes)
 
-    async def replace(self, destination: str, via: str) -> None:
-        await self._change("replace", destination, via)
-
-    async def remove(self, destination: str) -> None:
-        """Remove Kubefort's route to `destination` if it exists, whatever its gateway. Other routes are kept."""
-        await self._change("del", destination)
+    def remove(self, subnet: str) -> None:
+        """Remove Kubefort's routes to a subnet and to its parts. Other routes are kept."""
+        subnets = (pack_network(subnet),)
+        own = {each.destination: b"" for each in self.read() if each.is_own and is_within(each.destination, subnets)}
+        for code in self.change(own).values():
+            raise KubefortError(f"cannot remove the routes to {subnet}: {os.strerror(code)}")
 
     async def remove_link(self, name: str) -> None:
         """Remove a network device if it exists."""
-        await self._change("unlink", name)
-
-    async def _change(self, command: str, target: str, via: str = "") -> None:
-        error = await self._child.ask((command, target, via))
-        self.clear_cache()
-        if error:
+        if error := await self._child.ask(name):
             raise KubefortError(error)

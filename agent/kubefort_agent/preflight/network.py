@@ -17,10 +17,11 @@ from kubefort_agent.preflight.firewall import has_ipv6
 async def subnets(host: Host, spec: NodeSpec) -> list[Check]:
     """Check that the pod and service subnets do not overlap the host's routes (SubnetOverlap)."""
     found = []
-    own = {cidr for node in (spec.node, *spec.peers) for cidr in node.pod_cidrs}
+    own = {cidr for node in (spec.node, *spec.peers) for cidr in node.pod_cidrs} | host.route_file.routes.keys()
+    foreign = sorted(host_networks(host.root) - own)
     for kind, wanted in (("pod", spec.cluster.pod_subnets), ("service", spec.cluster.service_subnets)):
         for subnet in map(ipaddress.ip_network, wanted):
-            for text in sorted(host_networks(host.root) - own):
+            for text in foreign:
                 route = ipaddress.ip_network(text)
                 if route.version == subnet.version and route.overlaps(subnet):
                     message = f"the {kind} subnet {subnet} overlaps the host's route to {route}"
@@ -49,8 +50,9 @@ async def pod_routes(host: Host, spec: NodeSpec) -> list[Check]:
     )
     others = (*spec.peers, *spec.candidates)
     names = {address: node.name for node in others for address in (node.address, node.second_address) if address}
-    if remote := behind_gateway(names, host.root):
-        found = ", ".join(f"{names[address]} ({address})" for address in remote[:5])
+    workers = (via for cidr, via in host.route_file.routes.items() if cidr not in spec.node.pod_cidrs)
+    if remote := behind_gateway(dict.fromkeys((*names, *workers)), host.root):
+        found = ", ".join(f"{names[address]} ({address})" if address in names else address for address in remote[:5])
         message = f"`podNetwork: routed` requires all hosts on one subnet, but this host has no direct route to {found}"
         return [Check("PodRoutes", "error", message, hint)]
     if not others and not on_subnet_of(spec.node.address, host.root):

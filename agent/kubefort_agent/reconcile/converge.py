@@ -21,7 +21,7 @@ from kubefort.system.paths import ETCD_DATA, KUBELET, KUBERNETES
 
 from kubefort_agent.host import Host, cleanup, etcdcopies
 from kubefort_agent.reconcile.ledger import Entry, Ledger
-from kubefort_agent.resources import Binary, CertificateFiles, EtcdData, Image, Kubeconfig, Resource, Route
+from kubefort_agent.resources import Binary, CertificateFiles, EtcdData, Image, Kubeconfig, PodRoutes, Resource
 from kubefort_agent.resources.base import ResourceError
 from kubefort_agent.resources.smoke_test import SmokeTest
 from kubefort_agent.resources.undo import WipeCluster
@@ -32,7 +32,6 @@ CONCURRENT_KINDS: tuple[tuple[type[object], ...], ...] = (
     (Image,),
     (Binary,),
     (SmokeTest,),
-    (Route,),
     (CertificateFiles, Kubeconfig),
 )
 """Adjacent resources of the same group are independent, so they are diffed and applied concurrently."""
@@ -104,14 +103,14 @@ async def converge(
 ) -> Outcome:
     """Apply the resources that are due, and check all that follow an applied one, because they may depend on it.
 
-    Call `own` on the resources first. A failure holds back the later resources of the same chain. Each route is a chain
-    of its own, the resources with the keys `vip` are one, and all others are one. In a `repair`, when all resources
-    have been in sync before, a failure holds back nothing.
+    Call `own` on the resources first. A failure holds back the later resources of the same chain. The routes are a
+    chain of their own, the resources with the keys `vip` are one, and all others are one. In a `repair`, when all
+    resources have been in sync before, a failure holds back nothing.
     A replaced resource is undone immediately before its replacement is applied, to keep the gap short.
     """
 
     def chain(resource: Resource) -> str:
-        return resource.key if isinstance(resource, Route) else "vip" if resource.key in vip else ""
+        return resource.key if isinstance(resource, PodRoutes) else "vip" if resource.key in vip else ""
 
     outcome = Outcome()
     for _, group in itertools.groupby(resources, key=_group):
@@ -152,7 +151,10 @@ async def own(host: Host, resources: Sequence[Resource], ledger: Ledger, *, adop
         directories = (*cleanup.unused_directories(host), *(_kubeadm_directories(resources) if adopted else ()))
         entries.append(Entry(CLUSTER, (WipeCluster(tuple(dict.fromkeys(directories))),)))
     fresh = [resource for resource in resources if resource.key not in ledger]
-    ledger.add([*entries, *[Entry(each.key, await each.undo(host), each.late) for each in fresh]])
+    entries += [Entry(each.key, await each.undo(host), each.late) for each in fresh]
+    # An older agent has an entry for each route. Undoing those would interrupt pod traffic.
+    takes_routes = any(isinstance(each, PodRoutes) for each in fresh)
+    ledger.add(entries, [each.key for each in ledger.newest_first() if takes_routes and each.key.startswith("route ")])
 
 
 def _kubeadm_directories(resources: Sequence[Resource]) -> tuple[str, ...]:

@@ -11,7 +11,7 @@ from pathlib import Path
 from kubefort_agent.host import netfilter
 from kubefort_agent.host.filewatch import FileWatch
 from kubefort_agent.host.routewatch import RouteWatch
-from kubefort_agent.resources import Masquerade, Resource, Route
+from kubefort_agent.resources import Masquerade, PodRoutes, Resource
 
 SETTLE = 1.0
 """Seconds from a change to the check: a package replaces many files, and a restarting unit stops first."""
@@ -77,7 +77,7 @@ class DriftWatcher:
         self._touch(self._keys.get(path, ()))
 
     def _routes_changed(self) -> None:
-        self._touch([resource.key for resource in self._resources if isinstance(resource, Route)])
+        self._touch([resource.key for resource in self._resources if isinstance(resource, PodRoutes)])
 
     def _poll_rules(self, before: int | None) -> None:
         generation = netfilter.generation()

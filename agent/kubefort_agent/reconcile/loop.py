@@ -38,9 +38,10 @@ from kubefort_agent.reconcile.health import Health
 from kubefort_agent.reconcile.ledger import Ledger
 from kubefort_agent.reconcile.probes import Prober
 from kubefort_agent.reconcile.report import Report, is_paused
+from kubefort_agent.reconcile.route_follower import RouteFollower
 from kubefort_agent.reconcile.state import SpecFile
 from kubefort_agent.reconcile.termination_log import TerminationLogs
-from kubefort_agent.resources import Resource
+from kubefort_agent.resources import PodRoutes, Resource
 
 TICK = 15.0
 """Seconds between checks for drift that causes no notification, such as a changed kernel parameter."""
@@ -74,15 +75,20 @@ class Reconciler:
         self._synced: dict[str, tuple[Resource, float]] = {}
         self._checked: tuple[int, tuple[Check, ...]] | None = None
         self._built: tuple[NodeSpec, tuple[Resource, ...]] | None = None
-        self._busy = True
+        self._busy, self._routes_due = True, False
         self.health = Health(report, Prober(host.root), TerminationLogs(host.root))
         self.certificates = CertificateWatch(host, report, lambda: specs.spec)
+        self.routes = RouteFollower(host, specs, ledger, self._recheck_routes)
 
     def accept(self, spec: NodeSpec, own_name: str) -> None:
         """Store a spec durably and trigger a pass. Raises Refused if the spec is outdated or for another host."""
         if self._specs.accept(spec, own_name, bare=len(self._ledger) == 0):
             _log.info("spec accepted", generation=spec.generation, stage=spec.stage)
             self._wake.set()
+
+    def _recheck_routes(self) -> None:
+        self._routes_due = True
+        self._wake.set()
 
     async def run(self) -> None:
         """Run a pass every TICK seconds until cancelled: sooner after an error or drift, at once for a new spec."""
@@ -106,6 +112,9 @@ class Reconciler:
         if spec is None:
             return True
         self._host.clear_caches()
+        if self._routes_due:
+            self._synced = {key: known for key, known in self._synced.items() if not isinstance(known[0], PodRoutes)}
+            self._routes_due = False
         self.report.begin(spec)
         try:
             outcome = await self._pass(spec)

@@ -27,7 +27,7 @@ from kubefort_agent.resources.package_version import PackageVersion
 from kubefort_agent.resources.packages import Installed, Packages
 from kubefort_agent.resources.plugin_links import PluginLinks
 from kubefort_agent.resources.required_binary import RequiredBinary
-from kubefort_agent.resources.route import Route
+from kubefort_agent.resources.route import PodRoutes
 from kubefort_agent.resources.secret import Secret
 from kubefort_agent.resources.snapshot import Snapshot
 from kubefort_agent.resources.static_pod import StaticPod
@@ -64,9 +64,9 @@ __all__ = [
     "PackageVersion",
     "Packages",
     "PluginLinks",
+    "PodRoutes",
     "RequiredBinary",
     "Resource",
-    "Route",
     "Secret",
     "Snapshot",
     "StaticPod",

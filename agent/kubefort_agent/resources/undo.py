@@ -200,10 +200,12 @@ class RemoveImage(Step, frozen=True):
 
 
 class RemoveRoute(Step, frozen=True):
+    """Removes Kubefort's routes within `destination`. An older agent removes only a route to exactly that subnet."""
+
     destination: str
 
     async def run(self, host: Host) -> None:
-        await host.routes.remove(self.destination)
+        host.routes.remove(self.destination)
 
 
 class RemoveMasquerade(Step, frozen=True):
@@ -217,7 +219,8 @@ class ClosePorts(Step, frozen=True):
     async def run(self, host: Host) -> None:
         stored = host.path(SPEC)
         spec = decode(stored.read_bytes(), NodeSpec, str(SPEC)) if stored.exists() else None
-        if spec is not None and spec.peers and host.path(DATABASE).exists():
+        has_others = spec is not None and (spec.peers or host.route_file.routes.keys() - spec.node.pod_cidrs)
+        if spec is not None and has_others and host.path(DATABASE).exists():
             await firewalls.apply(rules.for_coordinator(spec.node.address), host.root)
         else:
             await firewalls.remove(rules.COORDINATOR, host.root)

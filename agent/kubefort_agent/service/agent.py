@@ -60,6 +60,8 @@ class Agent:
         self.name = common_name(certificate)
         self._specs = SpecFile(host.path(paths.SPEC))
         self._report = Report(self.name, root)
+        self._root, self._ledger, self._stop = root, Ledger(host.path(paths.LEDGER)), asyncio.Event()
+        self._reconciler = Reconciler(host, self._specs, self._ledger, desired, preflight, self._report)
         self._link = Link(
             lambda: config.load(host.path(paths.AGENT_CONFIG)).coordinator,
             self._identity,
@@ -73,11 +75,10 @@ class Agent:
             lambda upgrade: self._check(preflight, upgrade),
             lambda: self._check_health(desired),
             lambda trust: follow(self._identity, self._source, trust),
+            self._reconciler.routes,
         )
         host.source = self._source = CoordinatorClient(self._link.stub, host.path(paths.ARTIFACTS))
         host.current_spec = self._link.current_spec
-        self._root, self._ledger, self._stop = root, Ledger(host.path(paths.LEDGER)), asyncio.Event()
-        self._reconciler = Reconciler(host, self._specs, self._ledger, desired, preflight, self._report)
 
     def _refused(self) -> None:
         """Handle rejection by the coordinator: if the host has been reset, delete its enrolment and stop."""

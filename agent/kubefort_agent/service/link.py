@@ -8,13 +8,14 @@ import time
 import traceback
 from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Protocol
 
 from kubefort import __version__
 from kubefort.errors import InvalidInput, KubefortError, Refused
 from kubefort.model import bounds
 from kubefort.model.document import decode, encode
 from kubefort.model.health import HostHealth
+from kubefort.model.routes import RouteTable
 from kubefort.model.spec import NodeSpec, Upgrade
 from kubefort.model.status import Check
 from kubefort.system import log
@@ -44,6 +45,15 @@ _log = log.get("link")
 Request = fleet_pb2.ConnectRequest
 
 
+class RouteReceiver(Protocol):
+    """See kubefort_agent.reconcile.route_follower."""
+
+    @property
+    def table(self) -> RouteTable | None: ...
+
+    def accept(self, data: bytes) -> bool: ...
+
+
 class Link:
     """Keeps one stream open to the first coordinator that responds, trying the most recent address first.
 
@@ -56,6 +66,7 @@ class Link:
         check: Runs the preflight checks for another version.
         health: Checks the host's health now.
         follow: Saves a new CA bundle and, if needed, a new key and client certificate.
+        routes: Keeps the cluster's route table.
     """
 
     def __init__(
@@ -72,11 +83,13 @@ class Link:
         check: Callable[[Upgrade], Awaitable[tuple[Check, ...]]] | None = None,
         health: Callable[[], Awaitable[HostHealth]] | None = None,
         follow: Callable[[fleet_pb2.Trust], Awaitable[None]] | None = None,
+        routes: RouteReceiver | None = None,
     ) -> None:
         self._addresses, self._identity, self._report = addresses, identity, report
         self._accept, self._held, self._read_log = accept, held, read_log
         self._refused, self._elsewhere, self._hold, self._check = refused, elsewhere, hold, check
-        self._health, self._follow = health, follow
+        self._health, self._follow, self._routes = health, follow, routes
+        self._routes_applied: int | None = None
         self._stub: FleetServiceAsyncStub | None = None
         self._last, self._last_contact = "", time.monotonic()
         self._has_spec = False
@@ -164,6 +177,8 @@ class Link:
                             self._stub, self._last = stub, address
                         if answer.HasField("spec"):
                             self._receive_spec(answer.spec)
+                        elif answer.HasField("routes"):
+                            self._receive_routes(answer.routes)
                         else:
                             task = asyncio.create_task(self._answer(stub, answer))
                             answers.add(task)
@@ -217,9 +232,21 @@ class Link:
             _log.error("spec refused", error=str(error))
             self._report.event("SpecRefused", str(error), kind="Warning")
 
+    def _receive_routes(self, update: bytes) -> None:
+        """Raise InvalidInput for an invalid update. That ends the stream, and the next hello gets a fitting update."""
+        if self._routes is not None and self._routes.accept(update) and self._routes.table is not None:
+            self._routes_applied = self._routes.table.version
+            self._report.changed.set()
+
+    def _held_routes(self) -> fleet_pb2.HeldRoutes | None:
+        if self._routes is None:
+            return None
+        table = self._routes.table or RouteTable(0, "")
+        return fleet_pb2.HeldRoutes(version=table.version, digest=table.digest)
+
     async def _requests(self, identity: object, trusts: str = "", ping_s: float = 0.0) -> AsyncIterator[Request]:
         """Yield the hello, then the status on every change and at the pace, and the events."""
-        report, held = self._report, self._held()
+        report, held, self._routes_applied = self._report, self._held(), None
         yield Request(
             hello=fleet_pb2.Hello(
                 version=__version__,
@@ -232,6 +259,7 @@ class Link:
                 holds=self._hold is not None,
                 checks=self._check is not None,
                 checks_health=self._health is not None,
+                routes=self._held_routes(),
                 trusts=trusts,
                 ping_s=ping_s,
             )
@@ -241,6 +269,9 @@ class Link:
             report.changed.clear()
             if self._pace.take_turn(status := report.status()):
                 yield Request(status=bounds.encode(status, bounds.MAX_STATUS_BYTES))
+            if self._routes_applied is not None:
+                applied, self._routes_applied = self._routes_applied, None
+                yield Request(routes_applied=applied)
             while report.events:
                 event = report.events[0]
                 yield Request(event=bounds.encode(event, bounds.MAX_EVENT_BYTES))

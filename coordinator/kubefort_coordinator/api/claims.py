@@ -11,7 +11,7 @@ from kubefort.system.retry import within
 from kubefort_coordinator.api.permissions import is_privileged_label
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired.render import second_address
-from kubefort_coordinator.state.records import ClusterRecord, HostRecord, TokenRecord
+from kubefort_coordinator.state.records import ClusterRecord, HostRecord, Records, TokenRecord
 
 NODE_TIMEOUT_S = 10.0
 
@@ -80,7 +80,7 @@ async def _is_node(coordinator: Coordinator, name: str) -> bool:
     return bool(coordinator.hosts.control_planes()) and await coordinator.kubernetes().get("Node", name) is not None
 
 
-def check_addresses(record: ClusterRecord, host: HostRecord, hosts: list[HostRecord]) -> None:
+def check_addresses(record: ClusterRecord, host: HostRecord, records: Records) -> None:
     """Raise Refused if one of the host's addresses belongs to the API or another host.
 
     Addresses end up in certificates and routes. A host runs its own preflight checks, so those prove nothing.
@@ -88,8 +88,8 @@ def check_addresses(record: ClusterRecord, host: HostRecord, hosts: list[HostRec
     cluster = record.cluster
     owners = [(service_address(cluster, 1), "the kubernetes Service")]
     owners += [(cluster.vip.address.partition("/")[0], "the virtual IP")] if cluster.vip else []
-    owners += [(each.address, each.name) for each in record.expected if not any(h.name == each.name for h in hosts)]
-    for other in hosts:
+    owners += [(each.address, each.name) for each in record.expected if each.address and not records.host(each.name)]
+    for other in records.similar_hosts(host.name, host.address, host.facts):
         owners += [(other.address, other.name), (second_address(cluster, other) or "", other.name)]
     own = {canonical(each) for each in (host.address, second_address(cluster, host)) if each}
     owners += [(each, "serviceLoadBalancer") for each in own if in_pool(cluster.service_load_balancer, each)]

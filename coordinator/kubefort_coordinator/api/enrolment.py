@@ -80,7 +80,7 @@ class Enrolment(EnrolmentServiceServicer):
         for bundle in coordinator.bundles.all():  # after `kfctl coordinator restore`, there is none yet
             if bundle.kubernetes_version == version:
                 bundle.require_architecture(facts.hostname, facts.architecture)
-        known = check_unique(facts, coordinator.records.hosts())
+        known = self._known(facts)
         if known is None:
             await claims.check_no_node(coordinator, token, facts.hostname)
         elif not is_retry:
@@ -88,7 +88,7 @@ class Enrolment(EnrolmentServiceServicer):
             await self._wait_for_disconnect(facts.hostname)
         # No awaits from here on, so the state cannot change between the checks and the update.
         token, is_retry = self._authenticate(request.token, facts.hostname, key_hash)
-        cluster, known = coordinator.records.require_cluster(), check_unique(facts, coordinator.records.hosts())
+        cluster, known = coordinator.records.require_cluster(), self._known(facts)
         if known is not None and not is_retry:
             claims.check_replacement(token, known)
         if known is not None and (known.leaving or known.stage == "absent"):
@@ -104,7 +104,7 @@ class Enrolment(EnrolmentServiceServicer):
                 coordinator.tokens.consume(token)
                 host = self._record(facts, token, cluster, known, key_hash, tuple(request.ignored_checks))
                 check_families(cluster.cluster, host)
-                claims.check_addresses(cluster, host, coordinator.records.hosts())
+                claims.check_addresses(cluster, host, coordinator.records)
             host = msgspec.structs.replace(host, certificate_not_after=identity.not_after(certificate))
             replace_failed = request.bare and not is_retry and self._must_rejoin(cluster, host)
             if replace_failed:
@@ -123,6 +123,9 @@ class Enrolment(EnrolmentServiceServicer):
             operation_id=operation,
             member=host.joined and not operation,
         )
+
+    def _known(self, facts: Facts) -> HostRecord | None:
+        return check_unique(facts, self._coordinator.records.similar_hosts(facts.hostname, facts.address, facts))
 
     def _authenticate(self, token: str, name: str, key_hash: str) -> tuple[TokenRecord, bool]:
         """Return the token's record, and whether the call is a retry. Raises Refused or InvalidInput.

@@ -19,6 +19,7 @@ from kubefort.model.health import HostHealth
 from kubefort.model.operation import OperationState
 from kubefort.model.provided import secret_name, sources
 from kubefort.model.reasons import DRIFT_REPAIRED
+from kubefort.model.routes import RouteTable
 from kubefort.model.spec import EtcdRestore, NodeSpec
 from kubefort.model.status import Check, Event, NodeStatus
 from kubefort.model.text import printable
@@ -27,7 +28,7 @@ from kubefort.system import log
 from kubefort.v1 import fleet_pb2 as wire
 from kubefort.v1.fleet_pb2_grpc import FleetServiceServicer
 
-from kubefort_coordinator.api import own_operation, pace
+from kubefort_coordinator.api import desired_state, own_operation, pace
 from kubefort_coordinator.api.authorization import CALLER, check_key
 from kubefort_coordinator.api.host_limits import limited
 from kubefort_coordinator.artifacts import throttle
@@ -35,6 +36,7 @@ from kubefort_coordinator.artifacts.bundles import CHUNK
 from kubefort_coordinator.cluster import fleet_ca, self_upgrade, snapshots
 from kubefort_coordinator.cluster.preflight import check_clock
 from kubefort_coordinator.context import Coordinator
+from kubefort_coordinator.desired.route_feed import Subscriber
 from kubefort_coordinator.desired.service_addresses import key_names, with_addresses_of
 from kubefort_coordinator.engine.runner import Runner
 from kubefort_coordinator.pki import external_ca
@@ -67,21 +69,24 @@ class Fleet(FleetServiceServicer):
         self._check_machine_id(host, hello.hello.machine_id)
         self._check_generation(host, hello.hello.generation)
         self._check_clock(host, hello.hello.time)
-        held = self._handshake(host, hello.hello)
+        held_routes = desired_state.held_routes(hello.hello)
+        held = self._handshake(host, hello.hello, held_routes)
         session = self._coordinator.sessions.session(host)
         session.holds, session.checks = hello.hello.holds, hello.hello.checks
         session.checks_health, session.trusts = hello.hello.checks_health, hello.hello.trusts[:64]
         fleet_ca.confirm_host(self._coordinator, host, CALLER.get().key)
         counted = self._coordinator.sessions.connected(host)
-        reader = asyncio.create_task(self._read(host, request_iterator))
+        routes = self._coordinator.routes.subscribe(held_routes, self._coordinator.publisher.notifier(host).notify)
+        reader = asyncio.create_task(self._read(host, request_iterator, routes))
         try:
             if first := pace.begin(self._coordinator, host, hello.hello.ping_s):
                 yield first
-            async for message in self._messages(host, reader, held):
+            async for message in self._messages(host, reader, held, routes):
                 yield message
         finally:
             # Do this first: a second cancellation could interrupt the await, and the host would stay connected forever.
             self._coordinator.sessions.disconnected(host, counted)
+            self._coordinator.routes.unsubscribe(routes)
             reader.cancel()
             await asyncio.wait({reader})
 
@@ -144,7 +149,7 @@ class Fleet(FleetServiceServicer):
                 msgspec.structs.replace(record, observed_generation=status.observed_generation)
             )
 
-    def _handshake(self, host: str, hello: wire.Hello) -> NodeSpec | None:
+    def _handshake(self, host: str, hello: wire.Hello, routes: RouteTable | None) -> NodeSpec | None:
         """Return the spec that the host has. Raises Refused if it follows a newer coordinator."""
         try:
             held = document.decode(hello.spec, NodeSpec, f"spec of {host}") if hello.spec else None
@@ -152,7 +157,7 @@ class Fleet(FleetServiceServicer):
             LOG.warning("cannot decode the spec in an agent's hello", host=host, error=printable(str(error)))
             held = None
         try:
-            self._coordinator.fencing.handshake(host, hello.term, hello.generation, held)
+            self._coordinator.fencing.handshake(host, hello.term, hello.generation, held, routes)
         except Refused as error:
             if host not in self._refusal_reported:
                 self._refusal_reported.add(host)
@@ -167,9 +172,9 @@ class Fleet(FleetServiceServicer):
             self._coordinator.events.warn_rarely(host, "ClockSkew", error.message)
 
     async def _messages(
-        self, host: str, reader: asyncio.Task[None], held: NodeSpec | None
+        self, host: str, reader: asyncio.Task[None], held: NodeSpec | None, routes: Subscriber
     ) -> AsyncIterator[wire.ConnectResponse]:
-        """Yield each new spec and each pending request for the host."""
+        """Yield each new spec, route update and pending request. Routes come first, because preflight needs them."""
         changed = self._coordinator.publisher.notifier(host)
         reader.add_done_callback(lambda _: changed.notify())
         sent: NodeSpec | None = None
@@ -178,8 +183,12 @@ class Fleet(FleetServiceServicer):
             seen = changed.count
             check_key(CALLER.get(), self._coordinator.records)
             may_send = self._coordinator.fencing.may_send_spec(host)
-            spec = self._coordinator.publisher.spec(host)
-            if held is not None and self._addresses_predate(spec):
+            if may_send and self._coordinator.routes.is_behind(routes):
+                async with self._coordinator.routes.update(routes) as update:
+                    yield wire.ConnectResponse(routes=update)
+                continue
+            spec = self._coordinator.routes.spec_for(routes, self._coordinator.publisher.spec(host))
+            if held is not None and desired_state.addresses_predate(self._coordinator.records, spec):
                 spec = with_addresses_of(spec, held)
             else:
                 held = None
@@ -196,12 +205,6 @@ class Fleet(FleetServiceServicer):
         if not reader.cancelled() and (error := reader.exception()) is not None:
             raise error
 
-    def _addresses_predate(self, spec: NodeSpec) -> bool:
-        """Return whether the Service addresses are still those of a backup. Until then, each host keeps its own."""
-        services = self._coordinator.records.services()
-        served = spec.cluster.service_load_balancer is not None and spec.reaches("node")
-        return served and services is not None and services.term != spec.term
-
     def _pending_requests(self, host: str) -> Iterator[tuple[str, wire.ConnectResponse]]:
         yield from pace.request(self._coordinator, host)
         trusted = self._coordinator.sessions.session(host).trusts
@@ -216,7 +219,7 @@ class Fleet(FleetServiceServicer):
         for relay in self._coordinator.logs.pending(host):
             yield relay.id, wire.ConnectResponse(log=relay.question)
 
-    async def _read(self, host: str, messages: AsyncIterator[wire.ConnectRequest]) -> None:
+    async def _read(self, host: str, messages: AsyncIterator[wire.ConnectRequest], routes: Subscriber) -> None:
         async for message in messages:
             check_key(CALLER.get(), self._coordinator.records)
             what = message.WhichOneof("message")
@@ -225,6 +228,8 @@ class Fleet(FleetServiceServicer):
                 self._coordinator.sessions.status(host, status)
                 self._record_generation(host, status)
                 self_upgrade.evaluate(self._coordinator, host, status)
+            elif what == "routes_applied":
+                routes.confirmed = message.routes_applied
             elif what == "event":
                 event = bounds.decode(message.event, Event, bounds.MAX_EVENT_BYTES, f"event of {host}")
                 self._coordinator.events.receive(host, event)

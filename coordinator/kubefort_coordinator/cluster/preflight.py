@@ -59,8 +59,11 @@ def clock(coordinator: Coordinator, host: str) -> list[Check]:
 
 def product_uuid(coordinator: Coordinator, host: str) -> list[Check]:
     """Check for cloned virtual machines, which some storage and network plugins mistake for a single host."""
-    own = coordinator.records.require_host(host).facts.product_uuid.lower()
-    others = (each for each in coordinator.records.hosts() if each.name != host)
+    record = coordinator.records.require_host(host)
+    own = record.facts.product_uuid.lower()
+    others = (
+        each for each in coordinator.records.similar_hosts(host, record.address, record.facts) if each.name != host
+    )
     duplicates = [each.name for each in others if own and each.facts.product_uuid.lower() == own]
     if not duplicates:
         return []

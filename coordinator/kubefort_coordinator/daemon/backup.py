@@ -27,6 +27,7 @@ from kubefort_coordinator.cluster import backup_coverage, snapshots
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.state.audit import SPOOL
 from kubefort_coordinator.state.records import Records, Settings
+from kubefort_coordinator.state.records.routes import RoutesRecord
 from kubefort_coordinator.state.store.sqlite import SqliteStore
 from kubefort_coordinator.util import encryption
 
@@ -174,6 +175,7 @@ def take_over(directory: Path, address: str) -> str:
         records, now = coordinator.records, coordinator.clock()
         snapshots.ensure_key(coordinator)
         with records.transaction():
+            version = records.routes().version
             records.put_settings(Settings(address))
             for operation in records.operations():
                 if operation.state.status == "running":
@@ -185,6 +187,7 @@ def take_over(directory: Path, address: str) -> str:
                     records.put_host(msgspec.structs.replace(host, restored_generation=spec.generation))
             if (cluster := records.cluster()) is not None:
                 records.put_cluster(msgspec.structs.replace(cluster, term=max(int(now), cluster.term + 1)))
+            records.put_routes(RoutesRecord(version + 1, restored_version=version))
         coordinator.events.record(
             "", "CoordinatorRestored", f"this coordinator was restored from a backup at {address}"
         )

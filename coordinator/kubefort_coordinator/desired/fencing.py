@@ -3,8 +3,8 @@
 Restoring a coordinator from a backup increments its term. That leaves two cases, both detected when an agent connects:
 
 - The old coordinator still runs. It sees a host with a higher term, and refuses the connection.
-- A host changed after the backup was taken. The host has diverged: the restored coordinator sends it no spec until the
-  two specs match again, or until an operator forces a sync.
+- A host changed after the backup was taken. The host has diverged: the restored coordinator sends it no spec and no
+  routes until both match again, or until an operator forces a sync.
 
 Both rest on the host's word, so they affect only that host, and a host can diverge only once after each restore.
 """
@@ -14,10 +14,14 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from kubefort.errors import Refused
+from kubefort.model.cluster import CONTROL_PLANE
+from kubefort.model.routes import RouteTable
 from kubefort.model.spec import NodeSpec
 
 from kubefort_coordinator.desired.publisher import Publisher
 from kubefort_coordinator.desired.render import HOST_OWNED_FIELDS, changed_since
+from kubefort_coordinator.desired.route_feed import RouteFeed
+from kubefort_coordinator.desired.routes import routes_to
 from kubefort_coordinator.state.events import EventRecorder
 from kubefort_coordinator.state.records import Records
 
@@ -26,19 +30,24 @@ class Fencing:
     """Track diverged hosts. The state is in memory only, because every handshake rebuilds it."""
 
     def __init__(
-        self, records: Records, publisher: Publisher, events: EventRecorder, clock: Callable[[], float]
+        self, records: Records, publisher: Publisher, feed: RouteFeed, events: EventRecorder, clock: Callable[[], float]
     ) -> None:
         self._clock = clock
         self._records = records
         self._publisher = publisher
-        self._events = events
+        self._feed, self._events = feed, events
         # Host name → the generation and spec in its hello.
         self._diverged: dict[str, tuple[int, NodeSpec | None]] = {}
+        # Host name → the digest of its route table, if that is newer than the backup.
+        self._newer_routes: dict[str, str] = {}
 
-    def handshake(self, name: str, term: int, generation: int, held: NodeSpec | None) -> None:
+    def handshake(
+        self, name: str, term: int, generation: int, held: NodeSpec | None, routes: RouteTable | None = None
+    ) -> None:
         """Compare the term and generation in an agent's hello with the published spec.
 
         `held` is the host's spec, or None if it has none or it cannot be decoded. Fencing does not depend on it.
+        `routes` has the version and digest of its route table, or is None if the agent predates the table.
         Raises Refused if the host has a higher term, which means that this coordinator has been superseded.
 
         A host that rejoins after a forced reset gets a higher generation, because agents refuse a lower one. A host
@@ -46,6 +55,7 @@ class Fencing:
         """
         spec, host = self._publisher.spec(name), self._records.require_host(name)
         self._diverged.pop(name, None)
+        self._newer_routes.pop(name, None)
         if term > spec.term:
             raise Refused(
                 f"{name} reports that it follows a coordinator that was restored from a backup",
@@ -57,8 +67,11 @@ class Fencing:
         if spec.stage == "enrolled":
             if spec.generation < generation:
                 self._publisher.bump_generation(name, generation)
-        elif max(term, host.synced_term) < spec.term and generation > host.restored_generation:
-            self._diverged[name] = (generation, held)
+        elif max(term, host.synced_term) < spec.term:
+            if routes is not None and routes.version > self._records.routes().restored_version:
+                self._newer_routes[name] = routes.digest
+            if generation > host.restored_generation or self._routes_differ(name, held):
+                self._diverged[name] = (generation, held)
             if not self.may_send_spec(name):
                 self._events.warn_rarely(name, "HostDiverged", f"waiting for {self.blocker(name)}")
 
@@ -72,8 +85,20 @@ class Fencing:
         """Return the spec fields in which a diverged host differs, or ["spec"] if its spec cannot be decoded."""
         if name not in self._diverged:
             return []
-        _, held = self._diverged[name]
-        return ["spec"] if held is None else changed_since(held, self._publisher.spec(name), self._clock())
+        generation, held = self._diverged[name]
+        if held is None:
+            return ["spec"]
+        # A host that has only newer routes may be behind with its spec.
+        is_newer = generation > self._records.require_host(name).restored_generation
+        fields = changed_since(held, self._publisher.spec(name), self._clock()) if is_newer else []
+        return [*fields, *(["routes"] if self._routes_differ(name, held) else [])]
+
+    def _routes_differ(self, name: str, held: NodeSpec | None) -> bool:
+        """Return whether the host knows of a join or a removal that the backup lacks. Its routes must then stay."""
+        table = self._feed.table
+        workers = (each for each in (held.peers if held else ()) if each.role != CONTROL_PLANE)
+        unknown = any(table.routes.get(cidr) != via for each in workers for cidr, via in routes_to(each))
+        return unknown or self._newer_routes.get(name, table.digest) != table.digest
 
     def blocker(self, name: str) -> str:
         """Describe the operator decision that a diverged host waits for. Return "" for any other host."""
@@ -91,9 +116,11 @@ class Fencing:
         """
         if name in self._diverged:
             generation, held = self._diverged.pop(name)
+            self._newer_routes.pop(name, None)
             spec = self._publisher.spec(name)
             owned = [field for field in HOST_OWNED_FIELDS if field != "snapshots" or spec.is_control_plane]
-            copied = {field: getattr(held, field) for field in owned} if held is not None else {}
+            is_newer = generation > self._records.require_host(name).restored_generation
+            copied = {field: getattr(held, field) for field in owned} if held is not None and is_newer else {}
             with self._records.transaction():
                 self._publisher.update_host(name, synced_term=spec.term, **copied)
                 self._publisher.bump_generation(name, generation)

@@ -26,7 +26,7 @@ class HostQueries:
 
     def control_planes(self, stage: Stage = "control-plane") -> list[HostRecord]:
         """Return the control-plane hosts at `stage` or later. For "etcd", return only the etcd members."""
-        found = [host for host in self._records.hosts() if host.role == CONTROL_PLANE and reaches(host, stage)]
+        found = [host for host in self._records.control_plane_hosts() if reaches(host, stage)]
         return [host for host in found if host.etcd is not None] if stage == "etcd" else found
 
     def is_worker_join(self, operation: OperationRecord) -> bool:

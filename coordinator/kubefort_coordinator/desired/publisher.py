@@ -9,62 +9,108 @@ from typing import TYPE_CHECKING
 
 import msgspec
 from kubefort.errors import KubefortError
+from kubefort.model.cluster import CONTROL_PLANE, Cluster
+from kubefort.model.document import encode
+from kubefort.model.service_addresses import ServiceAddress
 from kubefort.model.spec import Artifact, NodeSpec, Stage
+from kubefort.model.status import Facts
 from kubefort.system import log
 
 from kubefort_coordinator.artifacts.bundles import Bundles
 from kubefort_coordinator.desired import key_versions, version_overrides
-from kubefort_coordinator.desired.render import next_spec, reaches, render, shared_peers, version_of
+from kubefort_coordinator.desired.render import (
+    artifacts_for,
+    bootstrap_sample,
+    next_spec,
+    node_of,
+    reaches,
+    render,
+    version_of,
+)
 from kubefort_coordinator.desired.service_addresses import by_node, with_addresses
 from kubefort_coordinator.pki.keystore import Pki, may_fetch
 from kubefort_coordinator.state.records import ClusterRecord, HostRecord, Records
-from kubefort_coordinator.state.records.changes import HOST_LOCAL_FIELDS, ClusterChanges, HostChanges
+from kubefort_coordinator.state.records.changes import ClusterChanges, HostChanges
 from kubefort_coordinator.util.notifier import Notifier
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
 
 LOG = log.get("coordinator")
+LOGGED_SPECS = 20
+"""The most specs of one publication that get a line in the log."""
+
+_NOT_FOR_WORKERS = {
+    name: getattr(ClusterRecord(Cluster(""), ""), name)
+    for name in (
+        *("expected", "bootstrapped", "node_metadata", "overrides", "upgrade", "health_baseline", "restarts"),
+        *("vip_keys", "vip_send_key", "vip_auth", "vip_holder", "vip_rotated", "renew_before"),
+        *("etcd_token", "restored", "revision", "revision_time"),
+    )
+}
+"""The ClusterRecord fields that no worker's spec depends on, with their defaults."""
+
+_ANONYMOUS = {
+    "name": "",
+    "address": "",
+    "facts": Facts("", "", ""),
+    "pod_index": 0,
+    "labels": {},
+    "taints": (),
+    "key_hashes": (),
+    "enrolled": 0.0,
+    "certificate_not_after": 0.0,
+    "observed_generation": 0,
+    "restored_generation": 0,
+}
+"""The HostRecord fields that affect at most `node` in a worker's spec. Workers that differ only in these are rendered
+once."""
 
 
 class Publisher:
-    """Keep each host's published spec consistent with the records. Call `invalidate` after every write to them."""
+    """Keep each host's published spec consistent with the records. Call `invalidate` after every write to them.
+
+    Only the specs that a write can affect are rendered: a change to a worker renders that worker's spec and no other.
+    """
 
     def __init__(self, records: Records, bundles: Bundles, pki: Pki) -> None:
         self._records = records
         self._bundles = bundles
         self._pki = pki
         self._depth = 0
-        self._generations: dict[str, int] = {}
         self._notifiers: dict[str, Notifier] = {}
+        # The hosts that were written since the last publication, and what else the specs were rendered from.
+        self._written: dict[str, None] = {}
+        self._worker_inputs: object = None
+        self._control_plane_inputs: object = None
+        self._services: tuple[ServiceAddress, ...] = ()
+        self._addresses: dict[str, list[ServiceAddress]] = {}
 
     def notifier(self, host: str) -> Notifier:
         """Return the notifier for one host's record and spec, so that a change wakes one stream and not hundreds."""
-        return self._notifiers.setdefault(host, Notifier())
+        if host not in self._notifiers:
+            self._notifiers[host] = Notifier()
+        return self._notifiers[host]
 
     def invalidate(self, kind: str, name: str) -> None:
-        """Handle a write to the store: for a host or a spec, drop the cached generation and wake the host's stream."""
-        if kind in ("host", "spec"):
-            self._generations.pop(name, None)
-            if name in self._notifiers:
-                self._notifiers[name].notify()
+        """Handle a write to the store: for a host or a spec, wake the host's stream."""
+        if kind == "host":
+            self._written[name] = None
+        if kind in ("host", "spec") and name in self._notifiers:
+            self._notifiers[name].notify()
 
     @contextlib.contextmanager
-    def transaction(self, *only: str) -> Iterator[None]:
+    def transaction(self, *hosts: str) -> Iterator[None]:
         """Commit the enclosed changes together with the resulting specs, or roll everything back on an exception.
 
-        Transactions nest, and only the outermost one publishes. If it names hosts, only their specs are rendered: the
-        caller guarantees that the changes affect no other host.
+        Transactions nest, and only the outermost one publishes. It renders `hosts` even if they have not changed.
         """
         self._depth += 1
         try:
             with self._records.transaction():
                 yield
                 if self._depth == 1:
-                    self.publish(only=only)
-        except BaseException:
-            self._generations.clear()  # The cache may hold generations that were rolled back.
-            raise
+                    self._publish(hosts)
         finally:
             self._depth -= 1
 
@@ -81,8 +127,7 @@ class Publisher:
         host = self._records.require_host(name)
         changed = msgspec.structs.replace(host, **changes)
         if changed != host:
-            only = (name,) if changes.keys() <= HOST_LOCAL_FIELDS else ()
-            with self.transaction(*only):
+            with self.transaction():
                 self._records.put_host(changed)
 
     def advance_stage(self, name: str, stage: Stage) -> None:
@@ -91,32 +136,78 @@ class Publisher:
             self.update_host(name, stage=stage)
 
     def publish(self, force: Iterable[str] = (), only: Collection[str] = ()) -> None:
-        """Render the specs of all hosts, or of those in `only`, and store each changed one with the next generation.
+        """Render the specs of the named hosts and of those that a write has affected; without any names, of all hosts.
 
-        Hosts in `force` get the next generation even if their spec is unchanged. Does nothing without a cluster.
+        Each changed spec is stored with the next generation. Hosts in `force` get one even if their spec is unchanged.
+        Does nothing without a cluster.
         """
+        forced = frozenset(force)
+        if not forced and not only:
+            self._worker_inputs = None
+        self._publish((*forced, *only), forced)
+
+    def _publish(self, names: Iterable[str], forced: Collection[str] = ()) -> None:
         record = self._records.cluster()
         if record is None:
             return
-        hosts, forced = self._records.hosts(), set(force)
-        copies = self._bundles.copies() if record.store_epoch else {}
-        known = shared_peers(record.cluster, hosts)
-        addresses = by_node(self._records.service_addresses())
-        with self._records.transaction():
-            for host in hosts:
-                if only and host.name not in only:
-                    continue
-                published, version = self._records.spec(host.name), version_of(record, host)
-                artifacts = self.artifacts(version, host)
-                if not artifacts and published is not None and published.cluster.kubernetes_version == version:
-                    artifacts = published.artifacts  # The bundle is gone, but the agent needs these to repair drift.
+        sample = filter(None, map(self._records.host, bootstrap_sample(record)))
+        known = [*self._records.control_plane_hosts(), *(each for each in sample if each.role != CONTROL_PLANE)]
+        try:
+            with self._records.transaction():
+                changed = self._store(record, known, self._affected(record, known, names), forced)
+        except BaseException:
+            self._worker_inputs = None
+            raise
+        for spec in changed[:LOGGED_SPECS]:
+            LOG.info("spec published", host=spec.node.name, generation=spec.generation, stage=spec.stage)
+        if changed[LOGGED_SPECS:]:
+            LOG.info("more specs published", hosts=len(changed) - LOGGED_SPECS)
+
+    def _affected(self, record: ClusterRecord, known: list[HostRecord], names: Iterable[str]) -> list[HostRecord]:
+        """Return the named hosts and those whose spec may have changed since the last call."""
+        shared = [(node_of(record.cluster, each), each.stage, each.joined) for each in known]
+        for_workers = self._records.rollbacks, msgspec.structs.replace(record, **_NOT_FOR_WORKERS), shared
+        wanted, self._written = self._written | dict.fromkeys(names), {}
+        if (services := self._records.service_addresses()) is not self._services:
+            before, self._services, self._addresses = self._addresses, services, by_node(services)
+            moved = {each for each in {*before, *self._addresses} if before.get(each) != self._addresses.get(each)}
+            wanted |= {host.name: None for host in self._records.hosts() if host.address in moved}
+        if record != self._control_plane_inputs:
+            wanted |= {each.name: None for each in known}
+        self._control_plane_inputs = record
+        if (for_workers, bootstrap_sample(record)) != self._worker_inputs:
+            self._worker_inputs = for_workers, bootstrap_sample(record)
+            return self._records.hosts()
+        return list(filter(None, map(self._records.host, wanted)))
+
+    def _store(
+        self, record: ClusterRecord, known: list[HostRecord], hosts: list[HostRecord], forced: Collection[str]
+    ) -> list[NodeSpec]:
+        """Render the specs of `hosts`, and store and return those that changed."""
+        has_copies = record.store_epoch and any(host.role == CONTROL_PLANE for host in hosts)
+        copies, listed = self._bundles.copies() if has_copies else {}, {each.name for each in known}
+        alike: dict[bytes, NodeSpec] = {}
+        changed = []
+        for host in hosts:
+            published = self._records.spec(host.name)
+            key = encode(host if host.name in listed else msgspec.structs.replace(host, **_ANONYMOUS))
+            if key not in alike:
+                artifacts = self.artifacts(version_of(record, host), host)
                 upcoming = self.artifacts(host.node_upgrade.version, host) if host.node_upgrade else ()
-                rendered = render(record, known, host, artifacts, upcoming, self._secret_digests(record, host), copies)
-                rendered = with_addresses(rendered, record, addresses.get(host.address, ()))
-                spec = next_spec(published, rendered, force=host.name in forced)
-                if spec is not None:
-                    self._records.put_spec(spec)
-                    LOG.info("spec published", host=host.name, generation=spec.generation, stage=spec.stage)
+                alike[key] = render(
+                    record, known, host, artifacts, upcoming, self._secret_digests(record, host), copies
+                )
+            rendered = msgspec.structs.replace(alike[key], node=node_of(record.cluster, host))
+            version = rendered.cluster.kubernetes_version
+            if not rendered.artifacts and published is not None and published.cluster.kubernetes_version == version:
+                # The bundle is gone, but the agent needs its artifacts to repair drift.
+                kept = artifacts_for(rendered.cluster, host, published.artifacts)
+                rendered = msgspec.structs.replace(rendered, artifacts=kept)
+            rendered = with_addresses(rendered, record, self._addresses.get(host.address, ()))
+            if (spec := next_spec(published, rendered, force=host.name in forced)) is not None:
+                self._records.put_spec(spec)
+                changed.append(spec)
+        return changed
 
     def spec(self, name: str) -> NodeSpec:
         """Return a host's published spec, and publish first if it has none.
@@ -126,18 +217,15 @@ class Publisher:
         self._records.require_host(name)
         spec = self._records.spec(name)
         if spec is None:
-            self.publish()
+            self._publish((name,))
             spec = self._records.spec(name)
         if spec is None:
             raise KubefortError(f"{name} has no desired state: there is no cluster")
         return spec
 
     def generation(self, name: str) -> int:
-        """Return the generation of a host's published spec. It is cached, because phases poll it for every host."""
-        generation = self._generations.get(name)
-        if generation is None:
-            generation = self._generations[name] = self.spec(name).generation
-        return generation
+        """Return the generation of a host's published spec."""
+        return self.spec(name).generation
 
     def bump_generation(self, name: str, above: int) -> None:
         """Republish a host's spec with a generation higher than both its current one and `above`."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import ipaddress
 from collections.abc import Iterable, Mapping
 from typing import Any
@@ -23,6 +24,9 @@ from kubefort_coordinator.desired.workers import worker_settings
 from kubefort_coordinator.state.records import ClusterRecord, HostRecord
 
 _WORKERS_BINARIES = ("kubelet", "kubectl", "kubeadm", "crictl")
+MAX_CANDIDATES = 16
+
+_network = functools.lru_cache(8)(ipaddress.ip_network)
 
 
 def reaches(host: HostRecord, stage: Stage) -> bool:
@@ -37,17 +41,15 @@ def pod_cidrs(cluster: Cluster, index: int) -> tuple[str, ...]:
     """
     if cluster.pod_network != "routed":
         return ()
-    return tuple(str(_part(ipaddress.ip_network(subnet), index)) for subnet in cluster.pod_subnets)
+    return tuple(_part(subnet, index) for subnet in cluster.pod_subnets)
 
 
-def _part(
-    subnet: ipaddress.IPv4Network | ipaddress.IPv6Network, index: int
-) -> ipaddress.IPv4Network | ipaddress.IPv6Network:
+def _part(text: str, index: int) -> str:
+    subnet = _network(text)
     prefix = node_prefix(subnet)
     if index >= 1 << (prefix - subnet.prefixlen):
         raise InvalidInput(f"pod subnet {subnet} has no /{prefix} left for another host", "use a larger pod subnet")
-    size = 1 << (subnet.max_prefixlen - prefix)
-    return ipaddress.ip_network(f"{subnet.network_address + index * size}/{prefix}")
+    return f"{subnet.network_address + (index << subnet.max_prefixlen - prefix)}/{prefix}"
 
 
 def free_pod_index(hosts: Iterable[HostRecord]) -> int:
@@ -158,9 +160,10 @@ def running_version(record: ClusterRecord, host: HostRecord) -> str:
     )
 
 
-def shared_peers(cluster: Cluster, hosts: Iterable[HostRecord]) -> tuple[HostRecord, ...]:
-    """Return the hosts that every spec lists as peers. Workers are listed only for pod routes, which cost O(n²)."""
-    return tuple(host for host in hosts if host.role == CONTROL_PLANE or cluster.pod_network == "routed")
+def bootstrap_sample(record: ClusterRecord) -> tuple[str, ...]:
+    """Return the hosts that each host of the bootstrap must reach directly. If all reach these, they share a subnet."""
+    is_checked = not record.bootstrapped and record.cluster.pod_network == "routed"
+    return tuple(entry.name for entry in record.expected[:MAX_CANDIDATES]) if is_checked else ()
 
 
 def render(
@@ -174,8 +177,8 @@ def render(
 ) -> NodeSpec:
     """Return a host's spec, with generation 0.
 
-    `artifacts` belong to the host's version and `upcoming` to its upgrade target. See NodeSpec for `secrets` and
-    `bundles`.
+    Of the `hosts`, only the control-plane hosts and the `bootstrap_sample` matter. `artifacts` belong to the host's
+    version and `upcoming` to its upgrade target. See NodeSpec for `secrets` and `bundles`.
     """
     cluster = for_host(cluster_of(record.cluster, host), host.kubelet)
     cluster = msgspec.structs.replace(cluster, files=files_for(cluster, host.role), store="sqlite")  # see store_epoch
@@ -185,7 +188,11 @@ def render(
     record = msgspec.structs.replace(record, cluster=in_version(cluster, version_of(record, host)))
     hosts, node_upgrade = tuple(hosts), host.node_upgrade
     peers = sorted(
-        (other for other in hosts if other.name != host.name and reaches(other, "prepared")),
+        (
+            other
+            for other in hosts
+            if other.role == CONTROL_PLANE and other.name != host.name and reaches(other, "prepared")
+        ),
         key=lambda other: other.name,
     )
     settings = with_run_modes(record.cluster, {**run_modes(record.cluster, host), **balancer_mode(host)})
@@ -224,9 +231,7 @@ def render(
 
 def _candidates(record: ClusterRecord, hosts: Iterable[HostRecord], host: HostRecord) -> tuple[Node, ...]:
     """Return the hosts that are checked together with `host`, and so are not its peers yet."""
-    if record.bootstrapped or host.stage != "enrolled" or record.cluster.pod_network != "routed":
-        return ()
-    names = {entry.name for entry in record.expected} - {host.name}
+    names = {*bootstrap_sample(record)} - {host.name} if host.stage == "enrolled" else ()
     return tuple(node_of(record.cluster, each) for each in hosts if each.name in names and each.stage == "enrolled")
 
 
@@ -245,8 +250,9 @@ def changed_since(held: NodeSpec, published: NodeSpec, now: float) -> list[str]:
     """Return the fields in which the host's spec differs from the published one.
 
     The generation, the term, the store fields, SERVICE_FIELDS and HOST_OWNED_FIELDS are ignored. So is a pause that is
-    over at `now`.
+    over at `now`, and so are the workers that an older agent has as peers.
     """
+    held = msgspec.structs.replace(held, peers=tuple(each for each in held.peers if each.role == CONTROL_PLANE))
     if held.paused_until <= now:
         held = msgspec.structs.replace(held, paused_until=published.paused_until)
     ignored = ("generation", "term", *_STORE, *SERVICE_FIELDS, *HOST_OWNED_FIELDS)

@@ -70,6 +70,8 @@ class StartNodes(Phase):
 class RegisterNodes(Phase):
     """Set the labels, taints and pod CIDRs of nodes, then wait until each is Ready and its host has converged.
 
+    With the routed pod network, the other hosts must also have their routes to it, unless they are offline or slow.
+
     With `podNetwork: external`, a node may lack its network plugin, which the operator can install only afterwards.
     So may any node with `before_addons`, unless the pod network is the routed one.
     """
@@ -112,7 +114,7 @@ class RegisterNodes(Phase):
             serving, why = await coordinator.kubernetes(host.name).ready()
             if not serving:
                 return f"the API server on {host.name} to be ready ({why})"
-        return not_converged(coordinator, host.name)
+        return not_converged(coordinator, host.name) or coordinator.routes.not_confirmed(host.name)
 
 
 @dataclass(frozen=True)

@@ -81,6 +81,8 @@ def local_api(node: Node) -> str:
 
 def canonical(name: str) -> str:
     """Return the one spelling of a DNS name or IP address, so that those that TLS clients treat as equal are equal."""
+    if ":" not in name and "%" not in name:  # an IPv4 address has only one spelling
+        return name.lower().removesuffix(".")
     try:
         address = ipaddress.ip_address(name.partition("%")[0])
     except ValueError:

@@ -14,7 +14,7 @@ def readmission_hint(host: str) -> str:
 
 
 def clear_enrolment(root: Path = Path("/")) -> None:
-    """Remove the client certificate, spec, artifacts and ledger, and restore the package's default agent.yaml.
+    """Remove the client certificate, spec, routes, artifacts and ledger, and restore the default agent.yaml.
 
     The certificate and spec are removed last: while the certificate exists, the agent starts and can retry.
     """
@@ -24,6 +24,7 @@ def clear_enrolment(root: Path = Path("/")) -> None:
 
     shutil.rmtree(below(paths.ARTIFACTS), ignore_errors=True)
     files.remove(below(paths.LEDGER))
+    files.remove(below(paths.ROUTES))
     try:
         files.write(below(paths.AGENT_CONFIG), below(paths.AGENT_CONFIG_DEFAULT).read_bytes())
     except FileNotFoundError:

@@ -27,6 +27,7 @@ INCOMING = STATE / "incoming"
 """What kfctl downloads or copies for the coordinator. kfctl removes it once the coordinator has taken it."""
 SNAPSHOTS = STATE / "snapshots"
 SPEC = STATE / "spec.json"
+ROUTES = STATE / "routes.json"
 LEDGER = STATE / "owned.json"
 
 KUBERNETES = Path("/etc/kubernetes")

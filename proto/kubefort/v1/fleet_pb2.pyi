@@ -104,10 +104,13 @@ class ConnectRequest(_message.Message):
     HELLO_FIELD_NUMBER: _builtins.int
     STATUS_FIELD_NUMBER: _builtins.int
     EVENT_FIELD_NUMBER: _builtins.int
+    ROUTES_APPLIED_FIELD_NUMBER: _builtins.int
     status: _builtins.bytes
     """NodeStatus, JSON."""
     event: _builtins.bytes
     """Event, JSON."""
+    routes_applied: _builtins.int
+    """The version of the route table that the agent has just applied."""
     @_builtins.property
     def hello(self) -> Global___Hello: ...
     def __init__(
@@ -116,12 +119,13 @@ class ConnectRequest(_message.Message):
         hello: Global___Hello | None = ...,
         status: _builtins.bytes = ...,
         event: _builtins.bytes = ...,
+        routes_applied: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["event", b"event", "hello", b"hello", "message", b"message", "status", b"status"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["event", b"event", "hello", b"hello", "message", b"message", "routes_applied", b"routes_applied", "status", b"status"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["event", b"event", "hello", b"hello", "message", b"message", "status", b"status"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["event", b"event", "hello", b"hello", "message", b"message", "routes_applied", b"routes_applied", "status", b"status"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_message: _TypeAlias = _typing.Literal["hello", "status", "event"]  # noqa: Y015
+    _WhichOneofReturnType_message: _TypeAlias = _typing.Literal["hello", "status", "event", "routes_applied"]  # noqa: Y015
     _WhichOneofArgType_message: _TypeAlias = _typing.Literal["message", b"message"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_message) -> _WhichOneofReturnType_message | None: ...
 
@@ -143,6 +147,7 @@ class Hello(_message.Message):
     TERM_FIELD_NUMBER: _builtins.int
     TRUSTS_FIELD_NUMBER: _builtins.int
     PING_S_FIELD_NUMBER: _builtins.int
+    ROUTES_FIELD_NUMBER: _builtins.int
     version: _builtins.str
     protocol: _builtins.int
     generation: _builtins.int
@@ -165,6 +170,10 @@ class Hello(_message.Message):
     """The SHA-256 (hex) of the CA bundle with which the agent verified this connection. Empty if it cannot apply a Trust."""
     ping_s: _builtins.float
     """The seconds of silence after which the agent pings on this connection. 0 if it does not support Pace."""
+    @_builtins.property
+    def routes(self) -> Global___HeldRoutes:
+        """Unset if the agent predates the route table. It then gets all hosts as the peers in its NodeSpec."""
+
     def __init__(
         self,
         *,
@@ -180,20 +189,46 @@ class Hello(_message.Message):
         term: _builtins.int = ...,
         trusts: _builtins.str = ...,
         ping_s: _builtins.float = ...,
+        routes: Global___HeldRoutes | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["routes", b"routes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["checks", b"checks", "checks_health", b"checks_health", "generation", b"generation", "holds", b"holds", "machine_id", b"machine_id", "ping_s", b"ping_s", "protocol", b"protocol", "spec", b"spec", "term", b"term", "time", b"time", "trusts", b"trusts", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["checks", b"checks", "checks_health", b"checks_health", "generation", b"generation", "holds", b"holds", "machine_id", b"machine_id", "ping_s", b"ping_s", "protocol", b"protocol", "routes", b"routes", "spec", b"spec", "term", b"term", "time", b"time", "trusts", b"trusts", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Hello: _TypeAlias = Hello  # noqa: Y015
 
 @_typing.final
+class HeldRoutes(_message.Message):
+    """The host's route table (kubefort.model.routes.RouteTable). Both fields are empty if it has none."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    VERSION_FIELD_NUMBER: _builtins.int
+    DIGEST_FIELD_NUMBER: _builtins.int
+    version: _builtins.int
+    digest: _builtins.str
+    def __init__(
+        self,
+        *,
+        version: _builtins.int = ...,
+        digest: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["digest", b"digest", "version", b"version"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___HeldRoutes: _TypeAlias = HeldRoutes  # noqa: Y015
+
+@_typing.final
 class ConnectResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     SPEC_FIELD_NUMBER: _builtins.int
+    ROUTES_FIELD_NUMBER: _builtins.int
     LOG_FIELD_NUMBER: _builtins.int
     HOLD_FIELD_NUMBER: _builtins.int
     CHECKS_FIELD_NUMBER: _builtins.int
@@ -202,6 +237,8 @@ class ConnectResponse(_message.Message):
     PACE_FIELD_NUMBER: _builtins.int
     spec: _builtins.bytes
     """NodeSpec, JSON."""
+    routes: _builtins.bytes
+    """RouteUpdate, JSON, compressed with zlib."""
     @_builtins.property
     def log(self) -> Global___ReadLog: ...
     @_builtins.property
@@ -218,6 +255,7 @@ class ConnectResponse(_message.Message):
         self,
         *,
         spec: _builtins.bytes = ...,
+        routes: _builtins.bytes = ...,
         log: Global___ReadLog | None = ...,
         hold: Global___HoldRequests | None = ...,
         checks: Global___RunChecks | None = ...,
@@ -225,11 +263,11 @@ class ConnectResponse(_message.Message):
         trust: Global___Trust | None = ...,
         pace: Global___Pace | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["checks", b"checks", "health", b"health", "hold", b"hold", "log", b"log", "message", b"message", "pace", b"pace", "spec", b"spec", "trust", b"trust"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["checks", b"checks", "health", b"health", "hold", b"hold", "log", b"log", "message", b"message", "pace", b"pace", "routes", b"routes", "spec", b"spec", "trust", b"trust"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["checks", b"checks", "health", b"health", "hold", b"hold", "log", b"log", "message", b"message", "pace", b"pace", "spec", b"spec", "trust", b"trust"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["checks", b"checks", "health", b"health", "hold", b"hold", "log", b"log", "message", b"message", "pace", b"pace", "routes", b"routes", "spec", b"spec", "trust", b"trust"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_message: _TypeAlias = _typing.Literal["spec", "log", "hold", "checks", "health", "trust", "pace"]  # noqa: Y015
+    _WhichOneofReturnType_message: _TypeAlias = _typing.Literal["spec", "routes", "log", "hold", "checks", "health", "trust", "pace"]  # noqa: Y015
     _WhichOneofArgType_message: _TypeAlias = _typing.Literal["message", b"message"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_message) -> _WhichOneofReturnType_message | None: ...
 

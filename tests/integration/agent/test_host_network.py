@@ -11,7 +11,7 @@ import pytest
 PREPARE = """
 import asyncio, os, subprocess, sys, textwrap
 from kubefort_agent.host import firewall
-from kubefort_agent.host.netlink import Routes, kernel_routes
+from kubefort_agent.host.netlink import Routes
 
 def sh(text):
     return subprocess.run(text.split(), check=True, capture_output=True, text=True).stdout
@@ -30,19 +30,11 @@ def inside(script: str) -> str:
     return ran.stdout.strip()
 
 
-def test_routes_are_added_changed_and_removed_without_touching_others() -> None:
+def test_device_is_removed_if_it_exists() -> None:
     output = inside(
         """
         async def main():
             routes = Routes()
-            await asyncio.gather(routes.replace("10.244.1.0/24", "192.0.2.11"),
-                                 routes.replace("2001:db8:1::/64", "2001:db8::2"))
-            await routes.replace("10.244.1.0/24", "192.0.2.12")
-            print(sorted(kernel_routes()))
-            sh("ip route add 10.9.0.0/24 via 192.0.2.9")
-            for destination in ("10.9.0.0/24", "10.244.1.0/24", "10.244.7.0/24", "2001:db8:1::/64"):
-                await routes.remove(destination)
-            print(sorted(kernel_routes()))
             await routes.remove_link("e0")
             await routes.remove_link("e0")
             print("e0" in sh("ip link"))
@@ -50,27 +42,7 @@ def test_routes_are_added_changed_and_removed_without_touching_others() -> None:
         asyncio.run(main())
         """
     )
-    assert output.splitlines() == [
-        "[('10.244.1.0/24', '192.0.2.12'), ('2001:db8:1::/64', '2001:db8::2')]",
-        "[('10.9.0.0/24', '192.0.2.9')]",
-        "False",
-    ]
-
-
-def test_unreachable_gateway_is_reported_and_does_not_block_other_routes() -> None:
-    output = inside(
-        """
-        async def main():
-            routes = Routes()
-            print(*await asyncio.gather(routes.replace("10.244.1.0/24", "203.0.113.5"),
-                                        routes.replace("10.244.2.0/24", "192.0.2.12"), return_exceptions=True))
-            print(sorted(kernel_routes()))
-
-        asyncio.run(main())
-        """
-    )
-    assert "route to 10.244.1.0/24 via 203.0.113.5" in output
-    assert output.splitlines()[-1] == "[('10.244.2.0/24', '192.0.2.12')]"
+    assert output == "False"
 
 
 def test_chains_match_the_iptables_output_and_are_removed() -> None:
@@ -144,7 +116,7 @@ def test_flushed_rules_and_the_routes_of_a_restored_link_are_noticed() -> None:
         """
         from pathlib import Path
         from kubefort_agent.reconcile import drift_watch
-        from kubefort_agent.resources import Masquerade, Route
+        from kubefort_agent.resources import Masquerade, PodRoutes
 
         async def main():
             drift_watch.APART = 0
@@ -154,7 +126,7 @@ def test_flushed_rules_and_the_routes_of_a_restored_link_are_noticed() -> None:
             woken = asyncio.Event()
             watcher = drift_watch.DriftWatcher(Path("/"), woken.set)
             watcher.listen()
-            resources = [Masquerade(("10.244.0.0/16",), ()), Route("10.244.1.0/24", "192.0.2.11")]
+            resources = [Masquerade(("10.244.0.0/16",), ()), PodRoutes(("10.244.0.0/16",))]
             for commands in (["iptables -F"], ["nft flush ruleset"], ["ip link set e0 down", "ip link set e0 up"]):
                 watcher.begin(resources), watcher.end([], in_sync=True), woken.clear()
                 list(map(sh, commands))
@@ -164,7 +136,7 @@ def test_flushed_rules_and_the_routes_of_a_restored_link_are_noticed() -> None:
         asyncio.run(main())
         """
     )
-    assert output.splitlines() == ["masquerade", "masquerade", "route 10.244.1.0/24"]
+    assert output.splitlines() == ["masquerade", "masquerade", "pod-routes"]
 
 
 @pytest.mark.parametrize("address", ["127.0.0.1", "::1"])

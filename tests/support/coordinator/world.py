@@ -17,6 +17,7 @@ from kubefort.errors import KubefortError
 from kubefort.kubeadm.certificates import CA_COMMON_NAMES, CA_FILES
 from kubefort.model import document
 from kubefort.model.health import HostHealth
+from kubefort.model.routes import RouteTable, RouteUpdate, decode_update, updated
 from kubefort.model.spec import NodeSpec
 from kubefort.model.status import CertificateState, Check, Facts, NodeStatus, RuntimeStatus
 from kubefort.pki import identity
@@ -59,6 +60,9 @@ class Host:
     checks_health: bool = True
     health: HostHealth | None = field(default_factory=HostHealth)  # None: the agent does not answer
     fault: Callable[[NodeSpec, NodeStatus], NodeStatus] = lambda spec, status: status
+    supports_routes: bool = True
+    routes: RouteTable | None = None
+    route_updates: list[RouteUpdate] = field(default_factory=list)
     specs: list[NodeSpec] = field(default_factory=list)
     task: asyncio.Task[None] | None = None
 
@@ -154,11 +158,20 @@ class Host:
             checks=self.checks,
             checks_health=self.checks_health,
         )
+        if self.supports_routes:
+            held = (self.routes if self.remembers else None) or RouteTable(0, "")
+            hello.routes.CopyFrom(fleet_pb2.HeldRoutes(version=held.version, digest=held.digest))
         if self.remembers and self.specs:
             hello.generation, hello.spec = self.specs[-1].generation, document.encode(self.specs[-1])
             hello.term = self.specs[-1].term
         await call.write(fleet_pb2.ConnectRequest(hello=hello))
         async for answer in call:
+            if answer.HasField("routes"):
+                self.route_updates.append(decode_update(answer.routes))
+                self.routes = updated(self.routes, self.route_updates[-1])
+                if self.reports:
+                    await call.write(fleet_pb2.ConnectRequest(routes_applied=self.routes.version))
+                continue
             if answer.HasField("checks"):
                 found = fleet_pb2.ReportChecksRequest(id=answer.checks.id, checks=document.encode(self.preflight))
                 await stub.ReportChecks(found, timeout=LONG)

@@ -21,6 +21,7 @@ import msgspec
 from kubefort.errors import KubefortError
 from kubefort.model.health import HostHealth
 from kubefort.model.log import LogQuery
+from kubefort.model.routes import RouteTable, decode_update, updated
 from kubefort.model.spec import NodeSpec
 from kubefort.model.status import CertificateState, Check, Condition, Facts, RuntimeStatus
 from kubefort.pki.identity import Identity
@@ -36,6 +37,7 @@ from kubefort_agent.resources import Resource
 from kubefort_agent.service.link import Link
 
 RESTART_S = 0.05
+_TABLES: dict[str, RouteTable] = {}
 _CERTIFICATES: tuple[tuple[str, int, Literal["", "this"]], ...] = (
     ("ca", 3650, ""),
     ("kubelet", 365, ""),
@@ -63,6 +65,24 @@ class Kubelet(Resource):
             self.host.version = self.version
 
 
+@functools.lru_cache(64)
+def _updated(digest: str, data: bytes) -> RouteTable:
+    table = updated(_TABLES.get(digest), decode_update(data))
+    _TABLES[table.digest] = table
+    return table
+
+
+class SharedRoutes:
+    """A host's route table. Hosts that get the same update share the result, and no host has a kernel or a file."""
+
+    def __init__(self) -> None:
+        self.table: RouteTable | None = None
+
+    def accept(self, data: bytes) -> bool:
+        self.table = _updated(self.table.digest if self.table else "", data)
+        return True
+
+
 class SimulatedHost:
     """A simulated host and its agent. It also implements `Desired` for that agent."""
 
@@ -88,6 +108,7 @@ class SimulatedHost:
             elsewhere=lambda: (fleet.coordinator_of(name),),
             check=lambda _: _nothing_to_check(),
             health=health,
+            routes=SharedRoutes(),
         )
 
     def resources(self, spec: NodeSpec, facts: HostFacts) -> tuple[Resource, ...]:

@@ -8,7 +8,16 @@ from kubefort.model.spec import Node, NodeSpec, Stage
 from kubefort_agent.components.kubelet import flags
 from kubefort_agent.desired import probes, resources
 from kubefort_agent.host.facts import HostFacts
-from kubefort_agent.resources import CertificateFiles, Kubeconfig, Masquerade, Resource, Route, Secret, StaticPod, Unit
+from kubefort_agent.resources import (
+    CertificateFiles,
+    Kubeconfig,
+    Masquerade,
+    PodRoutes,
+    Resource,
+    Secret,
+    StaticPod,
+    Unit,
+)
 
 from tests.support.agent.specs import CP1, CP2, EXISTING, KEYS, VIP, W1, make_cluster, make_context, make_spec
 
@@ -143,24 +152,25 @@ def test_super_admin_is_on_the_first_host_only() -> None:
     assert ["kubeconfig super-admin.conf" in found for found in (first, later, old)] == [True, False, False]
 
 
+def peer_routes(found: tuple[Resource, ...]) -> list[tuple[str, str]]:
+    return [route for each in found if isinstance(each, PodRoutes) for route in each.peers]
+
+
 def test_routes_cover_the_pod_cidrs_of_all_peers() -> None:
     found = resources(make_spec(), FACTS)
-    assert [r for r in found if isinstance(r, Route)] == [
-        Route("10.244.1.0/24", "10.30.0.12"),
-        Route("10.244.2.0/24", "10.30.0.21"),
-    ]
+    assert peer_routes(found) == [("10.244.1.0/24", "10.30.0.12"), ("10.244.2.0/24", "10.30.0.21")]
     assert [r for r in found if isinstance(r, Masquerade)] == [Masquerade(("10.244.0.0/16",), ("10.96.0.0/12",))]
 
 
 def test_pod_cidr_is_routed_only_via_an_address_of_its_family() -> None:
     peer = Node("w9", "10.30.0.29", "worker", ("10.244.9.0/24", "fd00:2:0:9::/64"))
     found = resources(make_spec(peers=(peer,)), FACTS)
-    assert names(found, Route) == ["10.244.9.0/24"]
+    assert peer_routes(found) == [("10.244.9.0/24", "10.30.0.29")]
 
 
 def test_no_routes_without_a_routed_pod_network() -> None:
     found = resources(make_spec(make_cluster(pod_network="manifest")), FACTS)
-    assert not [r for r in found if isinstance(r, Route | Masquerade)]
+    assert not [r for r in found if isinstance(r, PodRoutes | Masquerade)]
 
 
 def test_ipv6_pods_enable_ipv6_and_forwarding() -> None:
@@ -198,6 +208,6 @@ def test_dual_stack_routes_use_an_address_of_each_family() -> None:
     both = Node("cp2", "10.30.0.12", "control-plane", cidrs, second_address="fd00::12")
     only = Node("cp3", "10.30.0.13", "control-plane", ("10.244.2.0/24", "fd00:1:0:2::/64"))
     found = resources(make_spec(cluster, W1, peers=(both, only)), FACTS)
-    routes = [(each.destination, each.via) for each in found if isinstance(each, Route)]
+    routes = peer_routes(found)
     assert routes == [(cidrs[0], "10.30.0.12"), (cidrs[1], "fd00::12"), ("10.244.2.0/24", "10.30.0.13")]
     assert flags(make_context(node=both))["node-ip"] == "10.30.0.12,fd00::12"

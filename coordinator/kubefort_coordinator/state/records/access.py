@@ -10,7 +10,7 @@ from kubefort.errors import KubefortError, Refused
 from kubefort.model.document import Document, decode, encode
 from kubefort.model.service_addresses import ServiceAddress
 from kubefort.model.spec import NodeSpec
-from kubefort.model.status import Event
+from kubefort.model.status import Event, Facts
 
 from kubefort_coordinator.state.records.addons import AddonRecord
 from kubefort_coordinator.state.records.documents import (
@@ -25,7 +25,10 @@ from kubefort_coordinator.state.records.documents import (
     SnapshotRecord,
     TokenRecord,
 )
+from kubefort_coordinator.state.records.host_index import HostIndex, identifiers
 from kubefort_coordinator.state.records.operations import Operations
+from kubefort_coordinator.state.records.routes import RoutesRecord
+from kubefort_coordinator.state.records.specs import Specs
 from kubefort_coordinator.state.store import Store
 
 D = TypeVar("D", bound=Document)
@@ -34,14 +37,22 @@ D = TypeVar("D", bound=Document)
 class Records:
     """Typed access to the store. Calls `on_change` and all `watchers` with the kind and name after every change.
 
-    A write that changes nothing is skipped, because every change re-runs the waiting phases.
+    A write that changes nothing is skipped, because every change re-runs the waiting phases. Hosts and specs are
+    read from the store only once, so nothing else may write them while this object is in use.
+
+    Attributes:
+        rollbacks: Increases when a change to the cluster, a host or a spec is rolled back. What was derived from these
+            records is then outdated.
     """
 
     def __init__(self, store: Store, on_change: Callable[[str, str], None] = lambda kind, name: None) -> None:
         self.store = store
         self.on_change = on_change
         self.watchers: list[Callable[[str, str], None]] = []
-        self._hosts: dict[str, tuple[bytes, HostRecord]] = {}
+        self.rollbacks = self._cached_writes = 0
+        self._host_index: HostIndex | None = None
+        self._decoded_specs: Specs | None = None
+        self._cluster: tuple[bytes, ClusterRecord] | None = None
         self._fleet_ca = b"{}", FleetCARecord()
         self._services = b"{}", ServicesRecord()
         self._operations = Operations(store)
@@ -51,12 +62,16 @@ class Records:
     def transaction(self) -> Iterator[None]:
         """Commit all enclosed writes or none. Transactions nest."""
         self._depth += 1
+        before = self._cached_writes
         try:
             with self.store.transaction():
                 yield
             if self._depth == 1:
                 self._operations.committed()
         except BaseException:
+            if self._cached_writes != before:
+                self._host_index = self._decoded_specs = None
+                self.rollbacks += 1
             if self._depth == 1:
                 self._operations.rolled_back()
             raise
@@ -73,9 +88,12 @@ class Records:
             if b"null" in body:  # how NaN and infinity are encoded: never store a record that cannot be read
                 decode(body, type(document), f"cannot store {kind} {name}")
             self.store.put(kind, name, body)
+            if isinstance(document, HostRecord):
+                self._hosts.put(document)
             self._changed(kind, name)
 
     def _changed(self, kind: str, name: str) -> None:
+        self._cached_writes += kind in ("cluster", "host", "services")
         for notify in (self.on_change, *self.watchers):
             notify(kind, name)
 
@@ -108,7 +126,13 @@ class Records:
         self._put("fleet-ca", "fleet-ca", record)
 
     def cluster(self) -> ClusterRecord | None:
-        return self._get("cluster", "cluster", ClusterRecord)
+        """Return the cluster record, or None before `kfctl init` has run. Cached."""
+        body = self.store.get("cluster", "cluster")
+        if body is None:
+            return None
+        if self._cluster is None or self._cluster[0] != body:
+            self._cluster = body, decode(body, ClusterRecord, "record cluster/cluster")
+        return self._cluster[1]
 
     def require_cluster(self) -> ClusterRecord:
         """Return the cluster record. Raises Refused before `kfctl init` has run."""
@@ -176,20 +200,27 @@ class Records:
     def delete_addon(self, key: str) -> None:
         self._delete("addon", key)
 
+    @property
+    def _hosts(self) -> HostIndex:
+        if self._host_index is None:
+            self._host_index = HostIndex(self._all("host", HostRecord))
+        return self._host_index
+
     def hosts(self) -> list[HostRecord]:
         """Return all hosts in enrolment order."""
-        return [self._host(name, body) for name, body in self.store.items("host")]
+        return list(self._hosts.all.values())
+
+    def control_plane_hosts(self) -> list[HostRecord]:
+        """Return the hosts with the control-plane role, at any stage, in enrolment order."""
+        return list(self._hosts.control_planes.values())
+
+    def similar_hosts(self, name: str, address: str, facts: Facts) -> list[HostRecord]:
+        """Return the host with this name, then those that share an address, the machine ID or the product UUID."""
+        others = (each for each in self._hosts.sharing(identifiers(address, facts)) if each.name != name)
+        return [*filter(None, [self.host(name)]), *others]
 
     def host(self, name: str) -> HostRecord | None:
-        body = self.store.get("host", name)
-        return None if body is None else self._host(name, body)
-
-    def _host(self, name: str, body: bytes) -> HostRecord:
-        """Decode a host record. The result is cached, because there are many hosts and they are read constantly."""
-        cached = self._hosts.get(name)
-        if cached is None or cached[0] != body:
-            cached = self._hosts[name] = body, decode(body, HostRecord, f"record host/{name}")
-        return cached[1]
+        return self._hosts.all.get(name)
 
     def require_host(self, name: str) -> HostRecord:
         """Return a host record. Raises Refused for an unknown host."""
@@ -203,17 +234,35 @@ class Records:
 
     def delete_host(self, name: str) -> None:
         with self.transaction():
+            self._cached_writes += 1
+            self._hosts.delete(name)
             self._delete("host", name)
-            self._delete("spec", name)
+            self._specs.delete(name)
+            self._changed("spec", name)
             self.delete_csrs(name)
-            self._hosts.pop(name, None)
+
+    @property
+    def _specs(self) -> Specs:
+        if self._decoded_specs is None:
+            self._decoded_specs = Specs(self.store)
+        return self._decoded_specs
 
     def spec(self, host: str) -> NodeSpec | None:
         """Return the spec that was last published for a host, or None."""
-        return self._get("spec", host, NodeSpec)
+        return self._specs.get(host)
 
     def put_spec(self, spec: NodeSpec) -> None:
-        self._put("spec", spec.node.name, spec)
+        if spec != self.spec(spec.node.name):
+            with self.transaction():
+                self._cached_writes += 1
+                self._specs.put(spec)
+            self._changed("spec", spec.node.name)
+
+    def routes(self) -> RoutesRecord:
+        return self._get("routes", "routes", RoutesRecord) or RoutesRecord()
+
+    def put_routes(self, record: RoutesRecord) -> None:
+        self._put("routes", "routes", record)
 
     def operator(self, name: str) -> OperatorRecord | None:
         return self._get("operator", name, OperatorRecord)

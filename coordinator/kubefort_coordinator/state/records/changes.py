@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Literal, TypedDict, get_args, get_type_hints
+from typing import Literal, TypedDict
 
 from kubefort.model.cluster import Cluster, ComponentSettings, HostEntry, HostKubelet, Role, RunMode, Taint
 from kubefort.model.keys import Key, KeyStep
@@ -10,11 +10,9 @@ from kubefort.model.spec import Artifact, EtcdMembership, SelfUpgradeSpec, Smoke
 from kubefort.model.status import Facts
 
 from kubefort_coordinator.state.records.documents import (
-    HOST_LOCAL,
     Attempt,
     Cordon,
     HealthBaseline,
-    HostRecord,
     LabelsAndTaints,
     NodeUpgradeState,
     RebootState,
@@ -22,11 +20,6 @@ from kubefort_coordinator.state.records.documents import (
     ServiceKeys,
     UpgradeRecord,
 )
-
-HOST_LOCAL_FIELDS = frozenset(
-    name for name, hint in get_type_hints(HostRecord, include_extras=True).items() if HOST_LOCAL in get_args(hint)
-)
-"""Names of the HostRecord fields that are declared as HostLocal."""
 
 
 class ClusterChanges(TypedDict, total=False):

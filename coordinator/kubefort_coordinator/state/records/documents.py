@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Literal, TypeVar
+from typing import Literal
 
 from kubefort.model.access import OperatorRole
 from kubefort.model.cluster import Cluster, ComponentSettings, HostEntry, HostKubelet, Role, RunMode, Taint
@@ -25,11 +25,6 @@ from kubefort.model.spec import (
 from kubefort.model.status import Facts, NodeStatus
 
 SNAPSHOT_SUFFIX = ".db.gz.age"
-
-T = TypeVar("T")
-HOST_LOCAL = "host-local"
-HostLocal = Annotated[T, HOST_LOCAL]
-"""Marks a HostRecord field that affects no other host's spec. Changing it renders one spec instead of all of them."""
 
 
 class Settings(Document, frozen=True):
@@ -276,39 +271,39 @@ class HostRecord(Document, frozen=True):
     facts: Facts
     pod_index: int
     stage: Stage = "enrolled"
-    key_hashes: HostLocal[tuple[str, ...]] = ()
+    key_hashes: tuple[str, ...] = ()
     labels: dict[str, str] = {}
     taints: tuple[Taint, ...] = ()
     etcd: EtcdMembership | None = None
-    ignored_checks: HostLocal[tuple[str, ...]] = ()
+    ignored_checks: tuple[str, ...] = ()
     enrolled: float = 0.0
     joined: bool = False
     run_modes: dict[str, RunMode] = {}
     settings: dict[str, ComponentSettings] = {}
-    fields: HostLocal[dict[str, object]] = {}
+    fields: dict[str, object] = {}
     kubelet: HostKubelet = HostKubelet()
     balancer: Literal["", "none", "haproxy", "nginx"] = ""
-    version: HostLocal[str] = ""
-    node_upgrade: HostLocal[NodeUpgradeState | None] = None
-    smoke_test: HostLocal[SmokeTestSpec | None] = None
-    attempt: HostLocal[Attempt | None] = None
-    cordon: HostLocal[Cordon | None] = None
-    certificate_not_after: HostLocal[float] = 0.0
-    restarts: HostLocal[dict[str, str]] = {}
+    version: str = ""
+    node_upgrade: NodeUpgradeState | None = None
+    smoke_test: SmokeTestSpec | None = None
+    attempt: Attempt | None = None
+    cordon: Cordon | None = None
+    certificate_not_after: float = 0.0
+    restarts: dict[str, str] = {}
     paused_until: float = 0.0
-    key_step: HostLocal[KeyStep] = ""
-    renew_before: HostLocal[float] = 0.0
-    observed_generation: HostLocal[int] = 0
-    snapshots: HostLocal[tuple[Artifact, ...]] = ()
-    self_upgrade: HostLocal[SelfUpgradeSpec | None] = None
-    self_upgrade_error: HostLocal[str] = ""
-    reboot: HostLocal[RebootState] = RebootState()
-    overrides: HostLocal[dict[str, str]] = {}
-    containerd: HostLocal[str] = ""
+    key_step: KeyStep = ""
+    renew_before: float = 0.0
+    observed_generation: int = 0
+    snapshots: tuple[Artifact, ...] = ()
+    self_upgrade: SelfUpgradeSpec | None = None
+    self_upgrade_error: str = ""
+    reboot: RebootState = RebootState()
+    overrides: dict[str, str] = {}
+    containerd: str = ""
     adopted: bool = False
     restored_generation: int = 0
-    synced_term: HostLocal[int] = 0
-    leaving: HostLocal[bool] = False
+    synced_term: int = 0
+    leaving: bool = False
 
     def identity(self, now: float) -> IdentityState:
         """Return whether the host's client certificate is valid, expired or revoked."""

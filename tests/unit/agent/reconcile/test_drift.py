@@ -12,15 +12,14 @@ from typing import Any
 import pytest
 from kubefort.model.spec import Artifact
 from kubefort_agent.host import Host, containerd
-from kubefort_agent.host.netlink import Routes
 from kubefort_agent.resources import (
     CertificateFiles,
     File,
     Image,
     Kubeconfig,
     NoSwap,
+    PodRoutes,
     Resource,
-    Route,
     Secret,
     StaticPod,
     Sysctl,
@@ -29,6 +28,7 @@ from kubefort_agent.resources import (
 
 from tests.support.agent.binaries import FakeBinaries
 from tests.support.agent.certificates import ADMIN, CA, CLIENT, Signer
+from tests.support.agent.kernel_routes import FakeRoutes
 from tests.support.agent.reconciler import SPEC, Life, Wanted
 
 SOON, LATER = 10.0, 60.0
@@ -138,9 +138,10 @@ CASES = (
     ),
     Case(
         "flushed route",
-        (Route("10.244.1.0/24", "192.0.2.2"),),
-        edit("/proc/net/route", "Iface\n"),
-        {"route 10.244.1.0/24": "route 10.244.1.0/24: is missing, expected via 192.0.2.2"},
+        (PodRoutes(("10.244.0.0/16",), peers=(("10.244.1.0/24", "192.0.2.2"),)),),
+        lambda host, _: host.routes.remove("10.244.0.0/16"),
+        {"pod-routes": "route 10.244.1.0/24: is missing, expected via 192.0.2.2"},
+        LATER,
     ),
     Case(
         "removed image",
@@ -180,25 +181,12 @@ class Coordinator(Signer):
         return file
 
 
-class Kernel(Routes):
-    """A fake of netlink that writes routes to a file."""
-
-    def __init__(self, table: Path) -> None:
-        super().__init__()
-        self.table = table
-
-    async def replace(self, destination: str, via: str) -> None:
-        assert (destination, via) == ("10.244.1.0/24", "192.0.2.2")
-        self.table.write_text("Iface\neth0 0001F40A 020200C0 0003 0 0 0 00FFFFFF 0 0 0\n")
-        self.clear_cache()
-
-
 @pytest.fixture
 def ready(host: Host, tmp_path: Path) -> Host:
     coordinator = Coordinator(CLIENT, ADMIN)
     coordinator.directory = tmp_path
     host.source = coordinator
-    host.routes = Kernel(host.path("/proc/net/route"))
+    host.routes = FakeRoutes()
     host.path(CA).parent.mkdir(parents=True)
     host.path(CA).write_bytes(coordinator.certificate)
     host.path("/etc/fstab").write_text("/dev/sda / ext4 defaults 0 1\n")

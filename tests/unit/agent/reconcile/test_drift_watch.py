@@ -15,7 +15,7 @@ from kubefort_agent.host import Host
 from kubefort_agent.host.filewatch import FileWatch
 from kubefort_agent.reconcile import drift_watch, loop
 from kubefort_agent.reconcile.drift_watch import DriftWatcher
-from kubefort_agent.resources import Route, Unit
+from kubefort_agent.resources import PodRoutes, Unit
 
 from tests.support.agent.reconciler import SPEC, Life, Wanted, file
 
@@ -132,14 +132,14 @@ def test_units_and_routes_are_watched(tmp_path: Path, change: str) -> None:
     code = f"""
 import asyncio, pathlib, subprocess
 from kubefort_agent.reconcile.drift_watch import DriftWatcher
-from kubefort_agent.resources import Route
+from kubefort_agent.resources import PodRoutes
 async def main():
     for command in ("link set lo up", "route add 10.244.1.0/24 dev lo"):
         subprocess.run(["ip", *command.split()], check=True)
     woken = asyncio.Event()
     signs = DriftWatcher(pathlib.Path({str(tmp_path)!r}), woken.set)
     signs.listen()
-    signs.begin([Route("10.244.1.0/24", "192.0.2.2")])
+    signs.begin([PodRoutes(("10.244.0.0/16",))])
     signs.end([], in_sync=True)
     await asyncio.sleep(0.1)
     assert not signs.since
@@ -151,4 +151,4 @@ asyncio.run(main())
     result = subprocess.run(
         ["unshare", "--net", sys.executable, "-c", code], capture_output=True, text=True, check=False
     )
-    assert result.stdout.strip() == Route("10.244.1.0/24", "192.0.2.2").key, result.stderr
+    assert result.stdout.strip() == PodRoutes(()).key, result.stderr

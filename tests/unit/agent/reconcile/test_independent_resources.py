@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
-from pathlib import Path
-
 import msgspec
 import pytest
 from kubefort.errors import InvalidInput
@@ -13,40 +10,33 @@ from kubefort_agent.components import haproxy, nginx
 from kubefort_agent.host import Host
 from kubefort_agent.host.facts import HostFacts
 from kubefort_agent.reconcile.converge import converge
-from kubefort_agent.resources import Resource, Route
+from kubefort_agent.resources import PodRoutes, Resource
 
+from tests.support.agent.kernel_routes import FakeRoutes
 from tests.support.agent.reconciler import SPEC, Broken, Life, Wanted, file, stage
 
 
 @pytest.fixture
-def routes(host: Host, monkeypatch: pytest.MonkeyPatch) -> dict[str, str]:
-    table: dict[str, str] = {}
-
-    async def replace(destination: str, via: str) -> None:
-        await asyncio.sleep(0)
-        table[destination] = via
-
-    def known(root: Path) -> list[tuple[str, str]]:
-        return list(table.items())
-
-    monkeypatch.setattr(host.routes, "replace", replace)
-    monkeypatch.setattr(host.routes, "known", known)
-    return table
+def routes(host: Host) -> FakeRoutes:
+    host.routes = fake = FakeRoutes()
+    return fake
 
 
-async def test_failure_holds_back_only_its_own_chain(host: Host, routes: dict[str, str]) -> None:
+async def test_failure_holds_back_only_its_own_chain(host: Host, routes: FakeRoutes) -> None:
     life, vip = Life(host, Wanted()), file("vip")
-    bad, good = Route("10.244.1.0/24", "not an address"), Route("10.244.2.0/24", "192.0.2.3")
-    resources = (Route("no subnet", "192.0.2.2"), file("before"), Broken(), file("after"), bad, good, vip)
+    bad = (("no subnet", "192.0.2.2"), ("10.244.1.0/24", "not an address"), ("10.9.0.0/24", "192.0.2.2"))
+    pods = PodRoutes(("10.244.0.0/16",), peers=(*bad, ("10.244.2.0/24", "192.0.2.3")))
+    resources = (file("before"), Broken(), file("after"), pods, vip)
     outcome = await converge(
         host, resources, life.ledger, life.report.in_progress, is_due=lambda _: True, repair=False, vip={vip.key}
     )
-    assert [key for key, _ in outcome.applied] == [file("before").key, good.key, vip.key]
-    assert routes == {good.destination: good.via}
+    assert [key for key, _ in outcome.applied] == [file("before").key, vip.key]
+    assert routes.table == {"10.244.2.0/24": "192.0.2.3"}
+    assert pods in outcome.failed
     assert not outcome.in_sync
 
 
-async def test_routes_are_kept_if_the_other_resources_cannot_be_built(host: Host, routes: dict[str, str]) -> None:
+async def test_routes_are_kept_if_the_other_resources_cannot_be_built(host: Host, routes: FakeRoutes) -> None:
     class Unbuildable(Wanted):
         def resources(self, spec: NodeSpec, facts: HostFacts) -> tuple[Resource, ...]:
             if spec.peers:
@@ -57,7 +47,7 @@ async def test_routes_are_kept_if_the_other_resources_cannot_be_built(host: Host
     assert await life.cycle(SPEC)
     peers = (Node("bad", "a..b", "worker", ("10.244.1.0/24",)), Node("w2", "192.0.2.3", "worker", ("10.244.2.0/24",)))
     assert not await life.cycle(stage(generation=2, stage="node", peers=peers))
-    assert routes == {"10.244.2.0/24": "192.0.2.3"}
+    assert routes.table == {"10.244.2.0/24": "192.0.2.3"}
     assert host.path("/etc/kept").exists()
 
 

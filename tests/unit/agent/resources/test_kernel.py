@@ -7,9 +7,10 @@ from pathlib import Path
 import pytest
 from kubefort.errors import KubefortError
 from kubefort_agent.host import Host, cleanup
-from kubefort_agent.resources import Module, NoSwap, Route, Sysctl
+from kubefort_agent.resources import Module, NoSwap, PodRoutes, Sysctl
 
 from tests.support.agent.binaries import FakeBinaries
+from tests.support.agent.kernel_routes import FakeRoutes
 
 Place = Callable[[str, str], Path]
 
@@ -138,18 +139,14 @@ async def test_reset_turns_on_a_swap_file_with_a_space_in_its_path(
     assert binaries.calls("swapon") == [["/data/swap file"]]
 
 
-async def test_route_is_compared_with_cached_kernel_table(host: Host, place: Place) -> None:
-    route = Route("10.244.1.0/24", "192.0.2.11")
-    header = "Iface Destination Gateway Flags RefCnt Use Metric Mask MTU Window IRTT\n"
-    place("/proc/net/route", header)
-    assert await route.diff(host) == ("route 10.244.1.0/24: is missing, expected via 192.0.2.11",)
-    host.clear_caches()
-    place("/proc/net/route", header + "eth0 0001F40A 0C0200C0 0003 0 0 0 00FFFFFF 0 0 0\n")
-    assert await route.diff(host) == ("route 10.244.1.0/24: goes via 192.0.2.12, expected via 192.0.2.11",)
-    place("/proc/net/route", header + "eth0 0001F40A 0B0200C0 0003 0 0 0 00FFFFFF 0 0 0\n")
-    assert await route.diff(host) != (), "the table was read twice in one pass: with 100 hosts that is 8 % of a core"
-    host.clear_caches()
-    assert await route.diff(host) == ()
+async def test_route_is_compared_with_the_kernel_table(host: Host) -> None:
+    host.routes = FakeRoutes()
+    routes = PodRoutes(("10.244.0.0/16",), peers=(("10.244.1.0/24", "192.0.2.11"),))
+    assert await routes.diff(host) == ("route 10.244.1.0/24: is missing, expected via 192.0.2.11",)
+    await PodRoutes(routes.subnets, peers=(("10.244.1.0/24", "192.0.2.12"),)).apply(host)
+    assert await routes.diff(host) == ("route 10.244.1.0/24: goes via 192.0.2.12, expected via 192.0.2.11",)
+    await routes.apply(host)
+    assert await routes.diff(host) == ()
 
 
 async def test_fstab_comments_in_any_encoding_are_preserved(host: Host) -> None:

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import itertools
 from pathlib import Path
 from typing import Any
 
 import msgspec
 import pytest
 from kubefort.errors import InvalidInput
-from kubefort.model.cluster import Cluster, ComponentSettings, Role
+from kubefort.model.cluster import Cluster, ComponentSettings, HostEntry, HostKubelet, Role, Taint
 from kubefort.model.spec import (
     Artifact,
     EtcdMembership,
@@ -21,11 +22,21 @@ from kubefort.model.spec import (
 )
 from kubefort.model.status import Facts
 from kubefort_coordinator.desired.render import free_pod_index, next_spec, pod_cidrs, render, run_modes
-from kubefort_coordinator.state.records import ClusterRecord, Cordon, HostRecord, NodeUpgradeState, RebootState
-from kubefort_coordinator.state.records.changes import HOST_LOCAL_FIELDS
+from kubefort_coordinator.state.records import (
+    ClusterRecord,
+    Cordon,
+    HealthBaseline,
+    HostRecord,
+    LabelsAndTaints,
+    NodeUpgradeState,
+    RebootState,
+    Rotation,
+    ServiceKeys,
+    UpgradeRecord,
+)
 from kubefort_coordinator.state.records.documents import Attempt
 
-from tests.support.coordinator.simulated_hosts import HOSTS, Fleet
+from tests.support.coordinator.simulated_hosts import Fleet
 
 ARTIFACTS = (
     *(Artifact("binary", name, "0", 1) for name in ("kubelet", "kubectl", "kubeadm", "crictl", "etcdctl")),
@@ -51,15 +62,18 @@ def host(name: str, stage: Stage = "node", role: Role = "control-plane", index: 
     return HostRecord(name, role, facts.address, facts, index, stage=stage)
 
 
-def test_peers_are_other_hosts_at_stage_prepared_or_later() -> None:
+def test_peers_are_other_control_planes_at_stage_prepared_or_later() -> None:
     hosts = [
         host("d", "absent", index=4),
-        host("c", "prepared", "worker", 3),
+        host("c", "prepared", index=3),
+        host("w", role="worker", index=5),
         host("b", index=2),
         host("a", "enrolled"),
     ]
     spec = render(RECORD, hosts, hosts[2], ())
-    assert [(peer.name, peer.role, peer.pod_cidrs) for peer in spec.peers] == [("c", "worker", ("10.244.3.0/24",))]
+    assert [(peer.name, peer.role, peer.pod_cidrs) for peer in spec.peers] == [
+        ("c", "control-plane", ("10.244.3.0/24",))
+    ]
     assert spec.node.pod_cidrs == ("10.244.2.0/24",)
 
 
@@ -153,7 +167,7 @@ def test_upgrading_host_spec_has_old_and_new_version() -> None:
     assert spec.running.cluster.kubernetes_version == "v1.36.2"
 
 
-HOST_LOCAL_VALUES: dict[str, Any] = {
+HOST_VALUES: dict[str, Any] = {
     "self_upgrade": SelfUpgradeSpec(1, "2.0", (), (), 60),
     "overrides": {"etcd": "v1.37.0"},
     "containerd": "2.1.4-1",
@@ -175,20 +189,80 @@ HOST_LOCAL_VALUES: dict[str, Any] = {
     "attempt": Attempt("upgrade"),
     "smoke_test": SmokeTestSpec("1", ()),
     "fields": {"proxy": {"httpProxy": "http://proxy"}},
+    "role": "worker",
+    "address": "192.0.2.99",
+    "facts": Facts("other", "other", "192.0.2.98"),
+    "pod_index": 77,
+    "stage": "enrolled",
+    "labels": {"zone": "a"},
+    "taints": (Taint("dedicated", effect="NoSchedule"),),
+    "etcd": EtcdMembership((), "existing"),
+    "enrolled": 5.0,
+    "joined": False,
+    "run_modes": {"kube-proxy": "systemd"},
+    "settings": {"kubelet": ComponentSettings(extra_args={"v": "4"})},
+    "kubelet": HostKubelet(fields={"maxPods": 50}),
+    "balancer": "nginx",
+    "paused_until": 9.0,
+    "adopted": True,
+    "restored_generation": 3,
+}
+CLUSTER_VALUES: dict[str, Any] = {
+    "cluster": Cluster("v1.36.2", load_balancer="local"),
+    "first": "cp2",
+    "expected": (HostEntry("w1", "worker"),),
+    "ignored_checks": ("Mem",),
+    "bootstrapped": False,
+    "vip_keys": (VipKey(2, "vip-key-2"),),
+    "vip_send_key": 2,
+    "vip_auth": "permissive",
+    "vip_holder": "cp2",
+    "vip_rotated": 1.0,
+    "drained_api_server": "cp1",
+    "etcd_token": "a",
+    "restored": "a",
+    "term": 5,
+    "upgrade": UpgradeRecord("v1.36.2", "v1.37.0", ()),
+    "restarts": {"kubelet": "2026-01-31T12:00:00Z"},
+    "node_metadata": {"w1": LabelsAndTaints({"a": "b"})},
+    "key_versions": {},
+    "rotation": Rotation(("kubernetes",), ()),
+    "renew_before": 1.0,
+    "revision": 1,
+    "revision_time": 1.0,
+    "store_epoch": 1,
+    "health_baseline": HealthBaseline(),
+    "overrides": {"kubelet": "v1.36.3"},
+    "service_keys": ServiceKeys(2),
 }
 
 
-def test_host_local_fields_are_read_from_the_record() -> None:
-    assert HOST_LOCAL_VALUES.keys() == HOST_LOCAL_FIELDS
-
-
-@pytest.mark.parametrize("field", sorted(HOST_LOCAL_FIELDS))
-async def test_a_host_local_field_changes_no_other_spec(field: str, tmp_path: Path) -> None:
+async def test_each_change_publishes_what_rendering_every_host_from_scratch_gives(tmp_path: Path) -> None:
+    assert {"name", *HOST_VALUES} == {*HostRecord.__struct_fields__}
+    assert {*CLUSTER_VALUES} == {*ClusterRecord.__struct_fields__}
     fleet = Fleet(tmp_path)
+    records, publisher = fleet.coordinator.records, fleet.coordinator.publisher
+
+    def compare(what: object) -> None:
+        for each in records.hosts():
+            found, wanted = publisher.spec(each.name), render(records.require_cluster(), records.hosts(), each, ())
+            from_files = {"generation": 0, "artifacts": (), "secrets": {}, "bundles": {}, "upgrade": wanted.upgrade}
+            assert msgspec.structs.replace(found, **from_files) == wanted, (what, each.name)
+            assert (found.upgrade is None) == (wanted.upgrade is None)
+
     try:
-        fleet.coordinator.publisher.update_host("cp1", **{field: HOST_LOCAL_VALUES[field]})
-        published = {name: fleet.coordinator.publisher.spec(name) for name in (*HOSTS, "w1")}
-        fleet.coordinator.publisher.publish()
-        assert {name: fleet.coordinator.publisher.spec(name) for name in published} == published
+        with publisher.transaction():
+            records.put_host(msgspec.structs.replace(records.require_host("w1"), name="twin", pod_index=50))
+        for field, value in CLUSTER_VALUES.items():
+            publisher.update_cluster(**{field: value})
+            compare(field)
+        for name, (field, value) in itertools.product(("cp1", "w1", "twin"), HOST_VALUES.items()):
+            before = getattr(records.require_host(name), field)
+            for new in (value, before):
+                publisher.update_host(name, **{field: new})
+                compare((name, field))
+                with publisher.transaction():  # renders all hosts together, so that similar ones share the work
+                    publisher.publish()
+                compare((name, field))
     finally:
         await fleet.close()

@@ -32,7 +32,7 @@ async def test_bootstrap_creates_a_cluster_of_all_hosts(running: Running) -> Non
     assert spec.etcd is not None
     assert spec.etcd.initial_cluster_state == "new"
     assert spec.etcd.initial_cluster == tuple((f"cp-{i}", f"https://192.0.2.{i}:2380") for i in (1, 2, 3))
-    assert {peer.name for peer in spec.peers} == {"cp-1", "cp-3", "w-1"}
+    assert {peer.name for peer in spec.peers} == {"cp-1", "cp-3"}
     assert running.world.coordinator.publisher.spec("w-1").node.labels == {"a": "b"}
 
 

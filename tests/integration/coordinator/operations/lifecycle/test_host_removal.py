@@ -44,7 +44,7 @@ async def test_reset_removes_a_host_and_revokes_its_certificate(running: Running
     async with host.stub() as stub:
         with pytest.raises(grpc.aio.AioRpcError, match="unknown"):
             await stub.FetchSecret(fleet_pb2.FetchSecretRequest(name="pki/ca.crt"))
-    assert {peer.name for peer in world.coordinator.publisher.spec("cp-1").peers} == {"cp-2", "w-1"}
+    assert {peer.name for peer in world.coordinator.publisher.spec("cp-1").peers} == {"cp-2"}
     await world.hosts[2].enrol(await world.token("control-plane"))
     join = world.coordinator.records.operation_of("cp-3")
     assert join is not None

@@ -1,0 +1,52 @@
+"""Apply updates of the route table as they arrive: a join must not wait for a slow pass on another host."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from kubefort.errors import KubefortError
+from kubefort.model.routes import RouteTable, decode_update, difference, updated
+from kubefort.system import log
+
+from kubefort_agent.components.network import pod_routes
+from kubefort_agent.host import Host
+from kubefort_agent.reconcile.ledger import Ledger
+from kubefort_agent.reconcile.report import is_paused
+from kubefort_agent.reconcile.state import SpecFile
+
+_log = log.get("routes")
+
+
+class RouteFollower:
+    """Stores each update and changes only its routes. It emits no event, because every host would emit the same one.
+
+    `recheck` is called if the next pass must compare all routes, and report what is wrong.
+    """
+
+    def __init__(self, host: Host, specs: SpecFile, ledger: Ledger, recheck: Callable[[], None]) -> None:
+        self._host, self._specs, self._ledger, self._recheck = host, specs, ledger, recheck
+
+    @property
+    def table(self) -> RouteTable | None:
+        """The table that the host has."""
+        return self._host.route_file.table
+
+    def accept(self, data: bytes) -> bool:
+        """Apply an encoded RouteUpdate, and return whether that succeeded. Raises InvalidInput and changes nothing."""
+        file, spec = self._host.route_file, self._specs.spec
+        table = updated(file.table, decode_update(data))
+        changed, is_first = difference(file.routes, table.routes), file.table is None
+        file.replace(table)
+        _log.info("pod routes received", version=table.version, routes=len(table.routes), changed=len(changed))
+        routes = pod_routes(spec) if spec is not None and not is_paused(spec) else None
+        try:
+            if routes is not None and routes.key in self._ledger:
+                routes.follow(self._host, changed)
+            file.save()
+        except (KubefortError, OSError) as error:
+            _log.warning("cannot apply the pod routes", error=str(error))
+            self._recheck()
+            return False
+        if routes is not None and (is_first or routes.key not in self._ledger):
+            self._recheck()
+        return True

@@ -1,0 +1,27 @@
+"""A fake of the kernel's routing table. tests/integration/agent/test_pod_routes.py uses the real one."""
+
+from __future__ import annotations
+
+import ipaddress
+from collections.abc import Mapping
+
+from kubefort_agent.host.netlink import Routes
+from kubefort_agent.host.route_socket import KernelRoute
+
+
+class FakeRoutes(Routes):
+    def __init__(self) -> None:
+        super().__init__()
+        self.packed: dict[bytes, bytes] = {}
+
+    @property
+    def table(self) -> dict[str, str]:
+        address = ipaddress.ip_address
+        return {f"{address(to[:-1])}/{to[-1]}": str(address(via)) for to, via in self.packed.items()}
+
+    def read(self) -> list[KernelRoute]:
+        return [KernelRoute(destination, gateway, True) for destination, gateway in self.packed.items()]
+
+    def change(self, routes: Mapping[bytes, bytes]) -> dict[bytes, int]:
+        self.packed = {destination: via for destination, via in {**self.packed, **routes}.items() if via}
+        return {}
