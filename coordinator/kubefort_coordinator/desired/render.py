@@ -9,7 +9,7 @@ from typing import Any
 
 import msgspec
 from kubefort.errors import InvalidInput
-from kubefort.kubeadm.addresses import node_prefix
+from kubefort.kubeadm.addresses import host_capacity, node_prefix
 from kubefort.kubeadm.kubelet import for_host
 from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS, OWN_PROXY, PROXY, components_of
 from kubefort.model.cluster import CONTROL_PLANE, NO_REBOOT_SCHEDULE, ROLLED_OUT, Cluster, ComponentSettings, RunMode
@@ -47,8 +47,12 @@ def pod_cidrs(cluster: Cluster, index: int) -> tuple[str, ...]:
 def _part(text: str, index: int) -> str:
     subnet = _network(text)
     prefix = node_prefix(subnet)
-    if index >= 1 << (prefix - subnet.prefixlen):
-        raise InvalidInput(f"pod subnet {subnet} has no /{prefix} left for another host", "use a larger pod subnet")
+    if index >= (capacity := host_capacity(subnet)):
+        raise InvalidInput(
+            f"pod subnet {subnet} has no /{prefix} left: it holds {capacity} hosts, and this would be host {index + 1}",
+            "remove a host with `kfctl node remove NAME`; podSubnets cannot be changed, so more hosts need a new "
+            "cluster with a larger subnet",
+        )
     return f"{subnet.network_address + (index << subnet.max_prefixlen - prefix)}/{prefix}"
 
 

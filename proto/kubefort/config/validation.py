@@ -250,8 +250,10 @@ def _sizes(
         if prefixes[network.version] > network.max_prefixlen:
             yield Problem(path, f"{network} cannot be divided into subnets of size /{prefixes[network.version]}")
         elif bits < 0 or 2**bits < max(hosts, 1):
-            required = f"a /{prefixes[network.version]} for each of {max(hosts, 1)} hosts"
-            yield Problem(path, f"{network} is too small: it must hold {required}")
+            part, needed = prefixes[network.version], max(hosts, 1)
+            found = f"it has a /{part} for {2**bits if bits >= 0 else 0} of {needed} hosts"
+            advice = f"use a /{part - (needed - 1).bit_length()}, or a larger subnet if more hosts will join"
+            yield Problem(path, f"{network} is too small: {found}; {advice}")
         elif bits > 16:
             widest = prefixes[network.version] - 16
             yield Problem(path, f"{network} is too large: kube-controller-manager accepts at most a /{widest}")

@@ -33,6 +33,11 @@ def node_prefix(subnet: ipaddress.IPv4Network | ipaddress.IPv6Network) -> int:
     return min(max(usual, subnet.prefixlen + 4), max(smallest, subnet.prefixlen))
 
 
+def host_capacity(subnet: ipaddress.IPv4Network | ipaddress.IPv6Network) -> int:
+    """Return the number of hosts that a routed pod subnet has a part for."""
+    return 1 << node_prefix(subnet) - subnet.prefixlen
+
+
 def host_port(address: str, port: int = API_PORT) -> str:
     """Return address:port, with brackets around an IPv6 address."""
     return f"[{address}]:{port}" if ":" in address else f"{address}:{port}"

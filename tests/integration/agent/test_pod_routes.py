@@ -7,7 +7,7 @@ import sys
 import textwrap
 from pathlib import Path
 
-from tests.support.paths import ROOT
+from tests.support.paths import REPOSITORY
 
 PREPARE = """
 import asyncio, subprocess, sys
@@ -61,7 +61,7 @@ def inside(root: Path, body: str) -> None:
     (root / "var/lib/kubefort").mkdir(parents=True)
     text = f"{PREPARE}\nasync def main():\n{textwrap.indent(textwrap.dedent(body), '    ')}\nasyncio.run(main())"
     command = ["unshare", "-n", sys.executable, "-c", text, str(root)]
-    ran = subprocess.run(command, capture_output=True, text=True, timeout=300, cwd=ROOT, check=False)
+    ran = subprocess.run(command, capture_output=True, text=True, timeout=300, cwd=REPOSITORY, check=False)
     assert ran.returncode == 0, ran.stderr
 
 

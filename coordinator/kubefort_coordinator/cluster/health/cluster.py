@@ -16,7 +16,7 @@ from kubefort_coordinator.clients.kubernetes.client import KubernetesClient
 from kubefort_coordinator.cluster.addons import drift
 from kubefort_coordinator.cluster.health import addons, hosts
 from kubefort_coordinator.cluster.health.addons import COREDNS, SYSTEM, AddonState
-from kubefort_coordinator.cluster.health.network import check_policies
+from kubefort_coordinator.cluster.health.network import check_pod_subnets, check_policies
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.util.text import format_names
 
@@ -85,6 +85,7 @@ async def _check_api(
             addons.check_nodes(api, members, known, external=pod_network == "external"),
             check_policies(api, pod_network),
         )
+        policies += check_pod_subnets(coordinator.records.require_cluster().cluster, len(coordinator.records.hosts()))
         await drift.check(coordinator, api)
         return states, [*nodes, *drift.problems(coordinator), *policies]
 

@@ -1,10 +1,13 @@
-"""Check that the cluster has a network plugin, and that something enforces its network policies."""
+"""Check that the cluster has a network plugin, room for more hosts, and something that enforces its policies."""
 
 from __future__ import annotations
 
+import ipaddress
 from collections.abc import Sequence
 
+from kubefort.kubeadm.addresses import host_capacity
 from kubefort.model import health
+from kubefort.model.cluster import Cluster
 from kubefort.model.document import Object
 from kubefort.model.health import Problem
 
@@ -19,6 +22,8 @@ ENFORCERS = (
     *("antrea-agent", "kube-ovn", "ovnkube", "weave-npc", "aws-network-policy-agent", "azure-npm"),
 )
 """Parts of the container or image names of the node agents that implement NetworkPolicy."""
+FULL_RATIO = 0.8
+"""The share of a routed pod subnet from which its use is reported."""
 
 
 def lacks_plugin(node: Object | None) -> bool:
@@ -37,6 +42,22 @@ def plugin_missing(hosts: Sequence[str]) -> Problem:
         "kubectl get pods --all-namespaces -o wide    # if you have installed one, check its pods",
         tuple(hosts),
     )
+
+
+def check_pod_subnets(cluster: Cluster, hosts: int) -> list[Problem]:
+    """Report each routed pod subnet that has few or no parts left for further hosts."""
+    subnets = map(ipaddress.ip_network, cluster.pod_subnets if cluster.pod_network == "routed" else ())
+    return [
+        Problem(
+            health.POD_SUBNET_LOW,
+            f"pod subnet {subnet} holds {host_capacity(subnet)} hosts, and {hosts} are enrolled",
+            "no host can join once it is full, and podSubnets cannot be changed",
+            "kfctl node remove NAME    # or plan a new cluster with a larger subnet",
+            severity="warning",
+        )
+        for subnet in subnets
+        if hosts >= FULL_RATIO * host_capacity(subnet)
+    ]
 
 
 def enforces_policies(daemon_set: Object) -> bool:

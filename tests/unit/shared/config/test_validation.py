@@ -180,5 +180,5 @@ def test_the_pod_subnet_must_be_large_enough_for_every_host() -> None:
     hosts = (CP, *(HostEntry(f"w{n}", "worker", f"10.0.1.{n}") for n in range(4)))
     (found,) = problems(hosts, pod_subnets=("10.244.0.0/22",))
     assert found.startswith("error: podSubnets[0]: 10.244.0.0/22 is too small")
-    assert "5 hosts" in found
+    assert all(value in found for value in ("4 of 5 hosts", "/21"))
     assert problems(hosts, pod_subnets=("10.244.0.0/21",)) == []
