@@ -70,7 +70,7 @@ def test_peers_are_other_control_planes_at_stage_prepared_or_later() -> None:
         host("b", index=2),
         host("a", "enrolled"),
     ]
-    spec = render(RECORD, hosts, hosts[2], ())
+    spec = render(RECORD, hosts, hosts[3], ())
     assert [(peer.name, peer.role, peer.pod_cidrs) for peer in spec.peers] == [
         ("c", "control-plane", ("10.244.3.0/24",))
     ]
