@@ -47,7 +47,7 @@ apt-unit:
 apt-test:
 	@sh packaging/apt-needs ip=iproute2 keepalived=keepalived openssl=openssl nft=nftables arping=iputils-arping iptables=iptables \
 		haproxy=haproxy nginx=nginx-light /usr/lib/nginx/modules/ngx_stream_module.so=libnginx-mod-stream \
-		matchpathcon=selinux-utils docker-registry=docker-registry sysctl=procps
+		matchpathcon=selinux-utils docker-registry=docker-registry sysctl=procps chromium=chromium
 
 ## Build
 
@@ -152,7 +152,7 @@ e2e-vm: deb ## Run the end-to-end tests on virtual machines (root, not in CI)
 	$(BIN)/pytest -s tests/e2e/vm
 
 .PHONY: e2e-all
-e2e-all: deb ## Run all end-to-end and integration tests, including the slow ones (root, hours)
+e2e-all: deb apt-test ## Run all end-to-end and integration tests, including the slow ones (root, hours)
 	$(NEEDS_ROOT)
 	$(BIN)/pytest --timeout 1800 tests/e2e tests/integration
 

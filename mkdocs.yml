@@ -77,6 +77,7 @@ nav:
       - tasks/operators-and-tokens.md
       - tasks/audit.md
       - tasks/monitoring.md
+      - tasks/dashboard.md
       - tasks/troubleshoot.md
   - Concepts:
       - concepts/architecture.md

@@ -44,6 +44,8 @@ LAUNCHERS = {
     "kubefort-coordinator": "kubefort_coordinator.main",
     "kfctl": "kfctl.main",
 }
+PAGE = "kfctl/dashboard/static"
+"""The only data files. They are installed next to the place at which their package's modules appear."""
 NOT_INSTALLED = shutil.ignore_patterns("__pycache__", "*.pyi", "*.proto", "py.typed", ".*")
 
 
@@ -59,6 +61,7 @@ def compressed(source: str) -> bytes:
 async def stage_modules(python: Path) -> None:
     for source in MODULES:
         shutil.copytree(TOP / source, STAGE / "sources" / Path(source).name, ignore=NOT_INSTALLED)
+    (STAGE / "sources" / PAGE).rename(STAGE / "page")
     if others := [path for path in (STAGE / "sources").rglob("*") if path.is_file() and path.suffix != ".py"]:
         raise KubefortError(
             f"cannot package {others[0]}: the archive holds only modules", "move the data into a module"
@@ -106,10 +109,13 @@ async def build_for(machine: str, kinds: Sequence[str], epoch: int) -> list[Path
     directory = STAGE / architecture
     shutil.copytree(python.tree, directory / "tree", symlinks=True)
     shutil.copy(STAGE / "kubefort.zip", directory / "tree/lib")
+    (modules,) = (directory / "tree/lib").glob("python-*/modules")
+    shutil.copytree(STAGE / "page", modules / PAGE, copy_function=shutil.copyfile)
+    components = (*python.components, *sbom.vendored(STAGE / "page/vendor"))
     described = DIST / f"kubefort_{__version__}_{architecture}.cdx.json"
-    described.write_text(sbom.document(python.components, __version__, architecture, epoch))
+    described.write_text(sbom.document(components, __version__, architecture, epoch))
     shutil.copy(described, directory / "sbom.cdx.json")
-    (directory / "licenses.gz").write_bytes(compressed(sbom.license_texts(python.components)))
+    (directory / "licenses.gz").write_bytes(compressed(sbom.license_texts(components)))
     set_mtimes(STAGE, epoch)
     environment = {"KUBEFORT_VERSION": __version__, "KUBEFORT_ARCH": architecture, "SOURCE_DATE_EPOCH": str(epoch)}
     return [*await asyncio.gather(*(pack(kind, environment) for kind in kinds)), described]

@@ -7,11 +7,15 @@ import uuid
 from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
+from pathlib import Path
+
+from kubefort.errors import KubefortError
+from kubefort.system import files
 
 
 @dataclass(frozen=True)
 class Component:
-    """A conda package or a wheel. `sha256` is that of the downloaded file, and `license` is an SPDX expression."""
+    """A conda or npm package, or a wheel. `sha256` is that of the download, and `license` is an SPDX expression."""
 
     name: str
     version: str
@@ -19,6 +23,23 @@ class Component:
     sha256: str
     license: str
     license_texts: tuple[str, ...]
+
+
+def vendored(directory: Path) -> list[Component]:
+    """Return the npm packages that `directory`/libraries.json lists. Raises KubefortError if a file has changed."""
+    found = []
+    for each in json.loads((directory / "libraries.json").read_text()):
+        name, version = each["name"], each["version"]
+        if (actual := files.sha256(directory / f"{name}.mjs")) != each["sha256"]:
+            raise KubefortError(
+                f"{name}.mjs has the SHA-256 {actual}, expected {each['sha256']}",
+                f"copy {each['pathInArchive']} unchanged from `npm pack {name}@{version}`",
+            )
+        texts = ((directory / f"{name}.LICENSE").read_text(),)
+        found.append(
+            Component(name, version, f"pkg:npm/{name}@{version}", each["archiveSha256"], each["license"], texts)
+        )
+    return found
 
 
 def document(components: Sequence[Component], version: str, architecture: str, epoch: int) -> str:

@@ -22,6 +22,7 @@ from kubefort.model import vip, vip_services
 from kubefort.model.access import AuditEntry
 from kubefort.model.bundle import Manifest
 from kubefort.model.coordinators import Coordinators
+from kubefort.model.etcd_status import EtcdStatus
 from kubefort.model.fleet import HostQuery
 from kubefort.model.health import HostHealth
 from kubefort.model.log import LogLine, LogQuery
@@ -61,6 +62,7 @@ DOCUMENTS: dict[str, Any] = {
     "wire/log-query": LogQuery,
     "wire/log-lines": tuple[LogLine, ...],
     "wire/overview": Overview,
+    "wire/etcd-status": EtcdStatus,
     "wire/host-query": HostQuery,
     "wire/operation-state": OperationState,
     "wire/plan": Plan,

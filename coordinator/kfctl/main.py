@@ -26,6 +26,7 @@ SECTIONS = {
     "Inspect and troubleshoot": {
         "status": "Show the health of the cluster.",
         "doctor": "Diagnose problems and suggest fixes.",
+        "dashboard": "Show the cluster live in a browser.",
         "logs": "Print the logs of a cluster component.",
         "events": "Show events from the cluster's hosts.",
         "metrics": "Set up monitoring with Prometheus.",

@@ -15,6 +15,7 @@ from kubefort.errors import KubefortError, Refused, Unavailable
 from kubefort.model import bounds, document, fleet
 from kubefort.model.access import AuditEntry
 from kubefort.model.document import Document
+from kubefort.model.etcd_status import EtcdStatus
 from kubefort.model.health import NOT_SUPPORTED, ClusterHealth, Problem
 from kubefort.model.log import LogLine, LogQuery
 from kubefort.model.operation import OperationState, PhaseState, Plan
@@ -137,6 +138,10 @@ class Client:
         message, detail = "add-ons, cluster DNS and Services were not checked", "the coordinator is older than kfctl"
         problem = Problem(NOT_SUPPORTED, message, detail, "kfctl self-upgrade VERSION", severity="warning")
         return msgspec.structs.replace(overview, health=ClusterHealth((problem,)))
+
+    async def etcd_status(self) -> EtcdStatus:
+        answer = await self._call(self._stub.GetEtcdStatus(wire.GetEtcdStatusRequest(), timeout=REQUEST_TIMEOUT_S))
+        return document.decode(answer.status, EtcdStatus, "the status of etcd")
 
     async def start(self, kind: str, arguments: Document, dry_run: bool = False) -> OperationState:
         request = wire.StartOperationRequest(kind=kind, arguments=document.encode(arguments), dry_run=dry_run)

@@ -26,7 +26,7 @@ from kubefort.v1 import control_pb2 as wire
 from kubefort_coordinator.agents.sessions import is_reachable
 from kubefort_coordinator.api.authorization import CALLER
 from kubefort_coordinator.api.operators import OperatorCalls
-from kubefort_coordinator.cluster import backup_coverage, bundle_admission, fleet_ca
+from kubefort_coordinator.cluster import backup_coverage, bundle_admission, etcd_status, fleet_ca
 from kubefort_coordinator.cluster.addons import drift
 from kubefort_coordinator.cluster.health import cluster as cluster_health
 from kubefort_coordinator.cluster.services import holders, keys
@@ -158,6 +158,9 @@ class Control(OperatorCalls):
             service_addresses=holders.overview(coordinator),
             service_problems=holders.problems(coordinator),
         )
+
+    async def GetEtcdStatus(self, request: wire.GetEtcdStatusRequest, context: Any) -> wire.GetEtcdStatusResponse:
+        return wire.GetEtcdStatusResponse(status=document.encode(await etcd_status.read(self._coordinator)))
 
     async def WatchEvents(
         self, request: wire.WatchEventsRequest, context: Any

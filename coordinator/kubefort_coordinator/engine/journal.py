@@ -96,7 +96,7 @@ def prune(records: Records) -> None:
 
 def of_phases(phases: Iterable[Phase]) -> tuple[PhaseState, ...]:
     """Return phases in the form in which they are journalled before they start."""
-    return tuple(PhaseState(name=phase.name, title=phase.title, host=phase.host) for phase in phases)
+    return tuple(PhaseState(p.name, p.title, host=p.host, batch=() if p.host else p.batch) for p in phases)
 
 
 def update_phase(records: Records, id: str, position: int, **changes: object) -> None:

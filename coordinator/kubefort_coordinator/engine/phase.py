@@ -76,6 +76,11 @@ class Phase(ABC):
     def title(self) -> str:
         """Return the line that describes the phase in progress output, in the imperative."""
 
+    @property
+    def batch(self) -> tuple[str, ...]:
+        """Return the hosts that the phase changes together as one batch of a rollout, for the timeline."""
+        return ()
+
     @abstractmethod
     async def run(self, coordinator: Coordinator) -> Outcome:
         """Make as much progress as is possible without waiting."""

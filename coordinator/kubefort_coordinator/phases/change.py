@@ -58,6 +58,10 @@ class ChangeHosts(Phase):
         return (self.host,)
 
     @property
+    def batch(self) -> tuple[str, ...]:
+        return self.targets
+
+    @property
     def poll_interval_s(self) -> float:
         return 0.5
 

@@ -336,6 +336,7 @@ class PhaseState(Document, frozen=True):
         started: A Unix time, or 0 if the phase has not started. `ended` works the same way.
         waiting_for: What the phase is currently waiting for.
         warnings: Lines to show the operator after the phase finishes.
+        batch: The hosts of a rollout's batch, if the phase has no single `host`. A summary leaves them out.
     """
 
     name: str
@@ -346,6 +347,7 @@ class PhaseState(Document, frozen=True):
     waiting_for: str = ""
     host: str = ""
     warnings: str = ""
+    batch: tuple[str, ...] = ()
 
 
 class OperationState(Document, frozen=True):

@@ -38,9 +38,16 @@ def current_position(state: OperationState) -> int:
 
 
 def summarized(state: OperationState, around: int = 5) -> OperationState:
-    """Keep only `around` phases before and after the current one, if the operation has more than MANY."""
+    """Keep only `around` phases before and after the current one, if there are more than MANY, and no batches."""
     if len(state.phases) <= MANY:
-        return state
+        return _without_batches(state)
     current = current_position(state)
     start, end = max(0, current - around), min(len(state.phases), current + around + 1)
-    return replace(state, phases=state.phases[start:end], earlier_phases=start, later_phases=len(state.phases) - end)
+    kept = replace(state, phases=state.phases[start:end], earlier_phases=start, later_phases=len(state.phases) - end)
+    return _without_batches(kept)
+
+
+def _without_batches(state: OperationState) -> OperationState:
+    if not any(phase.batch for phase in state.phases):
+        return state
+    return replace(state, phases=tuple(replace(phase, batch=()) for phase in state.phases))

@@ -65,6 +65,11 @@ class ControlServiceStub:
                 request_serializer=kubefort_dot_v1_dot_control__pb2.GetOverviewRequest.SerializeToString,
                 response_deserializer=kubefort_dot_v1_dot_control__pb2.GetOverviewResponse.FromString,
                 _registered_method=True)
+        self.GetEtcdStatus = channel.unary_unary(
+                '/kubefort.v1.ControlService/GetEtcdStatus',
+                request_serializer=kubefort_dot_v1_dot_control__pb2.GetEtcdStatusRequest.SerializeToString,
+                response_deserializer=kubefort_dot_v1_dot_control__pb2.GetEtcdStatusResponse.FromString,
+                _registered_method=True)
         self.WatchEvents = channel.unary_stream(
                 '/kubefort.v1.ControlService/WatchEvents',
                 request_serializer=kubefort_dot_v1_dot_control__pb2.WatchEventsRequest.SerializeToString,
@@ -188,6 +193,13 @@ class ControlServiceServicer:
 
     def GetOverview(self, request, context):
         """Return the state of the cluster, its hosts and its operations.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def GetEtcdStatus(self, request, context):
+        """Ask the etcd members for their status and their leader.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -332,6 +344,11 @@ def add_ControlServiceServicer_to_server(servicer, server):
                     servicer.GetOverview,
                     request_deserializer=kubefort_dot_v1_dot_control__pb2.GetOverviewRequest.FromString,
                     response_serializer=kubefort_dot_v1_dot_control__pb2.GetOverviewResponse.SerializeToString,
+            ),
+            'GetEtcdStatus': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetEtcdStatus,
+                    request_deserializer=kubefort_dot_v1_dot_control__pb2.GetEtcdStatusRequest.FromString,
+                    response_serializer=kubefort_dot_v1_dot_control__pb2.GetEtcdStatusResponse.SerializeToString,
             ),
             'WatchEvents': grpc.unary_stream_rpc_method_handler(
                     servicer.WatchEvents,
@@ -577,6 +594,33 @@ class ControlService:
             '/kubefort.v1.ControlService/GetOverview',
             kubefort_dot_v1_dot_control__pb2.GetOverviewRequest.SerializeToString,
             kubefort_dot_v1_dot_control__pb2.GetOverviewResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetEtcdStatus(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kubefort.v1.ControlService/GetEtcdStatus',
+            kubefort_dot_v1_dot_control__pb2.GetEtcdStatusRequest.SerializeToString,
+            kubefort_dot_v1_dot_control__pb2.GetEtcdStatusResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -45,6 +45,8 @@ class ControlServiceStub:
     """Resume a failed or paused operation."""
     GetOverview: _grpc.UnaryUnaryMultiCallable[_control_pb2.GetOverviewRequest, _control_pb2.GetOverviewResponse]
     """Return the state of the cluster, its hosts and its operations."""
+    GetEtcdStatus: _grpc.UnaryUnaryMultiCallable[_control_pb2.GetEtcdStatusRequest, _control_pb2.GetEtcdStatusResponse]
+    """Ask the etcd members for their status and their leader."""
     WatchEvents: _grpc.UnaryStreamMultiCallable[_control_pb2.WatchEventsRequest, _control_pb2.WatchEventsResponse]
     """Stream events, oldest first. With follow, keep streaming new events."""
     ReadLog: _grpc.UnaryStreamMultiCallable[_control_pb2.ReadLogRequest, _control_pb2.ReadLogResponse]
@@ -90,6 +92,8 @@ class ControlServiceAsyncStub(ControlServiceStub):
     """Resume a failed or paused operation."""
     GetOverview: _aio.UnaryUnaryMultiCallable[_control_pb2.GetOverviewRequest, _control_pb2.GetOverviewResponse]  # type: ignore[assignment]
     """Return the state of the cluster, its hosts and its operations."""
+    GetEtcdStatus: _aio.UnaryUnaryMultiCallable[_control_pb2.GetEtcdStatusRequest, _control_pb2.GetEtcdStatusResponse]  # type: ignore[assignment]
+    """Ask the etcd members for their status and their leader."""
     WatchEvents: _aio.UnaryStreamMultiCallable[_control_pb2.WatchEventsRequest, _control_pb2.WatchEventsResponse]  # type: ignore[assignment]
     """Stream events, oldest first. With follow, keep streaming new events."""
     ReadLog: _aio.UnaryStreamMultiCallable[_control_pb2.ReadLogRequest, _control_pb2.ReadLogResponse]  # type: ignore[assignment]
@@ -168,6 +172,14 @@ class ControlServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.GetOverviewResponse, _abc.Awaitable[_control_pb2.GetOverviewResponse]]:
         """Return the state of the cluster, its hosts and its operations."""
+
+    @_abc_1.abstractmethod
+    def GetEtcdStatus(
+        self,
+        request: _control_pb2.GetEtcdStatusRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_control_pb2.GetEtcdStatusResponse, _abc.Awaitable[_control_pb2.GetEtcdStatusResponse]]:
+        """Ask the etcd members for their status and their leader."""
 
     @_abc_1.abstractmethod
     def WatchEvents(

@@ -22,6 +22,7 @@ from kfctl.api.credentials import Operator
 from kubefort.errors import KubefortError
 from kubefort.model import document
 from kubefort.model.access import AuditEntry
+from kubefort.model.etcd_status import EtcdStatus
 from kubefort.model.health import ClusterHealth
 from kubefort.model.log import LogLine
 from kubefort.model.operation import OperationState, PhaseState, Plan
@@ -111,6 +112,7 @@ class FakeCoordinator(ControlServiceServicer, EnrolmentServiceServicer, FleetSer
 
     overview: Overview = field(default_factory=lambda: Overview(version="9.9.9", time=1000.0))
     health: ClusterHealth | None = field(default_factory=ClusterHealth)
+    etcd: EtcdStatus = field(default_factory=EtcdStatus)
     states: list[OperationState] = field(default_factory=list)
     plan: Plan = field(default_factory=Plan)
     events: list[Event] = field(default_factory=list)
@@ -136,6 +138,10 @@ class FakeCoordinator(ControlServiceServicer, EnrolmentServiceServicer, FleetSer
         await self._note("GetOverview", request, context)
         overview = msgspec.structs.replace(self.overview, health=self.health) if request.check_health else self.overview
         return control_pb2.GetOverviewResponse(overview=document.encode(overview))
+
+    async def GetEtcdStatus(self, request: Any, context: Any) -> control_pb2.GetEtcdStatusResponse:
+        await self._note("GetEtcdStatus", request, context)
+        return control_pb2.GetEtcdStatusResponse(status=document.encode(self.etcd))
 
     async def StartOperation(self, request: Any, context: Any) -> control_pb2.StartOperationResponse:
         await self._note("StartOperation", request, context)

@@ -55,6 +55,10 @@ class HealthGate(Phase):
     deadline: ClassVar[float] = 30 * 86400.0
 
     @property
+    def batch(self) -> tuple[str, ...]:
+        return self.hosts
+
+    @property
     def title(self) -> str:
         before = (
             f" before {'rebooting' if self.reboot else 'upgrading'} {format_names(self.hosts)}" if self.hosts else ""

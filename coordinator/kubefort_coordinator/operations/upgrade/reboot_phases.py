@@ -55,6 +55,10 @@ class RebootNodes(Phase):
     deadline: ClassVar[float] = 86400.0
 
     @property
+    def batch(self) -> tuple[str, ...]:
+        return self.hosts
+
+    @property
     def title(self) -> str:
         update, condition = self.arguments.update, " if required" if self.arguments.if_required else ""
         return f"Drain{', update' if update else ''} and reboot {format_names(self.hosts)}{condition}"

@@ -56,6 +56,10 @@ class RollBackNodes(Phase):
     deadline: ClassVar[float] = 86400.0
 
     @property
+    def batch(self) -> tuple[str, ...]:
+        return self.hosts
+
+    @property
     def title(self) -> str:
         return f"Drain and roll back {format_names(self.hosts)} to {self.version}"
 

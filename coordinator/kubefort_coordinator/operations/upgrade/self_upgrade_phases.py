@@ -52,6 +52,10 @@ class InstallPackages(Phase):
     deadline: ClassVar[float] = 1800.0
 
     @property
+    def batch(self) -> tuple[str, ...]:
+        return self.hosts
+
+    @property
     def title(self) -> str:
         return f"Install Kubefort {self.version} on {format_names(self.hosts)}"
 

@@ -30,6 +30,7 @@ READ_ONLY = {
     "vip status",
     "plan",
     "doctor",
+    "dashboard",
     "operation list",
     "operation watch",
     "certs list",

@@ -210,7 +210,7 @@ def world(fake: FakeCoordinator, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 def test_json_output_of_every_command_matches_documented_shape(
     kfctl: Kfctl, coordinator: Running, fake: FakeCoordinator, request: pytest.FixtureRequest
 ) -> None:
-    assert set(COMMANDS) == set(ALL) - OWN_FORM
+    assert set(COMMANDS) == set(ALL) - OWN_FORM - {"dashboard"}  # it never exits; its own tests read its JSON
     found, seen = [], dict[str, str]()
     for command, more in COMMANDS.items():
         typed = more.replace("PORT", str(coordinator.enrolment_port)).replace(

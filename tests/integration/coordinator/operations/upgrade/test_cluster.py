@@ -180,6 +180,8 @@ async def test_workers_are_upgraded_in_batches(running: Running) -> None:
     assert [phase.title for phase in state.phases if phase.name == "upgrade-nodes"][-1:] == [
         f"Drain and upgrade w-1, w-2 to {NEW}"
     ]
+    batches = [(phase.name, phase.batch) for phase in state.phases if phase.batch]
+    assert batches == [("gate", ("w-1", "w-2")), ("upgrade-nodes", ("w-1", "w-2"))]
     assert running.world.coordinator.records.require_cluster().upgrade is None
 
 

@@ -1,0 +1,34 @@
+"""kfctl dashboard: show the cluster in a browser."""
+
+from __future__ import annotations
+
+import contextlib
+
+import click
+
+from kfctl.cli.options import Output, config_of, output_option, run
+
+
+@click.command()
+@click.option("--port", type=click.IntRange(1, 65535), help="Port to listen on. By default, a free port.")
+@output_option
+@click.pass_context
+def command(context: click.Context, port: int | None, output: Output) -> None:
+    """Show the cluster live in a browser.
+
+    The command serves a read-only page on 127.0.0.1 until you stop it, and prints a URL that works once. The page shows
+    hosts, components, addresses, etcd, certificates, snapshots, findings, events and the timeline of each operation.
+
+    The role viewer is enough. Your credentials stay in kfctl, and the page needs no internet access.
+
+    \b
+    Examples:
+      # Serve the page on a free port
+      kfctl dashboard
+      # Serve it on a remote host, after `ssh -L 8440:127.0.0.1:8440 HOST`
+      kfctl dashboard --port 8440
+    """
+    from kfctl.actions.dashboard import serve
+
+    with contextlib.suppress(KeyboardInterrupt):
+        run(serve(config_of(context), port or 0, output))

@@ -1,0 +1,82 @@
+"""Decide which HTTP requests the dashboard answers. Does no I/O.
+
+Other users of this host, and any site that the browser has open, can send requests to a loopback port:
+
+    another local user       needs the session secret, which only a ticket from the terminal buys
+    DNS rebinding            the Host header names the attacker's domain
+    another site's script    the Origin and Sec-Fetch-Site headers give it away, and it lacks the secret
+    another loopback port    would receive a cookie, so the secret travels in the Authorization header instead
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+import secrets
+import time
+from collections.abc import Callable, Mapping
+from http import HTTPStatus
+
+TICKET_S = 600.0
+
+HEADERS = {
+    "Content-Security-Policy": (
+        "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; base-uri 'none'; "
+        "form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types 'none'"
+    ),
+    "Cache-Control": "no-store",
+    "Cross-Origin-Opener-Policy": "same-origin",
+    "Cross-Origin-Resource-Policy": "same-origin",
+    "Referrer-Policy": "no-referrer",
+    "X-Content-Type-Options": "nosniff",
+}
+"""The headers of every response."""
+
+_LOOPBACK = re.compile(r"(127\.0\.0\.1|localhost|\[::1\])(:[0-9]{1,5})?")
+"""Any port, because the two ends of an SSH port forward can differ."""
+
+
+def refusal(method: str, path: str, headers: Mapping[str, str]) -> HTTPStatus | None:
+    """Return the status with which to refuse a request, or None. The names in `headers` are in lower case."""
+    host = headers.get("host", "")
+    if not _LOOPBACK.fullmatch(host):
+        return HTTPStatus.MISDIRECTED_REQUEST
+    if method != "GET":
+        return HTTPStatus.METHOD_NOT_ALLOWED
+    if headers.get("origin", f"http://{host}") != f"http://{host}":
+        return HTTPStatus.FORBIDDEN
+    if path != "/" and headers.get("sec-fetch-site", "none") not in ("same-origin", "none"):
+        return HTTPStatus.FORBIDDEN
+    return None
+
+
+class Sessions:
+    """Issues one-time tickets, and exchanges each for a session secret that is valid until the process exits."""
+
+    def __init__(self, clock: Callable[[], float] = time.time) -> None:
+        self._clock = clock
+        self._ticket, self._expires = b"", 0.0
+        self._secrets: set[bytes] = set()
+
+    def new_ticket(self) -> str:
+        """Return a ticket that is valid for TICKET_S seconds. It replaces an unused one."""
+        ticket = secrets.token_urlsafe(24)
+        self._ticket, self._expires = _digest(f"Bearer {ticket}"), self._clock() + TICKET_S
+        return ticket
+
+    def exchange(self, authorization: str) -> str | None:
+        """Use up the ticket in an Authorization header and return a session secret, or None if it is not valid."""
+        if _digest(authorization) != self._ticket or self._clock() > self._expires:
+            return None
+        secret, self._ticket = secrets.token_urlsafe(32), b""
+        self._secrets.add(_digest(f"Bearer {secret}"))
+        return secret
+
+    def admits(self, authorization: str) -> bool:
+        """Return whether an Authorization header has a session secret."""
+        return _digest(authorization) in self._secrets
+
+
+def _digest(text: str) -> bytes:
+    """Hash a secret, so that the time of a comparison reveals nothing about it."""
+    return hashlib.sha256(text.encode()).digest()

@@ -1,0 +1,38 @@
+"""Cut long lists into pages, so that the size of an answer to the page does not grow with the fleet."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping, Sequence
+from typing import Any, TypeVar
+
+T = TypeVar("T")
+Data = dict[str, Any]
+"""JSON data for the page."""
+Params = Mapping[str, str]
+"""The parameters in the page's URL fragment."""
+
+SIZE = 50
+
+
+def number(params: Params, default: int = 1) -> int:
+    """Return the requested page, counted from 1."""
+    text = params.get("page", "")
+    return int(text) if re.fullmatch("[1-9][0-9]{0,5}", text) else default
+
+
+def describe(wanted: int, matched: int) -> Data:
+    """Describe the page `wanted` of `matched` items, or the last page if there are fewer."""
+    return {"number": max(1, min(wanted, -(-matched // SIZE))), "size": SIZE, "matched": matched}
+
+
+def cut(items: Sequence[T], wanted: int) -> tuple[Sequence[T], Data]:
+    """Return the items of a page, and its description."""
+    page = describe(wanted, len(items))
+    return items[(page["number"] - 1) * SIZE : page["number"] * SIZE], page
+
+
+def matches(params: Params, *texts: str) -> bool:
+    """Return whether one of `texts` contains the typed filter, ignoring case."""
+    typed = params.get("q", "").strip().lower()
+    return not typed or any(typed in text.lower() for text in texts)

@@ -1,0 +1,118 @@
+"""Pick the fields that the page shows. Nothing else, such as the cluster's settings, reaches the browser."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+
+from kubefort.model.overview import HostOverview, Overview
+from kubefort.model.status import Event
+
+from kfctl.dashboard.paging import Data
+from kfctl.output import vip
+from kfctl.output.certificates import served
+from kfctl.output.diagnosis import Finding
+from kfctl.output.formatting import with_defaults
+
+MAX_NAMES = 8
+MAX_QUOTED_LINES = 40
+
+
+def host(each: HostOverview) -> Data:
+    status = each.status
+    runtime = status.runtime if status else None
+    notes = [
+        f"{condition.name} is unhealthy" for condition in (status.conditions if status else ()) if not condition.ok
+    ]
+    notes += [f"stage {each.stage}"] if each.stage != "node" else []
+    notes += [f"certificate {each.identity}"] if each.identity != "valid" else []
+    notes += ["reboot required"] if status and status.reboot_required else []
+    return {
+        "name": each.name,
+        "state": each.state,
+        "role": each.role,
+        "address": each.address,
+        "kubernetes": each.kubernetes_version,
+        "upgradingTo": each.upgrading_to,
+        "agent": status.version if status else "",
+        "containerd": runtime.bundled_containerd or runtime.own_containerd if runtime else "",
+        "lastSeen": each.last_seen,
+        "notes": notes,
+    }
+
+
+def host_details(each: HostOverview) -> Data:
+    status = each.status
+    conditions = {condition.name: condition for condition in status.conditions} if status else {}
+    return {
+        "host": host(each),
+        "connected": each.connected,
+        "facts": status and {k: getattr(status.facts, k) for k in ("os", "kernel", "architecture", "cpus", "memory")},
+        "booted": status.booted if status else 0.0,
+        "labels": [f"{key}={value}" for key, value in each.labels.items()],
+        "pending": [pending.message for pending in status.pending[:MAX_QUOTED_LINES]] if status else [],
+        "components": [
+            {
+                "name": name,
+                "runMode": each.run_modes.get(name, ""),
+                "ok": conditions[name].ok if name in conditions else None,
+                "message": conditions[name].message if name in conditions else "",
+            }
+            for name in dict.fromkeys((*each.run_modes, *conditions))
+        ],
+    }
+
+
+def findings(found: Iterable[Finding]) -> list[Data]:
+    """Return findings with keys that stay the same while a duration in their text grows."""
+    rows: dict[str, Data] = {}
+    for each in found:
+        key = f"{each.host}/{each.reason}/{each.command}"
+        while key in rows:
+            key += "+"
+        rows[key] = {"key": key, **vars(each)}
+    return list(rows.values())
+
+
+def addresses(overview: Overview) -> list[Data]:
+    """Return the virtual IP and the addresses of Services. `uncertain`: a disconnected host may hold the address."""
+    away = {each.name for each in overview.hosts if not each.connected}
+
+    def row(address: str, service: str, holders: Sequence[str], able: Sequence[str], draining: Sequence[str]) -> Data:
+        return {
+            "address": address,
+            "service": service,
+            "holders": holders[:MAX_NAMES],
+            "backups": [name for name in able if name not in holders and name not in away][:MAX_NAMES],
+            "draining": draining[:MAX_NAMES],
+            "uncertain": not away.isdisjoint(able),
+        }
+
+    rows = [row(s.address, s.service, s.holders, s.candidates, s.draining) for s in overview.service_addresses]
+    if overview.cluster is None or overview.cluster.vip is None:
+        return rows
+    members = [each.name for each in vip.members(overview)]
+    return [row(overview.cluster.vip.address, "Kubernetes API", vip.holders(overview), members, ()), *rows]
+
+
+def certificates(hosts: Iterable[HostOverview], overview: Overview | None = None) -> list[Data]:
+    """Return the certificates of `hosts` by expiry; with `overview`, also the fleet CAs and the fleet's earliest."""
+    found = [(each.name, state) for each in hosts if each.status for state in each.status.certificates]
+    found += [("", each) for each in overview.fleet_cas] if overview else []
+    rows = {
+        (name, c.name): {"host": name, "name": c.name, "notAfter": c.not_after, "issuer": c.issuer, "served": served(c)}
+        for name, c in found
+    }
+    if overview and (first := overview.summary.earliest_expiry):
+        row = {"host": first.host, "name": first.name, "notAfter": first.not_after, "issuer": "", "served": ""}
+        rows.setdefault((first.host, first.name), row)
+    return sorted(rows.values(), key=lambda row: (row["notAfter"], row["host"], row["name"]))
+
+
+def snapshots(overview: Overview, limit: int) -> Data:
+    newest = sorted(overview.snapshots, key=lambda each: -each.created)[:limit]
+    return {"snapshots": with_defaults(newest), "backup": overview.backup and {"created": overview.backup.created}}
+
+
+def event(each: Event, key: int) -> Data:
+    shown = {name: getattr(each, name) for name in ("time", "host", "reason", "message", "kind", "source")}
+    return {"key": key, "diff": each.diff[:MAX_QUOTED_LINES], **shown}

@@ -1,0 +1,231 @@
+"""Fetch what the page shows from the coordinator: once for all tabs, and only while a tab asks."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections.abc import Awaitable, Callable, Hashable
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, Generic, TypeVar
+
+import msgspec
+from kubefort.errors import KubefortError, Refused, Unavailable
+from kubefort.model.etcd_status import EtcdStatus
+from kubefort.model.fleet import CONTROL_PLANES, HostQuery
+from kubefort.model.operation import OperationState
+from kubefort.model.overview import Overview
+from kubefort.model.status import Event
+from kubefort.system.retry import within
+
+from kfctl.api.client import Client, connect
+
+T = TypeVar("T")
+
+REFRESH_S, ETCD_S, CHECK_S, RECHECK_S = 2.0, 5.0, 30.0, 10.0
+"""Seconds between two calls. A health check comes after RECHECK_S if it found errors or if hosts have changed."""
+HOSTS_PER_S = 20
+"""A health check asks every agent, so a large fleet gets one second between checks for this many hosts."""
+PHASES_PER_S = 1000
+"""Likewise, for the phases of a running operation."""
+PAGE_WAIT_S = 1.0
+"""How long a request from the page waits for a call. It then gets the previous answer."""
+TIMEOUT_S, CHECK_TIMEOUT_S = 12.0, 40.0
+IDLE_S = 30.0
+REFUSED_S = 30.0
+"""Seconds between attempts with credentials that were refused. The coordinator audits refusals."""
+RECONNECT_S = 3600.0
+"""Connecting renews the operator certificate and follows a rotation of the fleet CA."""
+SAMPLE = 50
+"""How many hosts, unhealthy ones first, are fetched with each refresh, besides the control plane."""
+MAX_QUERIES, MAX_EVENTS = 16, 5000
+
+
+@dataclass
+class Answer(Generic[T]):
+    """The last result of a call, and the error of a later call. Times are Unix times, which count a suspend."""
+
+    value: T | None = None
+    error: KubefortError | None = None
+    received: float = 0.0
+    started: float = 0.0
+    ended: float = 0.0
+    task: asyncio.Task[None] | None = field(default=None, repr=False)
+
+    @property
+    def age(self) -> float:
+        return max(0.0, time.time() - self.received)
+
+    @property
+    def running(self) -> bool:
+        return self.task is not None and not self.task.done()
+
+    def refresh(self, call: Callable[[], Awaitable[T]], interval: float) -> None:
+        """Start `call` unless it is running or ended less than `interval` seconds ago."""
+        if not self.running and abs(time.time() - self.ended) >= interval:
+            self.started, self.task = time.time(), asyncio.create_task(self._store(call))
+
+    async def settled(self) -> Answer[T]:
+        """Wait until the running call has ended or is PAGE_WAIT_S old."""
+        if self.task is not None and self.running:
+            await asyncio.wait([self.task], timeout=min(PAGE_WAIT_S, self.started + PAGE_WAIT_S - time.time()))
+        return self
+
+    async def _store(self, call: Callable[[], Awaitable[T]]) -> None:
+        try:
+            self.value, self.error, self.received = await call(), None, time.time()
+        except KubefortError as error:
+            self.error = error
+        finally:
+            self.ended = time.time()
+
+
+class Source:
+    """The shared answers of the coordinator. All calls that it makes need only the role viewer, and are not audited.
+
+    Attributes:
+        events: The newest events in order of arrival, each with a number that identifies it.
+        failover: The addresses of the previous and the current coordinator, and the Unix time at which that was seen.
+    """
+
+    def __init__(self, config: Path) -> None:
+        self._config = config
+        self._client: Client | None = None
+        self._connection = contextlib.AsyncExitStack()
+        self._connected = self._asked = 0.0
+        self._checked_for: object = None
+        self._queries: dict[Hashable, Answer[Any]] = {}
+        self._event_count = 0
+        self._etcd = Answer[EtcdStatus]()
+        self.live, self.check, self.event_stream = Answer[Overview](), Answer[Overview](), Answer[None]()
+        self.events: dict[Event, int] = {}
+        self.failover: tuple[str, str, float] | None = None
+
+    async def close(self) -> None:
+        await self._disconnect()
+        if self.live.task is not None:
+            self.live.task.cancel()
+            await asyncio.wait([self.live.task])
+
+    async def refresh(self) -> None:
+        """Bring `live`, `check` and `events` up to date, as far as they are due."""
+        self._asked = time.time()
+        self.live.refresh(self._live, REFUSED_S if isinstance(self.live.error, Refused) else REFRESH_S)
+        overview = (await self.live.settled()).value
+        if overview is None or self._client is None:
+            return
+        client, first = self._client, not self.check.started
+        self.event_stream.refresh(lambda: self._follow_events(client), REFRESH_S)
+        self.check.refresh(lambda: self._check(client, overview), self._check_interval(overview))
+        if first:
+            await self.check.settled()
+
+    async def etcd(self) -> Answer[EtcdStatus]:
+        return await self._ask(self._etcd, lambda client: client.etcd_status(), ETCD_S)
+
+    async def hosts(self, query: HostQuery) -> Answer[Overview]:
+        return await self._ask(self._query(query), lambda client: client.overview(query), REFRESH_S)
+
+    async def operation(self, listed: OperationState) -> Answer[OperationState]:
+        """Return an operation of the overview with all its phases."""
+        if listed.status == "queued":
+            return Answer(listed)
+        answer = self._query((listed.id, listed.ended))
+        interval = REFRESH_S
+        if (known := answer.value) is not None and answer.error is None:
+            interval = max(REFRESH_S, len(known.phases) / PHASES_PER_S) if known.status == "running" else RECONNECT_S
+        return await self._ask(answer, lambda client: client.operation(listed.id), interval)
+
+    def _query(self, key: Hashable) -> Answer[Any]:
+        answer = self._queries[key] = self._queries.pop(key, None) or Answer()
+        if len(self._queries) > MAX_QUERIES and (task := self._queries.pop(next(iter(self._queries))).task):
+            task.cancel()
+        return answer
+
+    async def _ask(self, answer: Answer[T], call: Callable[[Client], Awaitable[T]], interval: float) -> Answer[T]:
+        if (client := self._client) is not None:
+            answer.refresh(lambda: _limited(TIMEOUT_S, client, call(client)), interval)
+        return await answer.settled()
+
+    async def _live(self) -> Overview:
+        if abs(time.time() - self._connected) > RECONNECT_S:
+            await self._disconnect()
+        try:
+            if self._client is None:
+                self._client = await self._connection.enter_async_context(connect(self._config))
+                self._connected = time.time()
+            overview = await _limited(TIMEOUT_S, self._client, _sample(self._client))
+        except KubefortError:
+            await self._disconnect()  # the next call reads the credentials and the coordinators' addresses again
+            raise
+        if self.live.error is not None:
+            self.check = Answer()  # a check from before an outage says nothing about the time after it
+        if self.live.value is not None and self.live.value.address != overview.address:
+            self.failover = (self.live.value.address, overview.address, time.time())
+        if self.failover and time.time() - self.failover[2] > RECONNECT_S:
+            self.failover = None
+        return overview
+
+    async def _disconnect(self) -> None:
+        self._client = None
+        answers = (self.check, self._etcd, self.event_stream, *self._queries.values())
+        for task in (each.task for each in answers if each.task):
+            task.cancel()
+        await self._connection.aclose()
+
+    def _check_interval(self, overview: Overview) -> float:
+        problems = self.check.value.health.problems if self.check.value and self.check.value.health else ()
+        doubtful = self.check.error or any(each.severity == "error" for each in problems)
+        if doubtful or self._checked_for != overview.summary.states:
+            return max(RECHECK_S, overview.summary.hosts / HOSTS_PER_S / 3)
+        return max(CHECK_S, overview.summary.hosts / HOSTS_PER_S)
+
+    @property
+    def current_check(self) -> Overview | None:
+        """The last health check, unless it failed since or is from before the page was last in the background."""
+        hosts = self.live.value.summary.hosts if self.live.value else 0
+        expired = self.check.age > max(CHECK_S, hosts / HOSTS_PER_S) + CHECK_TIMEOUT_S
+        return None if expired or self.check.error else self.check.value
+
+    async def _check(self, client: Client, overview: Overview) -> Overview:
+        self._checked_for = overview.summary.states
+        return await _limited(CHECK_TIMEOUT_S, client, client.checked_overview())
+
+    async def _follow_events(self, client: Client) -> None:
+        """Receive events until no tab has asked for IDLE_S. A new stream repeats the stored events."""
+        receiving = asyncio.create_task(self._receive_events(client))
+        try:
+            while not receiving.done() and time.time() - self._asked < IDLE_S:
+                await asyncio.wait([receiving], timeout=IDLE_S)
+            if receiving.done():
+                receiving.result()
+        finally:
+            receiving.cancel()
+
+    async def _receive_events(self, client: Client) -> None:
+        async for event in client.events("", follow=True):
+            self.event_stream.error = None
+            self._event_count += 1
+            self.events.setdefault(event, self._event_count)
+            if len(self.events) > MAX_EVENTS:
+                del self.events[next(iter(self.events))]
+
+
+async def _sample(client: Client) -> Overview:
+    overview = await client.overview(HostQuery(limit=SAMPLE))
+    planes = [host for host in overview.hosts if host.role == CONTROL_PLANES.role]
+    if len(planes) == overview.summary.roles.get(CONTROL_PLANES.role, 0):
+        return overview
+    more = (await client.overview(CONTROL_PLANES)).hosts
+    return msgspec.structs.replace(overview, hosts=(*{host.name: host for host in (*overview.hosts, *more)}.values(),))
+
+
+async def _limited(seconds: float, client: Client, call: Awaitable[T]) -> T:
+    try:
+        return await within(seconds, call)
+    except TimeoutError as error:
+        raise Unavailable(
+            f"the coordinator at {client.address} did not respond within {seconds:g} s",
+            "run `systemctl status kubefort-coordinator` on its host",
+        ) from error

@@ -1,0 +1,299 @@
+"""Build the answer to the page's one request: the state of the connection, the verdict, and the data of one view."""
+
+from __future__ import annotations
+
+import time
+from collections import Counter
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import msgspec
+from kubefort.errors import InvalidInput, KubefortError, Refused, Unavailable
+from kubefort.model import fleet, selector
+from kubefort.model.fleet import HostQuery
+from kubefort.model.operation import OperationState
+from kubefort.model.overview import HostOverview, Overview
+from kubefort.model.status import Event
+from msgspec.structs import replace
+
+from kfctl.api.client import UnknownCA
+from kfctl.dashboard import paging, rows, timeline
+from kfctl.dashboard.paging import Data, Params
+from kfctl.dashboard.source import Answer, Source
+from kfctl.output import diagnosis
+from kfctl.output.coordinator_risk import single_coordinator
+from kfctl.output.diagnosis import Finding
+from kfctl.output.formatting import with_defaults
+
+STALE_S = 8.0
+"""The age at which data no longer counts as live."""
+BRIEF, BRIEF_HOSTS, MAX_FINDINGS, MAX_SNAPSHOTS = 4, 8, 200, 200
+
+
+@dataclass(frozen=True)
+class Picture:
+    """What is known now.
+
+    Attributes:
+        overview: The last overview with the last health check. It lists only some hosts of a large fleet.
+        flagged: The hosts whose agents report Ready, but for which the health check found an error.
+        now: The Unix time on the coordinator's clock when the overview was made.
+    """
+
+    source: Source
+    overview: Overview
+    flagged: dict[str, HostOverview]
+    findings: Sequence[Finding]
+    now: float
+
+
+async def state(source: Source, params: Params) -> Data:
+    """Return the data for the view that `params` names."""
+    await source.refresh()
+    if source.live.value is None:
+        return {"connection": _connection(source), "cluster": None}
+    picture, name = _picture(source, source.live.value), params.get("view", "")
+    view = await _VIEWS[name](picture, params) if name in _VIEWS else {}
+    overview, cluster = picture.overview, picture.overview.cluster
+    states = Counter(overview.summary.states) + Counter(each.state for each in picture.flagged.values())
+    states["Ready"] -= len(picture.flagged)
+    return {
+        "connection": _connection(source),
+        "cluster": {
+            "name": cluster.name if cluster else "",
+            "kubernetes": cluster.kubernetes_version if cluster else "",
+            "coordinator": overview.address,
+            "kubefort": overview.version,
+            "time": picture.now + source.live.age,
+        },
+        "verdict": _verdict(picture),
+        "states": [(each, states[each]) for each in fleet.STATES if states[each] > 0],
+        "running": [timeline.summary(each, picture.now) for each in diagnosis.running(overview)[:BRIEF]],
+        "viewName": name,
+        "view": view,
+    }
+
+
+def _picture(source: Source, live: Overview) -> Picture:
+    checked = source.current_check
+    listed = {each.name: each for each in live.hosts}
+    if checked is not None and len(listed) < live.summary.hosts:
+        # The live hosts include all that are not Ready, unless there are too many. Another one has recovered.
+        crowded = live.summary.hosts - live.summary.states.get("Ready", 0) > sum(h.state != "Ready" for h in live.hosts)
+        others = (replace(each, state=fleet.host_state(each, checked.time)) for each in checked.hosts)
+        listed |= {h.name: h for h in others if h.name not in listed and (crowded or h.state == "Ready")}
+    health = checked.health if checked else None
+    judged = fleet.with_problems([fleet.row_of(each, live.time) for each in listed.values()], health)
+    flagged = {
+        row.name: replace(listed[row.name], state=row.state)
+        for row in judged
+        if listed[row.name].state == "Ready" != row.state
+    }
+    overview = replace(live, hosts=(*(listed | flagged).values(),), health=health)
+    found = sorted((*diagnosis.findings(overview), *single_coordinator(overview)), key=lambda f: f.severity != "error")
+    return Picture(source, overview, flagged, found, live.time)
+
+
+def _connection(source: Source) -> Data:
+    live, error = source.live, source.live.error
+    if error is None:
+        kind = "loading" if live.value is None else "slow" if live.age > STALE_S else "live"
+    elif isinstance(error, (Refused, UnknownCA)):
+        kind = "refused"
+    else:
+        kind = "unreachable" if isinstance(error, Unavailable) else "failed"
+    old, new, seen = source.failover or ("", "", 0.0)
+    return {
+        "state": kind,
+        "message": _message(error),
+        "hint": error.hint if error else "",
+        "age": live.age,
+        "failover": {"old": old, "new": new, "age": time.time() - seen} if seen else None,
+    }
+
+
+def _verdict(picture: Picture) -> Data:
+    check, checked = picture.source.check, picture.overview.health is not None
+    errors = sum(each.severity == "error" for each in picture.findings)
+    if picture.overview.cluster is None:
+        kind = "empty"
+    elif errors:
+        kind = "unhealthy"
+    else:
+        kind = "healthy" if checked else "unchecked" if check.error else "checking"
+    return {
+        "kind": kind,
+        "errors": errors,
+        "warnings": len(picture.findings) - errors,
+        "checkAge": check.age if checked else None,
+        "checkError": _message(check.error),
+    }
+
+
+def _message(error: KubefortError | None) -> str:
+    return error.message if error else ""
+
+
+def _progress(answer: Answer[Any]) -> Data:
+    late = answer.running and time.time() - answer.started > STALE_S
+    return {
+        "loading": answer.value is None and answer.error is None,
+        "error": _message(answer.error) or ("waiting for the coordinator" if late else ""),
+    }
+
+
+def _events(picture: Picture, events: Sequence[Event]) -> Data:
+    source = picture.source
+    shown = [rows.event(each, source.events[each]) for each in events]
+    return {"rows": shown, "error": "" if source.live.error else _message(source.event_stream.error)}
+
+
+def _newest_events(picture: Picture) -> list[Event]:
+    return sorted(picture.source.events, key=lambda each: each.time)[::-1]
+
+
+def _newest_operations(picture: Picture) -> list[OperationState]:
+    return sorted(picture.overview.operations, key=lambda each: (each.status == "running", each.created))[::-1]
+
+
+async def _members(picture: Picture) -> Data:
+    answer = await picture.source.etcd()
+    return {"members": with_defaults(answer.value.members) if answer.value else [], **_progress(answer)}
+
+
+async def _overview(picture: Picture, params: Params) -> Data:
+    overview, summary = picture.overview, picture.overview.summary
+    return {
+        "etcd": await _members(picture),
+        "findings": rows.findings(picture.findings[: BRIEF + 1]),
+        "findingsTotal": len(picture.findings),
+        "hosts": [rows.host(each) for each in fleet.queried(overview, HostQuery(limit=BRIEF_HOSTS)).hosts],
+        "hostsTotal": summary.hosts,
+        "kubernetesVersions": Counter(summary.kubernetes_versions).most_common(BRIEF_HOSTS),
+        "agentVersions": Counter(summary.agent_versions).most_common(BRIEF_HOSTS),
+        "components": [{"name": name, "modes": modes} for name, modes in sorted(summary.run_modes.items())],
+        "operations": [timeline.summary(each, picture.now) for each in _newest_operations(picture)[:BRIEF]],
+        "addresses": rows.addresses(overview)[:BRIEF],
+        "certificates": rows.certificates(overview.hosts, overview)[:BRIEF],
+        "events": _events(picture, _newest_events(picture)[:BRIEF_HOSTS]),
+        **rows.snapshots(overview, BRIEF),
+    }
+
+
+async def _findings(picture: Picture, params: Params) -> Data:
+    return {"findings": rows.findings(picture.findings[:MAX_FINDINGS]), "findingsTotal": len(picture.findings)}
+
+
+async def _select(picture: Picture, query: HostQuery) -> tuple[Sequence[HostOverview] | None, int, Data]:
+    """Return the hosts of a query (None until they arrive), how many match, and the progress of the call."""
+    overview, source = picture.overview, picture.source
+    if source.live.value is not None and len(source.live.value.hosts) >= overview.summary.hosts:
+        found = fleet.queried(overview, query)
+        return found.hosts, found.summary.matched, {}
+    answer = await source.hosts(query)
+    if answer.value is None:
+        return None, 0, _progress(answer)
+    # The coordinator selects by what agents report. The flagged hosts go on top of the first page.
+    flagged = fleet.queried(replace(overview, hosts=(*picture.flagged.values(),)), replace(query, offset=0)).hosts
+    first = () if query.offset else flagged
+    listed = {each.name for each in flagged} if not query.states else picture.flagged
+    hosts = [*first, *(each for each in answer.value.hosts if each.name not in listed)]
+    return hosts, max(answer.value.summary.matched, len(hosts)), _progress(answer)
+
+
+async def _hosts(picture: Picture, params: Params) -> Data:
+    wanted = {
+        "contains": params.get("q", "").strip().lower(),
+        "selector": params.get("selector", ""),
+        "role": params.get("role", ""),
+        "states": [params["state"]] if params.get("state") else [],
+        "limit": paging.SIZE,
+    }
+    try:
+        query = msgspec.convert(wanted, HostQuery)
+        selector.parse(query.selector)
+    except (msgspec.ValidationError, InvalidInput) as error:
+        return {"error": str(error)}
+    number = paging.number(params)
+    hosts, matched, progress = await _select(picture, replace(query, offset=(number - 1) * paging.SIZE))
+    page = paging.describe(number, matched)
+    if hosts is not None and page["number"] < number:
+        hosts, _, progress = await _select(picture, replace(query, offset=(page["number"] - 1) * paging.SIZE))
+    return progress if hosts is None else {"hosts": [rows.host(each) for each in hosts], "page": page, **progress}
+
+
+async def _host(picture: Picture, params: Params) -> Data:
+    name = params.get("name", "")
+    hosts, _, progress = await _select(picture, HostQuery(names=(name,)))
+    if not hosts:
+        return progress
+    return {
+        **rows.host_details(hosts[0]),
+        **progress,
+        "findings": rows.findings([each for each in picture.findings if each.host == name][:MAX_FINDINGS]),
+        "certificates": rows.certificates(hosts),
+        "events": _events(picture, [each for each in _newest_events(picture) if each.host == name][:BRIEF_HOSTS]),
+    }
+
+
+async def _operations(picture: Picture, params: Params) -> Data:
+    found = [each for each in _newest_operations(picture) if paging.matches(params, each.title, each.id, each.status)]
+    shown, page = paging.cut(found, paging.number(params))
+    return {"operations": [timeline.summary(each, picture.now) for each in shown], "page": page}
+
+
+async def _operation(picture: Picture, params: Params) -> Data:
+    listed = next((each for each in picture.overview.operations if each.id == params.get("id")), None)
+    if listed is None:
+        return {}
+    answer = await picture.source.operation(listed)
+    if answer.value is None:
+        return _progress(answer)
+    now = picture.now + answer.received - picture.source.live.received
+    summary, shown = timeline.summary(answer.value, now), timeline.timeline(answer.value, now, params)
+    return {"operation": summary, "timeline": shown, **_progress(answer)}
+
+
+async def _addresses(picture: Picture, params: Params) -> Data:
+    found = [
+        r for r in rows.addresses(picture.overview) if paging.matches(params, r["address"], r["service"], *r["holders"])
+    ]
+    shown, page = paging.cut(found, paging.number(params))
+    return {"addresses": shown, "page": page}
+
+
+async def _etcd(picture: Picture, params: Params) -> Data:
+    return {"etcd": await _members(picture), **rows.snapshots(picture.overview, MAX_SNAPSHOTS)}
+
+
+async def _certificates(picture: Picture, params: Params) -> Data:
+    overview = picture.overview
+    found = [r for r in rows.certificates(overview.hosts, overview) if paging.matches(params, r["name"], r["host"])]
+    shown, page = paging.cut(found, paging.number(params))
+    counts = {"hostsListed": len(overview.hosts), "hostsTotal": overview.summary.hosts}
+    return {"certificates": shown, "page": page, **counts}
+
+
+async def _event_list(picture: Picture, params: Params) -> Data:
+    found = [
+        each
+        for each in _newest_events(picture)
+        if params.get("kind", "") in ("", each.kind) and paging.matches(params, each.host, each.reason, each.message)
+    ]
+    shown, page = paging.cut(found, paging.number(params))
+    return {"events": _events(picture, shown), "page": page}
+
+
+_VIEWS: dict[str, Callable[[Picture, Params], Awaitable[Data]]] = {
+    "overview": _overview,
+    "findings": _findings,
+    "hosts": _hosts,
+    "host": _host,
+    "operations": _operations,
+    "operation": _operation,
+    "addresses": _addresses,
+    "etcd": _etcd,
+    "certificates": _certificates,
+    "events": _event_list,
+}

@@ -1,0 +1,31 @@
+"""The members of the etcd cluster, as the coordinator finds them when asked."""
+
+from __future__ import annotations
+
+from kubefort.model.document import Document
+
+
+class EtcdMember(Document, frozen=True):
+    """An etcd member.
+
+    Attributes:
+        host: The host that runs the member, or "" if Kubefort does not manage it.
+        healthy: The member responds, has a leader, and reports no error or alarm. Otherwise, `problem` says why not.
+        db_size: The size of the database in bytes.
+    """
+
+    name: str
+    host: str = ""
+    healthy: bool = False
+    leader: bool = False
+    learner: bool = False
+    version: str = ""
+    db_size: int = 0
+    raft_index: int = 0
+    problem: str = ""
+
+
+class EtcdStatus(Document, frozen=True):
+    """The members by name. Without a quorum, etcd cannot list them, so these are the members that Kubefort expects."""
+
+    members: tuple[EtcdMember, ...] = ()

@@ -1,0 +1,167 @@
+"""The page of `kfctl dashboard` in headless Chromium, with a fake coordinator. Screenshots go to build/dashboard."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import signal
+import sys
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+from kfctl.api import credentials
+from kubefort.errors import Refused
+from kubefort.model.etcd_status import EtcdMember, EtcdStatus
+from kubefort.model.operation import OperationState, PhaseState
+from kubefort.model.overview import Overview
+from kubefort.model.status import Condition, Event
+from msgspec.structs import replace
+from playwright.async_api import Browser
+
+from tests.support.kfctl.dashboard import NOW, FakeFleet, Tab, chromium, healthy_fleet, member
+from tests.support.kfctl.fake_coordinator import Running
+from tests.support.paths import REPOSITORY
+
+HOSTILE = "<img src=//evil.test/x onerror=alert(1)></td><script>alert(1)</script>\"'${1}\u202e\x1b[2J"
+SHOWN = HOSTILE.replace("\u202e", "\\u202e").replace("\x1b", "\\x1b")
+VIEWS = {
+    "1": "Hosts",
+    "2": "Hosts",
+    "3": "Operations",
+    "4": "Addresses",
+    "5": "etcd",
+    "6": "Certificates",
+    "7": "Events",
+}
+
+
+@pytest.fixture(scope="module")
+async def browser() -> AsyncIterator[Browser]:
+    async with chromium() as started:
+        yield started
+
+
+@contextlib.asynccontextmanager
+async def dashboard(browser: Browser, running: Running, directory: Path) -> AsyncIterator[tuple[Tab, str]]:
+    """Run the real command, and open its URL. Afterwards, check what the page requested and that Ctrl-C works."""
+    credentials.save(directory / "kfctl.json", running.operator())
+    code = "import signal; signal.signal(2, signal.default_int_handler); from kfctl.main import main; main()"
+    arguments = ("--kfctl-config", str(directory / "kfctl.json"), "dashboard", "-o", "json")
+    process = await asyncio.create_subprocess_exec(sys.executable, "-c", code, *arguments, stdout=-1, stderr=-1)
+    try:
+        assert process.stdout is not None
+        printed = json.loads(await process.stdout.readline())
+        tab = await Tab.open(browser, printed["url"])
+        yield tab, printed["url"]
+        assert tab.errors == []
+        assert all(each.startswith(f"http://127.0.0.1:{printed['port']}/") for each in tab.requests)
+        assert await tab.page.context.cookies() == []
+    finally:
+        process.send_signal(signal.SIGINT)
+        _, errors = await process.communicate()
+        print(errors.decode())
+    assert (process.returncode, b"Traceback" in errors) == (0, False)
+    await tab.page.keyboard.press("2")
+    await tab.verdict("closed")
+    await tab.page.context.close()
+
+
+async def screenshot(tab: Tab, name: str) -> None:
+    await tab.page.screenshot(path=REPOSITORY / "build/dashboard" / f"fake-{name}.png")
+
+
+async def test_5000_hosts_by_keyboard(browser: Browser, tmp_path: Path) -> None:
+    fake = healthy_fleet(5000)
+    fake.change("w4321", connected=False)
+    with Running(fake) as running:
+        async with dashboard(browser, running, tmp_path) as (tab, _):
+            page, keys = tab.page, tab.page.keyboard
+            await tab.verdict("unhealthy")
+            assert await page.locator(".states a").all_text_contents() == ["1 Unreachable", "4,999 Ready"]
+            await screenshot(tab, "overview")
+            await keys.press("2")
+            await tab.shows(".pager")
+            hosts = await tab.rows("Hosts")
+            assert (len(hosts), hosts[0][:2]) == (50, ["w4321", "Unreachable"])
+            await screenshot(tab, "hosts")
+
+            await keys.press("/")
+            await keys.type("w123")
+            await tab.shows("tr:has-text('w1239')")
+            fake.change("w1239", connected=False)
+            await tab.shows("tr:has-text('w1239'):has-text('Unreachable')")
+            await keys.type("4")  # the update has kept the focus and the text
+            await page.locator("tr:has-text('w1239')").wait_for(state="detached")
+            assert page.url.endswith("#/hosts?q=w1234")
+            for _step in range(4):
+                await keys.press("Tab")
+            assert await page.locator("a:focus").evaluate("a => getComputedStyle(a).outlineStyle") == "solid"
+            await keys.press("Enter")
+            await tab.shows("section[aria-label=w1234]")
+
+            await keys.press("3")
+            await page.get_by_role("link", name="Upgrade to").press("Enter")
+            assert (await tab.rows("Slowest hosts"))[0] == ["w4999", "", "upgrade-nodes", "1m 02s"]
+            assert [cells[0] for cells in await tab.rows("Time by step")] == ["upgrade-nodes", "gate", "preflight"]
+            await page.get_by_role("button", name="Last").press("Enter")
+            await tab.shows(".lane:has-text('w5000')")
+            assert await page.locator(".lane").count() == 51
+            await screenshot(tab, "timeline")
+
+
+async def test_hostile_text_stays_text_in_both_themes_and_on_a_phone(browser: Browser, tmp_path: Path) -> None:
+    fake, status = healthy_fleet(5), member("w4").status
+    assert status is not None
+    conditions, facts = (Condition(HOSTILE, False, HOSTILE, log=(HOSTILE,)),), replace(status.facts, os=HOSTILE * 9)
+    fake.change("w4", status=replace(status, version=HOSTILE, conditions=conditions, facts=facts))
+    phase = PhaseState(HOSTILE, HOSTILE, "running", NOW - 5, waiting_for=HOSTILE, host=HOSTILE)
+    fake.states = [OperationState("join-3", "join", HOSTILE, "running", (phase,), NOW - 5)]
+    fake.overview = replace(fake.overview, operations=tuple(fake.states))
+    fake.events = [Event(NOW, "w4", HOSTILE, HOSTILE, "Warning", (HOSTILE,), "agent")]
+    fake.etcd = EtcdStatus((EtcdMember(HOSTILE, problem=HOSTILE),))
+    with Running(fake) as running:
+        async with dashboard(browser, running, tmp_path) as (tab, url):
+            page = tab.page
+            await tab.verdict("unhealthy")
+            await page.set_viewport_size({"width": 380, "height": 900})
+            views = {"host?name=w4": "w4", "operation?id=join-3": "Timeline", "events": "Events", "etcd": "Snapshots"}
+            for view, panel in (views | {"hosts": "Hosts", "overview": "Components"}).items():
+                await page.goto(f"{url.partition('#')[0]}#/{view}")
+                await tab.shows(f"main:has(section[aria-label={panel}]):has-text('onerror')")
+                assert SHOWN in (await page.locator("main").text_content() or "")
+                assert await page.locator("main img, main script").count() == 0
+                assert await page.locator("html").evaluate("e => e.scrollWidth <= e.clientWidth"), view
+            await screenshot(tab, "phone")
+            for key, panel in VIEWS.items():
+                await page.keyboard.press(key)
+                await tab.shows(f"section[aria-label={panel}]")
+
+            async def is_dark() -> bool:
+                color = await page.locator("body").evaluate("e => getComputedStyle(e).backgroundColor")
+                return int(color.removeprefix("rgb(").partition(",")[0]) < 128
+
+            assert not await is_dark()
+            await page.emulate_media(color_scheme="dark")
+            assert await is_dark()
+            await page.keyboard.press("t")
+            assert not await is_dark()
+
+
+async def test_the_page_says_what_it_does_not_know(browser: Browser, tmp_path: Path) -> None:
+    fake = FakeFleet(overview=Overview("9", NOW, address="10.0.0.2"))
+    with Running(fake) as running:
+        async with dashboard(browser, running, tmp_path) as (tab, url):
+            await tab.verdict("empty")
+            assert "ticket" not in tab.page.url
+            fake.overview = healthy_fleet(5).overview
+            second = await Tab.open(browser, url)
+            await second.verdict("denied")
+            await second.page.context.close()
+            await tab.verdict("healthy")
+            await tab.shows("[data-failover]")
+            fake.failures["GetOverview"] = Refused("the client certificate was revoked", "run `kfctl operator request`")
+            await tab.verdict("refused")
+            await tab.shows("main.stale tr:has-text('cp1')")
+            await screenshot(tab, "refused")
