@@ -91,6 +91,7 @@ def cli(ctx: click.Context, kfctl_config: Path) -> None:
 
 def main() -> None:
     """Run kfctl."""
+    gc.set_threshold(100_000)  # Imports create no garbage, but would cause dozens of collections.
     atexit.register(gc.freeze)  # Skip the garbage collection at exit, which takes 50 ms.
     os.environ.setdefault("GRPC_VERBOSITY", "NONE")  # kfctl reports connection errors itself.
     cli(prog_name="kfctl")

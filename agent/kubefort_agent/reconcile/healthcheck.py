@@ -1,6 +1,6 @@
 """Check the health of this host on request, for `kfctl status`, `doctor`, `init` and `join`.
 
-The results go only to the caller. They never enter the NodeStatus, so they do not affect convergence or upgrade gates.
+The results never enter the conditions of the NodeStatus, so they do not affect convergence or upgrade gates.
 """
 
 from __future__ import annotations
@@ -13,7 +13,13 @@ import msgspec
 from kubefort.kubeadm.names import PROXY
 from kubefort.kubeadm.proxy import proxy_address, proxy_healthz_url, proxy_mode
 from kubefort.kubeadm.run_modes import run_modes, runs_proxy
-from kubefort.model.health import PROXY_UNHEALTHY, HostHealth
+from kubefort.model.health import (
+    CONTAINERD_CONFIG,
+    CONTAINERD_DROP_IN,
+    CONTAINERD_NOT_CHECKED,
+    PROXY_UNHEALTHY,
+    HostHealth,
+)
 from kubefort.model.spec import NodeSpec
 from kubefort.model.status import Check, Condition
 from kubefort.system.paths import PKI
@@ -56,15 +62,31 @@ async def check_host(spec: NodeSpec, probes: Sequence[Probe], reported: Sequence
     return HostHealth(conditions, vip_status, (*runtime, *proxy, *services))
 
 
+async def check_cheaply(
+    spec: NodeSpec, probes: Sequence[Probe], before: Sequence[Check] | None, root: Path
+) -> tuple[Sequence[Condition], tuple[Check, ...]]:
+    """Check the container runtimes, DNS, Services and kube-proxy. The components have periodic probes of their own.
+
+    containerd's configuration takes subprocesses to check, so that is repeated only if it failed `before`.
+    """
+    runtimes, proxy, services = await asyncio.gather(
+        _runtimes(spec, probes, root), _proxy_pod(spec, root), _services(spec, root)
+    )
+    again = any(each.name in (CONTAINERD_CONFIG, CONTAINERD_DROP_IN, CONTAINERD_NOT_CHECKED) for each in before or ())
+    return runtimes, (*(await check_containerd(spec, root) if again else ()), *proxy, *services)
+
+
 async def check_components(spec: NodeSpec, probes: Sequence[Probe], root: Path) -> tuple[Condition, ...]:
     """Return the current conditions of the components and of the container runtimes that they need."""
+    components, runtimes = await asyncio.gather(_probe(probes, root), _runtimes(spec, probes, root))
+    return (*components, *runtimes)
+
+
+async def _runtimes(spec: NodeSpec, probes: Sequence[Probe], root: Path) -> Sequence[Condition]:
     names = ["containerd"] if any(probe.component == "kubelet" for probe in probes) else []
     modes = run_modes(spec)
     names += ["docker"] if any(modes.get(probe.component) == "docker" for probe in probes) else []
-    components, runtimes = await asyncio.gather(
-        _probe(probes, root), asyncio.gather(*(_runtime(name, root) for name in names))
-    )
-    return (*components, *runtimes)
+    return await asyncio.gather(*(_runtime(name, root) for name in names))
 
 
 async def _probe(probes: Sequence[Probe], root: Path) -> tuple[Condition, ...]:

@@ -58,6 +58,7 @@ class Report:
         self._spec: NodeSpec | None = None
         self._outcome = Outcome()
         self._checks: tuple[Check, ...] | None = None
+        self._health: tuple[Check, ...] | None = None
         self._conditions: tuple[Condition, ...] = ()
         self._vip: dict[str, object] = {}
         self._service_addresses: ServiceAddressStatus | None = None
@@ -136,6 +137,12 @@ class Report:
                 kind="Warning",
             )
 
+    def health(self, failed: tuple[Check, ...]) -> None:
+        """Record what failed in a health check."""
+        if failed != self._health:
+            self._health = failed
+            self.changed.set()
+
     def vip(self, status: dict[str, object]) -> None:
         """Record the status of kubefort-vip."""
         self._vip = status
@@ -210,6 +217,7 @@ class Report:
             boot_id=self._boot_id,
             booted=self.reboot.booted,
             reboot_required=self.reboot.reason(),
+            checks=self._health,
         )
 
     def summary(self) -> str:

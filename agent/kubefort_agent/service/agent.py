@@ -10,7 +10,6 @@ import msgspec
 from kubefort.errors import Unavailable
 from kubefort.kubeadm.addresses import host_port
 from kubefort.kubeadm.flags import CLIENT_PORT
-from kubefort.model.health import HostHealth
 from kubefort.model.log import LogQuery
 from kubefort.model.spec import NodeSpec, Upgrade
 from kubefort.model.status import Check
@@ -23,7 +22,7 @@ from kubefort_agent.host import Host, hold
 from kubefort_agent.host.loglines import Log
 from kubefort_agent.reconcile.diskwatch import DiskWatch
 from kubefort_agent.reconcile.etcdwatch import EtcdWatch
-from kubefort_agent.reconcile.healthcheck import check_host
+from kubefort_agent.reconcile.healthwatch import HealthWatch
 from kubefort_agent.reconcile.ledger import Ledger
 from kubefort_agent.reconcile.loop import Desired, Preflight, Reconciler
 from kubefort_agent.reconcile.rebootwatch import watch_reboot_required
@@ -62,6 +61,7 @@ class Agent:
         self._report = Report(self.name, root)
         self._root, self._ledger, self._stop = root, Ledger(host.path(paths.LEDGER)), asyncio.Event()
         self._reconciler = Reconciler(host, self._specs, self._ledger, desired, preflight, self._report)
+        self._health = HealthWatch(self._report, lambda: self._specs.spec, desired.probes, root)
         self._link = Link(
             lambda: config.load(host.path(paths.AGENT_CONFIG)).coordinator,
             self._identity,
@@ -73,7 +73,7 @@ class Agent:
             lambda: control_planes(self._specs.spec),
             lambda: hold.held(CLIENT_PORT),
             lambda upgrade: self._check(preflight, upgrade),
-            lambda: self._check_health(desired),
+            self._health.check,
             lambda trust: follow(self._identity, self._source, trust),
             self._reconciler.routes,
         )
@@ -102,12 +102,6 @@ class Agent:
             Host(self._root), msgspec.structs.replace(self._require_spec(), upgrade=upgrade).upgraded
         )
 
-    async def _check_health(self, desired: Desired) -> HostHealth:
-        spec = self._specs.spec
-        if spec is None:
-            return HostHealth()
-        return await check_host(spec, desired.probes(spec), self._report.status().conditions, self._root)
-
     def _status_line(self) -> str:
         """Return the one-line status that `systemctl status` shows."""
         return validity_error(self._identity / "tls.crt") or self._report.summary()
@@ -129,6 +123,7 @@ class Agent:
                 EtcdWatch(self._report, lambda: self._specs.spec).run(),
                 DiskWatch(self._report, self._root).run(),
                 RuntimeWatch(self._report, lambda: self._specs.spec, self._root).run(),
+                self._health.run(),
                 watch_reboot_required(self._report),
                 self._link.run(),
                 keep_valid(self._identity, self._source),

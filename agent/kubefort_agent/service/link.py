@@ -54,6 +54,12 @@ class RouteReceiver(Protocol):
     def accept(self, data: bytes) -> bool: ...
 
 
+async def _acknowledge(stub: FleetServiceAsyncStub, id: str) -> None:
+    """Show that the agent is alive, however long its check takes. An older coordinator rejects this."""
+    with contextlib.suppress(KubefortError), translated():
+        await stub.ReportHealth(fleet_pb2.ReportHealthRequest(id=id, started=True), timeout=TIMEOUT)
+
+
 class Link:
     """Keeps one stream open to the first coordinator that responds, trying the most recent address first.
 
@@ -216,7 +222,8 @@ class Link:
                 _log.warning("cannot report the preflight results", error=str(error))
         elif message.HasField("health") and self._health is not None:
             try:
-                health = bounds.encode(await self._health(), bounds.MAX_ANSWER_BYTES)
+                _, found_now = await asyncio.gather(_acknowledge(stub, message.health.id), self._health())
+                health = bounds.encode(found_now, bounds.MAX_ANSWER_BYTES)
                 result = fleet_pb2.ReportHealthRequest(id=message.health.id, health=health)
                 with translated():
                     await stub.ReportHealth(result, timeout=TIMEOUT)

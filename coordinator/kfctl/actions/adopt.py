@@ -16,6 +16,7 @@ from kubefort.errors import InvalidInput, Refused
 from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS
 from kubefort.model.cluster import CONTROL_PLANE, HostEntry
 from kubefort.model.document import Object
+from kubefort.model.fleet import BRIEF_HOSTS
 from kubefort.model.operation import AdoptArguments
 from kubefort.system import paths
 from kubefort.system.process import CommandFailed, run
@@ -100,7 +101,7 @@ async def adopt(options: AdoptOptions, timeout: float, dry_run: bool, output: Ou
                     report.note(f"added the bundle for Kubernetes {version}")
                 operation = await client.start("adopt", arguments)
                 await join_first(client, host, address, options.ignored, report)
-                enrolled = {each.name for each in (await client.overview()).hosts}
+                enrolled = {each.name for each in (await client.overview(BRIEF_HOSTS)).hosts}
                 await _invite(client, address, [each for each in file.hosts if each.name not in enrolled], report)
                 raise_unless_succeeded(await follow(lambda: client.states(operation.id), report, timeout))
         done = "The cluster is adopted. Do not run kubeadm on its hosts any more. To check it, run: kfctl status"

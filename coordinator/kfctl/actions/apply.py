@@ -7,6 +7,7 @@ from pathlib import Path
 import click
 from kubefort.config import addon_files, loader, provided
 from kubefort.errors import Refused
+from kubefort.model.fleet import NO_HOSTS
 from kubefort.model.operation import ApplyArguments, Plan
 from msgspec.structs import replace
 
@@ -42,7 +43,7 @@ async def apply(config: Path, file: Path, timeout: float, output: Output, remove
 async def send(client: Client, file: Path, *, dry_run: bool, remove_pod_network: bool = False) -> Plan:
     """Store the files that cluster.yaml names, and return the plan. Unless `dry_run` is set, start it."""
     content = loader.read(file)
-    overview = await client.overview()
+    overview = await client.overview(NO_HOSTS)
     if overview.redacted:  # the file would be compared with incomplete settings
         raise Refused(f"cannot compare or apply {file}: you need the role admin", "run `kfctl operator list`")
     current = overview.cluster

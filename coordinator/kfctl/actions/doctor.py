@@ -5,9 +5,11 @@ from __future__ import annotations
 import datetime
 from pathlib import Path
 
+import click
 from kubefort.errors import KubefortError, Refused
 from kubefort.kubeadm.run_modes import run_modes
 from kubefort.model import document
+from kubefort.model.fleet import NO_HOSTS, HostQuery
 from kubefort.model.spec import NodeSpec
 from kubefort.model.status import Condition
 from kubefort.pki.identity import Identity
@@ -16,24 +18,30 @@ from kubefort.system.process import CommandFailed, run
 
 from kfctl.api import credentials
 from kfctl.api.client import connect
+from kfctl.cli.host_options import require_found
 from kfctl.local.enrolment import check_valid
 from kfctl.output.coordinator_risk import single_coordinator
 from kfctl.output.diagnosis import Finding, findings, unhealthy
+from kfctl.output.status import coverage
 
 _UNITS = ("kubefort-coordinator.service", "kubefort-agent.service", "kubefort-vip.service")
 _PROPERTIES = "UnitFileState,ActiveState,ConditionResult"
 
 
-async def examine(config: Path) -> tuple[Finding, ...]:
+async def examine(config: Path, query: HostQuery = NO_HOSTS) -> tuple[Finding, ...]:
     """Return all findings. An unavailable coordinator is reported as a finding."""
     try:
         async with connect(config) as client:
-            overview = await client.checked_overview()
+            overview = await client.checked_overview(query, thorough=True)
             found = [*findings(overview), *single_coordinator(overview)]
             if not await client.bundles():
                 found.append(Finding("the coordinator has no bundle", "", "kfctl bundle add DIR"))
     except KubefortError as error:
         found = [Finding(error.message, "", error.hint, reason="CoordinatorUnavailable"), *await _components()]
+    else:
+        require_found(overview)
+        if overview.health and overview.health.max_age:
+            click.echo(f"Checked {coverage(overview.health)}.", err=True)
     found += await _services()
     found += _host_certificate()
     found += _operator_certificate(config)

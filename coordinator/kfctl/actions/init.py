@@ -12,6 +12,7 @@ from kubefort.errors import InvalidInput, Refused
 from kubefort.kubeadm.addresses import host_port
 from kubefort.model.bundle import read_manifest
 from kubefort.model.cluster import CONTROL_PLANE, WORKER, Cluster, HostEntry, Role
+from kubefort.model.fleet import NO_HOSTS
 from kubefort.model.health import COMPLETE_PHASE
 from kubefort.model.operation import BootstrapArguments, OperationState
 from kubefort.model.overview import Overview
@@ -59,9 +60,9 @@ async def _init(
     member = enrolled()
     if member is not None:
         same_cluster(member, client.operator.identity.ca)
-    overview = await client.overview()
+    overview = await client.overview(NO_HOSTS)
     earlier = _bootstrap(overview)
-    if earlier is not None and earlier.status == "succeeded" and overview.hosts:
+    if earlier is not None and earlier.status == "succeeded" and overview.summary.hosts:
         if member is None:
             raise Refused(
                 f"the cluster already exists, and {host} is not a member",
@@ -252,7 +253,7 @@ async def dry_init(options: InitOptions, output: Output) -> None:
     phases: list[str] = []
     if running:
         async with Client(credentials.load(options.operator_config)) as client:
-            overview = await client.overview()
+            overview = await client.overview(NO_HOSTS)
             earlier = _bootstrap(overview)
             if earlier is not None and earlier.status != "aborted":
                 report.result(

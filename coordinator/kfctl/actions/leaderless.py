@@ -13,6 +13,7 @@ import click
 from kubefort.errors import InvalidInput, Refused, Unavailable
 from kubefort.model import coordinators, document
 from kubefort.model.etcd_operation import DefragmentEtcdArguments, RestoreArguments
+from kubefort.model.fleet import NO_HOSTS, HostQuery
 from kubefort.model.overview import Overview, SnapshotOverview
 from kubefort.system import files, paths
 
@@ -57,7 +58,7 @@ async def snapshots(config: Path) -> tuple[SnapshotOverview, ...]:
     """Return the snapshots that the leader knows or, if there is no leader, those in this host's copy of the state."""
     try:
         async with connect(config) as client:
-            return (await client.overview()).snapshots
+            return (await client.overview(NO_HOSTS)).snapshots
     except Unavailable:
         if not _is_replica():
             raise
@@ -127,7 +128,7 @@ async def _wait_for(config: Path, ready: Callable[[Overview], bool], seconds: fl
     while time.monotonic() < end:
         with contextlib.suppress(Unavailable):
             async with connect(config) as client:
-                if ready(await client.overview()):
+                if ready(await client.overview(HostQuery(states=("Unreachable",), brief=True))):
                     return True
         await asyncio.sleep(1.0)
     return False

@@ -14,6 +14,7 @@ import click
 import msgspec
 from kubefort.errors import KubefortError, Unavailable
 from kubefort.model import bounds
+from kubefort.model.fleet import BRIEF_HOSTS, NO_HOSTS
 from kubefort.model.log import LogLine, LogQuery
 from kubefort.model.text import printable
 from kubefort.system.retry import backoff
@@ -36,7 +37,7 @@ async def show_logs(
     `ago` limits the output to that many of the most recent seconds.
     """
     async with connect(config) as client:
-        overview = await client.overview()
+        overview = await client.overview(NO_HOSTS if hosts else BRIEF_HOSTS)
         names = hosts or hosts_of(overview, query.component)
         if ago is not None:  # use the coordinator's clock, because the local one may be skewed
             query = msgspec.structs.replace(query, since=overview.time - ago)

@@ -9,6 +9,7 @@ from pathlib import Path
 import click
 from kubefort.errors import Refused
 from kubefort.model.document import Document
+from kubefort.model.fleet import NO_HOSTS
 from kubefort.model.operation import OperationState
 
 from kfctl.api.client import Client, connect
@@ -22,7 +23,7 @@ async def watch_operation(config: Path, id: str | None, timeout: float, output: 
     """Follow an operation (default: the oldest running one). Raises KubefortError unless it succeeds."""
     async with connect(config) as client:
         if id is None:
-            active = running(await client.overview())
+            active = running(await client.overview(NO_HOSTS))
             if not active:
                 raise Refused("no operation is running", "run `kfctl operation list` to see past operations")
             id = active[0].id

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 import click
+from kubefort.model.fleet import NO_HOSTS, HostQuery
 from kubefort.model.reboot import RebootArguments
 
 from kfctl.actions.operation import perform
@@ -23,9 +24,9 @@ async def reboot(
     ask: Callable[[str], None] | None,
 ) -> None:
     """Start the reboot and follow it. Say how to follow it afterwards if this host is among those that reboot."""
-    async with connect(config) as client:
-        hosts = (await client.overview()).hosts
     own = this_host.machine_id()
+    async with connect(config) as client:
+        hosts = (await client.overview(HostQuery(machine_id=own) if own else NO_HOSTS)).hosts
     for host in hosts:
         if (
             own

@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from kubefort.errors import Refused
+from kubefort.model.fleet import HostQuery
 from kubefort.model.operation import ResetArguments
 
 from kfctl.actions.init import join_command
@@ -41,7 +42,7 @@ async def readmit(config: Path, host: str, dry_run: bool, output: Output) -> Non
 
 
 async def _role(client: Client, name: str) -> str:
-    role = next((host.role for host in (await client.overview()).hosts if host.name == name), "")
+    role = next((host.role for host in (await client.overview(HostQuery(names=(name,)))).hosts), "")
     if not role:
         raise Refused(f"host {name} not found", "run `kfctl nodes` to list the hosts")
     return role

@@ -12,6 +12,7 @@ import msgspec
 from kubefort.errors import Refused
 from kubefort.kubeadm import upgrades as rules
 from kubefort.model.cluster import Cluster
+from kubefort.model.fleet import BRIEF_HOSTS, NO_HOSTS
 from kubefort.model.operation import (
     ComponentUpgradeArguments,
     DrainSettings,
@@ -102,7 +103,7 @@ async def show_plan(
 ) -> bool:
     """Print the upgrade plan and return whether there is work to do. With several minors, list the first's steps."""
     async with connect(config) as client:
-        overview = await client.overview()
+        overview = await client.overview(BRIEF_HOSTS)
         bundles = [bundle.kubernetes_version for bundle in await client.bundles()]
         if overview.cluster is None:
             raise Refused("no cluster exists yet", "run `kfctl init` to create one")
@@ -185,7 +186,7 @@ async def needing_download(config: Path, version: str) -> tuple[Cluster, str] | 
     if os.geteuid() != 0 or not paths.COORDINATOR.is_dir():
         return None
     async with connect(config) as client:
-        cluster, stored = (await client.overview()).cluster, await client.bundles()
+        cluster, stored = (await client.overview(NO_HOSTS)).cluster, await client.bundles()
     version = normalize_version(version)
     if cluster is None or any(each.kubernetes_version == version for each in stored):
         return None
@@ -227,7 +228,7 @@ async def of_component(
 async def rollback(config: Path, options: UpgradeOptions, timeout: float, dry_run: bool, output: Output) -> None:
     """Roll back to the version that the cluster had before the newest upgrade."""
     async with connect(config) as client:
-        overview = await client.overview()
+        overview = await client.overview(BRIEF_HOSTS if dry_run else NO_HOSTS)
         if not overview.previous_version:
             raise Refused(
                 "cannot roll back: the cluster was never upgraded", "run `kfctl upgrade plan` to list versions"
@@ -262,7 +263,7 @@ async def _start_and_follow(
 async def show_status(config: Path, output: Output) -> None:
     """Print the newest upgrade and the hosts' versions."""
     async with connect(config) as client:
-        overview = await client.overview()
+        overview = await client.overview(BRIEF_HOSTS)
         overview = await _with_all_phases(client, overview) if output == "json" else overview
     last = _newest(overview)
     queued = [each for each in overview.operations if each.kind in KINDS and each.status == "queued"]

@@ -40,6 +40,7 @@ START_S = 90.0
 COPY_TIMEOUT_S = 900.0
 TRUST_TIMEOUT_S = 5.0
 FLEET_CA_ROTATION = "rotate-fleet-ca"
+_NAMES = 1000
 _BATCH = bounds.Limit(items=1 << 16)
 
 
@@ -125,14 +126,30 @@ class Client:
         return await self._overview(query, wire.GetOverviewRequest())
 
     async def _overview(self, query: fleet.HostQuery, request: wire.GetOverviewRequest) -> Overview:
+        overview, remaining = await self._page(query, request)
+        if not overview.summary.hosts:
+            return fleet.queried(overview, query)
+        hosts = {host.name: host for host in (*overview.other_hosts, *overview.hosts)}
+        order = [*(host.name for host in overview.hosts), *remaining]
+        while remaining:
+            names = fleet.HostQuery(names=tuple(remaining[:_NAMES]), brief=query.brief)
+            more, left = await self._page(names, wire.GetOverviewRequest())
+            hosts = {host.name: host for host in more.hosts} | hosts
+            remaining = [*left, *remaining[_NAMES:]]
+        found = tuple(hosts[name] for name in order if name in hosts)  # a host may have been removed meanwhile
+        return fleet.with_states(msgspec.structs.replace(overview, hosts=found))
+
+    async def _page(self, query: fleet.HostQuery, request: wire.GetOverviewRequest) -> tuple[Overview, list[str]]:
         request.query = document.encode(query)
         answer = await self._call(self._stub.GetOverview(request, timeout=REQUEST_TIMEOUT_S))
-        overview = document.decode(answer.overview, Overview, "the coordinator's overview")
-        return overview if overview.summary.hosts else fleet.queried(overview, query)
+        return document.decode(answer.overview, Overview, "the coordinator's overview"), [*answer.remaining]
 
-    async def checked_overview(self, query: fleet.HostQuery = fleet.ALL_HOSTS) -> Overview:
-        """Return the overview after the coordinator has checked hosts, nodes and add-ons. `health` is never None."""
-        overview = await self._overview(query, wire.GetOverviewRequest(check_health=True))
+    async def checked_overview(self, query: fleet.HostQuery = fleet.ALL_HOSTS, *, thorough: bool = False) -> Overview:
+        """Return the overview after the coordinator has checked hosts, nodes and add-ons. `health` is never None.
+
+        Only a `thorough` check asks every host that the query matches, whatever its limit, and waits for slow checks.
+        """
+        overview = await self._overview(query, wire.GetOverviewRequest(check_health=True, thorough=thorough))
         if overview.health is not None:
             return overview
         message, detail = "add-ons, cluster DNS and Services were not checked", "the coordinator is older than kfctl"

@@ -60,11 +60,13 @@ def list_(context: click.Context, hosts: tuple[str, ...], output: Output) -> Non
       # List the certificates on one host
       kfctl certs list --host cp1
     """
+    from kubefort.model.fleet import HostQuery
+
     from kfctl.api.client import call
     from kfctl.output.certificates import page, rows
     from kfctl.output.formatting import echo_json
 
-    overview = call(config_of(context), lambda client: client.overview())
+    overview = call(config_of(context), lambda client: client.overview(HostQuery(names=hosts)))
     found = rows(overview, hosts)
     if output == "json":
         echo_json([{"host": host, "certificate": each} for host, each in found])
@@ -128,12 +130,13 @@ def csr(context: click.Context, output_dir: Path | None, output: Output) -> None
       # Export the pending CSRs
       kfctl certs csr --output-dir /root/csrs
     """
+    from kubefort.model.fleet import NO_HOSTS
     from kubefort.system import files
 
     from kfctl.api.client import call
     from kfctl.output.formatting import columns, echo_json
 
-    found = call(config_of(context), lambda client: client.overview()).csrs
+    found = call(config_of(context), lambda client: client.overview(NO_HOSTS)).csrs
     if output_dir is not None:
         for each in found:
             files.write(output_dir.absolute() / each.ca / f"{each.name}.csr", each.csr)

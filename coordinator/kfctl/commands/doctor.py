@@ -2,19 +2,26 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import click
 
+from kfctl.cli.host_options import host_selectors, query_of
 from kfctl.cli.options import Output, config_of, output_option, run
 
 
 @click.command()
+@host_selectors
 @output_option
 @click.pass_context
-def command(context: click.Context, output: Output) -> None:
+def command(context: click.Context, output: Output, **selectors: Any) -> None:
     """Diagnose problems and suggest fixes.
 
     For each problem, the output shows the cause and the command to run next. If the coordinator is unreachable, the
     command checks the local host instead. It does not repair anything.
+
+    The control-plane hosts and the selected workers (default: all) check themselves now. The findings always cover the
+    whole cluster: other workers are judged by their own last check, which is about a minute old.
 
     The exit code is 1 if there are errors, and 0 if there are only warnings or no problems.
 
@@ -22,6 +29,8 @@ def command(context: click.Context, output: Output) -> None:
     Examples:
       # Diagnose the cluster
       kfctl doctor
+      # In a large cluster, have only the workers of one zone check themselves
+      kfctl doctor -l zone=a
     """
     from kubefort.model.text import printable, printable_lines
 
@@ -29,7 +38,7 @@ def command(context: click.Context, output: Output) -> None:
     from kfctl.cli.exit_codes import FAILED
     from kfctl.output.formatting import echo_json
 
-    findings = run(examine(config_of(context)))
+    findings = run(examine(config_of(context), query_of(**selectors, limit=0)))
     if output == "json":
         echo_json(findings)
     else:

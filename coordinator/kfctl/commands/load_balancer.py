@@ -81,13 +81,14 @@ def set_kind(
       kfctl load-balancer set external --endpoint lb.example.com:443
     """
     from kubefort.errors import Refused
+    from kubefort.model.fleet import NO_HOSTS
 
     from kfctl.actions.operation import perform
     from kfctl.api.client import call
     from kfctl.output.progress import reporter
 
     config = config_of(context)
-    overview = call(config, lambda client: client.overview())
+    overview = call(config, lambda client: client.overview(NO_HOSTS))
     if overview.cluster is None:
         raise Refused("the cluster has not been created yet", "run `kfctl init`")
     arguments = LoadBalancerArguments(kind, overview.cluster.load_balancer, endpoint, run_mode)

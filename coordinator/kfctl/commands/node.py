@@ -258,6 +258,7 @@ def revoke(context: click.Context, host: str, yes: bool, dry_run: bool, output: 
       kfctl node revoke w1
     """
     from kubefort.errors import Refused
+    from kubefort.model.fleet import HostQuery
 
     from kfctl.api.client import call
     from kfctl.output.formatting import print_result
@@ -268,7 +269,7 @@ def revoke(context: click.Context, host: str, yes: bool, dry_run: bool, output: 
             confirm(f"Revoke the agent certificate of {host}? kfctl cannot manage the host until you readmit it.")
         call(config, lambda client: client.revoke_host(host))
         print_result(output, f"revoked the agent certificate of {host}", "revoked", host=host)
-    elif host in {each.name for each in call(config, lambda client: client.overview()).hosts}:
+    elif call(config, lambda client: client.overview(HostQuery(names=(host,)))).hosts:
         print_result(output, f"would revoke the agent certificate of {host}", "dry-run", host=host)
     else:
         raise Refused(f"host {host} not found", "run `kfctl nodes` to list the hosts")
@@ -346,6 +347,7 @@ def unpause(context: click.Context, host: str, dry_run: bool, output: Output) ->
 
 def _pause(context: click.Context, host: str, seconds: float, dry_run: bool, output: Output) -> None:
     from kubefort.errors import Refused
+    from kubefort.model.fleet import HostQuery
 
     from kfctl.api.client import call
     from kfctl.output.formatting import duration, print_result
@@ -355,7 +357,7 @@ def _pause(context: click.Context, host: str, seconds: float, dry_run: bool, out
         call(config, lambda client: client.pause_host(host, seconds))
         text = f"{host} is paused for {duration(seconds)}" if seconds else f"{host} is no longer paused"
         print_result(output, text, "paused" if seconds else "unpaused", host=host)
-    elif host in {each.name for each in call(config, lambda client: client.overview()).hosts}:
+    elif call(config, lambda client: client.overview(HostQuery(names=(host,)))).hosts:
         text = f"would pause {host} for {duration(seconds)}" if seconds else f"would unpause {host}"
         print_result(output, text, "dry-run", host=host)
     else:

@@ -2,34 +2,47 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import click
 
+from kfctl.cli.host_options import host_selectors, query_of, require_found, state_option
 from kfctl.cli.options import Output, config_of, output_option
 
 
 @click.command()
+@host_selectors
+@state_option
 @output_option
 @click.pass_context
-def command(context: click.Context, output: Output) -> None:
+def command(context: click.Context, output: Output, **selectors: Any) -> None:
     """List the cluster's hosts.
 
     The output shows each host's role, address, stage (how far it has joined; "node" means fully joined) and status,
     when its agent last reported, and whether its containerd is the host's own or the bundle's. It also shows the
     running kernel, the uptime, and whether the host requires a reboot (see `kfctl node reboot`).
 
+    Unhealthy hosts come first. If there are many hosts, a summary is printed to standard error before the table.
+
     \b
     Examples:
       # List the hosts
       kfctl nodes
+      # List the unreachable workers in one zone
+      kfctl nodes --role=worker --status=Unreachable -l zone=a
       # Print the full status of every host
       kfctl nodes -o json
     """
     from kfctl.api.client import call
     from kfctl.output.formatting import echo_json
-    from kfctl.output.status import hosts
+    from kfctl.output.status import SCREENFUL, counts, hosts
 
-    overview = call(config_of(context), lambda client: client.overview())
+    query = query_of(**selectors)
+    overview = call(config_of(context), lambda client: client.overview(query))
+    require_found(overview)
     if output == "json":
         echo_json(overview.hosts)
     else:
+        if overview.summary.hosts > SCREENFUL:
+            click.echo(f"Hosts {counts(overview.summary)}\n", err=True)
         click.echo(hosts(overview, boots=True))

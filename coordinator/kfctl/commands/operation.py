@@ -40,6 +40,7 @@ def list_operations(context: click.Context, output: Output) -> None:
       # Find the ID of a failed operation
       kfctl operation list
     """
+    from kubefort.model.fleet import NO_HOSTS
     from kubefort.model.operation import OperationState
 
     from kfctl.api.client import call
@@ -53,7 +54,7 @@ def list_operations(context: click.Context, output: Output) -> None:
         note = o.error.partition("\n")[0] or (f"waiting for {waiting}" if waiting and o.status == "running" else "")
         return o.id, o.title, o.status, o.requested_by, clock(o.created), elapsed, note
 
-    overview = call(config_of(context), lambda client: client.overview())
+    overview = call(config_of(context), lambda client: client.overview(NO_HOSTS))
     operations = sorted(overview.operations, key=lambda operation: operation.created)
     if output == "json":
         echo_json(operations)
@@ -169,11 +170,12 @@ def resume(
 def _print_dry_run(context: click.Context, verb: str, id: str, output: Output) -> None:
     """Print the dry-run result of `verb` for operation `id`, with its remaining phases."""
     from kubefort.errors import Refused
+    from kubefort.model.fleet import NO_HOSTS
 
     from kfctl.api.client import call
     from kfctl.output.formatting import print_result
 
-    overview = call(config_of(context), lambda client: client.overview())
+    overview = call(config_of(context), lambda client: client.overview(NO_HOSTS))
     operation = next((each for each in overview.operations if each.id == id), None)
     if operation is None:
         raise Refused(f"operation {id} not found", "run `kfctl operation list` to list the operations")

@@ -35,6 +35,8 @@ def command(context: click.Context, file: Path | None, output: Output) -> None:
       # Preview a configuration change
       kfctl plan -f cluster.yaml
     """
+    from kubefort.model.fleet import STATES, HostQuery
+
     from kfctl.api.client import call
     from kfctl.cli.exit_codes import CHANGES, FAILED
     from kfctl.output.formatting import echo_json
@@ -45,7 +47,10 @@ def command(context: click.Context, file: Path | None, output: Output) -> None:
         if run(show(config_of(context), file, output)):
             context.exit(CHANGES)
         return
-    overview = call(config_of(context), lambda client: client.overview())
+    overview = call(
+        config_of(context),
+        lambda client: client.overview(HostQuery(states=tuple(each for each in STATES if each != "Ready"))),
+    )
     changes: dict[str, list[str]] = {}
     unknown: list[str] = []
     for host in overview.hosts:

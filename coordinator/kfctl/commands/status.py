@@ -2,35 +2,52 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import click
 
+from kfctl.cli.host_options import host_selectors, query_of, require_found, state_option
 from kfctl.cli.options import Output, config_of, output_option
 
 
 @click.command()
+@host_selectors
+@state_option
+@click.option(
+    "--limit", type=click.IntRange(min=0), default=20, show_default=True, help="The most hosts to list. 0 lists all."
+)
 @output_option
 @click.pass_context
-def command(context: click.Context, output: Output) -> None:
+def command(context: click.Context, limit: int, output: Output, **selectors: Any) -> None:
     """Show the health of the cluster.
 
     The command runs a health check and shows the cluster, its hosts, running operations and any problems. The exit code
     is 1 if the cluster is unhealthy. For causes and fixes, run `kfctl doctor`.
 
+    Unhealthy hosts are listed first. Selectors choose the hosts to list; the problems and the exit code always cover
+    the whole cluster. In a large cluster, most workers are judged by their own last check, which is about a minute old.
+
     \b
     Examples:
       # Check the cluster
       kfctl status
+      # List every host that is not ready
+      kfctl status --status=NotReady --limit=0
     """
     from kfctl.api.client import call
     from kfctl.cli.exit_codes import FAILED
-    from kfctl.output.diagnosis import findings, healthy
+    from kfctl.output.diagnosis import findings
     from kfctl.output.formatting import echo_json
     from kfctl.output.status import page
 
-    overview = call(config_of(context), lambda client: client.checked_overview())
+    query = query_of(**selectors, limit=limit or None)
+    overview = call(config_of(context), lambda client: client.checked_overview(query))
+    require_found(overview)
+    found = findings(overview)
+    healthy = not any(each.severity == "error" for each in found)
     if output == "json":
-        echo_json({"healthy": healthy(overview), "findings": findings(overview), "overview": overview})
+        echo_json({"healthy": healthy, "findings": found, "overview": overview})
     else:
-        click.echo(page(overview))
-    if not healthy(overview):
+        click.echo(page(overview, found))
+    if not healthy:
         context.exit(FAILED)

@@ -356,11 +356,13 @@ def resume(context: click.Context, timeout: float, dry_run: bool, output: Output
 
 def _on_latest_upgrade(context: click.Context, verb: str, **values: Any) -> None:
     """Run `kfctl operation VERB` on the most recent upgrade."""
+    from kubefort.model.fleet import NO_HOSTS
+
     from kfctl.actions.upgrade import newest
     from kfctl.api.client import call
     from kfctl.commands import operation
 
-    id = newest(call(config_of(context), lambda client: client.overview())).id
+    id = newest(call(config_of(context), lambda client: client.overview(NO_HOSTS))).id
     context.invoke(getattr(operation, verb), id=id, **values)
 
 

@@ -30,11 +30,12 @@ def command(context: click.Context, only_client: bool, output: Output) -> None:
     rows = {"kfctl": __version__}
     if not only_client:
         from kubefort.errors import KubefortError
+        from kubefort.model.fleet import NO_HOSTS
 
         from kfctl.api.client import call
 
         try:
-            overview = call(config_of(context), lambda client: client.overview())
+            overview = call(config_of(context), lambda client: client.overview(NO_HOSTS))
         except KubefortError as error:
             click.echo(f"warning: cannot get the coordinator version: {error.message}", err=True)
         else:

@@ -30,13 +30,17 @@ def status(context: click.Context, output: Output) -> None:
       # Show the state of the virtual IP
       kfctl vip status
     """
+    from kubefort.model.fleet import CONTROL_PLANES, HostQuery
+
     from kfctl.api.client import call
     from kfctl.cli.exit_codes import FAILED
     from kfctl.output.formatting import echo_json
     from kfctl.output.service_addresses import has_failed
     from kfctl.output.vip import document, holders, page
 
-    overview = call(config_of(context), lambda client: client.overview())
+    overview = call(config_of(context), lambda client: client.overview(CONTROL_PLANES))
+    if names := {name for each in overview.service_addresses for name in (*each.candidates, *each.draining)}:
+        overview = call(config_of(context), lambda client: client.overview(HostQuery(names=tuple(names))))
     if output == "json":
         echo_json(document(overview))
     else:

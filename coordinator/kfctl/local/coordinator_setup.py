@@ -9,6 +9,7 @@ from pathlib import Path
 from kubefort.errors import InvalidInput, KubefortError, Refused, Unavailable
 from kubefort.firewall import firewalls, rules
 from kubefort.kubeadm.addresses import host_port
+from kubefort.model.fleet import NO_HOSTS
 from kubefort.pki import fleet_ca, identity
 from kubefort.pki.identity import Identity
 from kubefort.system import files, paths
@@ -86,7 +87,7 @@ async def _is_accepted(operator: Operator) -> bool:
         return False
     try:
         async with Client(operator) as client:
-            return not (await client.overview()).redacted
+            return not (await client.overview(NO_HOSTS)).redacted
     except Refused:
         return False
 

@@ -15,7 +15,7 @@ _RETURN_TO_ETCD = ("store", "self-upgrade", "etcd-restore")
 
 def single_coordinator(overview: Overview) -> Iterator[Finding]:
     """Warn if the control plane tolerates the loss of a host, but the coordinator does not."""
-    planes = sum(host.role == CONTROL_PLANE and host.stage == "node" for host in overview.hosts)
+    planes = sum(host.role == CONTROL_PLANE and host.stage == "node" for host in overview.known_hosts)
     if overview.cluster is None or overview.store == "etcd" or planes < 3:
         return
     if overview.cluster.store == "etcd" and any(each.kind in _RETURN_TO_ETCD for each in running(overview)):

@@ -2,36 +2,47 @@
 
 from __future__ import annotations
 
-from kubefort.model.fleet import host_state
-from kubefort.model.health import AGENT_TIMEOUT
+from collections.abc import Sequence
+
+from kubefort.model.fleet import STATES, Row, row_of, with_problems
+from kubefort.model.health import ClusterHealth
 from kubefort.model.operation import OperationState
-from kubefort.model.overview import HostOverview, Overview
+from kubefort.model.overview import FleetSummary, HostOverview, Overview
 from kubefort.model.text import printable, printable_lines
 
 from kfctl.output import reboots
-from kfctl.output.diagnosis import findings, newest_snapshot, running
+from kfctl.output.diagnosis import Finding, findings, newest_snapshot, running
 from kfctl.output.formatting import columns, duration
 from kfctl.output.vip import holders
 
+SCREENFUL = 20
+MAX_OPERATIONS = 5
 
-def page(overview: Overview) -> str:
-    """Return the text that `kfctl status` prints."""
+
+def page(overview: Overview, found: Sequence[Finding] | None = None) -> str:
+    """Return the text that `kfctl status` prints. `found` are the overview's findings, if the caller has them."""
     parts = [_cluster(overview)]
     if overview.hosts:
         parts.append(hosts(overview))
+    if (hidden := overview.summary.matched - len(overview.hosts)) > 0:
+        parts[-1] += f"\n... and {hidden} more hosts. To list them, add --limit=0, or select some with --status or -l."
     if overview.addons:
         rows = ((each.name, each.source, each.pending or "none") for each in overview.addons)
         parts.append(columns([("ADD-ON", "SOURCE", "PENDING CHANGES"), *rows]))
-    parts += [_operation(operation, overview.time) for operation in running(overview)]
+    parts += [_operation(operation, overview.time) for operation in running(overview)[:MAX_OPERATIONS]]
+    if (hidden := len(running(overview)) - MAX_OPERATIONS) > 0:
+        parts.append(f"... and {hidden} more running operations. To list them, run `kfctl operation list`.")
     if queued := [each for each in overview.operations if each.status == "queued"]:
         parts.append("\n".join(f"Queued: {each.title} ({each.id}), after {each.after}" for each in queued))
-    found = findings(overview)
+    found = sorted(findings(overview) if found is None else found, key=lambda each: each.severity != "error")
     # Show only the first line of a long cause, such as a preflight report. `kfctl doctor` prints all of it.
     reasons = [f.detail.partition("\n")[0].rstrip(":") for f in found]
     sentences = [
         f"  {f.host + ': ' if f.host else ''}{f.summary}" + (f" ({why})" if why else "")
         for f, why in zip(found, reasons, strict=True)
     ]
+    if len(sentences) > SCREENFUL:
+        sentences[SCREENFUL:] = [f"  ... and {len(sentences) - SCREENFUL} more"]
     if sentences:
         heading = "Problems" if any(each.severity == "error" for each in found) else "Warnings"
         parts.append(
@@ -58,21 +69,37 @@ def _cluster(overview: Overview) -> str:
             f"Kubefort {overview.version}" + (f", leader {overview.address}" if overview.store == "etcd" else ""),
         ),
     ]
+    if overview.summary.hosts:
+        rows.insert(1, ("Hosts", counts(overview.summary)))
+    if overview.health and overview.health.max_age:
+        rows.append(("Checked", coverage(overview.health)))
     return columns(rows)
+
+
+def counts(summary: FleetSummary) -> str:
+    """Return the number of hosts in each state, such as "5: 1 Unreachable, 4 Ready"."""
+    return f"{summary.hosts}: " + ", ".join(
+        f"{summary.states[each]} {each}" for each in STATES if each in summary.states
+    )
+
+
+def coverage(health: ClusterHealth) -> str:
+    """Say how old the results of a health check may be."""
+    return f"{health.answered} hosts just now; the other results are up to {duration(health.max_age)} old"
+
+
+def _rows(overview: Overview) -> list[Row]:
+    return [row_of(host, overview.time) for host in overview.hosts]
 
 
 def hosts(overview: Overview, *, boots: bool = False) -> str:
     """Return the table of hosts. With `boots`, add the kernel, the uptime and whether a reboot is required."""
     rows: list[tuple[str, ...]] = [("HOST", "ROLE", "ADDRESS", "STAGE", "STATUS", "LAST SEEN", "AGENT", "CONTAINERD")]
-    errors = [each for each in overview.health.problems if each.severity == "error"] if overview.health else []
-    failed = {
-        name: "Unknown" if each.reason == AGENT_TIMEOUT else "NotReady" for each in errors[::-1] for name in each.hosts
-    }
+    states = {row.name: row.state for row in with_problems(_rows(overview), overview.health)}
     for host in overview.hosts:
         seen = f"{duration(overview.time - host.last_seen)} ago" if host.last_seen else "never"
         version = host.status.version if host.status else ""
-        state = host_state(host, overview.time)
-        state = failed.get(host.name, state) if state == "Ready" else state
+        state = states[host.name]
         rows.append((host.name, host.role, host.address, host.stage, state, seen, version, _containerd(host)))
     if boots:
         added = (reboots.HEADINGS, *map(reboots.boot_columns, overview.hosts))

@@ -36,7 +36,7 @@ class Member:
 
 def members(overview: Overview) -> tuple[Member, ...]:
     """Return the control-plane hosts of the cluster, sorted by name."""
-    planes = [host for host in overview.hosts if host.role == CONTROL_PLANE and host.stage == "node"]
+    planes = [host for host in overview.known_hosts if host.role == CONTROL_PLANE and host.stage == "node"]
     return tuple(_member(host) for host in sorted(planes, key=lambda host: host.name))
 
 

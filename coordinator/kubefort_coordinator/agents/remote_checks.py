@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import secrets
+import time
 from collections.abc import Callable
 from typing import Generic, TypeVar
 
@@ -17,10 +18,15 @@ Answer = TypeVar("Answer")
 
 
 class RemoteChecks(Generic[Question, Answer]):
-    """Matches check requests with agents' responses. `notifier` wakes a host's stream for a new request."""
+    """Matches check requests with agents' responses. `notifier` wakes a host's stream for a new request.
+
+    Attributes:
+        silent: Host → since when it has neither acknowledged nor answered any question, in monotonic seconds.
+    """
 
     def __init__(self, notifier: Callable[[str], Notifier]) -> None:
         self._notifier = notifier
+        self.silent: dict[str, float] = {}
         self._overdue: dict[str, tuple[str, Question]] = {}
         self._open: dict[str, dict[str, tuple[Question, asyncio.Future[Answer]]]] = {}
 
@@ -38,6 +44,7 @@ class RemoteChecks(Generic[Question, Answer]):
         id = secrets.token_hex(8)
         answer: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()
         self._open.setdefault(host, {})[id] = question, answer
+        self.silent.setdefault(host, time.monotonic())
         self._notifier(host).notify()
         try:
             return await within(timeout if if_silent is None or host not in self._overdue else if_silent, answer)
@@ -47,9 +54,17 @@ class RemoteChecks(Generic[Question, Answer]):
             raise
         finally:
             del self._open[host][id]
+            if not self._open[host]:
+                del self._open[host]
+
+    def acknowledge(self, host: str, id: str) -> None:
+        """Note that a host has begun to work on an open question."""
+        if id in self.pending(host):
+            self.silent.pop(host, None)
 
     def answer(self, host: str, id: str, found: Answer) -> None:
         """Deliver a host's answer. Raises InvalidInput if the host was not asked, or answers too late."""
+        self.acknowledge(host, id)
         _, answer = self._open.get(host, {}).get(id, (None, None))
         if host in self._overdue and self._overdue[host][0] == id:
             del self._overdue[host]

@@ -2,43 +2,36 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Collection
+from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any, cast, get_args
 
-import kubefort
 import msgspec
 from kubefort.config.validation import check_host_name
 from kubefort.errors import InvalidInput, Refused, Unavailable
 from kubefort.kubeadm.certificates import certificate
-from kubefort.kubeadm.run_modes import require_run_mode, run_modes
-from kubefort.model import document, fleet
+from kubefort.kubeadm.run_modes import require_run_mode
+from kubefort.model import document
 from kubefort.model.addons import MAX_BYTES
 from kubefort.model.cluster import Role, Taint
 from kubefort.model.log import LogQuery
-from kubefort.model.overview import HostOverview, Overview, SnapshotOverview
-from kubefort.model.phases import summarized
+from kubefort.model.overview import Overview
 from kubefort.system.retry import within
 from kubefort.v1 import control_pb2 as wire
 
-from kubefort_coordinator.agents.sessions import is_reachable
 from kubefort_coordinator.api.authorization import CALLER
 from kubefort_coordinator.api.operators import OperatorCalls
-from kubefort_coordinator.cluster import backup_coverage, bundle_admission, etcd_status, fleet_ca
-from kubefort_coordinator.cluster.addons import drift
-from kubefort_coordinator.cluster.health import cluster as cluster_health
-from kubefort_coordinator.cluster.services import holders, keys
+from kubefort_coordinator.api.overview import Overviews
+from kubefort_coordinator.cluster import bundle_admission, etcd_status
+from kubefort_coordinator.cluster.services import keys
 from kubefort_coordinator.context import Coordinator
-from kubefort_coordinator.desired.render import node_of, running_version
+from kubefort_coordinator.desired.render import node_of
 from kubefort_coordinator.engine import planner
 from kubefort_coordinator.engine.progress import differences
 from kubefort_coordinator.engine.runner import Runner
 from kubefort_coordinator.operations.registry import PLANNERS
-from kubefort_coordinator.pki import external_ca
 from kubefort_coordinator.pki.tokens import LIFETIME_S
-from kubefort_coordinator.state.records import SnapshotRecord
 from kubefort_coordinator.util import memory
 
 LIVENESS_TIMEOUT_S = 20.0
@@ -51,6 +44,7 @@ class Control(OperatorCalls):
     def __init__(self, coordinator: Coordinator, runner: Runner) -> None:
         self._coordinator = coordinator
         self._runner = runner
+        self._overviews = Overviews(coordinator, runner)
 
     async def StartOperation(self, request: wire.StartOperationRequest, context: Any) -> wire.StartOperationResponse:
         kind = self._runner.kind(request.kind)
@@ -98,66 +92,11 @@ class Control(OperatorCalls):
         return wire.ResumeOperationResponse(operation=document.encode(state))
 
     async def GetOverview(self, request: wire.GetOverviewRequest, context: Any) -> wire.GetOverviewResponse:
-        query = document.decode(request.query or b"{}", fleet.HostQuery, "the host query")
-        checked = await cluster_health.check(self._coordinator) if request.check_health else None
-        hosts, sessions = self._coordinator.records.hosts(), self._coordinator.sessions
-        disconnected = [host for host in hosts if not sessions.session(host.name).connections]
-        answers = await asyncio.gather(*(is_reachable(host.address) for host in disconnected))
-        unreachable = {host.name for host, answer in zip(disconnected, answers, strict=True) if not answer}
-        overview = (
-            cluster_health.with_health(self.overview(unreachable), *checked) if checked else self.overview(unreachable)
-        )
-        return wire.GetOverviewResponse(overview=document.encode(fleet.queried(overview, query)))
+        return await self._overviews.respond(request)
 
-    def overview(self, unreachable: Collection[str] = ()) -> Overview:
-        """Return the state of the cluster as one document. `unreachable` hosts do not respond on the network."""
-        coordinator = self._coordinator
-        record = coordinator.records.cluster()
-        hosts = []
-        for host in coordinator.records.hosts():
-            session, spec = coordinator.sessions.session(host.name), coordinator.records.spec(host.name)
-            hosts.append(
-                HostOverview(
-                    name=host.name,
-                    role=host.role,
-                    address=host.address,
-                    stage=host.stage,
-                    generation=spec.generation if spec else 0,
-                    connected=session.connections > 0,
-                    last_seen=session.last_seen,
-                    status=session.status and msgspec.structs.replace(session.status, kubelet=None),
-                    run_modes=run_modes(spec) if spec else {},
-                    kubernetes_version=running_version(record, host) if record else "",
-                    upgrading_to=host.node_upgrade.version if host.node_upgrade and not host.node_upgrade.done else "",
-                    identity=host.identity(coordinator.clock()),
-                    paused_until=host.paused_until,
-                    labels=host.labels,
-                    taints=host.taints,
-                    pending_settings=tuple(sorted((*host.settings, *host.fields))),
-                    refusal=session.refused,
-                    refused_hint=session.refused_hint,
-                    diverged=tuple(coordinator.fencing.diverged_fields(host.name)),
-                    unreachable=host.name in unreachable,
-                    reboot_unresolved=host.reboot.is_unresolved(session.status),
-                )
-            )
-        return Overview(
-            version=kubefort.__version__,
-            time=coordinator.clock(),
-            cluster=record.cluster if record else None,
-            hosts=tuple(hosts),
-            operations=tuple(map(summarized, self._runner.states())),
-            previous_version=record.upgrade.old if record and record.upgrade else "",
-            snapshots=tuple(map(_snapshot_overview, coordinator.records.snapshots())),
-            backup=backup_coverage.last_backup(coordinator.directory, coordinator.records),
-            store=coordinator.store_kind,
-            address=coordinator.records.settings().address,
-            csrs=external_ca.pending_csrs(coordinator.records),
-            addons=drift.overview(coordinator),
-            fleet_cas=fleet_ca.certificates(coordinator),
-            service_addresses=holders.overview(coordinator),
-            service_problems=holders.problems(coordinator),
-        )
+    def overview(self) -> Overview:
+        """Return the state of the cluster as one document."""
+        return self._overviews.overview()
 
     async def GetEtcdStatus(self, request: wire.GetEtcdStatusRequest, context: Any) -> wire.GetEtcdStatusResponse:
         return wire.GetEtcdStatusResponse(status=document.encode(await etcd_status.read(self._coordinator)))
@@ -308,7 +247,3 @@ class Control(OperatorCalls):
                 for each in self._coordinator.bundles.all()
             ]
         )
-
-
-def _snapshot_overview(record: SnapshotRecord) -> SnapshotOverview:
-    return SnapshotOverview(**{name: getattr(record, name) for name in SnapshotOverview.__struct_fields__})

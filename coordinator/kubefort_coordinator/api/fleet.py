@@ -319,6 +319,9 @@ class Fleet(FleetServiceServicer):
 
     async def ReportHealth(self, request: wire.ReportHealthRequest, context: Any) -> wire.ReportHealthResponse:
         host = CALLER.get().name
+        if request.started:
+            self._coordinator.health_checks.acknowledge(host, request.id)
+            return wire.ReportHealthResponse()
         found = bounds.decode(request.health, HostHealth, bounds.MAX_ANSWER_BYTES, f"health of {host}")
         self._coordinator.health_checks.answer(host, request.id, found)
         return wire.ReportHealthResponse()

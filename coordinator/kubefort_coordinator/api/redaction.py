@@ -127,6 +127,7 @@ class Redactor:
             redacted=True,
             cluster=overview.cluster and public_settings(overview.cluster),
             hosts=tuple(replace(each, status=each.status and self._status(each.status)) for each in overview.hosts),
+            other_hosts=tuple(replace(e, status=e.status and self._status(e.status)) for e in overview.other_hosts),
             operations=tuple(map(self._operation, overview.operations)),
             health=overview.health
             and replace(overview.health, problems=tuple(map(self._problem, overview.health.problems))),
@@ -144,6 +145,7 @@ class Redactor:
             pending=tuple(dict.fromkeys(pending)),
             preflight=status.preflight and tuple(map(self._check, status.preflight)),
             warnings=tuple(map(self._check, status.warnings)),
+            checks=status.checks and tuple(map(self._check, status.checks)),
             kubelet=None,
         )
 

@@ -2,20 +2,25 @@
 
 from __future__ import annotations
 
+import math
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Annotated, Literal, NamedTuple, get_args
 
 import msgspec
 
-from kubefort.model import selector
+from kubefort.model import concerns, document, selector
 from kubefort.model.cluster import CONTROL_PLANE, RunMode
 from kubefort.model.document import Document
 from kubefort.model.health import AGENT_TIMEOUT, ClusterHealth
 from kubefort.model.overview import CertificateExpiry, FleetSummary, HostOverview, HostState, Overview
+from kubefort.model.status import Check
 
 STATES: tuple[HostState, ...] = get_args(HostState)
 """The worst first."""
+EXAMPLES = 3
+"""An overview describes this many hosts of each group, so that findings can give details."""
+EXAMPLE_BYTES = 2 << 20
 _RANKS = {state: rank for rank, state in enumerate(STATES)}
 _Count = Annotated[int, msgspec.Meta(ge=0)]
 
@@ -23,11 +28,13 @@ _Count = Annotated[int, msgspec.Meta(ge=0)]
 class HostQuery(Document, frozen=True):
     """Selects the hosts of an overview. A host must match every field that is set.
 
-    The result lists unhealthy hosts first (see STATES), then control-plane hosts, and is otherwise in enrolment order.
+    The result lists unhealthy hosts first (see STATES). Within a state, hosts with a concern come first, then
+    control-plane hosts, and then the enrolment order applies.
 
     Attributes:
         selector: A label selector in kubectl's syntax, for the labels that an operator set.
         contains: A part of the name.
+        brief: Leave out the status of the selected hosts, which is most of their size.
         limit: The most hosts to return after skipping `offset`. None returns all, and 0 none.
     """
 
@@ -38,9 +45,12 @@ class HostQuery(Document, frozen=True):
     contains: str = ""
     offset: _Count = 0
     limit: _Count | None = None
+    machine_id: str = ""
+    brief: bool = False
 
 
 ALL_HOSTS, NO_HOSTS, CONTROL_PLANES = HostQuery(), HostQuery(limit=0), HostQuery(role="control-plane")
+BRIEF_HOSTS = HostQuery(brief=True)
 
 
 class Traits(NamedTuple):
@@ -53,13 +63,21 @@ class Traits(NamedTuple):
 
 
 class Row(NamedTuple):
-    """What is needed to count and select a host. `expiry` is (Unix time, name) of its first certificate to expire."""
+    """What is needed to count, select and group a host.
+
+    Attributes:
+        expiry: The Unix time and the name of its first certificate to expire.
+        checks: See NodeStatus. None for a disconnected host.
+    """
 
     name: str
     state: HostState
     traits: Traits
     labels: dict[str, str]
     expiry: tuple[float, str] | None
+    machine_id: str
+    concerns: tuple[concerns.Concern, ...]
+    checks: tuple[Check, ...] | None
 
 
 def host_state(host: HostOverview, now: float) -> HostState:
@@ -75,24 +93,51 @@ def host_state(host: HostOverview, now: float) -> HostState:
     return "Ready" if host.status.healthy else "NotReady"
 
 
-def row_of(host: HostOverview, now: float) -> Row:
+def row_of(host: HostOverview, now: float, version: str = "") -> Row:
+    """`version` is the coordinator's, with which the agent's is compared."""
     status = host.status
     traits = Traits(host.role, host.kubernetes_version, status.version if status else "", (*host.run_modes.items(),))
     expiries = [(each.not_after, each.name) for each in status.certificates if each.not_after > 0] if status else []
-    return Row(host.name, host_state(host, now), traits, host.labels, min(expiries, default=None))
+    return Row(
+        host.name,
+        host_state(host, now),
+        traits,
+        host.labels,
+        min(expiries, default=None),
+        status.facts.machine_id if status else "",
+        tuple([concern for concern, _ in concerns.of_host(host, now, version)]),
+        status.checks if status and host.connected else None,
+    )
 
 
-def with_problems(rows: Sequence[Row], health: ClusterHealth | None) -> Sequence[Row]:
-    """Return the rows with another state for each Ready host that an error of the health check names."""
+def _failed(health: ClusterHealth | None) -> dict[str, HostState]:
     failed: dict[str, HostState] = {}
     for each in reversed(health.problems if health else ()):
         if each.severity == "error":
             failed |= dict.fromkeys(each.hosts, "Unknown" if each.reason == AGENT_TIMEOUT else "NotReady")
+    return failed
+
+
+def with_problems(rows: Sequence[Row], health: ClusterHealth | None) -> Sequence[Row]:
+    """Return the rows with another state for each Ready host that an error of the health check names."""
+    failed = _failed(health)
     if not failed:
         return rows
     return [
         row._replace(state=failed[row.name]) if row.name in failed and row.state == "Ready" else row for row in rows
     ]
+
+
+def with_states(overview: Overview) -> Overview:
+    """Apply `with_problems` to hosts that were fetched after the health check, in further requests."""
+    failed = _failed(overview.health)
+    hosts = (
+        msgspec.structs.replace(host, state=failed[host.name])
+        if host.name in failed and host.state == "Ready"
+        else host
+        for host in overview.hosts
+    )
+    return msgspec.structs.replace(overview, hosts=tuple(hosts))
 
 
 def matching(rows: Iterable[Row], query: HostQuery) -> list[Row]:
@@ -106,9 +151,13 @@ def matching(rows: Iterable[Row], query: HostQuery) -> list[Row]:
         found = [row for row in found if row.state in states]
     if query.contains:
         found = [row for row in found if query.contains in row.name]
+    if query.machine_id:
+        found = [row for row in found if row.machine_id == query.machine_id]
     for requirement in selector.parse(query.selector):
         found = [row for row in found if requirement.matches(row.labels)]
-    return sorted(found, key=lambda row: 2 * _RANKS[row.state] + (row.traits.role != CONTROL_PLANE))
+    return sorted(
+        found, key=lambda row: 4 * _RANKS[row.state] + 2 * (not row.concerns) + (row.traits.role != CONTROL_PLANE)
+    )
 
 
 def select(rows: Sequence[Row], query: HostQuery) -> tuple[list[Row], FleetSummary]:
@@ -133,14 +182,43 @@ def select(rows: Sequence[Row], query: HostQuery) -> tuple[list[Row], FleetSumma
         agent_versions=dict(agents),
         run_modes=modes,
         earliest_expiry=CertificateExpiry(first[1], first[0][1], first[0][0]) if first else None,
+        not_found=tuple(sorted({*query.names} - {row.name for row in rows})) if query.names else (),
     )
     return matched[query.offset :][: query.limit], summary
+
+
+def with_hosts(
+    overview: Overview,
+    rows: Sequence[Row],
+    query: HostQuery,
+    describe: Callable[[str], HostOverview],
+    page_bytes: float = math.inf,
+) -> tuple[Overview, list[str]]:
+    """Add the hosts, the summary and the groups. Also return the selected hosts that do not fit into `page_bytes`."""
+    rows = with_problems(rows, overview.health)
+    page, summary = select(rows, query)
+    groups = concerns.grouped([(row.name, row.concerns) for row in rows if row.concerns])
+
+    def described(chosen: Iterable[Row], budget: float, *, brief: bool = False) -> tuple[HostOverview, ...]:
+        found = []
+        for row in chosen:
+            host = describe(row.name)
+            found.append(msgspec.structs.replace(host, state=row.state, status=None if brief else host.status))
+            if budget < math.inf and (budget := budget - len(document.encode(found[-1]))) <= 0:
+                break
+        return tuple(found)
+
+    hosts = described(page, page_bytes, brief=query.brief)
+    listed, examples = {host.name for host in hosts}, {name for each in groups for name in each.hosts[:EXAMPLES]}
+    planes = [row for row in rows if row.traits.role == CONTROL_PLANE and row.name not in listed]
+    workers = [row for row in rows if row.name in examples and row.traits.role != CONTROL_PLANE]
+    others = (*described(planes, math.inf), *described([r for r in workers if r.name not in listed], EXAMPLE_BYTES))
+    overview = msgspec.structs.replace(overview, hosts=hosts, summary=summary, groups=groups, other_hosts=others)
+    return overview, [row.name for row in page[len(hosts) :]]
 
 
 def queried(overview: Overview, query: HostQuery = ALL_HOSTS) -> Overview:
     """Apply a query to an overview that lists every host, as that of an older coordinator does."""
     hosts = {host.name: host for host in overview.hosts}
-    rows = with_problems([row_of(host, overview.time) for host in overview.hosts], overview.health)
-    page, summary = select(rows, query)
-    chosen = tuple(msgspec.structs.replace(hosts[row.name], state=row.state) for row in page)
-    return msgspec.structs.replace(overview, hosts=chosen, summary=summary)
+    rows = [row_of(host, overview.time, overview.version) for host in overview.hosts]
+    return with_hosts(overview, rows, query, hosts.__getitem__)[0]

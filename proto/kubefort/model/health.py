@@ -15,6 +15,10 @@ PLUGIN_PHASE = "check-network-plugin"
 COMPLETE_PHASE = "complete-bootstrap"
 """The phase of `init` after which the cluster accepts other operations. Add-ons are installed after it."""
 
+CHECK_INTERVAL_S = 60.0
+"""Each agent checks its host at least this often."""
+MAX_RESULT_AGE_S = CHECK_INTERVAL_S + 10.0
+
 # Reasons that agents report. docs/concepts/health.md describes every reason.
 DNS_TIMEOUT = "DNSTimeout"
 DNS_FAILED = "DNSLookupFailed"
@@ -22,6 +26,8 @@ LOCAL_DNS_FAILED = "NodeLocalDNSFailed"
 SERVICE_UNREACHABLE = "ServiceUnreachable"
 NO_SERVICE_ROUTE = "NoRouteToServices"
 PROXY_UNHEALTHY = "KubeProxyUnhealthy"
+CHECK_FAILED = "HealthCheckFailed"
+RUNTIME_UNHEALTHY = "ContainerRuntimeUnhealthy"
 CONTAINERD_CONFIG = "ContainerdConfigIneffective"
 CONTAINERD_DROP_IN = "ContainerdDropIn"
 CONTAINERD_NOT_CHECKED = "ContainerdNotChecked"
@@ -41,6 +47,7 @@ POD_SUBNET_LOW = "PodSubnetAlmostFull"
 KUBELET_CSR_PENDING = "KubeletCSRPending"
 API_NOT_CHECKED = "APICheckFailed"
 AGENT_TIMEOUT = "AgentNotResponding"
+PENDING = "HealthCheckPending"
 NOT_SUPPORTED = "HealthCheckUnsupported"
 
 # Reasons for Service addresses. All but the last are also reasons of Events on the Service.
@@ -86,6 +93,12 @@ class Problem(AgentReport, frozen=True):
 
 
 class ClusterHealth(AgentReport, frozen=True):
-    """The result of a health check. Unhealthy components are not listed here, but in the conditions of each host."""
+    """The result of a health check. Unhealthy components are not listed here, but in the conditions of each host.
+
+    answered   the number of hosts that checked themselves for this request
+    max_age    the results of the other hosts, and of the API, are at most this many seconds old
+    """
 
     problems: tuple[Problem, ...] = ()
+    answered: int = 0
+    max_age: int = 0

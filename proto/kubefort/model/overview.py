@@ -38,6 +38,7 @@ class HostOverview(Document, frozen=True):
         refusal: Why an agent with this host's certificate is being rejected. `refused_hint` says how to fix it.
         diverged: Spec fields that changed after the restored coordinator backup was made. The host keeps its values.
         unreachable: The agent is disconnected and its address does not respond at all, not even with a TCP reset.
+            Only control-plane hosts and the first few others are probed.
         reboot_unresolved: The host requires a reboot for the same reason as right after its last one.
         state: The STATUS column. After a health check, it also reflects the errors that the check found.
     """
@@ -74,11 +75,21 @@ class CertificateExpiry(Document, frozen=True):
     not_after: float
 
 
+class HostGroup(Document, frozen=True):
+    """All hosts with the same concern; see kubefort.model.concerns."""
+
+    reason: str
+    subject: str
+    severity: Literal["error", "warning"]
+    hosts: tuple[str, ...]
+
+
 class FleetSummary(Document, frozen=True):
     """Numbers of hosts. All but `matched` count the whole fleet, whatever the query selects.
 
     Attributes:
         matched: The hosts that match the query, before its offset and limit.
+        not_found: The names in the query that no host has.
         agent_versions: Hosts that have not reported are counted under "".
         run_modes: Component → run mode → hosts.
         earliest_expiry: The first to expire of all certificates that hosts have reported.
@@ -92,6 +103,7 @@ class FleetSummary(Document, frozen=True):
     agent_versions: dict[str, int] = {}
     run_modes: dict[str, dict[RunMode, int]] = {}
     earliest_expiry: CertificateExpiry | None = None
+    not_found: tuple[str, ...] = ()
 
 
 class SnapshotOverview(Document, frozen=True):
@@ -160,6 +172,8 @@ class Overview(Document, frozen=True):
     Attributes:
         time: The Unix time on the coordinator's clock.
         hosts: The hosts that the query selects; see kubefort.model.fleet.HostQuery.
+        groups: What is wrong with which hosts, in the whole fleet.
+        other_hosts: The control-plane hosts and the first hosts of each group, unless they are in `hosts`.
         previous_version: The version that `kfctl upgrade rollback` would restore.
         store: The store that currently holds the coordinator state, which can differ from the cluster settings.
         address: The address of the coordinator that responded.
@@ -186,3 +200,11 @@ class Overview(Document, frozen=True):
     service_addresses: tuple[ServiceAddressOverview, ...] = ()
     service_problems: tuple[Problem, ...] = ()
     summary: FleetSummary = FleetSummary()
+    groups: tuple[HostGroup, ...] = ()
+    other_hosts: tuple[HostOverview, ...] = ()
+
+    @property
+    def known_hosts(self) -> tuple[HostOverview, ...]:
+        """Every host that the overview describes, once."""
+        listed = {host.name for host in self.hosts}
+        return (*self.hosts, *(host for host in self.other_hosts if host.name not in listed))

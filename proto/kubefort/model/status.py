@@ -167,6 +167,7 @@ class NodeStatus(AgentReport, frozen=True):
         service_addresses: None if the spec has no Service addresses, or if kubefort-vip does not respond.
         booted: The Unix time at which the boot with the ID `boot_id` began, or 0 if it is unknown.
         reboot_required: Why the host requires a reboot, "" if it does not, or None if that is not known yet.
+        checks: What failed in the agent's last health check, or None before the first. It does not affect `healthy`.
     """
 
     observed_generation: int
@@ -185,6 +186,7 @@ class NodeStatus(AgentReport, frozen=True):
     boot_id: Word = ""
     booted: float = 0.0
     reboot_required: str | None = None
+    checks: tuple[Check, ...] | None = None
 
     def condition(self, name: str) -> Condition | None:
         """Return the named condition, or None."""

@@ -298,19 +298,23 @@ class GetOverviewRequest(_message.Message):
 
     CHECK_HEALTH_FIELD_NUMBER: _builtins.int
     QUERY_FIELD_NUMBER: _builtins.int
+    THOROUGH_FIELD_NUMBER: _builtins.int
     check_health: _builtins.bool
     """Check hosts, nodes and add-ons first. This takes up to 25 s if some do not respond."""
     query: _builtins.bytes
     """HostQuery (kubefort.model.fleet), JSON. Empty selects all hosts."""
+    thorough: _builtins.bool
+    """With check_health: ask every host that the query matches, and wait for those that are still checking."""
     def __init__(
         self,
         *,
         check_health: _builtins.bool = ...,
         query: _builtins.bytes = ...,
+        thorough: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["check_health", b"check_health", "query", b"query"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["check_health", b"check_health", "query", b"query", "thorough", b"thorough"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -174,6 +174,12 @@ class FakeKubernetes:
             return [each for each in self.listed if each["kind"] == kind]
         return [pod for pod in self.pods if fields == f"spec.nodeName={pod['spec']['nodeName']}"]
 
+    async def table(self, kind: str, columns: Sequence[str]) -> Sequence[tuple[str, ...]]:
+        assert (kind, *columns) == ("Node", "Name", "Status")
+        return [
+            (host.name, "NotReady" if self.not_ready else "Ready") for host in self.coordinators[-1].hosts.members()
+        ]
+
     async def pages(self, kind: str, api_version: str = "v1") -> AsyncIterator[Sequence[dict[str, Any]]]:
         yield await self.list(kind)
 

@@ -94,6 +94,8 @@ class SimulatedHost:
         report.certificates(_certificates())
         report.runtime(RuntimeStatus(own_containerd="2.1.4"))
 
+        report.health(())
+
         async def health() -> HostHealth:
             return HostHealth(report.status().conditions)
 

@@ -26,6 +26,7 @@ FIELD_MANAGER = "kubefort"
 APPLY = "application/apply-patch+yaml"
 MERGE = "application/merge-patch+json"
 _METADATA = "application/json;as=PartialObjectMetadata{};g=meta.k8s.io;v=v1,application/json"
+_TABLE = "application/json;as=Table;g=meta.k8s.io;v=v1"
 _PAGE = 500
 _BUSY = {429, 500, 502, 503, 504}
 
@@ -156,6 +157,20 @@ class KubernetesClient:
         path = f"{object_path('v1', await self._kind('v1', kind), namespace)}?{urlencode({'labelSelector': labels})}"
         page = await self._send(_document, "GET", path, accept=_METADATA.format("List"))
         return [each["metadata"] for each in page.get("items") or ()]
+
+    async def table(
+        self, kind: str, columns: Sequence[str], namespace: str = "", labels: str = ""
+    ) -> builtins.list[tuple[str, ...]]:
+        """Return these columns of `kubectl get` for a core kind, from the server's cache. Each row is small."""
+        query = {"includeObject": "None", "resourceVersion": "0"} | ({"labelSelector": labels} if labels else {})
+        path = f"{object_path('v1', await self._kind('v1', kind), namespace)}?{urlencode(query)}"
+        table = await self._send(_document, "GET", path, accept=_TABLE)
+        try:
+            names = [each["name"] for each in table["columnDefinitions"]]
+            positions = [names.index(each) for each in columns]
+            return [tuple([str(row["cells"][at]) for at in positions]) for row in table["rows"] or ()]
+        except (LookupError, TypeError, ValueError) as error:
+            raise Unavailable(f"{self.server} returned no table with the columns {', '.join(columns)}") from error
 
     async def is_namespaced(self, api_version: str, kind: str) -> bool:
         """Return whether objects of a kind have a namespace. Raises NotServed if the kind does not exist."""

@@ -1,1 +1,1 @@
-"""On-demand health checks of hosts, nodes and add-ons. Nothing is checked in the background, and nothing is stored."""
+"""Health checks of hosts, nodes and add-ons. The coordinator starts them only on request, and stores nothing."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import re
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
@@ -28,6 +29,9 @@ from kubefort_coordinator.util.text import format_names
 
 SYSTEM = "kube-system"
 LOG_TIMEOUT_S = 3.0
+MANY = 50
+"""Of more Nodes or pods than this, only a table is read, and then SAMPLES of the objects that are not ready."""
+SAMPLES = 8
 
 _CANNOT_START = (
     *("ErrImagePull", "ImagePullBackOff", "ErrImageNeverPull", "InvalidImageName"),
@@ -119,13 +123,26 @@ async def check(api: KubernetesClient, addon: Addon, node: str = "") -> AddonSta
         return AddonState(addon, ready)
     labels = ",".join(f"{key}={value}" for key, value in workload["spec"]["selector"].get("matchLabels", {}).items())
     fields = f"spec.nodeName={node}" if own else ""
-    pods = await api.list("Pod", addon.namespace, labels=labels, fields=fields) if labels else []
+    if labels and wanted > MANY and not own:
+        pods = await _sample_pods(api, addon.namespace, labels)
+    else:
+        pods = await api.list("Pod", addon.namespace, labels=labels, fields=fields) if labels else []
     fault = min(filter(None, map(pod_fault, pods)), key=lambda each: _WORST_FIRST.index(each.reason), default=None)
     if fault is None and own:
         return AddonState(addon, ready)
     if fault is not None and fault.container and (line := await _last_log_line(api, addon.namespace, fault)):
         fault = replace(fault, state=f"{fault.state}; last log line: {line}")
     return AddonState(addon, ready, _problem(addon, ready, wanted, fault))
+
+
+async def _sample_pods(api: KubernetesClient, namespace: str, labels: str) -> list[Object]:
+    """Return one pod that is not ready for each status that kubectl would show, the rarest first."""
+    by_status: dict[str, list[str]] = {}
+    for name, ready, status in await api.table("Pod", ("Name", "Ready", "Status"), namespace, labels):
+        if status != "Running" or len({*ready.split("/")}) > 1:
+            by_status.setdefault(status, []).append(name)
+    names = [each[0] for each in sorted(by_status.values(), key=len)[:SAMPLES]]
+    return [pod for pod in await asyncio.gather(*(api.get("Pod", name, namespace) for name in names)) if pod]
 
 
 def _problem(addon: Addon, ready: int, wanted: int, fault: PodFault | None) -> Problem:
@@ -198,9 +215,21 @@ async def check_nodes(
     """
     states: dict[str, tuple[bool, str]] = {}
     bare: set[str] = set()
-    async for page in api.pages("Node"):
-        states.update({node["metadata"]["name"]: readiness(node) for node in page})
-        bare.update(node["metadata"]["name"] for node in page if external and lacks_plugin(node))
+
+    def note(nodes: Sequence[Object]) -> None:
+        states.update({node["metadata"]["name"]: readiness(node) for node in nodes})
+        bare.update(node["metadata"]["name"] for node in nodes if external and lacks_plugin(node))
+
+    if len(members) > MANY:
+        for name, status in await api.table("Node", ("Name", "Status")):
+            states[name] = (True, "") if "Ready" in status.split(",") else (False, f"the node {name} is not Ready")
+        failing = [name for name in members if name in states and not states[name][0]]
+        note([node for node in await asyncio.gather(*(api.get("Node", name) for name in failing[:SAMPLES])) if node])
+        if len(bare) == SAMPLES:
+            bare.update(failing)
+    else:
+        async for page in api.pages("Node"):
+            note(page)
     found = []
     if hosts := tuple(name for name in members if name in bare):
         found.append(plugin_missing(hosts))

@@ -1,103 +1,89 @@
-"""Combine the checks of hosts, nodes and add-ons into the health of the cluster."""
+"""Run the checks that go through the Kubernetes API, and weigh the hosts' DNS failures against their result."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
+from typing import NamedTuple
 
 import msgspec
 from kubefort.errors import KubefortError
 from kubefort.model import health
-from kubefort.model.health import ClusterHealth, HostHealth, Problem
-from kubefort.model.overview import HostOverview, Overview
+from kubefort.model.health import Problem
 from kubefort.system.retry import within
 
 from kubefort_coordinator.clients.kubernetes.client import KubernetesClient
 from kubefort_coordinator.cluster.addons import drift
-from kubefort_coordinator.cluster.health import addons, hosts
+from kubefort_coordinator.cluster.health import addons
 from kubefort_coordinator.cluster.health.addons import COREDNS, SYSTEM, AddonState
 from kubefort_coordinator.cluster.health.network import check_pod_subnets, check_policies
 from kubefort_coordinator.context import Coordinator
-from kubefort_coordinator.util.text import format_names
+from kubefort_coordinator.util import background
 
 REQUEST_TIMEOUT_S = 4.0
 """For one request to one API server; the client then tries the next server."""
 API_TIMEOUT_S = 18.0
 """For all API requests of a check. kfctl waits 30 s for the result."""
+STAGGER_S = 0.1
+"""The head start of each API server over the next, when looking for one that is ready."""
 
 
-async def check(coordinator: Coordinator) -> tuple[dict[str, HostHealth], ClusterHealth]:
-    """Check the whole cluster now. Returns the agents' answers by host, and the problems."""
+class ApiResult(NamedTuple):
+    states: Sequence[AddonState]
+    problems: Sequence[Problem]
+
+
+async def check_addons(coordinator: Coordinator, node: str = "") -> list[AddonState]:
+    """Check the essential add-ons; with `node`, only the pods that it needs. Raises the client's errors."""
+    api, installed = _client(coordinator), addons.installed(coordinator, essential=True)
+    return await asyncio.gather(*(addons.check(api, addon, node) for addon in installed))
+
+
+async def check_api(coordinator: Coordinator) -> ApiResult:
+    """Check the nodes, the add-ons and the network policies. Returns within API_TIMEOUT_S."""
     members = [host.name for host in coordinator.hosts.members()]
-    names = [host.name for host in coordinator.records.hosts()]
-    answers, (states, problems) = await asyncio.gather(
-        hosts.ask(coordinator, names), _check_api(coordinator, members, set(names))
-    )
-    # A host that is still joining may not have kube-proxy yet.
-    joined = {name: answers.answered[name] for name in members if name in answers.answered}
-    problems += await downgrade_dns_failures(coordinator, states, hosts.failed_checks(joined))
-    return answers.answered, ClusterHealth((*hosts.unchecked(answers), *problems))
+    known = {host.name for host in coordinator.records.hosts()}
 
-
-def with_health(overview: Overview, answered: dict[str, HostHealth], found: ClusterHealth) -> Overview:
-    """Add the result of `check` to an overview; the agents' answers replace what they reported earlier."""
-
-    def current(host: HostOverview) -> HostOverview:
-        answer = answered.get(host.name)
-        if answer is None or host.status is None:
-            return host
-        checked = {each.name for each in answer.conditions}
-        omitted = tuple(each for each in host.status.conditions if each.name not in checked)
-        status = msgspec.structs.replace(host.status, conditions=(*answer.conditions, *omitted), vip=answer.vip)
-        return msgspec.structs.replace(host, status=status)
-
-    found = ClusterHealth((*_reconnected(overview, answered, found), *found.problems))
-    return msgspec.structs.replace(overview, hosts=tuple(map(current, overview.hosts)), health=found)
-
-
-def _reconnected(overview: Overview, answered: Collection[str], found: ClusterHealth) -> list[Problem]:
-    """Report the nodes that are connected now, but were disconnected when the check reached them."""
-    unchecked = (each for each in found.problems if each.reason in (health.AGENT_TIMEOUT, health.NOT_SUPPORTED))
-    asked = {*answered, *(name for each in unchecked for name in each.hosts)}
-    nodes = (host.name for host in overview.hosts if host.connected and host.stage == "node")
-    names = tuple(name for name in nodes if name not in asked)
-    if not names:
-        return []
-    message, detail = f"could not check {format_names(names)}", "kubefort-agent was disconnected when the check began"
-    return [Problem(health.AGENT_TIMEOUT, message, detail, "kfctl doctor    # check again", names)]
-
-
-async def check_addons(coordinator: Coordinator, node: str = "", *, essential: bool = True) -> list[AddonState]:
-    """Check `addons.installed`; with `node`, only the pods that it needs. Raises the client's errors."""
-    api = _client(coordinator)
-    return await asyncio.gather(
-        *(addons.check(api, addon, node) for addon in addons.installed(coordinator, essential=essential))
-    )
-
-
-async def _check_api(
-    coordinator: Coordinator, members: Sequence[str], known: Collection[str]
-) -> tuple[list[AddonState], list[Problem]]:
-    async def read() -> tuple[list[AddonState], list[Problem]]:
-        api, pod_network = _client(coordinator), coordinator.records.require_cluster().cluster.pod_network
-        states, nodes, policies = await asyncio.gather(
-            check_addons(coordinator, essential=False),
+    async def read() -> ApiResult:
+        api, pod_network = await _ready_client(coordinator), coordinator.records.require_cluster().cluster.pod_network
+        states, nodes, policies, _ = await asyncio.gather(
+            asyncio.gather(*(addons.check(api, addon) for addon in addons.installed(coordinator, essential=False))),
             addons.check_nodes(api, members, known, external=pod_network == "external"),
             check_policies(api, pod_network),
+            drift.check(coordinator, api),
         )
-        policies += check_pod_subnets(coordinator.records.require_cluster().cluster, len(coordinator.records.hosts()))
-        await drift.check(coordinator, api)
-        return states, [*nodes, *drift.problems(coordinator), *policies]
+        policies += check_pod_subnets(coordinator.records.require_cluster().cluster, len(known))
+        workloads = (state.problem for state in states if state.problem)
+        return ApiResult(states, [*nodes, *drift.problems(coordinator), *policies, *workloads])
 
     if not members:
-        return [], []
+        return ApiResult([], [])
     try:
-        states, nodes = await within(API_TIMEOUT_S, read())
+        return await within(API_TIMEOUT_S, read())
     except (KubefortError, TimeoutError) as error:
         detail = error.message if isinstance(error, KubefortError) else f"no result within {API_TIMEOUT_S:g} s"
         message = "nodes and add-ons could not be checked through the Kubernetes API"
-        return [], [Problem(health.API_NOT_CHECKED, message, detail, "kfctl logs kube-apiserver --tail 50")]
-    return states, [*nodes, *(state.problem for state in states if state.problem)]
+        return ApiResult([], [Problem(health.API_NOT_CHECKED, message, detail, "kfctl logs kube-apiserver --tail 50")])
+
+
+async def _ready_client(coordinator: Coordinator) -> KubernetesClient:
+    """Return a client that begins with the first API server to say that it is ready, and not with a dead one."""
+    names = [host.name for host in coordinator.hosts.control_planes()]
+    names.sort(key=lambda name: not coordinator.sessions.session(name).connections)
+
+    async def if_ready(position: int, name: str) -> str:
+        await asyncio.sleep(position * STAGGER_S)
+        return name if (await _client(coordinator, name).ready())[0] else ""
+
+    attempts = [background.start(if_ready(*each)) for each in enumerate(names)] if len(names) > 1 else []
+    try:
+        for attempt in asyncio.as_completed(attempts):
+            if first := await attempt:
+                return _client(coordinator, *dict.fromkeys((first, *names)))
+    finally:
+        for each in attempts:
+            each.cancel()
+    return _client(coordinator)
 
 
 async def downgrade_dns_failures(
@@ -134,7 +120,7 @@ async def _has_network_policies(coordinator: Coordinator) -> bool:
         return False  # the DNS failure stays an error
 
 
-def _client(coordinator: Coordinator) -> KubernetesClient:
-    api = coordinator.kubernetes()
+def _client(coordinator: Coordinator, *hosts: str) -> KubernetesClient:
+    api = coordinator.kubernetes(*hosts)
     api.timeout = REQUEST_TIMEOUT_S
     return api

@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import bisect
+import math
+import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
@@ -12,13 +15,18 @@ from kubefort.model.status import Check
 from kubefort.model.text import one_line
 
 from kubefort_coordinator.context import Coordinator
+from kubefort_coordinator.util import background
+from kubefort_coordinator.util.fan_out import fan_out
 from kubefort_coordinator.util.text import format_names
 
 ANSWER_TIMEOUT_S = 8.0
 SILENT_TIMEOUT_S = 0.2
 """For a host that has still not answered an earlier check."""
-REQUEST_INTERVAL_S, MAX_SPREAD_S = 0.002, 10.0
-"""Ask 500 hosts per second, but all of them within 10 s. This limits the load on the coordinator and on CoreDNS."""
+AT_ONCE = 128
+"""This limits the load on the coordinator and on CoreDNS."""
+SLOWER = 3.0
+"""A host is late only if it takes this many times the median of the others, which grows with the load."""
+POLL_S = 0.02
 
 _DNS = "kubectl -n kube-system get pods -l k8s-app=kube-dns -o wide\nkubectl -n kube-system logs -l k8s-app=kube-dns"
 _PROXY = "kubectl -n kube-system get pods -l k8s-app=kube-proxy -o wide"
@@ -33,6 +41,7 @@ _TEXTS = {
     ),
     health.SERVICE_UNREACHABLE: ("the kubernetes Service does not respond", f"{_PROXY}\n{_FIREWALL}"),
     health.PROXY_UNHEALTHY: ("kube-proxy is unhealthy", f"{_PROXY}    # read the pod's logs, or delete it"),
+    health.RUNTIME_UNHEALTHY: ("the container runtime does not respond", "kfctl doctor {host}"),
     health.CONTAINERD_CONFIG: (
         "containerd's configuration lacks settings that the cluster needs",
         "on {host}: containerd config dump    # shows the effective configuration",
@@ -49,34 +58,63 @@ _TEXTS = {
 }
 
 
+@dataclass(frozen=True)
+class Patience:
+    """The least seconds to wait for a late host once half of the others have answered. Until then, none is late.
+
+    Attributes:
+        silent_s: For a host that has not acknowledged the question.
+        checking_s: For a host that has.
+        limit_s: The most seconds to wait for any host, whatever the others do.
+        total_s: The most seconds for all hosts together.
+    """
+
+    silent_s: float = math.inf
+    checking_s: float = math.inf
+    limit_s: float = math.inf
+    total_s: float | None = None
+
+
 @dataclass
 class Answers:
-    """Hosts by the outcome of asking them. Hosts that are not connected appear in none of the fields."""
+    """Hosts by the outcome of asking them. Hosts that are not connected, or were not asked, appear in no field."""
 
     answered: dict[str, HostHealth] = field(default_factory=dict)
     timed_out: list[str] = field(default_factory=list)
+    checking: list[str] = field(default_factory=list)
     unsupported: list[str] = field(default_factory=list)
 
 
-async def ask(coordinator: Coordinator, names: Sequence[str]) -> Answers:
-    """Ask every connected host once. Returns within MAX_SPREAD_S + ANSWER_TIMEOUT_S seconds."""
-    answers = Answers()
-    interval = min(REQUEST_INTERVAL_S, MAX_SPREAD_S / max(1, len(names)))
+async def ask(coordinator: Coordinator, names: Sequence[str], patience: Patience = Patience()) -> Answers:
+    """Ask every connected host once. The question to a host that is late stays open for ANSWER_TIMEOUT_S."""
+    answers, durations, checks = Answers(), list[float](), coordinator.health_checks
+    connected = [name for name in names if coordinator.sessions.session(name).connections]
+    answers.unsupported = [name for name in connected if not coordinator.sessions.session(name).checks_health]
+    asked = [name for name in connected if coordinator.sessions.session(name).checks_health]
 
-    async def one(position: int, name: str) -> None:
-        await asyncio.sleep(position * interval)
-        session = coordinator.sessions.session(name)
-        if session.connections and not session.checks_health:
-            answers.unsupported.append(name)
-        elif session.connections:
-            try:
-                answers.answered[name] = await coordinator.health_checks.ask(
-                    name, None, ANSWER_TIMEOUT_S, SILENT_TIMEOUT_S
-                )
-            except TimeoutError:
-                answers.timed_out.append(name)
+    def usual() -> float:
+        """Return the seconds after which a host is late compared with the others."""
+        enough = durations and 2 * len(durations) >= min(len(asked) - len(answers.timed_out), AT_ONCE)
+        return SLOWER * durations[len(durations) // 2] if enough else math.inf
 
-    await asyncio.gather(*(one(position, name) for position, name in enumerate(names)))
+    async def one(name: str) -> None:
+        began = time.monotonic()
+        question = background.start(checks.ask(name, None, ANSWER_TIMEOUT_S, SILENT_TIMEOUT_S))
+        while not (await asyncio.wait({question}, timeout=POLL_S))[0]:
+            now, since = time.monotonic(), checks.silent.get(name)
+            waited, late = now - began, usual()
+            # The silence of a host counts from the first question that it missed, perhaps that of an earlier caller.
+            if since is not None and now - since >= patience.silent_s and waited >= max(late, SILENT_TIMEOUT_S):
+                return answers.timed_out.append(name)
+            if waited >= patience.limit_s or (since is None and waited >= max(late, patience.checking_s)):
+                return answers.checking.append(name)
+        try:
+            answers.answered[name] = question.result()
+        except TimeoutError:
+            return answers.timed_out.append(name)
+        return bisect.insort(durations, time.monotonic() - began)
+
+    answers.checking += (await fan_out(asked, one, timeout=None, at_once=AT_ONCE, total=patience.total_s)).failures
     return answers
 
 
@@ -85,9 +123,13 @@ def unchecked(answers: Answers) -> list[Problem]:
     found = []
     if hosts := tuple(sorted(answers.timed_out)):
         message = f"kubefort-agent does not respond on {format_names(hosts)}"
-        detail = f"no answer to a health check within {ANSWER_TIMEOUT_S:g} s, so the reported state may be out of date"
+        detail = "no answer to a health check, so the reported state may be out of date"
         command = f"on {hosts[0]}: systemctl status kubefort-agent; journalctl -u kubefort-agent -n 50"
         found.append(Problem(health.AGENT_TIMEOUT, message, detail, command, hosts))
+    if hosts := tuple(sorted(answers.checking)):
+        message, command = f"the health check has not finished on {format_names(hosts)}", f"kfctl doctor {hosts[0]}"
+        detail = "a check is slow if something does not respond; the previous result is shown"
+        found.append(Problem(health.PENDING, message, detail, command, hosts, "warning"))
     if hosts := tuple(sorted(answers.unsupported)):
         message = f"cluster DNS, Services and the container runtime were not checked on {format_names(hosts)}"
         detail = "the agent is too old to run a health check on request"
@@ -95,11 +137,11 @@ def unchecked(answers: Answers) -> list[Problem]:
     return found
 
 
-def failed_checks(answered: Mapping[str, HostHealth]) -> list[Problem]:
+def failed_checks(failed: Mapping[str, Sequence[Check]]) -> list[Problem]:
     """Report each reason once, with all hosts that have it and the details of the first, errors before warnings."""
     by_reason: dict[str, dict[str, Check]] = {}
-    for name in sorted(answered):
-        for check in answered[name].checks:
+    for name in sorted(failed):
+        for check in failed[name]:
             by_reason.setdefault(check.name, {})[name] = check
     found = []
     for reason, checks in by_reason.items():

@@ -81,7 +81,8 @@ class WaitForAddons(Phase):
         if len(answers.answered) + len(answers.timed_out) + len(answers.unsupported) < len(remaining):
             return Wait("an agent to reconnect", POLL_INTERVAL_S)
         self._passed.update(name for name, answer in answers.answered.items() if not answer.checks)
-        failed = await cluster.downgrade_dns_failures(coordinator, states, hosts.failed_checks(answers.answered))
+        checks = {name: answer.checks for name, answer in answers.answered.items()}
+        failed = await cluster.downgrade_dns_failures(coordinator, states, hosts.failed_checks(checks))
         if any(state.addon == COREDNS and state.ready == 0 and state.problem for state in states):
             # CoreDNS is unschedulable, which is reported already.
             failed = [each for each in failed if each.reason not in (health.DNS_TIMEOUT, health.DNS_FAILED)]

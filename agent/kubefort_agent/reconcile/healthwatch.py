@@ -1,0 +1,69 @@
+"""Check this host about once a minute, so that `kfctl status` need not ask every host of a large fleet."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import time
+from collections.abc import Callable, Sequence
+from pathlib import Path
+
+from kubefort.errors import KubefortError
+from kubefort.model.health import CHECK_FAILED, CHECK_INTERVAL_S, RUNTIME_UNHEALTHY, HostHealth
+from kubefort.model.spec import NodeSpec
+from kubefort.model.status import Check, Condition
+
+from kubefort_agent.components.probes import Probe
+from kubefort_agent.reconcile import healthcheck
+from kubefort_agent.reconcile.report import Report
+
+RETRY_S = 10.0
+"""The first pause after a start or a new error. It doubles up to CHECK_INTERVAL_S."""
+
+
+class HealthWatch:
+    """Keeps the result of the newest check, periodic or requested, in the status. Only a change is sent at once."""
+
+    def __init__(
+        self,
+        report: Report,
+        spec: Callable[[], NodeSpec | None],
+        probes: Callable[[NodeSpec], Sequence[Probe]],
+        root: Path,
+    ) -> None:
+        self._report, self._spec, self._probes, self._root = report, spec, probes, root
+        self._began = 0.0
+        self._found: tuple[Check, ...] | None = None
+
+    async def check(self) -> HostHealth:
+        """Check everything now."""
+        spec, began = self._spec(), time.monotonic()
+        if spec is None:
+            return HostHealth()
+        found = await healthcheck.check_host(spec, self._probes(spec), self._report.status().conditions, self._root)
+        self._record(spec, began, found.conditions, found.checks)
+        return found
+
+    async def run(self) -> None:
+        """Check periodically until cancelled. The pauses are random, so that the hosts of a fleet do not keep step."""
+        pause = RETRY_S
+        while True:
+            await asyncio.sleep(random.uniform(0.75, 1.0) * pause)  # noqa: S311 - jitter
+            spec, began, before = self._spec(), time.monotonic(), self._found
+            if spec is None or not spec.reaches("node"):
+                continue
+            try:
+                runtimes, checks = await healthcheck.check_cheaply(spec, self._probes(spec), before, self._root)
+            except (KubefortError, OSError) as error:  # the agent must keep managing the host
+                runtimes, checks = (), (Check(CHECK_FAILED, "warning", str(error)),)
+            self._record(spec, began, runtimes, checks)
+            slower = min(2 * pause, CHECK_INTERVAL_S) if before else RETRY_S
+            pause = slower if self._found else CHECK_INTERVAL_S
+
+    def _record(self, spec: NodeSpec, began: float, conditions: Sequence[Condition], checks: Sequence[Check]) -> None:
+        if began < self._began or not spec.reaches("node"):  # a slow check must not replace a later one
+            return
+        failed = [f"{c.name}: {c.message}" for c in conditions if not c.ok and c.name in healthcheck.RUNTIMES]
+        runtimes = (Check(RUNTIME_UNHEALTHY, "error", "; ".join(failed)),) if failed else ()
+        self._began, self._found = began, (*runtimes, *checks)
+        self._report.health(self._found)

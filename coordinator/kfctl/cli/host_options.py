@@ -1,0 +1,54 @@
+"""The arguments and options with which `status`, `nodes` and `doctor` select hosts."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+import click
+from kubefort.errors import Refused
+
+from kfctl.cli.options import F
+
+if TYPE_CHECKING:
+    from kubefort.model.fleet import HostQuery
+    from kubefort.model.overview import Overview
+
+STATES = ("NotReady", "Unreachable", "Unknown", "Converging", "Paused", "Ready")
+
+
+def host_selectors(command: F) -> F:
+    """Add the parameters `names`, `selector` and `role`."""
+    selector = "Select hosts by the labels set with Kubefort, such as 'disk=ssd,zone in (a,b)'."
+    for add in (
+        click.option("--role", type=click.Choice(["control-plane", "worker"]), help="Select hosts with this role."),
+        click.option("--selector", "-l", default="", metavar="SELECTOR", help=selector),
+        click.argument("names", metavar="[HOST]...", nargs=-1),
+    ):
+        command = add(command)
+    return command
+
+
+state_option = click.option(
+    "--status",
+    "states",
+    type=click.Choice(STATES, case_sensitive=False),
+    multiple=True,
+    metavar="STATUS",
+    help=f"Select hosts with this status: {', '.join(STATES)}. Can be repeated.",
+)
+
+
+def query_of(role: Any, **fields: Any) -> HostQuery:
+    """Return the query for these parameters. Raises InvalidInput for a bad label selector."""
+    from kubefort.model import selector
+    from kubefort.model.fleet import HostQuery
+
+    query = HostQuery(role=role or "", **fields)
+    selector.parse(query.selector)
+    return query
+
+
+def require_found(overview: Overview) -> None:
+    """Raise Refused if the query named a host that does not exist."""
+    if overview.summary.not_found:
+        raise Refused(f"host {', '.join(overview.summary.not_found)} not found", "run `kfctl nodes` to list the hosts")

@@ -1,0 +1,117 @@
+"""Answer GetOverview. The response grows with what the caller selects, not with the fleet."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Mapping, Sequence
+
+import kubefort
+from kubefort.model import document, fleet, selector
+from kubefort.model.cluster import CONTROL_PLANE
+from kubefort.model.health import ClusterHealth, HostHealth
+from kubefort.model.overview import HostOverview, Overview, SnapshotOverview
+from kubefort.model.phases import summarized
+from kubefort.v1 import control_pb2 as wire
+from msgspec.structs import replace
+
+from kubefort_coordinator.agents.sessions import is_reachable
+from kubefort_coordinator.cluster import backup_coverage, fleet_ca
+from kubefort_coordinator.cluster.addons import drift
+from kubefort_coordinator.cluster.fleet_view import FleetView
+from kubefort_coordinator.cluster.health.checker import LIVE_WORKERS, Checker
+from kubefort_coordinator.cluster.services import holders
+from kubefort_coordinator.context import Coordinator
+from kubefort_coordinator.engine.runner import Runner
+from kubefort_coordinator.pki import external_ca
+from kubefort_coordinator.state.records import SnapshotRecord
+from kubefort_coordinator.util.background import Latest
+
+PAGE_BYTES = 1 << 20
+"""The hosts of one response. The caller asks for the remaining ones by name."""
+PROBE_WAIT_S = 0.05
+PROBE_MAX_AGE_S = 15.0
+
+
+class Overviews:
+    """Builds overviews, and keeps what makes the next one cheap."""
+
+    def __init__(self, coordinator: Coordinator, runner: Runner) -> None:
+        self._coordinator, self._runner = coordinator, runner
+        self._view, self._checker = FleetView(coordinator), Checker(coordinator)
+        self._unreachable: Latest[frozenset[str]] = Latest()
+
+    async def respond(self, request: wire.GetOverviewRequest) -> wire.GetOverviewResponse:
+        """Raises InvalidInput for a bad query."""
+        query = document.decode(request.query or b"{}", fleet.HostQuery, "the host query")
+        selector.parse(query.selector)
+        rows, answers, health = self._view.rows(), dict[str, HostHealth](), None
+        probe = self._probe(rows)
+        if request.check_health:
+            answers, health = await self._checker.check(rows, query, thorough=request.thorough)
+        if probe is not None:
+            patient = request.check_health and (request.thorough or len(rows) <= LIVE_WORKERS)
+            await asyncio.wait({probe}, timeout=None if patient else PROBE_WAIT_S)
+        if request.check_health or probe is not None:
+            rows = self._view.rows(answers)
+        if health is not None:
+            health = self._checker.with_reconnected(health, rows, answers)
+        overview, remaining = self._build(rows, query, answers, health, PAGE_BYTES)
+        return wire.GetOverviewResponse(overview=document.encode(overview), remaining=remaining)
+
+    def overview(self, query: fleet.HostQuery = fleet.ALL_HOSTS) -> Overview:
+        """Return the state of the cluster as one document, without any check."""
+        return self._build(self._view.rows(), query, {}, None, math.inf)[0]
+
+    def _probe(self, rows: Sequence[fleet.Row]) -> asyncio.Task[frozenset[str]] | None:
+        """Start to find out whether the first few disconnected hosts respond on the network."""
+        away = [row for row in rows if row.state == "Unreachable"]
+        planes = [row.name for row in away if row.traits.role == CONTROL_PLANE]
+        names = dict.fromkeys((*planes, *(row.name for row in away[:LIVE_WORKERS])))
+        addresses = [self._coordinator.records.require_host(name).address for name in names]
+
+        async def probe() -> frozenset[str]:
+            answers = await asyncio.gather(*map(is_reachable, addresses))
+            return frozenset(name for name, answer in zip(names, answers, strict=True) if not answer)
+
+        return self._unreachable.refresh(probe) if names else None
+
+    def _build(
+        self,
+        rows: Sequence[fleet.Row],
+        query: fleet.HostQuery,
+        answers: Mapping[str, HostHealth],
+        health: ClusterHealth | None,
+        page_bytes: float,
+    ) -> tuple[Overview, list[str]]:
+        coordinator, record = self._coordinator, self._coordinator.records.cluster()
+        unreachable = self._unreachable.result if self._unreachable.age < PROBE_MAX_AGE_S else None
+
+        def host(name: str) -> HostOverview:
+            seen = self._view.host(name, answers.get(name))
+            return (
+                replace(seen, unreachable=True) if unreachable and name in unreachable and not seen.connected else seen
+            )
+
+        overview = Overview(
+            version=kubefort.__version__,
+            time=coordinator.clock(),
+            cluster=record.cluster if record else None,
+            operations=tuple(map(summarized, self._runner.states())),
+            previous_version=record.upgrade.old if record and record.upgrade else "",
+            snapshots=tuple(map(_snapshot_overview, coordinator.records.snapshots())),
+            backup=backup_coverage.last_backup(coordinator.directory, coordinator.records),
+            store=coordinator.store_kind,
+            address=coordinator.records.settings().address,
+            csrs=external_ca.pending_csrs(coordinator.records),
+            addons=drift.overview(coordinator),
+            fleet_cas=fleet_ca.certificates(coordinator),
+            service_addresses=holders.overview(coordinator),
+            service_problems=holders.problems(coordinator),
+            health=health,
+        )
+        return fleet.with_hosts(overview, rows, query, host, page_bytes)
+
+
+def _snapshot_overview(record: SnapshotRecord) -> SnapshotOverview:
+    return SnapshotOverview(**{name: getattr(record, name) for name in SnapshotOverview.__struct_fields__})

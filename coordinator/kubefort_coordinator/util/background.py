@@ -1,0 +1,49 @@
+"""Run work that outlives the request that started it, so that the request need not wait for it."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable, Coroutine
+from typing import Any, Generic, TypeVar
+
+T = TypeVar("T")
+
+_TASKS: set[asyncio.Task[Any]] = set()
+"""The event loop keeps only weak references."""
+
+
+def start(work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+    """Start work that ends by itself. Whoever still waits for it gets its exception; otherwise that is dropped."""
+    task = asyncio.create_task(work)
+    _TASKS.add(task)
+    task.add_done_callback(_TASKS.discard)
+    task.add_done_callback(lambda done: done.cancelled() or done.exception())
+    return task
+
+
+class Latest(Generic[T]):
+    """The newest result of some work. `age` is the number of seconds since that run began."""
+
+    def __init__(self) -> None:
+        self.result: T | None = None
+        self._began = float("-inf")
+        self._task: asyncio.Task[T] | None = None
+
+    @property
+    def age(self) -> float:
+        return time.monotonic() - self._began
+
+    def refresh(self, work: Callable[[], Awaitable[T]], *, share: bool = True) -> asyncio.Task[T]:
+        """Start a run. With `share`, return the one that is in progress instead, if any."""
+
+        async def run() -> T:
+            began = time.monotonic()
+            result = await work()
+            if began >= self._began:
+                self.result, self._began = result, began
+            return result
+
+        if not share or self._task is None or self._task.done():
+            self._task = start(run())
+        return self._task
