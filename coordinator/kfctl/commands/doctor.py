@@ -14,7 +14,7 @@ from kfctl.cli.options import Output, config_of, output_option, run
 @host_selectors
 @output_option
 @click.pass_context
-def command(context: click.Context, output: Output, **selectors: Any) -> None:
+def command(context: click.Context, /, output: Output, **selectors: Any) -> None:
     """Diagnose problems and suggest fixes.
 
     For each problem, the output shows the cause and the command to run next. If the coordinator is unreachable, the

@@ -15,7 +15,7 @@ from kfctl.cli.options import Output, config_of, output_option
 @state_option
 @output_option
 @click.pass_context
-def command(context: click.Context, output: Output, **selectors: Any) -> None:
+def command(context: click.Context, /, output: Output, **selectors: Any) -> None:
     """List the cluster's hosts.
 
     The output shows each host's role, address, stage (how far it has joined; "node" means fully joined) and status,

@@ -18,7 +18,7 @@ from kfctl.cli.options import Output, config_of, output_option
 )
 @output_option
 @click.pass_context
-def command(context: click.Context, limit: int, output: Output, **selectors: Any) -> None:
+def command(context: click.Context, /, limit: int, output: Output, **selectors: Any) -> None:
     """Show the health of the cluster.
 
     The command runs a health check and shows the cluster, its hosts, running operations and any problems. The exit code
