@@ -7,9 +7,11 @@ from typing import Any
 
 import pytest
 from kubefort_coordinator.clients.kubernetes import apis, metrics, workloads
+from kubefort_coordinator.cluster.health import addons
 
 from tests.lab.artifacts import CURRENT, OLDEST
 from tests.support.conformance.api_server import ApiServer, api_server
+from tests.support.servers.processes import eventually
 
 pytestmark = pytest.mark.timeout(300)
 
@@ -65,3 +67,40 @@ async def test_deployment_without_pods_is_underreplicated(server: ApiServer) -> 
     metadata = {"name": "a", "namespace": NAMESPACE}
     await server.client.apply({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": metadata, "spec": spec})
     assert await workloads.underreplicated(server.client) == {"Deployment default/a": (0, 2)}
+
+
+async def test_health_check_reads_many_nodes_and_pods_as_tables(
+    server: ApiServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    api, merge = server.client, "application/merge-patch+json"
+    monkeypatch.setattr(addons, "MANY", 0)
+    states = {"ready": "True", "cordoned": "True", "broken": "False", "lost": "Unknown", "new": ""}
+    for name, state in states.items():
+        spec = {"unschedulable": name == "cordoned"}
+        await api.apply({"apiVersion": "v1", "kind": "Node", "metadata": {"name": name}, "spec": spec})
+        conditions = [{"type": "Ready", "status": state, "message": f"because {name}"}] if state else []
+        await api.request("PATCH", f"/api/v1/nodes/{name}/status", {"status": {"conditions": conditions}}, merge)
+
+    labels = {"app": "table"}
+    await api.apply({"apiVersion": "v1", "kind": "ServiceAccount", "metadata": {"name": "default"}})
+    pod = {"containers": [{"name": "a", "image": "a"}], "automountServiceAccountToken": False}
+    spec = {"selector": {"matchLabels": labels}, "template": {"metadata": {"labels": labels}, "spec": pod}}
+    await api.apply({"apiVersion": "apps/v1", "kind": "DaemonSet", "metadata": {"name": "table"}, "spec": spec})
+    counts = {"observedGeneration": 1, "desiredNumberScheduled": 12, "numberReady": 1}
+    await api.request("PATCH", "/apis/apps/v1/namespaces/default/daemonsets/table/status", {"status": counts}, merge)
+    for number in range(12):
+        metadata = {"name": f"table-{number:02}", "labels": labels}
+        await api.apply({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": pod})
+    container = {"name": "a", "state": {"waiting": {"reason": "ImagePullBackOff"}}}
+    path = "/api/v1/namespaces/default/pods/table-11/status"
+    await api.request("PATCH", path, {"status": {"containerStatuses": [container]}}, merge)
+
+    async def reported() -> None:
+        (nodes,) = await addons.check_nodes(api, [*states, "missing"], states)
+        assert nodes.hosts == ("broken", "lost", "new", "missing")
+        assert "because broken" in nodes.detail
+        problem = (await addons.check(api, addons.Addon("DaemonSet", NAMESPACE, "table"))).problem
+        assert problem is not None
+        assert (problem.reason, "table-11" in problem.detail) == ("AddonCannotStart", True)
+
+    await eventually(reported)  # tables come from the server's cache

@@ -111,3 +111,14 @@ def test_frozen_etcd_is_reported_at_once(operator: Operator) -> None:
         found = findings(operator)
     assert "etcd" in unhealthy(found)
     assert "APICheckFailed" in {each["reason"] for each in found}
+
+
+def test_an_agent_checks_its_host_without_being_asked(operator: Operator) -> None:
+    def reported() -> set[str]:
+        (host,) = json.loads(operator.first.run("kfctl", "nodes", "-o", "json"))
+        return {each["name"] for each in (host["status"] or {}).get("checks") or ()}
+
+    with frozen(operator, r"^\S*kube-proxy( |$)"):
+        assert "KubeProxyUnhealthy" not in reported()
+        operator.first.run("systemctl", "restart", "kubefort-agent")  # the first check follows within ten seconds
+        operator.retry("the agent reports the frozen kube-proxy", lambda: "KubeProxyUnhealthy" in reported(), 45)
