@@ -68,12 +68,14 @@ def groups(overview: Overview) -> tuple[HostGroup, ...]:
 def of_hosts(overview: Overview, ignored: Collection[str] = ()) -> Iterator[Finding]:
     """Yield a finding for each large group of hosts, then those of single hosts. Skip the `ignored` reasons."""
     single: dict[Concern, list[Finding]] = {}
+    by_concern = {Concern(each.reason, each.subject, each.severity): each for each in groups(overview)}
     for host in overview.known_hosts:
         for concern, evidence in concerns.of_host(host, overview.time, overview.version):
+            merged = concern._replace(subject="")
+            key = merged if concern not in by_concern and merged in by_concern else concern
             if concern.reason not in ignored:
-                single.setdefault(concern, []).append(_finding(concern, evidence, host, overview))
-    for group in groups(overview):
-        concern = Concern(group.reason, group.subject, group.severity)
+                single.setdefault(key, []).append(_finding(concern, evidence, host, overview))
+    for concern, group in by_concern.items():
         described = {each.host for each in single.get(concern, ())}
         if group.reason not in ignored and (len(group.hosts) > fleet.EXAMPLES or not described >= {*group.hosts}):
             yield _of_group(group, single.pop(concern, []))

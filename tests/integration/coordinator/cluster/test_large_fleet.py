@@ -71,7 +71,7 @@ class Fleet(Notifier):
         for id in () if name in self.frozen else checks.pending(name):
             checks.acknowledge(name, id)
             if name not in self.slow:
-                checks.answer(name, id, HostHealth(checks=reported.checks or ()))
+                checks.answer(name, id, HostHealth(reported.conditions, checks=reported.checks or ()))
 
     async def found(self, query: HostQuery = SCREEN, *, thorough: bool = False) -> list[tuple[str, str, int]]:
         overview = await self.client.checked_overview(query, thorough=thorough)
