@@ -34,6 +34,7 @@ class AgentSession:
         checks_health: Whether the agent runs a health check on request.
         trusts: The digest of the CA bundle with which the agent last connected.
         paced: Whether the agent was told to report only changes.
+        reports: How many statuses the agent has sent. Pings do not count.
         asked: How often the coordinator has asked for a status that was not due.
         drift_repairs: The number of DriftRepaired events that the agent sent to this coordinator.
     """
@@ -50,6 +51,7 @@ class AgentSession:
     trusts: str = ""
     paced: bool = False
     asked: int = 0
+    reports: int = 0
     drift_repairs: int = 0
     _seen_at: float = 0.0
 
@@ -143,7 +145,7 @@ class AgentSessions:
         """Store a status. Notify only if it changed, because most reports repeat the previous one."""
         session = self.session(host)
         differs = session.status is None or _stable_fields(status) != _stable_fields(session.status)
-        session.status = status
+        session.status, session.reports = status, session.reports + 1
         session.saw(self._clock())
         (self.troubled.discard if status.healthy else self.troubled.add)(host)
         if differs:

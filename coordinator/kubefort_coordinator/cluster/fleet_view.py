@@ -31,7 +31,7 @@ class _Entry:
 
 
 class FleetView:
-    """Compares the sources of each row on every call, which takes about a microsecond per host and misses no change."""
+    """Compares the sources of each row on every call, which is cheap and needs no notification of changes."""
 
     def __init__(self, coordinator: Coordinator) -> None:
         self._coordinator = coordinator
@@ -53,12 +53,13 @@ class FleetView:
             session, entry = coordinator.sessions.session(name), self._entries.get(name)
             generation = coordinator.publisher.generation(name) if cluster and session.status else 0
             diverged = coordinator.fencing.diverged_fields(name)
-            sources = host, session.status, session.connections, session.refused, generation, diverged
+            reports = session.reports if session.status else None  # a ping replaces the status, but changes no row
+            sources = host, reports, session.connections, session.refused, generation, diverged
             if entry is None or entry.sources != sources or not entry.since <= now < entry.until:
                 seen = self._describe(host, now, generation)
                 expiry = host.certificate_not_after if host.certificate_not_after > now else math.inf
                 entry = _Entry(sources, now, min(expiry, concerns.next_change(seen, now)), self._row(seen, now))
-            entry.sources, entries[name] = sources, entry  # do not keep an older, equal status alive
+            entries[name] = entry
             if answers and name in answers:
                 rows.append(self._row(_with_answer(self._describe(host, now, generation), answers[name]), now))
             else:
