@@ -138,7 +138,7 @@ class Source:
         return await self._ask(answer, lambda client: client.operation(listed.id), interval)
 
     def _query(self, key: Hashable) -> Answer[Any]:
-        answer = self._queries[key] = self._queries.pop(key, None) or Answer()
+        answer = self._queries[key] = self._queries.pop(key, Answer())
         if len(self._queries) > MAX_QUERIES and (task := self._queries.pop(next(iter(self._queries))).task):
             task.cancel()
         return answer
@@ -169,7 +169,7 @@ class Source:
 
     async def _disconnect(self) -> None:
         self._client = None
-        answers = (self.check, self._etcd, self.event_stream, *self._queries.values())
+        answers: tuple[Answer[Any], ...] = (self.check, self._etcd, self.event_stream, *self._queries.values())
         for task in (each.task for each in answers if each.task):
             task.cancel()
         await self._connection.aclose()
