@@ -86,6 +86,7 @@ class Coordinator:
         self.routes = RouteFeed(self.records, PodRoutes(self.records))
         self.fencing = Fencing(self.records, self.publisher, self.routes, self.events, lambda: self.clock())
 
+        self._responded: dict[tuple[str, ...], int] = {}
         self.node_survey = NodeSurvey()
         self.services = ServiceProgress()
         self.pacing = Pacing(self.records)
@@ -105,7 +106,8 @@ class Coordinator:
         """Return a client for the API servers on the named hosts (default: all control-plane hosts)."""
         chosen = [self.records.require_host(name) for name in hosts] or self.hosts.control_planes()
         servers = [f"https://{host_port(host.address)}" for host in chosen]
-        return KubernetesClient(servers, *self.credentials.client_tls("kubernetes", "system:masters"))
+        tls = self.credentials.client_tls("kubernetes", "system:masters")
+        return KubernetesClient(servers, *tls, responded=self._responded)
 
     def etcd(self, *hosts: HostRecord) -> EtcdClient:
         """Return a client for the external etcd if there is one, else for the members on `hosts` (default: all)."""

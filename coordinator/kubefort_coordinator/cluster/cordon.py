@@ -15,6 +15,7 @@ from kubefort_coordinator.cluster.services.holders import move_away
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired.render import version_of
 from kubefort_coordinator.state.records import Cordon, HostRecord
+from kubefort_coordinator.util.notifier import Notifier
 
 LOG = log.get("cordons")
 RETRY_INTERVAL_S = 5.0
@@ -101,11 +102,14 @@ def _first(waits: list[str]) -> str:
 
 def orphaned(coordinator: Coordinator) -> list[str]:
     """Return the hosts that are still cordoned for an operation that is no longer running, and can be released."""
+    return [host.name for host in _left_cordoned(coordinator) if not is_away(coordinator, host)]
+
+
+def _left_cordoned(coordinator: Coordinator) -> list[HostRecord]:
     busy = {
         name for record in coordinator.records.operations() if record.state.status == "running" for name in record.hosts
     }
-    held = (host for host in coordinator.records.hosts() if host.cordon is not None and host.name not in busy)
-    return [host.name for host in held if not is_away(coordinator, host)]
+    return [host for host in coordinator.records.hosts() if host.cordon is not None and host.name not in busy]
 
 
 def is_away(coordinator: Coordinator, host: HostRecord) -> bool:
@@ -120,13 +124,25 @@ def is_away(coordinator: Coordinator, host: HostRecord) -> bool:
 
 async def run(coordinator: Coordinator) -> None:
     """Release the nodes that a failed, aborted or paused operation left cordoned. Runs until cancelled."""
-    while True:
-        seen = coordinator.changed.count
-        names = orphaned(coordinator)
-        for name in names:
-            try:
-                await release(coordinator, name)
-            except KubefortError as error:
-                LOG.warning("cannot uncordon node", host=name, error=error.message)
-        await coordinator.changed.wait(seen, RETRY_INTERVAL_S if orphaned(coordinator) else None)
-        await asyncio.sleep(BATCH_DELAY_S)  # changes come in bursts, and each pass reads every host
+    stopped = Notifier()
+
+    def watch(kind: str, id: str) -> None:
+        """Wake the loop only when an operation stops, because each pass reads every host."""
+        if kind == "operation":
+            record = coordinator.records.operation(id)
+            if record is None or record.state.status != "running":
+                stopped.notify()
+
+    coordinator.records.watchers.append(watch)
+    try:
+        while True:
+            seen = stopped.count
+            for name in orphaned(coordinator):
+                try:
+                    await release(coordinator, name)
+                except KubefortError as error:
+                    LOG.warning("cannot uncordon node", host=name, error=error.message)
+            await stopped.wait(seen, RETRY_INTERVAL_S if _left_cordoned(coordinator) else None)
+            await asyncio.sleep(BATCH_DELAY_S)
+    finally:
+        coordinator.records.watchers.remove(watch)

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import stat
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
@@ -28,7 +29,7 @@ from kubefort_coordinator.state.store import Store
 from kubefort_coordinator.state.store.etcd import PREFIX, EtcdStore
 from kubefort_coordinator.state.store.sqlite import SqliteStore
 
-REPLICATED_FILES = ("pki/**/*", "secrets/**/*", "s3-credentials", RECEIPT)
+REPLICATED_FILES = ("pki", "secrets", "s3-credentials", RECEIPT)
 NOTE = "no-space"
 """The key under which a coordinator that freed space in etcd leaves the event for the next leader."""
 _PROVIDED = f"secrets/{provided.SECRET_PREFIX}"
@@ -45,6 +46,7 @@ class Replica:
             directory / paths.REPLICA.name, self._keys, _read(initial_config.key), self._store_key_files
         )
         self._files_index = 0
+        self._replicated: object = None
 
     @property
     def is_leader(self) -> bool:
@@ -133,22 +135,39 @@ class Replica:
         ca, certificate, key = map(_read, config.etcd_files)
         return config.etcd, ca, certificate, key
 
+    def _key_files(self) -> dict[str, tuple[int, int, int]]:
+        """Return the inode, size and change time of each replicated file, by its path in the state directory."""
+        found, names = {}, [*REPLICATED_FILES]
+        while names:
+            name = names.pop()
+            with contextlib.suppress(FileNotFoundError):
+                status = os.stat(path := f"{self._directory}/{name}")
+                if stat.S_ISDIR(status.st_mode):
+                    names += (f"{name}/{each}" for each in os.listdir(path))
+                elif stat.S_ISREG(status.st_mode):
+                    found[name] = status.st_ino, status.st_size, status.st_ctime_ns
+        return found
+
     def _on_disk(self) -> dict[str, bytes]:
-        found = (path for pattern in REPLICATED_FILES for path in self._directory.glob(pattern) if path.is_file())
-        return {path.relative_to(self._directory).as_posix(): path.read_bytes() for path in found}
+        return {name: (self._directory / name).read_bytes() for name in self._key_files()}
 
     def _store_key_files(self, store: Store) -> None:
         """Add changed key files to the transaction, so that a key is replicated no later than a record that uses it."""
+        if (versions := self._key_files()) == self._replicated:
+            return
         on_disk, recorded = self._on_disk(), dict(store.items("file"))
-        for name, content in on_disk.items() - recorded.items():
+        changed, missing = on_disk.items() - recorded.items(), recorded.keys() - on_disk.keys()
+        # Only a comparison that leaves nothing to do is remembered, because this transaction may still fail.
+        self._replicated = None if changed or any(name.startswith(_PRUNED) for name in missing) else versions
+        for name, content in changed:
             store.put("file", name, content)
-        missing = recorded.keys() - on_disk.keys()
         used = in_use(Records(store)) if any(name.startswith(_PROVIDED) for name in missing) else set()
         for name in missing:  # other keys are never deleted: if lost here, they stay elsewhere
             if name.startswith(_PRUNED) and name.removeprefix("secrets/") not in used:
                 store.delete("file", name)
 
     def _write_key_files(self) -> None:
+        self._replicated = None
         on_disk, recorded = self._on_disk(), dict(self.store.items("file"))
         for name, content in recorded.items() - on_disk.items():
             files.make_directory((self._directory / name).parent, 0o700)

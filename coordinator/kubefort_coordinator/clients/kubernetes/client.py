@@ -47,7 +47,8 @@ class KubernetesClient:
     """A client for the first of `servers` ("https://host:6443") that responds. It keeps no connections open.
 
     Every method raises Unavailable if no server gives a valid response, and ApiError if one rejects the request.
-    `timeout` is in seconds per request and server. The certificates and the key are PEM.
+    `timeout` is in seconds per request and server. The certificates and the key are PEM. Clients that share
+    `responded` start with the server that last responded to any of them, so that a dead one delays only one request.
     """
 
     def __init__(
@@ -57,17 +58,18 @@ class KubernetesClient:
         certificate_pem: bytes,
         key_pem: bytes,
         timeout: float = 10.0,
+        responded: dict[tuple[str, ...], int] | None = None,
     ) -> None:
         self.servers = tuple(server.rstrip("/") for server in servers)
         self.timeout = timeout
         self._context = http.client_context(ca_pem, certificate_pem, key_pem)
-        self._last = 0
+        self._responded = {} if responded is None else responded
         self._kinds = dict(KNOWN)
 
     @property
     def server(self) -> str:
         """The server that responded last."""
-        return self.servers[self._last]
+        return self.servers[self._order()[0]]
 
     async def request(
         self, method: str, path: str, body: object = None, content_type: str = "application/json"
@@ -101,7 +103,7 @@ class KubernetesClient:
             except Unavailable as error:
                 failure = error
                 continue
-            self._last = index
+            self._responded[self.servers] = index
             return found
         raise failure
 
@@ -274,8 +276,8 @@ class KubernetesClient:
         return await self.delete("Node", name)
 
     def _order(self) -> Sequence[int]:
-        count = len(self.servers)
-        return [(self._last + step) % count for step in range(count)]
+        count, last = len(self.servers), self._responded.get(self.servers, 0)
+        return [(last + step) % count for step in range(count)]
 
     async def _path_of(self, wanted: Object) -> str:
         metadata = wanted["metadata"]

@@ -7,6 +7,7 @@ This module does not retry or follow redirects, and it ignores proxies, CAs and 
 from __future__ import annotations
 
 import contextlib
+import functools
 import logging
 import os
 import socket
@@ -52,6 +53,7 @@ class Response:
     body: bytes
 
 
+@functools.lru_cache(maxsize=2)  # building one takes longer than a request
 def client_context(ca_pem: bytes, certificate_pem: bytes, key_pem: bytes) -> ssl.SSLContext:
     """Build a TLS context that trusts only this CA and presents this client certificate.
 

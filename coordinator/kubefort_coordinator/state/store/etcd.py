@@ -33,6 +33,10 @@ PREFIX = "/kubefort/"
 HEAD = "head"
 PART = 512 << 10
 ENTRIES_KEPT = 300
+"""The log starts again with a full copy after this many entries, or half as many as there are documents if that is
+more. The copies then cost each transaction the same in a fleet of any size."""
+LOG_BYTES = 16 << 20
+"""It also starts again when one leader has added this much to it."""
 NONCE = 12
 TIMEOUT_S = 10.0
 
@@ -69,6 +73,7 @@ class EtcdStore(SqliteStore):
         self.leadership: Leadership | None = None
         self._keys, self._cipher, self._with_commit = keys, AESGCM(key), with_commit
         self._changes: list[Change] | None = None
+        self._documents = self._logged_bytes = 0
 
     @property
     def applied_index(self) -> Head:
@@ -101,7 +106,7 @@ class EtcdStore(SqliteStore):
 
     def hand_over(self, successor: str) -> None:
         """Close and delete the log, and name the coordinator that continues from its local file."""
-        self._write(HEAD, encode(Head(successor=successor)), ("log/", "log0"))
+        self._write({HEAD: encode(Head(successor=successor))}, ("log/", "log0"))
 
     @contextlib.contextmanager
     def transaction(self) -> Iterator[None]:
@@ -152,31 +157,42 @@ class EtcdStore(SqliteStore):
             self.add_event(body, name)
 
     def _append(self, changes: list[Change]) -> Head:
-        """Append an entry. The head is written last, which makes an entry of several parts atomic."""
+        """Append an entry. The head is written with the last part, which makes an entry of several parts atomic."""
         applied = self.applied_index
         head, drop = Head(applied.first, applied.last + 1, os.urandom(8).hex()), None
-        if not applied.last or head.last - head.first >= ENTRIES_KEPT:
+        if not applied.last or self._is_long(head.last - head.first):
             documents = self._execute("SELECT kind, name, body FROM documents WHERE kind!=? ORDER BY number", (HEAD,))
             changes = [*documents, *self._execute("SELECT '', owner, body FROM events ORDER BY number")]
             head, drop = Head(head.last, head.last, head.mark), ("log/", _name(head.last, 0))
-        packed = lzma.compress(msgspec.msgpack.encode(changes), preset=1)
+        packed = _compress(msgspec.msgpack.encode(changes))
         for part, start in enumerate(range(0, len(packed), PART)):
             name, nonce = _name(head.last, part), os.urandom(NONCE)
-            self._write(name, nonce + self._cipher.encrypt(nonce, packed[start : start + PART], name.encode()))
-        self._write(HEAD, encode(head), drop)
+            put = {name: nonce + self._cipher.encrypt(nonce, packed[start : start + PART], name.encode())}
+            if start + PART < len(packed):
+                self._write(put)
+            else:
+                self._write(put | {HEAD: encode(head)}, drop)
+        self._logged_bytes = 0 if drop else self._logged_bytes + len(packed)
         return head
 
-    def _write(self, name: str, value: bytes, drop: tuple[str, str] | None = None) -> None:
-        """Write a key, provided that this replica leads and the head in etcd matches the local file.
+    def _is_long(self, entries: int) -> bool:
+        """Return whether a log with this many entries is due for a full copy."""
+        if entries >= max(ENTRIES_KEPT, self._documents // 2):  # counting takes time, so not in every transaction
+            (self._documents,) = self._execute("SELECT count(*) FROM documents").fetchone()
+        return entries >= max(ENTRIES_KEPT, self._documents // 2) or self._logged_bytes > LOG_BYTES
+
+    def _write(self, put: dict[str, bytes], drop: tuple[str, str] | None = None) -> None:
+        """Write keys atomically, provided that this replica leads and the head in etcd matches the local file.
 
         Resign if the outcome is unknown. The next leader reads the authoritative state from etcd.
         """
         leadership, why = self.leadership, "its lease has expired"
         expected = {HEAD: self.get(HEAD, self._keys.prefix) or b""}
+        name, value = [*put.items()][-1]
         end = time.monotonic() + TIMEOUT_S
         while leadership is not None and leadership.is_held and time.monotonic() < end:
             try:
-                if self._keys.write(leadership.fence | expected, {name: value}, drop) or self._keys.get(name) == value:
+                if self._keys.write(leadership.fence | expected, put, drop) or self._keys.get(name) == value:
                     return
                 break
             except Unavailable as error:
@@ -200,6 +216,12 @@ class EtcdStore(SqliteStore):
             except (InvalidTag, ValueError) as error:
                 raise KubefortError(f"{self._keys.prefix}{name} in etcd was not written by a coordinator") from error
         return msgspec.msgpack.decode(b"".join(parts), type=list[Change])
+
+
+def _compress(data: bytes) -> bytes:
+    """Compress with a dictionary no larger than the data: most entries are small, and setting one up takes time."""
+    dictionary = min(max(len(data), 4096), 1 << 20)
+    return lzma.compress(data, filters=[{"id": lzma.FILTER_LZMA2, "preset": 1, "dict_size": dictionary}])
 
 
 def _name(entry: int, part: int) -> str:

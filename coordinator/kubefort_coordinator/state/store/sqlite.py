@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import heapq
 import sqlite3
 from collections.abc import Iterator
 from pathlib import Path
@@ -123,11 +124,21 @@ class SqliteStore:
             while used > OWNER_BYTES:
                 used -= self._drop_oldest_event(owner)
             if number % TRIM_INTERVAL == 0:
-                sizes = dict(self._execute("SELECT owner, sum(size) FROM events GROUP BY owner ORDER BY min(number)"))
-                while sum(sizes.values()) > EVENT_LOG_BYTES:
-                    largest = max(sizes, key=sizes.__getitem__)
-                    sizes[largest] -= self._drop_oldest_event(largest)
+                self._trim_events()
         return number
+
+    def _trim_events(self) -> None:
+        """Make the log fit, at the expense of the owners that use the most space. There may be thousands of owners."""
+        (excess,) = self._execute("SELECT sum(size) - ? FROM events", (EVENT_LOG_BYTES,)).fetchone()
+        if not excess or excess < 0:
+            return
+        query = "SELECT -sum(size), min(number), owner FROM events GROUP BY owner ORDER BY 1, 2 LIMIT ?"
+        largest = self._execute(query, (excess // MIN_EVENT_BYTES + 1,)).fetchall()  # sorted, and therefore a heap
+        while excess > 0:
+            size, first, owner = largest[0]
+            freed = self._drop_oldest_event(owner)
+            heapq.heapreplace(largest, (size + freed, first, owner))
+            excess -= freed
 
     def _drop_oldest_event(self, owner: str) -> int:
         """Delete the oldest event of an owner and return its size."""

@@ -199,3 +199,32 @@ async def test_audit_log_reaches_the_next_leader(hosts: Hosts, tmp_path: Path) -
     log = AuditLog(hosts.leader(), tmp_path)
     written = [log.record(AuditEntry(number, "operator/alice", "CreateToken", "succeeded")) for number in range(6)]
     assert await AuditLog(hosts.leader(), tmp_path).read("", 0.0, (99.0, ""), 99) == written[::-1]
+
+
+def test_what_a_commit_sends_to_etcd_does_not_grow(hosts: Hosts, monkeypatch: pytest.MonkeyPatch) -> None:
+    store, write, sent, costs = hosts.leader(), hosts.keys.write, list[int](), list[int]()
+
+    def counting(only_if: Any, put: dict[str, bytes], *rest: Any) -> bool:
+        sent.append(sum(map(len, put.values())))
+        return write(only_if, put, *rest)
+
+    monkeypatch.setattr(hosts.keys, "write", counting)
+    for count in (20, 200):
+        with store.transaction():
+            for number in range(count):
+                store.put("host", f"w{number}", os.urandom(1000))
+        sent.clear()
+        for _ in range(100):
+            store.put("host", "w0", os.urandom(1000))
+        assert len(sent) == 100, "one request for each commit"
+        costs.append(sum(sent))
+    assert costs[1] < 1.3 * costs[0]
+    assert hosts.follower().items("host") == store.items("host")
+
+
+def test_large_entries_restart_the_log_early(hosts: Hosts, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(etcd, "LOG_BYTES", 5000)
+    store = hosts.leader()
+    for _ in range(3):
+        store.put("host", "a", os.urandom(6000))
+    assert (store.applied_index.first, hosts.keys.get(etcd._name(2, 0))) == (3, b"")

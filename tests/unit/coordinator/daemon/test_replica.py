@@ -19,7 +19,7 @@ def test_pruned_file_leaves_every_replica_but_a_lost_one_is_restored(tmp_path: P
         cluster = Cluster("v1.36.2", files=(HostFile("/etc/a", "stored:" + "a" * 32),))
         Records(store).put_cluster(ClusterRecord(cluster, "cp-1"))
         leader, follower = Replica.__new__(Replica), Replica.__new__(Replica)  # without a connection to etcd
-        vars(leader).update(_directory=tmp_path / "leader")
+        vars(leader).update(_directory=tmp_path / "leader", _replicated=None)
         vars(follower).update(_directory=tmp_path / "follower", store=store)
         for name in (used, replaced, "pki/ca.key"):
             store.put("file", name, b"secret")
@@ -33,7 +33,7 @@ def test_follower_can_lead_at_each_step_of_a_fleet_ca_rotation(tmp_path: Path) -
     with contextlib.closing(SqliteStore(tmp_path / "store.db")) as store:
         records = Records(store)
         leader, follower = Replica.__new__(Replica), Replica.__new__(Replica)
-        vars(leader).update(_directory=tmp_path / "leader")
+        vars(leader).update(_directory=tmp_path / "leader", _replicated=None)
         vars(follower).update(_directory=tmp_path / "follower", store=store)
         pki, copy = Pki(tmp_path / "leader", records.fleet_ca), Pki(tmp_path / "follower", records.fleet_ca)
         pki.ensure_fleet_ca()

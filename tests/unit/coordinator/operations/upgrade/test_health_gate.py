@@ -139,3 +139,17 @@ async def test_gate_command_blocks_until_it_succeeds(fleet: Fleet, api: Api, tmp
     (tmp_path / "check.good").touch()
     fleet.passed += 3
     assert await gate.run(fleet.coordinator) is DONE
+
+
+async def test_between_two_lists_the_gate_reads_a_node_whose_agent_has_gone(fleet: Fleet, api: Any) -> None:
+    async def get(kind: str, name: str) -> dict[str, Any]:
+        return {"metadata": {"name": name}, "status": {"conditions": [{"type": "Ready", "status": "Unknown"}]}}
+
+    coordinator, api.get = fleet.coordinator, get
+    coordinator.publisher.update_host("w1", joined=True)
+    fleet.deaf = {"w1"}
+    coordinator.node_survey.listed(5000, 0.0)
+    assert await health_gates.nodes(coordinator, HealthBaseline()) == ""
+    coordinator.sessions.disconnected("w1")
+    assert "w1" in await health_gates.nodes(coordinator, HealthBaseline())
+    assert api.listed == 0
