@@ -17,7 +17,7 @@ from kubefort.system.paths import DATABASE, ENROLMENT_PORT, FLEET_PORT
 
 from kubefort_coordinator.agents.budgets import HostBudgets
 from kubefort_coordinator.agents.log_relay import LogRelay
-from kubefort_coordinator.agents.node_survey import NodeSurvey
+from kubefort_coordinator.agents.node_sample import NodeSample
 from kubefort_coordinator.agents.pacing import Pacing
 from kubefort_coordinator.agents.remote_checks import RemoteChecks
 from kubefort_coordinator.agents.sessions import AgentSessions
@@ -87,7 +87,7 @@ class Coordinator:
         self.fencing = Fencing(self.records, self.publisher, self.routes, self.events, lambda: self.clock())
 
         self._responded: dict[tuple[str, ...], int] = {}
-        self.node_survey = NodeSurvey()
+        self.node_sample = NodeSample()
         self.services = ServiceProgress()
         self.pacing = Pacing(self.records)
         self.sessions = AgentSessions(self.changed, clock, self.pacing.of)

@@ -44,13 +44,13 @@ def participants(coordinator: Coordinator) -> list[HostRecord]:
 
 
 async def _readiness(coordinator: Coordinator) -> dict[str, tuple[bool, str] | None]:
-    """Return whether each node that the survey chooses is Ready, or None if it has not registered."""
-    survey, kubernetes, skipped = coordinator.node_survey, coordinator.kubernetes(), _skipped(coordinator)
+    """Return whether each node that the sample chooses is Ready, or None if it has not registered."""
+    sample, kubernetes, skipped = coordinator.node_sample, coordinator.kubernetes(), _skipped(coordinator)
     planes = (host.name for host in coordinator.hosts.control_planes())
-    names = survey.to_read({*planes, *coordinator.sessions.troubled} - skipped, coordinator.monotonic())
+    names = sample.to_read({*planes, *coordinator.sessions.troubled} - skipped, coordinator.monotonic())
     if names is None:
         found = {node["metadata"]["name"]: readiness(node) async for page in kubernetes.pages("Node") for node in page}
-        survey.listed(len(found), coordinator.monotonic())
+        sample.listed(len(found), coordinator.monotonic())
         return {host.name: found.get(host.name) for host in participants(coordinator)}
     members = [
         host.name for host in filter(None, map(coordinator.records.host, sorted(names - skipped))) if host.joined
@@ -66,7 +66,7 @@ async def nodes(coordinator: Coordinator, baseline: HealthBaseline) -> str:
         for name, found in (await _readiness(coordinator)).items()
         if found is None or not found[0]
     }
-    coordinator.node_survey.found(waits)
+    coordinator.node_sample.found(waits)
     if waits:
         return next(iter(waits.values()))
     servers = await asyncio.gather(

@@ -21,7 +21,7 @@ class Answers(Generic[T]):
     Attributes:
         results: What the work returned.
         failures: What the work raised; a TimeoutError if it was cancelled for taking too long.
-        not_asked: The hosts whose turn had not come when the total time ran out.
+        not_asked: The hosts whose work had not started when the total time ran out.
     """
 
     results: dict[str, T]

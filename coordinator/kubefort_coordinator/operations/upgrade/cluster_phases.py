@@ -55,7 +55,7 @@ class CheckCluster(Phase):
         checks = [check for name, check in health_gates.CONDITIONS.items() if name not in (*self.ignored, "pods")]
         waits = [host_health.healthy(coordinator, host.name) for host in hosts]
         if not any(waits):
-            coordinator.node_survey.reset()
+            coordinator.node_sample.reset()
             waits = [await check(coordinator, HealthBaseline()) for check in checks]
         if any(waits):
             return wait_for_all(waits, 2.0)

@@ -148,7 +148,7 @@ async def test_between_two_lists_the_gate_reads_a_node_whose_agent_has_gone(flee
     coordinator, api.get = fleet.coordinator, get
     coordinator.publisher.update_host("w1", joined=True)
     fleet.deaf = {"w1"}
-    coordinator.node_survey.listed(5000, 0.0)
+    coordinator.node_sample.listed(5000, 0.0)
     assert await health_gates.nodes(coordinator, HealthBaseline()) == ""
     coordinator.sessions.disconnected("w1")
     assert "w1" in await health_gates.nodes(coordinator, HealthBaseline())

@@ -10,7 +10,7 @@ LIST_INTERVAL_S = 600.0
 MAX_SINGLE_READS = 25
 
 
-class NodeSurvey:
+class NodeSample:
     """What has happened since all Nodes were last listed. Kept in memory only, so a new coordinator lists them."""
 
     def __init__(self) -> None:
