@@ -190,13 +190,11 @@ class Client:
 
     async def operation(self, id: str) -> OperationState:
         """Return an operation with all its phases. The overview has only a summary of one that has many."""
-        call = self._stub.WatchOperation(wire.WatchOperationRequest(id=id, once=True), timeout=REQUEST_TIMEOUT_S)
+        request = wire.WatchOperationRequest(id=id, once=True)
         try:
-            answer = await self._call(call.read())
-        finally:
-            call.cancel()
-        if answer is grpc.aio.EOF:
-            raise Unavailable(f"the coordinator at {self.address} did not send {id}", "re-run the command")
+            (answer,) = [each async for each in self._stub.WatchOperation(request, timeout=REQUEST_TIMEOUT_S)]
+        except grpc.aio.AioRpcError as error:
+            raise as_user_error(error, self.address) from error
         return _operation(answer.operation)
 
     async def whole(self, state: OperationState) -> OperationState:
