@@ -1,4 +1,4 @@
-"""Check that the cluster has a network plugin, room for more hosts, and something that enforces its policies."""
+"""Check that the cluster has a network plugin, pod CIDRs for more hosts, and something that enforces its policies."""
 
 from __future__ import annotations
 
