@@ -69,7 +69,7 @@ def findings(found: Iterable[Finding]) -> list[Data]:
         key = f"{each.host}/{each.reason}/{each.command}"
         while key in rows:
             key += "+"
-        rows[key] = {"key": key, **vars(each)}
+        rows[key] = {"key": key, **vars(each), "hosts": each.hosts[:MAX_NAMES], "hostsTotal": len(each.hosts)}
     return list(rows.values())
 
 

@@ -10,10 +10,10 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Generic, TypeVar
 
-import msgspec
 from kubefort.errors import KubefortError, Refused, Unavailable
 from kubefort.model.etcd_status import EtcdStatus
-from kubefort.model.fleet import CONTROL_PLANES, HostQuery
+from kubefort.model.fleet import HostQuery
+from kubefort.model.health import PENDING
 from kubefort.model.operation import OperationState
 from kubefort.model.overview import Overview
 from kubefort.model.status import Event
@@ -25,10 +25,8 @@ T = TypeVar("T")
 
 REFRESH_S, ETCD_S, CHECK_S, RECHECK_S = 2.0, 5.0, 30.0, 10.0
 """Seconds between two calls. A health check comes after RECHECK_S if it found errors or if hosts have changed."""
-HOSTS_PER_S = 20
-"""A health check asks every agent, so a large fleet gets one second between checks for this many hosts."""
 PHASES_PER_S = 1000
-"""Likewise, for the phases of a running operation."""
+"""A running operation gets one second between two calls for this many phases."""
 PAGE_WAIT_S = 1.0
 """How long a request from the page waits for a call. It then gets the previous answer."""
 TIMEOUT_S, CHECK_TIMEOUT_S = 12.0, 40.0
@@ -155,7 +153,7 @@ class Source:
             if self._client is None:
                 self._client = await self._connection.enter_async_context(connect(self._config))
                 self._connected = time.time()
-            overview = await _limited(TIMEOUT_S, self._client, _sample(self._client))
+            overview = await _limited(TIMEOUT_S, self._client, self._client.overview(HostQuery(limit=SAMPLE)))
         except KubefortError:
             await self._disconnect()  # the next call reads the credentials and the coordinators' addresses again
             raise
@@ -176,21 +174,20 @@ class Source:
 
     def _check_interval(self, overview: Overview) -> float:
         problems = self.check.value.health.problems if self.check.value and self.check.value.health else ()
-        doubtful = self.check.error or any(each.severity == "error" for each in problems)
-        if doubtful or self._checked_for != overview.summary.states:
-            return max(RECHECK_S, overview.summary.hosts / HOSTS_PER_S / 3)
-        return max(CHECK_S, overview.summary.hosts / HOSTS_PER_S)
+        doubtful = self.check.error or any(each.severity == "error" or each.reason == PENDING for each in problems)
+        return RECHECK_S if doubtful or self._checked_for != overview.summary.states else CHECK_S
 
     @property
     def current_check(self) -> Overview | None:
         """The last health check, unless it failed since or is from before the page was last in the background."""
-        hosts = self.live.value.summary.hosts if self.live.value else 0
-        expired = self.check.age > max(CHECK_S, hosts / HOSTS_PER_S) + CHECK_TIMEOUT_S
+        expired = self.check.age > CHECK_S + CHECK_TIMEOUT_S
         return None if expired or self.check.error else self.check.value
 
     async def _check(self, client: Client, overview: Overview) -> Overview:
         self._checked_for = overview.summary.states
-        return await _limited(CHECK_TIMEOUT_S, client, client.checked_overview())
+        return await _limited(
+            CHECK_TIMEOUT_S, client, client.checked_overview(HostQuery(states=("NotReady", "Unknown"), limit=SAMPLE))
+        )
 
     async def _follow_events(self, client: Client) -> None:
         """Receive events until no tab has asked for IDLE_S. A new stream repeats the stored events."""
@@ -210,15 +207,6 @@ class Source:
             self.events.setdefault(event, self._event_count)
             if len(self.events) > MAX_EVENTS:
                 del self.events[next(iter(self.events))]
-
-
-async def _sample(client: Client) -> Overview:
-    overview = await client.overview(HostQuery(limit=SAMPLE))
-    planes = [host for host in overview.hosts if host.role == CONTROL_PLANES.role]
-    if len(planes) == overview.summary.roles.get(CONTROL_PLANES.role, 0):
-        return overview
-    more = (await client.overview(CONTROL_PLANES)).hosts
-    return msgspec.structs.replace(overview, hosts=(*{host.name: host for host in (*overview.hosts, *more)}.values(),))
 
 
 async def _limited(seconds: float, client: Client, call: Awaitable[T]) -> T:

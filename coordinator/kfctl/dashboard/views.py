@@ -12,6 +12,7 @@ import msgspec
 from kubefort.errors import InvalidInput, KubefortError, Refused, Unavailable
 from kubefort.model import fleet, selector
 from kubefort.model.fleet import HostQuery
+from kubefort.model.health import PENDING
 from kubefort.model.operation import OperationState
 from kubefort.model.overview import HostOverview, Overview
 from kubefort.model.status import Event
@@ -58,6 +59,8 @@ async def state(source: Source, params: Params) -> Data:
     overview, cluster = picture.overview, picture.overview.cluster
     states = Counter(overview.summary.states) + Counter(each.state for each in picture.flagged.values())
     states["Ready"] -= len(picture.flagged)
+    if picture.flagged and (checked := source.current_check) and checked.summary.matched > len(checked.hosts):
+        states = Counter(checked.summary.states)  # more hosts are flagged than were fetched
     return {
         "connection": _connection(source),
         "cluster": {
@@ -77,12 +80,10 @@ async def state(source: Source, params: Params) -> Data:
 
 def _picture(source: Source, live: Overview) -> Picture:
     checked = source.current_check
-    listed = {each.name: each for each in live.hosts}
-    if checked is not None and len(listed) < live.summary.hosts:
-        # The live hosts include all that are not Ready, unless there are too many. Another one has recovered.
-        crowded = live.summary.hosts - live.summary.states.get("Ready", 0) > sum(h.state != "Ready" for h in live.hosts)
-        others = (replace(each, state=fleet.host_state(each, checked.time)) for each in checked.hosts)
-        listed |= {h.name: h for h in others if h.name not in listed and (crowded or h.state == "Ready")}
+    listed = {each.name: each for each in live.known_hosts}
+    for each in checked.hosts if checked else ():
+        if fleet.host_state(each, live.time) == "Ready":  # any other host is among the live ones, or has recovered
+            listed.setdefault(each.name, replace(each, state="Ready"))
     health = checked.health if checked else None
     judged = fleet.with_problems([fleet.row_of(each, live.time) for each in listed.values()], health)
     flagged = {
@@ -90,7 +91,7 @@ def _picture(source: Source, live: Overview) -> Picture:
         for row in judged
         if listed[row.name].state == "Ready" != row.state
     }
-    overview = replace(live, hosts=(*(listed | flagged).values(),), health=health)
+    overview = replace(live, hosts=(*(listed | flagged).values(),), other_hosts=(), health=health)
     found = sorted((*diagnosis.findings(overview), *single_coordinator(overview)), key=lambda f: f.severity != "error")
     return Picture(source, overview, flagged, found, live.time)
 
@@ -120,6 +121,8 @@ def _verdict(picture: Picture) -> Data:
         kind = "empty"
     elif errors:
         kind = "unhealthy"
+    elif any(each.reason == PENDING for each in picture.findings):
+        kind = "unchecked"
     else:
         kind = "healthy" if checked else "unchecked" if check.error else "checking"
     return {
@@ -231,7 +234,9 @@ async def _host(picture: Picture, params: Params) -> Data:
     return {
         **rows.host_details(hosts[0]),
         **progress,
-        "findings": rows.findings([each for each in picture.findings if each.host == name][:MAX_FINDINGS]),
+        "findings": rows.findings(
+            [each for each in picture.findings if name in (each.host, *each.hosts)][:MAX_FINDINGS]
+        ),
         "certificates": rows.certificates(hosts),
         "events": _events(picture, [each for each in _newest_events(picture) if each.host == name][:BRIEF_HOSTS]),
     }

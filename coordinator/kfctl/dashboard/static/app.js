@@ -45,7 +45,7 @@ function verdict() {
     empty: ["idle", "No cluster yet"],
     unhealthy: ["bad", "The cluster is unhealthy"],
     checking: ["busy", "Checking the cluster…"],
-    unchecked: ["warn", "The health check did not finish"],
+    unchecked: ["warn", "The health check has not finished"],
     healthy: ["good", "The cluster is healthy"],
   }[kind];
   if (kind === "empty") return { kind, tone, title, text: "To create one, run `kfctl init` on the first control-plane host." };

@@ -18,6 +18,8 @@ export function Findings({ findings, total = findings.length, more }) {
       </summary>
       <dl>
         ${each.host && html`<div><dt>Host</dt><dd><${Host} name=${each.host} /></dd></div>`}
+        ${each.hostsTotal > 1 && html`<div><dt>Hosts</dt><dd><${Hosts} names=${each.hosts} />
+          ${each.hostsTotal > each.hosts.length && ` and ${number(each.hostsTotal - each.hosts.length)} more`}</dd></div>`}
         ${each.detail && html`<div><dt>Cause</dt><dd><blockquote>${each.detail}</blockquote></dd></div>`}
         ${each.command && html`<div><dt>Fix</dt><dd><pre>${each.command}</pre></dd></div>`}
       </dl>

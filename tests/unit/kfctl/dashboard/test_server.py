@@ -150,6 +150,14 @@ async def test_hosts_fail_and_recover_between_two_health_checks(visitor: Visitor
     assert [each["host"] for each in findings if each["severity"] == "error"] == ["w101"]
 
 
+async def test_a_mass_failure_is_counted_in_full_but_not_listed(visitor: Visitor, fake: FakeFleet) -> None:
+    names = tuple(f"w{number}" for number in range(11, 121))
+    fake.health = ClusterHealth((Problem(NODE_NOT_READY, "the nodes are not Ready", hosts=names),))
+    state = await visitor.state()
+    assert state["states"] == [["NotReady", 110], ["Ready", 10]]
+    assert (len(state["view"]["findings"][0]["hosts"]), state["view"]["findings"][0]["hostsTotal"]) == (8, 110)
+
+
 async def test_an_old_health_check_proves_nothing(visitor: Visitor) -> None:
     assert (await visitor.state())["verdict"]["kind"] == "healthy"
     visitor.source.check.received -= 3600
