@@ -170,6 +170,13 @@ bench-%: deb ## Run one benchmark; the last line of its output is JSON (root)
 
 bench-vip bench-etcd-leader-transfer: apt-test
 
+# These two run from the source tree, and need no package.
+.PHONY: bench-fanout bench-artifacts
+bench-fanout bench-artifacts: bench-%: $(READY)
+	$(NEEDS_ROOT)
+	@sh packaging/apt-needs ip=iproute2 nsenter=util-linux $(if $(filter fanout,$*),ssh=openssh-client sshd=openssh-server)
+	@$(PYTHON) -m tests.bench.$*
+
 ## Demo
 
 .PHONY: demo demo-down

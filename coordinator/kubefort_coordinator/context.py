@@ -23,6 +23,7 @@ from kubefort_coordinator.agents.remote_checks import RemoteChecks
 from kubefort_coordinator.agents.sessions import AgentSessions
 from kubefort_coordinator.agents.traffic_pause import TrafficPauses
 from kubefort_coordinator.artifacts.bundles import Bundles
+from kubefort_coordinator.artifacts.downloads import DownloadQueue
 from kubefort_coordinator.artifacts.packages import Packages
 from kubefort_coordinator.clients.etcd.client import EtcdClient
 from kubefort_coordinator.clients.kubernetes.client import KubernetesClient
@@ -92,6 +93,7 @@ class Coordinator:
         self.pacing = Pacing(self.records)
         self.sessions = AgentSessions(self.changed, clock, self.pacing.of)
         self.budgets: defaultdict[str, HostBudgets] = defaultdict(HostBudgets)
+        self.downloads = DownloadQueue()
         self.addon_drift: dict[str, Problem] = {}  # by add-on, from the last check
         self.logs = LogRelay(self.publisher.notifier)
         self.holds = TrafficPauses(self.publisher.notifier)

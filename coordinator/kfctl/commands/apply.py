@@ -27,7 +27,7 @@ def command(
 
     Changes roll out to one host at a time. You can change run modes, component settings, node labels and taints, the
     names in the API server certificate, the load balancer, the etcd snapshot settings and the coordinator's store.
-    Add-ons are installed, changed and removed last.
+    Files that need no restart go to all hosts at once. Add-ons are installed, changed and removed last.
 
     Settings that the file omits keep their current values. If the file changes an immutable setting, the command fails
     before it changes anything.

@@ -14,7 +14,7 @@ from kubefort.errors import KubefortError, Unavailable
 from kubefort.model.operation import OperationState, PhaseState
 from kubefort.model.phases import MANY, changed_positions
 from kubefort.model.text import printable_lines
-from kubefort.system.retry import backoff, within
+from kubefort.system.retry import backoff
 
 from kfctl.cli.options import Output
 from kfctl.output.formatting import elapsed, with_defaults
@@ -114,11 +114,18 @@ async def follow(
     """Report the states that `states()` yields until the operation finishes, and return the last one.
 
     Reopens a stream that closes early or breaks. After `timeout` seconds, raises a KubefortError that names what the
-    operation is waiting for, or `beginning` if no state has arrived.
+    operation is waiting for, or `beginning` if no state has arrived. Time in the queue for downloads does not count.
     """
     last: OperationState | None = None
+    left, loop = timeout, asyncio.get_running_loop()
 
-    async def watch() -> OperationState:
+    def count(limit: asyncio.Timeout, *, queued: bool) -> None:
+        nonlocal left
+        if not limit.expired():
+            left = left if (end := limit.when()) is None else end - loop.time()
+            limit.reschedule(None if queued else loop.time() + left)
+
+    async def watch(limit: asyncio.Timeout) -> OperationState:
         nonlocal last
         pauses, reported = backoff(0.2, 5.0), False
         while True:
@@ -128,14 +135,17 @@ async def follow(
                     report.state(state)
                     if state.status != "running":
                         return state
+                    count(limit, queued=any(phase.queued for phase in state.phases))
             except Unavailable as error:
                 if not reported:
                     report.note(f"{error.message}; retrying")
                 reported = True
+            count(limit, queued=False)
             await asyncio.sleep(next(pauses))
 
     try:
-        return await within(timeout, watch())
+        async with asyncio.timeout(timeout) as limit:
+            return await watch(limit)
     except TimeoutError as error:
         raise timeout_error(last, timeout, beginning) from error
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import os
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 from typing import Any
@@ -28,11 +27,10 @@ from kubefort.system import log
 from kubefort.v1 import fleet_pb2 as wire
 from kubefort.v1.fleet_pb2_grpc import FleetServiceServicer
 
-from kubefort_coordinator.api import desired_state, own_operation, pace
+from kubefort_coordinator.api import artifact_stream, desired_state, own_operation, pace
 from kubefort_coordinator.api.authorization import CALLER, check_key
 from kubefort_coordinator.api.host_limits import limited
 from kubefort_coordinator.artifacts import throttle
-from kubefort_coordinator.artifacts.bundles import CHUNK
 from kubefort_coordinator.cluster import fleet_ca, self_upgrade, snapshots
 from kubefort_coordinator.cluster.preflight import check_clock
 from kubefort_coordinator.context import Coordinator
@@ -269,14 +267,14 @@ class Fleet(FleetServiceServicer):
     async def FetchArtifact(
         self, request: wire.FetchArtifactRequest, context: Any
     ) -> AsyncIterator[wire.FetchArtifactResponse]:
-        rate = throttle.limit(self._coordinator.records)
-        limiter = self._limiters.setdefault(CALLER.get().name, throttle.RateLimiter())
-        async with self._file(request.sha256) as path:
-            async for chunk in _chunks(path, request.offset):
-                await self._coordinator.budgets[CALLER.get().name].downloads.spend(len(chunk))
-                if rate:
-                    await asyncio.sleep(limiter.delay(len(chunk), rate, self._coordinator.monotonic()))
-                yield wire.FetchArtifactResponse(chunk=chunk)
+        host = CALLER.get().name
+        limiter = self._limiters.setdefault(host, throttle.RateLimiter())
+        async with (
+            self._file(request.sha256) as path,
+            contextlib.aclosing(artifact_stream.send(self._coordinator, host, path, request.offset, limiter)) as chunks,
+        ):
+            async for chunk in chunks:
+                yield chunk
 
     @contextlib.asynccontextmanager
     async def _file(self, sha256: str) -> AsyncIterator[Path]:
@@ -384,13 +382,3 @@ class Fleet(FleetServiceServicer):
         caller, now = CALLER.get(), self._coordinator.clock()
         entry = AuditEntry(now, f"host/{caller.name}", action, "succeeded", caller.address, {key: subject})
         self._coordinator.audit.record_credential(entry, subject)
-
-
-async def _chunks(path: Path, offset: int) -> AsyncIterator[bytes]:
-    descriptor = await asyncio.to_thread(os.open, path, os.O_RDONLY)
-    try:
-        while chunk := await asyncio.to_thread(os.pread, descriptor, CHUNK, offset):
-            yield chunk
-            offset += len(chunk)
-    finally:
-        os.close(descriptor)

@@ -15,11 +15,19 @@ class Progress:
     def __init__(self) -> None:
         self.waiting: dict[str, str] = {}
         self.position: dict[str, int] = {}
+        self._queued: dict[str, bool] = {}
         self._shown: dict[str, tuple[OperationState, str, OperationState]] = {}
 
     def forget(self, id: str) -> None:
-        for each in (self.waiting, self.position, self._shown):
+        for each in (self.waiting, self.position, self._queued, self._shown):
             each.pop(id, None)
+
+    def wait(self, id: str, what: str, *, queued: bool) -> bool:
+        """Record what an operation waits for, and return whether that is news. See PhaseState for `queued`."""
+        before = self.waiting.get(id)
+        self.waiting[id] = f"{what} (queued: hosts take turns to download from the coordinator)" if queued else what
+        self._queued[id] = queued
+        return self.waiting[id] != before
 
     def with_waiting(self, state: OperationState, waiting: str) -> OperationState:
         """Return `state` with `waiting` on its current phase; the same object as long as neither changes."""
@@ -30,7 +38,8 @@ class Progress:
             at = self.position.get(state.id, len(state.phases))
             if at >= len(state.phases) or state.phases[at].status != "running":
                 at = current_position(state)
-            changes = ((at, replace(each, waiting_for=waiting)) for each in state.phases[at : at + 1])
+            queued = self._queued.get(state.id, False)
+            changes = ((at, replace(each, waiting_for=waiting, queued=queued)) for each in state.phases[at : at + 1])
             shown = state, waiting, with_phases(state, changes)
             if state.id in self.position:
                 self._shown[state.id] = shown

@@ -332,19 +332,20 @@ class Runner:
 
     async def _until_done(self, id: str, phase: Phase) -> Done | Pause:
         changed = self._coordinator.changed
-        end = self._coordinator.monotonic() + phase.deadline
+        before, hosts = self._coordinator.monotonic(), self._records.require_operation(id).hosts
+        end = before + phase.deadline
         while True:
             seen, used = changed.count, time.thread_time()
             outcome = await self._once(phase, end)
             if not isinstance(outcome, Wait):
                 self._progress.waiting.pop(id, None)
                 return outcome
-            if self._progress.waiting.get(id) != outcome.what:
-                self._progress.waiting[id] = outcome.what
+            now, queued = self._coordinator.monotonic(), self._coordinator.downloads.delays(hosts)
+            end, before = end + (now - before if queued else 0), now
+            if self._progress.wait(id, outcome.what, queued=queued):
                 changed.notify()
                 seen += 1
-            remaining = end - self._coordinator.monotonic()
-            if remaining <= 0:
+            if (remaining := end - now) <= 0:
                 message = f"{phase.title}: timed out after {phase.deadline:.0f} s waiting for {outcome.what}"
                 raise KubefortError(message, phase.timeout_hint)
             rest = min(MAX_REST_S, REST_FACTOR * (time.thread_time() - used))

@@ -337,6 +337,7 @@ class PhaseState(Document, frozen=True):
         waiting_for: What the phase is currently waiting for.
         warnings: Lines to show the operator after the phase finishes.
         batch: The hosts of a rollout's batch, if the phase has no single `host`. A summary leaves them out.
+        queued: Whether a host of the operation takes turns with others to download. No timeout counts that time.
     """
 
     name: str
@@ -348,6 +349,7 @@ class PhaseState(Document, frozen=True):
     host: str = ""
     warnings: str = ""
     batch: tuple[str, ...] = ()
+    queued: bool = False
 
 
 class OperationState(Document, frozen=True):

@@ -670,6 +670,7 @@ class FetchArtifactResponse(_message.Message):
 
     CHUNK_FIELD_NUMBER: _builtins.int
     chunk: _builtins.bytes
+    """Empty while the download waits for its turn."""
     def __init__(
         self,
         *,

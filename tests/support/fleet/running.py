@@ -127,7 +127,7 @@ def running_fleet(count: int, store: StoreKind) -> Iterator[RunningFleet]:
     with contextlib.ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="fleet-", dir="/var/tmp")))
         roots = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="fleet-", dir="/dev/shm")))
-        _create_state(directory, count, store)
+        create_state(directory, count, store)
         if store == "etcd":
             members = Members(directory)
             stack.callback(members.start(0).kill)
@@ -135,7 +135,7 @@ def running_fleet(count: int, store: StoreKind) -> Iterator[RunningFleet]:
         yield stack.enter_context(contextlib.closing(RunningFleet(directory, roots, count, store)))
 
 
-def _create_state(directory: Path, count: int, store: StoreKind) -> None:
+def create_state(directory: Path, count: int, store: StoreKind) -> None:
     key, csr, issued = identity.new_key(), directory / "admin.csr", directory / "admin.crt"
     csr.write_text(identity.new_csr(key, "admin"))
     setup(directory / "state", "127.0.0.1", csr, issued)

@@ -1,4 +1,4 @@
-"""The configure operation: change settings on a running cluster, one host at a time."""
+"""The configure operation: change settings on a running cluster. Hosts that restart a component take turns."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from kubefort_coordinator.artifacts.flag_names import require_known_flags
 from kubefort_coordinator.cluster import runtimes, stored_files
 from kubefort_coordinator.cluster.rollout_order import rollout_order
 from kubefort_coordinator.context import Coordinator
-from kubefort_coordinator.desired.render import with_fields, with_run_modes, with_settings
+from kubefort_coordinator.desired.render import cluster_of, with_fields, with_run_modes, with_settings
 from kubefort_coordinator.engine.operation import Kind
 from kubefort_coordinator.engine.phase import Phase
 from kubefort_coordinator.operations.node import labels
@@ -30,6 +30,8 @@ from kubefort_coordinator.operations.reconfigure.settings_phases import (
     RecordSettings,
     RemoveAddons,
     RestartWithSettings,
+    WriteFiles,
+    restarted_by,
 )
 from kubefort_coordinator.phases import change
 from kubefort_coordinator.phases.objects import ApplyAddons, ApplyObjects
@@ -51,15 +53,40 @@ def resolve(arguments: ConfigureArguments, coordinator: Coordinator) -> Configur
 def phases(arguments: ConfigureArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
     recorded = arguments.components or arguments.run_modes or arguments.fields
     record = RecordSettings(components=arguments.components, run_modes=arguments.run_modes, fields=arguments.fields)
+    at_once = _without_restart(arguments, coordinator)
+    rolled = [host for host in arguments.hosts if host not in at_once]
+    only_files = arguments == ConfigureArguments(hosts=arguments.hosts, fields={"files": arguments.fields.get("files")})
     return (
         *(LabelNode(name, each) for name, each in arguments.nodes.items()),
         *((AddCertSANs(names=arguments.cert_sans),) if arguments.cert_sans else ()),
-        *(phase for host in arguments.hosts for phase in _restarts(arguments, coordinator, host)),
+        *(phase for host in rolled for phase in _restarts(arguments, coordinator, host)),
+        *((WriteFiles(hosts=tuple(at_once), fields=arguments.fields),) if at_once else ()),
         *((RemoveAddons(fields=arguments.fields),) if arguments.fields.keys() & {"kube_proxy", "dns"} else ()),
         *((record,) if recorded else ()),
-        ApplyObjects(),
+        *(() if only_files else (ApplyObjects(),)),  # no object describes the files
         *((ApplyAddons(), WaitForKubeProxy()) if ADDONS & _affected(arguments) else ()),
     )
+
+
+def _without_restart(arguments: ConfigureArguments, coordinator: Coordinator) -> dict[str, None]:
+    """Return the hosts, in order, on which only files change that none of their components uses."""
+    if arguments.fields.keys() != {"files"} or arguments.components:
+        return {}
+    cluster = coordinator.records.require_cluster().cluster
+
+    def restarted(old: Cluster) -> set[str]:
+        return restarted_by(old, with_fields(old, arguments.fields))
+
+    common, found = restarted(cluster), dict[str, None]()
+    for name in arguments.hosts:
+        host = coordinator.records.require_host(name)
+        names = common
+        if host.settings or host.fields or host.kubelet != HostKubelet():
+            names = common | restarted(for_host(cluster_of(cluster, host), host.kubelet))
+        restarts = names and names & run_modes(coordinator.publisher.spec(name)).keys()
+        if not restarts and host.attempt is None and name not in arguments.kubelets:
+            found[name] = None
+    return found
 
 
 def _affected(arguments: ConfigureArguments) -> set[str]:

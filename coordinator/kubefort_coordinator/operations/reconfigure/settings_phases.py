@@ -14,7 +14,7 @@ from kubefort.model.cluster import ROLLED_OUT, Cluster, ComponentSettings, HostK
 from kubefort_coordinator.cluster import host_health, stored_files
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired.render import cluster_of, with_fields, with_settings
-from kubefort_coordinator.engine.phase import DONE, Outcome, Phase
+from kubefort_coordinator.engine.phase import DONE, Outcome, Phase, Wait
 from kubefort_coordinator.operations.reconfigure.convert_phases import record_run_modes
 from kubefort_coordinator.operations.reconfigure.load_balancer_phases import wait_for_sans
 from kubefort_coordinator.phases.change import ChangeHosts
@@ -144,6 +144,33 @@ class Reconfigure(_ChangeSettings):
     async def health(self, coordinator: Coordinator, name: str) -> str:
         last = "etcd" if "etcd" in run_modes(coordinator.publisher.spec(name)) else "kubelet"
         return await host_health.started(coordinator, name, last)
+
+
+@dataclass(frozen=True)
+class WriteFiles(Phase):
+    """Give hosts new `files` all at once, and wait until they have written them. No component restarts."""
+
+    hosts: tuple[str, ...] = ()
+    fields: Mapping[str, object] = field(default_factory=dict)
+    name: ClassVar[str] = "write-files"
+    _pending: list[str] = field(default_factory=list, init=False, compare=False, repr=False)
+
+    @property
+    def title(self) -> str:
+        return f"Write the files on {self.hosts[0] if len(self.hosts) == 1 else f'{len(self.hosts)} hosts'}"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        pending = self._pending
+        if not pending:
+            with coordinator.publisher.transaction():
+                for host in map(coordinator.records.require_host, self.hosts):
+                    coordinator.publisher.update_host(host.name, fields={**host.fields, **self.fields})
+            pending.extend(reversed(self.hosts))
+        while pending:  # every status report runs this, so it must not look at all hosts
+            if wait := host_health.not_converged(coordinator, pending[-1]):
+                return Wait(wait)
+            pending.pop()
+        return DONE
 
 
 @dataclass(frozen=True)

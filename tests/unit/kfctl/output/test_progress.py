@@ -1,5 +1,7 @@
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import json
 from collections.abc import AsyncIterator, Callable
 
@@ -173,3 +175,23 @@ def test_json_prints_only_the_changed_phases_of_a_large_operation(capsys: pytest
         ("phase", 300),
         ("operation", None),
     ]
+
+
+@pytest.mark.parametrize("then", ["succeeds", "is stuck", "disconnects"])
+async def test_time_in_the_queue_for_downloads_does_not_count(then: str) -> None:
+    queued = msgspec.structs.replace(operation(), phases=(PhaseState("prepare", "Prepare", "running", queued=True),))
+    passed: list[bool] = []
+
+    async def states() -> AsyncIterator[OperationState]:
+        if not passed:
+            yield queued
+            await asyncio.sleep(0.3)
+            passed.append(True)
+        if then == "disconnects":
+            raise Unavailable("gone")
+        yield operation("succeeded") if then == "succeeds" else operation()
+        await asyncio.Event().wait()
+
+    with contextlib.nullcontext() if then == "succeeds" else pytest.raises(KubefortError):
+        await follow(states, Notes(), 0.2)
+    assert passed

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 from typing import Any
 
@@ -17,6 +18,7 @@ from kubefort_coordinator.operations.apply import planner
 from tests.support.coordinator.running import CONTROL_PLANES, Running
 
 POLICY = "/etc/kubernetes/audit.yaml"
+MOTD = {"path": "/etc/motd", "source": "file", "allHosts": True}
 AUDIT = {
     "files": [{"path": POLICY, "source": "file"}],
     "components": {"kube-apiserver": {"extraArgs": {"audit-policy-file": POLICY}}},
@@ -102,3 +104,33 @@ async def test_file_of_a_queued_operation_is_kept(running: Running) -> None:
         coordinator.records.put_operation(replace(record, state=state, arguments=msgspec.to_builtins(arguments)))
         stored_files.prune(coordinator)
         assert len(coordinator.pki.stored_files()) == kept
+
+
+def phases(running: Running) -> list[tuple[str, str]]:
+    last = running.world.coordinator.records.operations()[-1]
+    return [(phase.name, phase.host) for phase in last.state.phases]
+
+
+async def test_file_that_no_component_uses_goes_to_all_hosts_at_once(running: Running) -> None:
+    await running.bootstrap()
+    world, spec = running.world, running.world.coordinator.publisher.spec
+    before = {host.name: spec(host.name).generation for host in world.hosts}
+    await world.host_named("cp-1").stop()
+    applying = asyncio.create_task(apply(running, b"SECRET-1", files=[MOTD]))
+    await world.until(lambda: all(host.specs[-1].cluster.files for host in world.hosts[1:]))
+    assert world.coordinator.records.operations()[-1].state.status == "running", "cp-1 has not confirmed the file"
+    world.host_named("cp-1").start()
+    await applying
+    assert phases(running) == [("write-files", ""), ("record-settings", "")]
+    assert {name: spec(name).generation - 1 for name in before} == before
+    assert [spec(name).restarts for name in before] == [{}] * 4
+
+
+async def test_only_hosts_that_restart_a_component_for_a_file_take_turns(running: Running) -> None:
+    await running.bootstrap()
+    await apply(running, b"SECRET-1", **AUDIT)
+    await apply(running, b"SECRET-2", **AUDIT)
+    planes = [("reconfigure", name) for name in CONTROL_PLANES]
+    assert phases(running) == [*planes, ("write-files", ""), ("record-settings", "")]
+    await apply(running, b"SECRET-3", files=[{**MOTD, "components": ["kubelet"]}, {"path": POLICY, "source": "file"}])
+    assert phases(running) == [*planes, ("reconfigure", "w-1"), ("record-settings", "")]
