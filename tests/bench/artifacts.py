@@ -32,6 +32,7 @@ from typing import Any
 import msgspec
 from kubefort.model.spec import Artifact
 from kubefort.pki import identity
+from kubefort.system import log
 from kubefort.system.paths import FLEET_PORT
 
 PER_PROCESS = 10
@@ -158,6 +159,7 @@ def measure(directory: Path, target: Path, count: int, mbit: int, size: int) -> 
 
 
 def main() -> None:
+    log.setup("error")
     if len(sys.argv) == 3:
         asyncio.run(operator(Path(sys.argv[1]), sys.argv[2]))
     elif len(sys.argv) > 3:
