@@ -43,23 +43,27 @@ async def _line() -> None:
 
 
 async def workers(directory: Path, address: str, target: Path, hosts: list[str]) -> None:
-    """Print a line. After a line of input, connect, download and print another."""
+    """Connect, and print a line. After a line of input, download and print another. A broken download is fatal."""
+    from kubefort.v1.fleet_pb2 import FetchArtifactRequest
     from kubefort.v1.fleet_pb2_grpc import FleetServiceStub
     from kubefort_agent.service.coordinator_client import CoordinatorClient
 
     identities = msgspec.json.decode((directory / "identities.json").read_bytes(), type=dict[str, identity.Identity])
     artifacts = msgspec.json.decode((directory / "artifacts.json").read_bytes(), type=list[Artifact])
 
-    async def download(name: str) -> None:
-        async with identity.channel(address, identities[name]) as channel:
-            await channel.channel_ready()
-            stub: Any = FleetServiceStub(channel)
-            await asyncio.gather(*map(CoordinatorClient(lambda: stub, target / name).artifact, artifacts))
+    async def download(name: str, stub: Any) -> None:
+        await asyncio.gather(*map(CoordinatorClient(lambda: stub, target / name).artifact, artifacts))
 
-    print("null", flush=True)
-    await _line()
-    await asyncio.gather(*map(download, hosts))
-    print("null", flush=True)
+    async with contextlib.AsyncExitStack() as stack:
+        stubs: dict[str, Any] = {}
+        for name in hosts:
+            stubs[name] = FleetServiceStub(await stack.enter_async_context(identity.channel(address, identities[name])))
+            nothing = FetchArtifactRequest(sha256=artifacts[0].sha256, offset=artifacts[0].size)
+            await stubs[name].FetchArtifact(nothing, wait_for_ready=True).read()  # a first call authenticates the host
+        print("null", flush=True)
+        await _line()
+        await asyncio.gather(*map(download, stubs, stubs.values()))
+        print("null", flush=True)
 
 
 async def operator(directory: Path, address: str) -> None:

@@ -1,4 +1,4 @@
-"""Send a file to a host, in its turns (see artifacts/downloads.py) and within its rate limits."""
+"""Send a file to a host, in its time slices (see artifacts/downloads.py) and within its rate limits."""
 
 from __future__ import annotations
 

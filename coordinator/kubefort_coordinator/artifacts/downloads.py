@@ -4,9 +4,9 @@
        ▲                                             │                      │
        └────────────── the host has taken its last chunk ───────────────────┘
 
-Workers take turns. A turn ends on time whatever the worker does, so one that reads slowly or not at all costs the
+Each worker gets a time slice, which ends whatever the worker does, so one that reads slowly or not at all costs the
 others no more than one that reads fast. Control-plane hosts go first, and keep their places as long as they read.
-A host has one turn, and one chunk in memory, at a time.
+A host has one time slice, and one chunk in memory, at a time.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from dataclasses import dataclass, field
 PLACES = 16
 """Hosts that are sent to at once. They fill the link unless each takes less than a sixteenth of it."""
 OVERDUE = 32
-"""Further hosts that may still be taking the last chunk of a turn. It keeps a slow link from being overfilled."""
+"""Further hosts that may still be taking the last chunk of a time slice. It protects a slow link."""
 TURN_S = 2.0
 STALLED_S = 30.0
 """Seconds after which an overdue host no longer counts, because it uses none of the link."""
@@ -42,13 +42,13 @@ class _Host:
 
 @dataclass(eq=False)
 class Download:
-    """One download. `may_send` is set during its turn."""
+    """One download. `may_send` is set during its time slice."""
 
     host: _Host
     may_send: asyncio.Event = field(default_factory=asyncio.Event)
 
     async def wait(self, timeout: float) -> None:
-        """Wait for the requested turn. Return at once if it has begun, even if it is over by now."""
+        """Wait for the requested time slice. Return at once if it has begun, even if it is over by now."""
         if self in self.host.waiting:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(timeout):
@@ -56,7 +56,7 @@ class Download:
 
 
 class DownloadQueue:
-    """Gives downloads their turns. No call costs more with more hosts."""
+    """Gives downloads their time slices. No call costs more with more hosts."""
 
     def __init__(self, places: int = PLACES) -> None:
         self._places = places
@@ -68,7 +68,7 @@ class DownloadQueue:
 
     @property
     def sending(self) -> int:
-        """The number of hosts that have a turn."""
+        """The number of hosts that have a time slice."""
         return len(self._sending)
 
     @property
@@ -77,7 +77,7 @@ class DownloadQueue:
         return len(self._urgent) + len(self._others)
 
     def delays(self, hosts: Iterable[str]) -> bool:
-        """Return whether one of these hosts has to take turns with others. That includes its own turns."""
+        """Return whether one of these hosts has to take turns with others. That includes its own time slices."""
         return self.waiting > 0 and any(name in self._hosts and self._hosts[name].delayed for name in hosts)
 
     @contextlib.contextmanager
@@ -105,7 +105,7 @@ class DownloadQueue:
         return download.may_send.is_set()
 
     def release(self, download: Download) -> None:
-        """Give up the download's turn, or its position in the queue."""
+        """Give up the download's time slice, or its position in the queue."""
         host = download.host
         download.may_send.clear()
         if download in host.waiting:

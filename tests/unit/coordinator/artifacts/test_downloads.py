@@ -49,7 +49,7 @@ class Scene:
         return [each for each in self.open if each.may_send.is_set()]
 
     def turn(self, readers: list[Download]) -> list[Download]:
-        """Let a turn pass, after which `readers` ask for more. Return the downloads that had the turn."""
+        """Let a time slice pass, after which `readers` ask for more. Return the downloads that had the turn."""
         had = self.sending()
         self.wait(TURN_S)
         for each in readers:
@@ -126,7 +126,7 @@ async def test_host_is_delayed_only_while_hosts_wait(scene: Scene) -> None:
     assert not scene.queue.delays([last.host.name])
 
 
-async def test_download_that_missed_its_turn_does_not_wait_for_it(scene: Scene) -> None:
+async def test_download_that_missed_its_slice_does_not_wait_for_it(scene: Scene) -> None:
     *_, late = (scene.start(f"w{number}") for number in range(PLACES + 1))
     scene.wait(2 * TURN_S)
     await asyncio.wait_for(late.wait(3600), 60)
