@@ -79,6 +79,7 @@ nav:
       - tasks/monitoring.md
       - tasks/dashboard.md
       - tasks/troubleshoot.md
+      - tasks/support-bundle.md
   - Concepts:
       - concepts/architecture.md
       - security.md

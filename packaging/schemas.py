@@ -31,6 +31,7 @@ from kubefort.model.overview import Overview
 from kubefort.model.routes import RouteTable, RouteUpdate
 from kubefort.model.spec import Artifact, NodeSpec, Upgrade
 from kubefort.model.status import Check, Event, Facts, NodeStatus
+from kubefort.model.support import SupportPart
 from kubefort_agent.host import edits
 from kubefort_agent.reconcile.ledger import Entry
 from kubefort_agent.service.config import AgentConfig
@@ -59,6 +60,7 @@ DOCUMENTS: dict[str, Any] = {
     "wire/checks": tuple[Check, ...],
     "wire/upgrade": Upgrade,
     "wire/host-health": HostHealth,
+    "wire/support-part": SupportPart,
     "wire/log-query": LogQuery,
     "wire/log-lines": tuple[LogLine, ...],
     "wire/overview": Overview,

@@ -26,6 +26,10 @@ COMMANDS = {
         "Run the preflight checks that need no bundle, and print the findings as JSON.",
         "The command reads a desired state from standard input. `kfctl init` runs it before a download.",
     ),
+    "support": (
+        "Print this host's redacted logs and facts as lines of JSON.",
+        "`kfctl support-bundle` runs this command.",
+    ),
     "version": ("Print the agent version.", ""),
 }
 
@@ -44,7 +48,10 @@ def parser() -> argparse.ArgumentParser:
     result.add_argument("--root", type=Path, default=Path("/"), help=argparse.SUPPRESS)
     commands = result.add_subparsers(dest="command", required=True, title="commands", metavar="COMMAND")
     for name, (summary, details) in COMMANDS.items():
-        commands.add_parser(name, help=summary, description=f"{summary} {details}")
+        command = commands.add_parser(name, help=summary, description=f"{summary} {details}")
+        if name == "support":
+            command.add_argument("--since", type=float, default=0.0, help="Unix time of the oldest log lines.")
+            command.add_argument("--tail", type=int, default=5000, help="Largest number of lines of each log.")
     return result
 
 
@@ -56,6 +63,8 @@ def main(arguments: list[str] | None = None) -> int:
         return 0
     log.setup(options.log_level)
     try:
+        if options.command == "support":
+            return asyncio.run(_support(options.root, options.since, options.tail))
         commands = {"run": _run, "plan": _plan, "health": _health, "preflight": _preflight}
         return asyncio.run(commands[options.command](options.root))
     except KubefortError as error:
@@ -99,6 +108,14 @@ async def _plan(root: Path) -> int:
         sys.stdout.write(f"{each.message}\n")
     sys.stdout.write("No changes.\n" if outcome.in_sync else f"{len(outcome.pending)} differences.\n")
     return 0 if outcome.in_sync else 3
+
+
+async def _support(root: Path, since: float, tail: int) -> int:
+    from kubefort_agent.service import support
+
+    os.environ["PATH"] = os.pathsep.join((*os.get_exec_path(), "/usr/local/bin", "/usr/sbin", "/sbin"))
+    await support.write(root, since, tail)
+    return 0
 
 
 async def _preflight(root: Path) -> int:

@@ -30,6 +30,7 @@ SECTIONS = {
         "logs": "Print the logs of a cluster component.",
         "events": "Show events from the cluster's hosts.",
         "metrics": "Set up monitoring with Prometheus.",
+        "support-bundle": "Collect state, logs and facts in one archive.",
         "plan": "Show drift, or preview a changed cluster.yaml.",
         "operation": "List, watch, pause, resume or abort operations.",
     },

@@ -19,7 +19,15 @@ IDLE_TIMEOUT_S = 20.0
 """How long an idle child keeps running. A new file is usually checked again soon, and each start costs 0.2 s."""
 
 # Isolated mode (-I): the operator's working directory and environment must not affect what root imports.
-_START = "import runpy, sys; module, *sys.path[:] = sys.argv[1:]; runpy.run_module(module, run_name='__main__')"
+_START = (
+    "import json, runpy, sys; module, *sys.path[:] = json.loads(sys.argv.pop(1));"
+    " runpy.run_module(module, run_name='__main__')"
+)
+
+
+def command_line(module: str) -> tuple[str, ...]:
+    """Return the command that runs a module as a script with this interpreter. Append the script's arguments."""
+    return sys.executable, "-IBXutf8", "-c", _START, json.dumps([module, *filter(None, sys.path)])
 
 
 class Child:
@@ -27,8 +35,7 @@ class Child:
 
     def __init__(self, module: str, timeout: float = 60.0) -> None:
         self._module, self._timeout = module, timeout
-        entries = [entry for entry in sys.path if entry]
-        self._process = LineProtocolProcess(sys.executable, "-IBXutf8", "-c", _START, module, *entries)
+        self._process = LineProtocolProcess(*command_line(module))
         self._lock = asyncio.Lock()
         self._idle_timer: asyncio.TimerHandle | None = None
         self._waiting: list[tuple[Any, asyncio.Future[Any]]] = []

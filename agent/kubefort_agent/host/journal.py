@@ -15,6 +15,9 @@ from kubefort_agent.host.loglines import Log
 MAX_ENTRY_BYTES = 4 * MAX_LINE_LENGTH
 """Longer entries are skipped."""
 
+KERNEL = "kernel"
+"""Stands for the kernel's messages in place of a unit."""
+
 
 class _Entry(msgspec.Struct):
     """An entry of `journalctl --output=json`. A message that is not valid UTF-8 is a list of bytes."""
@@ -61,7 +64,8 @@ async def _tail(unit: str, count: int, until: list[str]) -> str:
 
 async def _entries(unit: str, *options: str, lines: str = "all") -> AsyncGenerator[list[_Entry], None]:
     """Yield batches of entries as journalctl prints them."""
-    arguments = ("--quiet", "--all", "--output=json", "--output-fields=MESSAGE", f"--unit={unit}", f"--lines={lines}")
+    source = "_TRANSPORT=kernel" if unit == KERNEL else f"--unit={unit}"
+    arguments = ("--quiet", "--all", "--output=json", "--output-fields=MESSAGE", source, f"--lines={lines}")
     rest = b""
     async with contextlib.aclosing(stream("journalctl", *arguments, *options)) as chunks:
         async for chunk in chunks:

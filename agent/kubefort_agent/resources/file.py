@@ -7,10 +7,10 @@ import os
 from dataclasses import dataclass
 from pathlib import Path
 
+from kubefort.redaction.config_lines import redact
 from kubefort.system import files
 
 from kubefort_agent.host import Host
-from kubefort_agent.host.redaction import redact
 from kubefort_agent.resources.base import Resource
 from kubefort_agent.resources.starts import forget_start
 from kubefort_agent.resources.undo import Undo

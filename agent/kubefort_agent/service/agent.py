@@ -10,6 +10,7 @@ import msgspec
 from kubefort.errors import Unavailable
 from kubefort.kubeadm.addresses import host_port
 from kubefort.kubeadm.flags import CLIENT_PORT
+from kubefort.model import support
 from kubefort.model.log import LogQuery
 from kubefort.model.spec import NodeSpec, Upgrade
 from kubefort.model.status import Check
@@ -36,6 +37,7 @@ from kubefort_agent.service import config
 from kubefort_agent.service.coordinator_client import CoordinatorClient
 from kubefort_agent.service.identity import common_name, validity_error
 from kubefort_agent.service.link import Link
+from kubefort_agent.service.logs import support_files
 from kubefort_agent.service.renewal import follow, keep_valid
 
 _log = log.get("agent")
@@ -94,6 +96,8 @@ class Agent:
         return self._specs.spec
 
     def _read_log(self, query: LogQuery) -> Log:
+        if query.component == support.COMPONENT:
+            return support_files(query, self._root)
         return runmodes.log(self._require_spec(), query, self._root)
 
     async def _check(self, preflight: Preflight, upgrade: Upgrade) -> tuple[Check, ...]:

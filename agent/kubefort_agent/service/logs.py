@@ -9,14 +9,17 @@ import asyncio
 import contextlib
 import traceback
 from collections.abc import Callable
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 from kubefort.errors import KubefortError
 from kubefort.model.document import decode, encode
-from kubefort.model.log import LogQuery
+from kubefort.model.log import LogLine, LogQuery
 from kubefort.system import log
+from kubefort.system.process import CommandFailed, stream_lines
 from kubefort.v1.fleet_pb2 import ReadLog, SendLogRequest
 
+from kubefort_agent.host.child import command_line
 from kubefort_agent.host.loglines import Log
 
 if TYPE_CHECKING:
@@ -27,6 +30,17 @@ if TYPE_CHECKING:
 Read = Callable[[LogQuery], Log]
 
 _log = log.get("logs")
+
+
+async def support_files(query: LogQuery, root: Path) -> Log:
+    """Yield this host's part of a support bundle. A child collects it, so that the agent stays small and responsive."""
+    flags = (f"--root={root}", "support", f"--since={query.since}", f"--tail={query.tail}")
+    async with contextlib.aclosing(stream_lines(*command_line("kubefort_agent.main"), *flags)) as lines:
+        try:
+            async for line in lines:
+                yield (LogLine(0.0, line.decode()),)
+        except CommandFailed as error:
+            raise KubefortError(f"`kubefort-agent support` failed: {error.stderr.strip()[-500:]}") from error
 
 
 async def answer(stub: FleetServiceAsyncStub, request: ReadLog, read: Read) -> None:

@@ -28,10 +28,10 @@ _UNITS = ("kubefort-coordinator.service", "kubefort-agent.service", "kubefort-vi
 _PROPERTIES = "UnitFileState,ActiveState,ConditionResult"
 
 
-async def examine(config: Path, query: HostQuery = NO_HOSTS) -> tuple[Finding, ...]:
+async def examine(config: Path, query: HostQuery = NO_HOSTS, *, redact: bool = False) -> tuple[Finding, ...]:
     """Return all findings. An unavailable coordinator is reported as a finding."""
     try:
-        async with connect(config) as client:
+        async with connect(config, redact=redact) as client:
             overview = await client.checked_overview(query, thorough=True)
             found = [*findings(overview), *single_coordinator(overview)]
             if not await client.bundles():
@@ -42,10 +42,13 @@ async def examine(config: Path, query: HostQuery = NO_HOSTS) -> tuple[Finding, .
         require_found(overview)
         if overview.health and overview.health.max_age:
             click.echo(f"Checked {coverage(overview.health)}.", err=True)
-    found += await _services()
-    found += _host_certificate()
-    found += _operator_certificate(config)
-    return tuple(found)
+    return (*found, *await examine_host(config))
+
+
+async def examine_host(config: Path, *, components: bool = False) -> tuple[Finding, ...]:
+    """Return the findings that need no coordinator. With `components`, also check this host's components."""
+    found = await _components() if components else []
+    return (*found, *await _services(), *_host_certificate(), *_operator_certificate(config))
 
 
 async def _components() -> list[Finding]:

@@ -12,7 +12,7 @@ import grpc
 import grpc.aio
 import msgspec
 from kubefort.errors import KubefortError, Refused, Unavailable
-from kubefort.model import bounds, document, fleet
+from kubefort.model import bounds, document, fleet, support
 from kubefort.model.access import AuditEntry
 from kubefort.model.document import Document
 from kubefort.model.etcd_status import EtcdStatus
@@ -81,8 +81,9 @@ def as_user_error(error: grpc.aio.AioRpcError, address: str) -> KubefortError:
 class Client:
     """A connection to the coordinator; an asynchronous context manager. `config` is the file that holds `operator`."""
 
-    def __init__(self, operator: Operator, config: Path | None = None) -> None:
+    def __init__(self, operator: Operator, config: Path | None = None, *, redact: bool = False) -> None:
         self._config = config
+        self._metadata = (support.REDACT,) if redact else ()
         self._open(operator)
 
     def _open(self, operator: Operator) -> None:
@@ -141,7 +142,7 @@ class Client:
 
     async def _page(self, query: fleet.HostQuery, request: wire.GetOverviewRequest) -> tuple[Overview, list[str]]:
         request.query = document.encode(query)
-        answer = await self._call(self._stub.GetOverview(request, timeout=REQUEST_TIMEOUT_S))
+        answer = await self._call(self._stub.GetOverview(request, timeout=REQUEST_TIMEOUT_S, metadata=self._metadata))
         return document.decode(answer.overview, Overview, "the coordinator's overview"), [*answer.remaining]
 
     async def checked_overview(self, query: fleet.HostQuery = fleet.ALL_HOSTS, *, thorough: bool = False) -> Overview:
@@ -225,7 +226,9 @@ class Client:
 
     async def events(self, host: str, follow: bool) -> AsyncIterator[Event]:
         try:
-            async for answer in self._stub.WatchEvents(wire.WatchEventsRequest(host=host, follow=follow)):
+            async for answer in self._stub.WatchEvents(
+                wire.WatchEventsRequest(host=host, follow=follow), metadata=self._metadata
+            ):
                 yield document.decode(answer.event, Event, "an event")
         except grpc.aio.AioRpcError as error:
             raise as_user_error(error, self.address) from error
@@ -305,7 +308,7 @@ class Client:
         while True:
             wanted = min(limit - len(entries), 1000) if limit else 0
             request = wire.ReadAuditRequest(user=user, since=since, limit=wanted, page=page)
-            answer = await self._call(self._stub.ReadAudit(request, timeout=REQUEST_TIMEOUT_S))
+            answer = await self._call(self._stub.ReadAudit(request, timeout=REQUEST_TIMEOUT_S, metadata=self._metadata))
             entries += document.decode(answer.entries, list[AuditEntry], "the audit log")
             page = answer.next_page
             if not page or 0 < limit <= len(entries):
@@ -335,8 +338,11 @@ def _operation(data: bytes) -> OperationState:
 
 
 @contextlib.asynccontextmanager
-async def connect(config: Path) -> AsyncIterator[Client]:
-    """Yield a client that uses the certificate in `config`, renewing it if due. Raises Refused if it has expired."""
+async def connect(config: Path, *, redact: bool = False) -> AsyncIterator[Client]:
+    """Yield a client that uses the certificate in `config`, renewing it if due. Raises Refused if it has expired.
+
+    With `redact`, the coordinator hides the values of its secrets in the overview, the events and the audit log.
+    """
     operator = credentials.load(config)
     renewal_due = operator.renew_from <= time.time()
     if renewal_due and operator.identity.lifetime_remaining <= 0:
@@ -345,7 +351,7 @@ async def connect(config: Path) -> AsyncIterator[Client]:
             "run `kfctl init` as root on the coordinator's host to issue a new one; "
             "on other machines, remove the file and run `kfctl operator request`",
         )
-    async with Client(operator, config) as client:
+    async with Client(operator, config, redact=redact) as client:
         await client.follow_fleet_ca()
         if client.operator.renew_from <= time.time():
             await renewal.renew(client.operator, client.renew, config)

@@ -16,6 +16,7 @@ from kfctl.cli.exit_codes import FAILED, INTERRUPTED, UNREACHABLE
 _WATCH_HINT = "; an operation that has started keeps running. To follow it, run `kfctl operation watch`"
 _INTERRUPT_HINTS = {
     "init": f"{_WATCH_HINT} or run `kfctl init` again",
+    "support-bundle": "",
     "join": "; the join keeps running. To follow it, run the same command again",
 }
 

@@ -7,17 +7,18 @@ from collections.abc import AsyncIterator, Iterator
 from typing import Any
 
 from kubefort.errors import InvalidInput, KubefortError, Refused
-from kubefort.model import document
+from kubefort.model import document, support
 from kubefort.model.access import AuditEntry, Outcome
 from kubefort.model.operation import GateSettings, OperationState, Plan
 from kubefort.model.text import printable
 from kubefort.pki import identity
+from kubefort.redaction.known import KnownValues
 from msgspec.structs import replace
 
 from kubefort_coordinator.api.access import ACCESS
 from kubefort_coordinator.api.authorization import CALLER, Caller, Handler, check_key, require_role, role_of
 from kubefort_coordinator.api.permissions import role_for_request
-from kubefort_coordinator.api.redaction import Redactor
+from kubefort_coordinator.api.redaction import Redactor, known_values, without
 from kubefort_coordinator.context import Coordinator
 
 _PUBLIC_FIELDS = ("kind", "name", "host", "role", "uses", "lifetime_s", "seconds", "pause", "force", "directory")
@@ -67,22 +68,31 @@ class Auditor:
             with self._call(method, request) as details:
                 response = await inner(request, context)
                 details |= describe_response(response) if ACCESS[method].audited else {}
-                return self._redacted(response)
+                return self._redacted(response, await self._known(context))
 
         return call
 
     def _stream(self, method: str, inner: Handler) -> Handler:
         async def call(request: Any, context: Any) -> AsyncIterator[Any]:
             with self._call(method, request):
+                known = await self._known(context)
                 async with contextlib.aclosing(inner(request, context)) as responses:
                     async for response in responses:
                         self._check_role(method, request)  # it may have been lowered since
-                        yield self._redacted(response)
+                        yield self._redacted(response, known)
 
         return call
 
-    def _redacted(self, response: Any) -> Any:
-        return self._redactor.response(response) if self._must_redact() else response
+    async def _known(self, context: Any) -> KnownValues | None:
+        """Return the cluster's secrets if an operator has asked for a response without them."""
+        asked = any(tuple(each) == support.REDACT for each in context.invocation_metadata() or ())
+        if not asked or CALLER.get().organization != identity.OPERATORS:
+            return None
+        return await known_values(self._records, self._coordinator.directory)
+
+    def _redacted(self, response: Any, known: KnownValues | None) -> Any:
+        response = self._redactor.response(response) if self._must_redact() else response
+        return without(known, response) if known else response
 
     def _must_redact(self) -> bool:
         caller = CALLER.get()

@@ -12,7 +12,7 @@ from kubefort.config.validation import check_host_name
 from kubefort.errors import InvalidInput, Refused, Unavailable
 from kubefort.kubeadm.certificates import certificate
 from kubefort.kubeadm.run_modes import require_run_mode
-from kubefort.model import document
+from kubefort.model import document, support
 from kubefort.model.addons import MAX_BYTES
 from kubefort.model.cluster import Role, Taint
 from kubefort.model.log import LogQuery
@@ -117,7 +117,10 @@ class Control(OperatorCalls):
 
     async def ReadLog(self, request: wire.ReadLogRequest, context: Any) -> AsyncIterator[wire.ReadLogResponse]:
         query = document.decode(request.query, LogQuery, "the log query")
-        require_run_mode(self._coordinator.publisher.spec(request.host), query.component)
+        if query.component == support.COMPONENT:
+            self._coordinator.records.require_host(request.host)
+        else:
+            require_run_mode(self._coordinator.publisher.spec(request.host), query.component)
         if self._coordinator.sessions.session(request.host).connections <= 0:
             raise Unavailable(
                 f"cannot read logs: the agent on {request.host} is not connected",

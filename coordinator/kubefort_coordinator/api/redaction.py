@@ -6,69 +6,53 @@ settings.
 
 from __future__ import annotations
 
+import asyncio
 import re
-from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import msgspec
-from kubefort.kubeadm.names import PORTS
 from kubefort.model import document, health
-from kubefort.model.cluster import WORKER, Cluster, ComponentSettings, ProvidedCA
+from kubefort.model.cluster import WORKER
 from kubefort.model.operation import OperationState, Plan
 from kubefort.model.overview import Overview
 from kubefort.model.status import Check, Event, NodeStatus
+from kubefort.redaction import sources
+from kubefort.redaction.known import KnownValues
+from kubefort.redaction.settings import HARMLESS, HIDDEN, URL_SECRET, public_settings, secret_values
 from msgspec.structs import replace
 
 from kubefort_coordinator.agents.sessions import AgentSessions
 from kubefort_coordinator.api.permissions import role_for_operation
 from kubefort_coordinator.state.records import Records
 
-HIDDEN = "(hidden)"
 _ADMINS_ONLY = "(only an admin can see the details)"
 
-PUBLIC_SETTINGS = frozenset({
-    "kubernetes_version", "name", "domain", "endpoint", "vip", "load_balancer", "load_balancer_port", "pod_subnets",
-    "service_subnets", "pod_network", "container_runtime", "key_algorithm", "encryption_at_rest", "cert_sans", "store",
-    "kubelet_serving_certificates", "dns", "etcd_cert_sans", "profile", "profiling", "trusted_keys", "reboot_schedule",
-    "service_load_balancer",
-})  # fmt: skip
-"""The fields of Cluster that every role sees in full. A new field is hidden until it is listed here."""
-
-_SECRET_KEYS = frozenset(
-    {"extraArgs", "extraEnvs", "patch", "content", "kubeletExtraArgs", "flags", "username", "command"}
-)
-_HARMLESS = frozenset({"true", "false", "systemd", "kubelet", "kube-proxy", *PORTS})
-_URL_SECRET = re.compile(r"(?<=://)[^/\s]+(?=@)|(?<=\?)[\w.-]+=\S+")
 _WITH_OPERATION_ERROR = ("OperationFailed", "OperationPaused")
+_DOCUMENTS = ("overview", "operation", "event", "entries")
 
 
-def secret_values(data: Any, secret: bool = False) -> Iterator[str]:
-    """Yield the strings in JSON data that may be credentials, line by line, and their parts that look like one."""
-    if isinstance(data, dict):
-        for key, value in data.items():
-            yield from secret_values(value, secret or key in _SECRET_KEYS)
-    elif isinstance(data, list):
-        for value in data:
-            yield from secret_values(value, secret)
-    elif isinstance(data, str) and secret:
-        yield from (line for line in map(str.strip, data.splitlines()) if len(line) >= 4 and line not in _HARMLESS)
-        yield from (part for part in re.findall(r"""[^\s,=:@"']{8,}""", data) if not part.isalpha() and part != data)
-
-
-def public_settings(cluster: Cluster) -> Cluster:
-    """Return the cluster settings without any that can hold a credential."""
-    snapshots = cluster.etcd_snapshots
-    s3 = snapshots.s3 and replace(snapshots.s3, endpoint=_URL_SECRET.sub(HIDDEN, snapshots.s3.endpoint))
-    return Cluster(
-        **{name: getattr(cluster, name) for name in cluster.__struct_fields__ if name in PUBLIC_SETTINGS},
-        components={name: ComponentSettings(each.run_mode) for name, each in cluster.components.items()},
-        etcd_snapshots=replace(snapshots, s3=s3),
-        certificate_authorities={
-            name: ProvidedCA(HIDDEN, each.key_file and HIDDEN) for name, each in cluster.certificate_authorities.items()
-        },
-        external_etcd=tuple(_URL_SECRET.sub(HIDDEN, each) for each in cluster.external_etcd),
-        kube_proxy={name: value for name, value in cluster.kube_proxy.items() if name == "mode"},
+async def known_values(records: Records, directory: Path) -> KnownValues:
+    """Return the values of all secrets that the coordinator has. `directory` is its state directory."""
+    stored = records.store.get("cluster", "cluster") or b"{}"
+    data = [msgspec.json.decode(stored), *(each.arguments for each in records.operations())]
+    return await asyncio.to_thread(
+        lambda: KnownValues([*sources.in_settings(data), *sources.of_coordinator(directory)])
     )
+
+
+def without(known: KnownValues, response: Any) -> Any:
+    """Hide known values in the documents of a response, in place. kfctl needs the settings as they are."""
+    for field in _DOCUMENTS:
+        if body := getattr(response, field, b""):
+            data = msgspec.json.decode(body)
+            kept = {"cluster": data.pop("cluster")} if field == "overview" and "cluster" in data else None
+            hidden = known.data(data)
+            for key in ("hosts", "otherHosts") if field == "overview" else ():  # kfctl asks for logs by these names
+                for host, original in zip(hidden.get(key, ()), data.get(key, ()), strict=True):
+                    host["name"] = original["name"]
+            setattr(response, field, msgspec.json.encode(hidden | kept if kept else hidden))
+    return response
 
 
 class Redactor:
@@ -103,14 +87,14 @@ class Redactor:
     def _refresh(self) -> None:
         """Collect the secret values. Operations hold those that are being rolled out, and recent earlier ones."""
         cluster, operations = self._records.store.get("cluster", "cluster") or b"{}", self._records.operations()
-        if (sources := (cluster, [each.state.id for each in operations])) != self._sources:
+        if (current := (cluster, [each.state.id for each in operations])) != self._sources:
             data = [msgspec.json.decode(cluster), *(each.arguments for each in operations)]
-            self._sources, self._secrets = sources, sorted({*secret_values(data)} - _HARMLESS, key=len, reverse=True)
+            self._sources, self._secrets = current, sorted({*secret_values(data)} - HARMLESS, key=len, reverse=True)
 
     def _text(self, text: str) -> str:
         for secret in self._secrets if text else ():
             text = text.replace(secret, HIDDEN)
-        return _URL_SECRET.sub(HIDDEN, text)
+        return URL_SECRET.sub(HIDDEN, text)
 
     def _without_quotes(self, text: str) -> str:
         """Remove the current diffs and last log lines of the hosts that `text` names. A waiting phase quotes them."""

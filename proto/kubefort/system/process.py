@@ -83,6 +83,16 @@ async def stream(*argv: str) -> AsyncGenerator[bytes, None]:
         raise CommandFailed(argv, code, "", detail.decode(errors="replace"))
 
 
+async def stream_lines(*argv: str) -> AsyncGenerator[bytes, None]:
+    """Yield the complete lines of a trusted command's output, without their line breaks. See `stream`."""
+    rest = b""
+    async with contextlib.aclosing(stream(*argv)) as chunks:
+        async for chunk in chunks:
+            *lines, rest = (rest + chunk).split(b"\n")
+            for line in lines:
+                yield line
+
+
 class LineProtocolProcess:
     """A subprocess that writes one response line for each request line, and exits when its input is closed.
 

@@ -5,11 +5,13 @@ from __future__ import annotations
 import contextlib
 import json
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import pytest
 
 from tests.lab import Lab, artifacts, bundle
+from tests.support import planted
 from tests.support.cluster.background_command import BackgroundCommand
 from tests.support.cluster.operator import ADMIN, BUNDLE, Operator
 
@@ -122,3 +124,40 @@ def test_an_agent_checks_its_host_without_being_asked(operator: Operator) -> Non
         assert "KubeProxyUnhealthy" not in reported()
         operator.first.run("systemctl", "restart", "kubefort-agent")  # the first check follows within ten seconds
         operator.retry("the agent reports the frozen kube-proxy", lambda: "KubeProxyUnhealthy" in reported(), 45)
+
+
+def test_support_bundles_have_logs_and_facts_but_none_of_the_clusters_keys(operator: Operator, tmp_path: Path) -> None:
+    host, token = operator.first, operator.token()[4]
+    keys = "/etc/kubernetes/pki/*.key /var/lib/kubefort/identity/tls.key /var/lib/kubefort/coordinator/pki/*.key"
+    script = (
+        f"grep -hv -e ^- -e '^#' {keys} | awk 'length > 40';"
+        "grep -rho 'secret: .*' /var/lib/kubefort/secrets | cut -c9-;"
+        "cat /var/lib/kubefort/coordinator/secrets/vip-key-* | od -An -v -tx1 -w32 | tr -d ' '"
+    )
+    values = host.run("sh", "-ec", script).split()
+    assert len(values) > 10
+    logged = [f"planted {form}" for value in values for form in planted.forms(value.encode())] + [f"planted {token}"]
+    host.write("/root/planted", "\n".join(logged) + "\n")
+    # The journal attributes a line to the unit in whose control group its writer runs.
+    groups = "/sys/fs/cgroup/{,systemd/,unified/}system.slice/kubelet.service"
+    into_kubelet = f'for each in {groups}; do echo $$ >"$each/cgroup.procs"; done'
+    host.run("bash", "-c", f"{into_kubelet}; systemd-cat sh -c 'cat /root/planted; sleep 0.5'; journalctl --sync")
+    for name, stopped in (("cluster", ()), ("alone", ("kubefort-agent", "kubefort-coordinator"))):
+        for unit in stopped:
+            host.run("systemctl", "stop", unit)
+        with operator.steps.step(f"support bundle of the {name}"):
+            operator.kfctl("support-bundle", f"--output-file=/root/{name}.tar.gz")
+        host.get(f"/root/{name}.tar.gz", tmp_path)
+        files = planted.read(tmp_path / f"root/{name}.tar.gz")
+        print(files["index.json"])
+        assert [each["status"] for each in json.loads(files["index.json"])["hosts"]] == ["collected"]
+        assert planted.leaks(files, [each.encode() for each in (*values, token[7:])]) == []
+        assert files["hosts/cp1/logs/kubelet.log"].count("planted ") == len(logged)
+        assert host.address in files["hosts/cp1/facts/addresses.txt"]
+        assert "KUBE-SERVICES" in files["hosts/cp1/facts/firewall.txt"]
+        assert "RUNNING" in files["hosts/cp1/facts/runtime.txt"]
+        assert "/var/lib/etcd" in files["hosts/cp1/logs/etcd.log"]
+        assert "HostEnrolled" in files["cluster/events.json"]
+        assert json.loads(files["cluster/operations.json"])[0]["kind"] == "bootstrap"
+    host.run("systemctl", "start", "kubefort-agent", "kubefort-coordinator")
+    print(operator.steps.table())

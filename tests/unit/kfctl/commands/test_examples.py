@@ -31,6 +31,7 @@ READ_ONLY = {
     "plan",
     "doctor",
     "dashboard",
+    "support-bundle",
     "operation list",
     "operation watch",
     "certs list",

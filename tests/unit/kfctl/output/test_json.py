@@ -66,6 +66,7 @@ COMMANDS = {
     "plan": "",
     "apply": "-f changed.yaml",
     "doctor": "",
+    "support-bundle": "cp1 w9",
     "operation list": "",
     "operation watch": "op-1",
     "operation pause": "op-1",

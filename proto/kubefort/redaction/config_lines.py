@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Iterator
 
-HIDDEN = "(hidden)"
+from kubefort.redaction.settings import HIDDEN
 
 _NAME = (
     r"(?:pass(?:word|wd|phrase)?|pwd|secret|token|auth|authorization|credentials?"

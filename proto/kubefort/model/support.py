@@ -1,0 +1,39 @@
+"""What a host contributes to a support bundle. It travels as a log, with one SupportPart in the text of each line."""
+
+from __future__ import annotations
+
+from kubefort.model.document import Document
+
+COMPONENT = "support-bundle"
+"""The component of a LogQuery that asks for a host's files."""
+
+REDACT = ("kubefort-redact", "known-values")
+"""The gRPC metadata with which kfctl asks the coordinator to hide its secrets in a response, also from an admin."""
+
+MAX_FILE_BYTES = 1 << 20
+MAX_HOST_BYTES = 16 << 20
+
+LOGS = (
+    *("kubefort-agent", "kubefort-coordinator", "kubefort-vip", "kubelet", "containerd", "kernel", "etcd"),
+    *("kube-apiserver", "kube-controller-manager", "kube-scheduler", "kube-proxy", "haproxy", "nginx"),
+)
+FACTS = (
+    *("versions", "system", "addresses", "routes", "sockets", "units", "disks", "firewall", "sysctls", "processes"),
+    *("runtime", "files", "plan"),
+)
+CONFIGS = (
+    *("agent.yaml", "kubelet.yaml", "kubeadm-flags.env", "resolv.conf", "cni.conflist", "etcd.yaml"),
+    *("kube-apiserver.yaml", "kube-controller-manager.yaml", "kube-scheduler.yaml"),
+)
+FILES = frozenset(
+    ("spec.json", "health.json", *(f"logs/{each}.log" for each in LOGS), *(f"facts/{each}.txt" for each in FACTS))
+) | {f"config/{each}" for each in CONFIGS}
+"""The only names that a host's files can have in an archive."""
+
+
+class SupportPart(Document, frozen=True, forbid_unknown_fields=False):
+    """The next piece of the file `name`, already redacted. `problem` says why the file is incomplete or missing."""
+
+    name: str
+    text: str = ""
+    problem: str = ""

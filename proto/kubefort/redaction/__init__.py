@@ -1,0 +1,1 @@
+"""Keep secrets out of what leaves a host or the coordinator."""

@@ -1,0 +1,78 @@
+"""Recognize secrets in logs and messages by their form, or by the name in front of them. The names stay."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+
+Span = tuple[int, int]
+
+NAME = (
+    r"(?:(?<!by)pass(?:word|wd|phrase)?|pwd|secret|(?<!initial-cluster-)token|auth|credentials?|signature|psk"
+    r"|(?:api|access|secret|private|account|client|encryption|certificate|auth|vrrp|vip)[-_.]?key(?:[-_]?(?:data|id))?)"
+)
+"""The end of the name of a field, flag or variable that holds a secret."""
+
+_VALUE = (
+    r"""(?:\\++"(?P<escaped>(?:[^\\\n]|\\(?!"))*+)|"(?P<double>(?:[^"\\\n]|\\.)*+)"""
+    r"""|'(?P<single>[^'\n]*+)|(?P<bare>[^\s"]++))"""
+)
+_HARMLESS = re.compile(
+    r"(?:(?:/[a-z][a-z0-9_.-]*+)++|true|false|null|<?nil>?|\{\}?|\[\]?|[|>][-+]?|\(hidden\))?[,;)}\]]*"
+)
+_NAMED = re.compile(
+    rf"""(?P<name>{NAME})(?:\\*+["'])?[ \t]*+(?P<sign>[=:]|%3[AD])[ \t]*+{_VALUE}""", re.IGNORECASE | re.MULTILINE
+)
+_PROSE = re.compile(r"[A-Za-z][a-z]*+[ :]")
+_BEFORE_VALUE = tuple(
+    re.compile(before + _VALUE, re.MULTILINE)
+    for before in (
+        rf"--(?<![\w-]--)[\w-]{{0,40}}?(?i:{NAME}) ++(?!-)",
+        r"--(?:set(?:-string|-json|-literal)?|from-literal|env)[ =][\w.\[\]-]++=",  # Helm, kubectl and Docker
+        r" (?:-u|--user|--proxy-user)[ =][^\s:]++:",
+        r" -e \w++=",
+        r"(?:auth_pass|stats auth|insecure-password) ++",  # keepalived and HAProxy
+        r"Environment=\"?(?!KUBELET_)\w++=",
+        r"\b(?!KUBELET_|NO_PROXY|PRETTY_NAME|VERSION_|BOOT_IMAGE|ID_LIKE)[A-Z][A-Z0-9]*+_[A-Z0-9_]++=",
+        r'"name\\*+": ?\\*+"[^"\n]{1,200}", ?\\*+"value\\*+": ?',  # a pod's environment variable
+    )
+)
+_FORMS = tuple(
+    re.compile(each, re.MULTILINE)
+    for each in (
+        r"""(?i:authorization|cookie)(?:\\*+["'])?(?::|=(?!\[?\w+,))[ \t\[]*+(?:\\*+["'])?([^"'\\\n]++)""",
+        r"(?:[Bb]earer|Basic)(?: |%20)(?![a-z]++\b)([\w.+/=~%-]{8,})",
+        r"://([^/\s@\"]++(?:@[^/\s@\"]++(?=@))*+)@",
+        r"(eyJ[\w-]{6,}+(?:\.[\w-]*+){1,4})",  # JWT
+        r"\.(?<=\b[a-z0-9]{6}\.)([a-z0-9]{16})\b",  # the secret part of a join or bootstrap token
+        r"((?:AKIA|ASIA)[A-Z0-9]{16}|AGE-SECRET-KEY-1\w++|(?:gh[opsu]_|github_pat_|glpat-|xox[abp]-|hvs\.)[\w-]{16,})",
+        r"EnvVar\{Name:[^,\n]{0,200},Value:([^\n]*?)(?:,ValueFrom:|$)",  # as the kubelet logs a container
+        r"^[-+ \t]++value: ([^\n]++)",
+        r"-----BEGIN [A-Z ]{0,20}PRIVATE KEY[A-Z ]{0,6}-----((?:(?!-----)[\s\S]){1,12000}+)(?=-----END)",
+        # A key that is cut off has no end, or no start. Its full lines are base64.
+        r"-----BEGIN [A-Z ]{0,20}PRIVATE KEY-----((?:(?!-----END)[^\n])++)",
+        r"(?<![A-Za-z0-9+/=])([A-Za-z0-9+/=]++)(?=(?:\s|\\++n)[-+ ]{0,8}?-----END [A-Z ]{0,20}PRIVATE KEY)",
+    )
+)
+_BASE64 = re.compile(r"[A-Za-z0-9+/]{32,}+={0,2}")
+
+
+def spans(text: str) -> Iterator[Span]:
+    """Yield the start and end of each secret in a text. The spans can overlap."""
+    for found in _NAMED.finditer(text):
+        group = found.lastgroup or ""
+        is_sentence = group == "bare" and found["sign"] == ":" and _PROSE.match(text, found.start(group))
+        if not (is_sentence and "pass" not in found["name"].lower()) and not _HARMLESS.fullmatch(found[group]):
+            yield found.span(group)
+    for pattern in _BEFORE_VALUE:
+        for found in pattern.finditer(text):
+            if not _HARMLESS.fullmatch(found[group := found.lastgroup or ""]):
+                yield found.span(group)
+    for pattern in _FORMS:
+        yield from (found.span(1) for found in pattern.finditer(text))
+    yield from (found.span() for found in _BASE64.finditer(text) if _is_random(found[0]))
+
+
+def _is_random(text: str) -> bool:
+    """Return whether text has the mixture of cases that base64 has, and that paths, names and checksums lack."""
+    return sum(map(str.isupper, text)) >= len(text) / 4 and sum(map(str.islower, text)) >= len(text) / 8

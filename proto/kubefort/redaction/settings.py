@@ -1,0 +1,74 @@
+"""Which cluster settings are public, and which can hold a credential."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from typing import Any
+
+from msgspec.structs import replace
+
+from kubefort.kubeadm.names import PORTS
+from kubefort.model.cluster import Cluster, ComponentSettings, ProvidedCA
+
+HIDDEN = "(hidden)"
+
+PUBLIC_SETTINGS = frozenset({
+    "kubernetes_version", "name", "domain", "endpoint", "vip", "load_balancer", "load_balancer_port", "pod_subnets",
+    "service_subnets", "pod_network", "container_runtime", "key_algorithm", "encryption_at_rest", "cert_sans", "store",
+    "kubelet_serving_certificates", "dns", "etcd_cert_sans", "profile", "profiling", "trusted_keys", "reboot_schedule",
+    "service_load_balancer",
+})  # fmt: skip
+"""The fields of Cluster that every role sees in full. A new field is hidden until it is listed here."""
+
+SECRET_KEYS = frozenset(
+    {"extraArgs", "extraEnvs", "patch", "content", "kubeletExtraArgs", "flags", "username", "command"}
+)
+HARMLESS = frozenset({"true", "false", "systemd", "kubelet", "kube-proxy", *PORTS})
+URL_SECRET = re.compile(r"(?<=://)[^/\s]+(?=@)|(?<=\?)[\w.-]+=\S+")
+
+
+def secret_values(data: Any, secret: bool = False) -> Iterator[str]:
+    """Yield the strings in JSON data that may be credentials, line by line, and their parts that look like one."""
+    if isinstance(data, dict):
+        for key, value in data.items():
+            yield from secret_values(value, secret or key in SECRET_KEYS)
+    elif isinstance(data, list):
+        for value in data:
+            yield from secret_values(value, secret)
+    elif isinstance(data, str) and secret:
+        yield from (line for line in map(str.strip, data.splitlines()) if len(line) >= 4 and line not in HARMLESS)
+        yield from (part for part in re.findall(r"""[^\s,=:@"']{8,}""", data) if not part.isalpha() and part != data)
+
+
+def public_settings(cluster: Cluster) -> Cluster:
+    """Return the cluster settings without any that can hold a credential."""
+    snapshots = cluster.etcd_snapshots
+    s3 = snapshots.s3 and replace(snapshots.s3, endpoint=URL_SECRET.sub(HIDDEN, snapshots.s3.endpoint))
+    return Cluster(
+        **{name: getattr(cluster, name) for name in cluster.__struct_fields__ if name in PUBLIC_SETTINGS},
+        components={name: ComponentSettings(each.run_mode) for name, each in cluster.components.items()},
+        etcd_snapshots=replace(snapshots, s3=s3),
+        certificate_authorities={
+            name: ProvidedCA(HIDDEN, each.key_file and HIDDEN) for name, each in cluster.certificate_authorities.items()
+        },
+        external_etcd=tuple(URL_SECRET.sub(HIDDEN, each) for each in cluster.external_etcd),
+        kube_proxy={name: value for name, value in cluster.kube_proxy.items() if name == "mode"},
+    )
+
+
+def outline(cluster: Cluster) -> dict[str, object]:
+    """Return the public settings and, under "hidden", the names of other settings that are in use."""
+    hidden = {
+        "components": {
+            name: {"extraArgs": [*each.extra_args], "extraEnvs": [*each.extra_envs], "patch": bool(each.patch)}
+            for name, each in cluster.components.items()
+        },
+        "files": [each.path for each in cluster.files],
+        "registries": [*cluster.registries],
+        "proxy": cluster.proxy is not None,
+        "kubelet": [*cluster.kubelet],
+        "kubeProxy": [*cluster.kube_proxy],
+        "addons": {each.name: each.source for each in cluster.all_addons},
+    }
+    return {"public": public_settings(cluster), "hidden": hidden}
