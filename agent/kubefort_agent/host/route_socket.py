@@ -21,6 +21,7 @@ _ERROR, _DONE, _NEW, _DELETE, _GET = 2, 3, 24, 25, 26
 _REQUEST, _ACK, _DUMP, _CREATE_OR_REPLACE = 0x1, 0x4, 0x300, 0x500
 _DESTINATION, _GATEWAY = 1, 5
 _MAIN_TABLE, _UNICAST, _ANY_SCOPE = 254, 1, 255
+_CLONED = 0x200  # not a route, but the path MTU or redirect that the kernel has learned for one address
 _HEADER, _ROUTE, _ATTRIBUTE = struct.Struct("=IHHII"), struct.Struct("=8BI"), struct.Struct("=HH")
 _FAMILIES = (socket.AF_INET, socket.AF_INET6)
 
@@ -85,8 +86,8 @@ def _dump(netlink: socket.socket, family: int) -> Iterator[KernelRoute]:
                 if code in (errno.EOPNOTSUPP, errno.EAFNOSUPPORT):  # IPv6 is disabled
                     return
                 raise Unavailable(f"cannot read the routing table: {errno.errorcode.get(code, code)}")
-            found, prefix, _, _, table, protocol, _, _, _ = _ROUTE.unpack_from(data, at + _HEADER.size)
-            if found == family and table == _MAIN_TABLE:
+            found, prefix, _, _, table, protocol, _, _, flags = _ROUTE.unpack_from(data, at + _HEADER.size)
+            if found == family and table == _MAIN_TABLE and not flags & _CLONED:
                 values = _attributes(data, at + _HEADER.size + _ROUTE.size, at + length)
                 if _DESTINATION in values and _GATEWAY in values:
                     yield KernelRoute(values[_DESTINATION] + bytes((prefix,)), values[_GATEWAY], protocol == PROTOCOL)

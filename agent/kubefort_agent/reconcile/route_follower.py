@@ -38,15 +38,16 @@ class RouteFollower:
         changed, is_first = difference(file.routes, table.routes), file.table is None
         file.replace(table)
         _log.info("pod routes received", version=table.version, routes=len(table.routes), changed=len(changed))
-        routes = pod_routes(spec) if spec is not None and not is_paused(spec) else None
+        routes = pod_routes(spec) if spec is not None else None
+        is_left = spec is not None and routes is not None and (is_paused(spec) or routes.key not in self._ledger)
         try:
-            if routes is not None and routes.key in self._ledger:
+            if routes is not None and not is_left:
                 routes.follow(self._host, changed)
             file.save()
         except (KubefortError, OSError) as error:
             _log.warning("cannot apply the pod routes", error=str(error))
             self._recheck()
             return False
-        if routes is not None and (is_first or routes.key not in self._ledger):
+        if is_left or (routes is not None and is_first):
             self._recheck()
         return True

@@ -145,3 +145,38 @@ def test_routes_of_an_older_agent_stay_in_place(tmp_path: Path) -> None:
         assert kernel() == others(table(2))
         """,
     )
+
+
+def test_path_mtu_of_a_pod_is_not_taken_for_a_route(tmp_path: Path) -> None:
+    inside(
+        tmp_path,
+        """
+        import socket, struct
+        life = start()
+        assert send(life, table(2)) and await life.cycle(SPEC)
+        sh("ip link set lo up")
+        own, pod = (socket.inet_pton(socket.AF_INET6, each) for each in ("2001:db8::1", "fd00:0:1:2::5"))
+        echo = struct.pack("!IHBB", 6 << 28, 8, 58, 64) + own + pod + bytes((128, 0, 0, 0, 0, 0, 0, 0))
+        with socket.socket(socket.AF_INET6, socket.SOCK_RAW, 58) as raw:  # ICMPv6: Packet Too Big
+            raw.sendto(struct.pack("!BBHI", 2, 0, 0, 1300) + echo, ("2001:db8::1", 0))
+        assert "mtu 1300" in sh("ip -6 route get fd00:0:1:2::5")
+        assert await pod_routes(SPEC).diff(life.host) == ()
+        """,
+    )
+
+
+def test_routes_that_arrive_during_a_pause_are_added_when_it_ends(tmp_path: Path) -> None:
+    inside(
+        tmp_path,
+        """
+        from msgspec.structs import replace
+        life = start()
+        assert send(life, table(2)) and await life.cycle(SPEC)
+        await life.cycle(replace(SPEC, generation=2, paused_until=4e9))
+        assert send(life, table(3), table(2))
+        await life.cycle()
+        assert kernel() == others(table(2))
+        assert await life.cycle(replace(SPEC, generation=3))
+        assert kernel() == others(table(3)) and "DriftRepaired" not in life.events()
+        """,
+    )
