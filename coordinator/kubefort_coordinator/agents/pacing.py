@@ -38,7 +38,7 @@ def pace_for(workers: int) -> Pace:
 
 def silence_limit(ping_s: float) -> float:
     """Return the seconds without a byte after which an agent that says it pings at this interval counts as gone."""
-    return min(max(ping_s, DEFAULT_PING_S), MAX_PING_S) + PING_TIMEOUT_S
+    return (min(ping_s, MAX_PING_S) if ping_s > DEFAULT_PING_S else DEFAULT_PING_S) + PING_TIMEOUT_S  # also for NaN
 
 
 class Pacing:
