@@ -149,6 +149,7 @@ class Join:
     """What the user data does.
 
     Attributes:
+        address: The addresses of the coordinators, separated by commas.
         expires: The Unix time at which the token expires.
         source: The packages, or None if the hosts' image has Kubefort.
         hostname_prefix: If set, each host is named this prefix and a hash of its machine ID.

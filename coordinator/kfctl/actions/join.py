@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TypeVar
 
 from kubefort.errors import Refused, Unavailable
@@ -28,12 +28,29 @@ PROGRESS_S = 60.0
 
 @dataclass(frozen=True)
 class JoinOptions:
-    """The arguments of `kfctl join`. An empty `address` is autodetected. `wait_s` bounds the wait for a coordinator."""
+    """The arguments of `kfctl join`. An empty `address` is autodetected. `wait_s` bounds the wait for a coordinator.
+
+    `others` are further coordinators, for the case that `target` is no longer the leader.
+    """
 
     target: JoinTarget
     address: str
     ignored: tuple[str, ...]
     wait_s: float = 0.0
+    others: tuple[JoinTarget, ...] = ()
+
+
+async def at_leader(options: JoinOptions, attempt: Callable[[JoinOptions], Awaitable[T]]) -> T:
+    """Try each coordinator in turn, because only the leader listens. Raises Unavailable with all causes."""
+    errors: list[Unavailable] = []
+    for target in (options.target, *options.others):
+        try:
+            return await attempt(replace(options, target=target, others=()))
+        except Unavailable as error:
+            if not options.others:
+                raise
+            errors.append(error)
+    raise Unavailable("; ".join(dict.fromkeys(each.message for each in errors)), errors[0].hint)
 
 
 async def when_available(attempt: Callable[[], Awaitable[T]], wait_s: float, note: Callable[[str], None]) -> T:
@@ -67,14 +84,14 @@ async def join(options: JoinOptions, timeout: float, output: Output) -> None:
     name = this_host.hostname()
     report = reporter(output)
 
-    async def start() -> tuple[Member, OperationState | None]:
+    async def start(chosen: JoinOptions) -> tuple[Member, OperationState | None]:
         async with this_host.wait_for_lock("join", "re-run the command in a moment to follow the same join"):
-            member, state = await ensure_enrolled(options, name, report)
+            member, state = await ensure_enrolled(chosen, name, report)
             await start_agent(member)
         return member, state
 
     try:
-        member, state = await when_available(start, options.wait_s, report.note)
+        member, state = await when_available(lambda: at_leader(options, start), options.wait_s, report.note)
         if member.node:
             report.result(f"{name} was readmitted to the cluster.", host=name, status="readmitted")
             return
@@ -140,6 +157,10 @@ async def watch_own(member: Member, ignored: tuple[str, ...], timeout: float, re
 
 async def dry_join(options: JoinOptions, output: Output) -> None:
     """Run the checks that change nothing, and print what `join` would do."""
+    await at_leader(options, lambda chosen: _dry_join(chosen, output))
+
+
+async def _dry_join(options: JoinOptions, output: Output) -> None:
     address = await _own_address(options)
     name = this_host.hostname()
     member = enrolled()

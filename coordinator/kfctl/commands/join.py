@@ -69,7 +69,8 @@ def command(
     """Join this host to a cluster.
 
     Run this command as root on the new host. `kfctl token create` prints it with all values filled in. ADDRESS is the
-    address of the coordinator. The token determines whether the host becomes a control-plane node or a worker.
+    address of the coordinator, or those of several with commas between them. The token determines whether the host
+    becomes a control-plane node or a worker.
 
     The command returns when the node is Ready. It is safe to run again: a failed join resumes, and completed steps are
     skipped.
@@ -86,6 +87,7 @@ def command(
     from kfctl.actions.join import JoinOptions, dry_join, join
     from kfctl.local.enrolment import JoinTarget
 
-    target = JoinTarget.parse(address, read_token(token, token_file), ca_cert_hash)
-    options = JoinOptions(target, advertise_address or "", ignored, wait or 0.0)
+    token = read_token(token, token_file)
+    target, *others = (JoinTarget.parse(each, token, ca_cert_hash) for each in address.split(","))
+    options = JoinOptions(target, advertise_address or "", ignored, wait or 0.0, tuple(others))
     run(dry_join(options, output) if dry_run else join(options, timeout, output))

@@ -17,8 +17,11 @@ import msgspec
 import pytest
 import yaml
 from kfctl.actions import cloud_init, join
+from kfctl.local import this_host
 from kubefort.errors import Refused, Unavailable
 from kubefort.model.cluster import Cluster
+from kubefort.model.overview import HostOverview
+from kubefort.pki import identity
 
 from tests.support import signing
 from tests.support.kfctl.cli import Kfctl, fake_binary
@@ -191,3 +194,26 @@ def test_join_waits_only_for_an_unavailable_coordinator(
     except (Refused, Unavailable) as error:
         found = type(error)
     assert (found, len(made), len(notes)) == (raised, attempts, int(attempts > 1))
+
+
+@pytest.mark.parametrize(("store", "reachable"), [("etcd", True), ("sqlite", False)])
+def test_user_data_finds_the_leader_after_a_failover(
+    kfctl: Kfctl, fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch, store: str, reachable: bool
+) -> None:
+    hosts = tuple(HostOverview(f"cp{n}", "control-plane", f"10.0.0.{n}", "node", 1, True, 0.0) for n in (3, 2, 1))
+    cluster = msgspec.structs.replace(Cluster("v1.34.3"), store=store)
+    fake.overview = msgspec.structs.replace(fake.overview, cluster=cluster, hosts=hosts)
+    (addresses,) = re.findall(r"kfctl join (\S+) --ca-cert-hash", kfctl(*CREATE, "--preinstalled").stdout)
+    asked = list[str]()
+
+    def fetch_ca(address: str, ca_cert_hash: str) -> str:
+        asked.append(address.partition(":")[0])
+        if asked[-1] != "10.0.0.2":
+            raise Unavailable("only the leader listens")
+        return ""
+
+    monkeypatch.setattr(identity, "fetch_ca", fetch_ca)
+    monkeypatch.setattr(this_host, "source_address", lambda _: "10.0.0.9")
+    monkeypatch.setattr(join, "enrolled", lambda: None)
+    result = kfctl("join", addresses, f"--token=abcdef.{SECRET}", f"--ca-cert-hash=sha256:{'0' * 64}", "--dry-run")
+    assert (result.exit_code == 0, asked) == (reachable, ["10.0.0.1", "10.0.0.3", "10.0.0.2"][: 3 if reachable else 1])
