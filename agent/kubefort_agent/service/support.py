@@ -53,7 +53,11 @@ COMMANDS = {
     "addresses": ("ip -details -statistics address", "ip neighbor"),
     "routes": ("ip rule", "ip -6 rule", "ip route show table all"),
     "sockets": ("ss -s", "ss -lntup"),
-    "units": (f"systemctl show --property={_PROPERTIES} {_UNITS}", "systemctl list-units --all --type=service --plain"),
+    "units": (
+        f"systemctl show --property={_PROPERTIES} {_UNITS}",
+        # `list-units` would print descriptions, and that of a unit from `systemd-run` is its command line.
+        "systemctl show --property=Id,LoadState,ActiveState,SubState --all *.service",
+    ),
     "disks": ("df -hlT -x overlay", "df -il -x overlay", "lsblk", "findmnt --list --output=TARGET,FSTYPE"),
     "firewall": ("iptables-save", "ip6tables-save", "nft list ruleset"),
     "sysctls": ("sysctl -e net.ipv4.ip_forward net.ipv6.conf.all.forwarding net.bridge net.netfilter", "lsmod"),

@@ -10,6 +10,7 @@ import time
 from collections.abc import AsyncIterator, Callable, Iterable
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 import msgspec
 from kubefort.errors import InvalidInput, KubefortError, Refused
@@ -184,9 +185,8 @@ class _Collection:
             )
         self._note(f"collecting only from this host, {self._name}")
         self.bundle.secrets += sources.of_host(ROOT)
-        operations = sources.stored(ROOT, "SELECT body FROM documents WHERE kind = 'operation' ORDER BY number")
         found = {
-            "operations.json": [each.get("state") for each in operations],
+            "operations.json": stored_operations(ROOT),
             "events.json": sources.stored(ROOT, "SELECT body FROM events ORDER BY number"),
         }
         self.bundle.documents |= {name: value for name, value in found.items() if value}
@@ -194,6 +194,18 @@ class _Collection:
         await self._from_this_host(host)
         async with self.step("the findings"):
             self.bundle.documents["findings.json"] = await doctor.examine_host(config, components=True)
+
+
+def stored_operations(root: Path) -> list[Any]:
+    """Return the operations in this host's database. The progress of each phase is stored in a record of its own."""
+    query = "SELECT json_array(name, json(CAST(body AS TEXT))) FROM documents WHERE kind = 'phase'"
+    changed = {name: record.get("phase") for name, record in sources.stored(root, query)}
+    records = sources.stored(root, "SELECT body FROM documents WHERE kind = 'operation' ORDER BY number")
+    states = [each.get("state", {}) for each in records]
+    for state in states:
+        phases = enumerate(state.get("phases", ()))
+        state["phases"] = [changed.get(f"{state.get('id')}/{position}", each) for position, each in phases]
+    return states
 
 
 def _without_files(host: HostOverview) -> HostOverview:

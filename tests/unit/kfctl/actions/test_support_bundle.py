@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import json
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -14,9 +15,13 @@ from kfctl.api.client import Client
 from kubefort.model import document, support
 from kubefort.model.cluster import Cluster
 from kubefort.model.log import LogLine, LogQuery
+from kubefort.model.operation import OperationState, PhaseState
 from kubefort.model.overview import HostOverview, Overview
 from kubefort.model.status import Facts, NodeStatus
 from kubefort.model.support import SupportPart
+from kubefort.system import paths
+from kubefort_coordinator.state.records import OperationRecord, Records
+from kubefort_coordinator.state.store.sqlite import SqliteStore
 
 from tests.support import planted
 from tests.support.kfctl.cli import Kfctl
@@ -104,3 +109,17 @@ def test_bad_arguments_write_nothing(kfctl: Kfctl, arguments: str) -> None:
     Path("kept").write_text("mine")
     assert isinstance(kfctl("support-bundle", *arguments.split()).exception, SystemExit)
     assert (Path("kept").read_text(), [*Path().glob("*.gz")]) == ("mine", [])
+
+
+def test_host_alone_shows_how_far_a_running_operation_is(tmp_path: Path) -> None:
+    database = tmp_path / paths.DATABASE.relative_to("/")
+    database.parent.mkdir(parents=True)
+    pending = (PhaseState("a", "A"), PhaseState("b", "B"), PhaseState("c", "C"))
+    progress = (PhaseState("a", "A", "done"), PhaseState("b", "B", "running", waiting_for="w1"), pending[2])
+    with contextlib.closing(SqliteStore(database)) as store:
+        records = Records(store)
+        for phases in (pending, progress):
+            state = OperationState("upgrade-1", "upgrade", "Upgrade", "running", phases)
+            records.put_operation(OperationRecord(state, {}))
+    (found,) = support_bundle.stored_operations(tmp_path)
+    assert document.decode(json.dumps(found), OperationState, "the operation").phases == progress
