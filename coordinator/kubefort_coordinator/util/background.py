@@ -14,7 +14,7 @@ _TASKS: set[asyncio.Task[Any]] = set()
 
 
 def start(work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
-    """Start work that ends by itself. Whoever still waits for it gets its exception; otherwise that is dropped."""
+    """Start work that ends by itself. Its exception is dropped unless a caller still waits for the task."""
     task = asyncio.create_task(work)
     _TASKS.add(task)
     task.add_done_callback(_TASKS.discard)

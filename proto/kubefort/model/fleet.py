@@ -194,7 +194,7 @@ def with_hosts(
     describe: Callable[[str], HostOverview],
     page_bytes: float = math.inf,
 ) -> tuple[Overview, list[str]]:
-    """Add the hosts, the summary and the groups. Also return the selected hosts that do not fit into `page_bytes`."""
+    """Add the hosts, the summary and the groups. Also return the selected hosts beyond `page_bytes`."""
     rows = with_problems(rows, overview.health)
     page, summary = select(rows, query)
     groups = concerns.grouped([(row.name, row.concerns) for row in rows if row.concerns])

@@ -330,7 +330,7 @@ class GetOverviewResponse(_message.Message):
     """Overview, JSON."""
     @_builtins.property
     def remaining(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The selected hosts that did not fit into this message, in order. Ask for them by name."""
+        """The selected hosts beyond the size limit of this message, in order. Ask for them by name."""
 
     def __init__(
         self,

@@ -670,7 +670,7 @@ class FetchArtifactResponse(_message.Message):
 
     CHUNK_FIELD_NUMBER: _builtins.int
     chunk: _builtins.bytes
-    """Empty while the download waits for its turn."""
+    """Empty while the download waits for its time slice."""
     def __init__(
         self,
         *,

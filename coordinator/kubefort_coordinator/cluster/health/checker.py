@@ -17,7 +17,7 @@ from kubefort.model.status import Check
 from msgspec.structs import replace
 
 from kubefort_coordinator.cluster.health import cluster, hosts
-from kubefort_coordinator.cluster.health.hosts import Patience
+from kubefort_coordinator.cluster.health.hosts import Timeouts
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.util.background import Latest
 from kubefort_coordinator.util.text import format_names
@@ -25,11 +25,11 @@ from kubefort_coordinator.util.text import format_names
 LIVE_WORKERS = 20
 """A quick check asks all control-plane hosts, and this many workers. A fleet with no more workers is small."""
 
-THOROUGH = Patience(silent_s=2.0, checking_s=math.inf, total_s=15.0)
-SMALL = Patience(silent_s=1.5, checking_s=1.0)
+THOROUGH = Timeouts(silent_s=2.0, checking_s=math.inf, total_s=15.0)
+SMALL = Timeouts(silent_s=1.5, checking_s=1.0)
 """A few hosts are often virtual machines that share processors, and their median says little."""
-LARGE = Patience(silent_s=0.5, checking_s=0.4)
-LARGE_AND_UNHEALTHY = Patience(silent_s=0.5, checking_s=0.2, limit_s=0.2)
+LARGE = Timeouts(silent_s=0.5, checking_s=0.4)
+LARGE_AND_UNHEALTHY = Timeouts(silent_s=0.5, checking_s=0.2, limit_s=0.2)
 """No answer can change the verdict."""
 
 API_REUSE_S, API_MAX_AGE_S = 5.0, 300.0
@@ -50,18 +50,18 @@ class Checker:
         """Return the agents' answers by host, and the problems. `thorough` asks every host that `query` matches."""
         coordinator, began, small = self._coordinator, time.monotonic(), _is_small(rows)
         unhealthy = any(map(_has_error, rows))
-        patience = THOROUGH if thorough else SMALL if small else LARGE_AND_UNHEALTHY if unhealthy else LARGE
+        timeouts = THOROUGH if thorough else SMALL if small else LARGE_AND_UNHEALTHY if unhealthy else LARGE
         fresh = thorough or small
         reading = None
         if fresh or self._api.age > API_REUSE_S:
             reading = self._api.refresh(lambda: cluster.check_api(coordinator), share=not fresh)
-        answers = await hosts.ask(coordinator, self._choose(rows, query, thorough=thorough), patience)
+        answers = await hosts.ask(coordinator, self._choose(rows, query, thorough=thorough), timeouts)
         failed, unchecked = _host_checks(rows, answers, {host.name for host in coordinator.hosts.members()})
         problems = hosts.unchecked(answers)
         found = hosts.failed_checks(failed)
 
         if reading is not None:
-            await asyncio.wait({reading}, timeout=None if thorough else began + patience.checking_s - time.monotonic())
+            await asyncio.wait({reading}, timeout=None if thorough else began + timeouts.checking_s - time.monotonic())
             has_previous = not fresh and self._api.age < API_MAX_AGE_S
             answered = answers.answered.values()
             decided = (

@@ -59,7 +59,7 @@ _TEXTS = {
 
 
 @dataclass(frozen=True)
-class Patience:
+class Timeouts:
     """The least seconds to wait for a late host once half of the others have answered. Until then, none is late.
 
     Attributes:
@@ -85,7 +85,7 @@ class Answers:
     unsupported: list[str] = field(default_factory=list)
 
 
-async def ask(coordinator: Coordinator, names: Sequence[str], patience: Patience = Patience()) -> Answers:
+async def ask(coordinator: Coordinator, names: Sequence[str], timeouts: Timeouts = Timeouts()) -> Answers:
     """Ask every connected host once. The question to a host that is late stays open for ANSWER_TIMEOUT_S."""
     answers, durations, checks = Answers(), list[float](), coordinator.health_checks
     connected = [name for name in names if coordinator.sessions.session(name).connections]
@@ -104,9 +104,9 @@ async def ask(coordinator: Coordinator, names: Sequence[str], patience: Patience
             now, since = time.monotonic(), checks.silent.get(name)
             waited, late = now - began, usual()
             # The silence of a host counts from the first question that it missed, perhaps that of an earlier caller.
-            if since is not None and now - since >= patience.silent_s and waited >= max(late, SILENT_TIMEOUT_S):
+            if since is not None and now - since >= timeouts.silent_s and waited >= max(late, SILENT_TIMEOUT_S):
                 return answers.timed_out.append(name)
-            if waited >= patience.limit_s or (since is None and waited >= max(late, patience.checking_s)):
+            if waited >= timeouts.limit_s or (since is None and waited >= max(late, timeouts.checking_s)):
                 return answers.checking.append(name)
         try:
             answers.answered[name] = question.result()
@@ -114,7 +114,7 @@ async def ask(coordinator: Coordinator, names: Sequence[str], patience: Patience
             return answers.timed_out.append(name)
         return bisect.insort(durations, time.monotonic() - began)
 
-    answers.checking += (await fan_out(asked, one, timeout=None, at_once=AT_ONCE, total=patience.total_s)).failures
+    answers.checking += (await fan_out(asked, one, timeout=None, at_once=AT_ONCE, total=timeouts.total_s)).failures
     return answers
 
 

@@ -289,8 +289,8 @@ async def test_a_host_that_reconnects_during_the_check_does_not_count_as_checked
     await bootstrap(running)
     world, ask = running.world, hosts.ask
 
-    async def ask_and_reconnect(coordinator: Coordinator, names: Sequence[str], patience: Any) -> hosts.Answers:
-        answers = await ask(coordinator, names, patience)
+    async def ask_and_reconnect(coordinator: Coordinator, names: Sequence[str], timeouts: Any) -> hosts.Answers:
+        answers = await ask(coordinator, names, timeouts)
         world.host_named("w-1").start()
         await world.until(lambda: bool(coordinator.sessions.session("w-1").connections))
         return answers

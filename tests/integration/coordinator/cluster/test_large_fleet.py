@@ -83,7 +83,7 @@ async def large(running: Running, monkeypatch: pytest.MonkeyPatch) -> AsyncItera
     """Sixty hosts. Nothing times out by itself, so a test hangs if the coordinator waits for what it must not."""
     monkeypatch.setattr(hosts, "ANSWER_TIMEOUT_S", 3600.0)
     monkeypatch.setattr(cluster, "API_TIMEOUT_S", 3600.0)
-    monkeypatch.setattr(checker, "LARGE_AND_UNHEALTHY", checker.Patience(0.5, 1.0, limit_s=1.0))
+    monkeypatch.setattr(checker, "LARGE_AND_UNHEALTHY", checker.Timeouts(0.5, 1.0, limit_s=1.0))
     async with Client(credentials.admitted(running.world.fleet_address, running.world.operator)) as client:
         made = Fleet(running, client)
         made.grow(60)
