@@ -28,6 +28,7 @@ _BEFORE_VALUE = tuple(
     re.compile(before + _VALUE, re.MULTILINE)
     for before in (
         rf"--(?<![\w-]--)[\w-]{{0,40}}?(?i:{NAME}) ++(?!-)",
+        rf'"--[\w-]{{0,40}}?(?i:{NAME})\\*+", ?(?!\\*+"-)',  # in a list of arguments
         r"--(?:set(?:-string|-json|-literal)?|from-literal|env)[ =][\w.\[\]-]++=",  # Helm, kubectl and Docker
         r" (?:-u|--user|--proxy-user)[ =][^\s:]++:",
         r" -e \w++=",
@@ -43,10 +44,16 @@ _FORMS = tuple(
         r"""(?i:authorization|cookie)(?:\\*+["'])?(?::|=(?!\[?\w+,))[ \t\[]*+(?:\\*+["'])?([^"'\\\n]++)""",
         r"(?:[Bb]earer|Basic)(?: |%20)(?![a-z]++\b)([\w.+/=~%-]{8,})",
         r"://([^/\s@\"]++(?:@[^/\s@\"]++(?=@))*+)@",
+        r"://[^/\s:@\"\[]{1,100}+:(?!\d++/)([^\s@\"]{1,200}+)@",  # a password with a slash
+        r":([^\s:@\"]{1,200}+)@(?:tcp|unix)\(",  # the address of a database in Go
+        r"(?:[?&]sig=|hooks\.slack\.com/services/)([^\s&\"]++)",
         r"(eyJ[\w-]{6,}+(?:\.[\w-]*+){1,4})",  # JWT
         r"\.(?<=\b[a-z0-9]{6}\.)([a-z0-9]{16})\b",  # the secret part of a join or bootstrap token
         r"((?:AKIA|ASIA)[A-Z0-9]{16}|AGE-SECRET-KEY-1\w++|(?:gh[opsu]_|github_pat_|glpat-|xox[abp]-|hvs\.)[\w-]{16,})",
         r"EnvVar\{Name:[^,\n]{0,200},Value:([^\n]*?)(?:,ValueFrom:|$)",  # as the kubelet logs a container
+        r"\{Name:\S{1,200}+ Value:([^\n]*?)(?: ValueFrom:|$)",
+        r"HTTPHeader\{Name:[^,\n]{0,200},Value:([^\n]*?)(?:,\}|$)",  # of a probe
+        r"(?:cmd=|with command |Command:|Args:)\[((?:[^\]\n]|\](?![ ,}\"]|$))++)",  # of a container or a probe
         r"^[-+ \t]++value: ([^\n]++)",
         r"-----BEGIN [A-Z ]{0,20}PRIVATE KEY[A-Z ]{0,6}-----((?:(?!-----)[\s\S]){1,12000}+)(?=-----END)",
         # A key that is cut off has no end, or no start. Its full lines are base64.

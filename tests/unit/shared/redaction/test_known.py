@@ -45,6 +45,15 @@ S = "hunter2x"
         f"Environment=A={S}",
         f"&Container{{Env:[]EnvVar{{EnvVar{{Name:DB,Value:{S},ValueFrom:nil,}}",
         f'{{"env":[{{"name":"DB","value":"{S}"}}]}}',
+        f"Env:[{{Name:DB Value:{S} ValueFrom:nil}}]",
+        f"HTTPHeaders:[]HTTPHeader{{HTTPHeader{{Name:X-Key,Value:Token {S},}},}}",
+        f'"ExecSync cmd from runtime service failed" cmd=["redis-cli","-a","{S}","ping"]',
+        f"&Container{{Name:db,Command:[mysql -p{S}],Args:[],WorkingDir:,",
+        f'{{"args":["--password","{S}"]}}',
+        f"dial postgres://app:a/{S}@db:5432/x",
+        f"open app:{S}@tcp(db:3306)/x",
+        f"GET https://a.blob.core.windows.net/b?sv=2020&sig={S}&se=1",
+        f"POST https://hooks.slack.com/services/T0/B0/{S}",
         f"+      value: {S}",
         f"auth_pass {S}",
         f'{{"id": 1, "secret": "{S}"}}',
@@ -69,6 +78,8 @@ USEFUL = [
     'Get "https://10.0.0.1:6443/api/v1/namespaces/kube-system/pods?limit=500&timeout=10s": context deadline exceeded',
     f"pulled registry.k8s.io/kube-proxy@sha256:{'3f' * 32}",
     "invalid bearer token, service account token has expired",
+    f"HEAD https://registry.example.com:5000/v2/a@sha256:{'3f' * 32}",
+    "&Container{Name:db,Command:[],Args:[],WorkingDir:,",
     "IN=eth0 SRC=10.0.0.2 DST=10.0.0.1 DPT=7444",
     "-A KUBE-SERVICES -d 10.96.0.1/32 -j KUBE-SVC-NPX46M4PTMTKRN6Y",
     "feature gate ServiceAccountTokenNodeBindingValidation is enabled for audit.k8s.io/v1 at /var/lib/etcd",
@@ -123,7 +134,8 @@ def test_files_of_a_host_yield_their_secrets(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    "unit", ["a", "A", "A_", "--", "token=", '\\"', "://a@", "-----BEGIN PRIVATE KEY-----", " ", "1."]
+    "unit",
+    ["a", "A", "A_", "--", "token=", '\\"', "://a@", "-----BEGIN PRIVATE KEY-----", " ", "1.", "://a:", "{Name:"],
 )
 def test_hostile_line_does_not_stall_the_patterns(unit: str) -> None:
     line = unit * (50_000 // len(unit))
