@@ -84,8 +84,8 @@ async def test_health_check_reads_many_nodes_and_pods_as_tables(
     labels = {"app": "table"}
     await api.apply({"apiVersion": "v1", "kind": "ServiceAccount", "metadata": {"name": "default"}})
     pod = {"containers": [{"name": "a", "image": "a"}], "automountServiceAccountToken": False}
-    spec = {"selector": {"matchLabels": labels}, "template": {"metadata": {"labels": labels}, "spec": pod}}
-    await api.apply({"apiVersion": "apps/v1", "kind": "DaemonSet", "metadata": {"name": "table"}, "spec": spec})
+    wanted = {"selector": {"matchLabels": labels}, "template": {"metadata": {"labels": labels}, "spec": pod}}
+    await api.apply({"apiVersion": "apps/v1", "kind": "DaemonSet", "metadata": {"name": "table"}, "spec": wanted})
     counts = {"observedGeneration": 1, "desiredNumberScheduled": 12, "numberReady": 1}
     await api.request("PATCH", "/apis/apps/v1/namespaces/default/daemonsets/table/status", {"status": counts}, merge)
     for number in range(12):

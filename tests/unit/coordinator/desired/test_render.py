@@ -250,7 +250,7 @@ async def test_each_change_publishes_what_rendering_every_host_from_scratch_give
             assert msgspec.structs.replace(found, **from_files) == wanted, (what, each.name)
             assert (found.upgrade is None) == (wanted.upgrade is None)
 
-    fleet.coordinator.pki.secret = lambda name, versions: repr(versions).encode()  # type: ignore[method-assign, assignment]
+    fleet.coordinator.pki.secret = lambda name, versions: repr(versions).encode()  # type: ignore[method-assign, assignment, misc]
     try:
         with publisher.transaction():
             records.put_host(msgspec.structs.replace(records.require_host("w1"), name="twin", pod_index=50))
