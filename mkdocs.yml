@@ -84,6 +84,7 @@ nav:
       - concepts/architecture.md
       - security.md
       - concepts/health.md
+      - concepts/scale.md
       - concepts/virtual-ip.md
       - concepts/service-addresses.md
       - concepts/data-retention.md

@@ -118,12 +118,16 @@ class AgentSessions:
 
         The time for which a worker of a large fleet may wait before it reconnects does not count.
         """
-        session = self.session(host)
-        if session.connections:
-            return 0.0
-        pace = self._pace(host)
+        return 0.0 if self.session(host).connections else max(self._overdue_s(host), 1e-6)
+
+    def is_overdue(self, host: str) -> bool:
+        """Return whether a host is disconnected, and is not just a large fleet's worker that waits to reconnect."""
+        return not self.session(host).connections and (not self._pace(host).spread_s or self._overdue_s(host) > 0)
+
+    def _overdue_s(self, host: str) -> float:
+        session, pace = self.session(host), self._pace(host)
         excused = pace.spread_s + (0.0 if session.last_seen else pace.ping_s)  # it may still wait for a dead leader
-        return max(time.monotonic() - session.disconnected_at - excused, 1e-6)
+        return time.monotonic() - session.disconnected_at - excused
 
     def connected(self, host: str) -> AgentSession:
         """Count a connection. Pass the returned session to `disconnected`."""

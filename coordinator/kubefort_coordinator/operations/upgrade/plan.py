@@ -31,7 +31,7 @@ def resolve(arguments: A, coordinator: Coordinator) -> A:
     """
     members = coordinator.hosts.members()
     workers = [host.name for host in members if host.role != CONTROL_PLANE]
-    unreachable = [name for name in workers if not coordinator.sessions.session(name).connections]
+    unreachable = [name for name in workers if coordinator.sessions.is_overdue(name)]
     return msgspec.structs.replace(
         arguments,
         hosts=rollout_order(coordinator, arguments.hosts or [host.name for host in members]),

@@ -130,6 +130,9 @@ async def test_worker_is_not_offline_while_it_may_wait_to_reconnect(world: Large
         found.session(name).disconnected_at -= 30
     assert 0 < found.disconnected_for(WORKER) < 1
     assert found.disconnected_for(PLANE) >= 30
+    assert (found.is_overdue(WORKER), found.is_overdue(PLANE)) == (False, True)
+    found.session(WORKER).disconnected_at -= 60
+    assert found.is_overdue(WORKER)
 
 
 async def test_changes_of_workers_wake_the_waiters_together(world: Large) -> None:
