@@ -31,6 +31,10 @@ class NodeSample:
         self._changed += name not in self._batch
         self._batch.add(name)
 
+    def has_changed(self, names: Iterable[str]) -> bool:
+        """Return whether one of these nodes is in the last batch."""
+        return not self._batch.isdisjoint(names)
+
     def to_read(self, suspects: Iterable[str], now: float) -> set[str] | None:
         """Return `suspects`, the last batch and the nodes that were not Ready; None if all Nodes must be listed."""
         names = {*suspects, *self._batch, *self._not_ready}

@@ -46,7 +46,9 @@ def participants(coordinator: Coordinator) -> list[HostRecord]:
 async def _readiness(coordinator: Coordinator) -> dict[str, tuple[bool, str] | None]:
     """Return whether each node that the sample chooses is Ready, or None if it has not registered."""
     sample, kubernetes, skipped = coordinator.node_sample, coordinator.kubernetes(), _skipped(coordinator)
-    planes = (host.name for host in coordinator.hosts.control_planes())
+    planes = [host.name for host in coordinator.hosts.control_planes()]
+    if sample.has_changed(planes):  # a change to a control-plane host can break any node
+        sample.reset()
     names = sample.to_read({*planes, *coordinator.sessions.troubled} - skipped, coordinator.monotonic())
     if names is None:
         found = {node["metadata"]["name"]: readiness(node) async for page in kubernetes.pages("Node") for node in page}

@@ -153,3 +153,12 @@ async def test_between_two_lists_the_gate_reads_a_node_whose_agent_has_gone(flee
     coordinator.sessions.disconnected("w1")
     assert "w1" in await health_gates.nodes(coordinator, HealthBaseline())
     assert api.listed == 0
+
+
+async def test_the_gate_after_a_control_plane_host_lists_all_nodes(fleet: Fleet, api: Api) -> None:
+    coordinator = fleet.coordinator
+    plane = coordinator.hosts.control_planes()[0]
+    coordinator.node_sample.listed(5000, 0.0)
+    coordinator.node_sample.changing(plane.name)
+    await health_gates.nodes(coordinator, HealthBaseline())
+    assert api.listed == 1
