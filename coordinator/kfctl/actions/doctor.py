@@ -28,8 +28,10 @@ _UNITS = ("kubefort-coordinator.service", "kubefort-agent.service", "kubefort-vi
 _PROPERTIES = "UnitFileState,ActiveState,ConditionResult"
 
 
-async def examine(config: Path, query: HostQuery = NO_HOSTS, *, redact: bool = False) -> tuple[Finding, ...]:
-    """Return all findings. An unavailable coordinator is reported as a finding."""
+async def examine(
+    config: Path, query: HostQuery = NO_HOSTS, *, redact: bool = False, quiet: bool = False
+) -> tuple[Finding, ...]:
+    """Return all findings. An unavailable coordinator is reported as a finding. `quiet` prints nothing."""
     try:
         async with connect(config, redact=redact) as client:
             overview = await client.checked_overview(query, thorough=True)
@@ -40,7 +42,7 @@ async def examine(config: Path, query: HostQuery = NO_HOSTS, *, redact: bool = F
         found = [Finding(error.message, "", error.hint, reason="CoordinatorUnavailable"), *await _components()]
     else:
         require_found(overview)
-        if overview.health and overview.health.max_age:
+        if overview.health and overview.health.max_age and not quiet:
             click.echo(f"Checked {coverage(overview.health)}.", err=True)
     return (*found, *await examine_host(config))
 

@@ -38,7 +38,7 @@ def command(context: click.Context, /, output: Output, **selectors: Any) -> None
     from kfctl.cli.exit_codes import FAILED
     from kfctl.output.formatting import echo_json
 
-    findings = run(examine(config_of(context), query_of(**selectors, limit=0)))
+    findings = run(examine(config_of(context), query_of(**selectors, limit=0), quiet=output == "json"))
     if output == "json":
         echo_json(findings)
     else:

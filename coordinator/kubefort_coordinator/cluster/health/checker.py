@@ -35,6 +35,8 @@ LARGE_AND_UNHEALTHY = Timeouts(silent_s=0.5, checking_s=0.2, limit_s=0.2)
 API_REUSE_S, API_MAX_AGE_S = 5.0, 300.0
 """A large fleet reuses the result of the API check, and falls back on it while the API is slow, for this long."""
 
+_FINE = ("Ready", "Paused")
+
 
 class Checker:
     """Checks the health of the cluster on request."""
@@ -55,7 +57,9 @@ class Checker:
         reading = None
         if fresh or self._api.age > API_REUSE_S:
             reading = self._api.refresh(lambda: cluster.check_api(coordinator), share=not fresh)
-        answers = await hosts.ask(coordinator, self._choose(rows, query, thorough=thorough), timeouts)
+        chosen = self._choose(rows, query, thorough=thorough)
+        answers = await hosts.ask(coordinator, chosen, timeouts)
+        answers.timed_out += self._still_silent(rows, {*chosen})
         failed, unchecked = _host_checks(rows, answers, {host.name for host in coordinator.hosts.members()})
         problems = hosts.unchecked(answers)
         found = hosts.failed_checks(failed)
@@ -65,9 +69,9 @@ class Checker:
             has_previous = not fresh and self._api.age < API_MAX_AGE_S
             answered = answers.answered.values()
             decided = (
-                any(each.severity == "error" for each in (*problems, *found))
+                any(_is_certain(each.reason, each.severity) for each in (*problems, *found))
                 or any(not each.ok for answer in answered for each in answer.conditions)
-                or any(_has_error(row) for row in rows if row.name not in answers.answered)
+                or any(row.state not in _FINE for row in rows if row.name not in answers.answered)
             )
             if not reading.done() and not has_previous and not decided:
                 await asyncio.wait({reading})
@@ -114,6 +118,12 @@ class Checker:
         suspects = [row.name for row in selected if row.name in silent][: LIVE_WORKERS // 4]
         return [*planes, *[*dict.fromkeys((*suspects, *(row.name for row in in_turn)))][:LIVE_WORKERS]]
 
+    def _still_silent(self, rows: Sequence[fleet.Row], asked: Collection[str]) -> list[str]:
+        """Return the connected hosts that were not asked now, and have not even acknowledged an earlier check."""
+        silent, since = self._coordinator.health_checks.silent, time.monotonic() - THOROUGH.silent_s
+        others = (row.name for row in rows if row.name in silent and row.state != "Unreachable")
+        return [name for name in others if name not in asked and silent[name] <= since]
+
     def with_reconnected(
         self, found: ClusterHealth, rows: Sequence[fleet.Row], answered: Collection[str]
     ) -> ClusterHealth:
@@ -135,9 +145,14 @@ def _is_small(rows: Sequence[fleet.Row]) -> bool:
     return sum([row.traits.role != CONTROL_PLANE for row in rows]) <= LIVE_WORKERS
 
 
+def _is_certain(reason: str, severity: str) -> bool:
+    """Return whether a problem is an error whatever the API says. Its result can make a DNS failure a warning."""
+    return severity == "error" and reason not in (health.DNS_TIMEOUT, health.DNS_FAILED)
+
+
 def _has_error(row: fleet.Row) -> bool:
     """Return whether a host makes the cluster unhealthy, judged by its state and its own last check."""
-    if row.state not in ("Ready", "Paused"):
+    if row.state not in _FINE:
         return True
     return bool(row.checks) and any(each.severity == "error" for each in row.checks or ())
 

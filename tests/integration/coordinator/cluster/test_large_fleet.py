@@ -161,6 +161,34 @@ async def test_doctor_asks_every_selected_host(large: Fleet) -> None:
     assert large.asked == ["h-0", *large.names[1::2]]
 
 
+async def test_a_host_that_missed_a_check_is_reported_whatever_is_selected(large: Fleet) -> None:
+    large.frozen, silent = {"h-59"}, [("AgentNotResponding", "error", 1)]
+    assert await large.found(NO_HOSTS, thorough=True) == silent
+    assert await large.found(HostQuery(names=("h-1",))) == silent
+    checks = large.coordinator.health_checks
+    checks.answer("h-59", *checks.pending("h-59"), HostHealth())
+    assert await large.found(HostQuery(names=("h-1",))) == []
+
+
+async def test_a_slow_api_is_waited_for_if_it_can_explain_a_dns_failure(
+    large: Fleet, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    check_api = cluster.check_api
+
+    async def slowly(coordinator: Any) -> cluster.ApiResult:
+        await asyncio.sleep(1.5)
+        return await check_api(coordinator)
+
+    async def has_policies(_: Any) -> bool:
+        return True
+
+    monkeypatch.setattr(cluster, "check_api", slowly)
+    monkeypatch.setattr(cluster, "_has_network_policies", has_policies)
+    for name in large.names:
+        large.report(name, DNS)
+    assert await large.found() == [("DNSTimeout", "warning", 60)]
+
+
 async def test_a_dead_api_is_not_waited_for_if_it_cannot_change_the_verdict(
     large: Fleet, running: Running, monkeypatch: pytest.MonkeyPatch
 ) -> None:
