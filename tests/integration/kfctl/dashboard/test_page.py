@@ -93,7 +93,7 @@ async def test_5000_hosts_by_keyboard(browser: Browser, tmp_path: Path) -> None:
             fake.change("w1239", connected=False)
             await tab.shows("tr:has-text('w1239'):has-text('Unreachable')")
             await keys.type("4")  # the update has kept the focus and the text
-            await page.locator("tr:has-text('w1239')").wait_for(state="detached")
+            await tab.shows("tbody > tr:only-child:has-text('w1234')")
             assert page.url.endswith("#/hosts?q=w1234")
             for _step in range(4):
                 await keys.press("Tab")
