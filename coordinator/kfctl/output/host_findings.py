@@ -137,7 +137,11 @@ def _connection(reason: str, host: HostOverview, now: float) -> Finding | None:
         return Finding("the agent has not reported yet", "", _CHECK_AGENT.format(name))
     if reason != concerns.DISCONNECTED.reason:
         return None
-    ago = f"last seen {duration(now - host.last_seen)} ago" if host.last_seen else "never seen"
+    ago = (
+        f"last seen {duration(now - host.last_seen)} ago"
+        if host.last_seen
+        else "not seen since the coordinator started"
+    )
     if not host.unreachable:
         return Finding("the agent is not connected", ago, _CHECK_AGENT.format(name))
     why = f"{ago}; connections from the coordinator to {host.address} are neither accepted nor refused"

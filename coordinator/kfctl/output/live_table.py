@@ -59,7 +59,7 @@ class Live:
         if self._live is None:
             self._live = rich.live.Live(self, console=self._console, refresh_per_second=4)
             self._live.start()
-        if len(operation.phases) <= MANY:  # a large rollout changes more often than anybody can read
+        if len(operation.phases) <= MANY:  # a large rollout changes more often than an operator can read
             self._live.refresh()
         if operation.status != "running":
             self.close()

@@ -233,7 +233,9 @@ async def test_flags_override_the_file(
     assert arguments.cluster.vip == VirtualIP("10.0.0.8", vrid=9)
     assert arguments.cluster.pod_subnets == ("10.1.0.0/16",)
     assert [entry.name for entry in arguments.hosts] == ["cp1", "w1"]
-    assert [port.number for rules in firewall for port in rules.ports] == [7443, 7444], "w1 enrols before cp1 changes"
+    assert [port.number for rules in firewall for port in rules.ports] == [7443, 7444, 7446], (
+        "w1 enrols before cp1 changes"
+    )
 
 
 WRONG = [

@@ -69,7 +69,9 @@ def test_unhealthy_component_finding_has_log_command(connected: bool, command: s
     assert command in [each.command for each in findings(overview(failing, vip=False))]
 
 
-@pytest.mark.parametrize(("seen", "why"), [(40.0, "last seen 60s ago"), (0.0, "never seen")])
+@pytest.mark.parametrize(
+    ("seen", "why"), [(40.0, "last seen 60s ago"), (0.0, "not seen since the coordinator started")]
+)
 def test_disconnected_agent_finding_has_last_seen_time(seen: float, why: str) -> None:
     gone = msgspec.structs.replace(host("w1", role="worker"), connected=False, last_seen=seen)
     (found,) = findings(overview(gone, vip=False))
