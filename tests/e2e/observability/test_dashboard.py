@@ -96,7 +96,7 @@ async def upgrade(tab: Tab, operator: Operator) -> None:
     await asyncio.to_thread(leader.put, bundle.ensure(CURRENT), "/root/bundle-new")
     with BackgroundCommand(leader, "kfctl", "upgrade", "apply", CURRENT, "--bundle=/root/bundle-new") as command:
         await tab.page.locator(".running-operation a", has_text=CURRENT).click(timeout=180_000)
-        await tab.shows(".lane:has-text('w1') .bar.running", 900)
+        await tab.shows(".lane:has(.label:text-is('w1')) .bar.running", 900)
         await screenshot(tab, "4-upgrading")
         await asyncio.to_thread(command.succeed, 900)
     await tab.shows("main header :text-is('Succeeded')")

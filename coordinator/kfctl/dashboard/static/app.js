@@ -49,7 +49,7 @@ function verdict() {
     healthy: ["good", "The cluster is healthy"],
   }[kind];
   if (kind === "empty") return { kind, tone, title, text: "To create one, run `kfctl init` on the first control-plane host." };
-  const checked = checkError || (checkAge === null ? "the first health check is running" : `health checked ${age(checkAge)} ago`);
+  const checked = checkError || (checkAge === null ? "a health check is running" : `health checked ${age(checkAge)} ago`);
   const parts = [errors && count(errors, "error"), warnings && count(warnings, "warning"), checked];
   return { kind, tone, title, text: capital(parts.filter(Boolean).join(" · ")) };
 }

@@ -64,7 +64,8 @@ function Host({ host, loading, error, ...view }) {
   if (!host) return html`<${Panel} title="Host"><${Note}>${loading ? "Loading…" : error || `Host ${store.params.name ?? ""} not found.`}<//><//>`;
   const { facts } = view;
   const health = (each) => {
-    if (!view.connected || each.ok === null) return html`<${Status} word="Unknown" />`;
+    if (each.ok === null) return html`<span class="muted">Not reported</span>`;
+    if (!view.connected) return html`<${Status} word="Unknown" />`;
     return html`<${Status} word=${each.ok ? "Healthy" : "Unhealthy"} tone=${each.ok ? "good" : "bad"} />`;
   };
   const columns = [

@@ -108,6 +108,7 @@ async def test_5000_hosts_by_keyboard(browser: Browser, tmp_path: Path) -> None:
             await page.get_by_role("button", name="Last").press("Enter")
             await tab.shows(".lane:has-text('w5000')")
             assert await page.locator(".lane").count() == 51
+            await tab.shows(".lane:has(.label:text-is('w4999')) .bar.done")
             await screenshot(tab, "timeline")
 
 
