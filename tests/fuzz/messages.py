@@ -76,7 +76,11 @@ def _message(descriptor: Any, inputs: Inputs, *, is_first: bool) -> bytes:
         usual = oneof.fields[:1] if is_first else oneof.fields[1:]
         fields.append(inputs.random.choice(usual if usual and inputs.chance(0.95) else oneof.fields))
     for field in fields:
-        if field.type == FieldDescriptor.TYPE_MESSAGE:
+        if field.type == FieldDescriptor.TYPE_MESSAGE and field.message_type.GetOptions().map_entry:
+            key, value = field.message_type.fields
+            for _ in range(inputs.random.choice((0, 0, 1, 3))):
+                getattr(message, field.name)[_value(key, message, inputs)] = _value(value, message, inputs)
+        elif field.type == FieldDescriptor.TYPE_MESSAGE:
             target = getattr(message, field.name)
             (target.add() if _is_repeated(target) else target).MergeFromString(
                 _message(field.message_type, inputs, is_first=True)

@@ -11,12 +11,14 @@ from collections.abc import Callable
 from kubefort_coordinator.api.limits import BURST_S, KIB, READ_COST, Quota
 from kubefort_coordinator.util.budget import Budget
 
+_TCP_NOTSENT_LOWAT = 25
+"""From linux/tcp.h. The package's Python was built without this constant."""
 _INBOUND, _OUTBOUND = 32 * KIB, 256 * KIB
 """Bytes per read."""
 _TCP_OPTIONS = (
     (socket.IPPROTO_TCP, socket.TCP_NODELAY, 1),
     # Otherwise the kernel queues megabytes of a download, which delay the host's specs.
-    (socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, 128 * KIB),
+    (socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT, 128 * KIB),
     # The kernel notices a dead host or a broken network after 15 seconds, at no cost to this process.
     (socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1),
     (socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, 10),
