@@ -107,8 +107,10 @@ def _value(field: Any, message: Any, inputs: Inputs) -> Any:
             return inputs.chance(0.5)
         case FieldDescriptor.TYPE_DOUBLE:
             return inputs.named(field.name, (*FLOATS, math.nan, math.inf, -math.inf))
-    limit = 2**31 if field.type == FieldDescriptor.TYPE_INT32 else 2**63
-    return inputs.named(field.name, [each for each in INTEGERS if -limit <= each < limit])
+    limit = 2**31 if field.type in (FieldDescriptor.TYPE_INT32, FieldDescriptor.TYPE_UINT32) else 2**63
+    least = 0 if field.type == FieldDescriptor.TYPE_UINT32 else -limit
+    value = inputs.named(field.name, [each for each in INTEGERS if least <= each < limit])
+    return value if isinstance(value, int) else 1  # a text field has the same name
 
 
 def _document(name: str, message: Any, inputs: Inputs) -> bytes:
