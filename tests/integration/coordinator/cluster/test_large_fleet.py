@@ -83,7 +83,7 @@ async def large(running: Running, monkeypatch: pytest.MonkeyPatch) -> AsyncItera
     """Sixty hosts. Nothing times out by itself, so a test hangs if the coordinator waits for what it must not."""
     monkeypatch.setattr(hosts, "ANSWER_TIMEOUT_S", 3600.0)
     monkeypatch.setattr(cluster, "API_TIMEOUT_S", 3600.0)
-    monkeypatch.setattr(checker, "LARGE_AND_UNHEALTHY", checker.Timeouts(0.5, 1.0, limit_s=1.0))
+    monkeypatch.setattr(checker, "LARGE_AND_UNHEALTHY", hosts.Timeouts(0.5, 1.0, limit_s=1.0))
     async with Client(credentials.admitted(running.world.fleet_address, running.world.operator)) as client:
         made = Fleet(running, client)
         made.grow(60)
@@ -149,7 +149,7 @@ async def test_status_waits_for_the_verdict_if_most_hosts_are_still_checking(lar
     assert not (await asyncio.wait({checking}, timeout=1.0))[0]
     checks = large.coordinator.health_checks
     for name in large.asked:
-        checks.answer(name, *checks.pending(name), HostHealth(checks=DNS))
+        checks.answer(name, next(iter(checks.pending(name))), HostHealth(checks=DNS))
     assert await checking == [("DNSTimeout", "error", 21)]
 
 
@@ -166,7 +166,7 @@ async def test_a_host_that_missed_a_check_is_reported_whatever_is_selected(large
     assert await large.found(NO_HOSTS, thorough=True) == silent
     assert await large.found(HostQuery(names=("h-1",))) == silent
     checks = large.coordinator.health_checks
-    checks.answer("h-59", *checks.pending("h-59"), HostHealth())
+    checks.answer("h-59", next(iter(checks.pending("h-59"))), HostHealth())
     assert await large.found(HostQuery(names=("h-1",))) == []
 
 
