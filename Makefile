@@ -126,7 +126,7 @@ integration: $(READY) apt-test ## Run the integration tests, with real binaries 
 	$(PYTEST) --timeout 300 tests/integration -m "alone and not slow"
 
 .PHONY: test
-test: lint unit integration ## Run lint, unit and integration (root, about 5 minutes)
+test: lint unit integration ## Run lint, unit and integration (root, about 15 minutes)
 
 .PHONY: mutate
 mutate: $(READY) ## Run mutation tests on the pure logic; CORE=quorum selects one module
