@@ -123,10 +123,16 @@ class Listener:
         if not self._is_worker(address):
             self._ahead[address] = None
         if self._waiting_count > self.limits.waiting:
-            busiest = max(self._waiting, key=lambda each: len(self._waiting[each]))
+            busiest = self._busiest_waiting()
             self._dequeue(busiest, newest=False).close()
             self._log.warning("connection closed", busiest, port=self.port, reason="too many connections are waiting")
         self._admit()
+
+    def _busiest_waiting(self) -> str:
+        """Return the address with the most waiting connections, and of equals the one that has waited longest."""
+        if len(self._waiting) == self._waiting_count:  # a whole fleet connects: do not scan it for each host
+            return next(iter(self._waiting))
+        return max(self._waiting, key=lambda each: len(self._waiting[each]))
 
     def _dequeue(self, address: str, *, newest: bool) -> socket.socket:
         """Return one of the address's waiting sockets, and move the address to the end of the line."""
@@ -162,7 +168,7 @@ class Listener:
                 self._admit()
             return
         newcomer = next((each for each in self._waiting if each not in self._outsiders), None)
-        if newcomer is not None:
+        if newcomer is not None and len(self._outsiders) < self._places:
             busiest = max(self._outsiders.values(), key=lambda each: len(each.connections))
             if len(busiest.connections) > 1:
                 oldest = busiest.connections[0]
