@@ -38,6 +38,7 @@ from kubefort_agent.service.coordinator_client import CoordinatorClient
 from kubefort_agent.service.identity import common_name, validity_error
 from kubefort_agent.service.link import Link
 from kubefort_agent.service.logs import support_files
+from kubefort_agent.service.pace import Pace
 from kubefort_agent.service.renewal import follow, keep_valid
 
 _log = log.get("agent")
@@ -78,6 +79,7 @@ class Agent:
             self._health.check,
             lambda trust: follow(self._identity, self._source, trust),
             self._reconciler.routes,
+            Pace(host.path(paths.PACE)),
         )
         host.source = self._source = CoordinatorClient(self._link.stub, host.path(paths.ARTIFACTS))
         host.current_spec = self._link.current_spec

@@ -73,6 +73,7 @@ class Link:
         health: Checks the host's health now.
         follow: Saves a new CA bundle and, if needed, a new key and client certificate.
         routes: Keeps the cluster's route table.
+        pace: The intervals at which to ping, report and reconnect.
     """
 
     def __init__(
@@ -90,6 +91,7 @@ class Link:
         health: Callable[[], Awaitable[HostHealth]] | None = None,
         follow: Callable[[fleet_pb2.Trust], Awaitable[None]] | None = None,
         routes: RouteReceiver | None = None,
+        pace: Pace | None = None,
     ) -> None:
         self._addresses, self._identity, self._report = addresses, identity, report
         self._accept, self._held, self._read_log = accept, held, read_log
@@ -99,7 +101,7 @@ class Link:
         self._stub: FleetServiceAsyncStub | None = None
         self._last, self._last_contact = "", time.monotonic()
         self._has_spec = False
-        self._pace, self._left = Pace(), False
+        self._pace, self._left = pace or Pace(), False
 
     def stub(self) -> FleetServiceAsyncStub | None:
         return self._stub

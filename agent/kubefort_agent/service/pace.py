@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
 import random
 import time
+from pathlib import Path
 
 import msgspec
 from kubefort.model.status import NodeStatus
+from kubefort.system import files
 from kubefort.v1 import fleet_pb2
 
 MAX_PING_S, MAX_REPORT_S, MAX_SPREAD_S = 60.0, 300.0, 120.0
@@ -18,11 +21,29 @@ def _clamp(seconds: float, most: float) -> float:
     return min(seconds, most) if seconds > 0 else 0.0  # also for NaN
 
 
-class Pace:
-    """The last Pace that a coordinator sent (see fleet.proto), and the last status on the current stream."""
+class _Saved(msgspec.Struct):
+    ping_s: float = 0.0
+    spread_s: float = 0.0
 
-    def __init__(self) -> None:
-        self.ping_s = self.report_s = self.spread_s = 0.0
+
+def _load(path: Path | None) -> _Saved:
+    try:
+        return msgspec.json.decode(path.read_bytes(), type=_Saved) if path else _Saved()
+    except (OSError, msgspec.DecodeError, RecursionError):
+        return _Saved()
+
+
+class Pace:
+    """The last Pace that a coordinator sent (see fleet.proto), and the last status on the current stream.
+
+    The intervals are also kept in the file `path`, because after a power loss all agents of a fleet start at once.
+    The file is only a hint: errors in reading or writing it are ignored.
+    """
+
+    def __init__(self, path: Path | None = None) -> None:
+        self._path, self._saved = path, _load(path)
+        self.ping_s, self.spread_s = _clamp(self._saved.ping_s, MAX_PING_S), _clamp(self._saved.spread_s, MAX_SPREAD_S)
+        self.report_s = 0.0
         self._sent: NodeStatus | None = None
         self._sent_at = self._clock_offset = 0.0
         self._followed = False
@@ -32,6 +53,11 @@ class Pace:
         self.ping_s = _clamp(pace.ping_s, MAX_PING_S)
         self.report_s = _clamp(pace.report_s, MAX_REPORT_S)
         self.spread_s = _clamp(pace.spread_s, MAX_SPREAD_S)
+        wanted = _Saved(round(self.ping_s), round(self.spread_s))  # so that not every join causes a write
+        if self._path is not None and wanted != self._saved:
+            with contextlib.suppress(OSError):
+                files.write(self._path, msgspec.json.encode(wanted))
+                self._saved = wanted
         if self._followed:
             self._sent = None
         self._followed = True

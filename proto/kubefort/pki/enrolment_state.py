@@ -25,6 +25,7 @@ def clear_enrolment(root: Path = Path("/")) -> None:
     shutil.rmtree(below(paths.ARTIFACTS), ignore_errors=True)
     files.remove(below(paths.LEDGER))
     files.remove(below(paths.ROUTES))
+    files.remove(below(paths.PACE))
     try:
         files.write(below(paths.AGENT_CONFIG), below(paths.AGENT_CONFIG_DEFAULT).read_bytes())
     except FileNotFoundError:

@@ -28,6 +28,7 @@ INCOMING = STATE / "incoming"
 SNAPSHOTS = STATE / "snapshots"
 SPEC = STATE / "spec.json"
 ROUTES = STATE / "routes.json"
+PACE = STATE / "pace.json"
 LEDGER = STATE / "owned.json"
 
 KUBERNETES = Path("/etc/kubernetes")

@@ -35,6 +35,7 @@ from kubefort_agent.reconcile.report import Report
 from kubefort_agent.reconcile.state import SpecFile
 from kubefort_agent.resources import Resource
 from kubefort_agent.service.link import Link
+from kubefort_agent.service.pace import Pace
 
 RESTART_S = 0.05
 _TABLES: dict[str, RouteTable] = {}
@@ -111,6 +112,7 @@ class SimulatedHost:
             check=lambda _: _nothing_to_check(),
             health=health,
             routes=SharedRoutes(),
+            pace=Pace(host.path(paths.PACE)),
         )
 
     def resources(self, spec: NodeSpec, facts: HostFacts) -> tuple[Resource, ...]:

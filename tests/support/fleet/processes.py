@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import cProfile
+import dataclasses
 import json
 import os
 import pstats
@@ -77,10 +78,14 @@ async def hosts(directory: Path, roots: Path, first: int, end: int) -> None:
     """Run the hosts from position `first` up to `end`."""
     import msgspec
     from kubefort.pki.identity import Identity
-    from kubefort.system.paths import FLEET_PORT
+    from kubefort.system.paths import FLEET_PORT, PACE
+    from kubefort.v1 import fleet_pb2
+    from kubefort_agent.host import Host
+    from kubefort_agent.service.pace import Pace
+    from kubefort_coordinator.agents.pacing import pace_for
 
     from tests.support.fleet.agents import SimulatedFleet
-    from tests.support.fleet.cluster import OLD, address_of
+    from tests.support.fleet.cluster import OLD, PLANES, address_of
 
     everyone = msgspec.json.decode((directory / "identities.json").read_bytes(), type=dict[str, Identity])
     own = list(everyone)[first:end]
@@ -91,6 +96,10 @@ async def hosts(directory: Path, roots: Path, first: int, end: int) -> None:
             # All host addresses are local here, and a connection to a local address also comes from that address.
             return f"{addresses[name]}:{FLEET_PORT}"
 
+    # The hosts of an existing cluster have been told their pace before.
+    told = fleet_pb2.Pace(**dataclasses.asdict(pace_for(len(everyone) - PLANES)))
+    for name in own[max(PLANES - first, 0) :]:
+        Pace(Host(roots / name).path(PACE)).follow(told)
     fleet = Fleet(roots, "", {name: everyone[name] for name in own}, OLD)
     await _serve(fleet.run(), lambda _: fleet.order)
 

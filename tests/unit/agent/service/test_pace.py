@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
@@ -49,3 +50,17 @@ def test_attempts_are_spread_and_intervals_are_bounded() -> None:
     assert {int(pace.pause(0.5) // 10) for _ in range(500)} == {0, 1, 2}
     pace.follow(fleet_pb2.Pace(ping_s=math.inf, report_s=math.nan, spread_s=-1))
     assert (pace.ping_s, pace.report_s, pace.spread_s) == (60, 0, 0)
+
+
+def test_a_restarted_agent_keeps_its_pace_but_reports_until_told_otherwise(tmp_path: Path) -> None:
+    Pace(tmp_path / "pace.json").follow(SLOW)
+    pace = Pace(tmp_path / "pace.json")
+    assert (pace.ping_s, pace.report_s, pace.spread_s) == (60, 0, 30)
+    pace.follow(fleet_pb2.Pace())
+    assert Pace(tmp_path / "pace.json").spread_s == 0
+
+
+@pytest.mark.parametrize(("content", "spread_s"), [(b"", 0), (b"[1]", 0), (b"\xff", 0), (b'{"spread_s":1e9}', 120)])
+def test_a_damaged_file_cannot_keep_the_agent_away(tmp_path: Path, content: bytes, spread_s: float) -> None:
+    (tmp_path / "pace.json").write_bytes(content)
+    assert Pace(tmp_path / "pace.json").spread_s == spread_s
