@@ -31,6 +31,7 @@ from kubefort_agent.service.logs import Read
 from kubefort_agent.service.pace import Pace
 
 if TYPE_CHECKING:
+    from grpc.aio import StreamStreamCall
     from kubefort.v1.fleet_pb2_grpc import FleetServiceAsyncStub
 
 PROTOCOL = 1
@@ -58,6 +59,26 @@ async def _acknowledge(stub: FleetServiceAsyncStub, id: str) -> None:
     """Show that the agent is alive, however long its check takes. An older coordinator rejects this."""
     with contextlib.suppress(KubefortError), translated():
         await stub.ReportHealth(fleet_pb2.ReportHealthRequest(id=id, started=True), timeout=TIMEOUT)
+
+
+async def _send(call: StreamStreamCall[Request, fleet_pb2.ConnectResponse], requests: AsyncIterator[Request]) -> None:
+    """Write the requests, and then close the stream. The reader of the call reports why it has ended.
+
+    gRPC can do this itself, but keeps iterating after the server has ended the call. That iterator would take a status
+    that is meant for the next stream.
+    """
+    from grpc.aio import AioRpcError, InternalError
+
+    try:
+        await call.wait_for_connection()  # otherwise the time in a queue would look like clock skew
+        async for request in requests:
+            await call.write(request)
+    except (AioRpcError, asyncio.InvalidStateError):
+        return
+    except Exception:  # noqa: BLE001 - the agent must keep managing the host
+        _log.error("internal error in kubefort-agent", trace=traceback.format_exc())
+    with contextlib.suppress(InternalError):
+        await call.done_writing()
 
 
 class Link:
@@ -168,9 +189,9 @@ class Link:
         self._pace.begin_stream()
         async with channel(address, who, ping_s) as open_channel:
             stub: FleetServiceAsyncStub = FleetServiceStub(open_channel)
-            answers: set[asyncio.Task[None]] = set()
             with translated():
-                call = stub.Connect(self._requests(presented, trusts, ping_s))
+                call = stub.Connect()  # type: ignore[call-arg, unused-ignore]
+                tasks = {asyncio.create_task(_send(call, self._requests(presented, trusts, ping_s)))}
                 try:
                     async for answer in call:
                         if answer.HasField("pace"):
@@ -189,14 +210,14 @@ class Link:
                             self._receive_routes(answer.routes)
                         else:
                             task = asyncio.create_task(self._answer(stub, answer))
-                            answers.add(task)
-                            task.add_done_callback(answers.discard)
+                            tasks.add(task)
+                            task.add_done_callback(tasks.discard)
                 finally:
                     if self._stub is not None:
                         self._last_contact = time.monotonic()
                     self._stub, self._has_spec = None, False
                     call.cancel()
-                    for task in answers:
+                    for task in tasks:
                         task.cancel()
 
     async def _answer(self, stub: FleetServiceAsyncStub, message: fleet_pb2.ConnectResponse) -> None:

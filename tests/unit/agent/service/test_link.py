@@ -37,6 +37,7 @@ class Coordinator(fleet_pb2_grpc.FleetServiceServicer):
         self.content = b"0123456789" * 1000
         self.cut_after = 0
         self.silent = False
+        self.streams_to_end = 0
         self.asked = asyncio.Event()
         self.offsets: list[int] = []
         self.received: asyncio.Queue[Any] = asyncio.Queue()
@@ -44,7 +45,12 @@ class Coordinator(fleet_pb2_grpc.FleetServiceServicer):
     async def Connect(self, requests: Any, context: Any) -> AsyncIterator[fleet_pb2.ConnectResponse]:
         hello = await requests.__anext__()
         self.received.put_nowait((hello.hello.term, hello.hello.generation))
+        yield fleet_pb2.ConnectResponse(pace=fleet_pb2.Pace(report_s=300))
         yield fleet_pb2.ConnectResponse(spec=encode(SPEC))
+        if self.streams_to_end:
+            self.streams_to_end -= 1
+            await requests.__anext__()
+            return
         async for request in requests:
             if request.WhichOneof("message") == "status":
                 self.received.put_nowait(decode(request.status, NodeStatus, "status"))
@@ -154,6 +160,48 @@ async def test_changed_client_certificate_causes_a_reconnect(
         report.changed.set()
         while await within(20, service.received.get()) != (7, 3):
             pass
+    finally:
+        task.cancel()
+        await asyncio.wait({task})
+
+
+async def test_a_stream_that_the_coordinator_ended_leaves_no_sender_that_takes_later_statuses(
+    coordinator: tuple[Coordinator, str], tmp_path: Path
+) -> None:
+    service, address = coordinator
+    service.streams_to_end, report = 1, Report("n1", tmp_path)
+    link = await running((address,), report, tmp_path, lambda spec: None)
+    task = asyncio.ensure_future(link.run())
+    try:
+        while not isinstance(await within(20, service.received.get()), NodeStatus):
+            pass
+        await asyncio.sleep(0.1)  # until the sender has seen the pace
+        report.health(())
+        while (await within(20, service.received.get())).checks != ():
+            pass
+    finally:
+        task.cancel()
+        await asyncio.wait({task})
+
+
+async def test_an_error_while_building_the_status_causes_a_reconnect(
+    coordinator: tuple[Coordinator, str], tmp_path: Path
+) -> None:
+    class FailsOnce(Report):
+        calls = 0
+
+        def status(self) -> NodeStatus:
+            self.calls += 1
+            if self.calls == 2:
+                raise OSError("too many open files")
+            return super().status()
+
+    service, address = coordinator
+    link = await running((address,), FailsOnce("n1", tmp_path), tmp_path, lambda spec: None)
+    task = asyncio.ensure_future(link.run())
+    try:
+        assert [await within(20, service.received.get()) for _ in range(2)] == [(7, 3), (7, 3)]
+        assert isinstance(await within(20, service.received.get()), NodeStatus)
     finally:
         task.cancel()
         await asyncio.wait({task})
