@@ -65,7 +65,7 @@ class TryArtifacts(Phase):
         turns = [[host] for host in hosts if self.component and host.role == CONTROL_PLANE]
         for group in (*turns, [host for host in hosts if [host] not in turns]):
             due = [host.name for host in group if host.smoke_test is None]
-            await in_slices(coordinator, due, partial(self._request, coordinator))
+            await in_slices(coordinator, due, partial(self._request, coordinator, secrets.token_hex(8)))
             waits = [host_health.not_converged(coordinator, host.name) for host in group if host.name not in offline]
             require_usable(coordinator, self.version, (host.name for host in group))
             if any(waits):
@@ -73,9 +73,10 @@ class TryArtifacts(Phase):
         ignored = f"nothing was tried on {format_names(skipped)}: {CHECK} is ignored" if skipped else ""
         return Done("\n".join(filter(None, (ignored, unchecked.defer(coordinator, offline)))))
 
-    def _request(self, coordinator: Coordinator, name: str) -> None:
+    def _request(self, coordinator: Coordinator, id: str, name: str) -> None:
+        """Hosts get the same `id`, so that their specs are rendered and stored once."""
         artifacts = self._artifacts(coordinator, coordinator.records.require_host(name))
-        coordinator.publisher.update_host(name, smoke_test=SmokeTestSpec(secrets.token_hex(8), artifacts))
+        coordinator.publisher.update_host(name, smoke_test=SmokeTestSpec(id, artifacts))
 
     def _artifacts(self, coordinator: Coordinator, host: HostRecord) -> tuple[Artifact, ...]:
         """Return the host's artifacts to try, each with the version that it must report."""
