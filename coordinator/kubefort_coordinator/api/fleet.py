@@ -9,7 +9,6 @@ from pathlib import Path
 from typing import Any
 
 import kubefort
-import msgspec
 from kubefort.errors import InvalidInput, Refused
 from kubefort.kubeadm.certificates import certificate
 from kubefort.model import bounds, document
@@ -29,6 +28,7 @@ from kubefort.v1.fleet_pb2_grpc import FleetServiceServicer
 
 from kubefort_coordinator.api import artifact_stream, desired_state, own_operation, pace
 from kubefort_coordinator.api.authorization import CALLER, check_key
+from kubefort_coordinator.api.generations import ObservedGenerations
 from kubefort_coordinator.api.host_limits import limited
 from kubefort_coordinator.artifacts import throttle
 from kubefort_coordinator.cluster import fleet_ca, self_upgrade, snapshots
@@ -53,6 +53,7 @@ class Fleet(FleetServiceServicer):
     def __init__(self, coordinator: Coordinator, runner: Runner) -> None:
         self._coordinator = coordinator
         self._runner = runner
+        self._generations = ObservedGenerations(coordinator)
         self._refusal_reported: set[str] = set()
         self._limiters: dict[str, throttle.RateLimiter] = {}
 
@@ -65,7 +66,7 @@ class Fleet(FleetServiceServicer):
             raise InvalidInput("the first message of a connection must be a hello")
         self._check_protocol(host, hello.hello)
         self._check_machine_id(host, hello.hello.machine_id)
-        self._check_generation(host, hello.hello.generation)
+        self._generations.check(host, hello.hello.generation)
         self._check_clock(host, hello.hello.time)
         held_routes = desired_state.held_routes(hello.hello)
         held = self._handshake(host, hello.hello, held_routes)
@@ -122,30 +123,6 @@ class Fleet(FleetServiceServicer):
             self._coordinator.events.warn_rarely(host, "HostRefused", f"{error.message}: {error.hint}")
         session.refused, session.refused_hint = error.message, error.hint
         raise error
-
-    def _check_generation(self, host: str, generation: int) -> None:
-        """Detect a restored disk. An agent saves each spec before acting on it, so its generation never decreases."""
-        reached = self._coordinator.records.require_host(host).observed_generation
-        if 0 < generation < reached:
-            message = (
-                f"{host} reconnected with an older copy of its disk (generation {generation}, was {reached}). Data "
-                "that its pods wrote since then is lost; an etcd member that lost acknowledged writes will be rebuilt"
-            )
-            self._coordinator.events.warn_rarely(host, "HostGenerationRegressed", message)
-            self._coordinator.publisher.update_host(host, observed_generation=generation)
-
-    def _record_generation(self, host: str, status: NodeStatus) -> None:
-        """Record the generation of a converged node. While a host joins, it changes too often to be worth storing."""
-        record = self._coordinator.records.host(host)
-        if (
-            record is not None
-            and record.joined
-            and status.converged
-            and record.observed_generation < status.observed_generation <= self._coordinator.publisher.generation(host)
-        ):
-            self._coordinator.records.put_host(
-                msgspec.structs.replace(record, observed_generation=status.observed_generation)
-            )
 
     def _handshake(self, host: str, hello: wire.Hello, routes: RouteTable | None) -> NodeSpec | None:
         """Return the spec that the host has. Raises Refused if it follows a newer coordinator."""
@@ -224,7 +201,7 @@ class Fleet(FleetServiceServicer):
             if what == "status":
                 status = bounds.decode(message.status, NodeStatus, bounds.MAX_STATUS_BYTES, f"status of {host}")
                 self._coordinator.sessions.status(host, status)
-                self._record_generation(host, status)
+                self._generations.record(host, status)
                 self_upgrade.evaluate(self._coordinator, host, status)
             elif what == "routes_applied":
                 routes.confirmed = message.routes_applied
