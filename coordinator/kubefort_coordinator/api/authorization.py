@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import contextvars
+import functools
 import time
 import urllib.parse
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -47,6 +48,13 @@ class Caller:
 CALLER: contextvars.ContextVar[Caller] = contextvars.ContextVar("caller")
 
 
+@functools.lru_cache(maxsize=64)  # the first call on a connection asks twice
+def identify(certificate: str, address: str) -> Caller:
+    """Return the caller that a PEM client certificate names, whether or not it has any access."""
+    presented = identity.load_certificate(certificate)
+    return Caller(*identity.subject_names(presented), address, identity.public_key_hash(presented))
+
+
 def authorise(method: str, certificate: str, address: str, records: Records) -> Caller:
     """Return the caller, or raise Refused if it may not call `method`. `certificate` is PEM, or "" if there is none."""
     allowed = ACCESS.get(method)
@@ -56,16 +64,20 @@ def authorise(method: str, certificate: str, address: str, records: Records) -> 
         return Caller("", "", address)
     if not certificate:
         raise Refused("a client certificate is required", "run `kfctl join`, or `kfctl init` on the first host")
-    presented = identity.load_certificate(certificate)
-    organization, name = identity.subject_names(presented)
-    if organization not in allowed.organizations:
-        raise Refused(f"{name} ({organization}) may not call {method.rpartition('/')[2]}")
-    caller = Caller(organization, name, address, identity.public_key_hash(presented))
-    check_key(caller, records)
-    leaving = organization == identity.AGENTS and records.require_host(name).leaving
-    if leaving and method.rpartition("/")[2] not in _WHILE_LEAVING:
-        raise Refused(f"{name} is being removed from the cluster", "wait for the reset to finish, then join again")
+    caller = identify(certificate, address)
+    if caller.organization not in allowed.organizations:
+        raise Refused(f"{caller.name} ({caller.organization}) may not call {method.rpartition('/')[2]}")
+    _check_record(method, caller, records)
     return caller
+
+
+def _check_record(method: str, caller: Caller, records: Records) -> None:
+    """Raise Refused if the caller's record does not allow the call. This can change during a call."""
+    check_key(caller, records)
+    leaving = caller.organization == identity.AGENTS and records.require_host(caller.name).leaving
+    if leaving and method.rpartition("/")[2] not in _WHILE_LEAVING:
+        hint = "wait for the reset to finish, then join again"
+        raise Refused(f"{caller.name} is being removed from the cluster", hint)
 
 
 def role_of(caller: Caller, records: Records) -> OperatorRole | None:
@@ -102,6 +114,11 @@ def check_key(caller: Caller, records: Records) -> None:
 def address_of(peer: str) -> str:
     """Return the client's IP address in a gRPC peer string, which is unix-abstract: and the name of a Connection."""
     return urllib.parse.unquote(peer.partition(":")[2]).rpartition("_")[0]
+
+
+def _certificate_of(context: Any) -> str:
+    pems: list[bytes] = context.auth_context().get("x509_pem_cert") or [b""]
+    return pems[0].decode()
 
 
 _CODES: tuple[tuple[type[KubefortError], grpc.StatusCode], ...] = (
@@ -142,12 +159,18 @@ class AuthorizationInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc
         self.counts = RpcCounts()
 
     def _admit(self, method: str, context: Any) -> Caller:
-        pems = context.auth_context().get("x509_pem_cert") or [b""]
-        certificate, address = pems[0].decode(), address_of(context.peer())
+        certificate, address = _certificate_of(context), address_of(context.peer())
         try:
             return authorise(method, certificate, address, self._records)
         except Refused:
             self._auditor.rejected(method, certificate, address)
+            raise
+
+    def _recheck(self, method: str, caller: Caller, context: Any) -> None:
+        try:
+            _check_record(method, caller, self._records)
+        except Refused:
+            self._auditor.rejected(method, _certificate_of(context), caller.address)
             raise
 
     async def _enter(self, method: str, context: Any) -> None:
@@ -160,7 +183,8 @@ class AuthorizationInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc
             await self._abort(method, context, error)
 
     def _track(self, method: str, context: Any) -> contextlib.AbstractContextManager[Call]:
-        return self._calls.track(CALLER.get().name, lambda: self._admit(method, context))
+        caller = CALLER.get()
+        return self._calls.track(caller.name, lambda: self._recheck(method, caller, context))
 
     def _unary(self, method: str, inner: Handler) -> Handler:
         async def call(request: Any, context: Any) -> Any:

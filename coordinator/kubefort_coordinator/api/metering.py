@@ -16,7 +16,7 @@ from google.protobuf.message import DecodeError
 from kubefort.errors import InvalidInput, KubefortError, Refused, Unavailable
 from kubefort.pki import identity
 
-from kubefort_coordinator.api.authorization import Caller, check_key, status_of
+from kubefort_coordinator.api.authorization import Caller, check_key, identify, status_of
 from kubefort_coordinator.api.connection import Connection
 from kubefort_coordinator.api.limits import CALL_COST, MESSAGE_COST
 from kubefort_coordinator.api.listener import Listener
@@ -106,13 +106,11 @@ class MeteringInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc, unu
 
     def _recognise(self, listener: Listener, connection: Connection, context: Any) -> None:
         for pem in context.auth_context().get("x509_pem_cert", ()):
-            certificate = identity.load_certificate(pem.decode())
-            organization, name = identity.subject_names(certificate)
-            caller = Caller(organization, name, connection.address, identity.public_key_hash(certificate))
+            caller = identify(pem.decode(), connection.address)
             if not self._is_valid(caller):
                 return  # the holder of a revoked key stays an outsider
-            is_operator = organization == identity.OPERATORS
-            account = f"{'operator' if is_operator else 'host'}/{name}"
+            is_operator = caller.organization == identity.OPERATORS
+            account = f"{'operator' if is_operator else 'host'}/{caller.name}"
             for other in listener.connections_of(account):
                 if other.key != caller.key and not self._is_valid(dataclasses.replace(caller, key=other.key)):
                     other.close()  # a revoked key must not use up the quota of its replacement
