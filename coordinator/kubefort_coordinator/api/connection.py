@@ -116,6 +116,7 @@ class Connection:
         for timer in (self._pause, self._deadline):
             if timer is not None:
                 timer.cancel()
+        self._pause = self._deadline = None  # their contexts refer to this connection
         self._unsent.clear()
         for each in (self._client, self._server):
             self._loop.remove_reader(each.fileno())

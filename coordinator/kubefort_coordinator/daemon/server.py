@@ -21,6 +21,7 @@ from kubefort_coordinator.daemon.port import Port
 from kubefort_coordinator.daemon.server_certificate import ServerCertificate
 from kubefort_coordinator.engine.runner import Runner
 from kubefort_coordinator.operations.registry import KINDS, interruption
+from kubefort_coordinator.util import memory
 
 LOG = log.get("server")
 
@@ -55,6 +56,7 @@ class Server:
         if snapshots.ensure_key(coordinator):  # older releases created it with the first snapshot
             message = "created the snapshot encryption key, which earlier backups lack: run `kfctl coordinator backup`"
             coordinator.events.record("", "SnapshotKeyCreated", message, warning=True)
+        memory.expect_hosts(len(coordinator.records.hosts()))
         coordinator.publisher.publish()
         await self._enrolment.start()
         await self._fleet.start()
