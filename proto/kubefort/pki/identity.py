@@ -54,6 +54,9 @@ _FAILOVER_OPTIONS = {
 }
 """Shorter timeouts for replicated coordinators, so that clients fail over quickly."""
 
+_LARGE_FLEET_OPTIONS = {"grpc.initial_reconnect_backoff_ms": 5_000, "grpc.max_reconnect_backoff_ms": 5_000}
+"""gRPC reconnects until its channel is closed. Thousands of busy hosts that are slow to close it would flood a port."""
+
 
 def new_key(algorithm: str = "ECDSA-P256") -> str:
     """Generate a private key (PKCS #8, PEM). `algorithm` is a KeyAlgorithm, such as RSA-2048."""
@@ -251,11 +254,11 @@ def _channel(address: str, credentials: Any, ping_s: float = 0.0) -> grpc.aio.Ch
     options = (*_OPTIONS, ("grpc.ssl_target_name_override", SERVER_NAME), ("grpc.enable_http_proxy", 0))
     options += (("grpc.keepalive_time_ms", round(1000 * (ping_s or ping_interval(address)))),)
     if "," in address:  # gRPC uses the first address that responds
-        address, options = (
-            f"{'ipv6' if '[' in address else 'ipv4'}:{address}",
-            (*(dict(options) | _FAILOVER_OPTIONS).items(),),
-        )
-    return grpc.aio.secure_channel(address, credentials, options=options)
+        address = f"{'ipv6' if '[' in address else 'ipv4'}:{address}"
+        options += (*_FAILOVER_OPTIONS.items(),)
+    if ping_s > PING_S:
+        options += (*_LARGE_FLEET_OPTIONS.items(),)
+    return grpc.aio.secure_channel(address, credentials, options=(*dict(options).items(),))
 
 
 def channel(address: str, identity: Identity, ping_s: float = 0.0) -> grpc.aio.Channel:
