@@ -5,13 +5,14 @@ its own certificate, source address and TLS connection. The hosts run in process
 Simulated: what an agent does to its host, the Kubernetes API and the cluster's etcd. The last two are fakes in the
 coordinator's process, so the cost of HTTP requests to them is not included.
 
-Steps:
+All processes start at once, as after a power loss; `power_on_s` is the time until every host has reported. Then:
     rest: `kb_per_host` above a coordinator with three hosts, `idle_cpu_percent` of one core, and `kfctl status`.
     restart: `reconnect_s`, from SIGTERM until every host has reported to the new process, and `kfctl status` meanwhile.
     frozen: `kfctl status` while one agent is stopped with SIGSTOP.
-    upgrade: The coordinator's processor time for `kfctl upgrade apply`, with 10% of the workers at a time.
+    upgrade: The coordinator's processor time for `kfctl upgrade apply`, with 10% of the workers at a time, and
+        `kfctl status` meanwhile.
 
-`status_s` is the highest of the three medians. In the last line, each top-level field is that of the largest fleet with
+`status_s` is the highest of the four medians. In the last line, each top-level field is that of the largest fleet with
 the worse store, and `growth` is its processor time per host in the upgrade over that of the smallest fleet.
 
 Environment:
@@ -29,6 +30,7 @@ import statistics
 import sys
 import time
 from collections.abc import Callable, Iterator
+from concurrent import futures
 from typing import Any, cast
 
 from kubefort.model.cluster import StoreKind
@@ -96,7 +98,13 @@ def frozen(fleet: RunningFleet) -> Row:
 
 def upgrade(fleet: RunningFleet) -> Row:
     used = fleet.coordinator.cpu_seconds()
-    seconds, result = fleet.kfctl("upgrade", "apply", NEW, "--max-unavailable=10%", "--min-healthy-time=1s", "--yes")
+    argv, meanwhile = ("upgrade", "apply", NEW, "--max-unavailable=10%", "--min-healthy-time=1s", "--yes"), []
+    with futures.ThreadPoolExecutor(1) as pool:
+        running = pool.submit(fleet.kfctl, *argv)
+        # In the smallest fleet, the cost of these calls would make `growth` look better.
+        while fleet.count > 100 and futures.wait([running], timeout=10).not_done:
+            meanwhile.append(status(fleet, healthy=None))
+        seconds, result = running.result()
     assert result.returncode == 0, f"{result.stdout[-3000:]}{result.stderr[-3000:]}"
     time.sleep(2.0)  # the last phase sends every host a new spec
     fleet.wait_until_ready()
@@ -107,6 +115,7 @@ def upgrade(fleet: RunningFleet) -> Row:
         "upgrade_s": round(seconds, 1),
         "upgrade_cpu_ms_per_host": round(1000 * used / fleet.count, 1),
         "upgraded_kb": round(fleet.coordinator.resident_kb()),
+        **(timings("upgrade", meanwhile) if meanwhile else {}),
     }
 
 
@@ -134,7 +143,10 @@ def idle_kb(store: StoreKind) -> float:
 def measure(count: int, store: StoreKind, idle: float) -> Row:
     row: Row = {"hosts": count, "store": store}
     with running_fleet(count, store) as fleet:
+        began = time.monotonic()
         fleet.wait_until_ready()
+        row["power_on_s"] = round(time.monotonic() - began, 1)
+        print(f"{count} hosts, {store}: connected after {row['power_on_s']} s", file=sys.stderr, flush=True)
         for step in setting("BENCH_STEPS", ",".join(STEPS)):
             with profiled(fleet, step):
                 found = STEPS[step](fleet)

@@ -41,8 +41,9 @@ async def hold(coordinator: Coordinator, name: str, *, keep: bool = False) -> Co
         node = await coordinator.kubernetes().get("Node", name)
         before = bool(((node or {}).get("spec") or {}).get("unschedulable"))
         cordon = Cordon(before, keep)
-        coordinator.publisher.update_host(name, cordon=cordon)
-        coordinator.events.record(name, "Cordoned", f"node {name} was cordoned")
+        with coordinator.publisher.transaction():
+            coordinator.publisher.update_host(name, cordon=cordon)
+            coordinator.events.record(name, "Cordoned", f"node {name} was cordoned")
     elif keep and not cordon.keep:
         cordon = msgspec.structs.replace(cordon, keep=True)
         coordinator.publisher.update_host(name, cordon=cordon)
@@ -57,10 +58,12 @@ async def release(coordinator: Coordinator, name: str) -> None:
     coordinator.timers.reset("drain", name)
     if host is None or host.cordon is None:
         return
-    if not host.cordon.was_cordoned and not host.cordon.keep:
+    if uncordon := not host.cordon.was_cordoned and not host.cordon.keep:
         await set_unschedulable(coordinator, name, False)
-        coordinator.events.record(name, "Uncordoned", f"node {name} was uncordoned")
-    coordinator.publisher.update_host(name, cordon=None)
+    with coordinator.publisher.transaction():
+        if uncordon:
+            coordinator.events.record(name, "Uncordoned", f"node {name} was uncordoned")
+        coordinator.publisher.update_host(name, cordon=None)
 
 
 async def evict_pods(coordinator: Coordinator, name: str, settings: DrainSettings) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass
@@ -103,7 +104,15 @@ async def wait_concurrently(
     `finished` collects the hosts whose step returned "", which later calls skip. It is emptied when all have finished.
     """
     names = [name for name in hosts if name not in finished]
-    answers = await fan_out(names, step, timeout=None, at_once=AT_ONCE)
+    turn = asyncio.Lock()
+
+    async def step_in_turn(name: str) -> str:
+        # A step's commits block the event loop, and an operator's call needs dozens of its passes: keep them short.
+        async with turn:
+            await asyncio.sleep(0)
+        return await step(name)
+
+    answers = await fan_out(names, step_in_turn, timeout=None, at_once=AT_ONCE)
     waits = answers.results
     for name, error in answers.failures.items():
         if not isinstance(error, Unavailable):

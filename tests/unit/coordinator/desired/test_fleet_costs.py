@@ -13,12 +13,17 @@ import pytest
 from kubefort.errors import Refused
 from kubefort.model.cluster import Cluster, Role
 from kubefort.model.routes import RouteTable, decode_update, updated
-from kubefort.model.status import Facts
+from kubefort.model.status import Facts, NodeStatus
 from kubefort.system.retry import within
+from kubefort_coordinator.api.generations import ObservedGenerations
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired import publisher, route_feed
 from kubefort_coordinator.desired.render import render
+from kubefort_coordinator.operations.upgrade.smoke_test_phases import TryArtifacts
 from kubefort_coordinator.state.records import ClusterRecord, HostRecord, Records
+from kubefort_coordinator.state.store.sqlite import SqliteStore
+
+from tests.support.coordinator.fakes import bundle
 
 CLUSTER = Cluster("v1.36.2", pod_subnets=("10.0.0.0/11",), cert_sans=tuple(f"api{n}.example.org" for n in range(99)))
 
@@ -151,3 +156,23 @@ async def test_agents_that_do_not_read_delay_whole_tables_only_briefly(
         for task in tasks:
             task.cancel()
         await asyncio.wait(tasks)
+
+
+async def test_hosts_share_the_spec_of_a_smoke_test(tmp_path: Path) -> None:
+    with fleet(tmp_path, 90) as coordinator:
+        coordinator.bundles.add(bundle(tmp_path / "bundle", "v1.36.3"))
+        await TryArtifacts(version="v1.36.3").run(coordinator)
+        assert coordinator.publisher.spec("h89").smoke_test is not None
+        assert len(coordinator.records.store.items("shared-spec")) <= 5
+
+
+async def test_the_generations_of_many_hosts_take_one_commit(tmp_path: Path) -> None:
+    with fleet(tmp_path, 50) as coordinator:
+        generations, store, statements = ObservedGenerations(coordinator), coordinator.records.store, list[str]()
+        assert isinstance(store, SqliteStore)
+        store._database.set_trace_callback(statements.append)
+        for each in coordinator.records.hosts():
+            generations.record(each.name, NodeStatus(1, True, each.facts))
+        await within(20, coordinator.changed.wait(coordinator.changed.count))
+        assert {each.observed_generation for each in coordinator.records.hosts()} == {1}
+        assert statements.count("COMMIT") == 1

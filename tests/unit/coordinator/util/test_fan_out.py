@@ -6,6 +6,7 @@ import asyncio
 
 import pytest
 from kubefort.errors import Unavailable
+from kubefort_coordinator.engine.phase import wait_concurrently
 from kubefort_coordinator.util.fan_out import fan_out
 
 NAMES = [f"w{index}" for index in range(200)]
@@ -56,3 +57,17 @@ async def test_a_bug_is_raised_and_leaves_no_task() -> None:
     with pytest.raises(ZeroDivisionError):
         await fan_out(NAMES, work, timeout=None)
     assert asyncio.all_tasks() == before
+
+
+async def test_a_rollout_starts_one_step_in_each_pass_of_the_event_loop() -> None:
+    passes, started_in = 0, list[int]()
+
+    async def step(host: str) -> str:
+        started_in.append(passes)
+        return ""
+
+    batch = asyncio.create_task(wait_concurrently(NAMES, step, set()))
+    while not batch.done():
+        passes += 1
+        await asyncio.sleep(0)
+    assert len({*started_in}) == len(NAMES)
