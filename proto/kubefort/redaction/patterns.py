@@ -45,7 +45,8 @@ _FORMS = tuple(
         r"(?:[Bb]earer|Basic)(?: |%20)(?![a-z]++\b)([\w.+/=~%-]{8,})",
         r"://([^/\s@\"]++(?:@[^/\s@\"]++(?=@))*+)@",
         r"://[^/\s:@\"\[]{1,100}+:(?!\d++/)([^\s@\"]{1,200}+)@",  # a password with a slash
-        r":([^\s:@\"]{1,200}+)@(?:tcp|unix)\(",  # the address of a database in Go
+        r""":\\?["']([^"'\n]{1,200}+)["']@""",  # a quoted password before a host
+        r"""(?i:proxy)=["']?([^\s:@/"]{1,200}+)@""",  # a token instead of a user and a password
         r"(?:[?&]sig=|hooks\.slack\.com/services/)([^\s&\"]++)",
         r"(eyJ[\w-]{6,}+(?:\.[\w-]*+){1,4})",  # JWT
         r"\.(?<=\b[a-z0-9]{6}\.)([a-z0-9]{16})\b",  # the secret part of a join or bootstrap token
@@ -62,6 +63,14 @@ _FORMS = tuple(
     )
 )
 _BASE64 = re.compile(r"[A-Za-z0-9+/]{32,}+={0,2}")
+_WORD_WITH_AT = re.compile(r'(?<![^\s"])[^\s"@%]*+[@%][^\s"]*+')
+_BEFORE_HOST = re.compile(
+    r"(?:@|%40)(?!sha(?:256|384|512)(?::|%3[Aa])"  # not the digest of an image,
+    r"|v\d++\.\d++\.\d"  # the version of a Go module,
+    r"|[\w\\-]*+\.(?:service|socket|timer)(?![\w-]|[.:]\w))"  # or an instance of a systemd unit
+)
+_AFTER_USER = re.compile(r"://(?:(?:[\w.-]++|\[[0-9a-f:]++\])(?::\d++)?/[^?,;]*+)?|(?P<colon>:|%3[Aa])")
+"""Matches a colon, or skips the scheme of a URL and, if the URL has no user, its port and path."""
 
 
 def spans(text: str) -> Iterator[Span]:
@@ -78,6 +87,16 @@ def spans(text: str) -> Iterator[Span]:
     for pattern in _FORMS:
         yield from (found.span(1) for found in pattern.finditer(text))
     yield from (found.span() for found in _BASE64.finditer(text) if _is_random(found[0]))
+    yield from _passwords_before_hosts(text)
+
+
+def _passwords_before_hosts(text: str) -> Iterator[Span]:
+    """Yield the password of each user:password@host, from the first colon to the last @, as it can contain both."""
+    for word in _WORD_WITH_AT.finditer(text):
+        end = max((each.start() for each in _BEFORE_HOST.finditer(text, *word.span())), default=word.start())
+        start = next((each.end() for each in _AFTER_USER.finditer(text, word.start(), end) if each["colon"]), end)
+        if start < end:
+            yield start, end
 
 
 def _is_random(text: str) -> bool:

@@ -52,6 +52,20 @@ S = "hunter2x"
         f'{{"args":["--password","{S}"]}}',
         f"dial postgres://app:a/{S}@db:5432/x",
         f"open app:{S}@tcp(db:3306)/x",
+        f"open app:{S}:a@{S}@tcp(db:3306)/x",
+        f"open app:{S}@/x",
+        f"https_proxy=bob:{S}@proxy:3128",
+        f"https_proxy={S}@proxy:3128",
+        f'parse "bob@example.com:/{S}#?@[fd00::1]:3128": invalid',
+        f"dial :{S}@redis.service.consul",
+        f"dial bob:{S}@db.service:5432",
+        f"dial a:{S}@one,b:{S}@two",
+        f"dial https://one:2379/a,b:{S}@two",
+        f'dial bob:"a {S}"@db',
+        f"dial postgres://app:a/b@{S}@db/x",
+        f"GET https://a/b?via=http%3A%2F%2Fbob%3A{S}%40proxy",
+        f"jdbc:oracle:thin:bob/{S}@db:1521",
+        f"pull bob:{S}@registry/a:v1@sha256:{'3f' * 32}",
         f"GET https://a.blob.core.windows.net/b?sv=2020&sig={S}&se=1",
         f"POST https://hooks.slack.com/services/T0/B0/{S}",
         f"+      value: {S}",
@@ -77,6 +91,10 @@ USEFUL = [
     "--authorization-mode=Node,RBAC --initial-cluster-token=abc-1 --enable-bootstrap-token-auth=true",
     'Get "https://10.0.0.1:6443/api/v1/namespaces/kube-system/pods?limit=500&timeout=10s": context deadline exceeded',
     f"pulled registry.k8s.io/kube-proxy@sha256:{'3f' * 32}",
+    f"pulled pause:3.10@sha256:{'3f' * 32},registry:5000/a/b:v1.2@sha512:{'3f' * 64}",
+    "0::/user.slice/user@0.service/init.scope unit:getty@tty1.service: 2: eth0@if7: git@example.com:a/b",
+    "caller:k8s.io/client-go@v0.33.1/tools/cache/reflector.go:285",
+    'GET https://10.0.0.1:6443/users/alice@example.com {"user":"alice@example.com"}',
     "invalid bearer token, service account token has expired",
     f"HEAD https://registry.example.com:5000/v2/a@sha256:{'3f' * 32}",
     "&Container{Name:db,Command:[],Args:[],WorkingDir:,",
@@ -140,3 +158,8 @@ def test_files_of_a_host_yield_their_secrets(tmp_path: Path) -> None:
 def test_hostile_line_does_not_stall_the_patterns(unit: str) -> None:
     line = unit * (50_000 // len(unit))
     assert len(PATTERNS.lines([line])) == 1  # a quadratic pattern runs into the test's time limit
+
+
+@pytest.mark.parametrize("unit", ["a:", "@", "a:b@", "%40", ":'", "proxy=", "://[", "://a/,", "a:b@sha256:"])
+def test_hostile_login_does_not_stall_the_patterns(unit: str) -> None:
+    assert PATTERNS.text(unit * (200_000 // len(unit)) + f"@ bob:{S}@db").endswith(" bob:(hidden)@db")
