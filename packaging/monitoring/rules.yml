@@ -33,6 +33,19 @@ groups:
             sum by (job, host) (increase(kubefort_host_drift_repairs_total[1h])) > 5
           )
         labels: {problem: drifting}
+      - record: host:kubefort_problem:present
+        expr: |
+          group by (job, host) (
+            last_over_time(kubefort_host_error{reason="NoStatus"}[1m])
+          )
+        labels: {problem: not-reporting}
+      - record: host:kubefort_problem:present
+        expr: |
+          group by (job, host) (
+            last_over_time(kubefort_host_error{reason!="NoStatus"}[1m])
+            unless on (job, host) last_over_time(kubefort_host_paused[5m])
+          )
+        labels: {problem: failing}
       - record: job:kubefort_problem:count
         expr: count by (job, problem) (host:kubefort_problem:present)
 
@@ -160,6 +173,28 @@ groups:
         annotations:
           summary: "Something keeps changing Kubefort's resources on {{ $labels.host }}."
           runbook_url: file:///usr/share/kubefort/monitoring/alerts.md#kubeforthostkeepsdrifting
+
+      - alert: KubefortHostNotReporting
+        expr: |
+          host:kubefort_problem:present{problem="not-reporting"}
+          unless on (job, problem) job:kubefort_problem:count > 10
+        for: 5m
+        keep_firing_for: 3m
+        labels: {severity: warning}
+        annotations:
+          summary: "The agent of {{ $labels.host }} is connected, but has not reported a status."
+          runbook_url: file:///usr/share/kubefort/monitoring/alerts.md#kubeforthostnotreporting
+
+      - alert: KubefortHostFailing
+        expr: |
+          host:kubefort_problem:present{problem="failing"}
+          unless on (job, problem) job:kubefort_problem:count > 10
+        for: 10m
+        keep_firing_for: 3m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.host }} fails a check of kfctl status."
+          runbook_url: file:///usr/share/kubefort/monitoring/alerts.md#kubeforthostfailing
 
       - alert: KubefortManyHostsDegraded
         expr: job:kubefort_problem:count{problem!="down"} > 10

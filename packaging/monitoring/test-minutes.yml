@@ -283,3 +283,28 @@ tests:
       - {expr: *firing , eval_time: 4m, exp_samples: []}
       - {expr: *firing , eval_time: 6m, exp_samples: [{labels: '{alertname="KubefortServiceAddressFault"}', value: 1}]}
       - {expr: *firing , eval_time: 16m, exp_samples: [{labels: '{alertname="KubefortServiceAddressFault"}', value: 1}, {labels: '{alertname="KubefortServiceAddressPoolExhausted"}', value: 1}]}
+
+  - name: One agent never reports, and another reports late
+    interval: 30s
+    input_series:
+      - {series: 'up{job="kubefort",instance="a"}', values: 1x60}
+      - {series: 'kubefort_coordinator_leader{job="kubefort",instance="a"}', values: 1x60}
+      - {series: 'kubefort_host_error{job="kubefort",instance="a",host="w1",reason="NoStatus"}', values: 1x60}
+      - {series: 'kubefort_host_error{job="kubefort",instance="a",host="w2",reason="NoStatus"}', values: 1x4 stale}
+    promql_expr_test:
+      - {expr: *firing , eval_time: 4m, exp_samples: []}
+      - {expr: *firing , eval_time: 6m, exp_samples: [{labels: '{alertname="KubefortHostNotReporting"}', value: 1}]}
+      - {expr: *firing , eval_time: 12m, exp_samples: [{labels: '{alertname="KubefortHostNotReporting"}', value: 1}]}
+
+  - name: An error counts if it lasts and the host is not paused
+    interval: 30s
+    input_series:
+      - {series: 'up{job="kubefort",instance="a"}', values: 1x60}
+      - {series: 'kubefort_coordinator_leader{job="kubefort",instance="a"}', values: 1x60}
+      - {series: 'kubefort_host_error{job="kubefort",instance="a",host="w1",reason="ClockSkew"}', values: 1x60}
+      - {series: 'kubefort_host_error{job="kubefort",instance="a",host="w2",reason="ClockSkew"}', values: 1x10 stale}
+      - {series: 'kubefort_host_error{job="kubefort",instance="a",host="w3",reason="ClockSkew"}', values: 1x60}
+      - {series: 'kubefort_host_paused{job="kubefort",instance="a",host="w3"}', values: 1x60}
+    promql_expr_test:
+      - {expr: *firing , eval_time: 9m, exp_samples: []}
+      - {expr: *firing , eval_time: 11m, exp_samples: [{labels: '{alertname="KubefortHostFailing"}', value: 1}]}

@@ -78,3 +78,4 @@ LAST_SEEN = _add("host_last_seen_timestamp_seconds", "host", "Last report of a d
 PAUSED = _add("host_paused", "host", "1 while the host is paused, otherwise absent.")
 REBOOT = _add("host_reboot_required", "host", "1 while the host requires a reboot, otherwise absent.")
 VIP_HOLDER = _add("host_vip_holder", "host", "1 if this connected control-plane host holds the virtual IP.")
+ERROR = _add("host_error", "host reason", "1 while a connected host has an error that no other metric shows.")

@@ -87,6 +87,7 @@ async def _add_hosts(page: Page, coordinator: Coordinator, cluster: ClusterRecor
         for record, session in every[start : start + BATCH]:
             try:
                 generation = coordinator.publisher.generation(record.name) if cluster else 0
+                diverged = tuple(coordinator.fencing.diverged_fields(record.name))
             except Refused:  # the host was removed during this scrape
                 continue
             host = HostOverview(
@@ -100,6 +101,9 @@ async def _add_hosts(page: Page, coordinator: Coordinator, cluster: ClusterRecor
                 status=session.status,
                 kubernetes_version=running_version(cluster, record) if cluster else "",
                 paused_until=record.paused_until,
+                identity=record.identity(now),
+                refusal=session.refused,
+                diverged=diverged,
             )
             states[record.role, host_state(host, now)] += 1
             found += hosts.samples(host, record, session.drift_repairs, _VERSIONS, now)

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 
 import kubefort
 from kubefort.kubeadm.names import BALANCERS, CONTROL_PLANE_COMPONENTS
+from kubefort.model import concerns, health
 from kubefort.model.cluster import CONTROL_PLANE
 from kubefort.model.overview import HostOverview
 from kubefort.model.status import NodeStatus
@@ -19,6 +20,13 @@ OTHER = "other"
 COMPONENTS = frozenset({*CONTROL_PLANE_COMPONENTS, *BALANCERS, "kubelet", "kube-proxy", "containerd", "docker"})
 MAX_VERSIONS = 16
 _VERSION = re.compile(r"[0-9]{1,4}\.[0-9]{1,4}\.[0-9]{1,4}[0-9A-Za-z.+~-]{0,24}")
+_HAVE_OTHER_METRICS = frozenset({"ComponentUnhealthy", "NotConverged", "ServedCertificateExpiring"})
+_CHECKS = frozenset({
+    health.LOCAL_DNS_FAILED, health.SERVICE_UNREACHABLE, health.PROXY_UNHEALTHY, health.RUNTIME_UNHEALTHY,
+    health.CONTAINERD_CONFIG,
+})  # fmt: skip
+_DNS_CHECKS = frozenset({health.DNS_TIMEOUT, health.DNS_FAILED})
+"""Whether these are errors depends on the state of CoreDNS, which a scrape does not read."""
 
 
 class Versions:
@@ -53,6 +61,17 @@ def samples(
         yield catalog.LAST_SEEN, host.last_seen, name
     if host.connected and status is not None:
         yield from _reported(host, status)
+    if host.connected:
+        yield from ((catalog.ERROR, 1, (host.name, reason)) for reason in sorted(_errors(host, record, now)))
+
+
+def _errors(host: HostOverview, record: HostRecord, now: float) -> set[str]:
+    """Return the reasons for which `kfctl status` reports an error for the host, unless another metric shows them."""
+    found = {each.reason for each, _ in concerns.of_host(host, now, "") if each.severity == "error"}
+    if host.status and record.joined:
+        failed = {each.name for each in host.status.checks or () if each.severity == "error"} - _DNS_CHECKS
+        found |= {each if each in _CHECKS else OTHER for each in failed}
+    return found - _HAVE_OTHER_METRICS
 
 
 def _reported(host: HostOverview, status: NodeStatus) -> Iterator[Sample]:

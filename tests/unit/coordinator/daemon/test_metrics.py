@@ -13,7 +13,7 @@ import pytest
 from kubefort.model.cluster import VirtualIP
 from kubefort.model.operation import OperationState, PhaseState
 from kubefort.model.service_addresses import ServiceAddress
-from kubefort.model.status import CertificateState, Condition, NodeStatus, ServiceAddressStatus
+from kubefort.model.status import CertificateState, Check, Condition, NodeStatus, ServiceAddressStatus
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.daemon.metrics import collect, hosts
 from kubefort_coordinator.main import setup
@@ -155,3 +155,27 @@ async def test_holders_of_addresses(coordinator: Coordinator) -> None:
         'service_address_problems{reason="AddressNotHeld"}': 1,
     }
     assert expected.items() <= (await scrape(coordinator)).items()
+
+
+async def test_errors_that_no_other_metric_shows(coordinator: Coordinator, monkeypatch: pytest.MonkeyPatch) -> None:
+    facts = coordinator.records.require_host("w-0001").facts
+    report(coordinator, "w-0001", facts=replace(facts, time=time.time() + 3600, addresses=("192.0.2.9",)))
+    failed = tuple(Check(name, "error", "") for name in ("ContainerRuntimeUnhealthy", "a", "b"))
+    report(coordinator, "w-0002", checks=failed)
+    report(coordinator, "w-0003", checks=(Check("DNSTimeout", "error", ""), Check("a", "warning", "")))
+    report(coordinator, "w-0004", checks=failed)
+    coordinator.sessions.disconnected("w-0004")
+    coordinator.sessions.session("w-0005").refused = "another machine"
+    monkeypatch.setattr(coordinator.fencing, "diverged_fields", lambda name: ["spec"] if name == "w-0006" else [])
+    coordinator.sessions.forget("w-0007")
+    coordinator.sessions.connected("w-0007")
+    found = await scrape(coordinator)
+    assert {tuple(each.split('"')[1::2]) for each in found if each.startswith("host_error")} == {
+        ("w-0001", "ClockSkew"),
+        ("w-0001", "AddressLost"),
+        ("w-0002", "ContainerRuntimeUnhealthy"),
+        ("w-0002", "other"),
+        ("w-0005", "HostRefused"),
+        ("w-0006", "HostDiverged"),
+        ("w-0007", "NoStatus"),
+    }
