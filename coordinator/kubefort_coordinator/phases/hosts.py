@@ -8,7 +8,7 @@ from typing import ClassVar
 from kubefort.errors import KubefortError
 from kubefort.model.cluster import CONTROL_PLANE
 
-from kubefort_coordinator.cluster import health_gates, host_health, preflight, unchecked
+from kubefort_coordinator.cluster import health_gates, host_health, pod_subnets, preflight, unchecked
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired.render import reaches
 from kubefort_coordinator.engine.phase import DONE, Done, Outcome, Phase, Wait, wait_for_all
@@ -51,6 +51,9 @@ class Preflight(Phase):
         if waits:
             return wait_for_all(waits)
         found = [(name, check) for name, results in checks.items() for check in results or ()]
+        if unchanged:
+            cluster, enrolled = coordinator.records.require_cluster().cluster, len(coordinator.records.hosts())
+            found += ((unchanged[-1], check) for check in pod_subnets.checks(cluster, enrolled))
         done = _require_no_errors(found)
         for name, check in found:
             coordinator.events.record(name, "PreflightWarning", preflight.describe(check), warning=True)

@@ -99,7 +99,7 @@ def validate(cluster: Cluster, hosts: Iterable[HostEntry] = ()) -> list[Problem]
     found += schedule_problems(cluster.reboot_schedule)
     found += _external(cluster)
     found += pod_problems + service_problems
-    found += _sizes(pods, services, len(hosts), _node_prefixes(cluster))
+    found += _sizes(pods, services, len(hosts), node_prefixes(cluster))
     found += _overlaps(pods, services)
     if len(pods) > 1 and re.match(r"v1\.20\.", cluster.kubernetes_version):
         found.append(Problem("podSubnets", "dual-stack requires Kubernetes 1.21 or newer"))
@@ -235,7 +235,7 @@ def _subnets(path: str, texts: Sequence[str]) -> tuple[dict[str, Network], list[
     return networks, found
 
 
-def _node_prefixes(cluster: Cluster) -> dict[int, int]:
+def node_prefixes(cluster: Cluster) -> dict[int, int]:
     """Return IP version → the prefix length of a node's pod subnet, which the controller manager's flags can change."""
     settings = cluster.component("kube-controller-manager")
     given = {ip: settings.flag(f"node-cidr-mask-size-ipv{ip}", settings.flag("node-cidr-mask-size")) for ip in (4, 6)}

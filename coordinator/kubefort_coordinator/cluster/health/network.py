@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
-import ipaddress
 from collections.abc import Sequence
 
-from kubefort.kubeadm.addresses import host_capacity
 from kubefort.model import health
 from kubefort.model.cluster import Cluster
 from kubefort.model.document import Object
 from kubefort.model.health import Problem
 
 from kubefort_coordinator.clients.kubernetes.client import KubernetesClient
+from kubefort_coordinator.cluster.pod_subnets import NO_POD_CIDR, capacities
 from kubefort_coordinator.util.text import format_names
 
 PLUGIN_NOT_READY = "NetworkPluginNotReady"
@@ -23,7 +22,7 @@ ENFORCERS = (
 )
 """Parts of the container or image names of the node agents that implement NetworkPolicy."""
 FULL_RATIO = 0.8
-"""The share of a routed pod subnet from which its use is reported."""
+"""The share of a pod subnet from which its use is reported."""
 
 
 def lacks_plugin(node: Object | None) -> bool:
@@ -45,18 +44,18 @@ def plugin_missing(hosts: Sequence[str]) -> Problem:
 
 
 def check_pod_subnets(cluster: Cluster, hosts: int) -> list[Problem]:
-    """Report each routed pod subnet that has few or no parts left for further hosts."""
-    subnets = map(ipaddress.ip_network, cluster.pod_subnets if cluster.pod_network == "routed" else ())
+    """Report each pod subnet that has few or no parts left for further hosts."""
+    effect = "no host can join" if cluster.pod_network == "routed" else NO_POD_CIDR
     return [
         Problem(
             health.POD_SUBNET_LOW,
-            f"pod subnet {subnet} holds {host_capacity(subnet)} hosts, and {hosts} are enrolled",
-            "no host can join once it is full, and podSubnets cannot be changed",
+            f"pod subnet {subnet} holds {capacity} hosts, and {hosts} are enrolled",
+            f"podSubnets cannot be changed, and once the subnet is full, {effect}",
             "kfctl node remove NAME    # or plan a new cluster with a larger subnet",
             severity="warning",
         )
-        for subnet in subnets
-        if hosts >= FULL_RATIO * host_capacity(subnet)
+        for subnet, capacity in capacities(cluster).items()
+        if hosts >= FULL_RATIO * capacity
     ]
 
 

@@ -1,0 +1,34 @@
+"""How many hosts the pod subnets hold, whether Kubefort or the controller manager divides them."""
+
+from __future__ import annotations
+
+import ipaddress
+
+from kubefort.config.components import FALSE
+from kubefort.config.validation import node_prefixes
+from kubefort.kubeadm.addresses import host_capacity
+from kubefort.model.cluster import Cluster
+from kubefort.model.status import Check
+
+NO_POD_CIDR = "further nodes get no pod CIDR, so their pods start only if the network plugin has its own IPAM"
+
+
+def capacities(cluster: Cluster) -> dict[str, int]:
+    """Return pod subnet → the number of hosts that it holds. The result is empty if nodes get no pod CIDRs."""
+    subnets = [ipaddress.ip_network(each) for each in cluster.pod_subnets]
+    if cluster.pod_network == "routed":
+        return {str(each): host_capacity(each) for each in subnets}
+    flag, settings = "allocate-node-cidrs", cluster.component("kube-controller-manager")
+    if flag in settings.extra_args and settings.flag(flag, "false") in FALSE:
+        return {}
+    prefixes = node_prefixes(cluster)
+    return {str(each): 1 << max(prefixes[each.version] - each.prefixlen, 0) for each in subnets}
+
+
+def checks(cluster: Cluster, hosts: int) -> list[Check]:
+    """Return a preflight warning for each subnet that is too small. A full routed subnet refuses enrolment instead."""
+    return [
+        Check("PodSubnetSize", "warning", f"pod subnet {subnet} holds {capacity} of {hosts} hosts", NO_POD_CIDR)
+        for subnet, capacity in capacities(cluster).items()
+        if hosts > capacity
+    ]
