@@ -26,6 +26,7 @@ from kubefort_agent.reconcile.etcdwatch import EtcdWatch
 from kubefort_agent.reconcile.healthwatch import HealthWatch
 from kubefort_agent.reconcile.ledger import Ledger
 from kubefort_agent.reconcile.loop import Desired, Preflight, Reconciler
+from kubefort_agent.reconcile.neighborwatch import watch_neighbor_limit
 from kubefort_agent.reconcile.rebootwatch import watch_reboot_required
 from kubefort_agent.reconcile.report import Report
 from kubefort_agent.reconcile.runtimewatch import RuntimeWatch
@@ -54,7 +55,7 @@ class Agent:
     """The agent of one host. `root` is prepended to every path."""
 
     def __init__(self, desired: Desired, preflight: Preflight, root: Path = Path("/")) -> None:
-        host = Host(root)
+        host = self._host = Host(root)
         self._identity = host.path(paths.IDENTITY)
         certificate = self._identity / "tls.crt"
         if not certificate.exists():
@@ -131,6 +132,7 @@ class Agent:
                 RuntimeWatch(self._report, lambda: self._specs.spec, self._root).run(),
                 self._health.run(),
                 watch_reboot_required(self._report),
+                watch_neighbor_limit(self._report, self._host),
                 self._link.run(),
                 keep_valid(self._identity, self._source),
                 watchdog(self._status_line),

@@ -18,6 +18,13 @@ _FIXES = {
     etcd_copies.FOUND: _OLD_DATA,
     etcd_copies.LIMIT_REACHED: _OLD_DATA,
     "UnusedContainerd": "remove the package, or set containerRuntime.source to host or bundle and run `kfctl apply`",
+    **{
+        f"NeighborTableIPv{family}": (
+            f"on {{host}}: sysctl -w net.ipv{family}.neigh.default.gc_thresh2=8192 "
+            f"net.ipv{family}.neigh.default.gc_thresh3=16384 | tee -a /etc/sysctl.d/90-neighbors.conf"
+        )
+        for family in (4, 6)
+    },
     "Port": "on {host}: ss -tulnp    # find the process that uses the port",
     "Swap": "on {host}: swapon --show",
     "TimeSync": "on {host}: timedatectl    # install an NTP client such as chrony",
