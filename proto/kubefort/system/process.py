@@ -145,8 +145,8 @@ async def _exchange(process: asyncio.subprocess.Process, line: bytes) -> tuple[b
 async def _start(
     argv: Sequence[str], stdin: int, env: Mapping[str, str] | None = None, limit: int = CHUNK_BYTES
 ) -> asyncio.subprocess.Process:
-    try:
-        return await asyncio.create_subprocess_exec(
+    starting = asyncio.ensure_future(
+        asyncio.create_subprocess_exec(
             *argv,
             stdin=stdin,
             stdout=asyncio.subprocess.PIPE,
@@ -155,6 +155,14 @@ async def _start(
             start_new_session=True,
             limit=limit,
         )
+    )
+    try:
+        # The command already runs while asyncio connects its pipes. If cancelled then, asyncio kills only the leader.
+        return await asyncio.shield(starting)
+    except asyncio.CancelledError:
+        with contextlib.suppress(OSError):
+            await _kill(await starting)
+        raise
     except (FileNotFoundError, PermissionError) as error:
         raise CommandFailed(argv, 127, "", str(error)) from error
 

@@ -1,8 +1,11 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import re
+import subprocess
 from pathlib import Path
+from typing import Any
 
 import pytest
 from kubefort.errors import KubefortError
@@ -88,3 +91,22 @@ async def test_cancelling_a_command_kills_its_background_processes(tmp_path: Pat
     work.cancel()
     await asyncio.wait({work})
     await within(50, until(lambda: ended(left_behind)))
+
+
+async def test_cancelling_during_the_start_kills_background_processes(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """On a busy machine, the shell can finish before asyncio has connected its pipes."""
+    pid, popen = tmp_path / "pid", subprocess.Popen
+
+    def start_slowly(*arguments: Any, **options: Any) -> object:
+        shell = popen(*arguments, **options)
+        os.waitid(os.P_PID, shell.pid, os.WEXITED | os.WNOWAIT)
+        asyncio.get_running_loop().call_soon(work.cancel)
+        return shell
+
+    work = asyncio.ensure_future(run("sh", "-c", f"sleep 60 & echo $! > {pid}"))
+    monkeypatch.setattr(subprocess, "Popen", start_slowly)
+    await asyncio.wait({work}, timeout=20)
+    assert work.cancelled()
+    await within(20, until(lambda: ended(pid.read_text().strip())))
