@@ -12,8 +12,8 @@ All processes start at once, as after a power loss; `power_on_s` is the time unt
     upgrade: The coordinator's processor time for `kfctl upgrade apply`, with 10% of the workers at a time, and
         `kfctl status` meanwhile.
 
-`status_s` is the highest of the four medians. In the last line, each top-level field is that of the largest fleet with
-the worse store, and `growth` is its processor time per host in the upgrade over that of the smallest fleet.
+`status_s` is the highest median of the first three steps. In the last line, each top-level field is that of the largest
+fleet with the worse store, and `growth` is its processor time per host in the upgrade over that of the smallest fleet.
 
 Environment:
     BENCH_HOSTS, BENCH_STORES, BENCH_STEPS: Comma-separated fleet sizes, stores and steps to measure instead of all.
@@ -41,7 +41,7 @@ from tests.support.fleet.running import RunningFleet, enter_namespace, running_f
 
 Row = dict[str, Any]
 REST_S = float(os.environ.get("BENCH_REST_S", "60"))
-GOALS = ("kb_per_host", "reconnect_s", "status_s", "idle_cpu_percent")
+GOALS = ("kb_per_host", "reconnect_s", "status_s", "status_upgrade_s", "idle_cpu_percent")
 
 
 def setting(name: str, default: str) -> list[str]:
@@ -154,7 +154,7 @@ def measure(count: int, store: StoreKind, idle: float) -> Row:
             row |= found
     if "rest_kb" in row:
         row |= {"idle_kb": round(idle), "kb_per_host": round((row["rest_kb"] - idle) / (count - PLANES), 1)}
-    if medians := [row[f"status_{step}_s"] for step in STEPS if f"status_{step}_s" in row]:
+    if medians := [row[f"status_{step}_s"] for step in ("rest", "restart", "frozen") if f"status_{step}_s" in row]:
         row["status_s"] = max(medians)
     return row
 

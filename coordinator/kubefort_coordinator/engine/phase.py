@@ -13,6 +13,8 @@ from kubefort.errors import KubefortError, Unavailable
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.util.fan_out import fan_out
 
+MIN_STEP_REST_S, MAX_STEP_REST_S = 0.001, 0.01
+"""A step of a batch waits as long as the previous one took, within these limits, so that other calls are served."""
 AT_ONCE = 32
 """How many hosts of a batch may have a request open to the API server. The hosts themselves all work at once."""
 
@@ -104,12 +106,16 @@ async def wait_concurrently(
     `finished` collects the hosts whose step returned "", which later calls skip. It is emptied when all have finished.
     """
     names = [name for name in hosts if name not in finished]
-    turn = asyncio.Lock()
+    turn, clock = asyncio.Lock(), asyncio.get_running_loop().time
+    began = clock()
 
     async def step_in_turn(name: str) -> str:
-        # A step's commits block the event loop, and an operator's call needs dozens of its passes: keep them short.
+        # A step's commits block the event loop, and an operator's call needs dozens of its passes.
+        nonlocal began
         async with turn:
-            await asyncio.sleep(0)
+            blocked = clock() - began
+            await asyncio.sleep(min(blocked, MAX_STEP_REST_S) if blocked > MIN_STEP_REST_S else 0)
+            began = clock()
         return await step(name)
 
     answers = await fan_out(names, step_in_turn, timeout=None, at_once=AT_ONCE)
