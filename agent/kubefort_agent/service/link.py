@@ -34,6 +34,8 @@ if TYPE_CHECKING:
     from grpc.aio import StreamStreamCall
     from kubefort.v1.fleet_pb2_grpc import FleetServiceAsyncStub
 
+ACCEPT_S = 1.0
+"""How long the first status waits for a response to the hello. A coordinator may have nothing to send."""
 PROTOCOL = 1
 STATUS_INTERVAL_S = 10.0
 STABLE_AFTER_S = 30.0
@@ -61,7 +63,11 @@ async def _acknowledge(stub: FleetServiceAsyncStub, id: str) -> None:
         await stub.ReportHealth(fleet_pb2.ReportHealthRequest(id=id, started=True), timeout=TIMEOUT)
 
 
-async def _send(call: StreamStreamCall[Request, fleet_pb2.ConnectResponse], requests: AsyncIterator[Request]) -> None:
+async def _send(
+    call: StreamStreamCall[Request, fleet_pb2.ConnectResponse],
+    requests: AsyncIterator[Request],
+    accepted: asyncio.Event,
+) -> None:
     """Write the requests, and then close the stream. The reader of the call reports why it has ended.
 
     gRPC can do this itself, but keeps iterating after the server has ended the call. That iterator would take a status
@@ -71,6 +77,10 @@ async def _send(call: StreamStreamCall[Request, fleet_pb2.ConnectResponse], requ
 
     try:
         await call.wait_for_connection()  # otherwise the time in a queue would look like clock skew
+        await call.write(await anext(requests))
+        # If a write meets a refusal, gRPC replaces the coordinator's reason with "Internal error from Core".
+        with contextlib.suppress(TimeoutError):
+            await within(ACCEPT_S, accepted.wait())
         async for request in requests:
             await call.write(request)
     except (AioRpcError, asyncio.InvalidStateError):
@@ -191,9 +201,11 @@ class Link:
             stub: FleetServiceAsyncStub = FleetServiceStub(open_channel)
             with translated():
                 call = stub.Connect()  # type: ignore[call-arg, unused-ignore]
-                tasks = {asyncio.create_task(_send(call, self._requests(presented, trusts, ping_s)))}
+                accepted = asyncio.Event()
+                tasks = {asyncio.create_task(_send(call, self._requests(presented, trusts, ping_s), accepted))}
                 try:
                     async for answer in call:
+                        accepted.set()
                         if answer.HasField("pace"):
                             self._pace.follow(answer.pace)
                             self._report.changed.set()

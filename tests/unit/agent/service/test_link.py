@@ -38,6 +38,7 @@ class Coordinator(fleet_pb2_grpc.FleetServiceServicer):
         self.cut_after = 0
         self.silent = False
         self.streams_to_end = 0
+        self.responds = True
         self.asked = asyncio.Event()
         self.offsets: list[int] = []
         self.received: asyncio.Queue[Any] = asyncio.Queue()
@@ -45,8 +46,9 @@ class Coordinator(fleet_pb2_grpc.FleetServiceServicer):
     async def Connect(self, requests: Any, context: Any) -> AsyncIterator[fleet_pb2.ConnectResponse]:
         hello = await requests.__anext__()
         self.received.put_nowait((hello.hello.term, hello.hello.generation))
-        yield fleet_pb2.ConnectResponse(pace=fleet_pb2.Pace(report_s=300))
-        yield fleet_pb2.ConnectResponse(spec=encode(SPEC))
+        if self.responds:
+            yield fleet_pb2.ConnectResponse(pace=fleet_pb2.Pace(report_s=300))
+            yield fleet_pb2.ConnectResponse(spec=encode(SPEC))
         if self.streams_to_end:
             self.streams_to_end -= 1
             await requests.__anext__()
@@ -179,6 +181,34 @@ async def test_a_stream_that_the_coordinator_ended_leaves_no_sender_that_takes_l
         report.health(())
         while (await within(20, service.received.get())).checks != ():
             pass
+    finally:
+        task.cancel()
+        await asyncio.wait({task})
+
+
+@pytest.mark.parametrize(
+    ("responds", "accept_s", "sent"), [(True, 3600, True), (False, 3600, False), (False, 0.1, True)]
+)
+async def test_the_first_status_waits_for_a_possible_refusal(
+    coordinator: tuple[Coordinator, str],
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    responds: bool,
+    accept_s: float,
+    sent: bool,
+) -> None:
+    service, address = coordinator
+    service.responds = responds
+    monkeypatch.setattr(link_module, "ACCEPT_S", accept_s)
+    link = await running((address,), Report("n1", tmp_path), tmp_path, lambda spec: None)
+    task = asyncio.ensure_future(link.run())
+    try:
+        assert await within(20, service.received.get()) == (7, 3)
+        if sent:
+            assert isinstance(await within(20, service.received.get()), NodeStatus)
+        else:
+            with pytest.raises(TimeoutError):
+                await within(0.3, service.received.get())
     finally:
         task.cancel()
         await asyncio.wait({task})
