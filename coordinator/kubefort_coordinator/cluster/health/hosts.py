@@ -27,6 +27,8 @@ AT_ONCE = 128
 SLOWER = 3.0
 """A host is late only if it takes this many times the median of the others, which grows with the load."""
 POLL_S = 0.02
+FAIR_SHARE = 0.2
+"""A host that had less than this share of the total time is not slow, and counts as not asked."""
 
 _DNS = "kubectl -n kube-system get pods -l k8s-app=kube-dns -o wide\nkubectl -n kube-system logs -l k8s-app=kube-dns"
 _PROXY = "kubectl -n kube-system get pods -l k8s-app=kube-proxy -o wide"
@@ -91,6 +93,7 @@ async def ask(coordinator: Coordinator, names: Sequence[str], timeouts: Timeouts
     connected = [name for name in names if coordinator.sessions.session(name).connections]
     answers.unsupported = [name for name in connected if not coordinator.sessions.session(name).checks_health]
     asked = [name for name in connected if coordinator.sessions.session(name).checks_health]
+    asked_at: dict[str, float] = {}
 
     def usual() -> float:
         """Return the seconds after which a host is late compared with the others."""
@@ -98,7 +101,7 @@ async def ask(coordinator: Coordinator, names: Sequence[str], timeouts: Timeouts
         return SLOWER * durations[len(durations) // 2] if enough else math.inf
 
     async def one(name: str) -> None:
-        began = time.monotonic()
+        began = asked_at[name] = time.monotonic()
         question = background.start(checks.ask(name, None, ANSWER_TIMEOUT_S, SILENT_TIMEOUT_S))
         while not (await asyncio.wait({question}, timeout=POLL_S))[0]:
             now, since = time.monotonic(), checks.silent.get(name)
@@ -114,7 +117,9 @@ async def ask(coordinator: Coordinator, names: Sequence[str], timeouts: Timeouts
             return answers.timed_out.append(name)
         return bisect.insort(durations, time.monotonic() - began)
 
-    answers.checking += (await fan_out(asked, one, timeout=None, at_once=AT_ONCE, total=timeouts.total_s)).failures
+    cut_off = (await fan_out(asked, one, timeout=None, at_once=AT_ONCE, total=timeouts.total_s)).failures
+    latest = time.monotonic() - FAIR_SHARE * (timeouts.total_s or 0.0)
+    answers.checking += (name for name in cut_off if asked_at[name] <= latest)
     return answers
 
 
