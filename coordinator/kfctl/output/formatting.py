@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import json
 import time
 from collections.abc import Iterable, Mapping, Sequence
@@ -10,6 +11,8 @@ import click
 import msgspec
 from kubefort.model.operation import PhaseState
 from kubefort.model.text import printable
+
+_fields = functools.cache(msgspec.structs.fields)  # each call evaluates the annotations of the class
 
 
 def columns(rows: Iterable[Sequence[str]], indent: str = "") -> str:
@@ -58,7 +61,8 @@ def print_result(output: str, text: str, status: str, **values: object) -> None:
 def with_defaults(value: object) -> object:
     """Convert a value to JSON types, including the default values that documents omit, so scripts find every key."""
     if isinstance(value, msgspec.Struct):
-        return {field.encode_name: with_defaults(getattr(value, field.name)) for field in msgspec.structs.fields(value)}
+        fields = _fields(type(value))
+        return {field.encode_name: with_defaults(getattr(value, field.name)) for field in fields}
     if isinstance(value, Mapping):
         return {key: with_defaults(below) for key, below in value.items()}
     if isinstance(value, (list, tuple)):
