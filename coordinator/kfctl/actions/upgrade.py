@@ -33,6 +33,9 @@ from kfctl.output.formatting import clock, columns, duration, echo_json, elapsed
 from kfctl.output.progress import reporter
 
 KINDS = ("upgrade", "upgrade-component")
+MAX_ROWS = 100
+"""A plan with more hosts groups them, and a plan with more steps omits those in the middle."""
+_MIDDLE = slice(40, -5)
 SYMBOLS = {"pending": "·", "running": "▶", "done": "✔", "failed": "✘"}
 
 
@@ -155,10 +158,15 @@ def print_plan(
         phases = [{"title": p.title, "host": p.host, "lastTook": took.get(p.name, 0.0)} for p in operation.phases]
         echo_json({"hosts": rows, "phases": phases, "warnings": warnings})
         return
-    click.echo(columns([("HOST", "ROLE", "FROM", "TO"), *hosts]))
+    click.echo(columns([("HOST", "ROLE", "FROM", "TO"), *(_grouped(hosts) if len(hosts) > MAX_ROWS else hosts)]))
     click.echo("\nSteps" + (" (with durations from the previous upgrade):" if took else ":"))
-    for number, phase in enumerate(operation.phases, 1):
-        click.echo(f"{number:4}. {phase.title}" + (f" ({duration(took[phase.name])})" if phase.name in took else ""))
+    steps = [
+        f"{number:4}. {phase.title}" + (f" ({duration(took[phase.name])})" if phase.name in took else "")
+        for number, phase in enumerate(operation.phases, 1)
+    ]
+    if len(steps) > MAX_ROWS:
+        steps[_MIDDLE] = [f"      ... {len(steps[_MIDDLE])} more steps. To list all hosts and steps, add -o json."]
+    click.echo("\n".join(steps))
     for warning in warnings:
         click.echo(f"\nWarning: {warning}.")
     total = sum(took.get(phase.name, 0.0) for phase in operation.phases)
@@ -166,6 +174,14 @@ def print_plan(
     target = f"{request.version} --multi-minor" if later else request.version
     command = "rollback" if request.rollback else f"apply {target}"
     click.echo(f"Nothing was changed. To proceed, run: kfctl upgrade {command}")
+
+
+def _grouped(hosts: Sequence[tuple[str, ...]]) -> list[tuple[str, ...]]:
+    """Merge the rows that differ only in the host's name."""
+    groups: dict[tuple[str, ...], list[str]] = {}
+    for row in hosts:
+        groups.setdefault(row[1:], []).append(row[0])
+    return [(f"{first} and {len(more)} more" if more else first, *rest) for rest, (first, *more) in groups.items()]
 
 
 async def _with_all_phases(client: Client, overview: Overview) -> Overview:

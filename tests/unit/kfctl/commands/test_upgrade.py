@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
+import msgspec
 import pytest
 from kfctl.actions.upgrade import targets, tree
 from kubefort.errors import Refused
@@ -48,6 +49,19 @@ def test_plan_requests_dry_run_and_lists_hosts(kfctl: Kfctl, fake: FakeCoordinat
     ):
         assert words in result.output
     assert "new" not in result.output.split()
+
+
+def test_a_plan_for_a_large_fleet_is_shortened_except_as_json(kfctl: Kfctl, fake: FakeCoordinator) -> None:
+    hosts = (host("cp1"), *(host(f"w{i}", "worker") for i in range(300)), host("old", "worker", version="v1.35.1"))
+    fake.overview = Overview("9.9.9", 1000.0, Cluster("v1.35.6"), hosts)
+    phases = tuple(PhaseState(each.name, f"Upgrade {each.name}") for each in hosts)
+    fake.states = [msgspec.structs.replace(fake.states[0], phases=phases)]
+    output = kfctl("upgrade", "plan", "v1.36.2").output
+    assert len(output.splitlines()) < 60
+    for words in ("w0 and 299 more", "v1.35.1", "257 more steps", "302. Upgrade old", "mind the gap"):
+        assert words in output
+    whole = json.loads(kfctl("upgrade", "plan", "v1.36.2", "-o", "json").output)
+    assert len(whole["hosts"]) == len(whole["phases"]) == 302
 
 
 def test_a_plan_as_json(kfctl: Kfctl) -> None:
