@@ -28,7 +28,7 @@ _OPTIONS = (
     ("grpc.http2.max_pings_without_data", 0),
     ("grpc.max_connection_idle_ms", 300_000),
     ("grpc.enable_channelz", 0),  # statistics that nothing reads, in memory for each connection
-    ("grpc.tsi.max_frame_size", 4 * KIB),  # the largest TLS record to send, and a buffer for each connection
+    # Do not set grpc.tsi.max_frame_size to save memory: gRPC 1.85 then corrupts responses of certain sizes.
     # A fixed window for each call. One that grows lets an unread log use up its host's quota of bytes.
     ("grpc.http2.bdp_probe", 0),
     ("grpc.http2.lookahead_bytes", 256 * KIB),
