@@ -45,6 +45,7 @@ class Checker:
         self._coordinator = coordinator
         self._api: Latest[cluster.ApiResult] = Latest()
         self._turn = 0
+        self._first_skipped = ""
 
     async def check(
         self, rows: Sequence[fleet.Row], query: fleet.HostQuery, *, thorough: bool
@@ -59,6 +60,7 @@ class Checker:
             reading = self._api.refresh(lambda: cluster.check_api(coordinator), share=not fresh)
         chosen = self._choose(rows, query, thorough=thorough)
         answers = await hosts.ask(coordinator, chosen, timeouts)
+        self._first_skipped = next(iter(answers.skipped), self._first_skipped)
         answers.timed_out += self._still_silent(rows, {*chosen})
         failed, unchecked = _host_checks(rows, answers, {host.name for host in coordinator.hosts.members()})
         problems = hosts.unchecked(answers)
@@ -110,7 +112,9 @@ class Checker:
         # A host's state may change with its answer, so the states do not choose.
         selected = fleet.matching(workers, replace(query, states=()))
         if thorough:
-            return [*planes, *(row.name for row in selected)]
+            names = [row.name for row in selected]
+            start = names.index(self._first_skipped) if self._first_skipped in names else 0
+            return [*planes, *names[start:], *names[:start]]
         failing = [row for row in selected if row.checks][: LIVE_WORKERS // 2]
         self._turn = (self._turn + LIVE_WORKERS) % max(1, len(selected))
         in_turn = (*failing, *selected[self._turn : self._turn + LIVE_WORKERS], *selected[:LIVE_WORKERS])

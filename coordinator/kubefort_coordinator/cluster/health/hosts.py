@@ -79,12 +79,13 @@ class Timeouts:
 
 @dataclass
 class Answers:
-    """Hosts by the outcome of asking them. Hosts that are not connected, or were not asked, appear in no field."""
+    """Hosts by the outcome of asking them. `skipped` had no turn in time. Disconnected hosts appear in no field."""
 
     answered: dict[str, HostHealth] = field(default_factory=dict)
     timed_out: list[str] = field(default_factory=list)
     checking: list[str] = field(default_factory=list)
     unsupported: list[str] = field(default_factory=list)
+    skipped: list[str] = field(default_factory=list)
 
 
 async def ask(coordinator: Coordinator, names: Sequence[str], timeouts: Timeouts = Timeouts()) -> Answers:
@@ -117,9 +118,10 @@ async def ask(coordinator: Coordinator, names: Sequence[str], timeouts: Timeouts
             return answers.timed_out.append(name)
         return bisect.insort(durations, time.monotonic() - began)
 
-    cut_off = (await fan_out(asked, one, timeout=None, at_once=AT_ONCE, total=timeouts.total_s)).failures
+    outcome = await fan_out(asked, one, timeout=None, at_once=AT_ONCE, total=timeouts.total_s)
     latest = time.monotonic() - FAIR_SHARE * (timeouts.total_s or 0.0)
-    answers.checking += (name for name in cut_off if asked_at[name] <= latest)
+    answers.checking += (name for name in outcome.failures if asked_at[name] <= latest)
+    answers.skipped = [*(name for name in outcome.failures if asked_at[name] > latest), *outcome.not_asked]
     return answers
 
 
@@ -134,6 +136,10 @@ def unchecked(answers: Answers) -> list[Problem]:
     if hosts := tuple(sorted(answers.checking)):
         message, command = f"the health check has not finished on {format_names(hosts)}", f"kfctl doctor {hosts[0]}"
         detail = "a check is slow if something does not respond; the previous result is shown"
+        found.append(Problem(health.PENDING, message, detail, command, hosts, "warning"))
+    if hosts := tuple(sorted(answers.skipped)):
+        message, detail = f"there was no time to check {format_names(hosts)}", "the previous results are shown"
+        command = "kfctl doctor    # continues with these hosts"
         found.append(Problem(health.PENDING, message, detail, command, hosts, "warning"))
     if hosts := tuple(sorted(answers.unsupported)):
         message = f"cluster DNS, Services and the container runtime were not checked on {format_names(hosts)}"

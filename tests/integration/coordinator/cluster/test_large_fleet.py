@@ -15,7 +15,7 @@ from kfctl.output.diagnosis import findings
 from kubefort.model import concerns, document, fleet
 from kubefort.model.cluster import Cluster
 from kubefort.model.fleet import NO_HOSTS, HostQuery
-from kubefort.model.health import HostHealth
+from kubefort.model.health import PENDING, HostHealth
 from kubefort.model.overview import Overview
 from kubefort.model.status import CertificateState, Check, Condition, Facts, NodeStatus
 from kubefort_coordinator.agents.remote_checks import RemoteChecks
@@ -245,3 +245,15 @@ async def test_a_host_that_was_asked_as_the_time_ran_out_is_not_slow(
     checks.answer("h-1", next(iter(checks.pending("h-1"))), HostHealth())
     assert (await asking).checking == ["h-0"]
     assert large.asked == ["h-0", "h-1", "h-2"]
+
+
+async def test_doctor_names_the_hosts_that_it_had_no_time_for_and_continues_with_them(
+    large: Fleet, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(hosts, "AT_ONCE", 1)
+    monkeypatch.setattr(checker, "THOROUGH", hosts.Timeouts(total_s=3.0))
+    large.slow = {"h-9"}
+    assert (PENDING, "warning", 50) in await large.found(thorough=True)
+    large.slow, large.asked = set(), []
+    await large.found(thorough=True)
+    assert large.asked == ["h-0", *large.names[10:], *large.names[1:10]]
