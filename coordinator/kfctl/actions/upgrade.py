@@ -9,6 +9,7 @@ from pathlib import Path
 
 import click
 import msgspec
+from click.core import ParameterSource
 from kubefort.errors import Refused
 from kubefort.kubeadm import upgrades as rules
 from kubefort.model.cluster import Cluster
@@ -174,6 +175,18 @@ def print_plan(
     target = f"{request.version} --multi-minor" if later else request.version
     command = "rollback" if request.rollback else f"apply {target}"
     click.echo(f"Nothing was changed. To proceed, run: kfctl upgrade {command}")
+    if flags := _given_flags():
+        click.echo(f"Pass these flags again: {', '.join(flags)}")
+
+
+def _given_flags() -> list[str]:
+    """Return the names of the flags on the command line that affect the upgrade."""
+    context = click.get_current_context(silent=True)
+    if context is None:
+        return []
+    options = (each for each in context.command.params if isinstance(each, click.Option))
+    given = (each for each in options if context.get_parameter_source(each.name or "") is ParameterSource.COMMANDLINE)
+    return sorted({max(each.opts, key=len) for each in given} - {"--dry-run", "--output", "--multi-minor"})
 
 
 def _grouped(hosts: Sequence[tuple[str, ...]]) -> list[tuple[str, ...]]:

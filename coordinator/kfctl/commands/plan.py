@@ -8,6 +8,8 @@ import click
 
 from kfctl.cli.options import Output, config_of, output_option, run
 
+MAX_UNKNOWN = 20
+
 
 @click.command()
 @click.option(
@@ -71,8 +73,10 @@ def command(context: click.Context, file: Path | None, output: Output) -> None:
     else:
         for name, lines in changes.items():
             click.echo("\n  ".join([f"{name}:", *lines]))
-        for name in unknown:
+        for name in unknown[:MAX_UNKNOWN]:
             click.echo(f"{name}: state unknown (agent not connected)")
+        if more := len(unknown[MAX_UNKNOWN:]):
+            click.echo(f"... and {more} more hosts. To list them, add -o json.")
         if not changes and not unknown:
             click.echo("No changes.")
     if changes:

@@ -46,6 +46,7 @@ def test_plan_requests_dry_run_and_lists_hosts(kfctl: Kfctl, fake: FakeCoordinat
         "1. Check w1",
         "Warning: mind the gap.",
         "Nothing was changed",
+        ": --max-unavailable\n",
     ):
         assert words in result.output
     assert "new" not in result.output.split()
@@ -266,3 +267,10 @@ def test_apply_downloads_a_missing_bundle_for_an_allowed_upgrade(
         monkeypatch.setattr(f"kubefort.system.paths.{name}", tmp_path)
     result = kfctl("upgrade", "apply", version, "--binaries-url=http://127.0.0.1:9")
     assert (f"kfctl bundle create {version}" in result.stderr, not fake.requests("StartOperation")) == (downloads,) * 2
+
+
+def test_drift_plan_counts_the_unknown_hosts_that_it_does_not_list(kfctl: Kfctl, fake: FakeCoordinator) -> None:
+    fake.overview = Overview("9.9.9", 1000.0, Cluster("v1.35.6"), tuple(host(f"w{i}", "worker") for i in range(50)))
+    *listed, last = kfctl("plan").output.splitlines()
+    assert (len(listed), "30 more" in last) == (20, True)
+    assert len(json.loads(kfctl("plan", "-o", "json").output)["unknown"]) == 50
