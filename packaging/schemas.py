@@ -35,6 +35,7 @@ from kubefort.model.support import SupportPart
 from kubefort_agent.host import edits
 from kubefort_agent.reconcile.ledger import Entry
 from kubefort_agent.service.config import AgentConfig
+from kubefort_agent.service.pace import SavedPace
 from kubefort_agent.vip.sequence_store import _Saved
 from kubefort_coordinator.cluster.backup_coverage import Receipt
 from kubefort_coordinator.operations.registry import KINDS, PLANNERS
@@ -90,6 +91,7 @@ DOCUMENTS: dict[str, Any] = {
     "store/etcd-head": Head,
     "store/etcd-entry": list[Change],
     "files/agent-config": AgentConfig,
+    "files/agent-pace": SavedPace,
     "files/agent-routes": RouteTable,
     "files/agent-edit": edits.Record,
     "files/agent-ledger": tuple[Entry, ...],

@@ -21,16 +21,18 @@ def _clamp(seconds: float, most: float) -> float:
     return min(seconds, most) if seconds > 0 else 0.0  # also for NaN
 
 
-class _Saved(msgspec.Struct):
+class SavedPace(msgspec.Struct):
+    """The content of pace.json, in seconds."""
+
     ping_s: float = 0.0
     spread_s: float = 0.0
 
 
-def _load(path: Path | None) -> _Saved:
+def _load(path: Path | None) -> SavedPace:
     try:
-        return msgspec.json.decode(path.read_bytes(), type=_Saved) if path else _Saved()
+        return msgspec.json.decode(path.read_bytes(), type=SavedPace) if path else SavedPace()
     except (OSError, msgspec.DecodeError, RecursionError):
-        return _Saved()
+        return SavedPace()
 
 
 class Pace:
@@ -53,7 +55,7 @@ class Pace:
         self.ping_s = _clamp(pace.ping_s, MAX_PING_S)
         self.report_s = _clamp(pace.report_s, MAX_REPORT_S)
         self.spread_s = _clamp(pace.spread_s, MAX_SPREAD_S)
-        wanted = _Saved(round(self.ping_s), round(self.spread_s))  # so that not every join causes a write
+        wanted = SavedPace(round(self.ping_s), round(self.spread_s))  # so that not every join causes a write
         if self._path is not None and wanted != self._saved:
             with contextlib.suppress(OSError):
                 files.write(self._path, msgspec.json.encode(wanted))
