@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
 import socket
 import sqlite3
 import time
@@ -34,6 +35,8 @@ from kubefort_coordinator.daemon.server import Server
 from kubefort_coordinator.main import setup
 
 LONG = 120.0
+SPEC_DELAY_S = float(os.environ.get("TEST_SPEC_DELAY_S", "0.01"))
+"""How long a spec takes to reach a host. Without a delay, a test that does not wait for it fails only under load."""
 
 
 @dataclass
@@ -142,7 +145,7 @@ class Host:
 
     async def _run(self) -> None:
         while True:
-            with contextlib.suppress(grpc.aio.AioRpcError):
+            with contextlib.suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError):  # a write to an ended stream
                 async with self.stub() as stub:
                     await self._stream(stub)
             await asyncio.sleep(0.02)
@@ -181,6 +184,7 @@ class Host:
                     result = fleet_pb2.ReportHealthRequest(id=answer.health.id, health=document.encode(self.health))
                     await stub.ReportHealth(result, timeout=LONG)
                 continue
+            await asyncio.sleep(SPEC_DELAY_S)
             spec = document.decode(answer.spec, NodeSpec, "spec")
             if self.remembers and self.specs and spec.generation < self.specs[-1].generation:
                 spec = self.specs[-1]  # an agent rejects an older generation
@@ -244,10 +248,13 @@ class World:
         tasks = [host.task for host in self.hosts if host.task is not None]
         for task in tasks:
             task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        results = await asyncio.gather(*tasks, return_exceptions=True)
         await self.stop()
         for held in self.ports:
             held.close()
+        for result in results:
+            if isinstance(result, Exception):
+                raise AssertionError("a simulated agent crashed") from result
 
     @property
     def enrolment_address(self) -> str:
@@ -277,6 +284,19 @@ class World:
             request = control_pb2.CreateTokenRequest(role=role, uses=uses, host=host)
             answer = await stub.CreateToken(request, timeout=LONG)
         return str(answer.token)
+
+    async def delivered(self) -> None:
+        """Wait until each connected host has its latest spec. An operation does not wait for one that cleans up."""
+
+        def behind(host: Host) -> bool:
+            coordinator = self.coordinator
+            if not coordinator.records.host(host.name) or not coordinator.sessions.session(host.name).connections:
+                return False
+            if host.task is None or not coordinator.fencing.may_send_spec(host.name):
+                return False
+            return not host.specs or host.specs[-1].generation < coordinator.publisher.generation(host.name)
+
+        await self.until(lambda: not any(map(behind, self.hosts)))
 
     async def until(self, condition: Callable[[], bool]) -> None:
         """Wait until `condition` is true, checking it at every change in the coordinator."""

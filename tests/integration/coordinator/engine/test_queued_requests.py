@@ -100,7 +100,8 @@ class Cluster:
 
     def assert_upgraded(self) -> None:
         for host in self.running.world.hosts:
-            assert [*dict.fromkeys(spec.cluster.kubernetes_version for spec in host.specs)] == [OLD, MIDDLE, NEW]
+            versions = dict.fromkeys(spec.running.cluster.kubernetes_version for spec in host.specs)
+            assert [*versions] == [OLD, MIDDLE, NEW]
 
 
 @pytest.fixture

@@ -176,6 +176,7 @@ async def test_a_delayed_reboot_is_withdrawn_while_another_etcd_member_is_down(r
     await world.until(lambda: world.coordinator.publisher.spec("cp-3").reboot is not None)
     etcd.sick.update(etcd.members_[1].client_urls)
     await world.until(lambda: world.coordinator.publisher.spec("cp-3").reboot is None)
+    await world.delivered()
     host.fault = partial(hosts.act, "cp-3")
     await hosts.report()
     assert hosts.log == []
