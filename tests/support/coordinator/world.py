@@ -184,6 +184,8 @@ class Host:
                     result = fleet_pb2.ReportHealthRequest(id=answer.health.id, health=document.encode(self.health))
                     await stub.ReportHealth(result, timeout=LONG)
                 continue
+            if not answer.HasField("spec"):
+                continue
             await asyncio.sleep(SPEC_DELAY_S)
             spec = document.decode(answer.spec, NodeSpec, "spec")
             if self.remembers and self.specs and spec.generation < self.specs[-1].generation:
