@@ -57,6 +57,12 @@ def status(fleet: RunningFleet, *, healthy: bool | None) -> float:
     return seconds
 
 
+def save_snapshot(fleet: RunningFleet) -> None:
+    """Save the first snapshot now. Otherwise the scheduler does, and hosts converge while they should be at rest."""
+    _, result = fleet.kfctl("etcd", "snapshot", "save")
+    assert result.returncode == 0, f"{result.stdout[-3000:]}{result.stderr[-3000:]}"
+
+
 def timings(name: str, seconds: list[float]) -> Row:
     return {f"status_{name}_s": round(statistics.median(seconds), 2), f"status_{name}_max_s": round(max(seconds), 2)}
 
@@ -136,6 +142,7 @@ def idle_kb(store: StoreKind) -> float:
     """Return the memory of a coordinator that has only the control-plane hosts, and has answered `kfctl status`."""
     with running_fleet(PLANES, store) as fleet:
         fleet.wait_until_ready()
+        save_snapshot(fleet)
         status(fleet, healthy=True)
         return fleet.coordinator.resident_kb()
 
@@ -147,6 +154,7 @@ def measure(count: int, store: StoreKind, idle: float) -> Row:
         fleet.wait_until_ready()
         row["power_on_s"] = round(time.monotonic() - began, 1)
         print(f"{count} hosts, {store}: connected after {row['power_on_s']} s", file=sys.stderr, flush=True)
+        save_snapshot(fleet)
         for step in setting("BENCH_STEPS", ",".join(STEPS)):
             with profiled(fleet, step):
                 found = STEPS[step](fleet)
