@@ -43,17 +43,13 @@ class Running:
         return document.decode(answer.operation, OperationState, "operation")
 
     async def end(self, id: str) -> OperationState:
-        """Wait until the operation has ended and the hosts have received what it published."""
-
         async def watch() -> OperationState:
             async with self.world.control() as stub:
                 async for answer in stub.WatchOperation(control_pb2.WatchOperationRequest(id=id)):
                     last = document.decode(answer.operation, OperationState, "operation")
             return last
 
-        state = await within(LONG, watch())
-        await self.world.delivered()
-        return state
+        return await within(LONG, watch())
 
     async def join(self, name: str, role: str, **settings: Any) -> tuple[Host, str]:
         host = self.world.host(name, **settings)

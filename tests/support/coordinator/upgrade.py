@@ -32,7 +32,10 @@ def options(hosts: tuple[str, ...] = ALL_HOSTS, **changes: Any) -> UpgradeArgume
 
 
 async def upgrade(running: Running, wanted: UpgradeArguments) -> OperationState:
-    return await running.end((await running.start("upgrade", wanted)).id)
+    """Run an upgrade, and wait for the spec that cleans up after it. The operation does not wait for that one."""
+    state = await running.end((await running.start("upgrade", wanted)).id)
+    await running.world.delivered()
+    return state
 
 
 def pod(name: str, node: str, owner: str = "ReplicaSet", **spec: Any) -> dict[str, Any]:

@@ -288,17 +288,13 @@ class World:
         return str(answer.token)
 
     async def delivered(self) -> None:
-        """Wait until each connected host has its latest spec. An operation does not wait for one that cleans up."""
+        """Wait until each running host has received its latest spec."""
+        hosts = [host for host in self.hosts if host.task is not None and not host.task.done()]
 
-        def behind(host: Host) -> bool:
-            coordinator = self.coordinator
-            if not coordinator.records.host(host.name) or not coordinator.sessions.session(host.name).connections:
-                return False
-            if host.task is None or not coordinator.fencing.may_send_spec(host.name):
-                return False
-            return not host.specs or host.specs[-1].generation < coordinator.publisher.generation(host.name)
+        def received(host: Host) -> bool:
+            return bool(host.specs) and host.specs[-1].generation >= self.coordinator.publisher.generation(host.name)
 
-        await self.until(lambda: not any(map(behind, self.hosts)))
+        await self.until(lambda: all(received(host) for host in hosts if self.coordinator.records.host(host.name)))
 
     async def until(self, condition: Callable[[], bool]) -> None:
         """Wait until `condition` is true, checking it at every change in the coordinator."""

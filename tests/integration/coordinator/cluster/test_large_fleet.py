@@ -238,10 +238,10 @@ async def test_a_host_that_was_asked_as_the_time_ran_out_is_not_slow(
     large: Fleet, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(hosts, "AT_ONCE", 2)
-    monkeypatch.setattr(hosts, "FAIR_SHARE", 0.9)
+    monkeypatch.setattr(hosts, "FAIR_SHARE", 0.67)
     large.slow, checks = {*large.names}, large.coordinator.health_checks
-    asking = asyncio.create_task(hosts.ask(large.coordinator, large.names, hosts.Timeouts(total_s=2.0)))
-    await asyncio.wait({asking}, timeout=1.0)
+    asking = asyncio.create_task(hosts.ask(large.coordinator, large.names, hosts.Timeouts(total_s=6.0)))
+    await asyncio.wait({asking}, timeout=4.0)
     checks.answer("h-1", next(iter(checks.pending("h-1"))), HostHealth())
     assert (await asking).checking == ["h-0"]
     assert large.asked == ["h-0", "h-1", "h-2"]

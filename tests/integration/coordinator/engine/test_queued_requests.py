@@ -98,10 +98,13 @@ class Cluster:
             etcd, scheduler = each.component("etcd"), each.component("kube-scheduler")
             assert (etcd.run_mode, scheduler.run_mode, scheduler.extra_args) == ("systemd", "docker", {"v": "4"})
 
-    def assert_upgraded(self) -> None:
+    async def assert_upgraded(self) -> None:
         for host in self.running.world.hosts:
             versions = dict.fromkeys(spec.running.cluster.kubernetes_version for spec in host.specs)
             assert [*versions] == [OLD, MIDDLE, NEW]
+        await self.running.world.delivered()
+        for host in self.running.world.hosts:
+            assert (host.specs[-1].cluster.kubernetes_version, host.specs[-1].upgrade) == (NEW, None)
 
 
 @pytest.fixture
@@ -160,7 +163,7 @@ async def test_a_multi_minor_upgrade_finishes_after_kfctl_is_killed(cluster: Clu
     command = ("upgrade", "apply", NEW, "--multi-minor")
     assert await kill_during_first_operation(cluster, *command) == ["running", "queued"]
     assert await cluster.stopped() == ["succeeded"] * 2
-    cluster.assert_upgraded()
+    await cluster.assert_upgraded()
 
 
 async def test_a_second_kfctl_attaches_to_the_queue_and_follows_it_to_the_end(cluster: Cluster) -> None:
@@ -195,7 +198,7 @@ async def test_the_queue_survives_a_coordinator_crash_between_two_operations(
         await world.stop()
     await world.start()
     assert await cluster.stopped() == ["succeeded"] * 2
-    cluster.assert_upgraded()  # w-1 was not skipped, although it was disconnected when the coordinator started
+    await cluster.assert_upgraded()  # w-1 was not skipped, although it was disconnected when the coordinator started
 
 
 async def test_a_failed_operation_visibly_holds_the_rest_until_it_is_resumed(cluster: Cluster) -> None:
@@ -213,7 +216,7 @@ async def test_a_failed_operation_visibly_holds_the_rest_until_it_is_resumed(clu
     pods.clear()
     code, output = await finish(await cluster.kfctl("operation", "resume", failed.id))
     assert (code, cluster.statuses()) == (0, ["succeeded"] * 2), output
-    cluster.assert_upgraded()
+    await cluster.assert_upgraded()
 
 
 async def test_a_later_operation_that_cannot_run_is_refused_before_anything_changes(cluster: Cluster) -> None:
