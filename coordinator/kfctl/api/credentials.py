@@ -49,17 +49,24 @@ def load(path: Path) -> Operator:
         who = admitted(host_port("127.0.0.1", paths.FLEET_PORT), Identity.load(own))
     else:
         who = read(path)
-    known = coordinators.load(paths.COORDINATORS)
-    if known and os.path.exists(own / "ca.crt") and (own / "ca.crt").read_text() not in who.identity.ca:
-        local = Identity.load(own)
-        if who.identity.ca not in local.ca:  # the file missed a rotation of the fleet CA
-            who = admitted(who.address, local)
-    address = ",".join(host_port(each, paths.FLEET_PORT) for each in known.addresses) if known else who.address
-    if address != who.address:
-        who = msgspec.structs.replace(who, address=address)
-        with contextlib.suppress(OSError):  # needed after a return to a single coordinator, and in copies of the file
-            save(path, who)
-    return who
+    current = _after_missed_rotation(who, own)
+    if known := coordinators.load(paths.COORDINATORS):
+        address = ",".join(host_port(each, paths.FLEET_PORT) for each in known.addresses)
+        current = msgspec.structs.replace(current, address=address)
+        if current != who:
+            with contextlib.suppress(OSError):  # needed after a return to one coordinator, and in copies of the file
+                save(path, current)
+    return current
+
+
+def _after_missed_rotation(who: Operator, own: Path) -> Operator:
+    """Return root's credentials in the directory `own` if `who` missed a rotation of the fleet CA, otherwise `who`."""
+    if not os.path.exists(own / "ca.crt") or (own / "ca.crt").read_text() in who.identity.ca:
+        return who
+    local = Identity.load(own)
+    if who.identity.ca in local.ca or identity.not_after(local.ca) < identity.not_after(who.identity.ca):
+        return who  # the rotation is in progress, or it is this host that missed it
+    return admitted(who.address, local)
 
 
 def read(path: Path) -> Operator:
