@@ -37,6 +37,7 @@ DESCRIPTIONS = {
         "loadBalancer": "[Load balancer](../tasks/load-balancer.md) in front of the API servers.",
         "serviceLoadBalancer": "[Addresses for Services](../tasks/service-addresses.md) of type LoadBalancer.",
         "loadBalancerPort": "Port of HAProxy or NGINX, on all addresses of the control-plane hosts.",
+        "failover": "When a [slow server](../concepts/virtual-ip.md#when-the-address-moves) loses its clients.",
         "podSubnets": "One pod subnet, or one for each IP family. Each host gets a /24 (IPv6: /64), or less if the "
         "subnet has fewer than 16 of those.",
         "serviceSubnets": "One Service subnet, or one for each IP family.",
@@ -81,6 +82,12 @@ DESCRIPTIONS = {
         "vrid": "VRRP virtual router ID, from 1 to 255. It must be unique in the network.",
         "intervalMs": "Advertisement interval in milliseconds: a multiple of 10, from 10 to 40950.",
         "transport": "How advertisements are sent.",
+    },
+    "failover": {
+        "moveAfterSeconds": "How long a server may leave health checks unanswered before new connections go to a "
+        "server that answers, from 1 to 60. Its open connections continue.",
+        "resetAfterSeconds": "How long a server may leave health checks unanswered before its open connections are "
+        "reset, if another server answers. More than `moveAfterSeconds`, and at most 300.",
     },
     "serviceLoadBalancer": {
         "addresses": "Unused addresses in the network of the nodes: ranges (`FIRST-LAST`), CIDRs or single addresses, "

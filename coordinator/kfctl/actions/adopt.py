@@ -40,6 +40,7 @@ MAY_DIFFER = {
     "etcd_cert_sans",
     "etcd_snapshots",
     "reboot_schedule",
+    "failover",
     "key_algorithm",
     "pod_subnets",
     "kubelet",

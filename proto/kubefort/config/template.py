@@ -34,6 +34,10 @@ vip: null
 loadBalancer: none
 loadBalancerPort: 8443
 
+# How long a server may leave health checks unanswered before new connections go to a server that answers, and before
+# its open connections are reset. A refused connection or a failed host is acted on at once.
+failover: {moveAfterSeconds: 3, resetAfterSeconds: 10}
+
 # Addresses for Services of type LoadBalancer: unused addresses in the network of the nodes.
 serviceLoadBalancer: null
 # serviceLoadBalancer:

@@ -23,7 +23,16 @@ from kubefort.errors import InvalidInput
 from kubefort.kubeadm.names import BALANCERS, PORTS, PROXY, components_of
 from kubefort.kubeadm.ports import RESERVED_PORTS
 from kubefort.kubeadm.upgrades import untested_version_warning
-from kubefort.model.cluster import CONTROL_PLANE, Cluster, ComponentSettings, EtcdSnapshots, HostEntry, Taint, VirtualIP
+from kubefort.model.cluster import (
+    CONTROL_PLANE,
+    Cluster,
+    ComponentSettings,
+    EtcdSnapshots,
+    Failover,
+    HostEntry,
+    Taint,
+    VirtualIP,
+)
 from kubefort.model.versions import NEWEST, parse
 
 NODE_PREFIX = {4: 24, 6: 64}
@@ -94,6 +103,7 @@ def validate(cluster: Cluster, hosts: Iterable[HostEntry] = ()) -> list[Problem]
     if cluster.vip is not None:
         found += _vip(cluster.vip, hosts)
     found += _load_balancer(cluster)
+    found += _failover(cluster.failover)
     found += pool_problems(cluster, hosts, _key)
     found += _snapshots(cluster.etcd_snapshots)
     found += schedule_problems(cluster.reboot_schedule)
@@ -206,6 +216,14 @@ def _vip(vip: VirtualIP, hosts: Sequence[HostEntry]) -> Iterator[Problem]:
         yield Problem("vip.intervalMs", f"{vip.interval_ms} must be a multiple of 10 between 10 and 40950")
     if vip.interface and not re.fullmatch(r"[^\s/:]{1,15}", vip.interface):
         yield Problem("vip.interface", f'"{vip.interface}" is not a valid interface name')
+
+
+def _failover(failover: Failover) -> Iterator[Problem]:
+    move, reset = failover.move_after_seconds, failover.reset_after_seconds
+    if not 1 <= move <= 60:
+        yield Problem("failover.moveAfterSeconds", f"{move} must be between 1 and 60")
+    elif not move < reset <= 300:
+        yield Problem("failover.resetAfterSeconds", f"{reset} must be above moveAfterSeconds ({move}) and at most 300")
 
 
 def _usable(parsed: Address) -> bool:

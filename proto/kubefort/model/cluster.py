@@ -107,6 +107,18 @@ class VirtualIP(Document, frozen=True):
     transport: Literal["unicast", "multicast"] = "unicast"
 
 
+class Failover(Document, frozen=True):
+    """How long a server may leave health checks unanswered. A refused connection is acted on at once.
+
+    Attributes:
+        move_after_seconds: After this time, new connections go to a server that answers, if there is one.
+        reset_after_seconds: After this time, the open connections are reset, if another server answers.
+    """
+
+    move_after_seconds: int = 3
+    reset_after_seconds: int = 10
+
+
 class S3(Document, frozen=True):
     """A bucket in an S3-compatible store at the URL `endpoint`. If `region` is empty, it is detected."""
 
@@ -199,6 +211,7 @@ ROLLED_OUT: dict[str, tuple[str, ...]] = {
     "kubelet_serving_certificates": ("kubelet", "kube-apiserver"),
     "kube_proxy": ("kube-proxy",),
     "dns": ("coredns",),
+    "failover": (),  # kubefort-vip and HAProxy reload their files
     "profile": ("kubelet", "kube-apiserver", "kube-controller-manager", "kube-scheduler"),
     "profiling": ("kube-apiserver", "kube-controller-manager", "kube-scheduler"),
 }
@@ -238,6 +251,7 @@ class Cluster(Document, frozen=True):
     vip: VirtualIP | None = None
     load_balancer: LoadBalancer = "none"
     load_balancer_port: int = 8443
+    failover: Failover = Failover()
     pod_subnets: tuple[str, ...] = ("10.244.0.0/16",)
     service_subnets: tuple[str, ...] = ("10.96.0.0/12",)
     pod_network: Literal["routed", "manifest", "external"] = "routed"

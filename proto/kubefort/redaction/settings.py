@@ -17,7 +17,7 @@ PUBLIC_SETTINGS = frozenset({
     "kubernetes_version", "name", "domain", "endpoint", "vip", "load_balancer", "load_balancer_port", "pod_subnets",
     "service_subnets", "pod_network", "container_runtime", "key_algorithm", "encryption_at_rest", "cert_sans", "store",
     "kubelet_serving_certificates", "dns", "etcd_cert_sans", "profile", "profiling", "trusted_keys", "reboot_schedule",
-    "service_load_balancer",
+    "service_load_balancer", "failover",
 })  # fmt: skip
 """The fields of Cluster that every role sees in full. A new field is hidden until it is listed here."""
 

@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 from kubefort.config.validation import check_host_name, validate
 from kubefort.errors import InvalidInput
-from kubefort.model.cluster import Cluster, ComponentSettings, HostEntry, Taint, VirtualIP, Volume
+from kubefort.model.cluster import Cluster, ComponentSettings, Failover, HostEntry, Taint, VirtualIP, Volume
 
 
 def problems(hosts: tuple[HostEntry, ...] = (), **changes: Any) -> list[str]:
@@ -39,6 +39,9 @@ SETTINGS = [
     ({"vip": VirtualIP("10.0.0.9", interval_ms=15)}, "error: vip.intervalMs: 15 "),
     ({"vip": VirtualIP("10.0.0.9", interval_ms=40960)}, "error: vip.intervalMs: 40960"),
     ({"vip": VirtualIP("10.0.0.9", interface="a/b")}, 'error: vip.interface: "a/b"'),
+    ({"failover": Failover(0, 10)}, "error: failover.moveAfterSeconds: 0 "),
+    ({"failover": Failover(10, 10)}, "error: failover.resetAfterSeconds: 10 must be above"),
+    ({"failover": Failover(3, 301)}, "error: failover.resetAfterSeconds: 301 "),
     ({"pod_subnets": ()}, "error: podSubnets: at least one"),
     ({"pod_subnets": ("10.244.0.0",)}, 'error: podSubnets[0]: "10.244.0.0" has no prefix length'),
     ({"pod_subnets": ("10.244.1.0/16",)}, 'error: podSubnets[0]: "10.244.1.0/16" has host bits'),
