@@ -121,9 +121,12 @@ def restore_backup(state_dir: Path, file: Path, secret: str, address: str) -> st
         content = file.read_bytes()
     except OSError as error:
         raise InvalidInput(f"{file}: {error.strerror}", "pass a file from `kfctl coordinator backup`") from error
-    backup.unpack(encryption.decrypt(content, secret), state_dir)
-    with audit.local_command(state_dir, "Restore", file=str(file)):
-        return backup.take_over(state_dir, address)
+    backup.restore(encryption.decrypt(content, secret), state_dir, address)
+    with (
+        audit.local_command(state_dir, "Restore", file=str(file)),
+        contextlib.closing(Coordinator(state_dir)) as coordinator,
+    ):
+        return coordinator.pki.ca_cert_hash
 
 
 def list_snapshots(state_dir: Path) -> tuple[SnapshotOverview, ...]:

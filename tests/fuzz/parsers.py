@@ -95,7 +95,7 @@ def _backups(inputs: Inputs, directory: Path) -> Iterator[Case]:
 
     def restore(data: bytes) -> None:
         try:
-            backup.unpack(data, target)
+            backup.restore(data, target, "192.0.2.2")
         finally:
             shutil.rmtree(target, ignore_errors=True)
 

@@ -45,7 +45,9 @@ async def restore(config: Path, file: Path, identity: Path | None, address: str,
     text = (
         f"Restored the coordinator at {address}. Agents search for it on the control-plane hosts.\n"
         "If this is not a control-plane host, run `kfctl node readmit HOST` for every host.\n"
-        "Then add the bundle again: `kfctl bundle add DIR`."
+        "Join tokens were deleted. Operators and hosts that you revoked after the backup have access again.\n"
+        "Next, run `kfctl bundle add DIR`. When the agents have connected, run `kfctl coordinator confirm`,\n"
+        "which lists who has access. Until then, the coordinator starts nothing by itself."
     )
     print_result(output, text, "restored", address=address, file=str(file))
 

@@ -298,6 +298,31 @@ def rotate_encryption_key(context: click.Context, until: str, timeout: float, dr
     _rotate(context, ("encryption",), until, "leave", timeout, dry_run, output)
 
 
+@command.command("rotate-snapshot-key")
+@mutating(yes=SKIP_PROMPT)
+@output_option
+@click.pass_context
+def rotate_snapshot_key(context: click.Context, yes: bool, dry_run: bool, output: Output) -> None:
+    """Rotate the key that encrypts etcd snapshots.
+
+    Future snapshots are encrypted with a new key. The coordinator keeps the earlier keys, so existing snapshots stay
+    readable. They also stay readable for anyone who has an earlier key.
+
+    Back up the coordinator right afterwards, because no earlier backup can decrypt the new snapshots.
+
+    \b
+    Examples:
+      # Rotate the key
+      kfctl certs rotate-snapshot-key
+    """
+    from kubefort.model.operation import RotateSnapshotKeyArguments
+
+    from kfctl.actions.operation import perform
+
+    ask = None if yes or dry_run else confirm
+    run(perform(config_of(context), "rotate-snapshot-key", RotateSnapshotKeyArguments(), 60.0, dry_run, output, ask))
+
+
 @command.command("rotate-fleet-ca")
 @click.option(
     "--until",

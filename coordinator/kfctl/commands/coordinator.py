@@ -7,7 +7,7 @@ from pathlib import Path
 import click
 from kubefort.model.cluster import StoreKind
 
-from kfctl.cli.options import Output, config_of, mutating, output_option, run, timeout_option
+from kfctl.cli.options import SKIP_PROMPT, Output, config_of, confirm, mutating, output_option, run, timeout_option
 
 
 @click.group()
@@ -38,8 +38,8 @@ def backup(file: Path, recipient: str, dry_run: bool, output: Output) -> None:
     The backup contains the coordinator state, the CAs and all keys, including the key that decrypts etcd snapshots. It
     does not contain etcd snapshots or bundles. Anyone who can decrypt the backup has full control of the cluster.
 
-    Store FILE on another machine. Take a new backup after you add or remove a host, upgrade the cluster or rotate a
-    key.
+    Store FILE on another machine. Take a new backup after you change the cluster or revoke access. `kfctl doctor` warns
+    if the last backup is out of date.
 
     \b
     Examples:
@@ -86,12 +86,13 @@ def restore(
     Agents find the restored coordinator within about two minutes if it runs on a control-plane host or at the old
     address. Otherwise, run `kfctl node readmit HOST` for every host, and run the printed command on that host.
 
-    After the restore:
+    The restore deletes all join tokens. Afterwards:
 
     \b
     1. Run `kfctl bundle add DIR`. Bundles are not part of the backup.
-    2. Run `kfctl doctor` to find hosts that changed after the backup.
-    3. Run `kfctl operation list`. Operations that were running at the time
+    2. Run `kfctl coordinator confirm` when the agents have connected.
+    3. Run `kfctl doctor` to find hosts that changed after the backup.
+    4. Run `kfctl operation list`. Operations that were running at the time
        of the backup are marked as aborted and do not resume automatically.
 
     \b
@@ -104,6 +105,35 @@ def restore(
     from kfctl.actions.coordinator import restore
 
     run(restore(config_of(context), file, identity, address, dry_run, output))
+
+
+@command.command("confirm")
+@timeout_option("10m")
+@mutating(yes=SKIP_PROMPT)
+@output_option
+@click.pass_context
+def confirm_restore(context: click.Context, timeout: float, yes: bool, dry_run: bool, output: Output) -> None:
+    """Confirm the state of a restored coordinator.
+
+    A backup brings back the operators, hosts and add-ons that you revoked or removed after it was taken. So a restored
+    coordinator starts nothing by itself: no etcd snapshots, repairs or reboots, and no changes to Service addresses.
+
+    This command lists who has access, and asks you to confirm. Run it when the surviving agents have connected. If it
+    lists an operator or a host that must not have access, answer no, and revoke that one first.
+
+    \b
+    Examples:
+      # List who has access
+      kfctl coordinator confirm --dry-run
+      # Confirm the restored state
+      kfctl coordinator confirm
+    """
+    from kubefort.model.operation import ConfirmRestoreArguments
+
+    from kfctl.actions.operation import perform
+
+    ask = None if yes or dry_run else confirm
+    run(perform(config_of(context), "confirm-restore", ConfirmRestoreArguments(), timeout, dry_run, output, ask))
 
 
 @command.command()

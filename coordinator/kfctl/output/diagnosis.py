@@ -45,6 +45,10 @@ def running(overview: Overview) -> tuple[OperationState, ...]:
 def _findings(overview: Overview) -> Iterator[Finding]:
     if overview.cluster is None:
         yield Finding("no cluster exists yet", command="kfctl init --bundle DIR")
+    if overview.unconfirmed:
+        what = "the restored coordinator state has not been confirmed"
+        why = "until then, no etcd snapshots are saved, nothing is repaired, and Service addresses are not updated"
+        yield Finding(what, why, "kfctl coordinator confirm", reason="RestoreNotConfirmed")
     yield from _operations(overview)
     yield from _blocked(overview)
     yield from of_hosts(overview, ("RebootRequired", *(CERTIFICATE_REASONS if running(overview) else ())))

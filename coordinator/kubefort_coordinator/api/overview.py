@@ -101,6 +101,7 @@ class Overviews:
             previous_version=record.upgrade.old if record and record.upgrade else "",
             snapshots=tuple(map(_snapshot_overview, coordinator.records.snapshots())),
             backup=backup_coverage.last_backup(coordinator.directory, coordinator.records),
+            unconfirmed=coordinator.records.is_unconfirmed(),
             store=coordinator.store_kind,
             address=coordinator.records.settings().address,
             csrs=external_ca.pending_csrs(coordinator.records),

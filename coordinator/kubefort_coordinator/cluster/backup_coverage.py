@@ -11,14 +11,16 @@ from pathlib import Path
 
 from kubefort.errors import InvalidInput
 from kubefort.model import document
+from kubefort.model.cluster import HostKubelet
 from kubefort.model.overview import BackupOverview
+from msgspec.structs import replace
 
 from kubefort_coordinator.state.records import Records
 
 RECEIPT = "last-backup.json"
 
 _KEYS = ("pki/fleet-ca.", "pki/snapshots.key", "pki/cluster/", "secrets/", "s3-credentials")
-_REPLACEABLE = ("secrets/vip-key-", "secrets/store-key-")
+_REPLACEABLE = ("secrets/vip-key-", "secrets/service-key-", "secrets/store-key-")
 """A restored coordinator can rotate these without losing data."""
 
 
@@ -34,12 +36,18 @@ def receipt(contents: Mapping[str, bytes], records: Records, now: float) -> Rece
     """Describe a coordinator by its files (relative path → content) and its stored state."""
     record = records.cluster()
     state: dict[str, object] = {"hosts": sorted(host.name for host in records.hosts())}
+    # A restore undoes revocations. Tokens are left out, because a restore deletes them.
+    state["operators"] = sorted((each.name, each.role, sorted(each.key_hashes)) for each in records.operators())
+    state["host keys"] = sorted((host.name, sorted(host.key_hashes)) for host in records.hosts())
     if (fleet_ca := records.fleet_ca().version) > 1:
         state["fleet CA"] = fleet_ca
     if record is not None:
         state["Kubernetes version"] = record.cluster.kubernetes_version
         state["keys in use"] = (record.key_versions, record.rotation and (record.rotation.keys, record.rotation.done))
-        state["S3 settings"] = record.cluster.etcd_snapshots.s3
+        state["add-ons"] = record.cluster.all_addons
+        own = {host.name: (host.run_modes, host.kubelet, host.overrides) for host in records.hosts()}
+        rest = replace(record.cluster, kubernetes_version="", addons=(), pod_network_manifests=())
+        state["settings"] = (rest, {name: each for name, each in own.items() if each != ({}, HostKubelet(), {})})
     return Receipt(
         now,
         {name: hashlib.sha256(content).hexdigest() for name, content in contents.items() if _is_key(name)},

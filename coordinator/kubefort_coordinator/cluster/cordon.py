@@ -109,6 +109,8 @@ def orphaned(coordinator: Coordinator) -> list[str]:
 
 
 def _left_cordoned(coordinator: Coordinator) -> list[HostRecord]:
+    if coordinator.records.is_unconfirmed():
+        return []
     busy = {
         name for record in coordinator.records.operations() if record.state.status == "running" for name in record.hosts
     }

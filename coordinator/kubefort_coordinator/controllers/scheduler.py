@@ -97,6 +97,8 @@ async def run(coordinator: Coordinator, runner: Runner, every: float = POLL_INTE
     while True:
         await asyncio.sleep(every)
         coordinator.audit.flush()  # collects the entries of local commands
+        if coordinator.records.is_unconfirmed():
+            continue
         with contextlib.suppress(KubefortError):  # the health checks report an unreachable etcd
             await etcd_repair.compare_revision(coordinator)
         for kind, due in JOBS:

@@ -43,6 +43,8 @@ def _session(coordinator: Coordinator) -> tuple[str, ...] | None:
     record = coordinator.records.cluster()
     if record is None or (record.cluster.service_load_balancer is None and coordinator.records.services() is None):
         return None
+    if record.unconfirmed:  # the pool may have changed after the backup; meanwhile, the hosts keep their addresses
+        return None
     return (record.etcd_token, record.restored)
 
 

@@ -146,8 +146,11 @@ def _members(archive: bytes) -> dict[str, bytes]:
     return contents
 
 
-def unpack(archive: bytes, directory: Path) -> None:
-    """Extract a backup into `directory`. The database is written last, so a partial restore can be repeated."""
+def restore(archive: bytes, directory: Path, address: str) -> None:
+    """Extract a backup into `directory`, as the state of a coordinator that supersedes the one that was backed up.
+
+    The database is written last and with all its changes, so an interrupted restore can be repeated.
+    """
     if (directory / RECORD).exists() or (directory / REPLICA).exists():
         raise Refused(
             f"{directory} already contains coordinator state",
@@ -155,9 +158,7 @@ def unpack(archive: bytes, directory: Path) -> None:
         )
     contents = _members(archive)
     files.make_directory(directory, 0o700)
-    with tempfile.TemporaryDirectory(dir=directory, prefix=".backup-") as temporary:
-        files.write(Path(temporary) / RECORD, contents[RECORD], 0o600)
-        SqliteStore(Path(temporary) / RECORD).close()  # refuses a newer schema version before any key is replaced
+    contents[RECORD] = _as_restored(contents[RECORD], directory, address, "was restored from a backup")
     for name in sorted(contents, key=lambda name: name == RECORD):
         files.make_directory((directory / name).parent, 0o700)
         if (directory / name).is_file() and (directory / name).read_bytes() != contents[name]:  # may be a newer key
@@ -165,32 +166,41 @@ def unpack(archive: bytes, directory: Path) -> None:
         files.write(directory / name, contents[name], 0o600)
 
 
-def take_over(directory: Path, address: str) -> str:
-    """Make the restored coordinator supersede the previous one, and return its CA certificate hash.
-
-    Operations that were running at the time of the backup are aborted, because they may have finished since.
-    """
-    coordinator = Coordinator(directory)
-    try:
-        records, now = coordinator.records, coordinator.clock()
-        snapshots.ensure_key(coordinator)
-        with records.transaction():
-            version = records.routes().version
-            records.put_settings(Settings(address))
-            for operation in records.operations():
-                if operation.state.status == "running":
-                    hint = f"run `kfctl operation resume {operation.state.id}` if the operation is still needed"
-                    state = msgspec.structs.replace(operation.state, status="aborted", ended=now, hint=hint)
-                    records.put_operation(msgspec.structs.replace(operation, state=state))
-            for host in records.hosts():
-                if (spec := records.spec(host.name)) is not None:
-                    records.put_host(msgspec.structs.replace(host, restored_generation=spec.generation))
+def _as_restored(database: bytes, directory: Path, address: str, how: str) -> bytes:
+    """Return an older database, prepared for a cluster that may have changed. Raises Refused for a newer schema."""
+    with tempfile.TemporaryDirectory(dir=directory, prefix=".backup-") as temporary:
+        files.write(Path(temporary) / RECORD, database, 0o600)
+        with contextlib.closing(Coordinator(Path(temporary))) as coordinator:
+            records = coordinator.records
+            _supersede(coordinator, address, how)
+            for token in records.tokens():  # it may have been used or deleted since
+                records.delete_token(token.id)
             if (cluster := records.cluster()) is not None:
-                records.put_cluster(msgspec.structs.replace(cluster, term=max(int(now), cluster.term + 1)))
-            records.put_routes(RoutesRecord(version + 1, restored_version=version))
-        coordinator.events.record(
-            "", "CoordinatorRestored", f"this coordinator was restored from a backup at {address}"
-        )
-        return coordinator.pki.ca_cert_hash
-    finally:
-        coordinator.close()
+                records.put_cluster(msgspec.structs.replace(cluster, unconfirmed=True))
+        return _copy_database(Path(temporary) / RECORD)
+
+
+def take_over(directory: Path, address: str) -> None:
+    """Make the coordinator in `directory`, whose state is a replica's, supersede the previous leader."""
+    with contextlib.closing(Coordinator(directory)) as coordinator:
+        _supersede(coordinator, address, "took over from its copy of the state")
+
+
+def _supersede(coordinator: Coordinator, address: str, how: str) -> None:
+    """Start a new term (see desired.fencing). Running operations are aborted, because they may have finished since."""
+    records, now = coordinator.records, coordinator.clock()
+    with records.transaction():
+        version = records.routes().version
+        records.put_settings(Settings(address))
+        for operation in records.operations():
+            if operation.state.status == "running":
+                hint = f"run `kfctl operation resume {operation.state.id}` if the operation is still needed"
+                state = msgspec.structs.replace(operation.state, status="aborted", ended=now, hint=hint)
+                records.put_operation(msgspec.structs.replace(operation, state=state))
+        for host in records.hosts():
+            if (spec := records.spec(host.name)) is not None:
+                records.put_host(msgspec.structs.replace(host, restored_generation=spec.generation))
+        if (cluster := records.cluster()) is not None:
+            records.put_cluster(msgspec.structs.replace(cluster, term=max(int(now), cluster.term + 1)))
+        records.put_routes(RoutesRecord(version + 1, restored_version=version))
+    coordinator.events.record("", "CoordinatorRestored", f"the coordinator at {address} {how}")

@@ -23,7 +23,7 @@ from kubefort_coordinator.clients.etcd.election import LEADER, campaign
 from kubefort_coordinator.clients.etcd.keyspace import Access, Keyspace
 from kubefort_coordinator.cluster.backup_coverage import RECEIPT
 from kubefort_coordinator.cluster.stored_files import in_use
-from kubefort_coordinator.pki.keystore import Pki
+from kubefort_coordinator.pki.keystore import SERVICE_KEY, Pki
 from kubefort_coordinator.state.records import Records
 from kubefort_coordinator.state.store import Store
 from kubefort_coordinator.state.store.etcd import PREFIX, EtcdStore
@@ -33,7 +33,7 @@ REPLICATED_FILES = ("pki", "secrets", "s3-credentials", RECEIPT)
 NOTE = "no-space"
 """The key under which a coordinator that freed space in etcd leaves the event for the next leader."""
 _PROVIDED = f"secrets/{provided.SECRET_PREFIX}"
-_PRUNED = ("secrets/vip-key-", _PROVIDED)
+_PRUNED = ("secrets/vip-key-", f"secrets/{SERVICE_KEY}", _PROVIDED)
 
 
 class Replica:

@@ -45,7 +45,7 @@ _NOT_FOR_WORKERS = {
     for name in (
         *("expected", "bootstrapped", "node_metadata", "overrides", "upgrade", "health_baseline", "restarts"),
         *("vip_keys", "vip_send_key", "vip_auth", "vip_holder", "vip_rotated", "renew_before"),
-        *("etcd_token", "restored", "revision", "revision_time"),
+        *("etcd_token", "restored", "revision", "revision_time", "unconfirmed"),
     )
 }
 """The ClusterRecord fields that no worker's spec depends on, with their defaults."""

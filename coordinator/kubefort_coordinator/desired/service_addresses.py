@@ -45,6 +45,14 @@ def key_id(version: int) -> int:
     return (version - 1) % 255 + 1
 
 
+def in_term(version: int, term: int) -> int:
+    """Return the version with the same ID that belongs to a coordinator's term.
+
+    Hosts cache a key by its name, so a restored coordinator must not repeat a version that its predecessor created.
+    """
+    return max(version, term * 255 + key_id(version))
+
+
 def _key(version: int) -> VipKey:
     return VipKey(key_id(version), f"{SERVICE_KEY}{version}")
 

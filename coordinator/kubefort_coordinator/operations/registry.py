@@ -8,9 +8,9 @@ from kubefort_coordinator.engine.concurrency import INTERRUPTIONS, Interruption
 from kubefort_coordinator.engine.operation import Kind
 from kubefort_coordinator.engine.planner import Planner
 from kubefort_coordinator.operations.apply import planner as apply
-from kubefort_coordinator.operations.certs import import_signed, renew, rotate, rotate_fleet_ca
+from kubefort_coordinator.operations.certs import import_signed, renew, rotate, rotate_fleet_ca, rotate_snapshot_key
 from kubefort_coordinator.operations.etcd import defragment, rebuild, restore, snapshot
-from kubefort_coordinator.operations.ha import force_sync, store
+from kubefort_coordinator.operations.ha import confirm_restore, force_sync, store
 from kubefort_coordinator.operations.lifecycle import adopt, bootstrap, join, reset
 from kubefort_coordinator.operations.node import drain, labels
 from kubefort_coordinator.operations.reconfigure import addons, convert, load_balancer, restart, settings
@@ -46,9 +46,11 @@ GROUPS: Mapping[str, tuple[Kind, ...]] = {
         snapshot.FETCH,
         snapshot.DELETE,
         defragment.KIND,
+        rotate_snapshot_key.KIND,
         # These run concurrently, because any other operation may be waiting for them.
         import_signed.KIND,
         force_sync.KIND,
+        confirm_restore.KIND,
     ),
     "restore": (restore.KIND,),
 }

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import base64
 import dataclasses
-import hmac
 import ipaddress
 import os
 import re
@@ -191,10 +190,6 @@ class Pki:
 
     def secret(self, name: str, versions: Sequence[int] = (1,)) -> bytes:
         """Return a cluster secret (see `may_fetch` for the names). The first of `versions` is the active one."""
-        if name.startswith(SERVICE_KEY):  # derived, so that every backup and every coordinator has every version
-            return hmac.digest(
-                hmac.digest(b"service keys", self.snapshot_key.encode(), "sha256"), name.encode(), "sha256"
-            )
         if name == "pki/sa.pub":
             return b"".join(_public(self._read(_path_of("pki/sa.key", version))) for version in versions)
         if name == SIGNING:
@@ -211,6 +206,16 @@ class Pki:
         name = f"vip-key-{id}"
         self._make(f"secrets/{name}", lambda: secrets.token_bytes(32))
         return name
+
+    def ensure_service_key(self, version: int) -> None:
+        """Create a version of the key for Service addresses if it is missing."""
+        self._make(f"secrets/{SERVICE_KEY}{version}", lambda: secrets.token_bytes(32))
+
+    def prune_service_keys(self, version: int) -> None:
+        """Delete every key for Service addresses except `version`."""
+        for path in (self._directory / "secrets").glob(f"{SERVICE_KEY}*"):
+            if path.name != f"{SERVICE_KEY}{version}":
+                files.remove(path)
 
     def ensure_ha_keys(self, epoch: int, operator: str) -> str:
         """Create the key that encrypts the etcd store, and a client certificate for root on the coordinator hosts.
@@ -256,9 +261,13 @@ class Pki:
     def store_file(self, content: bytes, dry_run: bool = False) -> str:
         """Store a file from the operator, and return its reference (see kubefort.model.provided).
 
-        The reference is a keyed hash, so that someone who sees the cluster settings cannot test guesses of a password.
+        The reference is random, so that someone who sees the cluster settings cannot test guesses of a password.
+        Content that is already stored keeps its reference.
         """
-        source = provided.STORED + hmac.digest(self.snapshot_key.encode(), content, "sha256").hex()[:32]
+        for path in sorted((self._directory / "secrets").glob(f"{provided.SECRET_PREFIX}*")):
+            if path.stat().st_size == len(content) and path.read_bytes() == content:
+                return provided.STORED + path.name.removeprefix(provided.SECRET_PREFIX)
+        source = provided.STORED + secrets.token_hex(16)
         if not dry_run:
             self._make(f"secrets/{provided.secret_name(source)}", lambda: content)
         return source
@@ -278,8 +287,13 @@ class Pki:
         self._make("pki/snapshots.key", encryption.new_key)
         return missing
 
+    def rotate_snapshot_key(self) -> None:
+        """Create the key for future snapshots. The earlier keys stay, and decrypt the earlier snapshots."""
+        files.write(self._directory / "pki/snapshots.key", f"{encryption.new_key()}\n{self.snapshot_key}", 0o600)
+
     @property
     def snapshot_key(self) -> str:
+        """An age identity file with one key on each line. The first key encrypts; all keys decrypt."""
         return self._read("pki/snapshots.key").decode()
 
     def _make(self, name: str, content: Callable[[], bytes | str]) -> None:
@@ -329,7 +343,8 @@ def _public(key: bytes) -> bytes:
 
 
 def _encryption_key(version: int) -> tuple[str, str]:
-    return f"key{version}", base64.b64encode(secrets.token_bytes(32)).decode()
+    """Return a name and a secret. A restored coordinator may repeat a version, so part of the name is random."""
+    return f"key{version}-{secrets.token_hex(4)}", base64.b64encode(secrets.token_bytes(32)).decode()
 
 
 def _encryption_keys(config: Any) -> list[tuple[str, str]]:

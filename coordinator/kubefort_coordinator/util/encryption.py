@@ -32,9 +32,13 @@ def public_key(key: str) -> str:
     return str(pyrage.x25519.Identity.from_str(key.strip()).to_public())
 
 
+def _identities(key: str) -> list[pyrage.x25519.Identity]:
+    return [pyrage.x25519.Identity.from_str(line) for line in key.split()]
+
+
 def encrypt_file(source: Path, target: Path, key: str) -> None:
-    """Compress and encrypt `source` into `target` for the private `key`, and sync it. Blocks only this thread."""
-    recipient = pyrage.x25519.Identity.from_str(key.strip()).to_public()
+    """Compress and encrypt `source` into `target` for the first key in `key`, and sync it. Blocks this thread."""
+    recipient = _identities(key)[0].to_public()
     with source.open("rb") as reader, target.open("wb") as writer:
         os.fchmod(writer.fileno(), 0o600)
         pyrage.encrypt_io(io.BufferedReader(_CompressingReader(reader), _CHUNK), writer, [recipient])
@@ -44,15 +48,16 @@ def encrypt_file(source: Path, target: Path, key: str) -> None:
 
 def decrypt_file(source: Path, target: Path, key: str) -> None:
     """Reverse `encrypt_file`. Blocks. Raises KubefortError if the file is damaged or was encrypted for another key."""
-    identity = pyrage.x25519.Identity.from_str(key.strip())
+    identities = _identities(key)
     with source.open("rb") as reader, target.open("wb") as writer:
         os.fchmod(writer.fileno(), 0o600)
         try:
-            pyrage.decrypt_io(reader, _DecompressingWriter(writer), [identity])
+            pyrage.decrypt_io(reader, _DecompressingWriter(writer), identities)
         except (pyrage.DecryptError, OSError, zlib.error) as error:
             raise KubefortError(
                 f"cannot decrypt {source}: {error}",
-                "use another copy: this one is damaged, or was encrypted by another coordinator",
+                "the file is damaged, is from another cluster, or has a key that is newer than the restored backup; "
+                "use another copy, or restore a newer coordinator backup",
             ) from error
 
 

@@ -167,6 +167,10 @@ class StoreArguments(Document, frozen=True):
     to: StoreKind
 
 
+class ConfirmRestoreArguments(Document, frozen=True):
+    """Confirm the state of a coordinator that was restored from a backup, so that it may act automatically again."""
+
+
 class ForceSyncArguments(Document, frozen=True):
     """Force a diverged host to match the restored coordinator state, discarding changes made since the backup."""
 
@@ -321,6 +325,10 @@ class RotateFleetCAArguments(Document, frozen=True):
     """Rotate the fleet CA, stopping after the step `until`."""
 
     until: Literal["use", "drop"] = "drop"
+
+
+class RotateSnapshotKeyArguments(Document, frozen=True):
+    """Rotate the key that encrypts etcd snapshots."""
 
 
 class ImportArguments(Document, frozen=True):

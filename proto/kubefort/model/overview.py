@@ -180,6 +180,7 @@ class Overview(Document, frozen=True):
         fleet_cas: The fleet CA, followed by its successor during a rotation.
         health: The result of a health check, if the caller requested one.
         redacted: The caller is not an admin, so `cluster` lacks the settings that can hold a secret.
+        unconfirmed: The state is from a backup, and waits for `kfctl coordinator confirm`.
     """
 
     version: str
@@ -202,6 +203,7 @@ class Overview(Document, frozen=True):
     summary: FleetSummary = FleetSummary()
     groups: tuple[HostGroup, ...] = ()
     other_hosts: tuple[HostOverview, ...] = ()
+    unconfirmed: bool = False
 
     @property
     def known_hosts(self) -> tuple[HostOverview, ...]:

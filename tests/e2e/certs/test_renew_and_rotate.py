@@ -100,7 +100,7 @@ def test_encryption_key_rotation_causes_no_downtime(operator: Operator) -> None:
     kept = operator.get("secret", "kept")["data"]["word"]
     assert base64.b64decode(kept) == b"mellon"
     stored = checks.etcdctl(operator, "get", "/registry/secrets/default/kept", "--print-value-only")
-    assert "k8s:enc:secretbox:v1:key2:" in stored
+    assert "k8s:enc:secretbox:v1:key2-" in stored
 
 
 def accepted(operator: Operator, token: str) -> set[bool]:

@@ -58,6 +58,7 @@ def test_coordinator_is_restored_on_another_control_plane_host(operator: Operato
     restore(operator, successor, tmp_path / "backup")
     others = {host.name for host in operator.hosts if host is not lost}
     operator.retry("every agent finds the coordinator", lambda: connected(successor) == others, 300)
+    successor.run("kfctl", "coordinator", "confirm", "--yes", timeout=300)
     successor.run("kfctl", "reset", lost.name, "--force", "--yes", timeout=300)
     operator.control_planes.remove(lost)
     checks.nothing_to_change(operator)
@@ -81,6 +82,7 @@ def test_cluster_is_restored_on_new_host_after_losing_all_control_planes(
     operator.control_planes[:] = [new]
     operator.install_on(new)
     restore(operator, new, tmp_path / "backup")
+    new.run("kfctl", "coordinator", "confirm", "--yes", timeout=300)
     new.put(tmp_path / "snapshot", SNAPSHOT)
     new.run("kfctl", "etcd", "snapshot", "add", SNAPSHOT, "kept-elsewhere", timeout=300)
     worker.run(*operator.token("worker", f"--host={worker.name}"), timeout=300)

@@ -123,7 +123,6 @@ async def site_of(server: ApiServer, directory: Path, helm: Path, namespace: str
     coordinator = Coordinator(directory / "coordinator")
     ca = CertificateAuthority(server.ca.certificate.decode(), server.ca.pair.key.decode())
     coordinator.pki.ensure_cluster_keys("ECDSA-P256", {"kubernetes": ca})
-    coordinator.pki.ensure_snapshot_key()
     cluster = Cluster(CURRENT, endpoint="api.example:8443", pod_network="external")
     coordinator.records.put_cluster(ClusterRecord(cluster=cluster, first="cp-1", bootstrapped=True))
     coordinator.kubernetes = lambda *hosts: server.client_of("kubefort", "system:masters")  # type: ignore[method-assign]

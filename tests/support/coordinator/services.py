@@ -20,7 +20,7 @@ def with_pool(directory: Path) -> Coordinator:
     """Return a coordinator to which all NODES are connected."""
     coordinator = Coordinator(directory)
     coordinator.pki.ensure_fleet_ca()
-    coordinator.pki.ensure_snapshot_key()
+    coordinator.pki.ensure_service_key(1)
     coordinator.records.put_settings(Settings(NODES["cp1"]))
     coordinator.records.put_cluster(
         ClusterRecord(Cluster("v1.36.2", service_load_balancer=POOL), "cp1", bootstrapped=True)

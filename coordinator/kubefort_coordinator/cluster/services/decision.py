@@ -15,7 +15,7 @@ from kubefort_coordinator.cluster.services.allocation import allocate
 from kubefort_coordinator.cluster.services.placement import Demand, Member, place
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired.render import second_address
-from kubefort_coordinator.desired.service_addresses import by_node
+from kubefort_coordinator.desired.service_addresses import by_node, in_term
 from kubefort_coordinator.state.records import HostRecord, ServicesRecord
 
 
@@ -112,7 +112,9 @@ def _store(coordinator: Coordinator, record: ServicesRecord, hosts: list[HostRec
         coordinator.records.put_services(record)
         if old is None:
             keys = coordinator.records.require_cluster().service_keys
-            coordinator.publisher.update_cluster(service_keys=replace(keys, rotated=coordinator.clock()))
+            keys = replace(keys, signing=in_term(keys.signing, record.term), rotated=coordinator.clock())
+            coordinator.pki.ensure_service_key(keys.signing)
+            coordinator.publisher.update_cluster(service_keys=keys)
         if concerned:
             coordinator.publisher.publish(only=frozenset(concerned))
     if old is not None and old.term != record.term:  # after a restore, the hosts have kept their own until now

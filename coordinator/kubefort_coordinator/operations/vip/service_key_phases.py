@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from kubefort_coordinator.cluster.services.holders import reported
 from kubefort_coordinator.cluster.services.keys import participants
 from kubefort_coordinator.context import Coordinator
-from kubefort_coordinator.desired.service_addresses import key_id
+from kubefort_coordinator.desired.service_addresses import in_term, key_id
 from kubefort_coordinator.engine.phase import Outcome, Phase, wait_for_all
 
 
@@ -26,9 +26,11 @@ class AcceptServiceKey(Phase):
         return "Distribute the new key for Service addresses"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        keys = coordinator.records.require_cluster().service_keys
-        if not keys.other:
-            coordinator.publisher.update_cluster(service_keys=replace(keys, other=keys.signing + 1, exposed=False))
+        record = coordinator.records.require_cluster()
+        if not (keys := record.service_keys).other:
+            version = in_term(keys.signing, record.term) + 1
+            coordinator.pki.ensure_service_key(version)
+            coordinator.publisher.update_cluster(service_keys=replace(keys, other=version, exposed=False))
         return _applied(coordinator)
 
 
@@ -65,6 +67,7 @@ class DropServiceKey(Phase):
         keys = coordinator.records.require_cluster().service_keys
         if keys.other:
             coordinator.publisher.update_cluster(service_keys=replace(keys, other=0, rotated=coordinator.clock()))
+            coordinator.pki.prune_service_keys(keys.signing)
         return _applied(coordinator)
 
 

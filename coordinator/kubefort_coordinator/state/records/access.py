@@ -158,6 +158,10 @@ class Records:
             raise Refused("this cluster uses an external etcd, which Kubefort does not manage", "use etcdctl instead")
         return record
 
+    def is_unconfirmed(self) -> bool:
+        """Return whether the state is from a backup, and still waits for `kfctl coordinator confirm`."""
+        return (record := self.cluster()) is not None and record.unconfirmed
+
     def put_cluster(self, record: ClusterRecord) -> None:
         self._put("cluster", "cluster", record)
 

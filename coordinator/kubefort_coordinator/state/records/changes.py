@@ -51,6 +51,7 @@ class ClusterChanges(TypedDict, total=False):
     health_baseline: HealthBaseline | None
     overrides: dict[str, str]
     service_keys: ServiceKeys
+    unconfirmed: bool
 
 
 class HostChanges(TypedDict, total=False):

@@ -200,6 +200,7 @@ class ClusterRecord(Document, frozen=True):
         renew_before: The rollout renews certificates issued before this time, in seconds since 1970.
         revision: The etcd revision at `revision_time`. It decreases only if older data is restored.
         overrides: The version overrides for joining hosts; see kubefort_coordinator.desired.version_overrides.
+        unconfirmed: The state is from a backup, and no operator has confirmed it yet. Nothing runs unattended.
     """
 
     cluster: Cluster
@@ -228,6 +229,7 @@ class ClusterRecord(Document, frozen=True):
     health_baseline: HealthBaseline | None = None
     overrides: dict[str, str] = {}
     service_keys: ServiceKeys = ServiceKeys()
+    unconfirmed: bool = False
 
     def labels_and_taints_of(self, name: str) -> LabelsAndTaints:
         """Return the labels and taints that a host's node gets when it joins."""

@@ -37,6 +37,8 @@ async def test_worker_gets_the_service_key_only_with_an_address(world: World) ->
     host = await connected(world)
     generation = host.specs[-1].generation
     world.coordinator.pki.ensure_vip_key(1)
+    for version in (1, 2):
+        world.coordinator.pki.ensure_service_key(version)
 
     async def may_fetch(name: str) -> bool:
         async with host.stub() as stub:

@@ -21,7 +21,7 @@ from kubefort_coordinator.engine.runner import Runner
 from kubefort_coordinator.main import restore_backup, write_backup
 from kubefort_coordinator.operations.lifecycle.reset_phases import ResetHost
 from kubefort_coordinator.operations.registry import KINDS, interruption
-from kubefort_coordinator.state.records import OperationRecord, SnapshotRecord
+from kubefort_coordinator.state.records import OperationRecord, OperatorRecord, SnapshotRecord
 from kubefort_coordinator.util import encryption
 
 from tests.support.coordinator.running import Running
@@ -178,8 +178,13 @@ CHANGES: dict[str, Callable[[Coordinator], object]] = {
     "CA": lambda each: each.pki.ensure_key("kubernetes", 2, "ECDSA-P256"),
     "service account key": lambda each: each.pki.ensure_key("service-account", 2, "ECDSA-P256"),
     "encryption key": lambda each: each.pki.ensure_key("encryption", 2, "ECDSA-P256"),
-    "snapshot key": lambda each: (each.directory / "pki/snapshots.key").write_text(encryption.new_key()),
+    "snapshot key": lambda each: each.pki.rotate_snapshot_key(),
     "S3 credentials": lambda each: (each.directory / "s3-credentials").write_text("[default]"),
+    "new operator": lambda each: each.records.put_operator(OperatorRecord("alice", ("key",), "admin")),
+    "lowered role": lambda each: each.records.put_operator(OperatorRecord("alice", ("key",), "viewer")),
+    "revoked operator": lambda each: each.records.delete_operator("alice"),
+    "revoked host": lambda each: each.publisher.update_host("w-1", key_hashes=()),
+    "run mode": lambda each: each.publisher.update_host("cp-1", run_modes={"etcd": "systemd"}),
     "hosts": lambda each: each.records.delete_host("w-1"),
 }
 

@@ -7,17 +7,23 @@ import time
 
 import grpc
 import pytest
+from kfctl.output.diagnosis import findings
 from kubefort.model import document
 from kubefort.model.etcd_operation import SnapshotArguments
-from kubefort.model.operation import ForceSyncArguments
+from kubefort.model.operation import ConfirmRestoreArguments, ForceSyncArguments, OperationState
 from kubefort.model.spec import NodeSpec
 from kubefort.v1 import fleet_pb2
+from kubefort_coordinator.api.control import Control
 from kubefort_coordinator.cluster.host_health import not_converged
+from kubefort_coordinator.controllers import scheduler
 from kubefort_coordinator.daemon.backup import take_over
 from kubefort_coordinator.main import restore_backup, write_backup
+from kubefort_coordinator.state.records import OperatorRecord
 from kubefort_coordinator.util import encryption
 
 from tests.support.coordinator.running import Running, events
+
+KEY = encryption.new_key()
 
 
 async def test_hosts_follow_restored_coordinator_and_keep_newer_state(running: Running) -> None:
@@ -50,6 +56,63 @@ async def test_hosts_follow_restored_coordinator_and_keep_newer_state(running: R
     assert any("kfctl coordinator force-sync w-1" in event.message for event in await events(running))
     assert (await running.end((await running.start("force-sync", ForceSyncArguments("w-1"))).id)).error == ""
     assert len(world.hosts[3].specs[-1].ignored_checks) == 0
+
+
+async def back_up(running: Running) -> None:
+    for host in running.world.hosts:
+        host.remembers = True
+    directory = running.world.directory
+    await asyncio.to_thread(write_backup, directory / "state", directory / "file", encryption.public_key(KEY))
+
+
+async def lose_and_restore(running: Running) -> None:
+    """Replace the coordinator with its backup, add the bundle, and wait for the hosts that still have access."""
+    world, state = running.world, running.world.directory / "state"
+    await world.delivered()
+    await world.stop()
+    state.rename(world.directory / "lost")
+    await asyncio.to_thread(restore_backup, state, world.directory / "file", KEY, "127.0.0.1")
+    (world.directory / "lost/bundles").rename(state / "bundles")
+    await world.start()
+    live = [host.name for host in world.hosts if host.task is not None and not host.task.done()]
+    await world.until(lambda: all(world.coordinator.sessions.session(name).connections for name in live))
+
+
+async def confirm(running: Running) -> OperationState:
+    return await running.end((await running.start("confirm-restore", ConfirmRestoreArguments())).id)
+
+
+async def test_restore_deletes_tokens_lists_access_and_starts_nothing_until_confirmed(
+    running: Running, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    world = running.world
+    await running.bootstrap()
+    await world.token("worker")
+    world.coordinator.records.put_operator(OperatorRecord("mallory", ("key",), "admin"))
+    await back_up(running)
+    world.coordinator.records.delete_operator("mallory")
+    await lose_and_restore(running)
+    coordinator, asked, passes = world.coordinator, list[bool](), list[None]()
+
+    async def due(_: object) -> None:
+        asked.append(coordinator.records.is_unconfirmed())
+
+    def reasons() -> list[str]:
+        return [each.reason for each in findings(Control(coordinator, world.server.runner).overview())]
+
+    monkeypatch.setattr(scheduler, "JOBS", (("etcd-snapshot", due),))
+    monkeypatch.setattr(coordinator.audit, "flush", lambda: passes.append(None))
+    loop = asyncio.create_task(scheduler.run(coordinator, world.server.runner, 0.01))
+    await world.until(lambda: len(passes) > 2)
+    assert (coordinator.records.tokens(), "RestoreNotConfirmed" in reasons()) == ([], True)
+    listed = " ".join((await running.start("confirm-restore", ConfirmRestoreArguments(), dry_run=True)).warnings)
+    assert all(name in listed for name in ("mallory (admin)", "cp-1", "w-1"))
+
+    assert (await confirm(running)).error == ""
+    await world.until(lambda: bool(asked))
+    loop.cancel()
+    assert (any(asked), "RestoreNotConfirmed" in reasons()) == (False, False)
+    assert (await running.start("confirm-restore", ConfirmRestoreArguments())).id == "", "nothing is left to change"
 
 
 async def test_offline_host_receives_changes_made_after_restore(running: Running) -> None:

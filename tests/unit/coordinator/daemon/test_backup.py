@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import re
 import threading
 from pathlib import Path
 
 import msgspec
 import pytest
-from kubefort.errors import InvalidInput, Refused
+from kubefort.errors import InvalidInput, KubefortError, Refused
 from kubefort.model.cluster import Cluster
 from kubefort.model.operation import OperationState
 from kubefort.model.spec import Artifact, EtcdMembership, NodeSpec
@@ -16,7 +17,8 @@ from kubefort.system import files
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.daemon import backup
 from kubefort_coordinator.main import restore_backup, setup, write_backup
-from kubefort_coordinator.state.records import ClusterRecord, HostRecord, OperationRecord, TokenRecord
+from kubefort_coordinator.pki.keystore import Pki
+from kubefort_coordinator.state.records import ClusterRecord, HostRecord, OperationRecord, OperatorRecord
 from kubefort_coordinator.util import encryption
 
 KEY = encryption.new_key()
@@ -76,7 +78,7 @@ def test_backup_is_consistent_during_concurrent_writes(original: Coordinator) ->
             number += 1
             with own.records.transaction():
                 for name in ("aaaaaa", "bbbbbb"):
-                    own.records.put_token(TokenRecord(name, "", "worker", number, 0.0))
+                    own.records.put_operator(OperatorRecord(name, (str(number),)))
         own.close()
 
     thread = threading.Thread(target=write)
@@ -84,9 +86,9 @@ def test_backup_is_consistent_during_concurrent_writes(original: Coordinator) ->
     try:
         for round_ in range(5):
             directory = original.directory.with_name(f"copy{round_}")
-            backup.unpack(backup.pack(original.directory), directory)
+            backup.restore(backup.pack(original.directory), directory, "192.0.2.2")
             copy = Coordinator(directory)
-            found.append(len({token.uses_left for token in copy.records.tokens()}))
+            found.append(len({each.key_hashes for each in copy.records.operators()}))
             copy.close()
     finally:
         stop.set()
@@ -116,6 +118,44 @@ def test_a_backup_of_an_older_release_s_coordinator_has_the_snapshot_key(origina
     write_backup(original.directory, tmp_path / "file", PUBLIC)
     restore_backup(tmp_path / "next", tmp_path / "file", KEY, "192.0.2.2")
     assert Coordinator(tmp_path / "next").pki.snapshot_key == original.pki.snapshot_key
+
+
+def test_an_interrupted_restore_leaves_no_state_that_could_start_unfenced(
+    original: Coordinator, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    write_backup(original.directory, tmp_path / "file", PUBLIC)
+    monkeypatch.setattr(backup, "_supersede", lambda *_: 1 / 0)
+    with pytest.raises(ZeroDivisionError):
+        restore_backup(tmp_path / "next", tmp_path / "file", KEY, "192.0.2.2")
+    monkeypatch.undo()
+    restore_backup(tmp_path / "next", tmp_path / "file", KEY, "192.0.2.2")
+    assert Coordinator(tmp_path / "next").records.is_unconfirmed()
+
+
+def test_a_stolen_backup_reveals_no_later_key(original: Coordinator, restored: Coordinator, tmp_path: Path) -> None:
+    def later(pki: Pki) -> list[object]:
+        pki.ensure_service_key(2)
+        pki.ensure_key("encryption", 2, "ECDSA-P256")
+        pki.rotate_snapshot_key()
+        name = re.findall(rb"name: .*", pki.secret("encryption-config", (2,)))
+        return [pki.secret("service-key-2"), name, pki.store_file(b"password"), pki.snapshot_key.split()[0]]
+
+    assert all(own != stolen for own, stolen in zip(later(original.pki), later(restored.pki), strict=True))
+
+
+def test_after_a_rotation_old_snapshots_stay_readable_and_the_old_key_reads_no_new_one(
+    original: Coordinator, tmp_path: Path
+) -> None:
+    plain, stolen = tmp_path / "plain", original.pki.snapshot_key
+    plain.write_bytes(b"data")
+    for name in ("first", "second", "third"):
+        encryption.encrypt_file(plain, tmp_path / name, original.pki.snapshot_key)
+        original.pki.rotate_snapshot_key()
+    for name in ("first", "second", "third"):
+        encryption.decrypt_file(tmp_path / name, plain, original.pki.snapshot_key)
+        assert plain.read_bytes() == b"data"
+    with pytest.raises(KubefortError):
+        encryption.decrypt_file(tmp_path / "second", plain, stolen)
 
 
 def test_a_backup_replaces_only_another_backup(original: Coordinator, tmp_path: Path) -> None:

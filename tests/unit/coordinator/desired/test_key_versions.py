@@ -78,7 +78,7 @@ def test_tokens_and_secrets_of_both_key_versions_are_accepted(pki: Pki) -> None:
     assert publics == pki.secret("pki/sa.pub", (2,)) + pki.secret("pki/sa.pub")
     assert pki.secret("pki/sa.key", (2, 1)) == pki.secret("pki/sa.key", (2,)) != pki.secret("pki/sa.key")
     providers = yaml.safe_load(pki.secret("encryption-config", (2, 1)))["resources"][0]["providers"]
-    assert [key["name"] for key in providers[0]["secretbox"]["keys"]] == ["key2", "key1"]
+    assert [key["name"][:4] for key in providers[0]["secretbox"]["keys"]] == ["key2", "key1"]
     assert providers[1] == {"identity": {}}
 
 

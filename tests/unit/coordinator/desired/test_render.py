@@ -234,6 +234,7 @@ CLUSTER_VALUES: dict[str, Any] = {
     "health_baseline": HealthBaseline(),
     "overrides": {"kubelet": "v1.36.3"},
     "service_keys": ServiceKeys(2),
+    "unconfirmed": True,
 }
 
 

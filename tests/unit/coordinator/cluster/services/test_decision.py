@@ -157,7 +157,7 @@ async def test_findings(coordinator: Coordinator, name: str, fields: dict[str, o
 
 
 async def test_revoked_host_loses_its_address_and_its_key_is_replaced(coordinator: Coordinator) -> None:
-    (old,) = key_names(coordinator.publisher.spec("w1"))
+    (old,) = map(coordinator.pki.secret, key_names(coordinator.publisher.spec("w1")))
     assert not keys.rotation_due(coordinator, 1000.0)
     coordinator.publisher.update_host("w1", key_hashes=())
     keys.mark_exposed(coordinator)
@@ -175,7 +175,7 @@ async def test_revoked_host_loses_its_address_and_its_key_is_replaced(coordinato
         steps.append(ids)
     assert steps == [(1, 2), (2, 1), (2,)]
     (new,) = key_names(coordinator.publisher.spec("w2"))
-    assert coordinator.pki.secret(new) != coordinator.pki.secret(old)
+    assert coordinator.pki.secret(new) != old
     assert not key_names(coordinator.publisher.spec("w1"))
     assert not keys.rotation_due(coordinator, 1000.0)
 
