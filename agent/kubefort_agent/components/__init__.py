@@ -5,6 +5,8 @@ from __future__ import annotations
 from dataclasses import replace
 from importlib import import_module
 
+from kubefort.kubeadm.flags import on_host
+
 from kubefort_agent.components.component import SCORE, UNPRIVILEGED_ID, Component, Context, HttpCheck, Mount, customise
 from kubefort_agent.components.hardening import hardened
 from kubefort_agent.components.provided import with_files
@@ -14,7 +16,8 @@ def component(name: str, context: Context) -> Component:
     """Return the named component with the operator's settings applied."""
     base: Component = import_module(f"{__name__}.{name.replace('-', '_')}").component(context)
     cluster = context.spec.cluster
-    custom = with_files(customise(hardened(base, cluster), cluster.component(name)), cluster)
+    settings = on_host(cluster.component(name), context.spec.node.address)
+    custom = with_files(customise(hardened(base, cluster), settings), cluster)
     return replace(custom, restarted=context.spec.restarts.get(name, ""))
 
 

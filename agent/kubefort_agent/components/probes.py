@@ -22,7 +22,7 @@ class Probe:
     """An HTTP GET that returns 200 if the component is healthy.
 
     Attributes:
-        ca: The CA file that verifies the server's certificate; None skips verification (loopback only).
+        ca: The CA file that verifies the server's certificate; None skips verification (the host's own only).
     """
 
     component: str

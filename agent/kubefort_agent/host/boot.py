@@ -14,8 +14,11 @@ from kubefort_agent.host.digest import fingerprint
 
 _MARKERS = ("run/reboot-required", "run/reboot-needed")
 """Written by package scripts on Debian and Ubuntu, and by zypper."""
+_PACKAGES = "run/reboot-required.pkgs"
 _RPM_DATABASES = ("var/lib/rpm/rpmdb.sqlite", "var/lib/rpm/Packages", "usr/lib/sysimage/rpm/rpmdb.sqlite")
-_RELEASE = re.compile(r"(?P<version>\d+(?:[.-]\d+(?![a-z]))*)[^-]*(?:-\d[^-]*)*(?P<flavor>(?:-.*)?)")
+_RELEASE = re.compile(r"(?P<version>\d+(?:[.-]\d+(?![a-z]))*)(?P<build>[^-]*(?:-\d[^-]*)*)(?P<flavor>(?:-.*)?)")
+_SAME_FLAVOR = {"deb", "bpo", "sp", "rc", "b"}
+"""Words that come and go between the builds of one flavor. Any other word, as in el9uek or el9.elrepo, is a flavor."""
 
 
 def boot_id(root: Path) -> str:
@@ -26,19 +29,19 @@ def boot_id(root: Path) -> str:
         return ""
 
 
-def newer_kernel(running: str, installed: Iterable[str]) -> str:
-    """Return the newest installed kernel release of the same flavor if it is newer than `running`, or ""."""
+def newer_kernels(running: str, installed: Iterable[str]) -> list[str]:
+    """Return the installed kernel releases that have the flavor of `running` and are newer, the newest first."""
 
-    def parse(release: str) -> tuple[str, tuple[int, ...]]:
-        base, *variant = re.split(r"(?=\+(?:debug|rt|64k)\b)", release, maxsplit=1)
-        found = _RELEASE.fullmatch(base)
+    def parse(release: str) -> tuple[tuple[str, ...], tuple[int, ...]]:
+        found = _RELEASE.fullmatch(release)
         if found is None:
-            return "", ()
-        return "".join((found["flavor"], *variant)), tuple(map(int, re.split("[.-]", found["version"])))
+            return (), ()
+        words = (each for each in re.findall("[a-z]+", found["build"]) if each not in _SAME_FLAVOR)
+        return (found["flavor"], *words), tuple(map(int, re.split("[.-]", found["version"])))
 
     flavor, version = parse(running)
     newer = [each for each in installed if version and parse(each)[0] == flavor and parse(each)[1] > version]
-    return max(newer, key=parse, default="")
+    return sorted(newer, key=parse, reverse=True)
 
 
 class RebootCheck:
@@ -47,16 +50,17 @@ class RebootCheck:
     def __init__(self, root: Path, kernel: str) -> None:
         self._root, self._kernel = root, kernel
         self._token: object = None
-        self._booted, self._reason = 0.0, ""
+        self._booted = 0.0
+        self._reasons: tuple[str, ...] = ()
 
     @property
     def booted(self) -> float:
         """The Unix time of the boot, as of the last refresh. It changes only if the clock is set."""
         return self._booted
 
-    def reason(self) -> str | None:
-        """Return why a reboot is required, "" if none is, or None if the host has changed since the last refresh."""
-        return self._reason if self._token == self._fingerprints() else None
+    def reasons(self) -> tuple[str, ...] | None:
+        """Return all reasons why a reboot is required, or None if the host has changed since the last refresh."""
+        return self._reasons if self._token == self._fingerprints() else None
 
     async def refresh(self) -> bool:
         """Check again if that is necessary, and return whether it was."""
@@ -66,26 +70,28 @@ class RebootCheck:
         token = self._fingerprints()
         if token == self._token:
             return False
-        self._reason, self._token = await self._check(), token
+        self._reasons, self._token = await self._check(), token
         return True
 
     def _fingerprints(self) -> object:
-        return [fingerprint(self._root / name) for name in ("boot", *_MARKERS, *_RPM_DATABASES)]
+        return [fingerprint(self._root / name) for name in ("boot", *_MARKERS, _PACKAGES, *_RPM_DATABASES)]
 
-    async def _check(self) -> str:
+    async def _check(self) -> tuple[str, ...]:
+        """List each reason separately, so that one that no reboot removes does not hide a new one."""
         installed = (path.name.removeprefix("vmlinuz-") for path in (self._root / "boot").glob("vmlinuz-*"))
-        if kernel := newer_kernel(self._kernel, installed):
-            return f"kernel {kernel} is installed"
-        if marker := next((name for name in _MARKERS if (self._root / name).exists()), ""):
-            return f"/{marker} exists"
+        found = [f"kernel {kernel} is installed" for kernel in newer_kernels(self._kernel, installed)]
+        found += [f"/{name} exists" for name in _MARKERS if (self._root / name).exists()]
+        packages: list[str] = []
+        with contextlib.suppress(OSError):
+            packages += (self._root / _PACKAGES).read_text(errors="replace").split()
         if shutil.which("dnf") and any((self._root / name).exists() for name in _RPM_DATABASES):
             with contextlib.suppress(CommandFailed):
                 # The separate command `needs-restarting` is in a package that most hosts lack.
                 output = await run("dnf", "needs-restarting", "-r", check=False, timeout=120)
                 # An error also exits with 1, and plugins print to stdout. Only the list of packages tells them apart.
-                if output.code == 1 and (packages := re.findall(r"^ +\* (\S+)$", output.stdout, re.MULTILINE)):
-                    return f"updated since the boot: {', '.join(packages)}"
-        return ""
+                if output.code == 1:
+                    packages += re.findall(r"^ +\* (\S+)$", output.stdout, re.MULTILINE)
+        return (*found, *(f"{name} was updated" for name in sorted({*packages})))
 
 
 async def is_shutdown_blocked() -> bool:

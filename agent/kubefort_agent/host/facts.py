@@ -7,6 +7,7 @@ import itertools
 import os
 import platform
 import re
+import shutil
 import socket
 import time
 from dataclasses import dataclass, field
@@ -19,6 +20,8 @@ from kubefort_agent.host import containerd_config, runtimes
 CAP_SYS_RESOURCE = 24
 
 _CNI_DIRECTORIES = ("/opt/cni/bin", "/usr/lib/cni", "/usr/libexec/cni")
+_PACKAGE_MANAGERS = {"zypper": "suse", "dnf": "el", "pacman": "arch", "dpkg": "debian"}
+"""In the order of asking: other distributions often have dpkg installed, to build packages."""
 
 
 @dataclass(frozen=True)
@@ -67,12 +70,12 @@ def os_release(root: Path = Path("/")) -> dict[str, str]:
     for line in (_read(root / "etc/os-release") or _read(root / "usr/lib/os-release")).splitlines():
         name, equals, value = line.partition("=")
         if equals:
-            fields[name.strip()] = value.strip().strip('"')
+            fields[name.strip()] = value.strip().strip("\"'")
     return fields
 
 
 def os_family(release: dict[str, str]) -> str:
-    """Return the distribution family for the ID and ID_LIKE fields of os-release."""
+    """Return the distribution family for the ID and ID_LIKE fields of os-release, or else by the package manager."""
     words = {release.get("ID", ""), *release.get("ID_LIKE", "").split()}
     families = {
         "debian": {"debian", "ubuntu"},
@@ -80,7 +83,9 @@ def os_family(release: dict[str, str]) -> str:
         "suse": {"suse", "opensuse", "sles"},
         "arch": {"arch"},
     }
-    return next((family for family, names in families.items() if words & names), "unknown")
+    named = (family for family, names in families.items() if words & names)
+    by_tool = (family for tool, family in _PACKAGE_MANAGERS.items() if shutil.which(tool))
+    return next(itertools.chain(named, by_tool), "unknown")
 
 
 def cgroup_version(root: Path = Path("/")) -> int:

@@ -23,7 +23,9 @@ def on_subnet_of(address: str, root: Path) -> list[str]:
 def on_subnets_of(addresses: Iterable[str], root: Path) -> list[list[str]]:
     """Return `on_subnet_of` for each address, and read the routing table only once."""
     direct = table(root, skip_next_hops=True)
-    subnets = [route for route in direct if 0 < route.network.prefixlen < route.network.max_prefixlen]
+    subnets = [
+        route for route in direct if not route.is_default and route.network.prefixlen < route.network.max_prefixlen
+    ]
     return [[route.device for route in _direct(address, subnets)] for address in addresses]
 
 

@@ -29,6 +29,11 @@ class Entry(NamedTuple):
     gateway: str
     flags: int
 
+    @property
+    def is_default(self) -> bool:
+        """Whether the route is wider than any real network. VPNs split the default route, as in 0.0.0.0/1 or ::/3."""
+        return self.network.prefixlen < 8
+
 
 def table(root: Path = Path("/"), *, skip_next_hops: bool = False) -> Iterator[Entry]:
     """Yield the routes in /proc/net/route (hexadecimal, little-endian) and /proc/net/ipv6_route (hexadecimal).
@@ -57,10 +62,13 @@ def is_within(destination: bytes, subnets: Iterable[bytes]) -> bool:
     return False
 
 
-def host_networks(root: Path) -> set[str]:
-    """Return the destinations of the host's routes, except default, local IPv6, link-local and multicast routes."""
-    routes = (route for route in table(root) if route.network.prefixlen and not route.flags & _RTF_OWN)
-    return {str(each.network) for each in routes if not (each.network.is_link_local or each.network.is_multicast)}
+def host_networks(root: Path) -> dict[str, bool]:
+    """Return destination → whether it is directly connected. Omits default, local, link-local and multicast routes."""
+    found: dict[str, bool] = {}
+    for each in table(root):
+        if not (each.is_default or each.flags & _RTF_OWN or each.network.is_link_local or each.network.is_multicast):
+            found[str(each.network)] = found.get(str(each.network)) or not each.gateway
+    return found
 
 
 def advertised_defaults(root: Path) -> set[str]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import ipaddress
 import os
 
+from kubefort.kubeadm.flags import HOST_ADDRESS, fixed_addresses
 from kubefort.model.spec import NodeSpec
 from kubefort.model.status import Check
 
@@ -15,29 +16,43 @@ from kubefort_agent.preflight.firewall import has_ipv6
 
 
 async def subnets(host: Host, spec: NodeSpec) -> list[Check]:
-    """Check that the pod and service subnets do not overlap the host's routes (SubnetOverlap)."""
+    """Check that the pod and service subnets do not overlap the host's routes (SubnetOverlap).
+
+    An overlap is only a warning if the running cluster has it already, or if the subnet is cut out of a wider route
+    through a gateway: the host's own network stays reachable then.
+    """
     found = []
+    members = [ipaddress.ip_address(node.address) for node in spec.peers]
     own = {cidr for node in (spec.node, *spec.peers) for cidr in node.pod_cidrs} | host.route_file.routes.keys()
-    foreign = sorted(host_networks(host.root) - own)
+    foreign = sorted((text, direct) for text, direct in host_networks(host.root).items() if text not in own)
     for kind, wanted in (("pod", spec.cluster.pod_subnets), ("service", spec.cluster.service_subnets)):
         for subnet in map(ipaddress.ip_network, wanted):
-            for text in foreign:
+            for text, direct in foreign:
                 route = ipaddress.ip_network(text)
                 if route.version == subnet.version and route.overlaps(subnet):
                     message = f"the {kind} subnet {subnet} overlaps the host's route to {route}"
                     hint = f"choose another {kind} subnet in cluster.yaml; `ip -{route.version} route` lists the routes"
-                    found.append(Check("SubnetOverlap", "error", message, hint))
+                    wider = not direct and route.prefixlen < subnet.prefixlen
+                    if wider or any(each in route or each in subnet for each in members):
+                        hint = f"make sure that no {kind} gets the address of a machine that this host must reach"
+                        found.append(Check("SubnetOverlap", "warning", message, hint))
+                    else:
+                        found.append(Check("SubnetOverlap", "error", message, hint))
     return found
 
 
 async def own_address(host: Host, spec: NodeSpec) -> list[Check]:
-    """Check that the advertise address is assigned to this host (Address)."""
-    address = spec.node.address
-    if address in facts.addresses(host.root):
-        return []
-    assigned = ", ".join(facts.addresses(host.root)) or "none"
-    message = f"advertise address {address} is not assigned to this host (found {assigned})"
-    return [Check("Address", "error", message, "join again with the correct --advertise-address")]
+    """Check that this host has its advertise address, and the addresses that its components listen on (Address)."""
+    assigned = facts.addresses(host.root)
+    needed = [("advertise address", spec.node.address, "join again with the correct --advertise-address")]
+    for name, flag, address in fixed_addresses(spec.cluster) if spec.is_control_plane else ():
+        needed.append((f"{name}'s --{flag}", address, f"write {HOST_ADDRESS} instead in cluster.yaml"))
+    found = ", ".join(assigned) or "none"
+    return [
+        Check("Address", "error", f"{what} {address} is not assigned to this host (found {found})", hint)
+        for what, address, hint in needed
+        if address not in assigned
+    ]
 
 
 async def pod_routes(host: Host, spec: NodeSpec) -> list[Check]:

@@ -32,6 +32,8 @@ MODULES = (
 BARE_HOST_CHECKS = ("DirAvailable", "FileAvailable", "Port", "SubnetOverlap")
 NEW_HOST_CHECKS = (*BARE_HOST_CHECKS, "VirtualIP")
 """Checks that are skipped on a cluster member, because they would only detect the member itself."""
+SIZE_CHECKS = ("NumCPU", "Mem")
+"""Checks that are only warnings on an adopted host, which already runs its components."""
 EARLY_CHECKS = (*BARE_HOST_CHECKS, "NumCPU", "Mem", "SystemVerification", "Module", "Hostname")
 """Quick checks that need neither a bundle nor the coordinator."""
 
@@ -49,7 +51,8 @@ async def preflight(host: Host, spec: NodeSpec, only: tuple[str, ...] = ()) -> t
         name: checker for name, checker in checkers().items() if name not in skipped and (not only or name in only)
     }
     results = await asyncio.gather(*(_run(name, checker, host, spec) for name, checker in chosen.items()))
-    found = [_downgrade_if_ignored(check, spec.ignored_checks) for checks in results for check in checks]
+    ignored = (*spec.ignored_checks, *(SIZE_CHECKS if spec.adopted else ()))
+    found = [_downgrade_if_ignored(check, ignored) for checks in results for check in checks]
     return tuple(sorted(found, key=lambda check: (check.severity, check.name)))
 
 

@@ -216,7 +216,7 @@ class Report:
             kubelet=facts.kubelet_files(self._root) if waits else None,
             boot_id=self._boot_id,
             booted=self.reboot.booted,
-            reboot_required=self.reboot.reason(),
+            reboot_required=self.reboot.reasons(),
             checks=self._health,
         )
 

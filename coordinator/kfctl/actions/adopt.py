@@ -80,6 +80,8 @@ async def adopt(options: AdoptOptions, timeout: float, dry_run: bool, output: Ou
         print_result(output, text, "dry-run", clusterFile=text)
         return
     file = _settings(text, options.cluster_file)
+    for problem in loader.validate(file.cluster(), file.hosts):
+        click.echo(f"warning: {problem}", err=True)
     bundles.require_signed(options.bundles, file.trusted_keys)
     require_decisions(losses(found), yaml.safe_load(text), file, options.ignored)
     address = next((each.address for each in file.hosts if (each.name, each.role) == (host, CONTROL_PLANE)), "")

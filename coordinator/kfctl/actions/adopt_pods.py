@@ -7,12 +7,13 @@ operator decides, because cluster.yaml has one set of settings for all hosts.
 from __future__ import annotations
 
 import ipaddress
-from collections.abc import Iterator, Mapping, Sequence
+import re
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
 from kubefort.config.volumes import default_volumes
-from kubefort.kubeadm.flags import combine, default_flags
+from kubefort.kubeadm.flags import HOST_ADDRESS, LISTEN_FLAGS, combine, default_flags
 from kubefort.kubeadm.names import REQUESTS
 from kubefort.model.cluster import Cluster
 from kubefort.model.document import Object
@@ -23,6 +24,7 @@ from kfctl.actions.adopt_fields import Loss
 EDITS_CHECK = "ManifestEdits"
 FIELDS = ("extraArgs", "extraVolumes", "extraEnvs", "patch")
 _SUBNETS = ("cluster-cidr", "service-cluster-ip-range")
+_OWN_ADDRESS = (*LISTEN_FLAGS, "advertise-address", "advertise-client-urls", "initial-advertise-peer-urls")
 _OPTIONAL_VOLUME = ("extraVolumes", "etc-pki")
 """Older versions of kubeadm mount /etc/pki on each host that has it. Mounting it on the others is harmless."""
 _BIND_MOUNT = "bind-mount the directory at /var/lib/etcd and use that path"
@@ -77,9 +79,13 @@ def adopt_component(
 ) -> Adopted:
     """Convert a section of the ClusterConfiguration. `hosts` maps the control-plane nodes to their addresses."""
     running = {pod["spec"]["nodeName"]: pod for pod in pods}
-    configured, found, common = _configured(name, section), Adopted(), Settings()
+    addresses, found, common = [*hosts.values()], Adopted(), Settings()
+    configured = {
+        (kind, key): _for_any_host(key, value, addresses) if kind == "extraArgs" else value
+        for (kind, key), value in _configured(name, section).items()
+    }
     by_host = {
-        host: _on_host(name, configured, running.get(host), default_flags(name, cluster, host, address))
+        host: _on_host(name, configured, running.get(host), default_flags(name, cluster, host, address), addresses)
         for host, address in hosts.items()
     }
     for key in dict.fromkeys(key for settings in by_host.values() for key in settings):
@@ -109,14 +115,25 @@ def subnets(name: str, flag: str, section: Object, pods: Sequence[Object], confi
     return [each for each in _without_host_bits(text if isinstance(text, str) else text[-1]).split(",") if each]
 
 
-def _on_host(name: str, configured: Settings, pod: Object | None, defaults: Mapping[str, str]) -> Settings:
+def _for_any_host(flag: str, value: Any, addresses: Collection[str]) -> Any:
+    """Replace a control-plane host's address by HOST_ADDRESS in a flag in which each host needs its own."""
+    if not isinstance(value, str) or not (flag in _OWN_ADDRESS or (flag == "etcd-servers" and "," not in value)):
+        return value
+    hosts = "|".join(map(re.escape, addresses))
+    return re.sub(rf"^({hosts})$|(?<=//)\[?({hosts})\]?(?=:\d+(,|$))", HOST_ADDRESS, value)
+
+
+def _on_host(
+    name: str, configured: Settings, pod: Object | None, defaults: Mapping[str, str], addresses: Collection[str]
+) -> Settings:
     """Return what differs from the defaults on one host. The pod wins if it and the configuration differ."""
+    defaults = {flag: _for_any_host(flag, value, addresses) for flag, value in defaults.items()}
     usual = {("extraArgs", flag): value for flag, value in defaults.items()}
     found = {key: value for key, value in configured.items() if usual.get(key) != value}
     if pod is None:
         return found
     container = _container(name, pod)
-    live = _live_flags(container)
+    live = {flag: _for_any_host(flag, value, addresses) for flag, value in _live_flags(container).items()}
     for flag, value in live.items():
         if defaults.get(flag) != value and not _added_by_agent(flag, value):
             found["extraArgs", flag] = value

@@ -88,7 +88,7 @@ def requested_cluster(options: InitOptions, file: ClusterFile, bundles: list[str
         pod_subnets=options.pod_subnets or cluster.pod_subnets,
         service_subnets=options.service_subnets or cluster.service_subnets,
     )
-    found = validate(cluster, file.hosts)
+    found = validate(cluster, file.hosts, new=True)
     errors = [str(problem) for problem in found if problem.severity == "error"]
     if errors:
         raise InvalidInput("\n".join(errors), "run `kfctl config print-defaults` to see these cluster.yaml fields")

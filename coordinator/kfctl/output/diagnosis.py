@@ -160,7 +160,7 @@ def _reboots(overview: Overview) -> Iterator[Finding]:
     names = next((each.hosts for each in groups(overview) if each.reason == "RebootRequired"), ())
     if names and not scheduled and not running(overview):
         causes = {host.name: host.status.reboot_required for host in overview.known_hosts if host.status}
-        why = "; ".join(f"{name}: {causes[name]}" for name in names[:3] if name in causes)
+        why = "; ".join(f"{name}: {', '.join(causes[name] or ())}" for name in names[:3] if name in causes)
         what = f"{len(names)} host(s) require a reboot"
         yield Finding(what, why, again, severity="warning", reason="RebootRequired", hosts=names)
 

@@ -184,5 +184,5 @@ def _state(reason: str, host: HostOverview, overview: Overview) -> Finding:
         case "RebootUnresolved":
             why = "check the boot loader's default entry; the schedule does not reboot for this again"
             what, command = "a reboot is still required after the last one", f"on {name}: uname -r; ls /boot"
-            return Finding(what, f"{status.reboot_required}; {why}", command)
+            return Finding(what, f"{', '.join(status.reboot_required or ())}; {why}", command)
     return Finding(reason, command=f"kfctl nodes {name} -o json")

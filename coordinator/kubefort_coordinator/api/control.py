@@ -64,11 +64,13 @@ class Control(OperatorCalls):
         arguments = document.decode(request.arguments, chosen.arguments, f"arguments of {request.kind}")
         if chosen.precheck:
             await chosen.precheck(self._coordinator)
+        found = await chosen.live_warnings(arguments, self._coordinator) if chosen.live_warnings else ()
         if request.dry_run:
             plan = await planner.preview(chosen, arguments, self._runner, self._coordinator)
         else:
             operator = f"operator/{CALLER.get().name}"
             plan = planner.start(chosen, arguments, self._runner, self._coordinator, requested_by=operator)
+        plan = msgspec.structs.replace(plan, warnings=(*plan.warnings, *found))
         return wire.StartPlanResponse(plan=document.encode(plan))
 
     async def WatchOperation(

@@ -20,6 +20,7 @@ from kubefort_coordinator.util.notifier import Notifier
 LOG = log.get("cordons")
 RETRY_INTERVAL_S = 5.0
 BATCH_DELAY_S = 0.1
+SAMPLED_PODS = 5000
 
 
 async def set_unschedulable(coordinator: Coordinator, name: str, unschedulable: bool) -> bool:
@@ -82,20 +83,35 @@ async def evict_pods(coordinator: Coordinator, name: str, settings: DrainSetting
         return _first(await drain.delete(kubernetes, pods))
     refusals = [blocker for pod in pods if (blocker := drain.eviction_blocker(pod, settings))]
     if refusals:
+        instead = "re-run the command with the flag that allows evicting them"
+        if settings.scheduled:
+            instead = "change rebootSchedule with `kfctl apply`; then resume"
         raise KubefortError(
-            f"cannot drain node {name}: {'; '.join(refusals[:5])}",
-            "move or delete these pods, or re-run the command with the flag that allows evicting them",
+            f"cannot drain node {name}: {'; '.join(refusals[:5])}", f"move or delete these pods, or {instead}"
         )
     record = coordinator.records.require_cluster()
     oldest = min(parse(version_of(record, each)) for each in coordinator.hosts.control_planes())
     waits = await drain.evict(kubernetes, pods, oldest)
     if remaining <= 0:
         coordinator.timers.reset("drain", name)
+        instead = "" if settings.scheduled else ", or pass --on-drain-timeout=delete or =ignore"
         raise KubefortError(
             f"cannot drain node {name}: timed out after {settings.timeout_s:.0f} s waiting for {_first(waits)}",
-            "add replicas or relax the PodDisruptionBudget, or pass --on-drain-timeout=delete or =ignore; then resume",
+            f"add replicas or relax the PodDisruptionBudget{instead}; then resume",
         )
     return _first(waits)
+
+
+async def blockers(coordinator: Coordinator, settings: DrainSettings) -> list[str]:
+    """Return why a few of the cluster's pods would stop a drain. Reads at most SAMPLED_PODS. Raises Unavailable."""
+    found, seen = list[str](), 0
+    async for page in coordinator.kubernetes().pages("Pod"):
+        placed = (pod for pod in drain.evictable(page) if pod["spec"].get("nodeName"))
+        found += filter(None, (drain.eviction_blocker(pod, settings) for pod in placed))
+        seen += len(page)
+        if found or seen >= SAMPLED_PODS:
+            break
+    return found[:5]
 
 
 def _first(waits: list[str]) -> str:

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import ipaddress
 
-from kubefort.config.components import FALSE
-from kubefort.config.validation import node_prefixes
+from kubefort.config.validation import allocates_pod_cidrs, node_prefixes
 from kubefort.kubeadm.addresses import host_capacity
 from kubefort.model.cluster import Cluster
 from kubefort.model.status import Check
@@ -18,8 +17,7 @@ def capacities(cluster: Cluster) -> dict[str, int]:
     subnets = [ipaddress.ip_network(each) for each in cluster.pod_subnets]
     if cluster.pod_network == "routed":
         return {str(each): host_capacity(each) for each in subnets}
-    flag, settings = "allocate-node-cidrs", cluster.component("kube-controller-manager")
-    if flag in settings.extra_args and settings.flag(flag, "false") in FALSE:
+    if not allocates_pod_cidrs(cluster.component("kube-controller-manager")):
         return {}
     prefixes = node_prefixes(cluster)
     return {str(each): 1 << max(prefixes[each.version] - each.prefixlen, 0) for each in subnets}

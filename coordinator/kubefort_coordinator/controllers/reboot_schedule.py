@@ -11,7 +11,6 @@ from datetime import datetime
 from kubefort.kubeadm.upgrades import max_unavailable_count
 from kubefort.model import windows
 from kubefort.model.cluster import CONTROL_PLANE
-from kubefort.model.operation import DrainSettings
 from kubefort.model.reboot import RebootArguments, suspends_schedule
 
 from kubefort_coordinator.cluster import health_gates, host_health
@@ -49,14 +48,13 @@ async def due(coordinator: Coordinator) -> RebootArguments | None:
         scheduled=True,
         timeout_s=schedule.reboot_timeout_minutes * 60.0,
         max_unavailable=str(size),
-        drain=DrainSettings(delete_emptydir_data=schedule.delete_emptydir_data),
     )
 
 
 def _needs_reboot(coordinator: Coordinator, host: HostRecord) -> bool:
-    """Return whether the host asks for a reboot, unless it asked for the same reason right after its last one."""
+    """Return whether the host asks for a reboot, for a reason that it did not have right after its last one."""
     status = coordinator.sessions.session(host.name).status
-    return status is not None and status.reboot_required not in (None, "", host.reboot.unresolved)
+    return status is not None and bool(status.reboot_required) and not host.reboot.is_unresolved(status)
 
 
 async def _is_healthy(coordinator: Coordinator, members: list[HostRecord]) -> bool:

@@ -38,6 +38,7 @@ class Planner:
         plan: Returns the steps and changes nothing. Raises if it can tell that a later step would be refused.
         identity: Returns the bytes by which a repeated request is recognized.
         precheck: Reads from the cluster what `plan` needs to know.
+        live_warnings: Returns more warnings, which require querying the cluster.
         predictable: Whether a dry run can list the phases of later operations before the earlier ones have run.
     """
 
@@ -47,6 +48,7 @@ class Planner:
     identity: Callable[[Any], bytes] = encode
     predictable: bool = False
     precheck: Callable[[Coordinator], Awaitable[None]] | None = None
+    live_warnings: Callable[[Any, Coordinator], Awaitable[tuple[str, ...]]] | None = None
 
 
 async def preview(planner: Planner, arguments: Document, runner: Runner, coordinator: Coordinator) -> Plan:

@@ -11,9 +11,10 @@ from kubefort.config.strict_yaml import child, parse
 from kubefort.config.volumes import default_volumes, file_problems, named_files, volume_problems
 from kubefort.errors import InvalidInput
 from kubefort.kubeadm import flags, hardening
-from kubefort.kubeadm.flags import ANY_ADDRESS, LOOPBACKS, items
+from kubefort.kubeadm.flags import ANY_ADDRESS, HOST_ADDRESS, LOOPBACKS, items
 from kubefort.kubeadm.names import PORTS
-from kubefort.model.cluster import Cluster, FlagValue, HostEntry, flag_values
+from kubefort.model.bounds import is_address
+from kubefort.model.cluster import CONTROL_PLANE, Cluster, FlagValue, HostEntry, flag_values
 
 Flags = Mapping[str, FlagValue]
 Finding = tuple[str, str]
@@ -22,6 +23,7 @@ Finding = tuple[str, str]
 HEALTH_PATHS = ("/livez", "/readyz")
 FALSE = ("false", "False", "FALSE", "f", "F", "0")
 
+_SOME_ADDRESS = "192.0.2.1"
 _DATA = "snapshots, restores and reset use /var/lib/etcd; to use another disk, mount it there"
 _CERTIFICATE = "health checks verify the certificate that Kubefort issues; use certSans or tls-sni-cert-key"
 _MEMBERSHIP = "Kubefort manages the etcd members"
@@ -62,6 +64,14 @@ _NEEDS = (
     ("oidc-client-id", "oidc-issuer-url"),
     ("encryption-provider-config-automatic-reload", "encryption-provider-config"),
 )
+_LISTED = {
+    # (component, flag) → the items of its default, and what is lost without them
+    ("kube-apiserver", "enable-admission-plugins"): ("NodeRestriction", "a kubelet can change other nodes and pods"),
+    ("kube-apiserver", "requestheader-allowed-names"): ("front-proxy-client", "APIs such as metrics-server's fail"),
+    ("kube-controller-manager", "controllers"): ("*,bootstrapsigner,tokencleaner", "those controllers do not run"),
+    ("etcd", "feature-gates"): ("InitialCorruptCheck", "a member with corrupt data can start"),
+}
+_SIGNERS = ("kubelet-client", "kubelet-serving", "kube-apiserver-client", "legacy-unknown")
 _AUTHORIZERS = {"Webhook": "authorization-webhook-config-file", "ABAC": "authorization-policy-file"}
 _MODES = ("AlwaysAllow", "AlwaysDeny", "Node", "RBAC", *_AUTHORIZERS)
 _MASKS = {"node-cidr-mask-size": "", "node-cidr-mask-size-ipv4": "24", "node-cidr-mask-size-ipv6": "64"}
@@ -85,16 +95,28 @@ def component_problems(cluster: Cluster, hosts: Sequence[HostEntry], reserved: C
         yield from found
         if name in PORTS and not found:
             yield from _control_plane(name, cluster, hosts, reserved)
+    yield from address_problems(cluster, [host.address for host in hosts if host.role == CONTROL_PLANE])
+
+
+def address_problems(cluster: Cluster, control_planes: Sequence[str]) -> Iterator[Problem]:
+    """Yield a problem for each flag that listens on one fixed address. `control_planes` are the hosts' addresses."""
+    for name, flag, address in flags.fixed_addresses(cluster):
+        path = child(f"components.{name}.extraArgs", flag)
+        instead = f"for each host's own address, write {HOST_ADDRESS}"
+        if address in control_planes and len(control_planes) > 1:
+            yield Problem(path, f"only one of the control-plane hosts has the address {address}; {instead}")
+        elif is_address(address):
+            yield Problem(path, f"{name} starts only on a host that has the address {address}; {instead}", "warning")
 
 
 def _control_plane(
     name: str, cluster: Cluster, hosts: Sequence[HostEntry], reserved: Collection[int]
 ) -> Iterator[Problem]:
     settings, path = cluster.component(name), f"components.{name}"
-    extra, defaults = settings.extra_args, flags.default_flags(name, cluster, "NAME", "ADDRESS")
+    extra, defaults = settings.extra_args, flags.default_flags(name, cluster, "NAME", HOST_ADDRESS)
     combined = flags.combine(name, defaults, extra)
     errors = [*_general(name, extra, defaults, combined), *_port(name, cluster, reserved)]
-    warnings = [*_unmanaged(extra, defaults)]
+    warnings = [*_unmanaged(extra, defaults), *_dropped(name, extra, defaults)]
     if name == "etcd":
         errors += _etcd(cluster)
         variables = {f"ETCD_{flag.upper().replace('-', '_')}": flag for flag in (*combined, *FIXED[name])}
@@ -103,9 +125,7 @@ def _control_plane(
     elif name == "kube-apiserver":
         errors += [*_api_server(cluster, combined), *_authorization(combined)]
         warnings += _weak_authorization(combined)
-    elif settings.flag("bind-address", "127.0.0.1") not in (*ANY_ADDRESS, *LOOPBACKS[:2]):
-        errors.append(("bind-address", "must be valid on every host: 127.0.0.1, ::1, 0.0.0.0 or ::"))
-    if name == "kube-controller-manager":
+    elif name == "kube-controller-manager":
         errors += _controller_manager(cluster, combined)
     yield from (Problem(child(f"{path}.extraArgs", flag), message) for flag, message in errors)
     if not errors:
@@ -146,6 +166,22 @@ def _unmanaged(extra: Flags, defaults: Mapping[str, str]) -> Iterator[Finding]:
             yield flag, f"Kubefort renews and rotates only {file}; you must keep this file up to date"
 
 
+def _dropped(name: str, extra: Flags, defaults: Mapping[str, str]) -> Iterator[Finding]:
+    """Yield the flags that seem to add something, but also take a default away. Turning an item off is a decision."""
+    disabled = items(extra.get("disable-admission-plugins"))
+    for (component, flag), (usual, effect) in _LISTED.items():
+        if component == name and (given := items(extra.get(flag))):
+            named = {each.lstrip("-").partition("=")[0] for each in (*given, *disabled)}
+            named |= {each.removesuffix("-controller").replace("-", "") for each in named}  # their names since 1.28
+            if lost := ",".join(each for each in items(usual) if each not in named):
+                yield flag, f"replaces the default, so {effect}; add {lost} to the list"
+    signers = {f"cluster-signing-{each}-cert-file" for each in _SIGNERS}
+    given_signers = {flag for flag in signers if any(flag_values(extra.get(flag)))}
+    if given_signers and given_signers != signers and defaults.get("cluster-signing-cert-file"):
+        others = ", ".join(sorted(signers - given_signers))
+        yield min(given_signers), f"turns off the other signers; also set {others}, each with its key file"
+
+
 def _port(name: str, cluster: Cluster, reserved: Collection[int]) -> Iterator[Finding]:
     flag = "listen-metrics-urls" if name == "etcd" else "secure-port"
     port = flags.ports(name, cluster)[-1]
@@ -159,12 +195,14 @@ def _port(name: str, cluster: Cluster, reserved: Collection[int]) -> Iterator[Fi
 
 
 def _etcd(cluster: Cluster) -> Iterator[Finding]:
-    settings = cluster.component("etcd")
+    settings = flags.on_host(cluster.component("etcd"), _SOME_ADDRESS)
     for flag, port in (("listen-client-urls", flags.CLIENT_PORT), ("listen-peer-urls", flags.PEER_PORT)):
         if urls := settings.flag(flag):
-            listening = [each for each in flags.listeners(urls, "https") if each.port == port]
-            if len(listening) != 1 or listening[0].host not in ANY_ADDRESS:
-                yield flag, f"must be valid on every host; use https://0.0.0.0:{port} as the only URL with this port"
+            hosts = [each.host for each in flags.listeners(urls, "https") if each.port == port]
+            if not any(is_address(host) and host not in LOOPBACKS for host in hosts):
+                yield flag, f"other hosts could not connect; add https://{HOST_ADDRESS}:{port}"
+            elif len(hosts) > 1 and {*hosts} & {*ANY_ADDRESS}:
+                yield flag, f"a URL with all addresses must be the only one with port {port}"
     if (urls := settings.flag("listen-metrics-urls")) and not flags.local_metrics(urls):
         yield "listen-metrics-urls", "the health checks need a URL such as http://127.0.0.1:2381 or http://0.0.0.0:2381"
     heartbeat, election = settings.flag("heartbeat-interval", "100"), settings.flag("election-timeout", "1000")
@@ -175,8 +213,12 @@ def _etcd(cluster: Cluster) -> Iterator[Finding]:
 
 def _api_server(cluster: Cluster, combined: Flags) -> Iterator[Finding]:
     settings = cluster.component("kube-apiserver")
-    if settings.flag("bind-address", "::") not in ANY_ADDRESS:
-        yield "bind-address", "must be valid on every host and include the virtual IP: 0.0.0.0 or ::"
+    bound = settings.flag("bind-address") or "::"
+    if bound not in ANY_ADDRESS and (cluster.vip or cluster.load_balancer == "local"):
+        also = "the virtual IP" if cluster.vip else "127.0.0.1, because loadBalancer is local"
+        yield "bind-address", f"must be 0.0.0.0 or ::, to include {also}"
+    elif bound in LOOPBACKS:
+        yield "bind-address", f"other hosts could not connect; use 0.0.0.0, :: or {HOST_ADDRESS}"
     if settings.flag("anonymous-auth") in FALSE:
         reason = "the probes, the load balancer and the virtual IP check /livez and /readyz without credentials"
         yield "anonymous-auth", f"{reason}; use authentication-config to allow anonymous requests to only these paths"

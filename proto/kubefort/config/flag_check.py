@@ -19,7 +19,7 @@ from kubefort.config.known_flags import NEWEST, TABLE
 from kubefort.config.problem import Problem
 from kubefort.config.strict_yaml import child
 from kubefort.config.unlisted_flags import HIDDEN, NEWER
-from kubefort.kubeadm.flags import items
+from kubefort.kubeadm.flags import LOOPBACKS, items, on_host
 from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS
 from kubefort.model.cluster import Cluster, ComponentSettings, arguments, flag_values
 from kubefort.model.removed_flags import REMOVED_FLAGS, REMOVED_VALUES
@@ -85,7 +85,8 @@ def known() -> dict[str, dict[str, Known]]:
 def value_problems(cluster: Cluster) -> Iterator[Problem]:
     """Yield a problem for each value that the component cannot parse."""
     for component, settings in cluster.components.items():
-        for flag, value in arguments(settings.extra_args):
+        checked = on_host(settings, LOOPBACKS[0]) if component in CONTROL_PLANE_COMPONENTS else settings
+        for flag, value in arguments(checked.extra_args):
             entry = known().get(component, {}).get(flag)
             if expected := entry and _expected(flag, entry.type, value):
                 yield Problem(_path(component, flag), f'"{value}" is not {expected}')

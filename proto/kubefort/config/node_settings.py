@@ -15,6 +15,7 @@ from kubefort.config.config_fields import Finding
 from kubefort.kubeadm import kubelet
 from kubefort.kubeadm.addresses import node_prefix
 from kubefort.kubeadm.documents import merged, seconds
+from kubefort.kubeadm.flags import items
 from kubefort.kubeadm.names import PORTS, PROXY
 from kubefort.kubeadm.proxy import MODES, proxy_mode, proxy_ports
 from kubefort.model.cluster import WORKER, Cluster, HostEntry, HostKubelet
@@ -53,6 +54,13 @@ _RANGES = {
 _QUANTITY = re.compile(r"(\d+\.?\d*|\.\d+)([KMGTPE]i|[numkMGTPE]|[eE][-+]?\d+)?")
 _PERCENTAGE = re.compile(r"(100(\.0*)?|\d{1,2}(\.\d*)?)%")
 _SIGNALS = re.compile(r"(memory|allocatableMemory|pid)\.available|(node|image|container)fs\.(available|inodesFree)")
+_DEFAULT_EVICTION = {
+    "memory.available": "100Mi",
+    "nodefs.available": "10%",
+    "nodefs.inodesFree": "5%",
+    "imagefs.available": "15%",
+}
+MERGES_EVICTION = 33
 _RESOURCES = ("cpu", "memory", "ephemeral-storage", "pid")
 NFTABLES_ALPHA, NFTABLES_BETA, IPVS_DEPRECATED, UNLIMITED_SWAP_REMOVED = 29, 31, 35, 30
 
@@ -105,6 +113,7 @@ def _kubelet(cluster: Cluster, *, on_worker: bool) -> Iterator[Finding]:
         found = {**kubelet.configuration(cluster, {}), **flags}
         yield from _values(found, minor)
         yield from _combinations(found)
+        yield from _dropped(cluster, found, minor)
         yield from _required(cluster, found, on_worker=on_worker)
 
 
@@ -181,6 +190,23 @@ def _combinations(found: Mapping[str, Any]) -> Iterator[Finding]:
         yield Finding("memoryManagerPolicy", "Static requires reservedMemory")
     if _get(found, "memorySwap.swapBehavior") not in (None, "", "NoSwap") and found.get("failSwapOn") is not False:
         yield Finding("memorySwap", "has no effect, because swap is turned off; set failSwapOn: false", "warning")
+
+
+def _dropped(cluster: Cluster, found: Mapping[str, Any], minor: int) -> Iterator[Finding]:
+    """Yield a warning if a setting replaces a whole default of the kubelet, and leaves out a part of it."""
+    flags = cluster.component("kubelet").extra_args
+    signals = [each.partition("<")[0].strip() for each in items(flags.get("eviction-hard"))]
+    if not signals and not (minor >= MERGES_EVICTION and "mergeDefaultEvictionSettings" in found):
+        signals = [*found.get("evictionHard", ())]
+    if any(map(_SIGNALS.fullmatch, signals)) and (
+        lost := [f"{name}: {value}" for name, value in _DEFAULT_EVICTION.items() if name not in signals]
+    ):
+        message = f"replaces all of the kubelet's default thresholds; add {', '.join(lost)} (0% turns one off)"
+        yield Finding("evictionHard", message, "warning")
+    enforced = items(flags.get("enforce-node-allocatable")) or found.get("enforceNodeAllocatable")
+    if enforced and not {"pods", "none"} & {*enforced}:
+        message = "replaces the default, so pods can use the reserved resources; add pods to the list"
+        yield Finding("enforceNodeAllocatable", message, "warning")
 
 
 def _required(cluster: Cluster, found: Mapping[str, Any], *, on_worker: bool) -> Iterator[Finding]:

@@ -13,9 +13,10 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from msgspec.structs import replace
 
 from kubefort.config import addons, cis, node_settings, provided
-from kubefort.config.components import component_problems
+from kubefort.config.components import FALSE, component_problems
 from kubefort.config.flag_check import value_problems
 from kubefort.config.problem import Problem as Problem
+from kubefort.config.problem import Severity
 from kubefort.config.reboot_schedule import schedule_problems
 from kubefort.config.service_pool import pool_problems
 from kubefort.config.trusted_keys import key_problems
@@ -89,9 +90,14 @@ def address(text: str) -> Address | None:
         return None
 
 
-def validate(cluster: Cluster, hosts: Iterable[HostEntry] = ()) -> list[Problem]:
-    """Return all problems in the cluster settings and host entries, with cluster.yaml paths."""
+def validate(cluster: Cluster, hosts: Iterable[HostEntry] = (), *, new: bool = False) -> list[Problem]:
+    """Return all problems in the cluster settings and host entries, with cluster.yaml paths.
+
+    Subnets cannot change, and an adopted cluster runs with what it has. So with `podNetwork: external`, as in every
+    adopted cluster, overlaps and unusual sizes are errors only if the cluster is `new`.
+    """
     hosts = tuple(hosts)
+    layout: Severity = "warning" if cluster.pod_network == "external" and not new else "error"
     pods, pod_problems = _subnets("podSubnets", cluster.pod_subnets)
     services, service_problems = _subnets("serviceSubnets", cluster.service_subnets)
     found = list(_version(cluster.kubernetes_version))
@@ -109,11 +115,12 @@ def validate(cluster: Cluster, hosts: Iterable[HostEntry] = ()) -> list[Problem]
     found += schedule_problems(cluster.reboot_schedule)
     found += _external(cluster)
     found += pod_problems + service_problems
-    found += _sizes(pods, services, len(hosts), node_prefixes(cluster))
-    found += _overlaps(pods, services)
+    found += _pod_sizes(cluster, pods, len(hosts), layout)
+    found += _service_sizes(pods, services, layout)
+    found += _overlaps(pods, services, layout)
     if len(pods) > 1 and re.match(r"v1\.20\.", cluster.kubernetes_version):
-        found.append(Problem("podSubnets", "dual-stack requires Kubernetes 1.21 or newer"))
-    found += _outside(cluster, hosts, {**pods, **services})
+        found.append(Problem("podSubnets", "dual-stack requires Kubernetes 1.21 or newer", layout))
+    found += _outside(cluster, hosts, {**pods, **services}, layout)
     found += _pod_network(cluster)
     found += addons.problems(cluster)
     found += _sans("certSans", cluster.cert_sans)
@@ -260,9 +267,10 @@ def node_prefixes(cluster: Cluster) -> dict[int, int]:
     return {ip: int(text) if re.fullmatch(r"[0-9]{1,3}", text) else NODE_PREFIX[ip] for ip, text in given.items()}
 
 
-def _sizes(
-    pods: dict[str, Network], services: dict[str, Network], hosts: int, prefixes: dict[int, int]
-) -> Iterator[Problem]:
+def _pod_sizes(cluster: Cluster, pods: dict[str, Network], hosts: int, severity: Severity) -> Iterator[Problem]:
+    prefixes, manager = node_prefixes(cluster), cluster.component("kube-controller-manager")
+    if cluster.pod_network != "routed" and not allocates_pod_cidrs(manager):
+        return  # the network plugin divides the subnet in its own way
     for path, network in pods.items():
         bits = prefixes[network.version] - network.prefixlen
         if prefixes[network.version] > network.max_prefixlen:
@@ -271,31 +279,42 @@ def _sizes(
             part, needed = prefixes[network.version], max(hosts, 1)
             found = f"it has a /{part} for {2**bits if bits >= 0 else 0} of {needed} hosts"
             advice = f"use a /{part - (needed - 1).bit_length()}, or a larger subnet if more hosts will join"
-            yield Problem(path, f"{network} is too small: {found}; {advice}")
+            yield Problem(path, f"{network} is too small: {found}; {advice}", severity if bits >= 0 else "error")
         elif bits > 16:
             widest = prefixes[network.version] - 16
             yield Problem(path, f"{network} is too large: kube-controller-manager accepts at most a /{widest}")
+
+
+def allocates_pod_cidrs(manager: ComponentSettings) -> bool:
+    """Return whether the controller manager gives each node a part of the pod subnets, unless those are routed."""
+    flag = "allocate-node-cidrs"
+    return flag not in manager.extra_args or manager.flag(flag, "false") not in FALSE
+
+
+def _service_sizes(pods: dict[str, Network], services: dict[str, Network], severity: Severity) -> Iterator[Problem]:
     for path, network in services.items():
         bits = network.max_prefixlen - network.prefixlen
         if bits < 4:
             yield Problem(path, f"{network} is too small: it must hold at least 16 addresses (DNS uses the tenth)")
         elif bits > 20:
-            yield Problem(
-                path, f"{network} is too large: kube-apiserver accepts at most a /{network.max_prefixlen - 20}"
-            )
+            widest = network.max_prefixlen - 20
+            yield Problem(path, f"{network} is too large: kube-apiserver accepts at most a /{widest}", severity)
     families = [{n.version for n in networks.values()} for networks in (pods, services)]
     if families[0] and families[1] and families[0] != families[1]:
-        yield Problem("serviceSubnets", "must have the same IP families as podSubnets (IPv4, IPv6 or both)")
+        yield Problem("serviceSubnets", "must have the same IP families as podSubnets (IPv4, IPv6 or both)", severity)
 
 
-def _overlaps(pods: dict[str, Network], services: dict[str, Network]) -> Iterator[Problem]:
+def _overlaps(pods: dict[str, Network], services: dict[str, Network], severity: Severity) -> Iterator[Problem]:
     for path, service in services.items():
         for other, pod in pods.items():
             if service.version == pod.version and service.overlaps(pod):
-                yield Problem(path, f"{service} overlaps {other} ({pod})")
+                yield Problem(path, f"{service} overlaps {other} ({pod})", severity)
 
 
-def _outside(cluster: Cluster, hosts: Sequence[HostEntry], networks: dict[str, Network]) -> Iterator[Problem]:
+def _outside(
+    cluster: Cluster, hosts: Sequence[HostEntry], networks: dict[str, Network], severity: Severity
+) -> Iterator[Problem]:
+    advice = "choose a different subnet" if severity == "error" else "make sure that no pod or Service gets it"
     named = [("vip.address", cluster.vip.address)] if cluster.vip else []
     host, _, _ = cluster.endpoint.rpartition(":")
     named += [("endpoint", host.strip("[]"))]
@@ -304,7 +323,7 @@ def _outside(cluster: Cluster, hosts: Sequence[HostEntry], networks: dict[str, N
         parsed = address(text)
         for other, network in networks.items():
             if parsed is not None and parsed in network:
-                yield Problem(path, f"{text} is inside {other} ({network}); choose a different subnet")
+                yield Problem(path, f"{text} is inside {other} ({network}); {advice}", severity)
 
 
 def _pod_network(cluster: Cluster) -> Iterator[Problem]:

@@ -11,9 +11,11 @@ from fnmatch import fnmatchcase
 from typing import NamedTuple
 from urllib.parse import urlsplit
 
+from msgspec.structs import replace
+
 from kubefort.kubeadm.addresses import API_PORT, host_port
 from kubefort.kubeadm.names import PORTS
-from kubefort.model.cluster import Cluster, FlagValue, flag_values
+from kubefort.model.cluster import Cluster, ComponentSettings, FlagValue, flag_values
 from kubefort.system.paths import ETCD_DATA, KUBERNETES, PKI
 
 CLIENT_PORT, PEER_PORT, METRICS_PORT = PORTS["etcd"]
@@ -23,6 +25,9 @@ KUBECONFIGS = {
 }
 ANY_ADDRESS = ("0.0.0.0", "::")  # noqa: S104
 LOOPBACKS = ("127.0.0.1", "::1", "localhost")
+HOST_ADDRESS = "${KUBEFORT_HOST_ADDRESS}"
+"""Stands for each host's own address in the flags of a control-plane component."""
+LISTEN_FLAGS = ("bind-address", "listen-client-urls", "listen-metrics-urls", "listen-peer-urls")
 
 EXCLUSIVE: Mapping[str, tuple[tuple[str, str], ...]] = {
     # component → pairs of flag patterns. The component exits if it is given both flags of a pair.
@@ -51,13 +56,39 @@ class Listener(NamedTuple):
     port: int
 
     def local(self, address: str) -> str:
-        """Return the loopback address that reaches the listener on the node with this address."""
+        """Return the address at which the node with this address reaches the listener itself."""
         return loopback(address) if self.host in ("", *ANY_ADDRESS) else self.host
 
 
 def loopback(address: str) -> str:
     """Return the loopback address in the IP family of `address`."""
     return "::1" if ":" in address else "127.0.0.1"
+
+
+def on_host(settings: ComponentSettings, address: str) -> ComponentSettings:
+    """Return the settings with `address` in place of HOST_ADDRESS. In a URL, an IPv6 address gets brackets."""
+    in_url = f"//[{address}]" if ":" in address else f"//{address}"
+
+    def resolved(value: FlagValue) -> FlagValue:
+        texts = [
+            each.replace(f"//{HOST_ADDRESS}", in_url).replace(HOST_ADDRESS, address) for each in flag_values(value)
+        ]
+        return texts[0] if isinstance(value, str) else value and tuple(texts)
+
+    return replace(settings, extra_args={flag: resolved(value) for flag, value in settings.extra_args.items()})
+
+
+def fixed_addresses(cluster: Cluster) -> list[tuple[str, str, str]]:
+    """Return (component, flag, address) for each address that a flag listens on, and that not every host has."""
+    found = []
+    for name in PORTS:
+        settings = on_host(cluster.component(name), LOOPBACKS[0])
+        for flag in LISTEN_FLAGS:
+            value = settings.flag(flag)
+            urls = (*listeners(value, "http"), *listeners(value, "https"))
+            hosts = [value] if flag == "bind-address" else [each.host for each in urls]
+            found += [(name, flag, host) for host in hosts if host not in ("", *ANY_ADDRESS, *LOOPBACKS)]
+    return found
 
 
 def default_flags(component: str, cluster: Cluster, name: str, address: str) -> dict[str, str]:
@@ -125,13 +156,21 @@ def listeners(urls: FlagValue, scheme: str) -> list[Listener]:
 
 
 def local_metrics(urls: FlagValue) -> Listener | None:
-    """Return the first of etcd's metrics URLs that every host can check without credentials."""
-    return next((each for each in listeners(urls, "http") if each.host in (*ANY_ADDRESS, *LOOPBACKS)), None)
+    """Return the first of etcd's metrics URLs that a host can check without credentials, preferably on loopback."""
+    return min(listeners(urls, "http"), key=lambda each: each.host not in (*ANY_ADDRESS, *LOOPBACKS), default=None)
+
+
+def _local_etcd(cluster: Cluster, address: str) -> str:
+    """Return the URL at which the API server reaches its host's etcd member: on loopback, if etcd listens there."""
+    urls = on_host(cluster.component("etcd"), address).flag("listen-client-urls")
+    hosts = {each.host for each in listeners(urls, "https") if each.port == CLIENT_PORT}
+    local = loopback(address) if not hosts or hosts & {*ANY_ADDRESS, loopback(address), "localhost"} else address
+    return f"https://{host_port(local, CLIENT_PORT)}"
 
 
 def health_listener(component: str, cluster: Cluster, address: str) -> Listener:
     """Return the address for health checks of a control-plane component, following the operator's flags."""
-    settings = cluster.component(component)
+    settings = on_host(cluster.component(component), address)
     if component == "etcd":
         last = settings.flag("listen-metrics-urls")
         return local_metrics(last) or Listener(loopback(address), METRICS_PORT)
@@ -143,7 +182,7 @@ def health_listener(component: str, cluster: Cluster, address: str) -> Listener:
 
 def ports(component: str, cluster: Cluster) -> tuple[int, ...]:
     """Return the ports of a control-plane component, following the operator's flags."""
-    health = health_listener(component, cluster, "").port
+    health = health_listener(component, cluster, LOOPBACKS[0]).port
     return (CLIENT_PORT, PEER_PORT, health) if component == "etcd" else (health,)
 
 
@@ -180,7 +219,7 @@ def _api_server(cluster: Cluster, address: str) -> dict[str, str]:
         "etcd-cafile": f"{PKI}/etcd/ca.crt",
         "etcd-certfile": f"{PKI}/apiserver-etcd-client.crt",
         "etcd-keyfile": f"{PKI}/apiserver-etcd-client.key",
-        "etcd-servers": ",".join(cluster.external_etcd) or f"https://{host_port(loopback(address), CLIENT_PORT)}",
+        "etcd-servers": ",".join(cluster.external_etcd) or _local_etcd(cluster, address),
         "kubelet-client-certificate": f"{PKI}/apiserver-kubelet-client.crt",
         "kubelet-client-key": f"{PKI}/apiserver-kubelet-client.key",
         "kubelet-preferred-address-types": "InternalIP,ExternalIP,Hostname",

@@ -186,12 +186,14 @@ class DrainSettings(Document, frozen=True):
             PodDisruptionBudgets. "ignore" continues with the pods still on the node.
         delete_emptydir_data: Also evict pods with emptyDir volumes, which deletes that data.
         delete_unmanaged_pods: Also evict pods that no controller will recreate.
+        scheduled: The settings come from rebootSchedule, so errors name no flags.
     """
 
     timeout_s: float = 600.0
     on_timeout: Literal["stop", "delete", "ignore"] = "stop"
     delete_emptydir_data: bool = False
     delete_unmanaged_pods: bool = False
+    scheduled: bool = False
 
 
 GateName = Literal["nodes", "etcd", "pods", "errors"]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from kubefort.model.cluster import RebootSchedule
 from kubefort.model.document import Document
 from kubefort.model.operation import DrainSettings, GateSettings, OperationState
 
@@ -14,7 +15,7 @@ class RebootArguments(Document, frozen=True):
     Attributes:
         if_required: Reboot only the hosts that require it, after the update if there is one.
         update: Update the distribution's packages on each drained host.
-        scheduled: Do not reboot a host for a reason that its last reboot did not remove.
+        scheduled: Drain as the schedule says, and do not reboot for a reason that the last reboot did not remove.
         timeout_s: The operation pauses if a host takes longer to return, or to become healthy after that.
     """
 
@@ -30,6 +31,11 @@ class RebootArguments(Document, frozen=True):
     groups: tuple[tuple[str, ...], ...] = ()
     skipped: tuple[str, ...] = ()
     skip_unreachable: bool = False
+
+
+def drain_settings(schedule: RebootSchedule) -> DrainSettings:
+    """Return how the schedule drains a node."""
+    return DrainSettings(delete_emptydir_data=schedule.delete_emptydir_data, scheduled=True)
 
 
 def suspends_schedule(operations: Iterable[OperationState]) -> OperationState | None:

@@ -166,7 +166,7 @@ class NodeStatus(AgentReport, frozen=True):
         kubelet: Reported only while a host waits to be adopted.
         service_addresses: None if the spec has no Service addresses, or if kubefort-vip does not respond.
         booted: The Unix time at which the boot with the ID `boot_id` began, or 0 if it is unknown.
-        reboot_required: Why the host requires a reboot, "" if it does not, or None if that is not known yet.
+        reboot_required: Each reason why the host requires a reboot, or None if that is not known yet.
         checks: What failed in the agent's last health check, or None before the first. It does not affect `healthy`.
     """
 
@@ -185,7 +185,7 @@ class NodeStatus(AgentReport, frozen=True):
     service_addresses: ServiceAddressStatus | None = None
     boot_id: Word = ""
     booted: float = 0.0
-    reboot_required: str | None = None
+    reboot_required: tuple[str, ...] | None = None
     checks: tuple[Check, ...] | None = None
 
     def condition(self, name: str) -> Condition | None:

@@ -181,7 +181,7 @@ class FakeKubernetes:
         ]
 
     async def pages(self, kind: str, api_version: str = "v1") -> AsyncIterator[Sequence[dict[str, Any]]]:
-        yield await self.list(kind)
+        yield self.pods if kind == "Pod" else await self.list(kind)
 
     async def patch(
         self, kind: str, name: str, patch: dict[str, Any], namespace: str = "", api_version: str = "v1"

@@ -8,7 +8,9 @@ import yaml
 from kfctl.actions.adopt_config import KubeadmState
 
 
-def found(runtime: str = "containerd://1.7.24", port: int = 6443, **changes: Any) -> KubeadmState:
+def found(
+    runtime: str = "containerd://1.7.24", port: int = 6443, address: str = "10.0.0.1", **changes: Any
+) -> KubeadmState:
     config = {
         "kubernetesVersion": "v1.35.6",
         "clusterName": "shop",
@@ -24,8 +26,8 @@ def found(runtime: str = "containerd://1.7.24", port: int = 6443, **changes: Any
     info = {"kubeletVersion": "v1.35.6", "containerRuntimeVersion": runtime}
     nodes = [
         {"metadata": {"name": name}, "status": {"nodeInfo": info, "addresses": [{"type": "InternalIP", "address": ip}]}}
-        for name, ip in (("a", "10.0.0.2"), ("cp1", "10.0.0.1"))
+        for name, ip in (("a", "10.0.0.2"), ("cp1", address))
     ]
-    annotations = {"kubeadm.kubernetes.io/kube-apiserver.advertise-address.endpoint": f"10.0.0.1:{port}"}
+    annotations = {"kubeadm.kubernetes.io/kube-apiserver.advertise-address.endpoint": f"{address}:{port}"}
     server = {"metadata": {"annotations": annotations}, "spec": {"nodeName": "cp1"}}
     return KubeadmState(maps, nodes, [server], {"/etc/kubernetes/pki/ca.key", "/etc/kubernetes/pki/front-proxy-ca.key"})

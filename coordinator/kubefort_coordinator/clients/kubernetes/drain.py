@@ -66,9 +66,11 @@ def eviction_blocker(pod: Object, settings: DrainSettings) -> str:
     if "deletionTimestamp" in pod["metadata"]:
         return ""
     if not _owner(pod) and not settings.delete_unmanaged_pods:
-        return f"pod {full_name(pod)} has no controller to recreate it (allow it with --delete-unmanaged-pods)"
+        allow = "" if settings.scheduled else " (allow it with --delete-unmanaged-pods)"
+        return f"pod {full_name(pod)} has no controller to recreate it{allow}"
     if _has(pod, "emptyDir") and not settings.delete_emptydir_data:
-        return f"pod {full_name(pod)} would lose the data in its emptyDir volume (allow it with --delete-emptydir-data)"
+        allow = "rebootSchedule.deleteEmptydirData" if settings.scheduled else "--delete-emptydir-data"
+        return f"pod {full_name(pod)} would lose the data in its emptyDir volume (allow it with {allow})"
     return ""
 
 

@@ -2,12 +2,18 @@
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
+
 import msgspec
+from kubefort.errors import KubefortError
 from kubefort.model import provided
 from kubefort.model.cluster import RunMode
 from kubefort.model.document import Document
 from kubefort.model.operation import ApplyArguments, ConfigureArguments, ConvertArguments
+from kubefort.model.reboot import drain_settings
 
+from kubefort_coordinator.cluster import cordon
 from kubefort_coordinator.cluster.addons import drift
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.engine.planner import Planner, Steps
@@ -19,6 +25,7 @@ _KINDS = {
     kind.name: kind
     for kind in (addons.KIND, convert.KIND, settings.KIND, load_balancer.KIND, store.KIND, service_pool.KIND)
 }
+_PODS_TIMEOUT_S = 5.0
 _ADDON_FIELDS = {"addons": "addons", "pod_network_manifests": "podNetworkManifests"}
 
 
@@ -64,9 +71,31 @@ def _check(operations: list[tuple[str, Document]], coordinator: Coordinator) -> 
         _KINDS[name].check(arguments, coordinator)
 
 
+async def _schedule_warnings(arguments: ApplyArguments, coordinator: Coordinator) -> tuple[str, ...]:
+    """Name the pods at which the file's reboot schedule would stop. Say nothing if the API does not answer."""
+    from kubefort.config import loader
+
+    cluster = coordinator.records.require_bootstrapped_cluster().cluster
+    schedule = loader.parse(arguments.content, arguments.name, cluster)[0].reboot_schedule
+    if schedule.windows:
+        with contextlib.suppress(KubefortError, TimeoutError):
+            async with asyncio.timeout(_PODS_TIMEOUT_S):
+                found = await cordon.blockers(coordinator, drain_settings(schedule))
+            return tuple(f"rebootSchedule will stop at a drain: {each}" for each in found)
+    return ()
+
+
 def _identity(arguments: ApplyArguments) -> bytes:
     """Return what makes two requests the same: the content of cluster.yaml and of the files that it names."""
     return arguments.content + "".join(arguments.stored.values()).encode()
 
 
-PLANNER = Planner("apply", ApplyArguments, plan, identity=_identity, predictable=True, precheck=drift.refresh)
+PLANNER = Planner(
+    "apply",
+    ApplyArguments,
+    plan,
+    identity=_identity,
+    predictable=True,
+    live_warnings=_schedule_warnings,
+    precheck=drift.refresh,
+)

@@ -44,7 +44,7 @@ def check(arguments: AdoptArguments, coordinator: Coordinator) -> None:
             f"{', '.join(host.name for host in taken)}: already adopted with different settings",
             "run `kfctl operation resume` to finish the adoption, then change the settings with `kfctl apply`",
         )
-    bootstrap.check_settings(arguments, coordinator)
+    bootstrap.check_settings(arguments, coordinator, new=False)
     coordinator.bundles.restore_tool(arguments.cluster.kubernetes_version)
     require_same_images(arguments, coordinator.bundles.artifacts(arguments.cluster.kubernetes_version))
 

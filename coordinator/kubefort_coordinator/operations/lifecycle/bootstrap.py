@@ -84,16 +84,16 @@ def check(arguments: BootstrapArguments, coordinator: Coordinator) -> None:
             f"a cluster already exists on {', '.join(used)}",
             "run `kfctl operation resume` to continue, or `kfctl reset` on each host to delete it",
         )
-    check_settings(arguments, coordinator)
+    check_settings(arguments, coordinator, new=True)
 
 
-def check_settings(arguments: BootstrapArguments, coordinator: Coordinator) -> None:
+def check_settings(arguments: BootstrapArguments, coordinator: Coordinator, *, new: bool) -> None:
     """Raise InvalidInput or Refused if the settings are invalid or the bundle lacks an artifact that they need."""
     if entries(arguments)[0].role != CONTROL_PLANE:
         raise Refused(
             f"{arguments.first} is the first host and must be a control-plane host", "change its role in cluster.yaml"
         )
-    problems = [each for each in validate(arguments.cluster, entries(arguments)) if each.severity == "error"]
+    problems = [each for each in validate(arguments.cluster, entries(arguments), new=new) if each.severity == "error"]
     if problems:
         raise InvalidInput("; ".join(map(str, problems)), "fix cluster.yaml and check it with `kfctl config validate`")
     require_no_host_address(coordinator, arguments.cluster.service_load_balancer)

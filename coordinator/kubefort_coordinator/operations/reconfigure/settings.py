@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import msgspec
+from kubefort.config.components import address_problems
 from kubefort.config.node_settings import change_errors, host_errors
 from kubefort.config.validation import validate
 from kubefort.errors import InvalidInput
@@ -125,7 +126,10 @@ def check(arguments: ConfigureArguments, coordinator: Coordinator) -> None:
         labels.check(LabelArguments(name, each), coordinator)
     coordinator.hosts.require_unpaused(*arguments.hosts)
     changed = _changed(arguments, record.cluster)
-    problems = [str(each) for each in validate(changed) if each.severity == "error"]
+    planes = [host.address for host in coordinator.hosts.control_planes()]
+    problems = [
+        str(each) for each in (*validate(changed), *address_problems(changed, planes)) if each.severity == "error"
+    ]
     for host in coordinator.hosts.members() if not problems else ():
         own = arguments.kubelets.get(host.name, host.kubelet)
         errors = host_errors(changed, host.role, own) if own != HostKubelet() else []

@@ -74,7 +74,7 @@ def resolve(arguments: RebootArguments, coordinator: Coordinator) -> RebootArgum
 
 def _may_require_reboot(coordinator: Coordinator, name: str) -> bool:
     session = coordinator.sessions.session(name)
-    return session.status is None or not session.connections or session.status.reboot_required != ""
+    return session.status is None or not session.connections or session.status.reboot_required != ()
 
 
 def check(arguments: RebootArguments, coordinator: Coordinator) -> None:

@@ -17,7 +17,7 @@ from typing import ClassVar
 from kubefort.errors import KubefortError, Unavailable
 from kubefort.model import reasons
 from kubefort.model.cluster import CONTROL_PLANE
-from kubefort.model.reboot import RebootArguments
+from kubefort.model.reboot import RebootArguments, drain_settings
 from kubefort.model.spec import RebootSpec
 from kubefort.model.status import NodeStatus
 from msgspec.structs import replace
@@ -76,7 +76,7 @@ class RebootNodes(Phase):
             return outcome
         states = {name: coordinator.records.require_host(name).reboot for name in self.hosts}
         unresolved = {name: state.unresolved for name, state in states.items() if state.boot_id and state.unresolved}
-        lines = [f"{name} still requires a reboot: {why}" for name, why in unresolved.items()]
+        lines = [f"{name} still requires a reboot: {', '.join(why)}" for name, why in unresolved.items()]
         return Done("\n".join(first_lines(lines)))
 
     async def _step(self, coordinator: Coordinator, name: str) -> str:
@@ -117,7 +117,7 @@ class RebootNodes(Phase):
         status = _status(coordinator, name)
         if status is None or (self.arguments.if_required and status.reboot_required is None):
             return self._limited(coordinator, name, f"the agent on {name} to report")
-        futile = self.arguments.scheduled and status.reboot_required == state.unresolved
+        futile = self.arguments.scheduled and state.is_unresolved(status)
         if self.arguments.if_required and (not status.reboot_required or futile):
             return _save(coordinator, name, replace(state, step="rebooted"))
         if not status.boot_id:
@@ -150,7 +150,7 @@ class RebootNodes(Phase):
         if wait or status is None or status.reboot_required is None:
             return self._limited(coordinator, name, wait or f"the agent on {name} to report")
         await cordon.release(coordinator, name)
-        unresolved = status.reboot_required if state.boot_id or not status.reboot_required else state.unresolved
+        unresolved = tuple(each for each in status.reboot_required if state.boot_id or each in state.unresolved)
         return _save(coordinator, name, replace(state, step="done", unresolved=unresolved, ended=coordinator.clock()))
 
     async def _health(self, coordinator: Coordinator, name: str, state: RebootState) -> str:
@@ -168,7 +168,10 @@ class RebootNodes(Phase):
         if not coordinator.sessions.session(name).connections:
             return self._limited(coordinator, name, f"the agent on {name} to connect")
         coordinator.timers.reset("reboot", name)
-        wait = await node_phases.drain_host(coordinator, name, self.arguments.drain)
+        drain = self.arguments.drain
+        if self.arguments.scheduled:  # read again, so that a resume follows a corrected cluster.yaml
+            drain = drain_settings(coordinator.records.require_cluster().cluster.reboot_schedule)
+        wait = await node_phases.drain_host(coordinator, name, drain)
         if coordinator.records.require_host(name).role == CONTROL_PLANE and "nodes" not in self.arguments.gate.ignored:
             # The gate was passed before the drain and the update, which may have taken hours.
             wait = wait or host_health.other_control_plane_healthy(coordinator, name)

@@ -114,19 +114,20 @@ class RebootState(Document, frozen=True):
     Attributes:
         request: What the host is asked to do now. Set only while the operation is running.
         boot_id: The boot that is to end, or "" if no reboot has been decided.
-        unresolved: Why the host still required a reboot right after its last one, or "".
+        unresolved: The reasons for which the host still required a reboot right after its last one.
         ended: When the host was last done, in seconds since 1970.
     """
 
     step: Literal["pending", "updating", "updated", "rebooting", "rebooted", "done"] = "pending"
     request: RebootSpec | None = None
     boot_id: str = ""
-    unresolved: str = ""
+    unresolved: tuple[str, ...] = ()
     ended: float = 0.0
 
     def is_unresolved(self, status: NodeStatus | None) -> bool:
-        """Return whether the host requires a reboot for a reason that its last reboot did not remove."""
-        return bool(self.unresolved) and status is not None and status.reboot_required == self.unresolved
+        """Return whether the host requires a reboot, but only for reasons that its last reboot did not remove."""
+        required = status.reboot_required if status else None
+        return bool(required) and all(each in self.unresolved for each in required or ())
 
 
 class Cordon(Document, frozen=True, forbid_unknown_fields=False):

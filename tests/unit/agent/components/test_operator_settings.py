@@ -9,6 +9,7 @@ import msgspec
 import pytest
 from kubefort.config.volumes import default_volumes
 from kubefort.kubeadm.certificates import certificates
+from kubefort.kubeadm.flags import HOST_ADDRESS
 from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS, RUN_MODES
 from kubefort.kubeadm.ports import of_host
 from kubefort.model.cluster import ComponentSettings, RunMode, Volume
@@ -19,6 +20,7 @@ from kubefort_agent.host import Host
 from kubefort_agent.host.facts import HostFacts
 from kubefort_agent.resources.volume_source import VolumeSource
 from kubefort_agent.runmodes import run, static_pod, systemd
+from msgspec.structs import replace
 
 from tests.support.agent.specs import make_context
 
@@ -86,6 +88,24 @@ def test_health_checks_follow_the_address(name: str, flags: dict[str, str], url:
     assert container["ports"][0]["containerPort"] == 9999
     assert 9999 in [port.number for port in of_host(made.spec)]
     assert [each.url for each in probes(made.spec) if each.component == name] == [url]
+
+
+@pytest.mark.parametrize("mode", RUN_MODES)
+@pytest.mark.parametrize(("address", "in_url"), [("10.30.0.11", "10.30.0.11"), ("fd00::11", "[fd00::11]")])
+@pytest.mark.parametrize("name", ["etcd", MANAGER, "kube-scheduler"])
+def test_each_host_listens_and_is_checked_at_its_address(name: str, address: str, in_url: str, mode: RunMode) -> None:
+    flag, value = ("listen-metrics-urls", "http://{}:2381") if name == "etcd" else ("bind-address", "{}")
+    made = context(name, extra_args={flag: value.format(HOST_ADDRESS)}, run_mode=mode)
+    made = Context(replace(made.spec, node=replace(made.spec.node, address=address)), made.facts)
+    built = component(name, made)
+    assert f"--{flag}={value.format(in_url if name == 'etcd' else address)}" in repr(run(built, mode, made))
+    assert built.liveness.host == address
+    assert [f"//{in_url}:{built.port}/" in each.url for each in probes(made.spec) if each.component == name] == [True]
+
+
+def test_api_server_follows_etcd_away_from_loopback() -> None:
+    made = context("etcd", extra_args={"listen-client-urls": f"https://{HOST_ADDRESS}:2379"})
+    assert dict(component(API, made).args)["etcd-servers"] == f"https://{made.spec.node.address}:2379"
 
 
 @pytest.mark.parametrize("mode", RUN_MODES)

@@ -52,6 +52,25 @@ async def test_facts_of_minimal_cgroup_v1_host(host: Host, place: Place) -> None
     assert (found.oom_restricted, found.containerd_version) == (True, "")
 
 
+@pytest.mark.parametrize(
+    ("release", "tools", "family"),
+    [
+        ("ID=openEuler", ("dnf", "dpkg"), "el"),
+        ("ID=deepin", ("dpkg",), "debian"),
+        ("ID=sl-micro", ("zypper",), "suse"),
+        ("ID='debian'", ("dnf", "dpkg"), "debian"),
+        ("ID=flatcar", (), "unknown"),
+    ],
+)
+async def test_tools_decide_the_family_of_an_unlisted_distribution(
+    host: Host, place: Place, binaries: FakeBinaries, release: str, tools: tuple[str, ...], family: str
+) -> None:
+    place("/etc/os-release", release)
+    for tool in tools:
+        binaries.add(tool)
+    assert (await facts.gather(host.root)).os_family == family
+
+
 async def test_gather_fails_if_containerd_version_command_fails(host: Host, binaries: FakeBinaries) -> None:
     binaries.add("containerd", "sys.exit('the disk is busy')")
     with pytest.raises(KubefortError, match="the disk is busy"):

@@ -179,6 +179,12 @@ async def test_new_host_checks_are_skipped_on_cluster_member(host: Host, monkeyp
     assert skipped == {"DirAvailable", "FileAvailable", "Port", "SubnetOverlap", "VirtualIP"}
 
 
+async def test_small_host_that_already_runs_is_adopted(host: Host, place: Place) -> None:
+    place("/proc/meminfo", "MemTotal: 1048576 kB\n")
+    specs = (msgspec.structs.replace(MASTER, adopted=each) for each in (False, True))
+    assert [named(await preflight(host, spec, ("Mem",)))["Mem"].severity for spec in specs] == ["error", "warning"]
+
+
 async def test_crashed_check_does_not_hide_other_results(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
     async def odd(host: Host, spec: NodeSpec) -> list[Check]:
         raise ValueError("an odd file")

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import msgspec
 import pytest
-from kubefort.model.cluster import Cluster, VirtualIP
+from kubefort.model.cluster import Cluster, ComponentSettings, VirtualIP
 from kubefort.model.spec import Node, NodeSpec
 from kubefort.model.vip import ObservedRouter, VipProbe
 from kubefort_agent.host import Host
@@ -54,6 +54,40 @@ async def test_ipv6_subnet_that_overlaps_a_route_is_reported(host: Host, place: 
     (check,) = await network.subnets(host, DUAL)
     assert all(fact in check.message for fact in ("pod subnet fd00:1::/56", "fd00:1::/64"))
     assert "ip -6 route" in check.hint
+
+
+async def test_parts_of_a_default_route_are_no_networks(host: Host, place: Place) -> None:
+    halves = "".join(f"wg0 {each} 00000000 0001 0 0 0 00000080 0 0 0\n" for each in ("00000000", "00000080"))
+    place("/proc/net/route", ROUTES + halves + "tun0 00000008 0100080A 0003 0 0 0 000000F8 0 0 0\n")
+    place("/proc/net/ipv6_route", route6("0", 1) + route6("8000", 1) + route6("2000", 3) + route6("fc00", 7))
+    assert await network.subnets(host, DUAL) == []
+    assert [check.severity for check in virtualip.outside_subnets(host, VIP)] == ["error"]
+
+
+@pytest.mark.parametrize(
+    ("route", "member", "severities"),
+    [
+        ("0001F40A 00000000 0001 0 0 0 00FFFFFF", "192.0.2.2", ["error"]),
+        ("0001F40A 00000000 0001 0 0 0 00FFFFFF", "10.244.1.11", ["warning"]),
+        ("0000000A 00000000 0001 0 0 0 000000FF", "192.0.2.2", ["error"] * 2),
+        ("0000000A 010200C0 0003 0 0 0 000000FF", "192.0.2.2", ["warning"] * 2),
+    ],
+    ids=["own-network", "cluster-runs-there", "wider-own-network", "wider-through-gateway"],
+)
+async def test_overlap_that_works_is_a_warning(
+    host: Host, place: Place, route: str, member: str, severities: list[str]
+) -> None:
+    place("/proc/net/route", f"{ROUTES}eth0 {route} 0 0 0\n")
+    spec = msgspec.structs.replace(WORKER, peers=(Node("cp", member, "control-plane"),))
+    assert [check.severity for check in await network.subnets(host, spec)] == severities
+
+
+async def test_listen_address_must_be_assigned_to_a_control_plane_host(host: Host, place: Place) -> None:
+    place("/proc/net/fib_trie", "           |-- 192.0.2.1\n              /32 host LOCAL\n")
+    for address, errors in (("192.0.2.1", 0), ("${KUBEFORT_HOST_ADDRESS}", 0), ("192.0.2.2", 1)):
+        components = {"kube-scheduler": ComponentSettings(extra_args={"bind-address": address})}
+        spec = msgspec.structs.replace(MASTER, cluster=Cluster("v1.36.2", components=components))
+        assert len(await network.own_address(host, spec)) == errors
 
 
 async def test_advertise_address_must_be_assigned_to_host(host: Host, place: Place) -> None:

@@ -148,21 +148,37 @@ async def test_zypper_updates_all_but_the_kept_packages(tmp_path: Path, binaries
         ("5.14.0-427.el9.x86_64", "0-rescue-9f1c", False),
         ("5.14.21-150500.55.7-default", "5.14.21-150500.55.19-default", True),
         ("6.9.1-arch1-1", "linux", False),
+        ("5.14.0-570.12.1.0.1.el9_6.x86_64", "5.15.0-302.167.6.el9uek.x86_64", False),
+        ("5.15.0-302.167.6.el9uek.x86_64", "5.15.0-303.171.5.2.el9uek.x86_64", True),
+        ("5.14.0-427.el9.x86_64", "6.1.90-1.el9.elrepo.x86_64", False),
+        ("4.18.0-513.el8.x86_64", "4.18.0-553.rt7.342.el8_10.x86_64", False),
+        ("4.18.0-513.5.1.rt7.307.el8_9.x86_64", "4.18.0-553.rt7.342.el8_10.x86_64", True),
+        ("5.10.0-60.18.0.50.oe2203.x86_64", "5.10.0-136.12.0.86.oe2203sp1.x86_64", True),
+        ("6.1.0-18-amd64", "6.12.32+bpo-amd64", True),
     ],
 )
 def test_newer_kernel(running: str, installed: str, newer: bool) -> None:
-    assert boot.newer_kernel(running, [running, installed]) == (installed if newer else "")
+    assert boot.newer_kernels(running, [running, installed]) == ([installed] if newer else [])
+
+
+async def test_a_reason_that_stays_hides_no_later_one(tmp_path: Path, binaries: Path) -> None:
+    check, seen = boot.RebootCheck(tmp_path, "6.1.0-9-amd64"), set[str]()
+    kernels = ("boot/vmlinuz-6.12.38+deb13-amd64", "boot/vmlinuz-6.1.0-18-amd64")
+    for name in (*kernels, "run/reboot-required", "run/reboot-required.pkgs"):
+        files.write(tmp_path / name, "libc6")
+        await check.refresh()
+        assert seen < (seen := {*(check.reasons() or ())})
 
 
 async def test_the_answer_is_unknown_from_a_change_until_the_next_check(tmp_path: Path, binaries: Path) -> None:
     binary(binaries, "dnf", "echo Updating Subscription Management repositories.; exit 1")
     files.write(tmp_path / "var/lib/rpm/rpmdb.sqlite", "1")
     check = boot.RebootCheck(tmp_path, "6.1.0-9-amd64")
-    assert (check.reason(), await check.refresh(), await check.refresh(), check.reason()) == (None, True, False, "")
+    assert (check.reasons(), await check.refresh(), await check.refresh(), check.reasons()) == (None, True, False, ())
     binary(binaries, "dnf", "echo '  * glibc'; exit 1")
     for name in ("var/lib/rpm/rpmdb.sqlite", "run/reboot-required", "boot/vmlinuz-6.1.0-18-amd64"):
-        before = check.reason()
+        before = check.reasons()
         files.write(tmp_path / name, "22")
-        assert (check.reason(), await check.refresh()) == (None, True)
-        assert check.reason() not in (None, "", before)
-    assert calls(binaries) == ["dnf needs-restarting -r"] * 2
+        assert (check.reasons(), await check.refresh()) == (None, True)
+        assert check.reasons() not in (None, (), before)
+    assert calls(binaries) == ["dnf needs-restarting -r"] * 4

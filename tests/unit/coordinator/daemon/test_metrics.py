@@ -66,7 +66,7 @@ def of(found: dict[str, float], host: str) -> dict[str, float]:
 
 async def test_each_state_of_a_host(coordinator: Coordinator) -> None:
     report(coordinator, "w-0002", observed_generation=0)
-    report(coordinator, "w-0003", conditions=(Condition("kubelet", False),), reboot_required="kernel")
+    report(coordinator, "w-0003", conditions=(Condition("kubelet", False),), reboot_required=("kernel",))
     report(coordinator, "w-0004", certificates=(CertificateState("etcd", "", "", 0, 9000, "another", 100),))
     coordinator.sessions.disconnected("w-0005")
     coordinator.publisher.update_host("w-0006", paused_until=time.time() + 600)

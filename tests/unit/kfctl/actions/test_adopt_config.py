@@ -6,13 +6,16 @@ from typing import Any
 
 import pytest
 import yaml
+from kfctl.actions.adopt import _settings
 from kfctl.actions.adopt_config import cluster_file
 from kubefort.config import loader
 from kubefort.config.loader import ClusterFile
 from kubefort.errors import Refused
+from kubefort.kubeadm.flags import HOST_ADDRESS
 from kubefort.model.cluster import Volume
 
 from tests.support.kfctl.kubeadm import found
+from tests.support.kubeadm.cases import fragment
 
 
 def read(**changes: Any) -> ClusterFile:
@@ -69,3 +72,34 @@ def test_external_etcd_has_external_ca() -> None:
 def test_unsupported_configuration_is_rejected(changes: dict[str, Any], words: str) -> None:
     with pytest.raises(Refused, match=words):
         cluster_file(found(**changes))
+
+
+def test_listen_addresses_become_each_hosts_own() -> None:
+    file = read(address="10.30.0.11", **fragment("bind-node-address"))
+    assert {name: each.extra_args for name, each in file.components.items()} == {
+        "etcd": {"listen-metrics-urls": f"http://{HOST_ADDRESS}:2381"},
+        "kube-controller-manager": {"bind-address": HOST_ADDRESS},
+        "kube-scheduler": {"bind-address": HOST_ADDRESS},
+    }
+
+
+@pytest.mark.parametrize(
+    "subnets",
+    [
+        fragment("hosts-inside-pod-subnet")["networking"],
+        {"serviceSubnet": "192.168.0.0/20"},
+        {"podSubnet": "10.96.0.0/16"},
+        {"podSubnet": "10.32.0.0/24"},
+        {"podSubnet": "10.32.0.0/16,fd00:1::/56"},
+        {"serviceSubnet": "172.0.0.0/8"},
+    ],
+    ids=["hosts-among-pods", "hosts-among-services", "overlap", "small", "families", "large"],
+)
+def test_subnets_that_a_new_cluster_may_not_have_are_adopted_with_a_warning(subnets: dict[str, str]) -> None:
+    networking = found().cluster["networking"] | subnets
+    state = found(address="192.168.1.11", **fragment("hosts-inside-pod-subnet") | {"networking": networking})
+    text = yaml.safe_dump(cluster_file(state))
+    file = _settings(text, None)
+    _, errors, warnings = loader.problems(text, "applied later", file.cluster())
+    assert (errors, any("Subnets" in each for each in warnings)) == ([], True)
+    assert "error" in {each.severity for each in loader.validate(file.cluster(), file.hosts, new=True)}

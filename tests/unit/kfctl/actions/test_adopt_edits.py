@@ -58,6 +58,12 @@ def test_unedited_pods_add_nothing() -> None:
     assert images(state) == ((SCHEDULER, "v1.35.6"),)
 
 
+def test_each_hosts_own_address_is_the_same_edit() -> None:
+    state = running(pod("cp1", "--bind-address=10.0.0.1"), pod("a", "--bind-address=10.0.0.2"))
+    assert read(cluster_file(state)).component(SCHEDULER).extra_args == {"bind-address": "${KUBEFORT_HOST_ADDRESS}"}
+    assert losses(state) == []
+
+
 def test_edits_on_all_hosts_are_kept() -> None:
     edits: dict[str, Any] = {
         "volumes": ({"name": "own", "hostPath": {"path": "/own", "type": "Directory"}},),

@@ -19,7 +19,7 @@ def cluster(*, scheduled: bool, unresolved: bool = False, last: OperationStatus 
     worker = host("w1", role="worker")
     assert worker.status is not None
     facts = Facts("w1", "m", worker.address, kernel="6.1.0-9-amd64", time=worker.last_seen)
-    status = replace(worker.status, facts=facts, booted=facts.time - 300, reboot_required="a newer kernel")
+    status = replace(worker.status, facts=facts, booted=facts.time - 300, reboot_required=("a newer kernel",))
     reboot = OperationState("reboot-2", "reboot", "Reboot w1", last, ())
     seen = overview(replace(worker, status=status, reboot_unresolved=unresolved), vip=False, operations=(reboot,))
     assert seen.cluster is not None

@@ -15,6 +15,7 @@ LOGS = "extraVolumes: [{name: log, hostPath: /log, mountPath: /log"
 REMAPPED = "extraVolumes: [{name: data, hostPath: /data, mountPath: /log}]"
 HIDDEN_FILE = "files: [{path: /log/a, content: ''}]"
 AUTHN = "extraArgs: {authentication-config: /etc/a.yaml}"
+OWN = "${KUBEFORT_HOST_ADDRESS}"
 
 
 def parsed(component: str, settings: str, more: str = "") -> ClusterFile:
@@ -86,7 +87,8 @@ def test_malformed_flags_are_reported_with_their_line(flags: str) -> None:
         (MANAGER, "allocate-node-cidrs: true", "allocate-node-cidrs"),
         (MANAGER, "secure-port: 0", "secure-port"),
         (MANAGER, "secure-port: 10250", "secure-port"),
-        (SCHEDULER, "bind-address: 10.0.0.1", "bind-address"),
+        (SCHEDULER, "bind-address: cp1.example", "bind-address"),
+        ("etcd", f"listen-peer-urls: 'https://0.0.0.0:2380,https://{OWN}:2380'", "listen-peer-urls"),
         (SCHEDULER, "config: /etc/kubernetes/pki/scheduler.yaml", "config"),
         ("etcd", "data-dir: /data", "data-dir"),
         ("etcd", "listen-client-urls: 'https://127.0.0.1:2379'", "listen-client-urls"),
@@ -114,6 +116,8 @@ def test_flag_is_rejected(component: str, flags: str, flag: str) -> None:
         (API, AUTHN, authentication("{enabled: false}"), "extraArgs.authentication-config"),
         (API, AUTHN, authentication("{enabled: true, conditions: [path: /livez]}"), "extraArgs.authentication-config"),
         (API, f"extraArgs: {{oidc-ca-file: /log/a}}, {REMAPPED}", HIDDEN_FILE, "extraArgs.oidc-ca-file"),
+        (API, f"extraArgs: {{bind-address: '{OWN}'}}", "vip: {address: 192.0.2.9}", "extraArgs.bind-address"),
+        (API, f"extraArgs: {{bind-address: '{OWN}'}}", "loadBalancer: local", "extraArgs.bind-address"),
         (MANAGER, "extraArgs: {node-cidr-mask-size: 12}", EXTERNAL, "podSubnets[0]"),
         (API, "patch: {containers: []}", "", "patch.containers"),
         (API, "patch: {spec: {hostNetwork: false}}", "", "patch.spec.hostNetwork"),
@@ -145,6 +149,14 @@ def test_setting_is_rejected(component: str, settings: str, more: str, path: str
         (API, container(API, "resources: {limits: {cpu: 250m, memory: 2Gi}}"), ""),
         (API, "extraArgs: {runtime-config: 'api/all=true,batch/v1=true'}", ""),
         (API, f"extraArgs: {{audit-policy-file: /log/a}}, {REMAPPED}", "files: [{path: /data/a, content: ''}]"),
+        (API, f"extraArgs: {{bind-address: '{OWN}', advertise-address: '{OWN}'}}", ""),
+        (API, "extraArgs: {enable-admission-plugins: 'NodeRestriction,AlwaysPullImages'}", ""),
+        (
+            API,
+            "extraArgs: {enable-admission-plugins: AlwaysPullImages, disable-admission-plugins: NodeRestriction}",
+            "",
+        ),
+        (MANAGER, "extraArgs: {controllers: '*,-bootstrapsigner,token-cleaner-controller'}", ""),
         (MANAGER, "extraArgs: {bind-address: 0.0.0.0, secure-port: 11257}", ""),
         (MANAGER, "extraArgs: {node-cidr-mask-size: 26}", f"{EXTERNAL}\npodSubnets: [10.1.0.0/25]"),
         ("etcd", "extraArgs: {listen-metrics-urls: 'http://0.0.0.0:9381', quota-backend-bytes: 8589934592}", ""),
@@ -165,6 +177,28 @@ def test_setting_is_accepted(component: str, settings: str, more: str) -> None:
 )
 def test_setting_that_starts_but_needs_care_is_a_warning(settings: str) -> None:
     assert [severity for severity, _ in found(API, settings)] == ["warning"]
+
+
+@pytest.mark.parametrize(
+    ("component", "flag", "value"),
+    [
+        (API, "enable-admission-plugins", "AlwaysPullImages"),
+        (API, "requestheader-allowed-names", "aggregator"),
+        (MANAGER, "controllers", "*,-ttl"),
+        (MANAGER, "cluster-signing-kubelet-serving-cert-file", "/etc/kubernetes/pki/ca.crt"),
+        ("etcd", "feature-gates", "StopGRPCServiceOnDefrag=true"),
+    ],
+)
+def test_flag_that_drops_a_default_is_a_warning(component: str, flag: str, value: str) -> None:
+    assert found(component, f"extraArgs: {{{flag}: '{value}'}}") == [("warning", f"extraArgs.{flag}")]
+
+
+@pytest.mark.parametrize(("planes", "severity"), [(1, "warning"), (3, "error")])
+def test_address_of_one_host_suits_only_a_single_control_plane(planes: int, severity: str) -> None:
+    hosts = ", ".join(f"{{name: cp{n}, role: control-plane, address: 10.0.0.{n + 1}}}" for n in range(planes))
+    file = parsed(SCHEDULER, "extraArgs: {bind-address: 10.0.0.1}", f"hosts: [{hosts}]")
+    problems = loader.validate(file.cluster("v1.34.3"), file.hosts)
+    assert [(each.severity, OWN in each.message) for each in problems] == [(severity, True)]
 
 
 @pytest.mark.parametrize(

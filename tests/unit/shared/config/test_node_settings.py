@@ -80,6 +80,24 @@ def test_patch_is_refused() -> None:
     assert found(components=components) == [("error", "components.kubelet.patch")]
 
 
+ONE_THRESHOLD = yaml.safe_load((REPOSITORY / "tests/data/cluster/one-eviction-threshold.cluster.yaml").read_text())
+
+
+def test_setting_that_drops_a_default_is_a_warning() -> None:
+    one, warning = ONE_THRESHOLD["kubelet"], [("warning", "kubelet.evictionHard")]
+    merging = one | {"mergeDefaultEvictionSettings": True}
+    disks = dict.fromkeys(("nodefs.available", "nodefs.inodesFree", "imagefs.available"), "0%")
+    flag = {"kubelet": ComponentSettings(extra_args={"eviction-hard": "memory.available<1Gi"})}
+    assert found(kubelet=one) == found(kubelet=merging, components=flag) == warning
+    assert found(kubelet=merging) == found(kubelet={"evictionHard": one["evictionHard"] | disks}) == []
+    assert warning[0] in found("v1.32.0", kubelet=merging)
+    assert found(hosts=(HostEntry("cp", "control-plane", kubelet=one),)) == [
+        ("warning", "hosts[0].kubelet.evictionHard")
+    ]
+    system = {"enforceNodeAllocatable": ["system-reserved"], "systemReservedCgroup": "/system.slice"}
+    assert found(kubelet=system) == [("warning", "kubelet.enforceNodeAllocatable")]
+
+
 def test_field_of_another_version_is_a_warning() -> None:
     assert found("v1.30.3", kubelet={"failCgroupV1": False}) == [("warning", "kubelet.failCgroupV1")]
     assert found("v1.37.0", kubelet={"somethingNew": 1}) == [("warning", "kubelet.somethingNew")]

@@ -11,17 +11,18 @@ import grpc.aio
 import pytest
 from kubefort.model import reasons
 from kubefort.model.cluster import RebootSchedule
-from kubefort.model.operation import ConfigureArguments, GateSettings, NodeArguments, OperationState
+from kubefort.model.operation import ApplyArguments, ConfigureArguments, GateSettings, NodeArguments, OperationState
 from kubefort.model.reboot import RebootArguments
 from kubefort.model.spec import NodeSpec
 from kubefort.model.status import NodeStatus, Pending
 from kubefort_coordinator.cluster import cordon
 from kubefort_coordinator.controllers.reboot_schedule import due
+from kubefort_coordinator.operations.apply.planner import PLANNER
 from msgspec.structs import replace
 
 from tests.support.coordinator.crash_injection import Killer, live_through
 from tests.support.coordinator.running import Running
-from tests.support.coordinator.upgrade import ALL_HOSTS, ENTRIES, cluster
+from tests.support.coordinator.upgrade import ALL_HOSTS, ENTRIES, cluster, pod
 
 
 @dataclass
@@ -53,7 +54,7 @@ class Machines:
             self.required[name] = self.after_boot.get(name, "")
         if name in self.dead and self.boot_id(name) != "boot-0":
             return replace(status, observed_generation=0)
-        return replace(status, boot_id=self.boot_id(name), reboot_required=self.required.get(name, ""))
+        return replace(status, boot_id=self.boot_id(name), reboot_required=(*self.required.get(name, "").split(),))
 
     def _record(self, action: str, name: str) -> None:
         cordoned = self.running.fakes.kubernetes.nodes[name]["spec"].get("unschedulable")
@@ -275,3 +276,43 @@ async def test_the_schedule_needs_a_window_and_health_and_never_loops(running: R
         now += 86400
         await until_idle()
     assert hosts.log[5:] == ["update cp-1"]
+
+
+async def test_the_schedule_reboots_a_pinned_host_only_for_a_new_reason(running: Running) -> None:
+    hosts = await machines(running, SMALL, w_1="kernel-a kernel-b")
+    coordinator, now = running.world.coordinator, 1_800_000_000.0
+    coordinator.clock = lambda: now
+    schedule = ConfigureArguments(reboot_schedule=RebootSchedule(("00:00-00:00",)))
+    await running.end((await running.start("configure", schedule)).id)
+    hosts.after_boot["w-1"] = "kernel-a kernel-b"
+    for required, reboots in (("kernel-a kernel-b", 1), ("kernel-b", 1), ("kernel-b glibc", 2)):
+        now += 86400
+        hosts.required["w-1"] = required
+        await hosts.report()
+        if (arguments := await due(coordinator)) is not None:
+            await hosts.run(arguments)
+        assert hosts.log == ["reboot w-1"] * reboots
+
+
+async def test_a_pod_that_stops_the_schedule_is_announced_and_the_named_setting_helps(running: Running) -> None:
+    hosts = await machines(running, SMALL, w_1="kernel")
+    coordinator, setting = running.world.coordinator, "rebootSchedule.deleteEmptydirData"
+
+    async def apply(allowed: bool) -> tuple[str, ...]:
+        schedule = f"{{windows: ['00:00-00:00'], deleteEmptydirData: {str(allowed).lower()}}}"
+        file = ApplyArguments("f", f"apiVersion: kubefort.dev/v1\nkind: Cluster\nrebootSchedule: {schedule}".encode())
+        for kind, arguments in PLANNER.plan(file, coordinator).operations:
+            assert (await running.end((await running.start(kind, arguments)).id)).status == "succeeded"
+        await hosts.report()
+        assert PLANNER.live_warnings is not None
+        return await PLANNER.live_warnings(file, coordinator)
+
+    assert await apply(False) == ()
+    running.fakes.kubernetes.pods.append(pod("metrics-server", "w-1", volumes=[{"emptyDir": {}}]))
+    assert ["metrics-server" in each and setting in each for each in await apply(False)] == [True]
+    arguments = await due(coordinator)
+    assert arguments is not None
+    state = await hosts.run(arguments)
+    assert (state.status, setting in state.error, hosts.log) == ("failed", True, [])
+    assert await apply(True) == ()
+    assert ((await hosts.resume(state.id)).status, hosts.log) == ("succeeded", ["reboot w-1"])
