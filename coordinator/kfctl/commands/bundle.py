@@ -149,6 +149,12 @@ def sign(directory: Path, key: Path, dry_run: bool, output: Output) -> None:
     help="cluster.yaml whose add-ons and load balancer to include the charts and images of.",
 )
 @click.option(
+    "--api-versions",
+    multiple=True,
+    metavar="GROUP/VERSION",
+    help="API that a chart needs and no add-on defines, as for helm template. Can be repeated.",
+)
+@click.option(
     "--base",
     type=click.Path(path_type=Path),
     metavar="DIR",
@@ -182,6 +188,7 @@ def sign(directory: Path, key: Path, dry_run: bool, output: Output) -> None:
 def create(
     version: str,
     cluster_file: Path | None,
+    api_versions: tuple[str, ...],
     base: Path | None,
     output_dir: Path | None,
     architecture: Architecture | None,
@@ -223,7 +230,7 @@ def create(
     from kfctl.bundle.registry import Reference
     from kfctl.output.formatting import print_result
 
-    config = Config.load(cluster_file) if cluster_file else None
+    config = Config.load(cluster_file, api_versions) if cluster_file else None
     existing = read_manifest(base) if base else None
     version = version or (existing.kubernetes_version if existing else "")
     version = version or (config.cluster.kubernetes_version if config else "")

@@ -9,7 +9,7 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Mapping
 
-from kubefort.model.document import Document
+from kubefort.model.document import Document, Object
 
 HELM = "helm"
 """The name of the binary artifact that installs charts. Only the coordinator gets it."""
@@ -78,6 +78,7 @@ class AddonArguments(Document, frozen=True):
         install: The names of the add-ons that are new, changed or incomplete. A repair uses only this field.
         remove: The names of the add-ons that are removed, for display.
         remove_pod_network: Whether the pod network may be deleted.
+        skip_delete_hooks: The names of the add-ons whose releases are uninstalled without their hooks.
     """
 
     addons: tuple[Addon, ...] = ()
@@ -85,6 +86,23 @@ class AddonArguments(Document, frozen=True):
     install: tuple[str, ...] = ()
     remove: tuple[str, ...] = ()
     remove_pod_network: bool = False
+    skip_delete_hooks: tuple[str, ...] = ()
+
+
+def api_versions_of(found: Object) -> list[str]:
+    """Return what a CRD or an APIService adds to Helm's Capabilities.APIVersions; nothing for other objects."""
+    spec = found.get("spec")
+    if not isinstance(spec, dict):
+        return []
+    if found.get("kind") == "APIService":
+        return [f"{spec.get('group')}/{spec.get('version')}"]
+    names, versions = spec.get("names"), spec.get("versions")
+    if found.get("kind") != "CustomResourceDefinition" or not isinstance(names, dict) or not isinstance(versions, list):
+        return []
+    served = (
+        f"{spec.get('group')}/{each.get('name')}" for each in versions if isinstance(each, dict) and each.get("served")
+    )
+    return [api for version in served for api in (version, f"{version}/{names.get('kind')}")]
 
 
 def substitute(text: str, variables: Mapping[str, str]) -> str:

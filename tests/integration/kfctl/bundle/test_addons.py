@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import shutil
 import subprocess
@@ -12,11 +13,14 @@ from typing import Any
 
 import pytest
 from click.testing import CliRunner, Result
+from kfctl.bundle.addons import Collector, Config
 from kfctl.bundle.create import own_architecture
 from kfctl.bundle.verify import verify
 from kfctl.main import cli
+from kubefort.errors import InvalidInput
 from kubefort.model.addons import Chart
 from kubefort.model.bundle import Manifest
+from kubefort.model.versions import parse
 from kubefort.system import files
 
 from tests.lab import artifacts
@@ -24,6 +28,7 @@ from tests.support.servers import mirror
 from tests.support.servers.images import TAG, assert_archive, push
 from tests.support.servers.registry import Reply, Request, Server, docker_registry, serving
 
+DATA = Path(__file__).parents[3] / "data/addons"
 OLD, NEW = "v1.34.3", "v1.35.6"
 PAUSE = {OLD: f"registry.k8s.io/pause:{TAG}", NEW: "registry.k8s.io/pause:amd64"}
 REPOSITORIES = ("etcd", "pause", "nginx", "init", "hook", "upgrade", "sub", "oci", "local", "plain", "listed", "pinned")
@@ -148,6 +153,32 @@ def test_every_kind_of_add_on_is_collected(world: World, tmp_path: Path) -> None
     assert (tmp_path / f"bundle/charts/{chart}.tgz").read_bytes() == world.served["/charts/web-1.0.0.tgz"]
     assert (tmp_path / "outer/charts/inner-1.0.0.tgz").exists()
     assert [ref("plain") in line for line in result.stderr.splitlines() if line.startswith("warning")] == [True]
+
+
+def images_of(file: Path, *api_versions: str) -> list[str]:
+    collector = Collector(Config.load(file, api_versions), parse(OLD), artifacts.helm(), file.parent, {}, print)
+    return [str(each) for each in collector.collect({}).images]
+
+
+def test_a_chart_finds_the_crds_of_an_earlier_addon() -> None:
+    assert images_of(DATA / "needs-crd.cluster.yaml") == []
+
+
+@pytest.mark.parametrize("source", ["later", "template", "crds", "own", "flag", "images", "nowhere"])
+def test_a_chart_finds_the_apis_that_it_would_find_in_the_cluster(tmp_path: Path, source: str) -> None:
+    api, crd = "toys.example.org/v1beta1/Toy", (DATA / "toy-crd.yaml").read_text()
+    has = f'(and (.Capabilities.APIVersions.Has "{api}") (.Capabilities.APIVersions.Has "apps/v1/Deployment"))'
+    write_chart(tmp_path / "toy", ["{{ if not " + has + ' }}{{ fail "no CRD" }}{{ end }}' + pod(ref("nginx"))])
+    write_chart(tmp_path / "other", [crd] if source == "template" else [])
+    for name, text in (("a", crd), ("b", crd.replace("toys", "games"))) if source in ("crds", "own") else ():
+        files.write(tmp_path / ("toy" if source == "own" else "other") / f"crds/{name}.yaml", text)
+    addons: list[dict[str, Any]] = [{"name": name, "chart": {"path": name}} for name in ("other", "toy")]
+    addons[1]["images"] = [ref("nginx")] if source == "images" else []
+    addons += [{"name": "later", "manifests": [str(DATA / "toy-crd.yaml")]}] if source == "later" else []
+    file = tmp_path / "cluster.yaml"
+    file.write_text(json.dumps({"apiVersion": "kubefort.dev/v1", "kind": "Cluster", "addons": addons}))
+    with pytest.raises(InvalidInput) if source == "nowhere" else contextlib.nullcontext():
+        assert images_of(file, *([api] if source == "flag" else [])) == [ref("nginx")]
 
 
 def test_a_bundle_is_extended_and_carried_to_the_next_version(world: World, tmp_path: Path) -> None:
