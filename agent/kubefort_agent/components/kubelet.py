@@ -12,7 +12,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from pathlib import Path
 
-import yaml
+from kubefort.config import kubectl_yaml
 from kubefort.kubeadm import hardening
 from kubefort.kubeadm import kubelet as settings
 from kubefort.kubeadm.addresses import endpoint, local_api, node_api
@@ -187,7 +187,7 @@ def _host_settings(context: Context) -> Iterator[Resource]:
 
 def document(content: Mapping[str, object]) -> bytes:
     """Serialize to YAML with sorted keys, as kubeadm does."""
-    return yaml.safe_dump(dict(content), default_flow_style=False, sort_keys=True).encode()
+    return kubectl_yaml.dump(dict(content)).encode()
 
 
 def digest(*contents: bytes) -> str:

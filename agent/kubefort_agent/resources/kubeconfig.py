@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import yaml
+from kubefort.config import kubectl_yaml
 from kubefort.kubeadm.certificates import Certificate
 from kubefort.system import files
 
@@ -103,7 +104,7 @@ class Kubeconfig(Resource):
         certificate, key = b"", b""
         if not self.uses_pem_file:
             certificate, key = await self._credentials(host, ca)
-        text = yaml.safe_dump(self.document(ca, certificate, key), sort_keys=False)
+        text = kubectl_yaml.dump(self.document(ca, certificate, key), sort_keys=False)
         files.write(host.path(self.path), text, 0o600)
 
     async def _credentials(self, host: Host, ca: bytes) -> tuple[bytes, bytes]:

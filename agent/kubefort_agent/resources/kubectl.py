@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import yaml
-from kubefort.config import kubectl
+from kubefort.config import kubectl, kubectl_yaml
 from kubefort.errors import KubefortError
 from kubefort.system import files
 from kubefort.system.paths import KUBERNETES
@@ -53,7 +53,7 @@ class KubectlConfig(Resource):
             config["clusters"][0]["cluster"]["server"] = self.server
         except (yaml.YAMLError, LookupError, TypeError) as error:
             raise KubefortError(f"{ADMIN} is not a valid kubeconfig") from error
-        return yaml.safe_dump(config, sort_keys=False)
+        return kubectl_yaml.dump(config, sort_keys=False)
 
     async def apply(self, host: Host) -> None:
         content = self._content(host)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-import yaml
+from kubefort.config import kubectl_yaml
 from kubefort.kubeadm.names import READ_AT_START, RESTARTED_AT
 from kubefort.model.log import LogQuery
 
@@ -37,7 +37,7 @@ async def restarts(component: str, root: Path) -> int:
 
 def resources(component: Component, context: Context, replaces: tuple[str, ...]) -> tuple[Resource, ...]:
     """Return the static pod that runs the component."""
-    content = yaml.safe_dump(manifest(component, context), default_flow_style=False, sort_keys=True, width=1_000_000)
+    content = kubectl_yaml.dump(manifest(component, context))
     return (
         StaticPod(
             component.name,

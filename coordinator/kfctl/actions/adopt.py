@@ -10,7 +10,7 @@ from pathlib import Path
 import click
 import msgspec
 import yaml
-from kubefort.config import loader
+from kubefort.config import kubectl_yaml, loader
 from kubefort.config.loader import ClusterFile
 from kubefort.errors import InvalidInput, Refused
 from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS
@@ -72,7 +72,7 @@ async def adopt(options: AdoptOptions, timeout: float, dry_run: bool, output: Ou
     this_host.require_root("adopt")
     bundles.require_for_this_host(options.bundles)
     found, host = await _read_cluster(), this_host.hostname()
-    text = yaml.safe_dump(cluster_file(found), sort_keys=False)
+    text = kubectl_yaml.dump(cluster_file(found), sort_keys=False)
     if dry_run and options.cluster_file is None:
         warnings = [*loader.problems(text, "cluster.yaml")[1], *(loss.message for loss in losses(found))]
         for warning in warnings:

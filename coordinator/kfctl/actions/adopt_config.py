@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 import msgspec
-import yaml
+from kubefort.config import kubectl_yaml
 from kubefort.errors import Refused
 from kubefort.kubeadm.addresses import API_PORT, host_port, split_endpoint
 from kubefort.kubeadm.certificates import CA_FILES
@@ -45,8 +45,8 @@ class KubeadmState:
     def document(self, name: str, key: str) -> Object:
         """Parse the YAML under `key` in a ConfigMap. Raises Refused if it is missing or invalid."""
         try:
-            return dict(yaml.safe_load(self.maps[name][key]))
-        except (KeyError, TypeError, ValueError, yaml.YAMLError) as error:
+            return dict(kubectl_yaml.documents(self.maps[name][key])[0])
+        except (LookupError, TypeError, ValueError) as error:
             raise Refused(
                 f"cannot read {key} from ConfigMap kube-system/{name}",
                 "check that the cluster was created by kubeadm; no other can be adopted",

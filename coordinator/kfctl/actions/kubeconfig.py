@@ -6,6 +6,7 @@ import base64
 from pathlib import Path
 
 import yaml
+from kubefort.config import kubectl_yaml
 from kubefort.pki import identity
 
 from kfctl.api.client import connect
@@ -29,7 +30,7 @@ def render(cluster: str, server: str, ca: str, certificate: str, key: str) -> st
         "preferences": {},
         "users": [{"name": USER, "user": {"client-certificate-data": data(certificate), "client-key-data": data(key)}}],
     }
-    return yaml.safe_dump(document, sort_keys=False, width=10**6)
+    return kubectl_yaml.dump(document, sort_keys=False)
 
 
 def cas(kubeconfig: bytes) -> list[str]:

@@ -17,6 +17,7 @@ from typing import Any, Literal
 
 import yaml
 
+from kubefort.config import kubectl_yaml
 from kubefort.errors import KubefortError
 from kubefort.system import files, paths
 from kubefort.system.process import CommandFailed, run
@@ -131,7 +132,7 @@ def _edit_file(link: Path, action: Action, name: str, source: str) -> bool:
         if link.is_symlink() or any(value for key, value in after.items() if key not in ("apiVersion", "kind")):
             if not link.parent.is_dir():
                 link.parent.mkdir(0o700)
-            files.write(path, yaml.safe_dump(after, sort_keys=False, width=10**6), 0o600)
+            files.write(path, kubectl_yaml.dump(after, sort_keys=False), 0o600)
         else:
             files.remove(path)
             with contextlib.suppress(OSError):

@@ -1,4 +1,4 @@
-"""Read YAML or JSON the way kubectl does (sigs.k8s.io/yaml over go-yaml v2), into JSON values.
+"""Read and write YAML the way kubectl, Helm and the Kubernetes components do (sigs.k8s.io/yaml over go-yaml v2).
 
 PyYAML parses the text, but its types differ from kubectl's. For kubectl, `=`, `2024-01-01` and `1:30` are strings, `y`
 and `n` are booleans, `1e3` and `0o17` are numbers, keys become strings, and an anchor may be defined again.
@@ -42,6 +42,23 @@ def documents(content: str) -> list[Any]:
         raise ValueError(str(error)) from error
 
 
+def dump(data: object, *, sort_keys: bool = True) -> str:
+    """Return YAML that means `data` to kubectl, and to PyYAML, which by itself would not quote "n" or "1e3"."""
+    return yaml.dump(data, Dumper=_Dumper, sort_keys=sort_keys, default_flow_style=False, width=1_000_000)
+
+
+class _Dumper(yaml.SafeDumper):
+    def ignore_aliases(self, data: object) -> bool:
+        return True
+
+    def represent_str(self, data: str) -> yaml.ScalarNode:
+        is_plain = not _NOT_FINITE.fullmatch(data) and isinstance(_plain(data), str)
+        return self.represent_scalar(f"{_TAG}str", data, None if is_plain else "'")
+
+
+_Dumper.add_representer(str, _Dumper.represent_str)
+
+
 def _json_stream(content: str) -> Iterator[Any]:
     decoder = json.JSONDecoder()
     while content := content.lstrip():
@@ -79,7 +96,7 @@ class _Reader:
         elif isinstance(event, yaml.MappingStartEvent):
             value = self._mapping()
         else:
-            value = _scalar(event)
+            value = scalar(event)
         if event.anchor:
             self._anchors[event.anchor] = value, self._count - before
         return value
@@ -99,18 +116,28 @@ class _Reader:
                         raise ValueError(f"line {line}: only mappings can be merged")
                     found |= each
             elif isinstance(key, (str, int, float)):
-                found[key if isinstance(key, str) else json.dumps(key)] = value
+                found[key_text(key)] = value
             else:
                 raise ValueError(f"line {line}: a key must be a string, a number or a boolean")
         return found
 
 
-def _scalar(event: yaml.ScalarEvent) -> Any:
+def key_text(key: object) -> str:
+    """Return the JSON key for a YAML key: `on` becomes "true"."""
+    return key if isinstance(key, str) else json.dumps(key)
+
+
+def scalar(event: yaml.ScalarEvent) -> Any:
+    """Return the JSON value of a scalar. Raises ValueError."""
     text = event.value
     if event.tag == f"{_TAG}binary":
         return base64.b64decode(text).decode(errors="replace")
     if event.tag not in _TYPED and (event.tag or event.style):
         return text
+    return _plain(text)
+
+
+def _plain(text: str) -> Any:
     if text in _CONSTANTS:
         return _CONSTANTS[text]
     if _NOT_FINITE.fullmatch(text):

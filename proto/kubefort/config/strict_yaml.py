@@ -2,6 +2,8 @@
 
 These are rejected, with line and column: aliases, duplicate keys, merge keys, tags, non-scalar keys, multiple
 documents, files over 1 MiB, and deep nesting.
+
+Scalars mean what they mean to kubectl and Helm, because cluster.yaml carries values, patches and settings for them.
 """
 
 from __future__ import annotations
@@ -13,10 +15,13 @@ from typing import Any, NamedTuple
 
 import yaml
 
+from kubefort.config import kubectl_yaml
 from kubefort.errors import InvalidInput
 
 MAX_BYTES = 1 << 20
 MAX_DEPTH = 40
+_HELM_VALUES = re.compile(r"addons\[\d+\]\.values\b")
+"""The paths at which keys have types too, as in a values file. Elsewhere, a key is the text that was written."""
 _PLAIN = {f"tag:yaml.org,2002:{name}" for name in ("null", "bool", "int", "float", "str", "timestamp", "map", "seq")}
 
 
@@ -92,7 +97,10 @@ class _Rejected(Exception):
 
 
 class _Loader(yaml.SafeLoader):
-    depth = 0
+    def __init__(self, text: str) -> None:
+        super().__init__(text)
+        self.depth = 0
+        self.events: dict[yaml.Node | None, Any] = {}  # the event with which each node starts
 
     def compose_node(self, parent: yaml.Node | None, index: int) -> yaml.Node | None:
         event = self.peek_event()  # type: ignore[no-untyped-call]
@@ -102,7 +110,9 @@ class _Loader(yaml.SafeLoader):
             raise _Rejected(event.start_mark, f"nested more than {MAX_DEPTH} levels deep")
         self.depth += 1
         try:
-            return super().compose_node(parent, index)
+            node = super().compose_node(parent, index)
+            self.events[node] = event
+            return node
         finally:
             self.depth -= 1
 
@@ -120,18 +130,19 @@ class _Reader:
 
     def value(self, node: yaml.Node, path: str) -> Any:
         self.values[path] = Position(node.start_mark.line + 1, node.start_mark.column + 1)
-        if node.tag not in _PLAIN:
+        if self.loader.events[node].tag and node.tag not in _PLAIN:
             raise _Rejected(node.start_mark, f"tag {node.tag} is not allowed")
         if isinstance(node, yaml.MappingNode):
             return self.mapping(node, path)
         if isinstance(node, yaml.SequenceNode):
             return [self.value(item, child(path, number)) for number, item in enumerate(node.value)]
         self.texts[path] = node.value
-        if node.tag.endswith(":timestamp"):
-            return node.value
+        return self.scalar(node)
+
+    def scalar(self, node: yaml.Node) -> Any:
         try:
-            return self.loader.construct_object(node)
-        except (ValueError, LookupError) as error:  # LookupError: text that does not match its tag, such as `!!bool x`
+            return kubectl_yaml.scalar(self.loader.events[node])
+        except ValueError as error:
             raise _Rejected(node.start_mark, f"invalid value: {error}") from error
 
     def mapping(self, node: yaml.MappingNode, path: str) -> dict[str, Any]:
@@ -141,7 +152,7 @@ class _Reader:
                 raise _Rejected(key_node.start_mark, "merge keys (<<) are not allowed", "repeat the values instead")
             if not isinstance(key_node, yaml.ScalarNode):
                 raise _Rejected(key_node.start_mark, "a key must be a string")
-            key = str(key_node.value)
+            key = kubectl_yaml.key_text(self.scalar(key_node) if _HELM_VALUES.match(path) else key_node.value)
             here = child(path, key)
             place = Position(key_node.start_mark.line + 1, key_node.start_mark.column + 1)
             if key in result:

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import msgspec
 import pytest
-from kubefort.config import loader, strict_yaml
+from kubefort.config import kubectl_yaml, loader, strict_yaml
 from kubefort.config.loader import ClusterFile
 from kubefort.config.template import DEFAULTS
 from kubefort.errors import InvalidInput
@@ -45,7 +45,7 @@ REFUSED = [
     ("a: [1\nb: 2\n", "f:2:"),
     ("? [a]\n: 1\n", "f:1:3: a key must be a string"),
     ("[" * 100, "f:1:41: nested more than 40 levels deep"),
-    ("a: " + "9" * 5000, "f:1:4: invalid value"),
+    ("a: .inf", "f:1:4: invalid value"),
     (b"a: \xff", "f: not UTF-8"),
     ("a: \x07", "f: "),
     ("#" * (strict_yaml.MAX_BYTES + 1), "f: larger than 1 MiB"),
@@ -75,6 +75,38 @@ def test_all_value_types_are_parsed() -> None:
         "e": "2026-11-30",
         "f": ["x", {"g": "h: i"}],
     }
+
+
+SCALARS = {
+    **{text: text for text in ("22:00", "5:30", "1:30.5", "52:54:00:12:34:56", "=", "<<", "2026-11-30")},
+    "n": False,
+    "Y": True,
+    "1e3": 1000,
+    "0o17": 15,
+    "0644": 420,
+    "08": 8,
+    "'n'": "n",
+    "!!str 1": "1",
+}
+
+
+@pytest.mark.parametrize("text", SCALARS)
+def test_data_for_other_programs_means_what_it_means_to_them(text: str) -> None:
+    data = f"\n      key: {text}\n"
+    content = f"kubelet:{data}kubeProxy:{data}components:\n  etcd:\n    patch:{data}addons:\n  - values:{data}"
+    found, expected = strict_yaml.parse(content, "f").data, {"key": SCALARS[text]}
+    assert found["kubelet"] == found["kubeProxy"] == found["components"]["etcd"]["patch"] == expected
+    assert found["addons"][0]["values"] == expected
+
+
+def test_keys_have_types_only_in_helm_values() -> None:
+    found = strict_yaml.parse("labels: {on: a}\naddons: [{values: {a: {on: b, 'off': c}}}]", "f").data
+    assert found == {"labels": {"on": "a"}, "addons": [{"values": {"a": {"true": "b", "off": "c"}}}]}
+
+
+def test_strings_stay_strings_in_the_files_that_are_written() -> None:
+    data = {text: text for text in (*SCALARS, "", ".inf", "+_1", "1_0e1")}
+    assert kubectl_yaml.documents(kubectl_yaml.dump(data)) == [data]
 
 
 def test_template_lists_every_setting_with_its_default() -> None:

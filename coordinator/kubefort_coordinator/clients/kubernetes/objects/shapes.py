@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-import yaml
+from kubefort.config import kubectl_yaml
 from kubefort.errors import InvalidInput
 from kubefort.model.document import Object
 from kubefort.model.spec import Artifact
@@ -20,7 +20,7 @@ NODES = "system:nodes"
 
 def to_yaml(document: object) -> str:
     """Serialize with sorted keys, so that applying the same document again changes nothing."""
-    return yaml.safe_dump(document, sort_keys=True, default_flow_style=False)
+    return kubectl_yaml.dump(document)
 
 
 def image(artifacts: Sequence[Artifact], name: str) -> str:
