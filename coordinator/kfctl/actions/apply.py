@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from pathlib import Path
 
 import click
@@ -18,10 +19,21 @@ from kfctl.output.formatting import echo_json
 from kfctl.output.progress import reporter
 
 
-async def show(config: Path, file: Path, output: Output, remove_pod_network: bool = False) -> bool:
+@dataclass(frozen=True)
+class Consent:
+    """The flags that allow a removal which the coordinator would otherwise refuse."""
+
+    remove_pod_network: bool = False
+    skip_delete_hooks: tuple[str, ...] = ()
+
+
+NO_CONSENT = Consent()
+
+
+async def show(config: Path, file: Path, output: Output, consent: Consent = NO_CONSENT) -> bool:
     """Print the changes that the file would make and the operations that make them. Return whether there are any."""
     async with connect(config) as client:
-        plan = await send(client, file, dry_run=True, remove_pod_network=remove_pod_network)
+        plan = await send(client, file, dry_run=True, consent=consent)
     if output == "json":
         echo_json({"differences": plan.differences, "operations": plan.operations})
     else:
@@ -29,10 +41,10 @@ async def show(config: Path, file: Path, output: Output, remove_pod_network: boo
     return bool(plan.operations)
 
 
-async def apply(config: Path, file: Path, timeout: float, output: Output, remove_pod_network: bool = False) -> None:
+async def apply(config: Path, file: Path, timeout: float, output: Output, consent: Consent = NO_CONSENT) -> None:
     """Apply the file and follow the operations, which continue if kfctl exits. Raises KubefortError if one fails."""
     async with connect(config) as client:
-        plan = await send(client, file, dry_run=False, remove_pod_network=remove_pod_network)
+        plan = await send(client, file, dry_run=False, consent=consent)
         if plan.operations:
             await follow_queue(client, plan.operations[0].id, timeout, output, warn_first=True)
     status = "applied" if plan.operations else "unchanged"
@@ -40,7 +52,7 @@ async def apply(config: Path, file: Path, timeout: float, output: Output, remove
     reporter(output).result(text, status=status, differences=plan.differences)
 
 
-async def send(client: Client, file: Path, *, dry_run: bool, remove_pod_network: bool = False) -> Plan:
+async def send(client: Client, file: Path, *, dry_run: bool, consent: Consent = NO_CONSENT) -> Plan:
     """Store the files that cluster.yaml names, and return the plan. Unless `dry_run` is set, start it."""
     content = loader.read(file)
     overview = await client.overview(NO_HOSTS)
@@ -50,7 +62,8 @@ async def send(client: Client, file: Path, *, dry_run: bool, remove_pod_network:
     parsed, _ = loader.parse(content, str(file), current)
     addons = addon_files.read(replace(parsed, pod_network=(current or parsed).pod_network), file.parent)
     stored = await client.store_files(provided.read(parsed, file.parent, current) | addons, dry_run)
-    plan = await client.start_plan("apply", ApplyArguments(str(file), content, stored, remove_pod_network), dry_run)
+    arguments = ApplyArguments(str(file), content, stored, consent.remove_pod_network, consent.skip_delete_hooks)
+    plan = await client.start_plan("apply", arguments, dry_run)
     for warning in plan.warnings:
         click.echo(f"warning: {warning}", err=True)
     return plan

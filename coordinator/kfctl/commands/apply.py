@@ -16,12 +16,24 @@ from kfctl.cli.options import Output, config_of, mutating, output_option, run, t
 @click.option(
     "--remove-pod-network", is_flag=True, help="Allow the removal of the add-on that provides the pod network."
 )
+@click.option(
+    "--skip-delete-hooks",
+    multiple=True,
+    metavar="ADDON",
+    help="Remove this add-on without running its chart's delete hooks. Can be repeated.",
+)
 @timeout_option("60m")
 @mutating()
 @output_option
 @click.pass_context
 def command(
-    context: click.Context, file: Path, remove_pod_network: bool, timeout: float, dry_run: bool, output: Output
+    context: click.Context,
+    file: Path,
+    remove_pod_network: bool,
+    skip_delete_hooks: tuple[str, ...],
+    timeout: float,
+    dry_run: bool,
+    output: Output,
 ) -> None:
     """Apply a changed cluster.yaml to the running cluster.
 
@@ -42,10 +54,10 @@ def command(
       # Apply the changes
       kfctl apply -f cluster.yaml
     """
-    from kfctl.actions.apply import apply, show
+    from kfctl.actions.apply import Consent, apply, show
 
-    config = config_of(context)
+    config, consent = config_of(context), Consent(remove_pod_network, skip_delete_hooks)
     if dry_run:
-        run(show(config, file, output, remove_pod_network))
+        run(show(config, file, output, consent))
     else:
-        run(apply(config, file, timeout, output, remove_pod_network))
+        run(apply(config, file, timeout, output, consent))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import contextlib
+import secrets
 import shutil
 import tempfile
 from collections.abc import Iterator, Mapping, Sequence
@@ -17,7 +18,8 @@ from kubefort.system import files, process
 
 WORKSPACE = "helm-workspace"
 """The directory, in the coordinator's, in which helm runs."""
-DESCRIPTION = "Installed by Kubefort"
+_OWN_PREFIX = f"{secrets.token_hex(4)}-"
+"""What the directories of this process start with. A plan can run helm while an operation does."""
 _PULL_TIMEOUT_S = 120.0
 _HISTORY = 5
 
@@ -58,17 +60,21 @@ class Helm:
         await self._run(*pull_arguments(chart, target), env=proxy)
         return next(target.iterdir())
 
-    async def template(self, name: str, namespace: str, version: str, api_versions: Sequence[str]) -> str:
-        """Return the chart's manifest for a Kubernetes version, rendered without the cluster."""
-        known = (f"--kube-version={version}", *(f"--api-versions={each}" for each in api_versions))
-        return await self._run("template", name, *self._chart, f"--namespace={namespace}", "--no-hooks", *known)
+    async def template(self, name: str, namespace: str, version: str, apis: Sequence[str], *, upgrade: bool) -> str:
+        """Return the chart's objects and hooks for a Kubernetes version, rendered without the cluster."""
+        known = (f"--kube-version={version}", *(f"--api-versions={each}" for each in apis))
+        command = ("template", name, *self._chart, f"--namespace={namespace}", *known)
+        if upgrade:
+            with contextlib.suppress(HelmFailed):  # some charts need their secrets from the cluster for an upgrade
+                return await self._run(*command, "--is-upgrade")
+        return await self._run(*command)
 
-    async def upgrade(self, name: str, namespace: str, timeout_s: float) -> None:
+    async def upgrade(self, name: str, namespace: str, timeout_s: float, description: str) -> None:
         """Install or upgrade a release with exactly the loaded values. Wait for its hooks, but not its workloads."""
         flags = [f"--namespace={namespace}", f"--timeout={timeout_s:.0f}s", f"--history-max={_HISTORY}"]
         if not (await self._run("version", "--template={{.Version}}")).startswith("v3."):
             flags.append("--server-side=false")  # as Helm 3 does, so that a release can pass between the two
-        flags += ["--install", "--reset-values", f"--description={DESCRIPTION}"]
+        flags += ["--install", "--reset-values", f"--description={description}"]
         await self._run("upgrade", name, *self._chart, *flags, timeout=timeout_s + 60)
 
     async def uninstall(self, name: str, namespace: str, timeout_s: float, *, hooks: bool) -> None:
@@ -93,9 +99,10 @@ class Helm:
 @contextlib.contextmanager
 def session(binary: Path, directory: Path) -> Iterator[Helm]:
     """Yield helm with a private directory under `directory`. Also deletes what a killed coordinator left there."""
-    shutil.rmtree(directory / WORKSPACE, ignore_errors=True)
     files.make_directory(directory / WORKSPACE, 0o700)
-    private = tempfile.mkdtemp(dir=directory / WORKSPACE)
+    for left in (each for each in (directory / WORKSPACE).iterdir() if not each.name.startswith(_OWN_PREFIX)):
+        shutil.rmtree(left, ignore_errors=True)
+    private = tempfile.mkdtemp(prefix=_OWN_PREFIX, dir=directory / WORKSPACE)
     try:
         yield Helm(binary, Path(private))
     finally:

@@ -43,6 +43,7 @@ class Kind:
         ended: Updates the coordinator state when the operation ends, whether or not it succeeded.
         warnings: Returns what an operator should know before the operation starts.
         live_warnings: Returns additional warnings for a dry run, which require querying the cluster.
+        details: Returns additional differences for the preview of a plan, which require querying the cluster.
     """
 
     name: str
@@ -64,3 +65,4 @@ class Kind:
     ended: Callable[[Coordinator], None] = lambda coordinator: None
     warnings: Callable[[Any, Coordinator], tuple[str, ...]] = lambda arguments, coordinator: ()
     live_warnings: Callable[[Any, Coordinator], Awaitable[tuple[str, ...]]] = _nothing
+    details: Callable[[Any, Coordinator], Awaitable[tuple[str, ...]]] = _nothing

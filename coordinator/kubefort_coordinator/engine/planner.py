@@ -55,6 +55,7 @@ async def preview(planner: Planner, arguments: Document, runner: Runner, coordin
     """Return the plan without changing anything. Raises Refused or InvalidInput if `start` would."""
     steps = planner.plan(arguments, coordinator)
     states: list[OperationState] = []
+    differences = steps.differences
     for name, step in steps.operations:
         kind = runner.kind(name)
         if states:
@@ -70,7 +71,8 @@ async def preview(planner: Planner, arguments: Document, runner: Runner, coordin
             first = runner.begin(name, step, dry_run=True)
             warnings = (*first.warnings, *await kind.live_warnings(step, coordinator))
             states.append(msgspec.structs.replace(first, warnings=warnings))
-    return Plan(tuple(states), steps.differences, steps.warnings)
+        differences += await kind.details(step, coordinator)
+    return Plan(tuple(states), differences, steps.warnings)
 
 
 def start(

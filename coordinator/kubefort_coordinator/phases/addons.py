@@ -2,27 +2,32 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
 from typing import ClassVar
 
 from kubefort.errors import KubefortError, Unavailable
 from kubefort.model import health
 from kubefort.model.addons import Addon
+from kubefort.model.text import abridged
 from msgspec.structs import replace
 
 from kubefort_coordinator.clients.kubernetes import workloads
-from kubefort_coordinator.clients.kubernetes.client import NotServed
+from kubefort_coordinator.clients.kubernetes.client import NotServed, Unexplained
 from kubefort_coordinator.cluster import stored_files
-from kubefort_coordinator.cluster.addons import charts, content, manifests
+from kubefort_coordinator.cluster.addons import charts, content, drift, manifests
 from kubefort_coordinator.cluster.addons.prune import Pruning, require_network_kept
 from kubefort_coordinator.cluster.health import addons as addon_health
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.engine.phase import DONE, Done, Outcome, Phase, Wait
+from kubefort_coordinator.state.records.addons import ObjectRef
+from kubefort_coordinator.util.text import format_names
 
 POLL_INTERVAL_S = 1.0
 NOT_SERVED_TIMEOUT_S = 30.0
 """How long to wait for a kind, whose CRD may have been created a moment ago."""
+UNEXPLAINED_TIMEOUT_S = 2.0
+"""If dry runs of an object fail in the same way for this long, although it can be read, the object is the cause."""
 _HINT = "fix the add-on or remove it from cluster.yaml, then run `kfctl apply -f cluster.yaml`"
 
 
@@ -46,10 +51,9 @@ class _AddonPhase(Phase):
 
 @dataclass(frozen=True)
 class InstallAddon(_AddonPhase):
-    """Install or change an add-on."""
+    """Install or change an add-on. If it is installed and has only lost objects, create those and nothing else."""
 
     name: ClassVar[str] = "install-addon"
-    repair: ClassVar[bool] = False
 
     @property
     def title(self) -> str:
@@ -59,48 +63,70 @@ class InstallAddon(_AddonPhase):
         if (addon := self._find(coordinator)) is None:
             return DONE
         self._elapsed(coordinator)
-        if not self.repair:
-            position = coordinator.records.require_cluster().cluster.all_addons.index(addon)
-            record = content.record_of(coordinator, addon)
-            coordinator.records.put_addon(replace(record, applied="", ready=False, position=position))
         try:
-            if addon.chart:
-                await charts.install(coordinator, addon)
-            else:
-                await manifests.install(coordinator, addon, only_missing=self.repair)
+            await self._install(coordinator, addon)
         except KubefortError as error:
-            message = content.without_secrets(coordinator, addon, error.message)
-            unknown = isinstance(error, NotServed) and self._elapsed(coordinator, message) > NOT_SERVED_TIMEOUT_S
-            if isinstance(error, Unavailable) and not unknown and self._elapsed(coordinator) < addon.timeout_seconds:
+            message = _describe(coordinator, addon, error)
+            patience = {NotServed: NOT_SERVED_TIMEOUT_S, Unexplained: UNEXPLAINED_TIMEOUT_S}.get(type(error))
+            is_final = patience is not None and self._elapsed(coordinator, message) >= patience
+            if isinstance(error, Unavailable) and not is_final and self._elapsed(coordinator) < addon.timeout_seconds:
                 return Wait(message, POLL_INTERVAL_S)
             raise KubefortError(f"cannot install the add-on {addon.name}: {message}", error.hint or _HINT) from None
         record, variables = content.record_of(coordinator, addon), content.used_variables(coordinator, addon)
-        ready = record.ready or not addon.wait
-        coordinator.records.put_addon(replace(record, applied=content.digest(addon), ready=ready, variables=variables))
+        applied = replace(record, applied=content.digest(addon), ready=not addon.wait, variables=variables)
+        coordinator.records.put_addon(applied)
         coordinator.addon_drift.pop(addon.name, None)
         return DONE
 
+    async def _install(self, coordinator: Coordinator, addon: Addon) -> None:
+        if (missing := await drift.only_missing(coordinator, coordinator.kubernetes(), addon)) is not None:
+            await _recreate(coordinator, addon, missing)
+            return
+        position = coordinator.records.require_cluster().cluster.all_addons.index(addon)
+        record = replace(content.record_of(coordinator, addon), applied="", ready=False, position=position)
+        coordinator.records.put_addon(replace(record, timeout_seconds=addon.timeout_seconds))
+        await (charts if addon.chart else manifests).install(coordinator, addon)
+
 
 @dataclass(frozen=True)
-class RepairAddon(InstallAddon):
-    """Recreate an add-on's deleted objects. A failure is a warning: the health check reports what is still missing."""
+class RepairAddon(_AddonPhase):
+    """Recreate an add-on's deleted objects. It runs unattended, so it changes no object and never runs helm.
+
+    A failure is a warning: the health check reports what is still missing.
+    """
 
     name: ClassVar[str] = "repair-addon"
-    repair: ClassVar[bool] = True
 
     @property
     def title(self) -> str:
         return f"Recreate the missing objects of add-on {self.addon}"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
+        if (addon := self._find(coordinator)) is None:
+            return DONE
         try:
-            outcome = await super().run(coordinator)
+            if not (missing := await drift.repairable(coordinator, coordinator.kubernetes(), addon)):
+                return DONE
+            await _recreate(coordinator, addon, missing)
         except KubefortError as error:
             coordinator.events.record("", "AddonRepairFailed", f"cannot repair the add-on {self.addon}", warning=True)
-            return Done(error.message)
-        if outcome == DONE:
-            coordinator.events.record("", "AddonRepaired", f"recreated the missing objects of add-on {self.addon}")
-        return outcome
+            return Done(f"cannot repair the add-on {self.addon}: {_describe(coordinator, addon, error)}")
+        coordinator.addon_drift.pop(addon.name, None)
+        names = format_names([*map(str, missing)])
+        coordinator.events.record("", "AddonRepaired", f"recreated objects of add-on {self.addon}: {names}")
+        return DONE
+
+
+async def _recreate(coordinator: Coordinator, addon: Addon, missing: Collection[ObjectRef]) -> None:
+    if addon.chart:
+        await charts.recreate(coordinator.kubernetes(), content.record_of(coordinator, addon), missing)
+    elif missing:
+        await manifests.recreate(coordinator, addon, missing)
+
+
+def _describe(coordinator: Coordinator, addon: Addon, error: KubefortError) -> str:
+    """Return an error that fits into an event. The API server quotes a whole pod template before it names the cause."""
+    return abridged(content.without_secrets(coordinator, addon, error.message), 700)
 
 
 @dataclass(frozen=True)
@@ -149,9 +175,10 @@ class PruneAddons(Phase):
 
     removed: tuple[str, ...] = ()
     remove_pod_network: bool = False
+    skip_delete_hooks: tuple[str, ...] = ()
     _pruning: Pruning = field(default_factory=Pruning, compare=False)
     name: ClassVar[str] = "prune-addons"
-    deadline: ClassVar[float] = 1800.0
+    deadline: ClassVar[float] = 7500.0
 
     @property
     def title(self) -> str:
@@ -163,7 +190,7 @@ class PruneAddons(Phase):
         wanted = coordinator.records.require_cluster().cluster.all_addons
         if not self.remove_pod_network:
             require_network_kept(coordinator, wanted)
-        if what := await self._pruning.step(coordinator, wanted):
+        if what := await self._pruning.step(coordinator, wanted, self.skip_delete_hooks):
             return Wait(what, POLL_INTERVAL_S)
         stored_files.prune(coordinator)
         return Done("\n".join(self._pruning.warnings))

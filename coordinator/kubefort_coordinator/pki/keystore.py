@@ -32,6 +32,7 @@ from kubefort_coordinator.util import encryption
 SERVICE_KEY = "service-key-"
 """Followed by a version: the secret that authenticates the advertisements of Service addresses."""
 
+_MAX_PREVIEWED_BYTES = 16 << 20
 _FLEET = "pki/fleet-ca"
 _CLUSTER: dict[CAName, str] = {"kubernetes": "ca", "etcd": "etcd/ca", "front-proxy": "front-proxy-ca"}
 _ALL_HOSTS = ("pki/ca.crt",)
@@ -66,6 +67,7 @@ class Pki:
     def __init__(self, directory: Path, fleet: Callable[[], FleetCARecord] = FleetCARecord) -> None:
         self._directory, self._fleet = directory, fleet
         self._fleet_cas: dict[int, CertificateAuthority] = {}
+        self._previewed: dict[str, bytes] = {}  # the latest files of dry runs, by reference
 
     def ensure_fleet_ca(self) -> CertificateAuthority:
         """Return `fleet_ca`. Create the first version if it is missing."""
@@ -270,7 +272,17 @@ class Pki:
         source = provided.STORED + secrets.token_hex(16)
         if not dry_run:
             self._make(f"secrets/{provided.secret_name(source)}", lambda: content)
+            self._previewed.clear()
+            return source
+        self._previewed.pop(source, None)
+        self._previewed[source] = content
+        while sum(map(len, self._previewed.values())) > _MAX_PREVIEWED_BYTES:
+            del self._previewed[next(iter(self._previewed))]
         return source
+
+    def stored_file(self, source: str) -> bytes:
+        """Return a file from the operator. The files of a dry run are only in memory."""
+        return self._previewed[source] if source in self._previewed else self.secret(provided.secret_name(source))
 
     def stored_files(self) -> set[str]:
         """Return the secret names of the files from the operator."""

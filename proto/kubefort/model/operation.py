@@ -127,6 +127,7 @@ class ApplyArguments(Document, frozen=True):
     content: bytes
     stored: dict[str, str] = {}
     remove_pod_network: bool = False
+    skip_delete_hooks: tuple[str, ...] = ()
 
 
 class LoadBalancerArguments(Document, frozen=True):

@@ -20,6 +20,12 @@ def one_line(text: str, limit: int = 1000) -> str:
     return printable(text[: 2 * limit].rstrip("\r\n").replace("\n", "; ").replace("\t", " "), limit)
 
 
+def abridged(text: str, limit: int) -> str:
+    """Return at most `limit` characters of an error. The middle is left out, because the cause comes last."""
+    half = (limit - len(ELLIPSIS)) // 2
+    return text if len(text) <= limit else text[:half] + ELLIPSIS + text[-half:]
+
+
 def printable_lines(text: str, limit: int = 1 << 20) -> str:
     """Return text of at most `limit` characters in which each line is `printable`. The line breaks stay."""
     lines = text[: limit + 1].replace("\t", " ").split("\n")

@@ -115,9 +115,11 @@ def test_a_chart_is_installed_changed_and_removed_while_the_coordinator_is_kille
     operator.kubectl("delete", "-n", "web", "deployment/web")
     assert host.run_coded("kfctl", "status", check=False)[0] == 1
     operator.retry("the add-on is repaired", lambda: host.run_coded("kfctl", "status", check=False)[0] == 0, 120)
-    assert page(operator) == "two"
+    assert (statuses(operator), page(operator)) == (["superseded", "deployed"], "two")  # helm has not run
 
     write(operator)
+    plan = json.loads(operator.kfctl("apply", "-f", FILE, "--dry-run", "-o", "json"))["differences"]
+    assert plan[1:] == ["addons.web: run the pre-delete hook Job hook", "addons.web: delete Deployment web/web"]
     apply_and_kill(operator, "uninstalling")
     assert (statuses(operator), operator.get("deployments", "-n", "web")["items"]) == ([], [])
     seen = operator.kfctl("audit") + operator.kfctl("status", "-o", "json") + host.run("journalctl", "--no-pager")

@@ -29,6 +29,7 @@ from tests.lab.artifacts import CURRENT
 from tests.support.conformance.api_server import ApiServer
 
 Object = dict[str, Any]
+DATA = Path(__file__).parents[2] / "data/addons"
 
 
 def thing(kind: str, name: str, api_version: str = "v1", **more: Any) -> Object:
@@ -59,7 +60,16 @@ class Site:
             files.write(self.directory / name / f"templates/{number}.yaml", json.dumps(each))
         return {"name": name, "namespace": self.namespace, "chart": {"path": name}, "wait": False, **more}
 
-    async def start(self, *addons: Object, dry_run: bool = False, **flags: bool) -> Plan:
+    def example(self, name: str, chart: str, **more: Any) -> Object:
+        """Return an entry of `addons` for a chart in tests/data/addons."""
+        return {"name": name, "namespace": self.namespace, "chart": {"path": str(DATA / chart)}, "wait": False, **more}
+
+    async def plan(self, *addons: Object, **flags: Any) -> list[str]:
+        """Return the lines of `kfctl plan`, without the namespace of the test."""
+        plan = await self.start(*addons, dry_run=True, **flags)
+        return [each.replace(f"{self.namespace}/", "") for each in plan.differences]
+
+    async def start(self, *addons: Object, dry_run: bool = False, **flags: Any) -> Plan:
         """Do what `kfctl apply` does, without following the operation."""
         content = json.dumps({"apiVersion": "kubefort.dev/v1", "kind": "Cluster", "addons": addons}).encode()
         read = addon_files.read(loader.parse(content, "cluster.yaml")[0], self.directory)
@@ -73,7 +83,7 @@ class Site:
     async def end(self, state: OperationState) -> OperationState:
         return [each async for each in self.runner.watch(state.id)][-1]
 
-    async def apply(self, *addons: Object, status: str = "succeeded", **flags: bool) -> OperationState:
+    async def apply(self, *addons: Object, status: str = "succeeded", **flags: Any) -> OperationState:
         state = await self.end((await self.start(*addons, **flags)).operations[0])
         assert state.status == status, state.error
         return state

@@ -6,7 +6,9 @@ Unavailable   no server responded, or all are temporarily failing; the caller ca
 
 from __future__ import annotations
 
+import asyncio
 import builtins
+import contextlib
 import json
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
 from typing import TypeVar
@@ -14,7 +16,7 @@ from urllib.parse import quote, urlencode
 
 from kubefort.errors import KubefortError, Unavailable
 from kubefort.model.document import Object
-from kubefort.model.text import one_line, printable
+from kubefort.model.text import abridged, one_line, printable
 
 from kubefort_coordinator.clients.kubernetes import http
 from kubefort_coordinator.clients.kubernetes.paths import KNOWN, Kind, group_path, object_path
@@ -41,6 +43,10 @@ class ApiError(KubefortError):
 
 class NotServed(Unavailable):
     """The API server does not know a kind. A new CustomResourceDefinition takes a moment to be served."""
+
+
+class Unexplained(Unavailable):
+    """HTTP 500 without a reason. That is how the server reports errors of etcd, but also an apply of the wrong type."""
 
 
 class KubernetesClient:
@@ -101,7 +107,7 @@ class KubernetesClient:
                 )
                 found = read(server, response)
             except Unavailable as error:
-                failure = error
+                failure = failure if isinstance(failure, Unexplained) else error
                 continue
             self._responded[self.servers] = index
             return found
@@ -122,6 +128,20 @@ class KubernetesClient:
     async def version(self) -> str:
         """Return the server version, such as "v1.36.2"."""
         return str((await self.request("GET", "/version"))["gitVersion"])
+
+    async def api_versions(self) -> builtins.list[str]:
+        """Return each served API as "GROUP/VERSION" and "GROUP/VERSION/KIND", like Helm's Capabilities.APIVersions."""
+        groups = (await self.request("GET", "/apis"))["groups"]
+        versions = ["v1", *(each["groupVersion"] for group in groups for each in group["versions"])]
+        limit = asyncio.Semaphore(8)
+
+        async def discover(version: str) -> None:
+            async with limit:
+                with contextlib.suppress(KubefortError):  # an aggregated API may be down
+                    await self._discover(version)
+
+        await asyncio.gather(*map(discover, versions))
+        return [*versions, *(f"{version}/{kind}" for version, kind in self._kinds)]
 
     async def metrics(self) -> str:
         """Return the server's metrics in the Prometheus text format (several megabytes)."""
@@ -218,6 +238,25 @@ class KubernetesClient:
             raise _as_transient(error) from error
         return True
 
+    async def objection(self, wanted: Object, manager: str | None) -> str:
+        """Return why an object is invalid, or "". A dry run applies it as `manager`, or creates it if that is None.
+
+        Other rejections, such as a missing namespace, are ignored: an object that is applied earlier can end them.
+        """
+        path, query = await self._path_of(wanted), {"dryRun": "All", "fieldManager": manager or FIELD_MANAGER}
+        try:
+            if manager is None:
+                await self.request("POST", f"{path.rpartition('/')[0]}?{urlencode(query)}", wanted)
+            else:
+                await self.request("PATCH", f"{path}?{urlencode(query)}&force=true", wanted, APPLY)
+        except ApiError as error:
+            return error.message if error.reason == "Invalid" else ""
+        except Unexplained:
+            raise
+        except Unavailable:  # it may be a webhook that is installed later; if not, the next request fails too
+            return ""
+        return ""
+
     async def patch(self, kind: str, name: str, patch: Object, namespace: str = "", api_version: str = "v1") -> Object:
         """Apply a JSON merge patch: null removes a field, and a list replaces a list."""
         path = object_path(api_version, await self._kind(api_version, kind), namespace, name)
@@ -297,9 +336,13 @@ class KubernetesClient:
         return object_path(preferred, await self._kind(preferred, kind), namespace, name)
 
     async def _kind(self, api_version: str, kind: str) -> Kind:
-        known = self._kinds.get((api_version, kind))
-        if known:
-            return known
+        if (api_version, kind) not in self._kinds:
+            await self._discover(api_version)
+        if (api_version, kind) not in self._kinds:
+            raise NotServed(f"the API server does not serve {kind} of {api_version} (yet)")
+        return self._kinds[(api_version, kind)]
+
+    async def _discover(self, api_version: str) -> None:
         try:
             resources = (await self.request("GET", group_path(quote(api_version, safe="/")))).get("resources") or []
         except ApiError as error:
@@ -309,9 +352,6 @@ class KubernetesClient:
         for resource in resources:
             if "/" not in resource["name"]:
                 self._kinds[(api_version, resource["kind"])] = Kind(resource["name"], bool(resource["namespaced"]))
-        if (api_version, kind) not in self._kinds:
-            raise NotServed(f"the API server does not serve {kind} of {api_version} (yet)")
-        return self._kinds[(api_version, kind)]
 
 
 def readiness(node: Object) -> tuple[bool, str]:
@@ -372,7 +412,10 @@ def _document(server: str, response: http.Response) -> Object:
     if response.code < 400 and isinstance(document, dict):
         return with_printable_status(document, response.body)
     status = document if isinstance(document, dict) else {}
-    message, reason = one_line(str(status.get("message", "")), 4000), printable(str(status.get("reason", "")))
+    message = one_line(abridged(str(status.get("message", "")), 4000), 8000)
+    reason = printable(str(status.get("reason", "")))
+    if (response.code, reason) == (500, ""):
+        raise Unexplained(f"{server} returned an error (500): {message or 'no reason given'}")
     if response.code in _BUSY:
         raise Unavailable(f"{server} is unavailable ({response.code}): {message or reason or 'no reason given'}")
     raise ApiError(response.code, reason, message)

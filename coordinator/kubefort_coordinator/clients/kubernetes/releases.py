@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import base64
+import contextlib
 import gzip
 import re
 import zlib
-from collections.abc import Iterator
+from collections.abc import AsyncIterator, Iterator
 from dataclasses import dataclass
 
 import msgspec
@@ -34,11 +35,20 @@ class Info(msgspec.Struct):
     description: str = ""
 
 
+class Hook(msgspec.Struct):
+    """A hook, and the events at which Helm creates it, such as "pre-delete"."""
+
+    kind: str = ""
+    name: str = ""
+    events: list[str] | None = None
+
+
 class Content(msgspec.Struct):
     """The parts of a revision that Kubefort reads."""
 
     info: Info
     manifest: str = ""
+    hooks: list[Hook] | None = None
 
 
 async def history(api: KubernetesClient, namespace: str, name: str) -> list[Revision]:
@@ -57,11 +67,27 @@ async def content(api: KubernetesClient, revision: Revision) -> Content:
         raise KubefortError(f"the Secret {name} is not a valid Helm release", "delete the Secret") from error
 
 
-async def set_manifest(api: KubernetesClient, revision: Revision, manifest: str) -> None:
-    """Replace a revision's manifest, which lists what `helm uninstall` deletes."""
-    release = msgspec.json.decode(await _read(api, revision), type=dict[str, msgspec.Raw])
-    packed = base64.b64encode(gzip.compress(msgspec.json.encode({**release, "manifest": manifest})))
-    await api.patch("Secret", revision.secret, {"stringData": {"release": packed.decode()}}, revision.namespace)
+@contextlib.asynccontextmanager
+async def uninstalling(api: KubernetesClient, revision: Revision, manifest: str) -> AsyncIterator[None]:
+    """Replace a revision's manifest, which lists what `helm uninstall` deletes.
+
+    If the block fails, put the revision back as it was. Helm leaves it "uninstalling", which cannot be upgraded.
+    """
+
+    async def write(release: bytes) -> None:
+        packed = base64.b64encode(gzip.compress(release)).decode()
+        patch = {"metadata": {"labels": {"status": revision.status}}, "stringData": {"release": packed}}
+        await api.patch("Secret", revision.secret, patch, revision.namespace)
+
+    original = await _read(api, revision)
+    fields = msgspec.json.decode(original, type=dict[str, msgspec.Raw])
+    await write(msgspec.json.encode({**fields, "manifest": manifest}))
+    try:
+        yield
+    except KubefortError:
+        if await api.metadata("Secret", revision.secret, revision.namespace):
+            await write(original)
+        raise
 
 
 async def _read(api: KubernetesClient, revision: Revision) -> bytes:
@@ -70,14 +96,19 @@ async def _read(api: KubernetesClient, revision: Revision) -> bytes:
     return zlib.decompressobj(wbits=31).decompress(packed, _MAX_BYTES)
 
 
-def documents(manifest: str) -> Iterator[tuple[str, Object]]:
-    """Yield each object of a manifest, with the text of its document. Of a CRD, only the header is parsed."""
+def objects(text: str) -> list[Object]:
+    """Return the complete objects in the text of a document. Raises InvalidInput."""
     from kubefort.config import manifests  # the YAML parser takes no memory until a chart is installed
 
+    return manifests.objects(text, "the manifest")
+
+
+def documents(manifest: str) -> Iterator[tuple[str, Object]]:
+    """Yield each object of a manifest, with the text of its document. Of a CRD, only the header is parsed."""
     for text in re.split(r"^---[ \t]*$", manifest, flags=re.MULTILINE):
         is_large = re.search(r"^kind: CustomResourceDefinition$", text, re.MULTILINE)
         try:
-            found = manifests.objects("\n".join(_HEADER.findall(text)) if is_large else text, "the manifest")
+            found = objects("\n".join(_HEADER.findall(text)) if is_large else text)
         except KubefortError:  # it has only comments, or no name
             continue
         yield from ((text, each) for each in found)

@@ -5,12 +5,13 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import datetime
+import hashlib
 from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path
 from urllib.parse import quote
 
 from kubefort.errors import KubefortError, Refused, Unavailable
-from kubefort.model import addons
+from kubefort.model import addons, document
 from kubefort.model.addons import HELM, Addon, Chart
 from kubefort.model.cluster import Cluster
 from kubefort.model.document import Object
@@ -23,14 +24,14 @@ from kubefort_coordinator.clients.kubernetes import releases
 from kubefort_coordinator.clients.kubernetes.client import KubernetesClient, NotServed
 from kubefort_coordinator.clients.kubernetes.releases import Revision
 from kubefort_coordinator.cluster.addons import content, inventory
-from kubefort_coordinator.cluster.addons.inventory import CREATED, POLICY, RELEASE_NAME, RELEASE_NAMESPACE
+from kubefort_coordinator.cluster.addons.inventory import MANAGED_BY_HELM, POLICY, SHIELDED
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.state.records.addons import AddonRecord, ObjectRef, Release
 
-UNINSTALL_TIMEOUT_S = 120.0
+HOOK = "helm.sh/hook"
+_DESCRIPTION = "Installed by Kubefort"
 _NO_RELEASE = "never"
 """The `first_deployed` of a release that is gone although its objects may remain. No other release matches it."""
-_MANAGED_BY_HELM = {"app.kubernetes.io/managed-by": "Helm"}
 
 
 def binary(coordinator: Coordinator, cluster: Cluster) -> Path:
@@ -73,26 +74,25 @@ def _from_bundles(coordinator: Coordinator, cluster: Cluster, kind: str, name: s
     return None
 
 
-async def fetch(coordinator: Coordinator, addon: Addon) -> None:
-    """Store a chart of a repository, from a bundle if one has it. Does nothing if it is stored already."""
+async def archive(coordinator: Coordinator, addon: Addon) -> bytes:
+    """Return an add-on's chart: the stored one, or else one from a bundle, or else from its repository."""
     chart, record = addon.chart, content.record_of(coordinator, addon)
-    if chart is None or chart.path or record.chart[0] == chart.artifact_name:
-        return
+    assert chart is not None
+    if chart.path or record.chart[0] == chart.artifact_name:
+        return content.stored(coordinator, chart.path or record.chart[1])
     cluster = coordinator.records.require_cluster().cluster
     require_installable(coordinator, cluster, addon)
     if found := _from_bundles(coordinator, cluster, "chart", chart.artifact_name):
-        archive = _read(found, chart)
-    else:
-        with helm.session(binary(coordinator, cluster), coordinator.directory) as session:
-            try:
-                archive = _read(await session.pull(chart, _proxy(coordinator, cluster)), chart)
-            except HelmFailed as error:
-                raise KubefortError(
-                    f"no bundle has the chart {chart.name} {chart.version}, and the download failed: {error.message}",
-                    "check the name and version; in an air gap, run `kfctl bundle create --config cluster.yaml --base "
-                    f"DIR` with a copy of {_stored(cluster)}, and `kfctl bundle add`; then re-run the command",
-                ) from error
-    coordinator.records.put_addon(replace(record, chart=(chart.artifact_name, coordinator.pki.store_file(archive))))
+        return _read(found, chart)
+    with helm.session(binary(coordinator, cluster), coordinator.directory) as session:
+        try:
+            return _read(await session.pull(chart, _proxy(coordinator, cluster)), chart)
+        except HelmFailed as error:
+            raise KubefortError(
+                f"no bundle has the chart {chart.name} {chart.version}, and the download failed: {error.message}",
+                "check the name and version; in an air gap, run `kfctl bundle create --config cluster.yaml --base "
+                f"DIR` with a copy of {_stored(cluster)}, and `kfctl bundle add`; then re-run the command",
+            ) from error
 
 
 def _read(archive: Path, chart: Chart) -> bytes:
@@ -114,54 +114,161 @@ def _proxy(coordinator: Coordinator, cluster: Cluster) -> dict[str, str]:
 
 
 async def install(coordinator: Coordinator, addon: Addon) -> None:
-    """Install or upgrade the release. Raises Refused if someone else installed it, and HelmFailed."""
+    """Install or upgrade the release. Raises Refused if someone else installed it, and HelmFailed.
+
+    If the release already has this content, helm does not run: it would run hooks, and may generate new passwords.
+    """
     assert addon.chart is not None
-    await fetch(coordinator, addon)
-    api, records = coordinator.kubernetes(), coordinator.records
+    api, records, chart = coordinator.kubernetes(), coordinator.records, await archive(coordinator, addon)
     record = content.record_of(coordinator, addon)
+    if not addon.chart.path:
+        records.put_addon(
+            record := replace(record, chart=(addon.chart.artifact_name, coordinator.pki.store_file(chart)))
+        )
+    history = await own_history(api, record)
+    is_unchanged = await is_current(coordinator, api, addon, history)
+    if not is_unchanged:
+        await _upgrade(coordinator, api, addon, await _observed(api, record, history), history, chart)
+        history, record = (
+            await releases.history(api, record.namespace, record.name),
+            content.record_of(coordinator, addon),
+        )
+    record = await _observed(api, record, history)
+    await _unshield_kept(api, record, history[-1])
+    record = replace(record, release=record.release and replace(record.release, revision=history[-1].uid))
+    records.put_addon(record)
+    if is_unchanged:
+        await recreate(api, record, await inventory.missing(api, record))
+
+
+async def own_history(api: KubernetesClient, record: AddonRecord) -> list[Revision]:
+    """Return the revisions of an add-on's release. Raises Refused if someone else installed it, or is changing it."""
     history = await releases.history(api, record.namespace, record.name)
     if history and not await is_own(api, record, history[-1]):
         raise Refused(
             f"the Helm release {record.key} exists, and Kubefort did not install it",
             "remove the add-on from cluster.yaml, or uninstall the release with helm",
         )
-    record = await _observed(api, record, history)
-    deployed, unwanted = any(each.status in ("deployed", "superseded") for each in history), history
-    if deployed and history[-1].status not in ("uninstalling", "uninstalled"):
-        unwanted = [each for each in history if each.status.startswith("pending-")]  # they make helm refuse
+    if history and history[-1].status.startswith("pending-") and record.release and record.release.revision:
+        raise Refused(
+            f"someone else is changing the Helm release {record.key}: its status is {history[-1].status}",
+            f"wait until helm has ended; if it was killed, run `kubectl -n {record.namespace} delete secret "
+            f"{history[-1].secret}`; then run `kfctl apply -f cluster.yaml`",
+        )
+    return history
+
+
+async def is_current(
+    coordinator: Coordinator, api: KubernetesClient, addon: Addon, history: Sequence[Revision]
+) -> bool:
+    """Return whether the latest revision is deployed, and was made from the add-on's chart and values."""
+    if not history or history[-1].status != "deployed":
+        return False
+    return (await releases.content(api, history[-1])).info.description == _description(coordinator, addon)
+
+
+def _description(coordinator: Coordinator, addon: Addon) -> str:
+    inputs = document.encode((content.digest(addon), content.used_variables(coordinator, addon)))
+    return f"{_DESCRIPTION} ({hashlib.sha256(inputs).hexdigest()[:16]})"
+
+
+def is_upgrade(history: Sequence[Revision]) -> bool:
+    """Return whether a release with these revisions is upgraded. Otherwise it is installed from the start."""
+    was_deployed = any(each.status in ("deployed", "superseded") for each in history)
+    return was_deployed and history[-1].status not in ("uninstalling", "uninstalled")
+
+
+async def _upgrade(
+    coordinator: Coordinator,
+    api: KubernetesClient,
+    addon: Addon,
+    record: AddonRecord,
+    history: list[Revision],
+    chart: bytes,
+) -> None:
+    rendered: list[tuple[str, Object]] = []
+    with contextlib.suppress(HelmFailed):  # the upgrade reports the error, unless the chart only needs the cluster
+        rendered = await render(coordinator, api, addon, chart, await api.api_versions(), upgrade=is_upgrade(history))
+    objects = [each for _, each in rendered if not hook_events(each)]
+    replaced = await replacements(coordinator, api, record, objects)
+    # A pending revision makes helm refuse.
+    unwanted = [each for each in history if each.status.startswith("pending-")] if is_upgrade(history) else history
     known = record.release.first_deployed if record.release and unwanted != history else ""
     record = replace(record, release=Release(known))
-    records.put_addon(record)
+    coordinator.records.put_addon(record)
     for revision in unwanted:  # the objects stay, and helm adopts them because they name this release
         await api.delete("Secret", revision.secret, revision.namespace)
+    await _prepare(coordinator, api, record, [ref for _, ref in await _located(api, record, objects)])
+    for ref, uid in replaced.items():
+        await api.delete_exactly(ref.kind, ref.name, ref.namespace, ref.api_version, uid)
     server = api.server
     try:
         with _session(coordinator, api, addon.timeout_seconds) as session:
-            archive = content.stored(coordinator, addon.chart.path or record.chart[1])
-            session.load(archive, list(content.texts(coordinator, addon)))
-            await _prepare(coordinator, api, session, record)
-            await session.upgrade(record.name, record.namespace, addon.timeout_seconds)
+            session.load(chart, list(content.texts(coordinator, addon)))
+            await session.upgrade(
+                record.name, record.namespace, addon.timeout_seconds, _description(coordinator, addon)
+            )
     except HelmFailed as error:
         history = await releases.history(api, record.namespace, record.name)
-        records.put_addon(await _observed(api, record, history))
+        coordinator.records.put_addon(await _observed(api, record, history))
         if api.server != server:
             raise Unavailable(f"the API server at {server} stopped responding while helm ran") from error
         raise
-    history = await releases.history(api, record.namespace, record.name)
-    record = await _observed(api, record, history)
-    await _unmark_kept(api, record, history[-1])
-    records.put_addon(replace(record, release=record.release and replace(record.release, revision=history[-1].uid)))
 
 
-async def _unmark_kept(api: KubernetesClient, record: AddonRecord, latest: Revision) -> None:
-    """Remove CREATED from the objects that the chart itself keeps. Otherwise POLICY counts as set by `_prepare`."""
+async def render(
+    coordinator: Coordinator, api: KubernetesClient, addon: Addon, chart: bytes, apis: Sequence[str], *, upgrade: bool
+) -> list[tuple[str, Object]]:
+    """Return the chart's objects and hooks as `releases.documents` does. Changes nothing. Raises HelmFailed."""
+    with helm.session(binary(coordinator, coordinator.records.require_cluster().cluster), coordinator.directory) as run:
+        run.load(chart, list(content.texts(coordinator, addon)))
+        return await _parse(await run.template(addon.name, addon.namespace, await api.version(), apis, upgrade=upgrade))
+
+
+def hook_events(found: Object) -> list[str]:
+    """Return the events at which Helm creates a rendered object, such as "pre-install"; none if it is not a hook."""
+    marks = found["metadata"].get("annotations")
+    events = str(marks.get(HOOK) or "") if isinstance(marks, dict) else ""
+    return [each.strip().lower() for each in events.split(",") if each.strip()]
+
+
+async def replacements(
+    coordinator: Coordinator, api: KubernetesClient, record: AddonRecord, objects: Sequence[Object]
+) -> dict[ObjectRef, str]:
+    """Return the Jobs and Pods that must be deleted and created again, with their UIDs. See `inventory.must_replace`.
+
+    Other kinds are left to helm: it patches them in a way that a dry run of an apply does not predict.
+    """
+    found = {}
+    for each, ref in await _located(api, record, [each for each in objects if each["kind"] in inventory.TRANSIENT]):
+        if await inventory.metadata(api, ref):
+            wanted, manager = inventory.with_annotations(each, ref, {}), inventory.field_manager(record.name)
+            if uid := await inventory.must_replace(coordinator.records, api, ref, wanted, manager):
+                found[ref] = uid
+    return found
+
+
+async def recreate(api: KubernetesClient, record: AddonRecord, missing: Collection[ObjectRef]) -> None:
+    """Create these objects as the stored release has them, unless they exist by now. helm does not run."""
+    history = await releases.history(api, record.namespace, record.name) if missing else []
+    if not history or record.release is None or history[-1].uid != record.release.revision:
+        return
+    for text, ref in await _refs(api, record, (await releases.content(api, history[-1])).manifest):
+        for each in releases.objects(text) if ref in missing else ():
+            if (each["kind"], each["metadata"]["name"]) == (ref.kind, ref.name):
+                wanted = inventory.with_annotations(each, ref, inventory.release_marks(record))
+                wanted["metadata"]["labels"] = (wanted["metadata"].get("labels") or {}) | MANAGED_BY_HELM
+                await api.create_if_missing(wanted)
+
+
+async def _unshield_kept(api: KubernetesClient, record: AddonRecord, latest: Revision) -> None:
+    """Remove SHIELDED from the objects that the chart itself keeps."""
     manifest = (await releases.content(api, latest)).manifest
-    for _, each in releases.documents(manifest) if POLICY in manifest else ():
-        await asyncio.sleep(0)
-        if inventory.annotations_of(each["metadata"]).get(POLICY) == "keep":
-            for ref in (r for r in record.objects if (r.kind, r.name) == (each["kind"], each["metadata"]["name"])):
-                if CREATED in inventory.annotations_of(await inventory.metadata(api, ref)):
-                    await inventory.annotate(api, ref, {CREATED: None})
+    objects = [each for _, each in await _parse(manifest)] if POLICY in manifest else []
+    kept = [each for each in objects if inventory.annotations_of(each["metadata"]).get(POLICY) == "keep"]
+    for _, ref in await _located(api, record, kept):
+        if SHIELDED in inventory.annotations_of(await inventory.metadata(api, ref)):
+            await inventory.annotate(api, ref, {SHIELDED: None})
 
 
 async def is_own(api: KubernetesClient, record: AddonRecord, latest: Revision) -> bool:
@@ -170,7 +277,7 @@ async def is_own(api: KubernetesClient, record: AddonRecord, latest: Revision) -
     # "" means that helm was interrupted. Had it succeeded, the revision would have the description.
     known = (info.first_deployed,) if latest.status == "deployed" else ("", info.first_deployed)
     is_recorded = record.release is not None and record.release.first_deployed in known
-    return is_recorded or info.description == helm.DESCRIPTION
+    return is_recorded or info.description.startswith(_DESCRIPTION)
 
 
 async def _observed(api: KubernetesClient, record: AddonRecord, history: Sequence[Revision]) -> AddonRecord:
@@ -179,78 +286,90 @@ async def _observed(api: KubernetesClient, record: AddonRecord, history: Sequenc
         return replace(record, release=Release(_NO_RELEASE) if record.objects or record.stale else None)
     latest = await releases.content(api, history[-1])
     objects = [ref for _, ref in await _refs(api, record, latest.manifest)]
-    return replace(inventory.with_objects(record, objects), release=Release(latest.info.first_deployed))
+    release = replace(record.release or Release(), first_deployed=latest.info.first_deployed)
+    return replace(inventory.with_objects(record, objects), release=release)
+
+
+async def _parse(manifest: str) -> list[tuple[str, Object]]:
+    found = []
+    for each in releases.documents(manifest):
+        await asyncio.sleep(0)  # a large chart takes seconds to parse
+        found.append(each)
+    return found
+
+
+async def _located(
+    api: KubernetesClient, record: AddonRecord, objects: Sequence[Object]
+) -> list[tuple[Object, ObjectRef]]:
+    """Return each object whose kind exists, with its reference."""
+    found = []
+    for each in objects:
+        with contextlib.suppress(NotServed):
+            namespace = await inventory.locate(api, each, record.namespace)
+            found.append((each, inventory.ref_of(record.name, each, namespace)))
+    return found
 
 
 async def _refs(api: KubernetesClient, record: AddonRecord, manifest: str) -> list[tuple[str, ObjectRef]]:
     """Return the text and the reference of each object of a manifest whose kind exists."""
-    found = []
-    for text, each in releases.documents(manifest):
-        await asyncio.sleep(0)  # a large chart takes seconds to parse
-        with contextlib.suppress(NotServed):
-            found.append(
-                (text, inventory.ref_of(record.name, each, await inventory.locate(api, each, record.namespace)))
-            )
-    return found
+    return [(text, ref) for text, each in await _parse(manifest) for _, ref in await _located(api, record, [each])]
 
 
-async def _prepare(coordinator: Coordinator, api: KubernetesClient, session: Helm, record: AddonRecord) -> None:
+async def _prepare(
+    coordinator: Coordinator, api: KubernetesClient, record: AddonRecord, refs: Sequence[ObjectRef]
+) -> None:
     """Create the namespace, take over objects that move here, and keep helm from deleting any. Pruning does that."""
-    rendered: dict[tuple[str, ...], ObjectRef] = {}
-    with contextlib.suppress(HelmFailed):  # the upgrade reports the error, unless the chart only needs the cluster
-        groups = (await api.request("GET", "/apis"))["groups"]
-        served = [each["groupVersion"] for group in groups for each in group["versions"]]
-        manifest = await session.template(record.name, record.namespace, await api.version(), served)
-        rendered = {ref.identity: ref for _, ref in await _refs(api, record, manifest)}
-    marks = {RELEASE_NAME: record.name, RELEASE_NAMESPACE: record.namespace}
+    rendered = {ref.identity: ref for ref in refs}
     namespace: Object = {"name": record.namespace}
     if ("", "Namespace", "", record.namespace) in rendered:
-        namespace |= {"annotations": marks, "labels": _MANAGED_BY_HELM}
+        namespace |= {"annotations": inventory.release_marks(record), "labels": MANAGED_BY_HELM}
     await api.create_if_missing({"apiVersion": "v1", "kind": "Namespace", "metadata": namespace})
     others = (each for each in coordinator.records.addons() if each.key != record.key)
     moving = {ref.identity for each in others for ref in (*each.objects, *each.stale)}
     for ref in (ref for identity, ref in rendered.items() if identity in moving):
         if (live := await inventory.metadata(api, ref)) and inventory.is_ours(coordinator.records, live):
-            await inventory.annotate(api, ref, marks, _MANAGED_BY_HELM)
+            await inventory.mark_release(api, ref, record)
     for ref in (*record.objects, *record.stale):
         if inventory.holds_data(ref) or ref.network or ref.identity not in rendered:
             live = await inventory.metadata(api, ref)
             if live and inventory.annotations_of(live).get(POLICY) != "keep":
-                created = {CREATED: "true"} if inventory.is_ours(coordinator.records, live) else {}
-                await inventory.annotate(api, ref, {POLICY: "keep", **created})
+                await inventory.annotate(api, ref, {POLICY: "keep", SHIELDED: "true"})
 
 
-async def refresh(coordinator: Coordinator, record: AddonRecord) -> AddonRecord:
-    """Record the objects of a release that is about to be removed, or that the release is no longer the add-on's."""
-    if record.release is not None:
-        api = coordinator.kubernetes()
-        history = await releases.history(api, record.namespace, record.name)
-        if history and not await is_own(api, record, history[-1]):
-            record = replace(record, release=None)
-        elif history:
-            record = await _observed(api, record, history)
-        coordinator.records.put_addon(record)
-    return record
+async def refreshed(api: KubernetesClient, record: AddonRecord) -> AddonRecord:
+    """Return a record with the objects that its release has now, or without a release if that is someone else's."""
+    history = await releases.history(api, record.namespace, record.name) if record.release else []
+    if history and not await is_own(api, record, history[-1]):
+        return replace(record, release=None)
+    return await _observed(api, record, history) if history else record
 
 
-async def uninstall(coordinator: Coordinator, record: AddonRecord, doomed: Collection[ObjectRef]) -> str:
-    """Uninstall the release, which deletes only `doomed`. Return a warning if its hooks failed and were skipped."""
+async def delete_hooks(api: KubernetesClient, record: AddonRecord) -> list[str]:
+    """Describe the hooks that `helm uninstall` would run, such as "pre-delete hook Job erase"."""
+    history = await releases.history(api, record.namespace, record.name) if record.release else []
+    hooks = (await releases.content(api, history[-1])).hooks or () if history else ()
+    return [
+        f"{event} hook {each.kind} {each.name}"
+        for event in ("pre-delete", "post-delete")
+        for each in hooks
+        if event in (each.events or ())
+    ]
+
+
+async def uninstall(
+    coordinator: Coordinator, record: AddonRecord, doomed: Collection[ObjectRef], *, hooks: bool
+) -> None:
+    """Uninstall the release, which deletes only `doomed`. Raises HelmFailed."""
     api = coordinator.kubernetes()
     history = await releases.history(api, record.namespace, record.name) if record.release else []
     if not history:
-        return ""
+        return
     listed = await _refs(api, record, (await releases.content(api, history[-1])).manifest)
     kept = {text for text, ref in listed if ref not in doomed}
     manifest = "".join(dict.fromkeys(f"---\n{text}\n" for text, _ in listed if text not in kept))
-    await releases.set_manifest(api, history[-1], manifest)
-    with _session(coordinator, api, 2 * UNINSTALL_TIMEOUT_S) as session:
-        try:
-            await session.uninstall(record.name, record.namespace, UNINSTALL_TIMEOUT_S, hooks=True)
-        except HelmFailed:  # otherwise a chart with a broken hook could never be removed
-            if await releases.history(api, record.namespace, record.name):
-                await session.uninstall(record.name, record.namespace, UNINSTALL_TIMEOUT_S, hooks=False)
-            return f"add-on {record.name}: helm uninstall failed, so the release was removed without its hooks"
-    return ""
+    async with releases.uninstalling(api, history[-1], manifest):
+        with _session(coordinator, api, 2 * record.timeout_seconds) as session:
+            await session.uninstall(record.name, record.namespace, record.timeout_seconds, hooks=hooks)
 
 
 @contextlib.contextmanager

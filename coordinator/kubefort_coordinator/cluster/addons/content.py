@@ -14,11 +14,11 @@ from typing import Any
 
 import msgspec
 from kubefort.kubeadm.addresses import node_api, split_endpoint
-from kubefort.model import addons, document, provided
+from kubefort.model import addons, document
 from kubefort.model.addons import Addon
 from kubefort.model.cluster import Cluster
 from kubefort.model.document import Object
-from kubefort.model.text import one_line
+from kubefort.model.text import abridged, one_line
 
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.state.records.addons import AddonRecord
@@ -54,7 +54,7 @@ def variables(cluster: Cluster) -> dict[str, str]:
 
 
 def stored(coordinator: Coordinator, source: str) -> bytes:
-    return coordinator.pki.secret(provided.secret_name(source))
+    return coordinator.pki.stored_file(source)
 
 
 def used_variables(coordinator: Coordinator, addon: Addon) -> dict[str, str]:
@@ -94,7 +94,7 @@ def without_secrets(coordinator: Coordinator, addon: Addon, message: str) -> str
             private += kubectl_yaml.documents(text)
     for secret in sorted({*_strings(msgspec.to_builtins(private))} - {addon.name, addon.namespace}, key=len)[::-1]:
         message = re.sub(rf"(?<![A-Za-z]){re.escape(secret)}(?![A-Za-z])", "(hidden)", message)
-    return one_line(message, 2000)
+    return one_line(abridged(message, 2000), 4000)
 
 
 def _strings(data: Any) -> Iterator[str]:

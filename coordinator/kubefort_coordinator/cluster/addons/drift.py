@@ -5,17 +5,17 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Iterator
+from dataclasses import dataclass
 
 from kubefort.errors import KubefortError
 from kubefort.model import health
 from kubefort.model.addons import Addon, AddonArguments
-from kubefort.model.document import Object
 from kubefort.model.health import Problem
 from kubefort.model.overview import AddonOverview
 from kubefort.system.retry import within
 
 from kubefort_coordinator.clients.kubernetes import releases
-from kubefort_coordinator.clients.kubernetes.client import KubernetesClient
+from kubefort_coordinator.clients.kubernetes.client import KubernetesClient, NotServed
 from kubefort_coordinator.cluster.addons import content, inventory
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.state.records.addons import AddonRecord, ObjectRef
@@ -25,11 +25,19 @@ REPAIR = "repair-addons"
 MIN_INTERVAL_S = 25.0
 SECONDS_PER_OBJECT = 1.0
 """The background check runs at most this often, so that its cost does not grow with the add-ons."""
+CHECK_TIMEOUT_S = 10.0
 RETRY_AFTER_S = 300.0
 MAX_REPAIRS = 3
-"""Within RETRY_AFTER_S. If something keeps deleting an object, each repair would run a chart's hooks again."""
-_CONCURRENT = 8
+"""Within RETRY_AFTER_S. If something keeps deleting an object, repairs do not help."""
 _APPLY = "kfctl apply -f cluster.yaml"
+
+
+@dataclass(frozen=True)
+class Drift:
+    """How an installed add-on differs from its record. `missing` is set if deleted objects are the only difference."""
+
+    problem: Problem | None = None
+    missing: tuple[ObjectRef, ...] = ()
 
 
 def _wanted(coordinator: Coordinator) -> tuple[Addon, ...]:
@@ -42,7 +50,7 @@ async def check(coordinator: Coordinator, api: KubernetesClient) -> None:
     found = {}
     for addon in _wanted(coordinator):
         record = content.record_of(coordinator, addon)
-        problem = await _drift(api, record) if record.applied else None
+        problem = (await compare(api, record)).problem if record.applied else None
         if problem and content.record_of(coordinator, addon) == record:  # otherwise it was being installed
             found[addon.name] = problem
     coordinator.addon_drift = found
@@ -52,39 +60,60 @@ async def refresh(coordinator: Coordinator) -> None:
     """Run `check` if the API responds in time. `kfctl apply` must also work while it does not."""
     if coordinator.records.addons():
         with contextlib.suppress(KubefortError, TimeoutError):
-            await within(10.0, check(coordinator, coordinator.kubernetes()))
+            await within(CHECK_TIMEOUT_S, check(coordinator, coordinator.kubernetes()))
 
 
-async def _drift(api: KubernetesClient, record: AddonRecord) -> Problem | None:
+async def compare(api: KubernetesClient, record: AddonRecord) -> Drift:
+    """Compare an installed add-on with the cluster. Raises the client's errors."""
     name = f"add-on {record.name}"
-    modified = Problem(health.ADDON_MODIFIED, f"{name} was changed outside Kubefort, or restored", "", _APPLY)
+    modified = Drift(Problem(health.ADDON_MODIFIED, f"{name} was changed outside Kubefort, or restored", "", _APPLY))
     if record.release is not None:
         history = await releases.history(api, record.namespace, record.name)
         if not history:
-            return Problem(health.ADDON_MISSING, f"{name} is incomplete", "its Helm release does not exist", _APPLY)
-        if not record.release.revision:
-            return Problem(health.ADDON_MISSING, f"{name} is incomplete", "its repair has not finished", _APPLY)
+            detail = "its Helm release does not exist"
+            return Drift(Problem(health.ADDON_MISSING, f"{name} is incomplete", detail, _APPLY))
         if history[-1].status != "deployed":
             detail = f"the status of its Helm release is {history[-1].status}"
-            return Problem(health.ADDON_FAILED, f"{name} is not deployed", detail, _APPLY)
+            return Drift(Problem(health.ADDON_FAILED, f"{name} is not deployed", detail, _APPLY))
         if history[-1].uid != record.release.revision:
             return modified
-    limit = asyncio.Semaphore(_CONCURRENT)
-
-    async def read(ref: ObjectRef) -> Object | None:
-        async with limit:
-            return await inventory.metadata(api, ref)
-
-    refs = [each for each in record.objects if each.kind not in inventory.TRANSIENT]
-    lives = await asyncio.gather(*map(read, refs))
-    key = inventory.digest_annotation(record.name)
-    if not record.namespace and any(
-        inventory.annotations_of(e).get(key, record.applied) != record.applied for e in lives
-    ):
+    lives, key = await inventory.lasting(api, record), inventory.digest_annotation(record.name)
+    digests = {inventory.annotations_of(each).get(key, record.applied) for each in lives.values()}
+    if not record.namespace and digests - {record.applied}:
         return modified
-    if missing := [str(ref) for ref, live in zip(refs, lives, strict=True) if live is None]:
-        return Problem(health.ADDON_MISSING, f"{name} is incomplete", f"missing: {format_names(missing)}", _APPLY)
-    return None
+    if missing := tuple(ref for ref, live in lives.items() if live is None):
+        detail = f"missing: {format_names([*map(str, missing)])}"
+        return Drift(Problem(health.ADDON_MISSING, f"{name} is incomplete", detail, _APPLY), missing)
+    return Drift()
+
+
+async def only_missing(coordinator: Coordinator, api: KubernetesClient, addon: Addon) -> tuple[ObjectRef, ...] | None:
+    """Return the deleted objects of an add-on that is otherwise as listed. Return None if it has to be installed."""
+    record = content.record_of(coordinator, addon)
+    if not content.is_applied(coordinator.records.require_cluster().cluster, addon, record):
+        return None
+    found = await compare(api, record)
+    return None if found.problem and not found.missing else found.missing
+
+
+async def repairable(coordinator: Coordinator, api: KubernetesClient, addon: Addon) -> tuple[ObjectRef, ...]:
+    """Return the deleted objects that may be recreated without asking. Raises the client's errors.
+
+    That is none if data went with one of them: an empty volume or namespace would hide the loss, and be in the way
+    of a restore.
+    """
+    missing = await only_missing(coordinator, api, addon) or ()
+    if any(map(inventory.holds_data, missing)):
+        return ()
+    for namespace in {ref.namespace for ref in missing} - {""}:
+        if (live := await api.metadata("Namespace", namespace)) is None or live.get("deletionTimestamp"):
+            return ()
+    try:
+        for ref in missing:
+            await api.is_namespaced(ref.api_version, ref.kind)
+    except NotServed:
+        return ()
+    return missing
 
 
 def pending(coordinator: Coordinator, addon: Addon) -> str:
@@ -129,12 +158,13 @@ async def repair_due(coordinator: Coordinator) -> AddonArguments | None:
     await refresh(coordinator)
     if len(recent) >= MAX_REPAIRS or any(phase.warnings for each in recent for phase in each.phases):
         return None
-    cluster = coordinator.records.require_cluster().cluster
-    names = tuple(
-        each.name
-        for each in cluster.all_addons
-        if (problem := coordinator.addon_drift.get(each.name))
-        and problem.reason == health.ADDON_MISSING
-        and content.is_applied(cluster, each, content.record_of(coordinator, each))
+    api, drifted = (
+        coordinator.kubernetes(),
+        [each for each in _wanted(coordinator) if each.name in coordinator.addon_drift],
     )
-    return AddonArguments(install=names) if names else None
+    try:
+        async with asyncio.timeout(CHECK_TIMEOUT_S):  # look again: `addon_drift` is old if the API has not responded
+            names = [each.name for each in drifted if await repairable(coordinator, api, each)]
+    except TimeoutError:
+        return None
+    return AddonArguments(install=tuple(names)) if names else None

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from kubefort.errors import KubefortError, Refused
@@ -16,8 +16,8 @@ from kubefort_coordinator.cluster.addons import charts, content, inventory
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.state.records.addons import AddonRecord, ObjectRef
 
-FINALIZER_TIMEOUT_S = 60.0
-"""How long an object's finalizers may take, before the next object, which may be their controller, is deleted."""
+Claims = Mapping[tuple[str, ...], AddonRecord]
+"""The listed add-on that has an object, by the object's identity."""
 
 
 def require_network_kept(coordinator: Coordinator, wanted: Sequence[Addon]) -> None:
@@ -34,32 +34,74 @@ def require_network_kept(coordinator: Coordinator, wanted: Sequence[Addon]) -> N
 
 
 @dataclass
+class Verdict:
+    """What pruning does with the objects that an add-on gives up.
+
+    Attributes:
+        doomed: The objects to delete.
+        kept: The objects that hold data, or are annotated to be kept.
+        moved: The objects that live on in another add-on or Helm release.
+    """
+
+    doomed: list[ObjectRef] = field(default_factory=list)
+    kept: list[ObjectRef] = field(default_factory=list)
+    moved: list[ObjectRef] = field(default_factory=list)
+
+    @property
+    def heir(self) -> ObjectRef | None:
+        """Return an object that a delete hook could harm, because it stays in use. Sharing a namespace is not that."""
+        return next((each for each in self.moved if each.kind != "Namespace"), None)
+
+
+async def judge(
+    coordinator: Coordinator, api: KubernetesClient, record: AddonRecord, refs: Sequence[ObjectRef], claims: Claims
+) -> Verdict:
+    """Decide about these objects of an add-on. Changes nothing, so that a plan can use it."""
+    verdict = Verdict()
+    for ref in refs:
+        if ref.identity in claims:
+            verdict.moved.append(ref)
+        elif (live := await inventory.metadata(api, ref)) is None:
+            continue
+        elif inventory.release_of(live) == record.key and record.release is None:
+            continue  # someone else has installed a release with this name
+        elif inventory.is_ours(coordinator.records, live):
+            (verdict.kept if inventory.holds_data(ref) or inventory.is_kept(live) else verdict.doomed).append(ref)
+        elif inventory.release_of(live) not in ("", record.key):
+            verdict.moved.append(ref)
+    return verdict
+
+
+@dataclass
 class Pruning:
     """The progress of one attempt to prune. `warnings` holds lines for the operator."""
 
     warnings: dict[str, None] = field(default_factory=dict)
     _since: dict[ObjectRef, float] = field(default_factory=dict)
 
-    async def step(self, coordinator: Coordinator, wanted: Sequence[Addon]) -> str:
+    async def step(self, coordinator: Coordinator, wanted: Sequence[Addon], skip_hooks: Collection[str]) -> str:
         """Prune in reverse order, as far as possible. Return what to wait for, or "" when nothing is left."""
         api, listed = coordinator.kubernetes(), [content.record_of(coordinator, each) for each in wanted]
-        claimed = {ref.identity: each for each in listed for ref in each.objects}
+        claims: Claims = {ref.identity: each for each in listed for ref in each.objects}
         for record in (*content.removed(coordinator, wanted), *(each for each in listed[::-1] if each.stale)):
             is_removed = record not in listed
             try:
-                record = await charts.refresh(coordinator, record) if is_removed else record
-                doomed = []
-                for ref in (*record.stale, *(record.objects if is_removed else ())):
-                    if owner := claimed.get(ref.identity):
-                        await _hand_over(api, ref, record, owner)
-                    elif await self._is_doomed(coordinator, api, ref):
-                        doomed.append(ref)
-                if is_removed and (warning := await charts.uninstall(coordinator, record, doomed)):
-                    self.warnings[warning] = None
-                for ref in reversed(doomed):
-                    if not await self._delete(coordinator, api, ref):
+                if is_removed:
+                    coordinator.records.put_addon(record := await charts.refreshed(api, record))
+                refs = (*record.stale, *(record.objects if is_removed else ()))
+                verdict = await judge(coordinator, api, record, refs, claims)
+                if is_removed:
+                    await self._uninstall(coordinator, api, record, verdict, record.name in skip_hooks)
+                for ref in (each for each in verdict.moved if each.identity in claims):
+                    await _hand_over(api, ref, record, claims[ref.identity])
+                for ref in verdict.kept:
+                    why = "can hold data" if inventory.holds_data(ref) else f"has the annotation {inventory.POLICY}"
+                    command = inventory.kubectl("delete", ref)
+                    self.warnings[f"kept {ref}, which {why}; to delete it, run `{command}`"] = None
+                for ref in reversed(verdict.doomed):
+                    if not await self._delete(coordinator, api, record, ref):
                         return f"{ref} to be deleted"
-            except (ApiError, HelmFailed) as error:
+            except ApiError as error:
                 raise KubefortError(f"cannot prune the add-on {record.name}: {error.message}") from error
             if is_removed:
                 coordinator.records.delete_addon(record.key)
@@ -67,30 +109,54 @@ class Pruning:
                 coordinator.records.put_addon(replace(record, stale=()))
         return ""
 
-    async def _is_doomed(self, coordinator: Coordinator, api: KubernetesClient, ref: ObjectRef) -> bool:
+    async def _uninstall(
+        self, coordinator: Coordinator, api: KubernetesClient, record: AddonRecord, verdict: Verdict, skip_hooks: bool
+    ) -> None:
+        hooks = await charts.delete_hooks(api, record)
+        skipped = why_no_hooks(verdict, skip_hooks)
+        try:
+            await charts.uninstall(coordinator, record, verdict.doomed, hooks=not skipped)
+        except HelmFailed as error:
+            hint = "fix the cause, then run `kfctl apply -f cluster.yaml`"
+            if hooks and not skipped:
+                hint += f"; to remove the add-on without its {', '.join(hooks)}, add --skip-delete-hooks {record.name}"
+            raise KubefortError(f"cannot remove the add-on {record.name}: {error.message}", hint) from error
+        for hook in hooks if skipped else ():
+            self.warnings[f"add-on {record.name}: skipped the {hook}, because {skipped}"] = None
+
+    async def _delete(
+        self, coordinator: Coordinator, api: KubernetesClient, record: AddonRecord, ref: ObjectRef
+    ) -> bool:
+        """Delete an object, and return whether it is gone. The next object may be the controller of its finalizers."""
         live = await inventory.metadata(api, ref)
         if live is None or not inventory.is_ours(coordinator.records, live):
-            return False
-        if inventory.holds_data(ref):
-            command = f"kubectl {f'-n {ref.namespace} ' if ref.namespace else ''}delete {ref.kind.lower()} {ref.name}"
-            self.warnings[f"kept {ref}, which can hold data; to delete it, run `{command}`"] = None
-        return not inventory.holds_data(ref)
+            return True
+        await api.delete_exactly(ref.kind, ref.name, ref.namespace, ref.api_version, live["uid"])
+        now, finalizers = coordinator.monotonic(), live.get("finalizers")
+        if finalizers and now - self._since.setdefault(ref, now) >= record.timeout_seconds:
+            raise KubefortError(
+                f"cannot prune the add-on {record.name}: after {record.timeout_seconds} s, {ref} still waits for its "
+                f"finalizers: {', '.join(finalizers)}",
+                f"check their controller; if it is gone, remove them with `{inventory.kubectl('edit', ref)}`; then run "
+                "`kfctl apply -f cluster.yaml`",
+            )
+        return not finalizers
 
-    async def _delete(self, coordinator: Coordinator, api: KubernetesClient, ref: ObjectRef) -> bool:
-        """Delete an object, and return whether to continue with the next one."""
-        if (live := await inventory.metadata(api, ref)) and inventory.is_ours(coordinator.records, live):
-            await api.delete_exactly(ref.kind, ref.name, ref.namespace, ref.api_version, live["uid"])
-            if live.get("finalizers"):
-                now = coordinator.monotonic()
-                if now - self._since.setdefault(ref, now) < FINALIZER_TIMEOUT_S:
-                    return False
-                self.warnings[f"{ref} still waits for its finalizers: {', '.join(live['finalizers'])}"] = None
-        return True
+
+def why_no_hooks(verdict: Verdict, skip_hooks: bool) -> str:
+    """Return why a release is uninstalled without its hooks, or "" if they run."""
+    if verdict.heir:
+        return f"{verdict.heir} stays in use"
+    return "of --skip-delete-hooks" if skip_hooks else ""
 
 
 async def _hand_over(api: KubernetesClient, ref: ObjectRef, old: AddonRecord, new: AddonRecord) -> None:
-    """Remove the fields that only the old manifests set from an object that other manifests have taken over."""
-    if not old.namespace and not new.namespace and await inventory.metadata(api, ref):
+    """Remove what only the old add-on has set from an object that the new one has."""
+    if (live := await inventory.metadata(api, ref)) is None:
+        return
+    if new.namespace and inventory.release_of(live) == old.key:  # a move to the old one has failed, and was undone
+        await inventory.mark_release(api, ref, new)
+    if not old.namespace and not new.namespace:
         metadata = {"name": ref.name} | ({"namespace": ref.namespace} if ref.namespace else {})
         empty = {"apiVersion": ref.api_version, "kind": ref.kind, "metadata": metadata}
         with contextlib.suppress(ApiError):  # the object needs them

@@ -46,7 +46,10 @@ def plan(arguments: ApplyArguments, coordinator: Coordinator) -> Steps:
     found = changes(cluster, coordinator.store_kind, coordinator.hosts.members(), file, named)
     given = {name: getattr(file, name) for name, key in _ADDON_FIELDS.items() if key in named}
     wanted = addon_files.with_stored(msgspec.structs.replace(cluster, **given), arguments.stored)
-    lines, step = addons.changes(coordinator, wanted, remove_pod_network=arguments.remove_pod_network)
+    lines, step = addons.changes(coordinator, wanted)
+    step = msgspec.structs.replace(
+        step, remove_pod_network=arguments.remove_pod_network, skip_delete_hooks=arguments.skip_delete_hooks
+    )
     if lines:  # last, because they can depend on the other settings, and one that fails must not hold those up
         found.differences += lines
         found.operations.append(("addons", step))

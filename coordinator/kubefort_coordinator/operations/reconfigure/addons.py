@@ -9,7 +9,7 @@ from kubefort.model.cluster import Cluster
 from msgspec.structs import replace
 
 from kubefort_coordinator.cluster import stored_files
-from kubefort_coordinator.cluster.addons import charts, content, drift
+from kubefort_coordinator.cluster.addons import charts, content, drift, preview
 from kubefort_coordinator.cluster.addons.prune import require_network_kept
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.engine.operation import Kind
@@ -19,7 +19,7 @@ from kubefort_coordinator.phases.addons import PruneAddons, RepairAddon, install
 _FIELDS = {"manifests": "manifests", "chart": "chart", "namespace": "namespace", "values_files": "values"}
 
 
-def changes(coordinator: Coordinator, new: Cluster, *, remove_pod_network: bool) -> tuple[list[str], AddonArguments]:
+def changes(coordinator: Coordinator, new: Cluster) -> tuple[list[str], AddonArguments]:
     """Return the differences between the installed add-ons and those of `new`, and the arguments that remove them."""
     before = coordinator.records.require_cluster().cluster.all_addons
     old, lines, install = {each.name: each for each in before}, [], []
@@ -36,7 +36,7 @@ def changes(coordinator: Coordinator, new: Cluster, *, remove_pod_network: bool)
     lines += [f"addons.{each.name}: remove its earlier installation" for each in gone if each.name in names]
     if [name for name in old if name in names] != [name for name in names if name in old]:
         lines.append(f"addons: change the order to {', '.join(names)}")
-    return lines, AddonArguments(new.addons, new.pod_network_manifests, tuple(install), remove, remove_pod_network)
+    return lines, AddonArguments(new.addons, new.pod_network_manifests, tuple(install), remove)
 
 
 def _change(old: Addon | None, new: Addon) -> str:
@@ -54,14 +54,23 @@ def _cluster(arguments: AddonArguments, coordinator: Coordinator) -> Cluster:
     return replace(cluster, addons=arguments.addons, pod_network_manifests=arguments.pod_network_manifests)
 
 
+async def _details(arguments: AddonArguments, coordinator: Coordinator) -> tuple[str, ...]:
+    return tuple(await preview.lines(coordinator, _cluster(arguments, coordinator), arguments))
+
+
 def _check(arguments: AddonArguments, coordinator: Coordinator) -> None:
     cluster = _cluster(arguments, coordinator)
     if found := list(problems(cluster)):
         raise InvalidInput("; ".join(map(str, found)), "fix cluster.yaml and check it with `kfctl config validate`")
     for addon in (each for each in cluster.all_addons if each.name in arguments.install):
         charts.require_installable(coordinator, cluster, addon)
-    if any(each.release for each in content.removed(coordinator, cluster.all_addons)):
+    if releases := [each.name for each in content.removed(coordinator, cluster.all_addons) if each.release]:
         charts.binary(coordinator, cluster)
+        for name in (each for each in arguments.skip_delete_hooks if each not in releases):
+            raise InvalidInput(
+                f"cannot skip the delete hooks of {name}: the file removes no chart with that name",
+                f"pass --skip-delete-hooks with one of: {', '.join(releases)}",
+            )
     if not arguments.remove_pod_network and not arguments.install:  # otherwise the pod network may only be moving
         require_network_kept(coordinator, cluster.all_addons)
 
@@ -70,14 +79,18 @@ def _begin(arguments: AddonArguments, coordinator: Coordinator) -> None:
     cluster = _cluster(arguments, coordinator)
     stored_files.require(coordinator, cluster)
     for position, addon in enumerate(cluster.all_addons):
-        record = content.record_of(coordinator, addon)
+        record = replace(content.record_of(coordinator, addon), timeout_seconds=addon.timeout_seconds)
         coordinator.records.put_addon(replace(record, position=position, ready=record.ready or not addon.wait))
     coordinator.publisher.update_cluster(cluster=cluster)
 
 
 def _phases(arguments: AddonArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
     installed = (each for each in _cluster(arguments, coordinator).all_addons if each.name in arguments.install)
-    prune = PruneAddons(removed=arguments.remove, remove_pod_network=arguments.remove_pod_network)
+    prune = PruneAddons(
+        removed=arguments.remove,
+        remove_pod_network=arguments.remove_pod_network,
+        skip_delete_hooks=arguments.skip_delete_hooks,
+    )
     return (*install_phases(installed), prune)
 
 
@@ -89,6 +102,7 @@ KIND = Kind(
     phases=_phases,
     check=_check,
     begin=_begin,
+    details=_details,
 )
 
 REPAIR = Kind(

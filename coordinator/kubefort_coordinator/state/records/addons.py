@@ -47,6 +47,7 @@ class AddonRecord(Document, frozen=True):
         stale: The objects of earlier content that have yet to be pruned.
         chart: The artifact name and the stored file of a chart from a repository.
         position: The add-on's last index in the list. Add-ons are removed from the highest to the lowest.
+        timeout_seconds: The add-on's last timeout, which also applies to its removal.
     """
 
     name: str
@@ -59,6 +60,7 @@ class AddonRecord(Document, frozen=True):
     chart: tuple[str, str] = ("", "")
     release: Release | None = None
     position: int = 0
+    timeout_seconds: int = 300
 
     @property
     def key(self) -> str:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import base64
+import contextlib
 import functools
 import http.server
 import secrets
@@ -13,11 +14,13 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from kubefort.errors import Refused
+from kubefort.config import loader, manifests
+from kubefort.errors import InvalidInput, Refused, Unavailable
 from kubefort.model import document
 from kubefort.model.addons import Addon, Chart
 from kubefort_coordinator.clients.helm import WORKSPACE
 from kubefort_coordinator.clients.kubernetes import releases
+from kubefort_coordinator.clients.kubernetes.client import MERGE, KubernetesClient
 from kubefort_coordinator.cluster.addons import charts, drift
 from kubefort_coordinator.phases import addons as phases
 from kubefort_coordinator.state.records.addons import AddonRecord, Release
@@ -25,7 +28,7 @@ from msgspec.structs import replace
 
 from tests.lab import artifacts, conda
 from tests.support.conformance.api_server import ApiServer, api_server
-from tests.support.coordinator.addons import Object, Site, site_of, thing
+from tests.support.coordinator.addons import DATA, Object, Site, site_of, thing
 
 HELM_4 = conda.Package(
     "kubernetes-helm-4.2.0-h519d9b9_0.conda", "3ffe57d53a8e727ac8c896efad0c2cd334bda2aa9d79332a0b63beccbbff693b"
@@ -53,6 +56,21 @@ def hook(events: str) -> Object:
     """Return a hook that never ends, because no node runs it."""
     found = thing("Pod", "hook", spec={"restartPolicy": "Never", "containers": [{"name": "a", "image": "a"}]})
     return found | {"metadata": {"name": "hook", "annotations": {"helm.sh/hook": events}}}
+
+
+def annotated(found: Object, marks: dict[str, str]) -> Object:
+    return found | {"metadata": found["metadata"] | {"annotations": marks}}
+
+
+def instant_hook(event: str) -> Object:
+    """Return a hook that leaves a ConfigMap with the name of its event, and a new UID each time that it runs."""
+    return annotated(config_map(event), {"helm.sh/hook": event})
+
+
+def job(tag: int) -> Object:
+    (found,) = manifests.load(DATA / "job-new-image.yaml")
+    found["spec"]["template"]["spec"]["containers"][0] |= {"image": f"example.org/prepare:{tag}", "args": ["x" * 5000]}
+    return found
 
 
 @pytest.fixture(scope="module")
@@ -154,6 +172,196 @@ async def test_deleted_objects_of_manifests_come_back(site: Site, monkeypatch: p
         assert await site.reasons() == ["AddonMissing"]
         assert await fix()
         assert ({*await site.config_maps()}, await site.reasons()) == ({"a"}, [])
+
+
+async def test_only_a_change_renders_a_chart_again(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    addon, records = site.example("db", "random-secret-chart"), site.coordinator.records
+    await site.apply(addon)
+    password = (await site.get("Secret", "database"))["data"]
+    (record,) = records.addons()
+
+    async def resume() -> None:  # the coordinator was killed just after helm had ended
+        records.put_addon(replace(record, applied="", release=Release()))
+        await site.apply(addon)
+
+    for fix in (lambda: repair(site, monkeypatch), lambda: site.apply(addon), resume):
+        await site.server.client.delete("ConfigMap", "banner", site.namespace)
+        await site.server.client.delete("Secret", "database", site.namespace)
+        await fix()
+        assert ({*await site.config_maps()}, await site.reasons()) == ({"banner"}, [])
+        assert (await site.get("Secret", "database"))["data"] == password
+    records.put_addon(replace(record, ready=False))  # its workloads were too slow
+    await site.apply(addon | {"wait": True})
+    assert await statuses(site, "db") == ["deployed"]
+    await site.apply()
+    assert await site.config_maps() == {}
+
+
+async def test_a_lost_release_or_volume_is_only_reported(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    api, addon = site.server.client, site.chart("db", CLAIM, config_map("a"))
+    await site.apply(addon)
+    await api.patch("PersistentVolumeClaim", "data", {"metadata": {"finalizers": None}}, site.namespace)
+    await api.delete("PersistentVolumeClaim", "data", site.namespace)
+    assert (await repair(site, monkeypatch), await site.reasons()) == (False, ["AddonMissing"])
+    await site.apply(addon)
+    assert await site.reasons() == []
+    await api.delete("Secret", "sh.helm.release.v1.db.v1", site.namespace)
+    assert (await repair(site, monkeypatch), await site.reasons()) == (False, ["AddonMissing"])
+
+
+@pytest.mark.parametrize("fault", ["error", "silence", "namespace"])
+async def test_no_repair_starts_without_evidence_that_it_helps(
+    site: Site, fault: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def fail(*_: object) -> None:
+        await asyncio.sleep(60 if fault == "silence" else 0)
+        raise Unavailable("etcd is slow")
+
+    await site.apply(site.manifests("one", config_map("a")))
+    await site.server.client.delete("ConfigMap", "a", site.namespace)
+    assert await site.reasons() == ["AddonMissing"]
+    if fault == "namespace":
+        await site.server.client.delete("Namespace", site.namespace)
+    else:
+        monkeypatch.setattr(drift, "CHECK_TIMEOUT_S", 0.1)
+        monkeypatch.setattr(KubernetesClient, "metadata", fail)
+    with contextlib.suppress(Unavailable):
+        await repair(site, monkeypatch)
+    assert [each.state.kind for each in site.coordinator.records.operations()] == ["addons"]
+
+
+@pytest.mark.parametrize("heir", ["chart", "manifests"])
+async def test_no_delete_hook_runs_if_the_objects_live_on(site: Site, heir: str) -> None:
+    await site.apply(site.example("old", "delete-hook-chart"))
+    before = await site.config_maps()
+    new = site.example("new", "delete-hook-chart") if heir == "chart" else site.manifests("new", config_map("volumes"))
+    assert (await site.plan(new))[2:] == [
+        "addons.old: skip the pre-delete hook Job erase-volumes, because ConfigMap volumes stays in use",
+        "addons.old: hand over ConfigMap volumes to new",
+    ]
+    await site.apply(new)
+    assert (await site.config_maps(), await statuses(site, "old")) == (before, [])
+    assert await site.get("Job", "erase-volumes", "batch/v1") is None
+
+
+async def test_a_chart_that_moves_to_another_namespace_runs_no_delete_hook(site: Site) -> None:
+    shared = thing("ClusterRole", site.namespace, "rbac.authorization.k8s.io/v1")
+    kept = annotated(shared | {"metadata": {"name": f"{site.namespace}-kept"}}, {"helm.sh/resource-policy": "keep"})
+    addon = site.chart("web", shared, kept, config_map("a"), instant_hook("pre-delete"), instant_hook("post-delete"))
+    await site.apply(addon)
+    await site.apply(addon | {"namespace": f"{site.namespace}-new"})
+    assert await site.config_maps() == {}
+    assert await site.get("ClusterRole", site.namespace, shared["apiVersion"])
+
+
+async def test_a_failed_delete_hook_stops_the_removal(site: Site) -> None:
+    addon = site.example("store", "delete-hook-chart", timeoutSeconds=1)
+    await site.apply(addon)
+    before = await site.config_maps()
+    state = await site.apply(status="failed")
+    assert "--skip-delete-hooks store" in state.hint
+    await site.apply(addon)  # the release is as it was, so that it is not installed again
+    assert (await site.config_maps(), await statuses(site, "store"), await site.reasons()) == (before, ["deployed"], [])
+    with pytest.raises(InvalidInput):
+        await site.start(skip_delete_hooks=("typo",))
+    await site.apply(skip_delete_hooks=("store",))
+    assert (await site.config_maps(), await statuses(site, "store")) == ({}, [])
+
+
+async def test_the_plan_names_every_hook_and_every_deletion(site: Site) -> None:
+    events = [f"{when}-{what}" for what in ("install", "upgrade", "delete", "rollback") for when in ("pre", "post")]
+    hooks = [instant_hook(each) for each in events]
+    run = [f"addons.web: run the {each} hook ConfigMap {each}" for each in events]
+    first = site.chart("web", config_map("old"), config_map("stays"), CLAIM, *hooks)
+    assert (await site.plan(first))[1:] == run[:2]
+    assert site.coordinator.pki.stored_files() == set()
+    await site.apply(first)
+    second = site.chart("web", config_map("stays"), *hooks)
+    assert (await site.plan(second))[1:] == [
+        *run[2:4],
+        "addons.web: keep PersistentVolumeClaim data",
+        "addons.web: delete ConfigMap old",
+    ]
+    assert {*await site.config_maps()} == {"old", "stays", *events[:2]}
+    await site.apply(second)
+    assert (await site.plan())[1:] == [*run[4:6], "addons.web: delete ConfigMap stays"]
+    await site.apply()
+    assert {*await site.config_maps()} == {*events[:6]}
+
+
+async def test_the_plan_knows_the_crds_of_earlier_addons_and_says_what_it_does_not_know(site: Site) -> None:
+    crds, toy = {"name": "crds", "manifests": [str(DATA / "toy-crd.yaml")]}, site.example("toy", "needs-crd-chart")
+    assert len(await site.plan(crds, toy)) == 2
+    assert "install the toy CRDs first" in (await site.plan(toy))[-1]
+
+
+async def test_inline_values_mean_the_same_as_in_a_values_file(site: Site) -> None:
+    text = (DATA / "clock-values.cluster.yaml").read_text() + "      on: 1e3\n      mode: 0o17\n"
+    (site.directory / "values.yaml").write_text(text.partition("values:\n")[2])
+    await site.apply(site.example("hours", "clock-values-chart", valuesFiles=["values.yaml"]))
+    expected = (await site.get("ConfigMap", "hours"))["data"]
+    values = loader.parse(text.encode(), "cluster.yaml")[0].addons[0].values
+    await site.apply(site.example("hours", "clock-values-chart", values=values))
+    assert ((await site.get("ConfigMap", "hours"))["data"], expected["opens"]) == (expected, "22:00")
+
+
+async def test_objects_of_manifests_can_be_kept(site: Site) -> None:
+    keep = {"helm.sh/resource-policy": "keep"}
+    await site.apply(site.manifests("one", annotated(config_map("a"), keep), config_map("b"), config_map("c")))
+    await site.server.client.patch("ConfigMap", "b", {"metadata": {"annotations": keep}}, site.namespace)
+    await site.apply()
+    assert {*await site.config_maps()} == {"a", "b"}
+
+
+async def test_a_controller_outlives_the_objects_that_wait_for_it(site: Site) -> None:
+    slow = config_map("") | {"metadata": {"name": "slow", "finalizers": ["example.org/clean-up"]}}
+    await site.apply(site.manifests("one", config_map("controller"), slow, timeoutSeconds=1))
+    await site.apply(status="failed")
+    assert {*await site.config_maps()} == {"controller", "slow"}
+    await site.server.client.patch("ConfigMap", "slow", {"metadata": {"finalizers": None}}, site.namespace)
+    await site.apply()
+    assert await site.config_maps() == {}
+
+
+@pytest.mark.parametrize("form", ["manifests", "chart"])
+async def test_a_job_is_recreated_once_it_has_finished(site: Site, form: str) -> None:
+    make = site.manifests if form == "manifests" else site.chart
+    await site.apply(make("one", config_map("a", tag="1"), job(1)))
+    state = await site.apply(second := make("one", config_map("a", tag="2"), job(2)), status="failed")
+    assert "field is immutable" in state.error
+    assert (await site.get("ConfigMap", "a"))["data"] == {"tag": "1"}
+
+    now = "2026-01-01T00:00:00Z"
+    conditions = [{"type": each, "status": "True"} for each in ("SuccessCriteriaMet", "Complete")]
+    status = {"status": {"conditions": conditions, "startTime": now, "completionTime": now, "succeeded": 1}}
+    path = f"/apis/batch/v1/namespaces/{site.namespace}/jobs/prepare/status"
+    finished = await site.server.client.request("PATCH", path, status, MERGE)
+    assert "addons.one: delete and recreate Job prepare" in await site.plan(second)
+    invalid = job(2) | {"spec": job(2)["spec"] | {"parallelism": -1}}
+    await site.apply(make("one", invalid), status="failed")
+    assert (await site.get("Job", "prepare", "batch/v1"))["metadata"]["uid"] == finished["metadata"]["uid"]
+    await site.apply(make("one", config_map("a", tag="2"), job(2)))
+    pod = (await site.get("Job", "prepare", "batch/v1"))["spec"]["template"]["spec"]
+    assert pod["containers"][0]["image"] == "example.org/prepare:2"
+
+
+@pytest.mark.parametrize("data", [{"key": "changed"}, {"key": ["not a string"]}], ids=["immutable", "wrong-type"])
+async def test_manifests_that_cannot_succeed_change_nothing(
+    site: Site, data: Object, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(phases, "UNEXPLAINED_TIMEOUT_S", 0.0)
+    await site.apply(site.manifests("one", config_map("fixed", key="first") | {"immutable": True}))
+    before, changed = await site.config_maps(), thing("ConfigMap", "fixed", data=data, immutable=True)
+    state = await site.apply(site.manifests("one", config_map("new"), changed, timeoutSeconds=3600), status="failed")
+    assert ("fixed" in state.error, await site.config_maps()) == (True, before)
+
+
+async def test_a_release_that_someone_is_changing_is_left_alone(site: Site) -> None:
+    await site.apply(site.chart("web", config_map("a")))
+    pending = {"metadata": {"labels": {"status": "pending-upgrade"}}}
+    await site.server.client.patch("Secret", "sh.helm.release.v1.web.v1", pending, site.namespace)
+    await site.apply(site.chart("web", config_map("b")), status="failed")
+    assert await statuses(site, "web") == ["pending-upgrade"]
 
 
 @pytest.mark.slow
