@@ -247,6 +247,9 @@ class FakeKubernetes:
         }
         return node
 
+    async def objection(self, wanted: Object, manager: str | None) -> str:
+        return ""
+
     async def create_if_missing(self, wanted: dict[str, Any]) -> bool:
         self.objects.append(wanted)
         return True

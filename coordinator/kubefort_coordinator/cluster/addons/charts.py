@@ -28,7 +28,6 @@ from kubefort_coordinator.cluster.addons.inventory import MANAGED_BY_HELM, POLIC
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.state.records.addons import AddonRecord, ObjectRef, Release
 
-HOOK = "helm.sh/hook"
 _DESCRIPTION = "Installed by Kubefort"
 _NO_RELEASE = "never"
 """The `first_deployed` of a release that is gone although its objects may remain. No other release matches it."""
@@ -189,7 +188,7 @@ async def _upgrade(
     rendered: list[tuple[str, Object]] = []
     with contextlib.suppress(HelmFailed):  # the upgrade reports the error, unless the chart only needs the cluster
         rendered = await render(coordinator, api, addon, chart, await api.api_versions(), upgrade=is_upgrade(history))
-    objects = [each for _, each in rendered if not hook_events(each)]
+    objects = [each for _, each in rendered if not content.hook_events(each)]
     replaced = await replacements(coordinator, api, record, objects)
     # A pending revision makes helm refuse.
     unwanted = [each for each in history if each.status.startswith("pending-")] if is_upgrade(history) else history
@@ -223,13 +222,6 @@ async def render(
     with helm.session(binary(coordinator, coordinator.records.require_cluster().cluster), coordinator.directory) as run:
         run.load(chart, list(content.texts(coordinator, addon)))
         return await _parse(await run.template(addon.name, addon.namespace, await api.version(), apis, upgrade=upgrade))
-
-
-def hook_events(found: Object) -> list[str]:
-    """Return the events at which Helm creates a rendered object, such as "pre-install"; none if it is not a hook."""
-    marks = found["metadata"].get("annotations")
-    events = str(marks.get(HOOK) or "") if isinstance(marks, dict) else ""
-    return [each.strip().lower() for each in events.split(",") if each.strip()]
 
 
 async def replacements(

@@ -69,9 +69,23 @@ def texts(coordinator: Coordinator, addon: Addon) -> Iterator[str]:
     return (addons.substitute(text, known) for text in _texts(coordinator, addon))
 
 
-def objects(coordinator: Coordinator, addon: Addon) -> Iterator[Object]:
-    """Yield the objects of the manifests one at a time, because CRDs can be large."""
-    return (document.decode(text, Object, f"add-on {addon.name}") for text in texts(coordinator, addon))
+def objects(coordinator: Coordinator, addon: Addon, *, skipped: bool = False) -> Iterator[Object]:
+    """Yield the objects of the manifests one at a time, because CRDs can be large.
+
+    The output of `helm template` includes the chart's delete and rollback hooks, which would run if they were applied.
+    They are left out; with `skipped`, they are the only objects.
+    """
+    for text in texts(coordinator, addon):
+        events = hook_events(found := document.decode(text, Object, f"add-on {addon.name}"))
+        if skipped == (bool(events) and all(each.endswith(("-delete", "-rollback")) for each in events)):
+            yield found
+
+
+def hook_events(found: Object) -> list[str]:
+    """Return the events at which Helm creates an object, such as "pre-install"; none if it is not a hook."""
+    marks = found["metadata"].get("annotations")
+    events = str(marks.get("helm.sh/hook") or "") if isinstance(marks, dict) else ""
+    return [each.strip().lower() for each in events.split(",") if each.strip()]
 
 
 def _texts(coordinator: Coordinator, addon: Addon) -> Iterator[str]:

@@ -35,6 +35,10 @@ async def lines(coordinator: Coordinator, cluster: Cluster, arguments: AddonArgu
     return preview.lines
 
 
+def _name(found: Object) -> str:
+    return f"{found['kind']} {found['metadata']['name']}"
+
+
 @dataclass
 class _Preview:
     """`objects` has each listed add-on's objects by its key, and `apis` the API versions that their CRDs define."""
@@ -69,6 +73,8 @@ class _Preview:
         if addon.chart is None:
             for each in content.objects(coordinator, addon):
                 self._claim(addon, record, each)
+            skipped = content.objects(coordinator, addon, skipped=True)
+            self._note(record, "skip the Helm hook", map(_name, skipped))
             self._note(record, "delete and recreate", await manifests.replacements(coordinator, api, addon))
             return True
         history = await charts.own_history(api, record)
@@ -78,9 +84,9 @@ class _Preview:
         apis = [*await api.api_versions(), *self.apis]
         rendered = await charts.render(coordinator, api, addon, chart, apis, upgrade=upgrade)
         for event in ("pre-upgrade", "post-upgrade") if upgrade else ("pre-install", "post-install"):
-            hooks = (each for _, each in rendered if event in charts.hook_events(each))
-            self._note(record, f"run the {event} hook", (f"{e['kind']} {e['metadata']['name']}" for e in hooks))
-        objects = [(text, each) for text, each in rendered if not charts.hook_events(each)]
+            hooks = (each for _, each in rendered if event in content.hook_events(each))
+            self._note(record, f"run the {event} hook", map(_name, hooks))
+        objects = [(text, each) for text, each in rendered if not content.hook_events(each)]
         for text, each in objects:
             await asyncio.sleep(0)
             self._claim(addon, record, releases.objects(text)[0] if each["kind"] == _CRD else each)

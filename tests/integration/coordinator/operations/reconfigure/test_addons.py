@@ -234,8 +234,9 @@ async def test_no_repair_starts_without_evidence_that_it_helps(
 async def test_no_delete_hook_runs_if_the_objects_live_on(site: Site, heir: str) -> None:
     await site.apply(site.example("old", "delete-hook-chart"))
     before = await site.config_maps()
-    new = site.example("new", "delete-hook-chart") if heir == "chart" else site.manifests("new", config_map("volumes"))
-    assert (await site.plan(new))[2:] == [
+    rendered = manifests.objects(await site.helm("template", str(DATA / "delete-hook-chart")), "helm template")
+    new = site.example("new", "delete-hook-chart") if heir == "chart" else site.manifests("new", *rendered)
+    assert (await site.plan(new))[-2:] == [
         "addons.old: skip the pre-delete hook Job erase-volumes, because ConfigMap volumes stays in use",
         "addons.old: hand over ConfigMap volumes to new",
     ]
