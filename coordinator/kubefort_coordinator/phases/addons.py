@@ -67,8 +67,8 @@ class InstallAddon(_AddonPhase):
             await self._install(coordinator, addon)
         except KubefortError as error:
             message = _describe(coordinator, addon, error)
-            patience = NOT_SERVED_TIMEOUT_S if isinstance(error, NotServed) else UNEXPLAINED_TIMEOUT_S
-            is_final = isinstance(error, (NotServed, Unexplained)) and self._elapsed(coordinator, message) >= patience
+            limit = NOT_SERVED_TIMEOUT_S if isinstance(error, NotServed) else UNEXPLAINED_TIMEOUT_S
+            is_final = isinstance(error, (NotServed, Unexplained)) and self._elapsed(coordinator, message) >= limit
             if isinstance(error, Unavailable) and not is_final and self._elapsed(coordinator) < addon.timeout_seconds:
                 return Wait(message, POLL_INTERVAL_S)
             raise KubefortError(f"cannot install the add-on {addon.name}: {message}", error.hint or _HINT) from None

@@ -247,7 +247,7 @@ class FakeKubernetes:
         }
         return node
 
-    async def objection(self, wanted: Object, manager: str | None) -> str:
+    async def objection(self, wanted: dict[str, Any], manager: str | None) -> str:
         return ""
 
     async def create_if_missing(self, wanted: dict[str, Any]) -> bool:

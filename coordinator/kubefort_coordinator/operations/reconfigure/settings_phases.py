@@ -177,7 +177,8 @@ class WriteFiles(Phase):
 class RemoveAddons(Phase):
     """Delete the add-ons that `fields` turn off. Run before they are recorded: afterwards an add-on is the operator's.
 
-    The Corefile and the kube-dns Service stay, because a replacement may use them.
+    The Corefile and the kube-dns Service stay, because a replacement may use them. So does an object that a listed
+    add-on has taken over.
     """
 
     fields: Mapping[str, object] = field(default_factory=dict)
@@ -190,11 +191,18 @@ class RemoveAddons(Phase):
     async def run(self, coordinator: Coordinator) -> Outcome:
         old = coordinator.records.require_cluster().cluster
         new = with_fields(old, self.fields)
+        doomed = []
         if proxy_mode(old) != "none" and proxy_mode(new) == "none":
-            await coordinator.kubernetes().delete("DaemonSet", "kube-proxy", "kube-system", "apps/v1")
-            await coordinator.kubernetes().delete("ConfigMap", "kube-proxy", "kube-system")
+            doomed += [
+                ("DaemonSet", "kube-proxy", "kube-system", "apps/v1"),
+                ("ConfigMap", "kube-proxy", "kube-system", "v1"),
+            ]
         if old.dns != "none" and new.dns == "none":
-            await coordinator.kubernetes().delete("Deployment", "coredns", "kube-system", "apps/v1")
+            doomed += [("Deployment", "coredns", "kube-system", "apps/v1")]
+        refs = (ref for each in coordinator.records.addons() for ref in each.objects)
+        taken = {(ref.kind, ref.name, ref.namespace, ref.api_version) for ref in refs}
+        for each in (each for each in doomed if each not in taken):
+            await coordinator.kubernetes().delete(*each)
         return DONE
 
 

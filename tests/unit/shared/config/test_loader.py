@@ -91,7 +91,7 @@ SCALARS = {
 
 
 @pytest.mark.parametrize("text", SCALARS)
-def test_data_for_other_programs_means_what_it_means_to_them(text: str) -> None:
+def test_data_that_is_passed_on_means_what_it_means_to_kubectl(text: str) -> None:
     data = f"\n      key: {text}\n"
     content = f"kubelet:{data}kubeProxy:{data}components:\n  etcd:\n    patch:{data}addons:\n  - values:{data}"
     found, expected = strict_yaml.parse(content, "f").data, {"key": SCALARS[text]}

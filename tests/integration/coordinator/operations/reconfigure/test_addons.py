@@ -22,6 +22,7 @@ from kubefort_coordinator.clients.helm import WORKSPACE
 from kubefort_coordinator.clients.kubernetes import releases
 from kubefort_coordinator.clients.kubernetes.client import MERGE, KubernetesClient
 from kubefort_coordinator.cluster.addons import charts, drift
+from kubefort_coordinator.operations.reconfigure.settings_phases import RemoveAddons
 from kubefort_coordinator.phases import addons as phases
 from kubefort_coordinator.state.records.addons import AddonRecord, Release
 from msgspec.structs import replace
@@ -304,6 +305,16 @@ async def test_inline_values_mean_the_same_as_in_a_values_file(site: Site) -> No
     values = loader.parse(text.encode(), "cluster.yaml")[0].addons[0].values
     await site.apply(site.example("hours", "clock-values-chart", values=values))
     assert ((await site.get("ConfigMap", "hours"))["data"], expected["opens"]) == (expected, "22:00")
+
+
+async def test_turning_off_kube_proxy_keeps_what_an_addon_has_taken_over(site: Site) -> None:
+    await site.apply(site.manifests("proxy", config_map("kube-proxy"), namespace="kube-system"))
+    await site.server.client.apply(
+        daemon_set("/tmp") | {"metadata": {"name": "kube-proxy", "namespace": "kube-system"}}
+    )
+    await RemoveAddons(fields={"kube_proxy": {"mode": "none"}}).run(site.coordinator)
+    assert await site.server.client.get("ConfigMap", "kube-proxy", "kube-system")
+    assert await site.server.client.get("DaemonSet", "kube-proxy", "kube-system", "apps/v1") is None
 
 
 async def test_objects_of_manifests_can_be_kept(site: Site) -> None:
