@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable, Collection, Sequence
 from typing import Protocol
 
 from kubefort.errors import KubefortError
-from kubefort.model.reasons import RECONCILE_FAILED
+from kubefort.model.reasons import CHANGE_APPLIED, DRIFT_REPAIRED, RECONCILE_FAILED, RESTORED_AT_START
 from kubefort.model.spec import NodeSpec
 from kubefort.model.status import Check, Pending
 from kubefort.system import log
@@ -156,7 +156,7 @@ class Reconciler:
             self._drift.begin(resources)
             await own(self._host, resources, self._ledger, adopted=spec.adopted)
         except Exception:
-            await self._keep_network((*routes(network), *vip.values()), vip)
+            await self._keep_network((*routes(network), *vip.values()), vip, repair=self._specs.was_reached(spec))
             raise
         wanted = {CLUSTER, *(resource.key for resource in resources)}
         replaced = {key for resource in resources for key in resource.replaces}
@@ -177,10 +177,11 @@ class Reconciler:
                     self._host, {a.sha256 for r in resources if (a := getattr(r, "artifact", None))}
                 )
         outcome.removed, outcome.error = [*outcome.removed, *removed], outcome.error or stuck
+        self._report_applied(outcome, repair=repair)
         self._remember(resources, outcome)
         return outcome
 
-    async def _keep_network(self, resources: Sequence[Resource], vip: Collection[str]) -> None:
+    async def _keep_network(self, resources: Sequence[Resource], vip: Collection[str], *, repair: bool) -> None:
         """Apply only the routes and the virtual IP. Nothing is removed, because the other resources are unknown."""
         if CLUSTER not in self._ledger:  # the host has not been set up yet
             return
@@ -190,7 +191,7 @@ class Reconciler:
             self._host, resources, self._ledger, progress, is_due=lambda _: True, repair=False, vip=vip
         )
         for key, diff in outcome.applied:
-            self.report.applied(key, diff, drift=False)
+            self.report.applied(key, diff, DRIFT_REPAIRED if repair else CHANGE_APPLIED)
 
     async def _remove(self, wanted: set[str], *, late: bool) -> tuple[list[str], Pending | None]:
         """Return the removed keys and the error, if any. A failed removal must not block repairing the rest."""
@@ -210,14 +211,22 @@ class Reconciler:
         touched = resource.key in self._drift.since
         return touched or known is None or known[0] != resource or time.monotonic() >= known[1]
 
-    def _remember(self, resources: Sequence[Resource], outcome: Outcome) -> None:
-        """Report what was applied and schedule each resource's next check: the next pass, unless all are in sync."""
-        drift = True
+    def _report_applied(self, outcome: Outcome, *, repair: bool) -> None:
+        """Say why each resource was applied. With `repair`, the host has been in sync with this spec before."""
+        after_plan = False
         for key, diff in outcome.applied:
             resource, known = next(r for r in outcome.checked if r.key == key), self._synced.get(key)
-            # Changes that follow from a requested change are not drift.
-            drift = drift and known is not None and known[0] == resource
-            self.report.applied(resource.key, diff, drift=drift, touched=self._drift.since.get(key, 0.0))
+            touched = self._drift.since.get(key, 0.0)
+            if repair and not self._synced:
+                reason = RESTORED_AT_START
+            elif known is None or known[0] != resource or (not touched and (after_plan or resource.expires)):
+                reason, after_plan = CHANGE_APPLIED, True  # the resources that follow may depend on this one
+            else:
+                reason = DRIFT_REPAIRED
+            self.report.applied(key, diff, reason, touched)
+
+    def _remember(self, resources: Sequence[Resource], outcome: Outcome) -> None:
+        """Schedule each resource's next check: the next pass, unless all are in sync."""
         now = time.monotonic()
         if outcome.in_sync:
             keys = {resource.key for resource in resources}

@@ -171,13 +171,16 @@ class Report:
             self.changed.set()
         self._warnings[topic] = warnings
 
-    def applied(self, key: str, diff: tuple[str, ...], *, drift: bool, touched: float = 0.0) -> None:
-        """Emit an event for an applied resource. `touched` is the Unix time of the drift, or 0 if unknown."""
-        if drift:
+    def applied(self, key: str, diff: tuple[str, ...], reason: str, touched: float = 0.0) -> None:
+        """Emit an event with one of reasons.APPLIED. `touched` is the Unix time of the drift, or 0 if unknown."""
+        if reason == reasons.DRIFT_REPAIRED:
             when = time.strftime(", changed at %H:%M:%S", time.localtime(touched)) if touched else ""
-            self.event(reasons.DRIFT_REPAIRED, f"{key}: restored{when}", diff=diff, kind="Warning")
-        else:
-            self.event("Applied", f"{key}: applied", diff=diff)
+            self.event(reason, f"{key}: restored{when}", diff=diff, kind="Warning")
+        elif reason == reasons.RESTORED_AT_START:
+            self.event(reason, f"{key}: restored when the agent started", diff=diff)
+        else:  # the diff of a planned change would read like damage, such as "is missing"
+            _log.info("changed", resource=key, diff=list(diff[:10]))
+            self.event(reason, f"{key}: applied as planned")
 
     def event(
         self, reason: str, message: str, *, diff: tuple[str, ...] = (), kind: Literal["Normal", "Warning"] = "Normal"

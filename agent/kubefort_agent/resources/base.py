@@ -30,12 +30,14 @@ class Resource(ABC):
     Attributes:
         key: Identifies the resource on its host. Unique, and the same in every generation.
         check_interval_s: Seconds between drift checks. Short if the check is cheap.
+        expires: Time alone makes the resource differ. Applying it is drift repair only if a watched file changed.
         watched: Files whose change triggers an early drift check. DIRECTORY/* matches all entries of a directory.
         replaces: Keys of the resources that this one replaces. They are undone just before it is applied.
         late: If the resource is no longer desired, undo it only after all desired resources are in sync.
     """
 
     check_interval_s: ClassVar[float] = 5.0
+    expires: ClassVar[bool] = False
     replaces: tuple[str, ...] = ()
     late: bool = False
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from dataclasses import dataclass
 from pathlib import Path
+from typing import ClassVar
 
 from kubefort.kubeadm.certificates import CA_FILES, Certificate
 from kubefort.system import files
@@ -28,6 +29,7 @@ class CertificateFiles(Resource):
 
     certificate: Certificate
     algorithm: str
+    expires: ClassVar[bool] = True
 
     @property
     def key(self) -> str:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import base64
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, ClassVar
 
 import yaml
 from kubefort.config import kubectl_yaml
@@ -33,6 +33,7 @@ class Kubeconfig(Resource):
     server: str
     cluster_name: str
     ca: Path
+    expires: ClassVar[bool] = True
 
     @property
     def key(self) -> str:

@@ -15,8 +15,9 @@ from kfctl.cli.options import Output, config_of, output_option, run
 def command(context: click.Context, follow: bool, host: str, output: Output) -> None:
     """Show events from the cluster's hosts.
 
-    Events record what the agents and the coordinator detected and changed, oldest first. An event for repaired drift
-    includes the diff. For Kubernetes events, use `kubectl events`.
+    Events record what the agents and the coordinator detected and changed, oldest first. A planned change has the
+    reason ChangeApplied. Repaired drift is a warning with the reason DriftRepaired, and includes the diff. For
+    Kubernetes events, use `kubectl events`.
 
     \b
     Examples:

@@ -284,7 +284,9 @@ async def _event_list(picture: Picture, params: Params) -> Data:
     found = [
         each
         for each in _newest_events(picture)
-        if params.get("kind", "") in ("", each.kind) and paging.matches(params, each.host, each.reason, each.message)
+        if params.get("kind", "") in ("", each.kind)
+        and params.get("reason", "") in ("", each.reason)
+        and paging.matches(params, each.host, each.reason, each.message)
     ]
     shown, page = paging.cut(found, paging.number(params))
     return {"events": _events(picture, shown), "page": page}

@@ -11,12 +11,11 @@ from typing import Any
 import kubefort
 from kubefort.errors import InvalidInput, Refused
 from kubefort.kubeadm.certificates import certificate
-from kubefort.model import bounds, document
+from kubefort.model import bounds, document, reasons
 from kubefort.model.access import AuditEntry
 from kubefort.model.health import HostHealth
 from kubefort.model.operation import OperationState
 from kubefort.model.provided import secret_name, sources
-from kubefort.model.reasons import DRIFT_REPAIRED
 from kubefort.model.routes import RouteTable
 from kubefort.model.spec import EtcdRestore, NodeSpec
 from kubefort.model.status import Check, Event, NodeStatus
@@ -208,7 +207,7 @@ class Fleet(FleetServiceServicer):
             elif what == "event":
                 event = bounds.decode(message.event, Event, bounds.MAX_EVENT_BYTES, f"event of {host}")
                 self._coordinator.events.receive(host, event)
-                self._coordinator.sessions.session(host).drift_repairs += event.reason == DRIFT_REPAIRED
+                self._coordinator.sessions.session(host).drift_repairs += event.reason == reasons.DRIFT_REPAIRED
 
     async def SignCertificate(self, request: wire.SignCertificateRequest, context: Any) -> wire.SignCertificateResponse:
         spec = self._coordinator.publisher.spec(CALLER.get().name)

@@ -9,6 +9,7 @@ from collections.abc import Callable
 import msgspec
 from kubefort.errors import KubefortError
 from kubefort.model.document import encode
+from kubefort.model.reasons import APPLIED
 from kubefort.model.status import Event
 from kubefort.model.text import one_line
 from kubefort.system import log
@@ -35,6 +36,7 @@ class EventRecorder:
         self._clock = clock
         self._buffered: list[Event] = []
         self._buffered_bytes = 0
+        self.applied = dict.fromkeys(APPLIED, 0)  # the number of events from agents with each of these reasons
         self._warned: dict[tuple[str, str], deque[float]] = {}
 
     def record(self, host: str, reason: str, message: str, *, warning: bool = False) -> None:
@@ -55,6 +57,8 @@ class EventRecorder:
         now = self._clock()
         time = event.time if now - MAX_AGE_S <= event.time <= now + MAX_AHEAD_S else now
         self._buffered.append(msgspec.structs.replace(event, time=time, host=host, source="agent"))
+        if event.reason in self.applied:
+            self.applied[event.reason] += 1
         self._buffered_bytes += len(encode(event))
         if self._buffered_bytes > MAX_BATCH_BYTES:
             self.flush()

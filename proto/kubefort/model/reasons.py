@@ -36,5 +36,15 @@ SELF_UPGRADE_ROLLED_BACK = "SelfUpgradeRolledBack"
 REBOOT_FAILED = "RebootFailed"
 """systemd did not accept the request to reboot the host."""
 
+# The reasons of the event for an applied resource.
+
+CHANGE_APPLIED = "ChangeApplied"
+"""A planned change: the spec or the route table changed, or a certificate was due for renewal."""
+
 DRIFT_REPAIRED = "DriftRepaired"
-"""The reason of an event, not of a pending entry: the agent restored a resource that something else had changed."""
+"""The agent restored a resource that something else had changed."""
+
+RESTORED_AT_START = "RestoredAtStart"
+"""The resource differed from an unchanged spec when the agent started, as kernel settings do after a reboot."""
+
+APPLIED = (CHANGE_APPLIED, DRIFT_REPAIRED, RESTORED_AT_START)

@@ -125,6 +125,7 @@ const Events = (view) => html`
     <${Tools} page=${view.page}>
       <${Search} label="Filter by host, reason or message" />
       <${Choice} name="kind" label="Type" options=${[["", "All events"], ["Warning", "Warnings"]]} />
+      <${Choice} name="reason" label="Reason" options=${[["", "Any reason"], ["ChangeApplied", "Planned changes"], ["DriftRepaired", "Repaired drift"]]} />
     <//>
     <${EventTable} events=${view.events} empty="No event matches." />
   <//>`;

@@ -41,6 +41,11 @@ RPC_SECONDS = _add("coordinator_unary_rpc_seconds_total", "method", "Time that t
 
 CLUSTER = _add("cluster_info", "name kubernetes_version", "Always 1.")
 HOSTS = _add("hosts", "role state", "Hosts in each state, according to their last reports.")
+APPLIED = _add(
+    "resources_applied_total",
+    "reason",
+    "Resources that agents applied: ChangeApplied, DriftRepaired or RestoredAtStart.",
+)
 OPERATIONS = _add("operations", "kind status", "Operations in the journal.")
 OPERATION_FAILED = _add("operation_failed", "kind", "1 if an operation failed and no later one replaced it.")
 PHASES = _add("operation_phases", "kind status", "Phases of the running operations.")

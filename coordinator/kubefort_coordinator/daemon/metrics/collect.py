@@ -68,6 +68,7 @@ async def fleet(coordinator: Coordinator) -> list[bytes]:
     """Return the text for the cluster and its hosts, in pieces. Raises Unavailable if the store closes meanwhile."""
     page, cluster = Page(), coordinator.records.cluster()
     page.add([(catalog.FLEET_CA_EXPIRY, min(each.not_after for each in fleet_ca.certificates(coordinator)), ())])
+    page.add((catalog.APPLIED, count, (reason,)) for reason, count in coordinator.events.applied.items())
     await _add_hosts(page, coordinator, cluster)
     await _add_operations(page, coordinator)
     if cluster is not None:

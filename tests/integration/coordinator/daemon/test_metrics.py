@@ -139,7 +139,7 @@ async def test_calls_and_drift_are_counted_and_a_removed_host_vanishes(served: S
     async with host.stub() as stub:
         call = stub.Connect()
         await call.write(fleet_pb2.ConnectRequest(hello=fleet_pb2.Hello(protocol=1, time=time.time())))
-        for reason in ("Applied", "DriftRepaired", "DriftRepaired"):
+        for reason in ("ChangeApplied", "DriftRepaired", "DriftRepaired"):
             await call.write(fleet_pb2.ConnectRequest(event=document.encode(Event(time.time(), "", reason, "x"))))
         await world.until(lambda: sum(each.source == "agent" for _, each in world.coordinator.records.events()) == 3)
         text = (await served.get(world.operator, **{"Accept-Encoding": "identity"})).text
@@ -148,6 +148,8 @@ async def test_calls_and_drift_are_counted_and_a_removed_host_vanishes(served: S
         "kubefort_coordinator_leader 1.0",
         'kubefort_host_connected{host="w-1"} 1.0',
         'kubefort_host_drift_repairs_total{host="w-1"} 2.0',
+        'kubefort_resources_applied_total{reason="ChangeApplied"} 1.0',
+        'kubefort_resources_applied_total{reason="DriftRepaired"} 2.0',
         'kubefort_coordinator_rpcs_started_total{method="DeleteToken"} 1.0',
         'kubefort_coordinator_unary_rpcs_finished_total{method="DeleteToken"} 1.0',
         'kubefort_coordinator_rpc_errors_total{code="PERMISSION_DENIED",method="DeleteToken"} 1.0',

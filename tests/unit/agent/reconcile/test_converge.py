@@ -34,7 +34,8 @@ async def test_spec_is_applied_and_a_second_pass_changes_nothing(host: Host) -> 
     assert await life.cycle(SPEC)
     assert life.report.status().converged
     assert life.report.status().observed_generation == 1
-    assert life.events() == ["Applied", "Applied"]
+    assert life.events() == ["ChangeApplied", "ChangeApplied"]
+    assert [each.diff for each in life.report.events] == [(), ()]
     life.report.events.clear()
     assert await life.cycle()
     assert life.events() == []
@@ -49,6 +50,27 @@ async def test_drift_is_repaired_and_reported_with_its_diff(host: Host) -> None:
     assert host.path("/etc/a").read_text() == "ours"
     (event,) = life.report.events
     assert (event.reason, event.diff) == ("DriftRepaired", ("/etc/a: -theirs", "/etc/a: +ours"))
+
+
+async def test_difference_found_at_start_is_not_a_planned_change(host: Host) -> None:
+    life = Life(host, Wanted(file("a")))
+    await life.cycle(SPEC)
+    host.path("/etc/a").write_text("theirs")
+    life.start()
+    assert await life.cycle()
+    (event,) = life.report.events
+    assert (event.reason, event.diff) == ("RestoredAtStart", ("/etc/a: -theirs", "/etc/a: +ours"))
+
+
+async def test_renewal_of_an_expiring_resource_is_not_drift(host: Host) -> None:
+    class Expiring(Eager):
+        expires = True
+
+    life = Life(host, Wanted(Expiring(Path("/etc/a"), b"ours")))
+    await life.cycle(SPEC)
+    host.path("/etc/a").write_text("expired")  # nothing listens for changes here, so the file counts as untouched
+    assert await life.cycle()
+    assert life.events() == ["ChangeApplied", "ChangeApplied"]
 
 
 @dataclass(frozen=True)
@@ -80,7 +102,7 @@ async def test_dependent_resource_is_updated_at_once_and_is_not_drift(host: Host
     life.wanted.list = (File(Path("/etc/a"), b"newer"), Copy())
     assert await life.cycle(stage(generation=2))
     assert host.path("/etc/copy").read_text() == "newer"
-    assert life.events() == ["Applied", "Applied"]
+    assert life.events() == ["ChangeApplied", "ChangeApplied"]
 
 
 async def test_unwanted_resources_are_removed_and_existing_files_restored(host: Host) -> None:
