@@ -20,6 +20,7 @@ from kubefort_agent.components.component import Context
 from kubefort_agent.components.network import routes, virtual_ip
 from kubefort_agent.components.probes import Probe
 from kubefort_agent.host import Host, cleanup, facts, memory
+from kubefort_agent.host.digest import fingerprint
 from kubefort_agent.host.facts import HostFacts
 from kubefort_agent.reconcile.address_follower import AddressFollower
 from kubefort_agent.reconcile.certwatch import CertificateWatch
@@ -73,6 +74,7 @@ class Reconciler:
         self._wake = asyncio.Event()
         self._drift = DriftWatcher(host.root, self._wake.set)
         self._synced: dict[str, tuple[Resource, float]] = {}
+        self._expiring: dict[str, object] = {}  # the files of the resources that expire, when last in sync
         self._checked: tuple[int, tuple[Check, ...]] | None = None
         self._built: tuple[NodeSpec, tuple[Resource, ...]] | None = None
         self._busy, self._routes_due = True, False
@@ -162,6 +164,7 @@ class Reconciler:
         replaced = {key for resource in resources for key in resource.replaces}
         removed, stuck = await self._remove(wanted | replaced, late=False)
         repair = self._specs.was_reached(spec)
+        intact = {key for key, files in self._files_that_expire(resources).items() if self._expiring.get(key) == files}
         async with AddressFollower(self._host, self._specs, self._ledger, spec) as follower:
             current, progress = follower.current(resources), self.report.in_progress
             outcome = await converge(
@@ -177,7 +180,7 @@ class Reconciler:
                     self._host, {a.sha256 for r in resources if (a := getattr(r, "artifact", None))}
                 )
         outcome.removed, outcome.error = [*outcome.removed, *removed], outcome.error or stuck
-        self._report_applied(outcome, repair=repair)
+        self._report_applied(outcome, intact, repair=repair)
         self._remember(resources, outcome)
         return outcome
 
@@ -211,15 +214,21 @@ class Reconciler:
         touched = resource.key in self._drift.since
         return touched or known is None or known[0] != resource or time.monotonic() >= known[1]
 
-    def _report_applied(self, outcome: Outcome, *, repair: bool) -> None:
-        """Say why each resource was applied. With `repair`, the host has been in sync with this spec before."""
+    def _files_that_expire(self, resources: Sequence[Resource]) -> dict[str, object]:
+        return {r.key: [fingerprint(self._host.resolve(path)) for path in r.watched] for r in resources if r.expires}
+
+    def _report_applied(self, outcome: Outcome, intact: Collection[str], *, repair: bool) -> None:
+        """Say why each resource was applied. With `repair`, the host has been in sync with this spec before.
+
+        Nothing has changed the files of the `intact` resources, so they were due for renewal.
+        """
         after_plan = False
         for key, diff in outcome.applied:
             resource, known = next(r for r in outcome.checked if r.key == key), self._synced.get(key)
             touched = self._drift.since.get(key, 0.0)
             if repair and not self._synced:
                 reason = RESTORED_AT_START
-            elif known is None or known[0] != resource or (not touched and (after_plan or resource.expires)):
+            elif known is None or known[0] != resource or key in intact or (after_plan and not touched):
                 reason, after_plan = CHANGE_APPLIED, True  # the resources that follow may depend on this one
             else:
                 reason = DRIFT_REPAIRED
@@ -229,6 +238,7 @@ class Reconciler:
         """Schedule each resource's next check: the next pass, unless all are in sync."""
         now = time.monotonic()
         if outcome.in_sync:
+            self._expiring = self._files_that_expire(resources)
             keys = {resource.key for resource in resources}
             self._synced = {key: known for key, known in self._synced.items() if key in keys}
             self._synced.update(

@@ -63,14 +63,21 @@ async def test_difference_found_at_start_is_not_a_planned_change(host: Host) -> 
 
 
 async def test_renewal_of_an_expiring_resource_is_not_drift(host: Host) -> None:
+    due: list[str] = []
+
     class Expiring(Eager):
         expires = True
 
+        async def diff(self, host: Host) -> tuple[str, ...]:
+            return (due.pop(),) if due else await super().diff(host)
+
     life = Life(host, Wanted(Expiring(Path("/etc/a"), b"ours")))
     await life.cycle(SPEC)
-    host.path("/etc/a").write_text("expired")  # nothing listens for changes here, so the file counts as untouched
+    due.append("expires soon")
     assert await life.cycle()
-    assert life.events() == ["ChangeApplied", "ChangeApplied"]
+    host.path("/etc/a").unlink()
+    assert await life.cycle()
+    assert life.events() == ["ChangeApplied", "ChangeApplied", "DriftRepaired"]
 
 
 @dataclass(frozen=True)
