@@ -126,6 +126,10 @@ def _certificate(reason: str, each: CertificateState, name: str, now: float) -> 
 
 def _connection(reason: str, host: HostOverview, now: float) -> Finding | None:
     name = host.name
+    if reason == "IdentityContested":
+        why = f"{host.contested}; the key was stolen or the host was cloned, so its reports are ignored"
+        command = f"kfctl node revoke {name}\nkfctl node readmit {name}    # only if the host itself is not compromised"
+        return Finding("two machines use this host's client certificate", why, command)
     if reason == "HostRefused":
         what = "a machine that uses this host's client certificate was rejected"
         return Finding(what, host.refusal, host.refused_hint)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from dataclasses import dataclass, field
 
 from kubefort_coordinator.util.budget import Budget
@@ -21,7 +20,6 @@ class HostBudgets:
         calls: RPCs, in units.
         logs: Log lines that an operator requested, in units.
         downloads: Artifacts, in bytes.
-        sessions: Connect calls. A new one can overlap with some whose connection is dead but has not timed out.
     """
 
     reports: Budget = field(default_factory=lambda: Budget(10, 600))
@@ -29,4 +27,3 @@ class HostBudgets:
     calls: Budget = field(default_factory=lambda: Budget(10, 400))
     logs: Budget = field(default_factory=lambda: Budget(2048, 8192))
     downloads: Budget = field(default_factory=lambda: Budget(32 << 20, 2 << 30))
-    sessions: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(4))

@@ -176,7 +176,7 @@ class Control(OperatorCalls):
     async def RevokeHost(self, request: wire.RevokeHostRequest, context: Any) -> wire.RevokeHostResponse:
         self._coordinator.records.require_host(request.name)
         with self._coordinator.publisher.transaction(request.name):
-            self._coordinator.publisher.update_host(request.name, key_hashes=())
+            self._coordinator.publisher.update_host(request.name, key_hashes=(), contested="")
             keys.mark_exposed(self._coordinator)
             for token in self._coordinator.records.tokens():
                 if token.host == request.name:  # the host may have seen it

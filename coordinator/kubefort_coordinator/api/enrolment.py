@@ -213,6 +213,8 @@ class Enrolment(EnrolmentServiceServicer):
                 known,
                 facts=facts,
                 key_hashes=(key_hash,),
+                replaced_keys=(),
+                contested="",
                 observed_generation=0,
                 ignored_checks=ignored or known.ignored_checks,
             )

@@ -25,7 +25,7 @@ from kubefort.system import log
 from kubefort.v1 import fleet_pb2 as wire
 from kubefort.v1.fleet_pb2_grpc import FleetServiceServicer
 
-from kubefort_coordinator.api import artifact_stream, desired_state, own_operation, pace
+from kubefort_coordinator.api import artifact_stream, contested, desired_state, own_operation, pace
 from kubefort_coordinator.api.authorization import CALLER, check_key
 from kubefort_coordinator.api.generations import ObservedGenerations
 from kubefort_coordinator.api.host_limits import limited
@@ -53,6 +53,7 @@ class Fleet(FleetServiceServicer):
         self._coordinator = coordinator
         self._runner = runner
         self._generations = ObservedGenerations(coordinator)
+        self._streams = contested.Streams(coordinator, self._accept_status)
         self._refusal_reported: set[str] = set()
         self._limiters: dict[str, throttle.RateLimiter] = {}
 
@@ -73,20 +74,21 @@ class Fleet(FleetServiceServicer):
         session.holds, session.checks = hello.hello.holds, hello.hello.checks
         session.checks_health, session.trusts = hello.hello.checks_health, hello.hello.trusts[:64]
         fleet_ca.confirm_host(self._coordinator, host, CALLER.get().key)
-        counted = self._coordinator.sessions.connected(host)
-        routes = self._coordinator.routes.subscribe(held_routes, self._coordinator.publisher.notifier(host).notify)
-        reader = asyncio.create_task(self._read(host, request_iterator, routes))
-        try:
-            if first := pace.begin(self._coordinator, host, hello.hello.ping_s):
-                yield first
-            async for message in self._messages(host, reader, held, routes):
-                yield message
-        finally:
-            # Do this first: a second cancellation could interrupt the await, and the host would stay connected forever.
-            self._coordinator.sessions.disconnected(host, counted)
-            self._coordinator.routes.unsubscribe(routes)
-            reader.cancel()
-            await asyncio.wait({reader})
+        with self._streams.track(host, hello.hello.ping_s) as stream:
+            counted = self._coordinator.sessions.connected(host)
+            routes = self._coordinator.routes.subscribe(held_routes, self._coordinator.publisher.notifier(host).notify)
+            reader = asyncio.create_task(self._read(host, request_iterator, routes, stream))
+            try:
+                if first := pace.begin(self._coordinator, host, hello.hello.ping_s):
+                    yield first
+                async for message in self._messages(host, reader, held, routes, stream):
+                    yield message
+            finally:
+                # Do this first: a second cancellation could interrupt the await, and the host would stay connected.
+                self._coordinator.sessions.disconnected(host, counted)
+                self._coordinator.routes.unsubscribe(routes)
+                reader.cancel()
+                await asyncio.wait({reader})
 
     def _check_protocol(self, host: str, hello: wire.Hello) -> None:
         """Raise Refused if the agent's protocol version is not supported. Records one event per host."""
@@ -146,7 +148,7 @@ class Fleet(FleetServiceServicer):
             self._coordinator.events.warn_rarely(host, "ClockSkew", error.message)
 
     async def _messages(
-        self, host: str, reader: asyncio.Task[None], held: NodeSpec | None, routes: Subscriber
+        self, host: str, reader: asyncio.Task[None], held: NodeSpec | None, routes: Subscriber, stream: contested.Stream
     ) -> AsyncIterator[wire.ConnectResponse]:
         """Yield each new spec, route update and pending request. Routes come first, because preflight needs them."""
         changed = self._coordinator.publisher.notifier(host)
@@ -171,6 +173,8 @@ class Fleet(FleetServiceServicer):
                 yield wire.ConnectResponse(spec=document.encode(spec))
                 continue
             questions = dict(self._pending_requests(host))
+            if stream.challenge:
+                questions[stream.challenge] = wire.ConnectResponse(health=wire.CheckHealth(id=stream.challenge))
             for id, question in questions.items():
                 if id not in asked:
                     yield question
@@ -193,21 +197,26 @@ class Fleet(FleetServiceServicer):
         for relay in self._coordinator.logs.pending(host):
             yield relay.id, wire.ConnectResponse(log=relay.question)
 
-    async def _read(self, host: str, messages: AsyncIterator[wire.ConnectRequest], routes: Subscriber) -> None:
+    async def _read(
+        self, host: str, messages: AsyncIterator[wire.ConnectRequest], routes: Subscriber, stream: contested.Stream
+    ) -> None:
         async for message in messages:
             check_key(CALLER.get(), self._coordinator.records)
             what = message.WhichOneof("message")
             if what == "status":
                 status = bounds.decode(message.status, NodeStatus, bounds.MAX_STATUS_BYTES, f"status of {host}")
-                self._coordinator.sessions.status(host, status)
-                self._generations.record(host, status)
-                self_upgrade.evaluate(self._coordinator, host, status)
+                self._streams.status(host, stream, status)
             elif what == "routes_applied":
                 routes.confirmed = message.routes_applied
             elif what == "event":
                 event = bounds.decode(message.event, Event, bounds.MAX_EVENT_BYTES, f"event of {host}")
                 self._coordinator.events.receive(host, event)
                 self._coordinator.sessions.session(host).drift_repairs += event.reason == reasons.DRIFT_REPAIRED
+
+    def _accept_status(self, host: str, status: NodeStatus) -> None:
+        self._coordinator.sessions.status(host, status)
+        self._generations.record(host, status)
+        self_upgrade.evaluate(self._coordinator, host, status)
 
     async def SignCertificate(self, request: wire.SignCertificateRequest, context: Any) -> wire.SignCertificateResponse:
         spec = self._coordinator.publisher.spec(CALLER.get().name)
@@ -293,6 +302,7 @@ class Fleet(FleetServiceServicer):
 
     async def ReportHealth(self, request: wire.ReportHealthRequest, context: Any) -> wire.ReportHealthResponse:
         host = CALLER.get().name
+        self._streams.answered(host, request.id)
         if request.started:
             self._coordinator.health_checks.acknowledge(host, request.id)
             return wire.ReportHealthResponse()
@@ -313,23 +323,26 @@ class Fleet(FleetServiceServicer):
                     "run `kfctl operator request` to get a certificate for a new key",
                 )
         else:
-            host = coordinator.records.require_host(caller.name)
-            # The previous key stays valid until the agent has saved and presented the new one.
-            # During a rotation of the fleet CA, a routine renewal must not displace the key that the agent is saving.
-            asked = caller.key in coordinator.records.fleet_ca().old_keys
-            known = tuple(dict.fromkeys((key_hash, caller.key, *(host.key_hashes if asked else ()))))[:2]
-            with coordinator.publisher.transaction(host.name):
-                coordinator.publisher.update_host(
-                    host.name, key_hashes=known, certificate_not_after=identity.not_after(signed)
-                )
-                if {*known} != {*host.key_hashes}:
-                    message = f"{host.name} changed its key to {key_hash} from {caller.address}" + (
-                        " for the new fleet CA"
-                        if asked
-                        else f". An agent keeps its key: if you did not change it, run `kfctl node revoke {host.name}`"
-                    )
-                    coordinator.events.record(host.name, "HostKeyChanged", message, warning=not asked)
+            self._renew_host(key_hash, identity.not_after(signed))
         return wire.RenewIdentityResponse(certificate=signed)
+
+    def _renew_host(self, key: str, not_after: float) -> None:
+        """Record the calling host's new certificate. Raises InvalidInput for a new key that it was not asked for."""
+        caller, coordinator = CALLER.get(), self._coordinator
+        host = coordinator.records.require_host(caller.name)
+        if key not in host.key_hashes and caller.key not in coordinator.records.fleet_ca().old_keys:
+            contested.mark(coordinator, host.name, f"a client at {caller.address} asked to replace the agent's key")
+            raise InvalidInput(
+                f"cannot renew the client certificate of {host.name} for a different key",
+                f"run `kfctl node readmit {host.name}` to give the host a new key",
+            )
+        with coordinator.publisher.transaction(host.name):
+            coordinator.publisher.update_host(host.name, certificate_not_after=not_after)
+            if key not in host.key_hashes:
+                # The previous key stays valid until the agent has saved and presented the new one.
+                fleet_ca.replace_host_keys(coordinator, host.name, (key, caller.key))
+                message = f"{host.name} changed its key to {key} from {caller.address} for the new fleet CA"
+                coordinator.events.record(host.name, "HostKeyChanged", message)
 
     async def GetTrust(self, request: wire.GetTrustRequest, context: Any) -> wire.GetTrustResponse:
         caller = CALLER.get()

@@ -41,8 +41,7 @@ def limited(service: S) -> S:
 def _unary(method: Callable[..., Any]) -> Callable[..., Any]:
     @functools.wraps(method)
     async def call(self: Any, request: Any, context: Any) -> Any:
-        async with _admitted(self._coordinator, method.__name__, request) as checked:
-            return await method(self, checked, context)
+        return await method(self, await _admitted(self._coordinator, method.__name__, request), context)
 
     return call
 
@@ -50,33 +49,28 @@ def _unary(method: Callable[..., Any]) -> Callable[..., Any]:
 def _stream(method: Callable[..., Any]) -> Callable[..., Any]:
     @functools.wraps(method)
     async def call(self: Any, request: Any, context: Any) -> AsyncIterator[Any]:
-        async with (
-            _admitted(self._coordinator, method.__name__, request) as checked,
-            contextlib.aclosing(method(self, checked, context)) as answers,
-        ):
+        checked = await _admitted(self._coordinator, method.__name__, request)
+        async with contextlib.aclosing(method(self, checked, context)) as answers:
             async for answer in answers:
                 yield answer
 
     return call
 
 
-@contextlib.asynccontextmanager
-async def _admitted(coordinator: Coordinator, name: str, request: Any) -> AsyncIterator[Any]:
-    """Wait for the caller's turn, and yield its checked request or stream of requests."""
+async def _admitted(coordinator: Coordinator, name: str, request: Any) -> Any:
+    """Wait for the caller's turn, and return its checked request or stream of requests."""
     caller = CALLER.get()
     if caller.organization != identity.AGENTS:
-        yield request
-        return
+        return request
     budgets = coordinator.budgets[caller.name]
     size = request.ByteSize() if isinstance(request, Message) else 0
     if size > MAX_REQUEST_BYTES:  # refused at once, because a waiting call would keep the request in memory
         raise InvalidInput(f"the request has {size} bytes, expected at most {MAX_REQUEST_BYTES}")
     await budgets.calls.spend(COSTS.get(name, 1) + size // UNIT_BYTES)
-    async with budgets.sessions if name == "Connect" else contextlib.nullcontext():
-        check_key(caller, coordinator.records)  # it may have been revoked while the call waited
-        if isinstance(request, Message):
-            check_message(request)
-        yield request if isinstance(request, Message) else _Paced(request, budgets, logs=name == "SendLog")
+    check_key(caller, coordinator.records)  # it may have been revoked while the call waited
+    if isinstance(request, Message):
+        check_message(request)
+    return request if isinstance(request, Message) else _Paced(request, budgets, logs=name == "SendLog")
 
 
 class _Paced:

@@ -23,6 +23,7 @@ from kubefort_coordinator.api.listener import Listener
 from kubefort_coordinator.state.records import Records
 
 _DOWNLOAD = "/kubefort.v1.FleetService/FetchArtifact"
+_CONNECT = "/kubefort.v1.FleetService/Connect"
 _FRAMING = 48
 """Bytes that TLS, HTTP/2 and gRPC add to a message. They would add up to the quota while a log is followed."""
 _MAX_YEARS = 200
@@ -85,15 +86,22 @@ class _Requests:
 
 
 class MeteringInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc, unused-ignore]
-    """Tells the listener whose each connection is, and enforces that client's quota of calls."""
+    """Tells the listener whose each connection is, and enforces that client's quota of calls.
 
-    def __init__(self, records: Records, listener: Callable[[], Listener]) -> None:
-        self._records, self._listener = records, listener
+    `turned_away` is called for an agent that cannot open its stream, because of its key or its host's quota.
+    """
 
-    def _connection(self, context: Any) -> Connection:
+    def __init__(
+        self, records: Records, listener: Callable[[], Listener], turned_away: Callable[[Caller], None]
+    ) -> None:
+        self._records, self._listener, self._turned_away = records, listener, turned_away
+
+    def _connection(self, context: Any, method: str = "") -> Connection:
         """Return the call's connection, and charge the call to it. Raises Unavailable if it is over its quota."""
         listener = self._listener()
         connection = listener.connections.get(urllib.parse.unquote(context.peer().partition(":")[2]))
+        if connection is not None and method == _CONNECT:
+            self._check_stream(listener, connection, context)
         if connection is not None and not connection.member:
             self._recognise(listener, connection, context)
         if connection is None or connection.closed:
@@ -103,6 +111,15 @@ class MeteringInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc, unu
         if account.calls >= account.quota.calls:
             raise Unavailable(f"{account.name} has more than {account.quota.calls} unfinished calls", "try again")
         return connection
+
+    def _check_stream(self, listener: Listener, connection: Connection, context: Any) -> None:
+        for pem in context.auth_context().get("x509_pem_cert", ()):
+            caller, quota = identify(pem.decode(), connection.address), listener.limits.host
+            others = [each for each in listener.connections_of(f"host/{caller.name}") if each is not connection]
+            valid = [each for each in others if self._is_valid(dataclasses.replace(caller, key=each.key))]
+            full = len(valid) >= quota.connections or sum(each.calls for each in valid) >= quota.calls
+            if caller.organization == identity.AGENTS and (full or not self._is_valid(caller)):
+                self._turned_away(caller)
 
     def _recognise(self, listener: Listener, connection: Connection, context: Any) -> None:
         for pem in context.auth_context().get("x509_pem_cert", ()):
@@ -128,7 +145,7 @@ class MeteringInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc, unu
     async def _call(self, method: str, handler: Any, context: Any) -> AsyncIterator[Any]:
         """Count a running call, and yield the first argument of its handler."""
         try:
-            connection = self._connection(context)
+            connection = self._connection(context, method)
             CONNECTION.set(connection)
             account = connection.account
             requests = _Requests(connection, context, handler.request_deserializer, self._listener().limits.request_s)

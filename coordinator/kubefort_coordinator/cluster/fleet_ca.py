@@ -17,6 +17,8 @@ from kubefort_coordinator.context import Coordinator
 
 MAX_OPERATOR_KEYS = 32
 """How many new keys an operator may register in one rotation. Each copy of a kfctl.json registers one."""
+MAX_REPLACED_KEYS = 32
+"""Renewals are slow enough that a displaced agent retries before its key is forgotten."""
 
 
 def trust(coordinator: Coordinator, key: str) -> wire.Trust:
@@ -35,7 +37,14 @@ def confirm_host(coordinator: Coordinator, name: str, key: str) -> None:
     old = coordinator.records.fleet_ca().old_keys
     if old and key not in old:
         known = coordinator.records.require_host(name).key_hashes
-        coordinator.publisher.update_host(name, key_hashes=tuple(each for each in known if each not in old))
+        replace_host_keys(coordinator, name, tuple(each for each in known if each not in old))
+
+
+def replace_host_keys(coordinator: Coordinator, name: str, keys: tuple[str, ...]) -> None:
+    """Admit only `keys` for a host. Remember the others: whoever still uses one is not who renewed it."""
+    host = coordinator.records.require_host(name)
+    replaced = (*host.replaced_keys, *(each for each in host.key_hashes if each not in keys))
+    coordinator.publisher.update_host(name, key_hashes=keys, replaced_keys=replaced[-MAX_REPLACED_KEYS:])
 
 
 def confirm_operator(coordinator: Coordinator, name: str, key: str) -> None:

@@ -100,6 +100,7 @@ class FleetView:
             pending_settings=tuple(sorted((*host.settings, *host.fields))),
             refusal=session.refused,
             refused_hint=session.refused_hint,
+            contested=host.contested,
             diverged=tuple(self._coordinator.fencing.diverged_fields(host.name)),
             reboot_unresolved=host.reboot.is_unresolved(status),
         )

@@ -30,6 +30,8 @@ def not_converged(coordinator: Coordinator, host: str) -> str:
 
     Raises Refused if waiting cannot help: the host is paused, and has not converged within PAUSED_GRACE_S.
     """
+    if coordinator.records.require_host(host).contested:
+        return f"an operator: two machines use the client certificate of {host}; run `kfctl node revoke {host}`"
     if blocker := coordinator.fencing.blocker(host):
         return blocker
     wait = coordinator.sessions.not_converged(host, coordinator.publisher.generation(host))

@@ -13,6 +13,7 @@ from typing import Any
 import grpc.aio
 from kubefort.errors import KubefortError
 
+from kubefort_coordinator.api.authorization import Caller
 from kubefort_coordinator.api.limits import KIB, Limits
 from kubefort_coordinator.api.listener import Listener
 from kubefort_coordinator.api.metering import MeteringInterceptor
@@ -44,11 +45,18 @@ class Port:
     """A gRPC server with limits. Add the services to `server` before `start`."""
 
     def __init__(
-        self, records: Records, interceptors: Sequence[Any], limits: Limits, *, streams: int, message_bytes: int
+        self,
+        records: Records,
+        interceptors: Sequence[Any],
+        limits: Limits,
+        *,
+        streams: int,
+        message_bytes: int,
+        turned_away: Callable[[Caller], None] = lambda _: None,
     ) -> None:
         """`streams` is the number of concurrent calls on a connection, and `message_bytes` the largest request."""
         own = (("grpc.max_concurrent_streams", streams), ("grpc.max_receive_message_length", message_bytes))
-        metering = MeteringInterceptor(records, lambda: self.listener)
+        metering = MeteringInterceptor(records, lambda: self.listener, turned_away)
         self.server = grpc.aio.server(interceptors=(metering, *interceptors), options=(*_OPTIONS, *own))
         self.listener: Listener
         self._limits = limits

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 
 from kubefort.system import log
 from kubefort.v1.control_pb2_grpc import add_ControlServiceServicer_to_server
 from kubefort.v1.fleet_pb2_grpc import add_EnrolmentServiceServicer_to_server, add_FleetServiceServicer_to_server
 
+from kubefort_coordinator.api import contested
 from kubefort_coordinator.api.auditing import Auditor
 from kubefort_coordinator.api.authorization import AuthorizationInterceptor
 from kubefort_coordinator.api.control import Control
@@ -36,7 +38,14 @@ class Server:
         self.rpcs = gate.counts
         limits = limits or Limits()
         self._enrolment = Port(coordinator.records, (gate,), limits, streams=4, message_bytes=64 * KIB)
-        self._fleet = Port(coordinator.records, (gate,), limits, streams=64, message_bytes=16 * MIB)
+        self._fleet = Port(
+            coordinator.records,
+            (gate,),
+            limits,
+            streams=64,
+            message_bytes=16 * MIB,
+            turned_away=partial(contested.turned_away, coordinator),
+        )
         add_EnrolmentServiceServicer_to_server(Enrolment(coordinator, self.runner), self._enrolment.server)
         add_FleetServiceServicer_to_server(Fleet(coordinator, self.runner), self._fleet.server)
         add_ControlServiceServicer_to_server(Control(coordinator, self.runner), self._fleet.server)

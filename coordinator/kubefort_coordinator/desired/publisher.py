@@ -58,6 +58,8 @@ _ANONYMOUS = {
     "labels": {},
     "taints": (),
     "key_hashes": (),
+    "replaced_keys": (),
+    "contested": "",
     "enrolled": 0.0,
     "certificate_not_after": 0.0,
     "observed_generation": 0,

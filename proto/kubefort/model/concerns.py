@@ -30,6 +30,9 @@ DISCONNECTED = Concern("AgentDisconnected")
 def of_host(host: HostOverview, now: float, version: str) -> Iterator[tuple[Concern, Evidence]]:
     """Yield each concern with the part of the status that shows it. `version` is the coordinator's."""
     status = host.status
+    if host.contested:
+        yield Concern("IdentityContested"), None
+        return
     if host.refusal:
         yield Concern("HostRefused"), None
     if host.identity != "valid":

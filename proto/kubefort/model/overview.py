@@ -36,6 +36,7 @@ class HostOverview(Document, frozen=True):
         labels: The labels set by an operator. `taints` works the same way.
         pending_settings: Components whose settings differ from the cluster's because a rollout did not finish.
         refusal: Why an agent with this host's certificate is being rejected. `refused_hint` says how to fix it.
+        contested: The evidence that two machines use this host's certificate. The host then has no status.
         diverged: Spec fields that changed after the restored coordinator backup was made. The host keeps its values.
         unreachable: The agent is disconnected and its address does not respond at all, not even with a TCP reset.
             Only control-plane hosts and the first few others are probed.
@@ -61,6 +62,7 @@ class HostOverview(Document, frozen=True):
     pending_settings: tuple[str, ...] = ()
     refusal: str = ""
     refused_hint: str = ""
+    contested: str = ""
     diverged: tuple[str, ...] = ()
     unreachable: bool = False
     reboot_unresolved: bool = False

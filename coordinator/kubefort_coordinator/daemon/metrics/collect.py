@@ -104,6 +104,7 @@ async def _add_hosts(page: Page, coordinator: Coordinator, cluster: ClusterRecor
                 paused_until=record.paused_until,
                 identity=record.identity(now),
                 refusal=session.refused,
+                contested=record.contested,
                 diverged=diverged,
             )
             states[record.role, host_state(host, now)] += 1

@@ -63,6 +63,8 @@ class HostChanges(TypedDict, total=False):
     pod_index: int
     stage: Stage
     key_hashes: tuple[str, ...]
+    replaced_keys: tuple[str, ...]
+    contested: str
     labels: dict[str, str]
     taints: tuple[Taint, ...]
     etcd: EtcdMembership | None

@@ -250,6 +250,8 @@ class HostRecord(Document, frozen=True):
     Attributes:
         pod_index: Selects the host's CIDR in each pod subnet.
         key_hashes: The hashes of the public keys that the host may authenticate with.
+        replaced_keys: The hashes of the keys that renewals have replaced since the host last enrolled.
+        contested: The evidence that two machines use the host's identity, or "" (see api/contested.py).
         run_modes: Component → its run mode on this host, if that differs from the cluster's.
         settings: Component → its settings on this host while a configuration change rolls out.
         fields: Cluster field → its value on this host, as JSON data, while a configuration change rolls out.
@@ -307,6 +309,8 @@ class HostRecord(Document, frozen=True):
     restored_generation: int = 0
     synced_term: int = 0
     leaving: bool = False
+    replaced_keys: tuple[str, ...] = ()
+    contested: str = ""
 
     def identity(self, now: float) -> IdentityState:
         """Return whether the host's client certificate is valid, expired or revoked."""

@@ -60,7 +60,7 @@ def table(joining: str, artifact: str) -> list[tuple[str, Any, set[str]]]:
         ("FleetService/ReportChecks", fleet_pb2.ReportChecksRequest(id="?", checks=b"[]"), AGENTS),
         ("FleetService/ReportHealth", fleet_pb2.ReportHealthRequest(id="?", health=b"{}"), AGENTS),
         ("FleetService/SendLog", fleet_pb2.SendLogRequest(id="?"), AGENTS),
-        ("FleetService/RenewIdentity", fleet_pb2.RenewIdentityRequest(csr=request), AGENTS | READERS),
+        ("FleetService/RenewIdentity", fleet_pb2.RenewIdentityRequest(csr="?"), AGENTS | READERS),
         ("FleetService/GetTrust", fleet_pb2.GetTrustRequest(), READERS),
         ("FleetService/WatchOwnOperation", fleet_pb2.WatchOwnOperationRequest(), AGENTS),
         ("ControlService/StartOperation", control_pb2.StartOperationRequest(kind="?"), OPERATOR),
@@ -178,8 +178,11 @@ async def test_every_rpc_allows_exactly_the_expected_callers(running: Running) -
 
 async def test_agent_can_act_only_for_its_own_host(running: Running) -> None:
     await running.bootstrap((HostEntry("cp-1", "control-plane"), HostEntry("w-1", "worker")))
-    request = identity.new_csr(identity.new_key(), "system:node:cp-1")
-    async with running.world.hosts[1].stub() as stub:
+    worker = running.world.hosts[1]
+    await worker.stop()
+    assert worker.identity is not None
+    request = identity.new_csr(worker.identity.key, "system:node:cp-1")
+    async with worker.stub() as stub:
         answer = await stub.SignCertificate(fleet_pb2.SignCertificateRequest(name="kubelet", csr=request))
         assert Identity("", answer.certificate, "").common_name == "system:node:w-1"
         renewed = await stub.RenewIdentity(fleet_pb2.RenewIdentityRequest(csr=request))

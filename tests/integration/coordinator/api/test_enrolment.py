@@ -143,9 +143,10 @@ async def test_enrolling_again_replaces_the_client_certificate(world: World) -> 
     await host.enrol(await world.token("worker"))
     old = host.identity
     await host.enrol(await world.token("worker", host="w-1"))
+    assert host.identity is not None
     async with host.stub() as stub:
         await stub.RenewIdentity(
-            fleet_pb2.RenewIdentityRequest(csr=identity.new_csr(identity.new_key(), "root@anything"))
+            fleet_pb2.RenewIdentityRequest(csr=identity.new_csr(host.identity.key, "root@anything"))
         )
     host.identity = old
     async with host.stub() as stub:

@@ -200,15 +200,6 @@ async def test_worker_cannot_fetch_a_snapshot(world: World) -> None:
     assert "SnapshotMissing" not in reasons(world), "the coordinator must refuse before it looks for the file"
 
 
-async def test_change_of_a_hosts_key_is_reported(world: World) -> None:
-    host = await node(world)
-    assert host.identity is not None
-    async with host.stub() as stub:
-        for key, count in ((host.identity.key, 0), (identity.new_key(), 1)):
-            await stub.RenewIdentity(fleet_pb2.RenewIdentityRequest(csr=identity.new_csr(key, "")))
-            assert reasons(world).count("HostKeyChanged") == count
-
-
 async def test_host_cannot_pause_itself_by_claiming_to_have_diverged(world: World) -> None:
     host, coordinator = await node(world), world.coordinator
     coordinator.publisher.update_cluster(term=1)
