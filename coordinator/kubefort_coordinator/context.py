@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from kubefort.kubeadm.addresses import host_port
@@ -99,6 +99,9 @@ class Coordinator:
         self.holds = TrafficPauses(self.publisher.notifier)
         self.remote_checks: RemoteChecks[Upgrade, tuple[Check, ...]] = RemoteChecks(self.publisher.notifier)
         self.health_checks: RemoteChecks[None, HostHealth] = RemoteChecks(self.publisher.notifier)
+        self.key_requests: RemoteChecks[tuple[str, ...], Sequence[tuple[str, bytes]]] = RemoteChecks(
+            self.publisher.notifier
+        )
 
     def _on_record_change(self, kind: str, name: str) -> None:
         self.publisher.invalidate(kind, name)

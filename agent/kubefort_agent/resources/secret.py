@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -16,11 +17,24 @@ from kubefort_agent.resources.undo import Undo
 from kubefort_agent.resources.undo_files import RestoreFile
 
 CACHE_DIRECTORY = Path("/var/lib/kubefort/secrets")
+REPLACED = CACHE_DIRECTORY / "replaced"
+"""Holds NAME.DIGEST for each content that a secret had before. It may be the last copy of a key, so only a reset
+deletes it."""
+
+
+def held(host: Host, names: Iterable[str]) -> Iterator[tuple[str, bytes]]:
+    """Yield (name, content) of the named secrets that this host has: the one replaced last, then the current one."""
+    directory = host.path(CACHE_DIRECTORY)
+    for name in {*names} & {path.relative_to(directory).as_posix() for path in directory.rglob("*") if path.is_file()}:
+        earlier = sorted(host.path(REPLACED).glob(f"{name}.*"), key=lambda path: path.stat().st_mtime_ns)
+        yield from ((name, path.read_bytes()) for path in (*earlier[-1:], directory / name))
 
 
 @dataclass(frozen=True)
 class Secret(Resource):
     """A file that contains a secret. A copy in CACHE_DIRECTORY restores it while the coordinator is unreachable.
+
+    Other content is never overwritten: it is first copied to REPLACED.
 
     Attributes:
         sha256: The digest of the expected content. If empty, the first content that was fetched is kept.
@@ -62,8 +76,13 @@ class Secret(Resource):
                     "wait for the agent to retry with the next spec",
                 )
             files.make_directory(host.path(CACHE_DIRECTORY), 0o700)
-            files.write(cached, content, 0o600)
-        files.write(host.path(self.path), cached.read_bytes(), self.mode)
+            self._replace(host, cached, content, 0o600)
+        self._replace(host, host.path(self.path), cached.read_bytes(), self.mode)
+
+    def _replace(self, host: Host, path: Path, content: bytes, mode: int) -> None:
+        if path.is_file() and (old := path.read_bytes()) != content:
+            files.write(host.path(REPLACED / f"{self.name}.{hashlib.sha256(old).hexdigest()[:16]}"), old, 0o600)
+        files.write(path, content, mode)
 
     def _is_stale(self, content: bytes) -> bool:
         return bool(self.sha256) and hashlib.sha256(content).hexdigest() != self.sha256

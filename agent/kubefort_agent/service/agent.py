@@ -34,6 +34,7 @@ from kubefort_agent.reconcile.service_forwarding import ForwardingWatch
 from kubefort_agent.reconcile.servicewatch import ServiceWatch
 from kubefort_agent.reconcile.state import SpecFile
 from kubefort_agent.reconcile.vipwatch import VipWatch
+from kubefort_agent.resources import secret
 from kubefort_agent.service import config
 from kubefort_agent.service.coordinator_client import CoordinatorClient
 from kubefort_agent.service.identity import common_name, validity_error
@@ -81,6 +82,7 @@ class Agent:
             lambda trust: follow(self._identity, self._source, trust),
             self._reconciler.routes,
             Pace(host.path(paths.PACE)),
+            lambda names: secret.held(host, names),
         )
         host.source = self._source = CoordinatorClient(self._link.stub, host.path(paths.ARTIFACTS))
         host.current_spec = self._link.current_spec

@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import time
 import traceback
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from pathlib import Path
 from typing import TYPE_CHECKING, Protocol
 
@@ -105,6 +105,7 @@ class Link:
         follow: Saves a new CA bundle and, if needed, a new key and client certificate.
         routes: Keeps the cluster's route table.
         pace: The intervals at which to ping, report and reconnect.
+        secrets: Returns (name, content) of the named secrets that this host has.
     """
 
     def __init__(
@@ -123,11 +124,13 @@ class Link:
         follow: Callable[[fleet_pb2.Trust], Awaitable[None]] | None = None,
         routes: RouteReceiver | None = None,
         pace: Pace | None = None,
+        secrets: Callable[[Iterable[str]], Iterable[tuple[str, bytes]]] = lambda names: (),
     ) -> None:
         self._addresses, self._identity, self._report = addresses, identity, report
         self._accept, self._held, self._read_log = accept, held, read_log
         self._refused, self._elsewhere, self._hold, self._check = refused, elsewhere, hold, check
         self._health, self._follow, self._routes = health, follow, routes
+        self._secrets = secrets
         self._routes_applied: int | None = None
         self._stub: FleetServiceAsyncStub | None = None
         self._last, self._last_contact = "", time.monotonic()
@@ -238,6 +241,17 @@ class Link:
         elif message.HasField("trust") and self._follow is not None:
             await self._follow(message.trust)
             self._report.changed.set()  # makes `_requests` notice the new files, and reconnect
+        elif message.HasField("keys"):
+            try:
+                held = [
+                    fleet_pb2.HeldSecret(name=name, content=each) for name, each in self._secrets(message.keys.names)
+                ]
+                with translated():
+                    await stub.ReportKeys(
+                        fleet_pb2.ReportKeysRequest(id=message.keys.id, secrets=held), timeout=TIMEOUT
+                    )
+            except (KubefortError, OSError) as error:
+                _log.warning("cannot send the cluster's keys to the restored coordinator", error=str(error))
         elif message.HasField("hold") and self._hold is not None:
             try:
                 async with self._hold():

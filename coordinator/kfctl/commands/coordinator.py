@@ -121,6 +121,9 @@ def confirm_restore(context: click.Context, timeout: float, yes: bool, dry_run: 
     This command lists who has access, and asks you to confirm. Run it when the surviving agents have connected. If it
     lists an operator or a host that must not have access, answer no, and revoke that one first.
 
+    The coordinator then learns from the hosts what must not go back to the backup: rotated keys, upgrades, etcd
+    memberships and run modes.
+
     \b
     Examples:
       # List who has access
@@ -178,19 +181,17 @@ def store(context: click.Context, kind: StoreKind, force: bool, timeout: float, 
 @command.command("force-sync")
 @click.argument("host")
 @timeout_option("30m")
-@mutating()
+@mutating(yes=SKIP_PROMPT)
 @output_option
 @click.pass_context
-def force_sync(context: click.Context, host: str, timeout: float, dry_run: bool, output: Output) -> None:
+def force_sync(context: click.Context, host: str, timeout: float, yes: bool, dry_run: bool, output: Output) -> None:
     """Force a host to match the restored coordinator state.
 
     After `kfctl coordinator restore`, a host that changed after the backup was taken has a newer configuration than the
     coordinator. The coordinator does not modify such a host, and `kfctl doctor` reports it.
 
-    This command discards the newer configuration on HOST and applies the configuration from the backup.
-
-    Warning: if the cluster was upgraded or its keys were rotated after the backup, HOST is reverted to the older
-    version or keys. If you have a newer backup, restore that instead.
+    This command lists the newer settings on HOST, and replaces them with those from the backup. HOST keeps its keys,
+    its versions of Kubernetes and etcd, its etcd data and its run modes: the coordinator learns these from the hosts.
 
     \b
     Examples:
@@ -203,4 +204,5 @@ def force_sync(context: click.Context, host: str, timeout: float, dry_run: bool,
 
     from kfctl.actions.operation import perform
 
-    run(perform(config_of(context), "force-sync", ForceSyncArguments(host), timeout, dry_run, output))
+    ask = None if yes or dry_run else confirm
+    run(perform(config_of(context), "force-sync", ForceSyncArguments(host), timeout, dry_run, output, ask))

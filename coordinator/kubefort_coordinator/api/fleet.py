@@ -194,6 +194,8 @@ class Fleet(FleetServiceServicer):
             yield id, wire.ConnectResponse(checks=wire.RunChecks(id=id, upgrade=document.encode(upgrade)))
         for id in self._coordinator.health_checks.pending(host):
             yield id, wire.ConnectResponse(health=wire.CheckHealth(id=id))
+        for id, names in self._coordinator.key_requests.pending(host).items():
+            yield id, wire.ConnectResponse(keys=wire.ReadKeys(id=id, names=names))
         for relay in self._coordinator.logs.pending(host):
             yield relay.id, wire.ConnectResponse(log=relay.question)
 
@@ -309,6 +311,11 @@ class Fleet(FleetServiceServicer):
         found = bounds.decode(request.health, HostHealth, bounds.MAX_ANSWER_BYTES, f"health of {host}")
         self._coordinator.health_checks.answer(host, request.id, found)
         return wire.ReportHealthResponse()
+
+    async def ReportKeys(self, request: wire.ReportKeysRequest, context: Any) -> wire.ReportKeysResponse:
+        found = [(each.name, each.content) for each in request.secrets]
+        self._coordinator.key_requests.answer(CALLER.get().name, request.id, found)
+        return wire.ReportKeysResponse()
 
     async def RenewIdentity(self, request: wire.RenewIdentityRequest, context: Any) -> wire.RenewIdentityResponse:
         caller, coordinator = CALLER.get(), self._coordinator

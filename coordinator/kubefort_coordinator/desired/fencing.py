@@ -93,6 +93,11 @@ class Fencing:
         fields = changed_since(held, self._publisher.spec(name), self._clock()) if is_newer else []
         return [*fields, *(["routes"] if self._routes_differ(name, held) else [])]
 
+    def newer_spec(self, name: str) -> NodeSpec | None:
+        """Return the spec of a diverged host, if the host received it after the backup."""
+        generation, held = self._diverged.get(name, (0, None))
+        return held if generation > self._records.require_host(name).restored_generation else None
+
     def _routes_differ(self, name: str, held: NodeSpec | None) -> bool:
         """Return whether the host knows of a join or a removal that the backup lacks. Its routes must then stay."""
         table = self._feed.table

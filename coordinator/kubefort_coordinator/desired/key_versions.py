@@ -27,6 +27,11 @@ def rotated_secrets(record: ClusterRecord, host: HostRecord) -> dict[str, tuple[
     }
 
 
+def rotated_keys(record: ClusterRecord, host: HostRecord) -> dict[Key, tuple[int, ...]]:
+    """Return key → valid versions on a host, for each key that is being rotated or has been rotated."""
+    return {key: numbers for key in SECRETS if (numbers := versions(record, key, host)) != (1,)}
+
+
 def rotating_keys(record: ClusterRecord, host: HostRecord) -> tuple[Key, ...]:
     """Return the keys that have two valid versions on a host."""
     return tuple(key for key in SECRETS if len(versions(record, key, host)) > 1)

@@ -17,7 +17,7 @@ from kubefort.model.provided import files_for
 from kubefort.model.removed_flags import in_version
 from kubefort.model.spec import STAGES, Artifact, Node, NodeSpec, Stage, Upgrade
 
-from kubefort_coordinator.desired.key_versions import rotating_keys
+from kubefort_coordinator.desired.key_versions import rotated_keys, rotating_keys
 from kubefort_coordinator.desired.load_balancers import balancer_mode, balancer_of
 from kubefort_coordinator.desired.service_addresses import SERVICE_FIELDS, with_addresses_of
 from kubefort_coordinator.desired.workers import worker_settings
@@ -216,6 +216,7 @@ def render(
         restarts=host.restarts,
         secrets=dict(secrets or {}),
         rotating_keys=rotating_keys(record, host),
+        key_versions=rotated_keys(record, host),
         renew_before=host.renew_before,
         upgrade=Upgrade(node_upgrade.version, artifacts_for(cluster, host, upcoming), node_upgrade.step)
         if node_upgrade

@@ -15,7 +15,7 @@ from typing import Any
 
 import yaml
 from cryptography.hazmat.primitives import serialization
-from kubefort.errors import KubefortError
+from kubefort.errors import InvalidInput, KubefortError
 from kubefort.kubeadm.certificates import CA_COMMON_NAMES
 from kubefort.kubeadm.certificates import CertificateAuthority as CAName
 from kubefort.model import provided
@@ -95,12 +95,17 @@ class Pki:
         for key in SECRETS:
             self.ensure_key(key, 1, algorithm)
 
-    def import_secret(self, name: str, content: str) -> None:
+    def import_secret(self, name: str, content: str | bytes, version: int = 1) -> None:
         """Store a secret that was created elsewhere. A different one in its place is renamed to NAME.replaced."""
-        path = self._directory / _path_of(name, 1)
-        if path.exists() and path.read_bytes() != content.encode():
+        path = self._directory / _path_of(name, version)
+        if path.exists() and path.read_bytes() != (content.encode() if isinstance(content, str) else content):
             files.set_aside(path, f"{path.name}.replaced")
-        self._make(_path_of(name, 1), lambda: content)
+        self._make(_path_of(name, version), lambda: content)
+
+    def has_key(self, key: Key, version: int) -> bool:
+        """Return whether a version of a cluster key is on disk."""
+        names = (name for name in SECRETS[key] if name not in (SIGNING, "pki/sa.pub"))
+        return all((self._directory / _path_of(name, version)).exists() for name in names)
 
     def client_key(self, name: CAName, algorithm: KeyAlgorithm) -> str:
         """Return the key for the coordinator's client certificate from an external CA. Create it if it is missing."""
@@ -357,6 +362,16 @@ def _public(key: bytes) -> bytes:
 def _encryption_key(version: int) -> tuple[str, str]:
     """Return a name and a secret. A restored coordinator may repeat a version, so part of the name is random."""
     return f"key{version}-{secrets.token_hex(4)}", base64.b64encode(secrets.token_bytes(32)).decode()
+
+
+def split_encryption_config(config: bytes) -> dict[int, str]:
+    """Return version → the configuration with only that key. Raises InvalidInput unless Kubefort wrote `config`."""
+    try:
+        keys = _encryption_keys(yaml.safe_load(config))
+        found = [re.fullmatch(r"key([0-9]{1,6})(-[0-9a-f]+)? [A-Za-z0-9+/]{43}=", " ".join(key)) for key in keys]
+        return {int(match[1]): _encryption_config([key]) for key, match in zip(keys, found, strict=True) if match}
+    except (yaml.YAMLError, LookupError, TypeError, RecursionError) as error:
+        raise InvalidInput("the encryption configuration has no list of secretbox keys") from error
 
 
 def _encryption_keys(config: Any) -> list[tuple[str, str]]:

@@ -174,6 +174,8 @@ class NodeSpec(Document, frozen=True):
             etcd restore can request one. A component that was not started for this request is restarted.
         secrets: The SHA-256 of each secret that was rotated since the cluster was created, by name.
         rotating_keys: The keys that currently have two trusted versions. See kubefort.model.keys.
+        key_versions: The versions of each key that was ever rotated, the active one first. Only a restored coordinator
+            reads them, to learn what happened after its backup.
         renew_before: Certificates issued before this Unix time are renewed.
         snapshots: The encrypted etcd snapshots that this host stores for the coordinator.
         term: The coordinator's term. A coordinator restored from a backup has a higher term than its predecessor.
@@ -206,6 +208,7 @@ class NodeSpec(Document, frozen=True):
     restarts: dict[str, str] = {}
     secrets: dict[str, str] = {}
     rotating_keys: tuple[Key, ...] = ()
+    key_versions: dict[Key, tuple[int, ...]] = {}
     renew_before: float = 0.0
     snapshots: tuple[Artifact, ...] = ()
     term: int = 0

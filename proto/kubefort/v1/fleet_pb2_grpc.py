@@ -161,6 +161,11 @@ class FleetServiceStub:
                 request_serializer=kubefort_dot_v1_dot_fleet__pb2.ReportHealthRequest.SerializeToString,
                 response_deserializer=kubefort_dot_v1_dot_fleet__pb2.ReportHealthResponse.FromString,
                 _registered_method=True)
+        self.ReportKeys = channel.unary_unary(
+                '/kubefort.v1.FleetService/ReportKeys',
+                request_serializer=kubefort_dot_v1_dot_fleet__pb2.ReportKeysRequest.SerializeToString,
+                response_deserializer=kubefort_dot_v1_dot_fleet__pb2.ReportKeysResponse.FromString,
+                _registered_method=True)
         self.WatchOwnOperation = channel.unary_stream(
                 '/kubefort.v1.FleetService/WatchOwnOperation',
                 request_serializer=kubefort_dot_v1_dot_fleet__pb2.WatchOwnOperationRequest.SerializeToString,
@@ -243,6 +248,13 @@ class FleetServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ReportKeys(self, request, context):
+        """Answer a ReadKeys.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def WatchOwnOperation(self, request, context):
         """Stream the state of the operation that changes the caller's host, until it finishes.
         """
@@ -302,6 +314,11 @@ def add_FleetServiceServicer_to_server(servicer, server):
                     servicer.ReportHealth,
                     request_deserializer=kubefort_dot_v1_dot_fleet__pb2.ReportHealthRequest.FromString,
                     response_serializer=kubefort_dot_v1_dot_fleet__pb2.ReportHealthResponse.SerializeToString,
+            ),
+            'ReportKeys': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReportKeys,
+                    request_deserializer=kubefort_dot_v1_dot_fleet__pb2.ReportKeysRequest.FromString,
+                    response_serializer=kubefort_dot_v1_dot_fleet__pb2.ReportKeysResponse.SerializeToString,
             ),
             'WatchOwnOperation': grpc.unary_stream_rpc_method_handler(
                     servicer.WatchOwnOperation,
@@ -580,6 +597,33 @@ class FleetService:
             '/kubefort.v1.FleetService/ReportHealth',
             kubefort_dot_v1_dot_fleet__pb2.ReportHealthRequest.SerializeToString,
             kubefort_dot_v1_dot_fleet__pb2.ReportHealthResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ReportKeys(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kubefort.v1.FleetService/ReportKeys',
+            kubefort_dot_v1_dot_fleet__pb2.ReportKeysRequest.SerializeToString,
+            kubefort_dot_v1_dot_fleet__pb2.ReportKeysResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -86,6 +86,8 @@ class FleetServiceStub:
     """Answer a RunChecks."""
     ReportHealth: _grpc.UnaryUnaryMultiCallable[_fleet_pb2.ReportHealthRequest, _fleet_pb2.ReportHealthResponse]
     """Answer a CheckHealth."""
+    ReportKeys: _grpc.UnaryUnaryMultiCallable[_fleet_pb2.ReportKeysRequest, _fleet_pb2.ReportKeysResponse]
+    """Answer a ReadKeys."""
     WatchOwnOperation: _grpc.UnaryStreamMultiCallable[_fleet_pb2.WatchOwnOperationRequest, _fleet_pb2.WatchOwnOperationResponse]
     """Stream the state of the operation that changes the caller's host, until it finishes."""
 
@@ -116,6 +118,8 @@ class FleetServiceAsyncStub(FleetServiceStub):
     """Answer a RunChecks."""
     ReportHealth: _aio.UnaryUnaryMultiCallable[_fleet_pb2.ReportHealthRequest, _fleet_pb2.ReportHealthResponse]  # type: ignore[assignment]
     """Answer a CheckHealth."""
+    ReportKeys: _aio.UnaryUnaryMultiCallable[_fleet_pb2.ReportKeysRequest, _fleet_pb2.ReportKeysResponse]  # type: ignore[assignment]
+    """Answer a ReadKeys."""
     WatchOwnOperation: _aio.UnaryStreamMultiCallable[_fleet_pb2.WatchOwnOperationRequest, _fleet_pb2.WatchOwnOperationResponse]  # type: ignore[assignment]
     """Stream the state of the operation that changes the caller's host, until it finishes."""
 
@@ -203,6 +207,14 @@ class FleetServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_fleet_pb2.ReportHealthResponse, _abc.Awaitable[_fleet_pb2.ReportHealthResponse]]:
         """Answer a CheckHealth."""
+
+    @_abc_1.abstractmethod
+    def ReportKeys(
+        self,
+        request: _fleet_pb2.ReportKeysRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_fleet_pb2.ReportKeysResponse, _abc.Awaitable[_fleet_pb2.ReportKeysResponse]]:
+        """Answer a ReadKeys."""
 
     @_abc_1.abstractmethod
     def WatchOwnOperation(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import hashlib
 import os
 import socket
 import sqlite3
@@ -18,6 +19,7 @@ from kubefort.errors import KubefortError
 from kubefort.kubeadm.certificates import CA_COMMON_NAMES, CA_FILES
 from kubefort.model import document
 from kubefort.model.health import HostHealth
+from kubefort.model.keys import SECRETS
 from kubefort.model.routes import RouteTable, RouteUpdate, decode_update, updated
 from kubefort.model.spec import NodeSpec
 from kubefort.model.status import CertificateState, Check, Facts, NodeStatus, RuntimeStatus
@@ -66,6 +68,7 @@ class Host:
     supports_routes: bool = True
     routes: RouteTable | None = None
     route_updates: list[RouteUpdate] = field(default_factory=list)
+    secrets: dict[str, list[bytes]] | None = None  # name → every content that it had; None: the host fetches none
     specs: list[NodeSpec] = field(default_factory=list)
     task: asyncio.Task[None] | None = None
 
@@ -132,6 +135,15 @@ class Host:
             for name, signer in signers.items()
         )
 
+    def _fetch_secrets(self, spec: NodeSpec) -> None:
+        """Fetch a secret if it is missing or the spec names another digest, as an agent does."""
+        if self.secrets is None or not spec.is_control_plane or not spec.reaches("etcd"):
+            return
+        for name in (*(name for names in SECRETS.values() for name in names), *(key.secret for key in spec.vip_keys)):
+            held = self.secrets.setdefault(name, [])
+            if not held or spec.secrets.get(name) not in (None, hashlib.sha256(held[-1]).hexdigest()):
+                held.append(self.world.coordinator.credentials.secret(name, self.name))
+
     def start(self) -> None:
         """Connect, and reconnect whenever the stream breaks."""
         self.task = asyncio.create_task(self._run())
@@ -184,6 +196,11 @@ class Host:
                     result = fleet_pb2.ReportHealthRequest(id=answer.health.id, health=document.encode(self.health))
                     await stub.ReportHealth(result, timeout=LONG)
                 continue
+            if answer.HasField("keys"):
+                pairs = ((name, each) for name in answer.keys.names for each in (self.secrets or {}).get(name, [])[-2:])
+                keys = [fleet_pb2.HeldSecret(name=name, content=each) for name, each in pairs]
+                await stub.ReportKeys(fleet_pb2.ReportKeysRequest(id=answer.keys.id, secrets=keys), timeout=LONG)
+                continue
             if not answer.HasField("spec"):
                 continue
             await asyncio.sleep(SPEC_DELAY_S)
@@ -195,6 +212,7 @@ class Host:
                 continue
             try:
                 certificates = self.certificates()
+                self._fetch_secrets(spec)
             except (KubefortError, sqlite3.Error):  # the coordinator has just stopped: this stream breaks, too
                 return
             status = NodeStatus(

@@ -281,6 +281,9 @@ class FakeCoordinator(ControlServiceServicer, EnrolmentServiceServicer, FleetSer
     def Holding(self, request: Any, context: Any) -> Any:
         raise NotImplementedError
 
+    def ReportKeys(self, request: Any, context: Any) -> Any:
+        raise NotImplementedError
+
     def ReportChecks(self, request: Any, context: Any) -> Any:
         raise NotImplementedError
 

@@ -33,6 +33,7 @@ from kubefort_coordinator.operations.certs.rotate_workloads import (
     RenewTokens,
     RestartPods,
 )
+from kubefort_coordinator.operations.ha.force_sync import require_current_keys
 from kubefort_coordinator.phases.objects import ApplyObjects
 from kubefort_coordinator.phases.shift_traffic import downtime_warning, shift_traffic_phases
 from kubefort_coordinator.state.records import Rotation
@@ -87,6 +88,7 @@ def _new(arguments: RotateArguments, coordinator: Coordinator) -> Rotation:
 def check(arguments: RotateArguments, coordinator: Coordinator) -> None:
     """Raise InvalidInput or Refused if these keys cannot be rotated now."""
     record = coordinator.records.require_bootstrapped_cluster()
+    require_current_keys(coordinator)
     if not arguments.keys or len({*arguments.keys}) != len(arguments.keys):
         raise InvalidInput("specify at least one key, and each key only once", f"choose from {', '.join(SECRETS)}")
     external = {*record.cluster.external_cas, *(("etcd",) if record.cluster.external_etcd else ())}

@@ -13,6 +13,7 @@ from kubefort_coordinator.cluster.services import keys
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.engine.operation import Kind
 from kubefort_coordinator.engine.phase import DONE, Outcome, Phase
+from kubefort_coordinator.operations.ha.learn_phases import LearnHosts, LearnKeys
 from kubefort_coordinator.util.text import format_names
 
 LISTED_HOSTS = 50
@@ -65,7 +66,7 @@ KIND = Kind(
     arguments=ConfirmRestoreArguments,
     title=lambda arguments: "Confirm the restored coordinator state",
     hosts=lambda arguments: (),
-    phases=lambda arguments, coordinator: (ConfirmRestore(),),
+    phases=lambda arguments, coordinator: (LearnKeys(), LearnHosts(), ConfirmRestore()),
     satisfied=lambda arguments, coordinator: not coordinator.records.is_unconfirmed(),
     warnings=warnings,
 )

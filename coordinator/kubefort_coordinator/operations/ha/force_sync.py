@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import ClassVar
 
+import msgspec
 from kubefort.errors import Refused
 from kubefort.model.operation import ForceSyncArguments
 
@@ -12,6 +13,9 @@ from kubefort_coordinator.cluster.host_health import not_converged
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.engine.operation import Kind
 from kubefort_coordinator.engine.phase import DONE, Outcome, Phase, Wait
+from kubefort_coordinator.operations.ha.learn_phases import LearnHosts, LearnKeys
+
+_LEARNED = ("secrets", "rotating_keys", "key_versions", "vip_keys", "vip_send_key", "vip_auth", "etcd", "stage")
 
 
 @dataclass(frozen=True)
@@ -31,8 +35,9 @@ class ForceSync(Phase):
 
 
 def check(arguments: ForceSyncArguments, coordinator: Coordinator) -> None:
-    """Raise Refused if the host is unknown, is not connected or has not diverged."""
+    """Raise Refused if the host is unknown, is not connected or has not diverged, or the restore is unconfirmed."""
     coordinator.records.require_host(arguments.host)
+    coordinator.records.require_confirmed()
     if not coordinator.fencing.diverged_fields(arguments.host):
         raise Refused(
             f"{arguments.host} is not connected, or already matches the coordinator state",
@@ -40,11 +45,48 @@ def check(arguments: ForceSyncArguments, coordinator: Coordinator) -> None:
         )
 
 
+def require_current_keys(coordinator: Coordinator) -> None:
+    """Raise Refused if a control-plane host may have keys that a restored coordinator has yet to learn."""
+    coordinator.records.require_confirmed()
+    for host in coordinator.records.control_plane_hosts():
+        if host.key_hashes and coordinator.fencing.diverged_fields(host.name):
+            raise Refused(
+                f"{host.name} has diverged from the restored coordinator state, and may have newer keys",
+                f"run `kfctl coordinator force-sync {host.name}` first",
+            )
+
+
+def warnings(arguments: ForceSyncArguments, coordinator: Coordinator) -> tuple[str, ...]:
+    """Name what the host loses. Values are left out, because settings can hold secrets."""
+    host, held = arguments.host, coordinator.fencing.newer_spec(arguments.host)
+    fields, found = coordinator.fencing.diverged_fields(host), []
+    if held is not None and "cluster" in fields:
+        published = coordinator.publisher.spec(host).cluster
+        names = [
+            each.encode_name
+            for each in msgspec.structs.fields(published)
+            if getattr(held.cluster, each.name) != getattr(published, each.name) and each.name != "kubernetes_version"
+        ]
+        if names:
+            found.append(
+                f"these settings on {host} go back to the backup, which restarts the components that use them: "
+                f"{', '.join(names)}; afterwards, run `kfctl apply` with your current cluster.yaml"
+            )
+    if {"peers", "routes"} & {*fields}:
+        found.append(
+            f"{host} loses its routes to the hosts that joined after the backup, unless you add them again first"
+        )
+    if rest := [name for name in fields if name not in ("cluster", "peers", "routes", *_LEARNED)]:
+        found.append(f"these parts of the spec of {host} go back to the backup: {', '.join(rest)}")
+    return tuple(found)
+
+
 KIND = Kind(
     name="force-sync",
     arguments=ForceSyncArguments,
     title=lambda arguments: f"Force-sync {arguments.host}",
     hosts=lambda arguments: (arguments.host,),
-    phases=lambda arguments, _: (ForceSync(arguments.host),),
+    phases=lambda arguments, _: (LearnKeys(arguments.host), LearnHosts(arguments.host), ForceSync(arguments.host)),
     check=check,
+    warnings=warnings,
 )

@@ -7,6 +7,7 @@ from kubefort.model.operation import VipRotateKeyArguments
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.engine.operation import Kind
 from kubefort_coordinator.engine.phase import Phase
+from kubefort_coordinator.operations.ha.force_sync import require_current_keys
 from kubefort_coordinator.operations.vip.move import require_virtual_ip
 from kubefort_coordinator.operations.vip.phases import AcceptNewKey, DropOldKeys, SendNewKey
 from kubefort_coordinator.operations.vip.service_key_phases import AcceptServiceKey, DropServiceKey, SendServiceKey
@@ -21,7 +22,8 @@ def phases(_: VipRotateKeyArguments, coordinator: Coordinator) -> tuple[Phase, .
 
 
 def check(_: VipRotateKeyArguments, coordinator: Coordinator) -> None:
-    """Raise Refused if the cluster has neither a virtual IP nor Service addresses."""
+    """Raise Refused if the cluster has neither a virtual IP nor Service addresses, or may have newer keys."""
+    require_current_keys(coordinator)
     if coordinator.records.require_bootstrapped_cluster().cluster.service_load_balancer is None:
         require_virtual_ip(coordinator)
 

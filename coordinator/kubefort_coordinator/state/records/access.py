@@ -162,6 +162,14 @@ class Records:
         """Return whether the state is from a backup, and still waits for `kfctl coordinator confirm`."""
         return (record := self.cluster()) is not None and record.unconfirmed
 
+    def require_confirmed(self) -> None:
+        """Raise Refused if `is_unconfirmed`."""
+        if self.is_unconfirmed():
+            raise Refused(
+                "the restored coordinator state has not been confirmed, and may lack keys that the hosts use",
+                "run `kfctl coordinator confirm` first",
+            )
+
     def put_cluster(self, record: ClusterRecord) -> None:
         self._put("cluster", "cluster", record)
 

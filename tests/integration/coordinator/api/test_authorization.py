@@ -59,6 +59,7 @@ def table(joining: str, artifact: str) -> list[tuple[str, Any, set[str]]]:
         ("FleetService/Holding", fleet_pb2.HoldingRequest(id="?"), AGENTS),
         ("FleetService/ReportChecks", fleet_pb2.ReportChecksRequest(id="?", checks=b"[]"), AGENTS),
         ("FleetService/ReportHealth", fleet_pb2.ReportHealthRequest(id="?", health=b"{}"), AGENTS),
+        ("FleetService/ReportKeys", fleet_pb2.ReportKeysRequest(id="?"), AGENTS),
         ("FleetService/SendLog", fleet_pb2.SendLogRequest(id="?"), AGENTS),
         ("FleetService/RenewIdentity", fleet_pb2.RenewIdentityRequest(csr="?"), AGENTS | READERS),
         ("FleetService/GetTrust", fleet_pb2.GetTrustRequest(), READERS),

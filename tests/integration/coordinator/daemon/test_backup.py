@@ -10,7 +10,7 @@ import pytest
 from kfctl.output.diagnosis import findings
 from kubefort.model import document
 from kubefort.model.etcd_operation import SnapshotArguments
-from kubefort.model.operation import ConfirmRestoreArguments, ForceSyncArguments, OperationState
+from kubefort.model.operation import ConfirmRestoreArguments, ForceSyncArguments
 from kubefort.model.spec import NodeSpec
 from kubefort.v1 import fleet_pb2
 from kubefort_coordinator.api.control import Control
@@ -21,9 +21,8 @@ from kubefort_coordinator.main import restore_backup, write_backup
 from kubefort_coordinator.state.records import OperatorRecord
 from kubefort_coordinator.util import encryption
 
+from tests.support.coordinator.restores import back_up, confirm, lose_and_restore
 from tests.support.coordinator.running import Running, events
-
-KEY = encryption.new_key()
 
 
 async def test_hosts_follow_restored_coordinator_and_keep_newer_state(running: Running) -> None:
@@ -44,6 +43,7 @@ async def test_hosts_follow_restored_coordinator_and_keep_newer_state(running: R
     state.rename(world.directory / "lost")
 
     await asyncio.to_thread(restore_backup, state, file, key, "127.0.0.1")
+    (world.directory / "lost/bundles").rename(state / "bundles")
     await world.start()
     planes = world.hosts[:3]
     await world.until(lambda: all(host.specs[-1].term > 0 for host in planes))
@@ -54,32 +54,13 @@ async def test_hosts_follow_restored_coordinator_and_keep_newer_state(running: R
     await world.until(lambda: world.coordinator.fencing.diverged_fields("w-1") == ["ignored_checks"])
     assert world.hosts[3].specs[-1].ignored_checks == ("Mem",)
     assert any("kfctl coordinator force-sync w-1" in event.message for event in await events(running))
+    with pytest.raises(grpc.aio.AioRpcError, match="kfctl coordinator confirm"):
+        await running.start("force-sync", ForceSyncArguments("w-1"))
+    await confirm(running)
+    (warning,) = (await running.start("force-sync", ForceSyncArguments("w-1"), dry_run=True)).warnings
+    assert "ignored_checks" in warning
     assert (await running.end((await running.start("force-sync", ForceSyncArguments("w-1"))).id)).error == ""
     assert len(world.hosts[3].specs[-1].ignored_checks) == 0
-
-
-async def back_up(running: Running) -> None:
-    for host in running.world.hosts:
-        host.remembers = True
-    directory = running.world.directory
-    await asyncio.to_thread(write_backup, directory / "state", directory / "file", encryption.public_key(KEY))
-
-
-async def lose_and_restore(running: Running) -> None:
-    """Replace the coordinator with its backup, add the bundle, and wait for the hosts that still have access."""
-    world, state = running.world, running.world.directory / "state"
-    await world.delivered()
-    await world.stop()
-    state.rename(world.directory / "lost")
-    await asyncio.to_thread(restore_backup, state, world.directory / "file", KEY, "127.0.0.1")
-    (world.directory / "lost/bundles").rename(state / "bundles")
-    await world.start()
-    live = [host.name for host in world.hosts if host.task is not None and not host.task.done()]
-    await world.until(lambda: all(world.coordinator.sessions.session(name).connections for name in live))
-
-
-async def confirm(running: Running) -> OperationState:
-    return await running.end((await running.start("confirm-restore", ConfirmRestoreArguments())).id)
 
 
 async def test_restore_deletes_tokens_lists_access_and_starts_nothing_until_confirmed(

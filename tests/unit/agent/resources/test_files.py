@@ -1,11 +1,13 @@
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 from kubefort_agent.host import Host
 from kubefort_agent.resources import Directory, File, Link, Resource, Secret, StaticPod
+from kubefort_agent.resources.secret import REPLACED, held
 
 Place = Callable[[str, str], Path]
 
@@ -111,6 +113,22 @@ async def test_secret_is_fetched_once_and_restored_from_cache(host: Host) -> Non
     assert source.asked == ["pki/sa.key"]
     await undone(host, secret)
     assert not host.path("/var/lib/kubefort/secrets/pki/sa.key").exists()
+
+
+async def test_a_replaced_secret_is_set_aside_and_can_be_sent_to_a_restored_coordinator(
+    host: Host, place: Place
+) -> None:
+    host.source = OneSecret()  # type: ignore[assignment]
+    place("/var/lib/kubefort/secrets/pki/sa.key", "the only copy")
+    place("/etc/kubernetes/pki/sa.key", "rotated by hand")
+    place("/var/lib/kubefort/other", "not a secret")
+    secret = Secret(Path("/etc/kubernetes/pki/sa.key"), "pki/sa.key", sha256=hashlib.sha256(b"top secret").hexdigest())
+    for _ in range(2):
+        await secret.apply(host)
+    kept = [(path.read_text(), path.stat().st_mode & 0o777) for path in host.path(REPLACED).glob("pki/*")]
+    assert sorted(kept) == [("rotated by hand", 0o600), ("the only copy", 0o600)]
+    earlier, current = held(host, ("pki/sa.key", "pki/ca.key", "../other"))
+    assert (earlier[0], current) == ("pki/sa.key", ("pki/sa.key", b"top secret"))
 
 
 async def test_undo_restores_existing_keys(host: Host, place: Place) -> None:

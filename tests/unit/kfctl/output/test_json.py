@@ -108,7 +108,7 @@ COMMANDS = {
     "coordinator backup": "coordinator.age --dry-run",
     "coordinator restore": "coordinator.age --dry-run",
     "coordinator confirm": "--yes",
-    "coordinator force-sync": "cp1",
+    "coordinator force-sync": "cp1 --yes",
     "coordinator store": "etcd",
     "convert": "--component etcd --to systemd",
     "restart": "etcd",

@@ -1,0 +1,37 @@
+"""Back up a running coordinator, lose it, and restore it."""
+
+from __future__ import annotations
+
+import asyncio
+
+from kubefort.model.operation import ConfirmRestoreArguments, OperationState
+from kubefort_coordinator.main import restore_backup, write_backup
+from kubefort_coordinator.util import encryption
+
+from tests.support.coordinator.running import Running
+
+KEY = encryption.new_key()
+
+
+async def back_up(running: Running) -> None:
+    for host in running.world.hosts:
+        host.remembers = True
+    directory = running.world.directory
+    await asyncio.to_thread(write_backup, directory / "state", directory / "file", encryption.public_key(KEY))
+
+
+async def lose_and_restore(running: Running) -> None:
+    """Replace the coordinator with its backup, add the bundle, and wait for the hosts that still have access."""
+    world, state = running.world, running.world.directory / "state"
+    await world.delivered()
+    await world.stop()
+    state.rename(world.directory / "lost")
+    await asyncio.to_thread(restore_backup, state, world.directory / "file", KEY, "127.0.0.1")
+    (world.directory / "lost/bundles").rename(state / "bundles")
+    await world.start()
+    live = [host.name for host in world.hosts if host.task is not None and not host.task.done()]
+    await world.until(lambda: all(world.coordinator.sessions.session(name).connections for name in live))
+
+
+async def confirm(running: Running) -> OperationState:
+    return await running.end((await running.start("confirm-restore", ConfirmRestoreArguments())).id)
